@@ -718,7 +718,8 @@ impl<D: Disk> Group<D> {
         let bytes = (bytes >> 20) << 20;
         Some(Led {
             load: self.load,
-            ..led_by(self.shard, self.core, &replica, bytes)
+            bytes,
+            ..led_by(&self.shards, self.shard, self.core, &replica)
         })
     }
 

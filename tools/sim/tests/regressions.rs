@@ -173,3 +173,10 @@ fn a_read_that_takes_too_long_leaves_the_writes_beside_it_alone() {
 fn a_node_that_was_resumed_does_not_leave_by_an_order_that_is_late() {
     holds_whole("managed-wavering", 892_983_981_175);
 }
+
+/// A node was found to hold nothing and left for good, while a leader behind a slow link was giving it a vote by an older record. The group of
+/// two never had a majority again.
+#[test]
+fn a_node_is_not_gone_while_it_is_being_let_in() {
+    holds_whole("managed-wavering", 155_308_363_394);
+}

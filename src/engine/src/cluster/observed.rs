@@ -33,16 +33,20 @@ pub struct NodeSeen {
     pub used_bytes: u64,
     /// Bytes that they may take; 0 where that is not known, or not limited.
     pub limit_bytes: u64,
+    /// Version of the newest record that it has said it keeps; 0 where it has said nothing lately.
+    pub records: u64,
 }
 
 /// What is seen of a group, as its leader has reported it lately. Replicas are named by their nodes.
 ///
-/// A report should have been made with the group's record in its present version: one that is older can look settled while the leader
-/// carries out what the record said before. Nothing is lost by that, but two changes can meet.
+/// A report by an older version of the group's record can look settled while the leader carries out what the record said before. Two changes
+/// of members can meet then, which loses nothing; what cannot be taken back waits for a report by the present version.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GroupSeen {
     /// The node that leads, if one has reported.
     pub leader: Option<u64>,
+    /// Version of the group's record that the leader went by.
+    pub record: u64,
     /// The nodes with a vote.
     pub voters: BTreeSet<u64>,
     /// The nodes that are catching up, and by how many log entries they lag behind.

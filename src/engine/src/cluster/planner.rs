@@ -16,6 +16,8 @@
 //! - **It settles**: each step brings targets nearer to what is wanted by an order that only falls (lost replicas, missing ones, leaving
 //!   ones, breaches of the rule of zones, surplus ones, unfairness); with nodes left alone there are no steps after finitely many
 //!   calls.
+//! - **A node is gone only when no group can still take it in**: nobody talks to it afterwards, so a vote given to it by an older record would
+//!   be lost, and with one replica the shard.
 //! - Steps are idempotent: each expects the version it was made for.
 //! - **Leaders follow load one exchange a node at a time**, within what is fair by numbers, and only where it brings more than noise could: see
 //!   [`next_level`] for what counts as a change.

@@ -167,6 +167,7 @@ mod tests {
             core: shard % 2,
             epoch: 1,
             term,
+            record: 0,
             bytes: 0,
             load: None,
             changing: false,

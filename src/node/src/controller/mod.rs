@@ -481,7 +481,7 @@ impl<D: Disk> Controller<D> {
     fn own_report(&self) -> Report {
         let mut led = self.led.borrow().clone();
         if let Some(replica) = self.replica().filter(Replica::leads) {
-            led.push(led_by(CONTROLLER, 0, &replica, 0));
+            led.push(led_by(&self.shards, CONTROLLER, 0, &replica));
         }
         // Only of these it matters what their leader hears.
         let voters = led.iter().flat_map(|led| &led.voters);
@@ -699,8 +699,13 @@ pub(crate) enum Unwritten {
     TooLong,
 }
 
-/// A shard as its leader sees it.
-pub(crate) fn led_by<D: Disk>(shard: u16, core: CoreId, replica: &Replica<D, PeerTransport>, bytes: u64) -> Led {
+/// A shard as its leader sees it, but for its size and its load.
+pub(crate) fn led_by<D: Disk>(
+    shards: &Shards<D, PeerTransport>,
+    shard: u16,
+    core: CoreId,
+    replica: &Replica<D, PeerTransport>,
+) -> Led {
     let members = replica.members();
     let (voting, learning): (Vec<_>, Vec<_>) = members.all.iter().partition(|(id, _)| members.voters.contains(id));
     let voters: BTreeSet<u64> = voting.into_iter().map(|(_, place)| place.node).collect();
@@ -713,9 +718,10 @@ pub(crate) fn led_by<D: Disk>(shard: u16, core: CoreId, replica: &Replica<D, Pee
         core,
         epoch: replica.config().machine.epoch,
         term: replica.term(),
-        bytes,
+        record: shards.record_version(shard),
+        bytes: 0,
         load: None,
-        changing: members.changing,
+        changing: members.changing || shards.is_changing(shard),
         learners,
         voters,
     }

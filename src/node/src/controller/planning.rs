@@ -60,6 +60,7 @@ impl<D: Disk> Controller<D> {
             if let Some(seen) = seen.nodes.get_mut(&node) {
                 seen.has_failed = report.has_failed;
                 seen.limit_bytes = report.limit_bytes;
+                seen.records = report.records;
             }
             for led in &report.led {
                 let recovered = cluster.shard(led.shard).filter(|shard| shard.recovery.is_some());
@@ -236,6 +237,7 @@ fn on_its_way(moving: &Moving) -> String {
 fn group_seen(node: u64, led: &Led, silent: &BTreeSet<u64>) -> GroupSeen {
     GroupSeen {
         leader: Some(node),
+        record: led.record,
         learners: led.learners.clone(),
         changing: led.changing,
         silent: led.voters.intersection(silent).copied().collect(),

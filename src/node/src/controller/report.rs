@@ -11,6 +11,7 @@
 //!     u8   1 if the journal of one of its cores has failed: it needs to be restarted
 //!     u64  bytes that the entries of its replicas may take, if it had one of every shard; 0: not known
 //!     u64  for each node above that does not vote yet, in that order: log entries that it lacks, roughly
+//!     u64  for each shard above: version of its record that its core goes by
 //! ```
 //! What comes after the shards was added release by release: whoever says less is understood, and so is whoever says more.
 
@@ -35,11 +36,13 @@ pub struct Led {
     pub epoch: u32,
     /// The term it is led in.
     pub term: u64,
+    /// Version of the shard's record that the core goes by.
+    pub record: u64,
     /// What its entries take, roughly.
     pub bytes: u64,
     /// Operations it serves a second, once that is known.
     pub load: Option<u64>,
-    /// Whether its members are changing.
+    /// Whether its members are changing, or a change has begun that the log does not show yet.
     pub changing: bool,
     /// The nodes whose replicas vote.
     pub voters: BTreeSet<u64>,
@@ -107,6 +110,9 @@ impl Report {
             let lags = led.learners.values().take(MAX_IDS);
             lags.for_each(|lag| out.put_u64_le(*lag));
         }
+        for led in self.led.iter().take(count) {
+            out.put_u64_le(led.record);
+        }
         out.freeze()
     }
 
@@ -121,6 +127,7 @@ impl Report {
                 core: bytes.try_get_u16_le().ok()?,
                 epoch: bytes.try_get_u32_le().ok()?,
                 term: bytes.try_get_u64_le().ok()?,
+                record: records,
                 bytes: bytes.try_get_u64_le().ok()?,
                 load: Some(bytes.try_get_u64_le().ok()?).filter(|load| *load != UNKNOWN),
                 changing: bytes.try_get_u8().ok()? != 0,
@@ -136,6 +143,9 @@ impl Report {
         let limit_bytes = bytes.try_get_u64_le().unwrap_or(0);
         for lag in led.iter_mut().flat_map(|led| led.learners.values_mut()) {
             *lag = bytes.try_get_u64_le().unwrap_or(0);
+        }
+        for led in &mut led {
+            led.record = bytes.try_get_u64_le().unwrap_or(records);
         }
         Some(Self {
             records,
@@ -164,6 +174,7 @@ mod tests {
                     core: 1,
                     epoch: 2,
                     term: 9,
+                    record: 5 << 16,
                     bytes: 1 << 40,
                     load: Some(7_000),
                     changing: true,
@@ -175,6 +186,7 @@ mod tests {
                     core: 0,
                     epoch: 1,
                     term: 1,
+                    record: 6 << 16,
                     bytes: 0,
                     load: None,
                     changing: false,
@@ -192,12 +204,17 @@ mod tests {
             Some(report.clone()),
             "of a newer release"
         );
-        // Older releases end with the shards, with the failure, or with the limit.
+        // Older releases end with the shards, with the failure, with the limit, or with the lags.
         let mut of_older = report;
+        for led in &mut of_older.led {
+            led.record = of_older.records;
+        }
+        let len = bytes.len() - 2 * 8;
+        assert_eq!(Report::decode(bytes.slice(..len)), Some(of_older.clone()));
         for lag in of_older.led.iter_mut().flat_map(|led| led.learners.values_mut()) {
             *lag = 0;
         }
-        let len = bytes.len() - 3 * 8;
+        let len = len - 3 * 8;
         assert_eq!(Report::decode(bytes.slice(..len)), Some(of_older.clone()));
         of_older.limit_bytes = 0;
         assert_eq!(Report::decode(bytes.slice(..len - 8)), Some(of_older.clone()));

@@ -63,7 +63,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     }
 
     /// Whether this node is changing a shard's members, or looks whether it may.
-    pub(super) fn is_changing(&self, shard: u16) -> bool {
+    pub(crate) fn is_changing(&self, shard: u16) -> bool {
         self.0.changes.borrow().contains(&shard)
     }
 
@@ -128,6 +128,11 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         nobody_else
             || active(Mutant::StaleMapAccepted)
             || (newer.iter().any(Option::is_some) && newer.iter().flatten().all(Vec::is_empty))
+    }
+
+    /// Version of the record by which this core changes a shard's members; 0 where there is none.
+    pub(crate) fn record_version(&self, shard: u16) -> u64 {
+        self.with_view(shard, |view| view.version_of(shard)).unwrap_or(0)
     }
 
     /// Whether a node is to have a replica of a shard.

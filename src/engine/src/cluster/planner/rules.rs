@@ -4,7 +4,7 @@ use super::change::{Change, Group};
 use super::{Budget, Reason};
 use crate::cluster::observed::{GroupSeen, Observed};
 use crate::cluster::placement::{Layout, with, without};
-use crate::cluster::records::{Cause, Config, Node, NodeState};
+use crate::cluster::records::{Cause, Config, Node, NodeState, RecordKey};
 use crate::cluster::view::Cluster;
 
 /// What a group needs, the most urgent first.
@@ -96,21 +96,31 @@ impl<'a> Rules<'a> {
         targets.all(|target| self.seen.is_alive(*target))
     }
 
-    /// Whether it is known that a node has no replica of anything and is to have none.
+    /// Whether it is known that a node has no replica of anything, is to have none, and is given none by a record that once wanted it to.
     pub(super) fn holds_nothing(&self, id: u64) -> bool {
-        let is_free = |targets: &[u64], seen: Option<&GroupSeen>| {
+        let is_free = |key: RecordKey, targets: &[u64], seen: Option<&GroupSeen>| {
             let report = self.seen.report(seen);
             let is_absent =
                 |seen: &GroupSeen| !seen.changing && !seen.voters.contains(&id) && !seen.learners.contains_key(&id);
-            !targets.contains(&id) && report.is_some_and(|(_, seen)| is_absent(seen))
+            !targets.contains(&id) && report.is_some_and(|(_, seen)| is_absent(seen) && self.knows_record(key, seen))
         };
         let controller = self.cluster.controller();
         let mut shards = 0..self.config.shards;
-        controller.is_some_and(|controller| is_free(&controller.targets, Some(&self.seen.controller)))
+        controller
+            .is_some_and(|controller| is_free(RecordKey::Controller, &controller.targets, Some(&self.seen.controller)))
             && shards.all(|number| {
                 let shard = self.cluster.shard(number);
-                shard.is_some_and(|shard| is_free(&shard.targets, self.seen.shards.get(&number)))
+                shard.is_some_and(|shard| {
+                    is_free(RecordKey::Shard(number), &shard.targets, self.seen.shards.get(&number))
+                })
             })
+    }
+
+    /// Whether a group's leader has reported by the group's present record, and every live voter has that record: it may lead next.
+    fn knows_record(&self, key: RecordKey, report: &GroupSeen) -> bool {
+        let version = self.cluster.version_of(key);
+        let mut voters = report.voters.iter().filter_map(|voter| self.seen.nodes.get(voter));
+        report.record >= version && voters.all(|voter| !voter.alive || voter.has_failed || voter.records >= version)
     }
 
     /// Whether a majority of these nodes answers.

@@ -168,6 +168,29 @@ fn a_leaving_node_is_gone_when_nothing_is_held_there() {
 }
 
 #[test]
+fn a_leaving_node_is_not_gone_while_a_group_may_go_by_an_older_record() {
+    let mut world = World::of(3, &[""], 2, 3);
+    world.settle();
+    let empty = world.join("", 1);
+    world.set_state(empty, NodeState::Leaving);
+    let is_gone = |change: fn(&mut Observed)| {
+        let mut seen = world.observe();
+        change(&mut seen);
+        let steps = plan(&world.cluster, &seen).steps;
+        steps.iter().any(|step| step.key.starts_with(b"node/"))
+    };
+    assert!(is_gone(|_| {}));
+    assert!(!is_gone(|seen| seen.shards.get_mut(&1).unwrap().record -= 1));
+    assert!(!is_gone(|seen| seen.controller.record -= 1));
+    assert!(!is_gone(|seen| seen.nodes.get_mut(&3).unwrap().records = 0));
+    // One that cannot lead holds nobody up.
+    assert!(is_gone(|seen| {
+        let failed = seen.nodes.get_mut(&3).unwrap();
+        (failed.records, failed.has_failed) = (0, true);
+    }));
+}
+
+#[test]
 fn a_dead_node_can_be_made_to_leave_at_once() {
     let mut world = World::of(4, &[""], 6, 3);
     world.settle();

@@ -163,6 +163,7 @@ impl World {
         let targets = self.targets(key).iter().copied();
         GroupSeen {
             leader,
+            record: self.cluster.version_of(key),
             learners: targets
                 .filter(|id| !voters.contains(id) && alive(id))
                 .map(|id| (id, 7))
@@ -188,6 +189,7 @@ impl World {
                 has_failed: false,
                 used_bytes: self.used(*id),
                 limit_bytes: self.limit_bytes,
+                records: self.cluster.version(),
             };
             (*id, seen)
         });
