@@ -9,7 +9,7 @@ use generation_node::{Durability, Replication, Timing};
 use generation_proto::reply::Page;
 use generation_proto::request::Scan;
 use generation_proto::{Consistency, Operation, RequestOptions, Session, ShardSession, SlotTable, Status};
-use generation_sim::{ClientIdentity, Host, Kill, NodeSetup, Sim, Weather};
+use generation_sim::{ClientIdentity, DiskImage, Host, Kill, NodeSetup, Sim, Weather};
 
 const SHARDS: u16 = 3;
 
@@ -797,4 +797,32 @@ fn nodes_on_several_continents_replicate_with_a_longer_heartbeat() {
     wait_for_all(&mut sim, lane);
     let led = (0..SHARDS).find(|shard| leader(&mut sim, lane, *shard) == Some(0));
     put(&mut sim, lane, &key_of(led.unwrap()), b"value");
+}
+
+#[test]
+fn a_node_that_loses_its_disk_while_it_catches_up_is_let_in_again_soon() {
+    let (mut sim, lane) = complete(1);
+    let lose_disk = |sim: &mut Sim| {
+        sim.kill(2, Kill::Power);
+        sim.replace_disk(2, DiskImage::default());
+        sim.start(2);
+    };
+    sim.kill(2, Kill::Power);
+    sim.run_for(Duration::from_secs(2));
+    // Its questions are answered, and no append in time: its learners never catch up.
+    let (others, slow) = ([Host::Node(0), Host::Node(1)], [Host::Node(2)]);
+    sim.slow_link(&others, &slow, Duration::from_millis(150));
+    lose_disk(&mut sim);
+    sim.run_for(Duration::from_secs(5));
+    let votes = |sim: &mut Sim| -> Vec<u64> {
+        let lane = lane_of(sim, lane.client, 2);
+        (0..SHARDS)
+            .map(|shard| stat(sim, lane, &format!("shard.{shard}.votes")))
+            .collect()
+    };
+    assert_eq!(votes(&mut sim), [0; 3]);
+    lose_disk(&mut sim);
+    sim.mend(&others, &slow);
+    sim.run_for(Duration::from_secs(5));
+    assert_eq!(votes(&mut sim), [1; 3]);
 }

@@ -69,8 +69,9 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// The same for a replica that may have to go, and is no hindrance meanwhile.
 const LEAVING_PAUSE: Duration = Duration::from_secs(1);
 
-/// How long a learner may take to catch up before it has to ask again.
-const CATCH_UP: Duration = Duration::from_mins(1);
+/// How long a leader waits for a learner to catch up before it has to be asked again, as it is all the time. A node that has lost its learner
+/// is not let in anew meanwhile.
+const CATCH_UP: Duration = Duration::from_secs(1);
 
 /// Entries a learner may lack when it is given its vote.
 pub(crate) const LAG: u64 = 64;
