@@ -11,22 +11,23 @@ use generation_engine::batch::{BatchWriter, Operation, PushError};
 use generation_engine::machine::Reply;
 use generation_engine::session::{SessionLimits, SessionWrite};
 use generation_engine::{Command, Condition, Outcome as EngineOutcome, Policy, ShardConfig, Version};
+use openraft::network::{RPCOption, RaftNetworkFactory as _, RaftNetworkV2 as _};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::storage::RaftStateMachine as _;
 use openraft_rt::AsyncRuntime as _;
 
 use super::journal::{Identity, Journal, JournalConfig};
 use super::machine::{MachineConfig, StateMachine};
-use super::network::{CallError, Transport};
+use super::network::{CallError, Network, Transport};
 use super::proposer::{Answer, PIPELINE, Proposer, Write};
 use super::replica::{
     Beginning, Ended, Outcome, ReadError, Replica, ReplicaConfig, ReplicaError, SnapshotError, Timing,
 };
 use super::runtime::{Runtime, yield_now};
-use super::snapshot::Outgoing;
+use super::snapshot::{Outgoing, load};
 use super::testing::{Bench, MemoryDisk};
 use super::types::{Commands, Entry, LeaderId, LogId, Payload, Place, Types, Vote};
-use super::wire::{self, kind};
+use super::wire::{self, Chunks, ChunksReply, kind};
 
 /// Nobody else is there.
 #[derive(Clone)]
@@ -740,4 +741,63 @@ fn a_replica_that_catches_up_leaves_most_of_its_core_to_others() {
     };
     let (voting, catching_up) = (took(true), took(false));
     assert!(catching_up > 3 * voting, "{catching_up:?}, {voting:?} with a vote");
+}
+
+/// A follower that takes a millisecond for each part of a snapshot, and has it whole at so many bytes.
+#[derive(Clone)]
+struct Taking(u64);
+
+impl Transport for Taking {
+    async fn call(&self, _: u64, _: u16, _: u8, mut payload: Bytes, _: Instant) -> Result<Bytes, CallError> {
+        Runtime::sleep(Duration::from_millis(1)).await;
+        wire::addressee(&mut payload).unwrap();
+        let chunks: Chunks = wire::read(payload).unwrap();
+        let reply = match chunks.offset + chunks.bytes.len() as u64 {
+            next if next < self.0 => ChunksReply::GoOn(next),
+            _ => ChunksReply::Installed(chunks.vote),
+        };
+        Ok(wire::reply(Some(&reply)))
+    }
+
+    fn tell(&self, _: u64, _: u16, _: u8, _: Bytes) {}
+
+    fn is_alive(&self, _: u64) -> bool {
+        true
+    }
+}
+
+#[test]
+fn a_snapshot_is_sent_and_loaded_with_rests_unless_the_journal_waits() {
+    let bench = Bench::new();
+    let disk = MemoryDisk::on(&bench);
+    let now = || super::runtime::Ambient::now(&bench);
+    bench.run(async {
+        let (journal, replica) = start(&bench, &disk, &[1]).await;
+        leads(&replica).await;
+        let mut proposer = Proposer::new(Duration::from_secs(1));
+        propose(&bench, &mut proposer, &replica, 1_000, &[put(b"a", b"1", 0)]).await;
+        replica.take_snapshot().await.unwrap();
+        let took = async |hurries: bool| {
+            let snapshot = replica.raft().get_snapshot().await.unwrap().unwrap();
+            let follower = Taking(disk.file(&snapshot.snapshot.path).borrow().len() as u64);
+            let mut network = Network::<_, MemoryDisk>::new(follower, 0, 1, Rc::default(), Rc::new(move || hurries));
+            let mut target = network.new_client(2, &Place { node: 2 }).await;
+            let began = now();
+            load(&replica.config().machine, &snapshot.snapshot, false, &|| hurries)
+                .await
+                .unwrap();
+            let loaded = now();
+            let (vote, option) = (Vote::new_committed(1, 1), RPCOption::new(Duration::from_secs(1)));
+            target
+                .full_snapshot(vote, snapshot, std::future::pending(), option)
+                .await
+                .unwrap();
+            [loaded - began, now() - loaded]
+        };
+        let (hurried, rested) = (took(true).await, took(false).await);
+        for (hurried, rested) in hurried.into_iter().zip(rested) {
+            assert!(rested * 2 > hurried * 3, "{rested:?}, {hurried:?} in a hurry");
+        }
+        journal.stop();
+    });
 }
