@@ -180,3 +180,10 @@ fn a_node_that_was_resumed_does_not_leave_by_an_order_that_is_late() {
 fn a_node_is_not_gone_while_it_is_being_let_in() {
     holds_whole("managed-wavering", 155_308_363_394);
 }
+
+/// No fault of the store's: the administrator passed over the only node that was left, for a connection that had ended with its restart, and asked
+/// those that were gone for another round.
+#[test]
+fn an_administrator_connects_anew_to_a_node_that_was_restarted() {
+    holds_whole("managed-wavering", 225_391_297_226);
+}
