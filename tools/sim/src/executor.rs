@@ -119,6 +119,7 @@ impl Executor {
             return Ok(false);
         };
         let entry = self.slots[slot].as_mut().expect("invariant: a ready task is there");
+        crate::log::NODE.set(node);
         let waker = Waker::from(Arc::clone(&entry.flag));
         let mut context = Context::from_waker(&waker);
         let began = self.ran.as_ref().map(|_| processor_time());

@@ -18,6 +18,7 @@ mod gossip;
 mod group;
 pub mod history;
 pub mod large;
+pub mod log;
 #[cfg(feature = "mutants")]
 pub mod mutants;
 mod network;

@@ -163,6 +163,10 @@ impl Observer {
 pub(crate) fn describe(sim: &Sim, nodes: usize) -> Vec<String> {
     let mut lines = Vec::new();
     for node in 0..nodes {
+        if let Some(replica) = sim.controller(node) {
+            let (status, members) = (replica.status(), replica.members());
+            lines.push(format!("node {node}, controller: {status:?}, {members:?}"));
+        }
         for replicas in sim.replicas(node) {
             lines.push(format!("node {node}: {:?}", replicas.journal()));
             for (shard, replica) in replicas.replicas() {

@@ -17,6 +17,7 @@ use generation_node::env::{CoreId, Env as _};
 use generation_node::gossip::{Fact, Place, Update};
 use generation_node::peers::{PeerLimits, PeerNode, Peers, PeersConfig};
 use generation_node::raft::journal::{IdentityError, OpenError, RecoveryError};
+use generation_node::raft::replica::Replica;
 use generation_node::raft::replica::ReplicaError;
 use generation_node::raft::shards::Shards;
 use generation_node::raft::transport::PeerTransport;
@@ -373,11 +374,14 @@ impl Sim {
         self.replicas.borrow()[node].clone()
     }
 
+    /// A node's replica of the controller, if it has one.
+    pub(crate) fn controller(&self, node: usize) -> Option<Replica<Rooted<SimDisk>, PeerTransport>> {
+        self.controllers.borrow().get(&node)?.replica(CONTROLLER)
+    }
+
     /// Whether a node leads the controller, as far as it knows.
     pub(crate) fn leads_controller(&self, node: usize) -> bool {
-        let controllers = self.controllers.borrow();
-        let replica = controllers.get(&node).and_then(|shards| shards.replica(CONTROLLER));
-        replica.is_some_and(|replica| replica.leads())
+        self.controller(node).is_some_and(|replica| replica.leads())
     }
 
     /// How many nodes there are, whether they are up or not.
@@ -839,6 +843,7 @@ impl Sim {
             return false;
         };
         world.advance(next);
+        crate::log::ELAPSED.set(world.now - world.start);
         true
     }
 

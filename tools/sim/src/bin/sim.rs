@@ -8,9 +8,15 @@ use std::time::{Duration, Instant};
 use clap::{Parser, Subcommand};
 use generation_sim::history::History;
 use generation_sim::large::{self, LargeError, LargeSetup, Outcome, Phase};
+use generation_sim::log::logged;
 use generation_sim::runner::{Omission, Run, replay_line, run, shrink};
 use generation_sim::scenario::{SCENARIOS, Scenario};
 use generation_sim::{Dice, check};
+use tracing_subscriber::filter::Targets;
+
+/// As the server has it. The system's allocator takes a twelfth of a run.
+#[global_allocator]
+static GLOBAL: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// A violation was found.
 const EXIT_VIOLATION: u8 = 1;
@@ -60,6 +66,9 @@ enum Command {
         /// Operations at most.
         #[arg(long, default_value_t = 0)]
         operations: u64,
+        /// Prints what the nodes log, as far as it passes this filter, such as `generation_node=debug,openraft=warn`.
+        #[arg(long, value_name = "FILTER")]
+        log: Option<Targets>,
         /// Where to write the history.
         #[arg(long)]
         history: Option<PathBuf>,
@@ -167,13 +176,14 @@ fn execute(command: Command) -> Result<bool, String> {
             scenario,
             without,
             operations,
+            log,
             history,
         } => {
             let omission = Omission {
                 incidents: without.into_iter().collect(),
                 operations,
             };
-            replay(find(&scenario)?, seed, &omission, history.as_deref())
+            replay(find(&scenario)?, seed, &omission, log, history.as_deref())
         }
         Command::Shrink {
             seed,
@@ -432,8 +442,14 @@ fn run_seeds(
     Ok(totals.failed == 0)
 }
 
-fn replay(scenario: &Scenario, seed: u64, omission: &Omission, file: Option<&Path>) -> Result<bool, String> {
-    let first = run(scenario, seed, omission);
+fn replay(
+    scenario: &Scenario,
+    seed: u64,
+    omission: &Omission,
+    log: Option<Targets>,
+    file: Option<&Path>,
+) -> Result<bool, String> {
+    let first = logged(log.unwrap_or_default(), || run(scenario, seed, omission));
     let second = run(scenario, seed, omission);
     for (number, incident) in first.plan.incidents.iter().enumerate() {
         let omitted = if omission.incidents.contains(&number) {
