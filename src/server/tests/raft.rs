@@ -1,14 +1,18 @@
-//! openraft's conformance suites over the real executor and the real disk.
+//! openraft's conformance suites over the real executor and the real disk, and what snapshots ask of that disk beside.
 
 use std::cell::RefCell;
+use std::fs;
 use std::future::Future;
+use std::io::{ErrorKind, Read as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::PathBuf;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use generation_node::ShardConfig;
 use generation_node::env::Env as _;
+use generation_node::env::disk::Disk as _;
 use generation_node::raft::journal::{Identity, Journal, JournalConfig, LogStore};
 use generation_node::raft::machine::{MachineConfig, StateMachine};
 use generation_node::raft::runtime::{Driver, Runtime, ambient, current, with_driver, within};
@@ -116,4 +120,37 @@ fn the_store_suite_passes_on_the_real_disk() {
         use openraft_rt::AsyncRuntime as _;
         Runtime::run(StoreSuite::test_all(stores)).unwrap();
     });
+}
+
+/// Its space is given back in pieces, which must not show to anybody.
+#[test]
+fn a_removed_file_stays_whole_for_whoever_can_still_read_it() {
+    let (scratch, driver) = driver();
+    let path = |name: &str| scratch.path().join(name);
+    let bytes = vec![7; 3 << 20];
+    let names = ["open", "linked", "alone"];
+    for name in names {
+        fs::write(path(name), &bytes).unwrap();
+    }
+    let mut open = fs::File::open(path("open")).unwrap();
+    fs::hard_link(path("linked"), path("backup")).unwrap();
+    // Nothing can be read through this, and it keeps what was not given back.
+    let mut options = fs::File::options();
+    let alone = options
+        .read(true)
+        .custom_flags(libc::O_PATH)
+        .open(path("alone"))
+        .unwrap();
+    driver.drive(pin!(async {
+        let disk = DISK.with_borrow(Clone::clone).unwrap();
+        for name in names {
+            disk.remove(name).await.unwrap();
+        }
+        assert_eq!(disk.list("").await.unwrap(), ["backup"]);
+        assert_eq!(disk.remove("alone").await.unwrap_err().kind(), ErrorKind::NotFound);
+    }));
+    let mut read = Vec::new();
+    open.read_to_end(&mut read).unwrap();
+    assert!(read == bytes && fs::read(path("backup")).unwrap() == bytes);
+    assert!(alone.metadata().unwrap().blocks() * 512 < 1 << 20);
 }

@@ -14,7 +14,7 @@ use std::rc::Rc;
 use generation_node::env::disk::{BLOCK_BYTES, Disk, File, Open};
 use rustix::fs::{OFlags, fcntl_setfl, fstat, statvfs};
 
-use super::ring::{Ring, SPARE_BLOCKS};
+use super::ring::{Ring, SPARE_BLOCKS, is_open_once};
 
 /// Longest write in one piece, in bytes.
 const PIECE_BYTES: usize = 4 << 20;
@@ -22,6 +22,9 @@ const PIECE_BYTES: usize = 4 << 20;
 /// Longest read in one piece, in bytes: its buffer is used again, so that a large file is not read through memory that is touched for the
 /// first time.
 const READ_BYTES: usize = SPARE_BLOCKS * BLOCK_BYTES;
+
+/// Bytes of a removed file that are given back in one piece.
+const RELEASE_BYTES: u64 = 1 << 20;
 
 /// A directory of the core's own.
 #[derive(Clone)]
@@ -83,6 +86,25 @@ impl RingDisk {
         let directory = Rc::new(opened.await?);
         self.ring.sync(&directory, false).await
     }
+
+    /// Gives the space of a file that was removed from `directory` back piece by piece, unless somebody may still read it: a follower that is sent
+    /// it, a backup. All at once keeps the journal's writes waiting, some 20 ms for 100 MB.
+    async fn release(&self, file: OwnedFd, directory: &Path) -> io::Result<()> {
+        let stat = fstat(&file)?;
+        let len = stat.st_size.cast_unsigned();
+        if len <= RELEASE_BYTES || stat.st_nlink > 0 || !is_open_once(&file) {
+            return Ok(());
+        }
+        // No crash may bring it back with holes.
+        self.sync(directory).await?;
+        let file = Rc::new(file);
+        for offset in (0..len).step_by(RELEASE_BYTES as usize) {
+            self.ring.punch_hole(&file, offset, RELEASE_BYTES).await?;
+            // It may have completed at once.
+            super::pass().await;
+        }
+        Ok(())
+    }
 }
 
 impl Disk for RingDisk {
@@ -133,7 +155,15 @@ impl Disk for RingDisk {
     }
 
     async fn remove(&self, path: &str) -> io::Result<()> {
-        self.ring.remove(c_string(&self.path(path)?)?).await
+        let path = self.path(path)?;
+        let file = self.ring.open(c_string(&path)?, libc::O_RDWR | libc::O_NOFOLLOW).await;
+        self.ring.remove(c_string(&path)?).await?;
+        if let (Ok(file), Some(directory)) = (file, path.parent())
+            && let Err(error) = self.release(file, directory).await
+        {
+            tracing::debug!(path = %path.display(), %error, "the space of a removed file is given back at once");
+        }
+        Ok(())
     }
 
     async fn sync_directory(&self, directory: &str) -> io::Result<()> {

@@ -225,6 +225,14 @@ impl Ring {
         self.run(&entry.build(), Held::of(file)).await.map(drop)
     }
 
+    /// Gives back the space of `len` bytes of a file, which are zeros from then on.
+    pub(super) async fn punch_hole(&self, file: &Rc<OwnedFd>, offset: u64, len: u64) -> io::Result<()> {
+        let entry = opcode::Fallocate::new(types::Fd(file.as_raw_fd()), len)
+            .offset(offset)
+            .mode(libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE);
+        self.run(&entry.build(), Held::of(file)).await.map(drop)
+    }
+
     /// Opens a file; `flags` as of `open(2)`.
     pub(super) async fn open(&self, path: CString, flags: i32) -> io::Result<OwnedFd> {
         let entry = opcode::OpenAt::new(types::Fd(libc::AT_FDCWD), path.as_ptr())
@@ -272,6 +280,14 @@ impl Ring {
             Err(error) => Poll::Ready(Err(io::Error::new(error.kind(), error.to_string()))),
         })
     }
+}
+
+/// Whether a file is open nowhere else, in any process: only then the kernel grants a write lease (`fcntl(2)`). It must have no name any more, or
+/// whoever opened it during the lease would have this process signalled.
+pub(super) fn is_open_once(file: &OwnedFd) -> bool {
+    // SAFETY: the descriptor is open, and this command takes an integer.
+    let lease = |kind: libc::c_int| unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, kind) } == 0;
+    lease(libc::F_WRLCK) && lease(libc::F_UNLCK)
 }
 
 impl Inner {
