@@ -282,12 +282,14 @@ impl Ring {
     }
 }
 
-/// Whether a file is open nowhere else, in any process: only then the kernel grants a write lease (`fcntl(2)`). It must have no name any more, or
-/// whoever opened it during the lease would have this process signalled.
+/// Whether a file is open nowhere else, in any process: only then the kernel grants a write lease (`fcntl(2)`).
 pub(super) fn is_open_once(file: &OwnedFd) -> bool {
-    // SAFETY: the descriptor is open, and this command takes an integer.
-    let lease = |kind: libc::c_int| unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, kind) } == 0;
-    lease(libc::F_WRLCK) && lease(libc::F_UNLCK)
+    /// As `asm-generic/fcntl.h` has it.
+    const F_SETSIG: libc::c_int = 10;
+    // SAFETY: the descriptor is open, and these commands take an integer.
+    let set = |command, value: libc::c_int| unsafe { libc::fcntl(file.as_raw_fd(), command, value) } == 0;
+    // Whoever opens it during the lease has this process signalled. SIGIO would end it; SIGURG is ignored.
+    set(F_SETSIG, libc::SIGURG) && set(libc::F_SETLEASE, libc::F_WRLCK) && set(libc::F_SETLEASE, libc::F_UNLCK)
 }
 
 impl Inner {
