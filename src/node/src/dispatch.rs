@@ -425,6 +425,12 @@ impl<D: Disk> Dispatch<D> {
             ..
         } = turn;
         dispatch.busy_shards = shards;
+        // Writes to one shard may have ended the wait of others.
+        for &shard in &dispatch.occupied {
+            if let Member::Group(group) = &mut dispatch.members[usize::from(shard)] {
+                group.propose_gathered(moment.now, moment.now_ms);
+            }
+        }
         dispatch.batches = batches.into_iter().map(Batch::recycle).collect();
         // What is put off comes before what has been waiting behind it.
         for place in dispatch.put_off.drain(..).rev() {

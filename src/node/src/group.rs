@@ -38,6 +38,7 @@ use crate::history::Histories;
 use crate::leadership::{Leadership, Ticket};
 use crate::meter::Meter;
 use crate::quiescer::Quiescer;
+use crate::raft::company::Company;
 use crate::raft::network::Transport as _;
 use crate::raft::proposer::Proposer;
 use crate::raft::replica::{self, Leader, ReadError, SnapshotError};
@@ -285,6 +286,7 @@ pub(crate) struct Common<D: Disk> {
     pub(crate) quiescer: Rc<Quiescer<D>>,
     pub(crate) leadership: Rc<Leadership>,
     pub(crate) news: Rc<News>,
+    pub(crate) company: Company,
     pub(crate) patience: Duration,
     pub(crate) lease_reads: bool,
     pub(crate) views: Views,
@@ -315,7 +317,7 @@ impl<D: Disk> Group<D> {
             leaving: None,
             relocator: Rc::clone(&common.relocator),
             departing: false,
-            proposer: Proposer::new(WRITE_PATIENCE),
+            proposer: Proposer::new(WRITE_PATIENCE, common.company.clone()),
             news: Rc::clone(&common.news),
             wake: Rc::new(wake),
             patience: common.patience,
@@ -385,6 +387,15 @@ impl<D: Disk> Group<D> {
         let members = replica.members();
         for place in members.all.values().filter(|place| place.node != self.node) {
             self.transport.tell(place.node, self.shard, watches::KIND, Bytes::new());
+        }
+    }
+
+    /// Proposes what has gathered, if its wait for company has ended.
+    pub(crate) fn propose_gathered(&mut self, now: Instant, now_ms: u64) {
+        if self.proposer.next_deadline().is_some_and(|deadline| deadline <= now)
+            && let Some(replica) = self.replica()
+        {
+            self.proposer.send(&replica, now, now_ms, &self.wake);
         }
     }
 

@@ -30,6 +30,7 @@ use crate::mesh::MeshMessage;
 use crate::peers::{Answer, Handler, Liveness, PeerId, Peers, Request, Routed};
 use crate::points;
 use crate::quiescer::{self, Quiescer};
+use crate::raft::company::Company;
 use crate::raft::handover::Held;
 use crate::raft::joining::Placement;
 use crate::raft::journal::{Identity, JournalConfig};
@@ -234,6 +235,7 @@ async fn open_groups<E: Env>(
         quiescer,
         leadership,
         news: News::new(move || bell.wake()),
+        company: Company::default(),
         patience: replication.timing.election_max * 2,
         lease_reads: replication.timing.lease_reads,
         views,

@@ -5,7 +5,7 @@ mod common;
 use std::time::Duration;
 
 use common::*;
-use generation_node::{Durability, Replication, Timing};
+use generation_node::{Durability, Replication, Timing, points};
 use generation_proto::reply::Page;
 use generation_proto::request::Scan;
 use generation_proto::{Consistency, Operation, RequestOptions, Session, ShardSession, SlotTable, Status};
@@ -825,4 +825,46 @@ fn a_node_that_loses_its_disk_while_it_catches_up_is_let_in_again_soon() {
     sim.mend(&others, &slow);
     sim.run_for(Duration::from_secs(5));
     assert_eq!(votes(&mut sim), [1; 3]);
+}
+
+#[test]
+fn entries_of_a_busy_core_share_the_frames_of_all_journals() {
+    let mut setup = NodeSetup { shards: 12, ..setup() };
+    setup.replication.as_mut().unwrap().segment_bytes = 4 << 20;
+    let (mut sim, lane) = complete_with(1, &setup);
+    sim.run_for(Duration::from_secs(10));
+    let write = |sim: &mut Sim, key: &[u8]| {
+        send(
+            sim,
+            lane,
+            Operation::Put { key, value: b"v" },
+            RequestOptions::default(),
+        )
+    };
+    let mut keys: Vec<_> = (0..200).map(|number| format!("key-{number}").into_bytes()).collect();
+    keys.retain(|key| status(&call(&mut sim, lane, Operation::Put { key, value: b"v" })) == Status::Ok);
+    sim.slow_link(
+        &[Host::Node(0)],
+        &[Host::Node(1), Host::Node(2)],
+        Duration::from_millis(2),
+    );
+    // Clients that begin one after the other, and each write again when they are answered.
+    let mut under_way = Vec::new();
+    for key in &keys[..32] {
+        under_way.push(write(&mut sim, key));
+        sim.run_for(Duration::from_micros(300));
+    }
+    let before = sim.points_passed();
+    for key in keys.iter().cycle().take(2_000) {
+        let (client, response) = sim.until(|sim| {
+            let answered = |(client, &id)| Some((client, sim.clients[lane.client].response(lane.key, id)?));
+            under_way.iter().enumerate().find_map(answered)
+        });
+        assert_eq!(status(&response), Status::Ok);
+        under_way[client] = write(&mut sim, key);
+    }
+    let after = sim.points_passed();
+    let [entries, frames] = [points::ENTRY_PROPOSED, points::FRAME_SYNCED].map(|point| after[point] - before[point]);
+    // An entry that travels alone takes a frame on each of the three nodes.
+    assert!(frames * 2 < entries * 3, "{frames} frames for {entries} entries");
 }

@@ -8,9 +8,7 @@
 //! - What was proposed and not applied yet counts as there when room is made.
 //! - At most [`PIPELINE`] entries are on their way. What comes meanwhile gathers in the next ones, so that entries grow with the load: an
 //!   entry costs the same with one operation or with hundreds. What gathers and does not get to be proposed has not been.
-//! - An entry waits for company where that is likely to come: whoever has just been answered usually asks again, so what gathered
-//!   while the last entry was on its way would leave without them, and entries would only ever be half as large as they could be. It
-//!   waits for half as long as that entry took at most, and not at all if nobody else is expected.
+//! - An entry waits for [company](super::company) where that is likely to come.
 //! - What the journal would not take is refused before anything of it is proposed.
 //! - A leader that no majority has heard of lately asks one first.
 //!
@@ -26,6 +24,7 @@ use generation_engine::machine::Reply;
 use generation_engine::{Command, Condition, Outcome as Executed, Policy, Version, Victim};
 use openraft_rt::AsyncRuntime as _;
 
+use super::company::{Company, Wait};
 use super::network::Transport;
 use super::replica::{Leader, Outcome, Replica};
 use super::runtime::Runtime;
@@ -42,9 +41,6 @@ const ENTRY_BYTES: usize = 512 << 10;
 
 /// Entries of a shard on their way at once.
 pub const PIPELINE: usize = 1;
-
-/// Longest wait for company.
-const COMPANY: Duration = Duration::from_millis(3);
 
 /// Bytes of entries that may gather.
 const GATHERED_BYTES: usize = 32 << 20;
@@ -121,9 +117,9 @@ pub struct Proposer<K> {
     records: u64,
     outcomes: Outcomes,
     confirmation: Rc<Cell<Confirmation>>,
-    /// How many writes were under way when an entry was last applied, and until when the next entry waits for about as many.
-    company: usize,
-    company_until: Option<Instant>,
+    company: Company,
+    /// What it has joined when an entry was last applied.
+    wait: Option<Rc<Wait>>,
     /// Answers that need no entry.
     answers: Vec<(K, Answer)>,
     victims: Vec<Victim>,
@@ -138,8 +134,8 @@ pub struct Proposer<K> {
 }
 
 impl<K> Proposer<K> {
-    /// What was proposed is in doubt after `patience`.
-    pub fn new(patience: Duration) -> Self {
+    /// What was proposed is in doubt after `patience`. `company` is that of its core.
+    pub fn new(patience: Duration, company: Company) -> Self {
         Self {
             flights: BTreeMap::new(),
             next: 0,
@@ -149,8 +145,8 @@ impl<K> Proposer<K> {
             records: 0,
             outcomes: Outcomes::default(),
             confirmation: Rc::default(),
-            company: 0,
-            company_until: None,
+            company,
+            wait: None,
             answers: Vec::new(),
             victims: Vec::new(),
             patience,
@@ -197,6 +193,7 @@ impl<K> Proposer<K> {
             return;
         }
         self.entry_bytes = replica.entry_bytes();
+        self.company.arrive(now, writes.len());
         let (bytes, records) = self.make_room(replica, writes);
         let mut victims = std::mem::take(&mut self.victims);
         for victim in victims.drain(..) {
@@ -423,8 +420,8 @@ impl<K> Proposer<K> {
         let flying = self.flights.first_key_value().map(|(_, flight)| flight.deadline);
         let gathering = self.gathering.front().map(|front| front.flight.deadline);
         let waits = self.flights.is_empty() && !self.held && self.confirmation.get() == Confirmation::None;
-        let company = self.company_until.filter(|_| waits && !self.gathering.is_empty());
-        [flying, gathering, company].into_iter().flatten().min()
+        let wait = self.wait.as_deref().filter(|_| waits && !self.gathering.is_empty());
+        [flying, gathering, wait.map(Wait::until)].into_iter().flatten().min()
     }
 
     fn flight(&self, now: Instant) -> Flight<K> {
@@ -444,22 +441,23 @@ impl<K> Proposer<K> {
             .iter()
             .map(|gathering| gathering.flight.tokens.len())
             .sum();
-        self.company = landed.tokens.len() + gathered;
         let took = now.saturating_duration_since(landed.proposed);
-        self.company_until = Some(now + COMPANY.min(took / 2));
+        self.wait = Some(self.company.join(now, took, landed.tokens.len(), gathered));
     }
 
     /// Whether what gathers should wait for more.
     fn waits_for_company(&self, now: Instant) -> bool {
-        let Some(front) = self.gathering.front().filter(|_| self.gathering.len() == 1) else {
-            return false;
-        };
-        // Most of those expected will do.
-        front.flight.tokens.len() * 8 < self.company * 7 && self.company_until.is_some_and(|until| now < until)
+        self.gathering.len() == 1 && self.wait.as_ref().is_some_and(|wait| now < wait.until())
     }
 
     /// Proposes what has gathered, as far as it may.
-    fn send<D: Disk, T: Transport>(&mut self, replica: &Replica<D, T>, now: Instant, now_ms: u64, wake: &Rc<dyn Fn()>) {
+    pub(crate) fn send<D: Disk, T: Transport>(
+        &mut self,
+        replica: &Replica<D, T>,
+        now: Instant,
+        now_ms: u64,
+        wake: &Rc<dyn Fn()>,
+    ) {
         if self.gathering.is_empty() || self.held || self.confirmation.get() == Confirmation::UnderWay {
             return;
         }
