@@ -175,6 +175,7 @@ impl Driver for Bench {
 struct Files {
     by_path: BTreeMap<String, Rc<RefCell<Vec<u8>>>>,
     syncs: u64,
+    allocation_micros: u64,
     fails: bool,
     fails_at: Option<&'static str>,
 }
@@ -192,6 +193,11 @@ impl MemoryDisk {
     /// How often anything was synced.
     pub(crate) fn syncs(&self) -> u64 {
         self.0.borrow().syncs
+    }
+
+    /// Has every allocation take so long from now on.
+    pub(crate) fn allocate_in(&self, micros: u64) {
+        self.0.borrow_mut().allocation_micros = micros;
     }
 
     /// Makes every write and sync fail from now on.
@@ -309,6 +315,8 @@ impl File for MemoryFile {
     }
 
     async fn allocate(&self, len: u64) -> io::Result<()> {
+        let micros = self.disk.0.borrow().allocation_micros;
+        self.disk.takes(micros).await;
         self.disk.check()?;
         self.content.borrow_mut().resize(len as usize, 0);
         Ok(())

@@ -44,7 +44,7 @@ struct Write<D: Disk> {
 enum Next<D: Disk> {
     Write(Write<D>),
     /// Another file is needed or should be made ready.
-    Grow,
+    Grow(String),
     Wait(Option<Duration>),
     Stop,
 }
@@ -59,10 +59,11 @@ pub(super) async fn run<D: Disk>(journal: Journal<D>) {
                 let ambient = Rc::clone(&journal.0.ambient);
                 journal.0.ambient.spawn(Box::pin(within(ambient, task)));
             }
-            Next::Grow => {
-                if grow(&journal).await.is_err() {
-                    journal.0.state.borrow_mut().full = true;
-                }
+            Next::Grow(name) => {
+                let (growing, ambient) = (journal.clone(), Rc::clone(&journal.0.ambient));
+                // If it fails the journal is `full`, and tries again.
+                let task = async move { drop(allocate(&growing, name).await) };
+                journal.0.ambient.spawn(Box::pin(within(ambient, task)));
             }
             Next::Wait(limit) => wait(&journal, limit).await,
             Next::Stop => return,
@@ -77,9 +78,8 @@ fn next<D: Disk>(journal: &Journal<D>) -> Next<D> {
     if state.stopped || state.failure.is_some() {
         return Next::Stop;
     }
-    let few = state.free.len() < AHEAD && state.files() < journal.most_files(state);
-    if few && !state.full && (state.in_flight == 0 || state.free.is_empty()) {
-        return Next::Grow;
+    if let Some(name) = begin_growing(journal, state) {
+        return Next::Grow(name);
     }
     if state.in_flight == IN_FLIGHT {
         return Next::Wait(None);
@@ -92,9 +92,8 @@ fn next<D: Disk>(journal: &Journal<D>) -> Next<D> {
     }
     match seal(journal, state) {
         Ok(Some(write)) => Next::Write(write),
-        // There is no file to go on in: a snapshot will free one.
-        Ok(None) if !state.full && state.free.len() < AHEAD && state.files() < journal.most_files(state) => Next::Grow,
-        Ok(None) => Next::Wait(Some(FULL_RETRY)),
+        // There is no file to go on in: one is being made, or a snapshot will free one.
+        Ok(None) => begin_growing(journal, state).map_or(Next::Wait(Some(FULL_RETRY)), Next::Grow),
         Err(error) => {
             fail(
                 state,
@@ -124,9 +123,14 @@ fn seal<D: Disk>(journal: &Journal<D>, state: &mut State<D>) -> Result<Option<Wr
         count += 1;
     }
     let size = (len + marks).next_multiple_of(BLOCK_BYTES);
+    let fits = state.writer.room() >= (size + spare) as u64;
+    if state.growing && (state.emergency || !fits) {
+        // Whether the next file is the last one is known when the disk has answered.
+        return Ok(None);
+    }
     let blocked = journal.needs_snapshot(state);
     state.emergency &= blocked;
-    if state.emergency || state.writer.room() < (size + spare) as u64 {
+    if state.emergency || !fits {
         if !blocked {
             return begin_segment(journal, state);
         }
@@ -401,38 +405,48 @@ fn fail<D: Disk>(state: &mut State<D>, error: &str) {
     state.wake();
 }
 
-/// Allocates one more segment file if there are few.
+/// Allocates segment files for as long as there are few.
 pub(super) async fn grow<D: Disk>(journal: &Journal<D>) -> io::Result<()> {
-    let Some(disk) = &journal.0.disk else { return Ok(()) };
-    loop {
-        let name = {
-            let mut state = journal.0.state.borrow_mut();
-            if state.free.len() >= AHEAD || state.files() >= journal.most_files(&state) {
-                return Ok(());
-            }
-            state.growing = true;
-            state.next_file += 1;
-            segment_path(state.next_file - 1)
-        };
-        let made = async {
-            let file = disk.open(&name, Open::CreateNew).await?;
-            if let Err(error) = file.allocate(journal.0.config.segment_bytes).await {
-                // It would only be found blank at the next start.
-                let _ = disk.remove(&name).await;
-                return Err(error);
-            }
-            file.sync_data().await?;
-            D::point(points::SEGMENT_ALLOCATED);
-            disk.sync_directory(directory()).await?;
-            Ok(file)
-        };
-        let made = made.await;
-        let mut state = journal.0.state.borrow_mut();
-        state.growing = false;
-        state.full = made.is_err();
-        let file = Rc::new(made?);
-        state.free.insert(0, Segment { name, file });
+    let next = || begin_growing(journal, &mut journal.0.state.borrow_mut());
+    while let Some(name) = next() {
+        allocate(journal, name).await?;
     }
+    Ok(())
+}
+
+/// Names the file to [`allocate`] next, if there are few and one can be made.
+fn begin_growing<D: Disk>(journal: &Journal<D>, state: &mut State<D>) -> Option<String> {
+    if state.growing || state.full || state.free.len() >= AHEAD || state.files() >= journal.most_files(state) {
+        return None;
+    }
+    state.growing = true;
+    state.next_file += 1;
+    Some(segment_path(state.next_file - 1))
+}
+
+/// Makes a segment file. Frames go on into the open segment meanwhile.
+async fn allocate<D: Disk>(journal: &Journal<D>, name: String) -> io::Result<()> {
+    let Some(disk) = &journal.0.disk else { return Ok(()) };
+    let made = async {
+        let file = disk.open(&name, Open::CreateNew).await?;
+        if let Err(error) = file.allocate(journal.0.config.segment_bytes).await {
+            // It would only be found blank at the next start.
+            let _ = disk.remove(&name).await;
+            return Err(error);
+        }
+        file.sync_data().await?;
+        D::point(points::SEGMENT_ALLOCATED);
+        disk.sync_directory(directory()).await?;
+        Ok(file)
+    };
+    let made = made.await;
+    let mut state = journal.0.state.borrow_mut();
+    state.growing = false;
+    state.full = made.is_err();
+    state.wake();
+    let file = Rc::new(made?);
+    state.free.insert(0, Segment { name, file });
+    Ok(())
 }
 
 /// Waits until there is something to do. When `limit` passes, the journal is idle, or it is time to ask for space again.

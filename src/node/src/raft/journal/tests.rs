@@ -105,6 +105,28 @@ fn one_turn_is_one_sync_and_survives() {
 }
 
 #[test]
+fn the_open_segment_is_written_while_the_next_file_is_allocated() {
+    let bench = Bench::new();
+    let disk = MemoryDisk::on(&bench);
+    bench.run(async {
+        let journal = Journal::open(bench.ambient(), disk.clone(), config()).await.unwrap();
+        disk.allocate_in(105_000);
+        let (mut store, done) = (journal.shard(0, 1), Rc::new(Cell::new(0)));
+        let mut durable = Vec::new();
+        for index in 0..4 {
+            append(&mut store, vec![entry(1, index, 60 << 10)], &done).await;
+            Runtime::sleep(std::time::Duration::from_millis(10)).await;
+            durable.push(done.get());
+        }
+        // The fourth needs another segment, which is not begun before it is known how many are left.
+        assert_eq!(durable, [1, 2, 3, 3]);
+        Runtime::sleep(std::time::Duration::from_millis(80)).await;
+        assert_eq!(done.get(), 4);
+        journal.stop();
+    });
+}
+
+#[test]
 fn a_log_begins_behind_its_snapshot_and_ends_where_it_contradicts_one() {
     let bench = Bench::new();
     let disk = MemoryDisk::on(&bench);
