@@ -289,8 +289,10 @@ async fn read_back<E: Env>(
     }
     let own = (0..config.shards).filter(|&shard| assignment.core(shard) == env.core());
     let settling = own.map(|shard| shards.settle(Rc::clone(placement), machine_config(config, replication, shard)));
-    let settled = stream::iter(settling).buffer_unordered(SETTLING);
-    settled.try_collect().await
+    shards.defer_snapshots(true);
+    let settled = stream::iter(settling).buffer_unordered(SETTLING).try_collect().await;
+    shards.defer_snapshots(false);
+    settled
 }
 
 /// What a shard's state begins with.

@@ -11,7 +11,7 @@
 //!
 //! Not here: which replicas a core has, what clients ask of them.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::io;
@@ -115,6 +115,8 @@ pub(super) struct Inner<D: Disk, T> {
     /// Which nodes should lead, as far as that is known.
     fit: RefCell<Option<IsFit>>,
     snapshot_bytes: u64,
+    /// Snapshots are taken only where the journal is short of room.
+    deferring: Cell<bool>,
 }
 
 /// A core's replicas. Clones are the same.
@@ -164,10 +166,16 @@ impl<D: Disk, T: Transport> Shards<D, T> {
             carried: RefCell::default(),
             fit: RefCell::default(),
             snapshot_bytes: config.snapshot_bytes,
+            deferring: Cell::new(false),
         }));
         let tending = shards.clone();
         shards.spawn(async move { tending.tend().await });
         Ok(shards)
+    }
+
+    /// Has snapshots wait that can, or not any more: while replicas are read back, core and disk are theirs.
+    pub(crate) fn defer_snapshots(&self, deferring: bool) {
+        self.0.deferring.set(deferring);
     }
 
     /// The replicas the journal has something of: shard and replica.
@@ -339,6 +347,9 @@ impl<D: Disk, T: Transport> Shards<D, T> {
                 if let (Some(ended), true) = (ended, told.insert((shard, id))) {
                     tracing::error!(shard, replica = id, %ended, "a replica has ended: restart the node to have it back");
                 }
+            }
+            if self.0.deferring.get() && !self.0.journal.is_short() {
+                continue;
             }
             let busy = |shard: u32| {
                 let replica = replicas.iter().find(|(number, _)| u32::from(*number) == shard);

@@ -25,6 +25,7 @@ use super::replica::{
     Beginning, Ended, Outcome, ReadError, Replica, ReplicaConfig, ReplicaError, SnapshotError, Timing,
 };
 use super::runtime::{Runtime, yield_now};
+use super::shards::{Durability, Shards, ShardsConfig};
 use super::snapshot::{Outgoing, load};
 use super::testing::{Bench, MemoryDisk};
 use super::types::{Commands, Entry, LeaderId, LogId, Payload, Place, Types, Vote};
@@ -801,4 +802,34 @@ fn a_snapshot_is_sent_and_loaded_with_rests_unless_the_journal_waits() {
         }
         journal.stop();
     });
+}
+
+#[test]
+fn a_deferred_snapshot_waits_unless_the_journal_is_short_of_room() {
+    for fills_the_journal in [false, true] {
+        let bench = Bench::new();
+        bench.run(async {
+            let config = ShardsConfig {
+                journal: JOURNAL,
+                durability: Durability::Sync,
+                snapshot_bytes: 1,
+            };
+            let shards = Shards::open(bench.ambient(), MemoryDisk::on(&bench), Nobody, config)
+                .await
+                .unwrap();
+            shards.defer_snapshots(true);
+            let replica = shards.start(replica_config(&[1])).await.unwrap();
+            leads(&replica).await;
+            let mut proposer = Proposer::new(Duration::from_secs(1), Company::default());
+            for _ in 0..if fills_the_journal { 60 } else { 3 } {
+                propose(&bench, &mut proposer, &replica, 1_000, &[put(b"a", &[0; 10_000], 0)]).await;
+            }
+            Runtime::sleep(Duration::from_secs(2)).await;
+            assert_eq!(replica.machine().snapshot_index().is_some(), fills_the_journal);
+            shards.defer_snapshots(false);
+            Runtime::sleep(Duration::from_secs(2)).await;
+            assert!(replica.machine().snapshot_index().is_some());
+            shards.stop().await;
+        });
+    }
 }
