@@ -993,14 +993,16 @@ impl Restore {
     /// # Errors
     /// If an entry cannot be part of the snapshot.
     pub fn push(&mut self, entries: &[SnapshotEntry<'_>]) -> Result<(), RestoreError> {
-        for entries in entries.chunks(HASHED) {
-            let mut hashes = [0; HASHED];
-            for (hash, entry) in hashes.iter_mut().zip(entries) {
-                *hash = self.shard.hash(entry.key);
+        // Each bucket is asked for some entries ahead, and comes while those are added.
+        let mut hashes = [0; GROUP];
+        for at in 0..entries.len() + GROUP {
+            let hash = &mut hashes[at % GROUP];
+            if let Some(due) = at.checked_sub(GROUP) {
+                self.push_hashed(*hash, &entries[due])?;
             }
-            self.shard.prefetch_index(&hashes[..entries.len()]);
-            for (entry, &hash) in entries.iter().zip(&hashes) {
-                self.push_hashed(hash, entry)?;
+            if let Some(entry) = entries.get(at) {
+                *hash = self.shard.hash(entry.key);
+                self.shard.store.prefetch_home(*hash);
             }
         }
         Ok(())
