@@ -311,9 +311,9 @@ fn files_are_written_in_blocks_read_anywhere_and_renamed() {
                     .and_then(|place| bytes.get(place))
                     .map_or(0, |byte| *byte)
             });
-            assert_eq!(read, expected.collect::<Vec<u8>>(), "{len} bytes at {offset}");
+            assert_eq!(*read, expected.collect::<Vec<u8>>(), "{len} bytes at {offset}");
         }
-        assert_eq!(file.read_at((64 << 10) - 3, 10).await.unwrap(), [0; 3]);
+        assert_eq!(*file.read_at((64 << 10) - 3, 10).await.unwrap(), [0; 3]);
         assert!(file.read_at(1 << 20, 10).await.unwrap().is_empty());
         let half = file.write_at(0, &bytes[..100]).await.unwrap_err();
         assert_eq!(half.kind(), ErrorKind::InvalidInput);
@@ -348,7 +348,36 @@ fn operations_that_nobody_waits_for_do_no_harm() {
         file.sync_data().await.unwrap();
         // What was given up may or may not be there; what is written now is.
         file.write_at(0, &bytes).await.unwrap();
-        assert_eq!(file.read_at(0, bytes.len()).await.unwrap(), bytes);
+        assert_eq!(*file.read_at(0, bytes.len()).await.unwrap(), bytes);
+    });
+}
+
+#[test]
+fn a_read_ends_with_its_file_whatever_its_buffer_held_before() {
+    on_a_core(async |env: GlommioEnv| {
+        let file = env.disk().open("file", Open::CreateNew).await.unwrap();
+        let mut bytes: Vec<u8> = (0..9_usize << 20).map(|place| (place % 251) as u8).collect();
+        file.write_at(0, &bytes).await.unwrap();
+        // It ends in the middle of a block.
+        bytes.extend([0; 100]);
+        let end = bytes.len();
+        file.allocate(end as u64).await.unwrap();
+        for (offset, len) in [
+            (1, 2 * end),
+            (0, 9_000),
+            (end - 200, 9_000),
+            (end, 1),
+            (end + 1, 1),
+            (0, 0),
+        ] {
+            // One that was begun and is never looked at.
+            drop(file.read_at(0, BLOCK_BYTES));
+            let read = file.read_at(offset as u64, len).await.unwrap();
+            assert!(
+                *read == bytes[end.min(offset)..end.min(offset + len)],
+                "{len} bytes at {offset}"
+            );
+        }
     });
 }
 

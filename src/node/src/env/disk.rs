@@ -8,6 +8,7 @@
 
 use std::future::Future;
 use std::io;
+use std::ops::Deref;
 
 /// Offsets and lengths of writes are multiples of this, so that they can bypass the page cache.
 pub const BLOCK_BYTES: usize = 4096;
@@ -57,14 +58,17 @@ pub trait Disk: Clone + 'static {
 /// An open file. Several operations may be under way at once; they complete in any order.
 #[expect(clippy::len_without_is_empty, reason = "nobody asks whether a file is empty")]
 pub trait File: 'static {
+    /// What was read, where the system has put it.
+    type Bytes: Deref<Target = [u8]>;
+
     /// Its length in bytes.
     fn len(&self) -> impl Future<Output = io::Result<u64>>;
 
     /// Allocates space up to `len` bytes and makes it the file's length. What was not written reads as zeros.
     fn allocate(&self, len: u64) -> impl Future<Output = io::Result<()>>;
 
-    /// Reads `len` bytes, fewer only where the file ends. Any offset and length will do.
-    fn read_at(&self, offset: u64, len: usize) -> impl Future<Output = io::Result<Vec<u8>>>;
+    /// Reads `len` bytes, fewer only where the file ends. Any offset and length will do. The disk may begin before the future is polled.
+    fn read_at(&self, offset: u64, len: usize) -> impl Future<Output = io::Result<Self::Bytes>>;
 
     /// Writes all of `bytes`. Offset and length are multiples of [`BLOCK_BYTES`].
     fn write_at(&self, offset: u64, bytes: &[u8]) -> impl Future<Output = io::Result<()>>;

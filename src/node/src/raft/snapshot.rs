@@ -129,7 +129,7 @@ impl<D: Disk> SnapshotFile<D> {
 
 /// Reads the chunk at `offset`, whole. `None`: the file ends there.
 pub(crate) async fn read_chunk(file: &impl File, offset: u64) -> io::Result<Option<Vec<u8>>> {
-    let mut chunk = file.read_at(offset, crate::env::disk::BLOCK_BYTES).await?;
+    let mut chunk = file.read_at(offset, crate::env::disk::BLOCK_BYTES).await?.to_vec();
     if chunk.is_empty() {
         return Ok(None);
     }

@@ -310,6 +310,8 @@ pub(crate) struct MemoryFile {
 }
 
 impl File for MemoryFile {
+    type Bytes = Vec<u8>;
+
     async fn len(&self) -> io::Result<u64> {
         Ok(self.content.borrow().len() as u64)
     }

@@ -6,6 +6,7 @@
 use std::ffi::CString;
 use std::fs;
 use std::io::{self, ErrorKind};
+use std::ops::{Deref, Range};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
@@ -14,14 +15,10 @@ use std::rc::Rc;
 use generation_node::env::disk::{BLOCK_BYTES, Disk, File, Open};
 use rustix::fs::{OFlags, fcntl_setfl, fstat, statvfs};
 
-use super::ring::{Ring, SPARE_BLOCKS, is_open_once};
+use super::ring::{Buffer, Ring, is_open_once};
 
 /// Longest write in one piece, in bytes.
 const PIECE_BYTES: usize = 4 << 20;
-
-/// Longest read in one piece, in bytes: its buffer is used again, so that a large file is not read through memory that is touched for the
-/// first time.
-const READ_BYTES: usize = SPARE_BLOCKS * BLOCK_BYTES;
 
 /// Bytes of a removed file that are given back in one piece.
 const RELEASE_BYTES: u64 = 1 << 20;
@@ -190,7 +187,30 @@ impl std::fmt::Debug for RingFile {
     }
 }
 
+/// What was read from a [`RingFile`], in the buffer that the kernel has filled.
+pub struct RingBytes {
+    ring: Ring,
+    buffer: Buffer,
+    wanted: Range<usize>,
+}
+
+impl Deref for RingBytes {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.buffer.bytes()[self.wanted.clone()]
+    }
+}
+
+impl Drop for RingBytes {
+    fn drop(&mut self) {
+        self.ring.recycle(std::mem::take(&mut self.buffer));
+    }
+}
+
 impl File for RingFile {
+    type Bytes = RingBytes;
+
     async fn len(&self) -> io::Result<u64> {
         Ok(fstat(&*self.file)?.st_size.cast_unsigned())
     }
@@ -199,24 +219,29 @@ impl File for RingFile {
         self.ring.allocate(&self.file, len).await
     }
 
-    async fn read_at(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
-        let mut bytes = Vec::with_capacity(len);
-        while bytes.len() < len {
-            // Whole blocks are read, whatever is wanted of them.
-            let at = offset + bytes.len() as u64;
-            let skipped = (at % BLOCK_BYTES as u64) as usize;
-            let buffer = self.ring.buffer((skipped + len - bytes.len()).min(READ_BYTES));
-            let (count, buffer) = self.ring.read(&self.file, buffer, at - skipped as u64).await?;
-            let wanted = count.min(skipped + len - bytes.len());
-            let read = buffer.bytes().get(skipped..wanted).unwrap_or_default();
-            bytes.extend_from_slice(read);
-            let ended = read.is_empty();
-            self.ring.recycle(buffer);
-            if ended {
-                break;
+    fn read_at(&self, offset: u64, len: usize) -> impl Future<Output = io::Result<RingBytes>> {
+        // Whole blocks are read, whatever is wanted of them.
+        let skipped = (offset % BLOCK_BYTES as u64) as usize;
+        let (begin, end) = (offset - skipped as u64, skipped + len);
+        // At once: a stream that reads ahead polls its newest reads only when it has run out of older ones.
+        let first = self.ring.read(&self.file, self.ring.buffer(end), 0, begin);
+        async move {
+            let (mut filled, mut buffer) = first.await?;
+            while filled < end {
+                let from = filled - filled % BLOCK_BYTES;
+                let count;
+                (count, buffer) = self.ring.read(&self.file, buffer, from, begin + from as u64).await?;
+                if from + count <= filled {
+                    break;
+                }
+                filled = from + count;
             }
+            Ok(RingBytes {
+                ring: self.ring.clone(),
+                buffer,
+                wanted: skipped..filled.clamp(skipped, end),
+            })
         }
-        Ok(bytes)
     }
 
     async fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {

@@ -37,7 +37,7 @@ use generation_node::mesh::MeshMessage;
 use glommio::TaskQueueHandle;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-pub use disk::{RingDisk, RingFile};
+pub use disk::{RingBytes, RingDisk, RingFile};
 pub use mesh::{MeshEnd, mesh};
 pub use wake::Bell;
 

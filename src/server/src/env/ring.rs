@@ -19,6 +19,7 @@ use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, FromRawFd as _, OwnedFd};
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 
+use futures_util::TryFutureExt as _;
 use generation_node::env::disk::BLOCK_BYTES;
 use io_uring::{IoUring, opcode, squeue, types};
 use rustix::event::{PollFd, PollFlags};
@@ -32,7 +33,10 @@ const ENTRIES: u32 = 128;
 const SPARE_BUFFERS: usize = 8;
 
 /// Buffers longer than this are not kept, in blocks.
-pub(super) const SPARE_BLOCKS: usize = 128;
+const SPARE_BLOCKS: usize = 256;
+
+/// Longest read in one operation, in bytes: its result is an `i32`.
+const READ_BYTES: usize = 1 << 30;
 
 /// Memory as an operation past the page cache wants it.
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
@@ -167,22 +171,23 @@ impl Ring {
         }
     }
 
-    /// Reads into a buffer. Returns how many bytes.
-    pub(super) async fn read(
+    /// Reads what is at `offset` into a buffer, from its byte `from` on. Returns how many bytes.
+    pub(super) fn read(
         &self,
         file: &Rc<OwnedFd>,
         mut buffer: Buffer,
+        from: usize,
         offset: u64,
-    ) -> io::Result<(usize, Buffer)> {
-        let bytes = buffer.bytes_mut();
-        let (at, len) = (bytes.as_mut_ptr(), bytes.len() as u32);
+    ) -> impl Future<Output = io::Result<(usize, Buffer)>> + use<> {
+        let bytes = &mut buffer.bytes_mut()[from..];
+        let (at, len) = (bytes.as_mut_ptr(), bytes.len().min(READ_BYTES) as u32);
         let entry = opcode::Read::new(types::Fd(file.as_raw_fd()), at, len).offset(offset);
         let held = Held {
             buffer,
             ..Held::of(file)
         };
-        let (count, held) = self.run(&entry.build(), held).await?;
-        Ok((count.cast_unsigned() as usize, held.buffer))
+        let read = self.run(&entry.build(), held);
+        read.map_ok(|(count, held)| (count.cast_unsigned() as usize, held.buffer))
     }
 
     /// Writes a buffer, and makes it durable before this returns if that `is_durable`. Returns how many bytes.
@@ -269,7 +274,7 @@ impl Ring {
     }
 
     /// Runs an operation to its end. What it points to must be in `held`.
-    fn run(&self, entry: &squeue::Entry, held: Held) -> impl Future<Output = io::Result<(i32, Held)>> {
+    fn run(&self, entry: &squeue::Entry, held: Held) -> impl Future<Output = io::Result<(i32, Held)>> + use<> {
         let submitted = self.inner.borrow_mut().submit(entry, held);
         let mut waiting = submitted.map(|key| Waiting {
             ring: self.clone(),

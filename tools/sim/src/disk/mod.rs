@@ -253,6 +253,8 @@ impl Drop for Flying<'_> {
 }
 
 impl File for SimFile {
+    type Bytes = Vec<u8>;
+
     async fn len(&self) -> Result<u64> {
         self.disk.takes(Speed::Read).await?;
         Ok(self.disk.with(|storage, _, _| storage.len(self.inode)))

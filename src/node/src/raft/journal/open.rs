@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::rc::Rc;
 
-use futures_util::{StreamExt as _, stream};
+use futures_util::{FutureExt as _, StreamExt as _, stream};
 use generation_engine::journal::{
     BLOCK_BYTES, EntryKind, LogId, Placement, Record, Recovered, Recovery, RecoveryError, SegmentFile, SegmentHeader,
     Writer,
@@ -165,12 +165,13 @@ async fn recover<D: Disk>(
     config: &JournalConfig,
     segments: &[Segment<D>],
 ) -> Result<(Recovered, BTreeMap<u32, ShardLog>), OpenError> {
-    let mut files = Vec::new();
+    let (mut files, mut lengths) = (Vec::new(), Vec::new());
     for (file, segment) in segments.iter().enumerate() {
         let head = segment.file.read_at(0, BLOCK_BYTES).await;
         let head = head.map_err(io_error("read", &segment.name))?;
         let header = SegmentHeader::decode(&head);
         files.push(SegmentFile { file, header });
+        lengths.push(segment.file.len().await.map_err(io_error("read", &segment.name))? as usize);
     }
     let corrupt = |error: RecoveryError| {
         let file = file_of(&error).and_then(|file| segments.get(file));
@@ -182,17 +183,15 @@ async fn recover<D: Disk>(
     let mut recovery = Recovery::plan(config.identity.journal, &files).map_err(corrupt)?;
     let mut logs: BTreeMap<u32, ShardLog> = BTreeMap::new();
     let mut unreadable = None;
-    let files: Vec<usize> = recovery.files().collect();
-    let read = files.into_iter().map(async |file| {
-        let segment = &segments[file];
-        let bytes = async { segment.file.read_at(0, segment.file.len().await? as usize).await };
-        let bytes = bytes.await.map_err(io_error("read", &segment.name))?;
-        Ok::<_, OpenError>((file, bytes))
+    let order: Vec<usize> = recovery.files().collect();
+    let reads = order.iter().map(|&file| {
+        let read = segments[file].file.read_at(0, lengths[file]);
+        read.map(move |bytes| (file, bytes))
     });
     // While one is taken in, the next comes.
-    let mut read = stream::iter(read).buffered(2);
-    while let Some(read) = read.next().await {
-        let (file, bytes) = read?;
+    let mut reads = stream::iter(reads).buffered(2);
+    while let Some((file, bytes)) = reads.next().await {
+        let bytes = bytes.map_err(io_error("read", &segments[file].name))?;
         let fed = recovery.feed(&bytes, |placement, record| {
             if let Err(log_id) = replay(&mut logs, config.awaited_bytes, placement, record) {
                 unreadable.get_or_insert((file, log_id));

@@ -1,6 +1,7 @@
 //! Reading a snapshot back into a state.
 
 use std::io;
+use std::ops::Deref;
 
 use futures_util::{Stream, StreamExt as _, stream};
 use generation_engine::machine::{Head, Machine};
@@ -39,7 +40,7 @@ pub(crate) async fn load<D: Disk>(
     let hurries = || eager || hurries();
     let mut pace = Pace::new(&hurries);
     let file = snapshot.open().await?;
-    let mut chunks = chunks(&file);
+    let mut chunks = chunks(&file, file.len().await?, if eager { EAGER } else { SPARING });
     let mut decoder = Decoder::new();
     let mut parts = None;
     while decoder.summary().is_none() {
@@ -138,17 +139,30 @@ fn decode_entry(bytes: &[u8]) -> Option<(SnapshotEntry<'_>, &[u8])> {
     Some((entry, rest))
 }
 
-/// Bytes read at once.
-const PIECE_BYTES: usize = 256 << 10;
+/// How much is under way, so that the disk works while a chunk is taken in.
+#[derive(Clone, Copy)]
+struct ReadAhead {
+    pieces: usize,
+    piece_bytes: usize,
+}
 
-/// Pieces under way, so that the disk works while a chunk is taken in.
-const PIECES: usize = 4;
+/// While the journal's writes queue behind these reads.
+const SPARING: ReadAhead = ReadAhead {
+    pieces: 4,
+    piece_bytes: 256 << 10,
+};
+
+/// While nobody is served.
+const EAGER: ReadAhead = ReadAhead {
+    pieces: 8,
+    piece_bytes: 1 << 20,
+};
 
 /// The chunks of a file from its beginning.
-struct Chunks<S> {
+struct Chunks<S, B> {
     pieces: S,
     /// The piece that is being given out, and how much of it was.
-    piece: Vec<u8>,
+    piece: Option<B>,
     taken: usize,
     /// A chunk that lies in several pieces.
     joined: Vec<u8>,
@@ -156,36 +170,45 @@ struct Chunks<S> {
     offset: u64,
 }
 
-/// Reads a file ahead of whoever takes its chunks.
-fn chunks(file: &impl File) -> Chunks<impl Stream<Item = io::Result<Vec<u8>>> + Unpin> {
-    let pieces = (0..).map(|number| file.read_at(number * PIECE_BYTES as u64, PIECE_BYTES));
+/// Reads a file of `len` bytes ahead of whoever takes its chunks.
+fn chunks<F: File>(
+    file: &F,
+    len: u64,
+    ahead: ReadAhead,
+) -> Chunks<impl Stream<Item = io::Result<F::Bytes>> + Unpin, F::Bytes> {
+    let read = move |offset| file.read_at(offset, ahead.piece_bytes.min((len - offset) as usize));
+    let pieces = (0..len).step_by(ahead.piece_bytes).map(read);
     Chunks {
-        pieces: stream::iter(pieces).buffered(PIECES),
-        piece: Vec::new(),
+        pieces: stream::iter(pieces).buffered(ahead.pieces),
+        piece: None,
         taken: 0,
         joined: Vec::new(),
         offset: 0,
     }
 }
 
-impl<S: Stream<Item = io::Result<Vec<u8>>> + Unpin> Chunks<S> {
+impl<S: Stream<Item = io::Result<B>> + Unpin, B: Deref<Target = [u8]>> Chunks<S, B> {
+    fn piece(&self) -> &[u8] {
+        self.piece.as_deref().unwrap_or_default()
+    }
+
     /// The next chunk, whole, unless the file ends before it does. `None`: there is none.
     async fn next(&mut self) -> io::Result<Option<&[u8]>> {
-        if self.taken == self.piece.len() && !self.advance().await? {
+        if self.taken == self.piece().len() && !self.advance().await? {
             return Ok(None);
         }
         // Chunks and pieces are made of whole blocks: the header of one is in one piece.
-        let len = chunk_len(&self.piece[self.taken..]);
+        let len = chunk_len(&self.piece()[self.taken..]);
         let len = len.map_err(|fault| damaged(&format!("{fault} at offset {}", self.offset)))?;
         self.offset += len as u64;
         let end = self.taken + len;
-        if end <= self.piece.len() {
+        if end <= self.piece().len() {
             let begin = std::mem::replace(&mut self.taken, end);
-            return Ok(Some(&self.piece[begin..end]));
+            return Ok(Some(&self.piece()[begin..end]));
         }
         self.joined.clear();
         loop {
-            let rest = &self.piece[self.taken..];
+            let rest = &self.piece.as_deref().unwrap_or_default()[self.taken..];
             let part = &rest[..rest.len().min(len - self.joined.len())];
             self.joined.extend_from_slice(part);
             self.taken += part.len();
@@ -197,8 +220,8 @@ impl<S: Stream<Item = io::Result<Vec<u8>>> + Unpin> Chunks<S> {
 
     /// Waits for the next piece. `false`: the file ends here.
     async fn advance(&mut self) -> io::Result<bool> {
-        self.piece = self.pieces.next().await.transpose()?.unwrap_or_default();
+        self.piece = self.pieces.next().await.transpose()?;
         self.taken = 0;
-        Ok(!self.piece.is_empty())
+        Ok(!self.piece().is_empty())
     }
 }
