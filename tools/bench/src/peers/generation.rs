@@ -8,6 +8,8 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open};
 use serde::Deserialize;
 
 use super::{
@@ -145,22 +147,35 @@ impl Server {
         })
     }
 
+    /// Does something while the nodes stand still.
+    pub fn paused<T>(&self, meanwhile: impl FnOnce() -> T) -> T {
+        self.signal_nodes(Signal::STOP);
+        let result = meanwhile();
+        self.signal_nodes(Signal::CONT);
+        result
+    }
+
+    fn signal_nodes(&self, what: Signal) {
+        self.nodes.iter().for_each(|node| signal(node.pid, what));
+    }
+
     /// Kills every process of a Generation and starts it again with the files it has left; how long that took until it served.
     pub fn restart(&mut self) -> Result<Duration, PeerError> {
         let Control::Generation { launch, .. } = &self.control else {
             return Err(self.unable("is not restarted here: leave it out of --peers"));
         };
-        let pids: Vec<u32> = self.nodes.iter().map(|node| node.pid).collect();
-        for pid in &pids {
-            signal(*pid, rustix::process::Signal::KILL);
-        }
+        let open = |node: &Node| pidfd_open(Pid::from_raw(node.pid.cast_signed())?, PidfdFlags::empty()).ok();
+        let dying: Vec<_> = self.nodes.iter().filter_map(open).collect();
+        self.signal_nodes(Signal::KILL);
         for child in &mut self.processes {
             // It may have ended with its nodes.
             let _ = child.kill();
             let _ = child.wait();
         }
-        while pids.iter().any(|pid| Path::new(&format!("/proc/{pid}")).exists()) {
-            std::thread::sleep(Duration::from_millis(1));
+        // Until they have ended, as a supervisor does. Orphans may be reaped seconds later.
+        for node in &dying {
+            let ended = rustix::io::retry_on_intr(|| poll(&mut [PollFd::new(node, PollFlags::IN)], None));
+            ended.map_err(|error| self.unable(&format!("cannot be waited for: {error}")))?;
         }
         let begin = Instant::now();
         let (child, ready) = launch.start(self.directory.path())?;

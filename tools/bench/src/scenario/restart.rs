@@ -93,9 +93,11 @@ fn read_all(server: &Server) -> Result<(u64, Duration), BenchError> {
     loop {
         let files = server.files_to_recover()?;
         let begin = Instant::now();
-        let read = files.iter().try_for_each(|(path, len_bytes)| {
-            let read = read(path, *len_bytes);
-            read.map_err(|error| (path, error))
+        // A snapshot under way would slow the reading, and flatter the restart.
+        let read = server.paused(|| {
+            files
+                .iter()
+                .try_for_each(|(path, len_bytes)| read(path, *len_bytes).map_err(|error| (path, error)))
         });
         match read {
             Ok(()) => return Ok((files.iter().map(|(_, len_bytes)| len_bytes).sum(), begin.elapsed())),
