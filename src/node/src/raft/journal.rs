@@ -492,9 +492,10 @@ impl<D: Disk> Journal<D> {
         state.wake();
     }
 
-    /// Files that are ready or can be made.
+    /// Files that are ready, are being made or can be.
     fn spare_files(&self, state: &State<D>) -> usize {
-        let more = self.0.config.segments.saturating_sub(state.files());
+        let made = state.segments.len() + state.free.len();
+        let more = self.0.config.segments.saturating_sub(made);
         state.free.len() + if state.full { 0 } else { more }
     }
 

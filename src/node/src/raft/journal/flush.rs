@@ -1,7 +1,7 @@
 //! The flusher: what was queued becomes frames, frames become durable, and then those who wait are told.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::future::{Future as _, poll_fn};
+use std::future::{Future, poll_fn};
 use std::io;
 use std::rc::Rc;
 use std::task::Poll;
@@ -55,20 +55,25 @@ pub(super) async fn run<D: Disk>(journal: Journal<D>) {
         match next(&journal) {
             Next::Write(write) => {
                 journal.0.state.borrow_mut().in_flight += 1;
-                let task = finish(journal.clone(), write);
-                let ambient = Rc::clone(&journal.0.ambient);
-                journal.0.ambient.spawn(Box::pin(within(ambient, task)));
+                spawn(&journal, finish(journal.clone(), write));
             }
             Next::Grow(name) => {
-                let (growing, ambient) = (journal.clone(), Rc::clone(&journal.0.ambient));
-                // If it fails the journal is `full`, and tries again.
-                let task = async move { drop(allocate(&growing, name).await) };
-                journal.0.ambient.spawn(Box::pin(within(ambient, task)));
+                let growing = journal.clone();
+                spawn(&journal, async move {
+                    if let Err(error) = allocate(&growing, name).await {
+                        tracing::warn!(%error, "the journal cannot make another segment file, and tries again");
+                    }
+                });
             }
             Next::Wait(limit) => wait(&journal, limit).await,
             Next::Stop => return,
         }
     }
+}
+
+fn spawn<D: Disk>(journal: &Journal<D>, task: impl Future<Output = ()> + 'static) {
+    let ambient = &journal.0.ambient;
+    ambient.spawn(Box::pin(within(Rc::clone(ambient), task)));
 }
 
 /// Decides what to do, and seals what is to be written.
@@ -485,7 +490,5 @@ fn cover<D: Disk>(journal: &Journal<D>, state: &mut State<D>) {
         Err(error) => return fail(state, &error.to_string()),
     };
     state.in_flight += 1;
-    let task = finish(journal.clone(), write);
-    let ambient = Rc::clone(&journal.0.ambient);
-    journal.0.ambient.spawn(Box::pin(within(ambient, task)));
+    spawn(journal, finish(journal.clone(), write));
 }

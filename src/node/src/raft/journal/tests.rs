@@ -109,7 +109,11 @@ fn the_open_segment_is_written_while_the_next_file_is_allocated() {
     let bench = Bench::new();
     let disk = MemoryDisk::on(&bench);
     bench.run(async {
-        let journal = Journal::open(bench.ambient(), disk.clone(), config()).await.unwrap();
+        let config = JournalConfig {
+            segments: 3,
+            ..config()
+        };
+        let journal = Journal::open(bench.ambient(), disk.clone(), config).await.unwrap();
         disk.allocate_in(105_000);
         let (mut store, done) = (journal.shard(0, 1), Rc::new(Cell::new(0)));
         let mut durable = Vec::new();
@@ -120,6 +124,7 @@ fn the_open_segment_is_written_while_the_next_file_is_allocated() {
         }
         // The fourth needs another segment, which is not begun before it is known how many are left.
         assert_eq!(durable, [1, 2, 3, 3]);
+        assert_eq!(journal.space(), Space::Ample, "the file that is being made counts");
         Runtime::sleep(std::time::Duration::from_millis(80)).await;
         assert_eq!(done.get(), 4);
         journal.stop();
