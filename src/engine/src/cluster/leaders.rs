@@ -61,10 +61,13 @@ pub(super) fn homes(cluster: &Cluster) -> Vec<Option<u64>> {
     homes_in(cluster).into_leaders()
 }
 
-/// The homes after busy nodes among `free` were relieved, each of which takes part in one exchange at most.
-pub(super) fn eased(cluster: &Cluster, mut free: BTreeSet<u64>) -> Vec<Option<u64>> {
+/// The homes after busy nodes among `free` were relieved, each of which takes part in one exchange at most. `measured` tells the
+/// operations a second that a shard at home on one of them serves now.
+pub(super) fn eased(cluster: &Cluster, mut free: BTreeSet<u64>, measured: impl Fn(u16) -> u64) -> Vec<Option<u64>> {
     let mut homes = homes_in(cluster);
-    while let Some(relief) = homes.relief(&free, &|_| true) {
+    let shards = cluster.config().map_or(0, |config| config.shards);
+    let measured: Vec<u64> = (0..shards).map(measured).collect();
+    while let Some(relief) = homes.relief(&free, &|_| true, &measured) {
         homes.relieve(relief);
         free.retain(|node| ![relief.from, relief.to].contains(node));
     }

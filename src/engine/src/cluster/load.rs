@@ -1,6 +1,6 @@
 //! How busy a shard is, as records say it: a level on a scale of ratios, changed reluctantly.
 //!
-//! Who leads what follows from levels alone, so nothing moves while they stay. Level 0 is idle; from there eight levels make a doubling, so a
+//! Leaders move only where that pays by levels, so none goes to and fro while they stay. Level 0 is idle; from there eight levels make a doubling, so a
 //! level is within a tenth of what was measured when it was taken.
 //!
 //! # What holds

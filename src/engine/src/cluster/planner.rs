@@ -459,5 +459,6 @@ fn next_homes(rules: &Rules<'_>) -> Vec<Option<u64>> {
             free.retain(|node| ![leader, shard.home].contains(&Some(*node)));
         }
     }
-    eased(cluster, free)
+    let measured = |shard| seen.report(seen.shards.get(&shard))?.1.load;
+    eased(cluster, free, |shard| measured(shard).unwrap_or(0))
 }

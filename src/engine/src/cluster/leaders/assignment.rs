@@ -23,11 +23,17 @@ pub(super) struct Relief {
     pub(super) in_return: Option<u16>,
 }
 
+/// Operations a second of each shard, and of all that each node leads.
+struct Loads<'a> {
+    shards: &'a [u64],
+    nodes: BTreeMap<u64, u64>,
+}
+
 /// See the module's documentation.
 pub(super) struct Assignment {
     /// The nodes that may lead each shard.
     options: Vec<Vec<u64>>,
-    /// Operations a second of each shard.
+    /// Operations a second of each shard, by its level.
     loads: Vec<u64>,
     leader: Vec<Option<u64>>,
     led: BTreeMap<u64, BTreeSet<u16>>,
@@ -124,7 +130,7 @@ impl Assignment {
         let nodes: BTreeSet<u64> = self.shares.keys().copied().collect();
         // It ends by itself (see `relief`); the bound keeps it short.
         for _ in 0..self.options.len() {
-            let Some(relief) = self.relief(&nodes, &may_move) else {
+            let Some(relief) = self.relief(&nodes, &may_move, &self.loads) else {
                 break;
             };
             self.relieve(relief);
@@ -149,18 +155,21 @@ impl Assignment {
     ///
     /// The busier of the two is less busy afterwards and the other no busier than that, so with loads as they are no series of reliefs comes
     /// back to where it began.
-    pub(super) fn relief(&self, nodes: &BTreeSet<u64>, may_move: &impl Fn(u16) -> bool) -> Option<Relief> {
-        let load = |node: &u64| -> u64 {
-            let led = self.led[node].iter();
-            led.map(|shard| self.loads[usize::from(*shard)]).sum()
-        };
-        let loads: BTreeMap<u64, u64> = self.led.keys().map(|node| (*node, load(node))).collect();
+    ///
+    /// It must pay by `measured` too, operations a second of each shard: levels may be apart by half where loads are the same.
+    pub(super) fn relief(
+        &self,
+        nodes: &BTreeSet<u64>,
+        may_move: &impl Fn(u16) -> bool,
+        measured: &[u64],
+    ) -> Option<Relief> {
+        let (loads, measured) = (self.weigh(&self.loads), self.weigh(measured));
         let all = Share {
             count: 0,
             weight: self.shares.values().map(|share| share.weight).sum::<u64>().max(1),
         };
-        let mean = Self::part(loads.values().sum(), all);
-        let part = |node: &u64| Self::part(loads[node], self.shares[node]);
+        let mean = Self::part(loads.nodes.values().sum(), all);
+        let part = |node: &u64| Self::part(loads.nodes[node], self.shares[node]);
         let mut busy: Vec<u64> = nodes
             .iter()
             .copied()
@@ -168,25 +177,33 @@ impl Assignment {
             .collect();
         busy.retain(|node| part(node) > mean + mean / EXCESS);
         busy.sort_by_key(|node| (std::cmp::Reverse(part(node)), *node));
+        let gain = Self::part(LEAST_GAIN, Share { count: 0, weight: 1 }).max(mean / GAIN);
         busy.into_iter().find_map(|from| {
-            let gain = Self::part(LEAST_GAIN, Share { count: 0, weight: 1 }).max(mean / GAIN);
-            let most = part(&from).saturating_sub(gain);
-            let mut best: Option<(u128, Relief)> = None;
-            for relief in self.reliefs(from, nodes, may_move) {
-                let load_of = |shard: u16| self.loads[usize::from(shard)];
-                let (gives, takes) = (load_of(relief.shard), relief.in_return.map_or(0, load_of));
-                if gives <= takes {
-                    continue;
-                }
-                let left = Self::part(loads[&from] - gives + takes, self.shares[&from]);
-                let there = Self::part(loads[&relief.to] - takes + gives, self.shares[&relief.to]);
-                let after = left.max(there);
-                if after <= most && best.is_none_or(|(least, _)| after < least) {
-                    best = Some((after, relief));
-                }
-            }
-            best.map(|(_, relief)| relief)
+            let paying = self.reliefs(from, nodes, may_move).into_iter().filter_map(|relief| {
+                let after = self.after(relief, &loads, gain)?;
+                self.after(relief, &measured, gain).map(|_| (after, relief))
+            });
+            paying.min_by_key(|(after, _)| *after).map(|(_, relief)| relief)
         })
+    }
+
+    fn weigh<'a>(&self, shards: &'a [u64]) -> Loads<'a> {
+        let load = |led: &BTreeSet<u16>| {
+            let each = led.iter().map(|shard| shards[usize::from(*shard)]);
+            each.fold(0, u64::saturating_add)
+        };
+        let nodes = self.led.iter().map(|(node, led)| (*node, load(led))).collect();
+        Loads { shards, nodes }
+    }
+
+    /// The [part](Self::part) of the busier of its two nodes after a relief, if that is less by `gain` than the relieved one's is now.
+    fn after(&self, relief: Relief, loads: &Loads<'_>, gain: u128) -> Option<u128> {
+        let Relief { from, to, .. } = relief;
+        let load_of = |shard: u16| loads.shards[usize::from(shard)];
+        let moved = load_of(relief.shard).checked_sub(relief.in_return.map_or(0, load_of))?;
+        let left = Self::part(loads.nodes[&from] - moved, self.shares[&from]);
+        let there = Self::part(loads.nodes[&to].saturating_add(moved), self.shares[&to]);
+        Some(left.max(there)).filter(|after| after + gain <= Self::part(loads.nodes[&from], self.shares[&from]))
     }
 
     /// All ways for one of `nodes` to take a shard from `from` that leave it as fair as it is.

@@ -4,6 +4,7 @@ use proptest::collection::{btree_set, vec};
 use proptest::prelude::*;
 
 use super::*;
+use crate::cluster::load::rate_of;
 use crate::cluster::placement::place;
 use crate::cluster::placement::tests::node;
 use crate::cluster::records::{Config, Node, Record, Shard, key_of};
@@ -188,7 +189,8 @@ proptest! {
         prop_assert_eq!(sum(&before), sum(&after));
         let all = || 1..=count;
         let spread_of = |leaders: &[Option<u64>]| spread(&led(leaders, all()));
-        prop_assert_eq!(spread_of(&homes(&loaded)), spread_of(&eased(&loaded, all().collect())));
+        let measured = |number| rate_of(loaded.shard(number).unwrap().load);
+        prop_assert_eq!(spread_of(&homes(&loaded)), spread_of(&eased(&loaded, all().collect(), measured)));
         for (number, leader) in (0..).zip(&after) {
             let targets = &loaded.shard(number).unwrap().targets;
             prop_assert_eq!(leader.is_some(), targets.iter().any(|target| fit.contains(target)));

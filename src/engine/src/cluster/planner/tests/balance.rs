@@ -86,6 +86,20 @@ proptest! {
         settle(&mut world);
     }
 
+    /// Leaders that take their measures at different moments of a rising load leave levels that differ where loads do not.
+    #[test]
+    fn even_load_moves_nothing_whatever_levels_it_has_left(first in vec(14_000_u64..=20_000, 16)) {
+        let mut world = World::of(3, &[""], 16, 3);
+        settle(&mut world);
+        let before = homes(&world);
+        world.loads = (0..).zip(first).collect();
+        world.reconcile();
+        prop_assert!(world.cluster.shards().all(|shard| shard.load > 0));
+        world.loads = (0..16).map(|shard| (shard, 20_000)).collect();
+        settle(&mut world);
+        prop_assert_eq!(homes(&world), before);
+    }
+
     /// No ping-pong: leaders move after a level has changed, each level changes once, and no assignment comes back.
     #[test]
     fn loads_that_wander_by_a_fifth_move_nothing_to_and_fro(
