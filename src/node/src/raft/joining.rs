@@ -590,8 +590,11 @@ impl<D: Disk, T: Transport> Admission<D, T> {
         });
         let mut voters: BTreeSet<ReplicaId> = elsewhere.copied().collect();
         voters.insert(id);
-        // Whoever it comes in the place of goes in the same change, but for this leader.
-        if let Some(rest) = self.shards.trimmed(self.shard, &members, &voters) {
+        // Whoever it comes in the place of goes in the same change, but for this leader. The records may be old: making the group
+        // smaller is left to `trim`, which asks whether they are.
+        if let Some(rest) = self.shards.trimmed(self.shard, &members, &voters)
+            && rest.len() >= members.voters.len()
+        {
             voters = rest;
             voters.insert(replica.config().id);
         }

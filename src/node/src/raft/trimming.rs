@@ -3,8 +3,8 @@
 //!
 //! # What holds
 //! - **One change of a group at a time** begins on this node, and only where none is under way.
-//! - A vote is taken only when every node that is to have a replica has one with a vote, by records of which a keeper knows no newer: what a node
-//!   has kept may be of the time when the shard had one replica.
+//! - A vote is taken only when every node that is to have a replica has one with a vote. A group gets fewer voters only by records of which a
+//!   keeper knows no newer: what a node has kept may be of the time when the shard had one replica.
 //! - **Votes are left only to those who carry the group.** Right before voters change, whether one comes or one goes, a majority of the new ones
 //!   must take an entry of this leader's. A node that died a moment ago is not missed yet, and a group that is left to it stands still until
 //!   it is back.
