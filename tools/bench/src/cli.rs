@@ -322,6 +322,7 @@ impl LoadArgs {
             },
             max_in_flight: self.max_in_flight,
             operations: None,
+            repeat_for: Duration::ZERO,
         }
     }
 }

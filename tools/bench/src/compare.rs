@@ -495,6 +495,8 @@ fn every_key(
         warmup: Duration::ZERO,
         duration: Duration::from_hours(1),
         operations: Some(spec.keys),
+        // Longer than a failover, or than the snapshots that a full journal waits for.
+        repeat_for: Duration::from_secs(30),
         ..RunSettings::default()
     };
     let result = run(connector, &spec, &settings, RunContext::plain(stop, progress))?;

@@ -1,12 +1,14 @@
 //! The harness against servers that misbehave: it must show what it saw, and keep what it measured.
 
+use std::collections::HashMap;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use generation_bench::BenchError;
+use generation_bench::compare::{count_keys, load_keys};
 use generation_bench::engine::{Mode, RunContext, RunSettings, run};
 use generation_bench::peers::Certificates;
 use generation_bench::report::{FORMAT, Report};
@@ -623,6 +625,86 @@ impl Target for Echo {
         completions.append(&mut self.pending);
         Ok(())
     }
+}
+
+/// Is busy when a key is first written, has no leader the second time, and stores it the third.
+#[derive(Clone, Default)]
+struct Reluctant {
+    writes: Arc<Mutex<HashMap<Vec<u8>, u32>>>,
+    pending: Vec<Completion>,
+}
+
+impl Connector for Reluctant {
+    fn name(&self) -> String {
+        "reluctant".to_owned()
+    }
+
+    fn connect(&self, _: usize) -> Result<Box<dyn Target>, TargetError> {
+        Ok(Box::new(self.clone()))
+    }
+}
+
+impl Target for Reluctant {
+    fn connections(&self) -> usize {
+        1
+    }
+
+    fn submit(&mut self, connection: usize, token: Token, request: &Request<'_>) -> Result<(), TargetError> {
+        let mut writes = self.writes.lock().unwrap();
+        let outcome = match *request {
+            Request::Put { key, .. } => match writes.entry(key.to_vec()).and_modify(|times| *times += 1).or_insert(1) {
+                1 => Outcome::Failed(Failure::Busy),
+                2 => Outcome::Failed(Failure::Unavailable),
+                _ => Outcome::Stored,
+            },
+            Request::Get { key, .. } if writes.get(key) == Some(&3) => Outcome::Hit { version: 0 },
+            _ => Outcome::Miss,
+        };
+        self.pending.push(Completion {
+            token,
+            connection,
+            outcome,
+        });
+        Ok(())
+    }
+
+    fn flush(&mut self) -> Result<(), TargetError> {
+        Ok(())
+    }
+
+    fn poll(&mut self, _: Duration, completions: &mut Vec<Completion>) -> Result<(), TargetError> {
+        completions.append(&mut self.pending);
+        Ok(())
+    }
+}
+
+#[test]
+fn loading_repeats_what_was_refused() {
+    let (target, stop) = (Reluctant::default(), AtomicBool::new(false));
+    let spec = WorkloadSpec {
+        keys: 300,
+        ..WorkloadSpec::default()
+    };
+    load_keys(&target, &spec, &[], &stop, &mut |_| {}).unwrap();
+    assert_eq!(count_keys(&target, &spec, &[], &stop, &mut |_| {}).unwrap(), 300);
+}
+
+#[test]
+fn a_target_that_always_refuses_is_waited_for_once() {
+    let settings = RunSettings {
+        operations: Some(10_000),
+        repeat_for: Duration::from_millis(100),
+        ..settings(
+            Mode::Closed {
+                depth: 1,
+                window: false,
+            },
+            Duration::from_mins(1),
+        )
+    };
+    let result = measure(&Echoes::new(vec![Outcome::Failed(Failure::Busy)]), &settings).unwrap();
+    assert_eq!(result.failures["busy"], 10_000);
+    assert!(result.measured_s >= 0.1, "{}", result.measured_s);
 }
 
 #[test]

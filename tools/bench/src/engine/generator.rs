@@ -2,7 +2,7 @@
 //!
 //! Invariants: in an open loop the latency of an operation starts at its intended send time, whatever
 //! held the send back; an operation in flight has exactly one entry in the slab; nothing here blocks but
-//! [`Target::poll`].
+//! [`Target::poll`], and the pause before refused operations are repeated.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,6 +18,9 @@ use crate::schedule::{Lateness, Schedule};
 use crate::system::{CpuSample, Probe};
 use crate::target::{Completion, Failure, Outcome, Request, Target, TargetError, Token};
 use crate::workload::{Class, KeyBuffer, Operation, Trace, ValuePool, Workload, WorkloadSpec};
+
+/// What a target that has refused operations is left alone for before they are repeated.
+const REPEAT_PAUSE: Duration = Duration::from_millis(2);
 
 /// An operation that was sent and not yet answered.
 #[derive(Clone, Copy, Debug)]
@@ -77,6 +80,8 @@ pub(super) struct Generator<'a> {
     /// When the end was noticed: completions are counted until then.
     observed_end_ns: u64,
     unfinished: u64,
+    /// See [`RunSettings::repeat_for`]; zero once an operation was given up, so that a target that stays away is waited for once.
+    repeat_ns: u64,
     next_interval: u64,
     in_window: u64,
     /// When the loop last came round, and the time of the rounds that did nothing.
@@ -150,6 +155,7 @@ impl<'a> Generator<'a> {
             measured_ns: (0, 0),
             observed_end_ns: 0,
             unfinished: 0,
+            repeat_ns: duration_ns(settings.repeat_for),
             next_interval: 0,
             in_window: 0,
             round_ns: 0,
@@ -468,8 +474,14 @@ impl<'a> Generator<'a> {
         }
         let now_ns = self.clock.now_ns();
         let mut completions = std::mem::take(&mut self.completions);
+        let mut repeats = false;
         for completion in completions.drain(..) {
             self.outstanding[completion.connection] -= 1;
+            if let Some(refused) = self.take_refused(&completion, now_ns) {
+                self.send(completion.connection, refused.operation, refused.intended_ns, now_ns)?;
+                repeats = true;
+                continue;
+            }
             if let Some((operation, version)) = self.account(&completion, now_ns) {
                 self.follow_up(completion.connection, operation, version, now_ns)?;
                 continue;
@@ -480,7 +492,25 @@ impl<'a> Generator<'a> {
             }
         }
         self.completions = completions;
+        if repeats {
+            // They leave with the next flush.
+            std::thread::sleep(REPEAT_PAUSE);
+        }
         Ok(true)
+    }
+
+    /// Takes an operation out of flight that was refused and is to be repeated.
+    #[inline]
+    fn take_refused(&mut self, completion: &Completion, now_ns: u64) -> Option<InFlight> {
+        let Outcome::Failed(Failure::Busy | Failure::Unavailable) = completion.outcome else {
+            return None;
+        };
+        let token = completion.token as usize;
+        if now_ns.saturating_sub(self.in_flight.get(token)?.intended_ns) >= self.repeat_ns {
+            self.repeat_ns = 0;
+            return None;
+        }
+        self.in_flight.try_remove(token)
     }
 
     /// Keeps one operation, where the run does.

@@ -89,6 +89,10 @@ pub struct RunSettings {
     pub max_in_flight: usize,
     /// Ends a closed loop after so many operations instead of at its time.
     pub operations: Option<u64>,
+    /// For how long an operation is sent again while the target is busy or has no leader for it. The generator pauses before it repeats,
+    /// so this is for work that must get done, such as loading; zero where anything is measured.
+    #[serde(default)]
+    pub repeat_for: Duration,
 }
 
 impl Default for RunSettings {
@@ -110,6 +114,7 @@ impl Default for RunSettings {
             lateness: LatenessLimit::default(),
             max_in_flight: 65_536,
             operations: None,
+            repeat_for: Duration::ZERO,
         }
     }
 }
