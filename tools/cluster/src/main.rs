@@ -55,8 +55,6 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const PATIENCE: Duration = Duration::from_mins(2);
 /// How long even leaders are waited for.
 const EVEN: Duration = Duration::from_secs(20);
-/// How long the idle cluster is watched.
-const IDLE: Duration = Duration::from_secs(2);
 
 /// Starts a cluster on this machine, loads it, does things to it, and reports what service it gave meanwhile.
 #[derive(Debug, Parser)]
@@ -272,7 +270,7 @@ fn measure(script: Script, directory: &Path, program: &Path, stop: &AtomicBool) 
     let startup = start(subject, &plan.founder)?;
     observe::wait_until_even(&client, EVEN)?;
     let leaders_before = observe::leaders(&client)?;
-    let idle_cpu = idle_cpu(&nodes);
+    let idle_cpu = idle_cpu(&nodes, script.idle, stop);
     if script.load.fill {
         fill::write(&client, &workload(&script)?, stop)?;
     }
@@ -311,14 +309,19 @@ fn measure(script: Script, directory: &Path, program: &Path, stop: &AtomicBool) 
     }))
 }
 
-/// Each node's CPU while nobody asks for anything.
-fn idle_cpu(nodes: &Nodes) -> BTreeMap<u64, f64> {
+/// Each node's CPU while nobody asks for anything, over the second half of `idle`: the first is for shards to quiesce.
+fn idle_cpu(nodes: &Nodes, idle: Duration, stop: &AtomicBool) -> BTreeMap<u64, f64> {
+    let quiet = Quiet {
+        began: Instant::now(),
+        stop,
+    };
+    quiet.wait_until(idle / 2);
     let used = || -> BTreeMap<u64, u64> {
         let used = |(id, pid)| Some((id, ProcessProbe { pids: vec![pid] }.sample()?.cpu_ns));
         nodes.running().into_iter().filter_map(used).collect()
     };
     let (before, began) = (used(), Instant::now());
-    std::thread::sleep(IDLE);
+    quiet.wait_until(idle);
     let (after, lasted) = (used(), began.elapsed());
     let share = |(id, ns): (u64, u64)| {
         let since = ns.saturating_sub(*before.get(&id)?);

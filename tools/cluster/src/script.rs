@@ -52,6 +52,9 @@ pub(crate) struct Script {
     /// How long the load goes on, and longer if events take longer.
     #[serde(with = "time")]
     pub(crate) duration: Duration,
+    /// How long the cluster is left alone before that.
+    #[serde(with = "time")]
+    pub(crate) idle: Duration,
     /// The nodes.
     pub(crate) cluster: Cluster,
     /// The load.
@@ -261,6 +264,7 @@ impl Default for Script {
     fn default() -> Self {
         Self {
             duration: Duration::from_secs(30),
+            idle: Duration::from_secs(2),
             cluster: Cluster::default(),
             load: Load::default(),
             probe: Probe::default(),
@@ -422,8 +426,10 @@ impl Script {
                 "must be at least the interval and at most \"10s\"".into(),
             );
         }
-        if !(Duration::from_secs(1)..=Duration::from_hours(24)).contains(&self.duration) {
-            return wrong("duration", "must be \"1s\" to \"24h\"".into());
+        for (key, time) in [("duration", self.duration), ("idle", self.idle)] {
+            if !(Duration::from_secs(1)..=Duration::from_hours(24)).contains(&time) {
+                return wrong(key, "must be \"1s\" to \"24h\"".into());
+            }
         }
         let (all, zones) = (self.all_nodes(), self.cluster.zones);
         for (number, Event { at, action }) in (1..).zip(&self.events) {
@@ -507,6 +513,12 @@ mod tests {
     }
 
     #[test]
+    fn the_scripts_of_the_replication_benchmark_are_right() {
+        parse(include_str!("../../../benches/replication/failover.toml")).unwrap();
+        parse(include_str!("../../../benches/replication/steady.toml")).unwrap();
+    }
+
+    #[test]
     fn the_printed_script_is_the_default_and_its_examples_are_right() {
         assert_eq!(parse(DEFAULT).unwrap(), Script::default());
         assert_eq!(parse("").unwrap(), Script::default());
@@ -551,6 +563,7 @@ mod tests {
             ("durations = \"5s\"".to_owned(), "line 1: unknown field `durations`"),
             ("\nduration = \"soon\"".to_owned(), "line 2: `soon` is no duration"),
             ("duration = \"1ms\"".to_owned(), "duration: must be"),
+            ("idle = \"0s\"".to_owned(), "idle: must be"),
             ("[cluster]\nnodes = 0".to_owned(), "cluster.nodes: must be 1 to 64"),
             ("[cluster]\npolicy = \"a\\\"b\"".to_owned(), "cluster.policy"),
             (
