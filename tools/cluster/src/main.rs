@@ -269,8 +269,9 @@ fn measure(script: Script, directory: &Path, program: &Path, stop: &AtomicBool) 
     };
     let startup = start(subject, &plan.founder)?;
     observe::wait_until_even(&client, EVEN)?;
-    let leaders_before = observe::leaders(&client)?;
     let idle_cpu = idle_cpu(&nodes, script.idle, stop);
+    // No sooner: leaders can be even in number while some are still on their way home from the founding.
+    let leaders_before = observe::leaders(&client)?;
     if script.load.fill {
         fill::write(&client, &workload(&script)?, stop)?;
     }
