@@ -11,6 +11,7 @@ const TOP_LEVEL: &[&str] = &[
     "LICENSE-MIT",
     "README.md",
     "benches",
+    "docs",
     "proto",
     "src",
     "tests",
@@ -118,8 +119,8 @@ mod tests {
     fn a_planted_stranger_is_found() {
         assert_eq!(strangers(["src/a.rs", ".ci/run", "Cargo.lock", "tests/run"]), [""; 0]);
         assert_eq!(
-            strangers(["docs/a.md", "docs/b.md", "notes.txt"]),
-            ["docs", "notes.txt"]
+            strangers(["misc/a.md", "misc/b.md", "notes.txt"]),
+            ["misc", "notes.txt"]
         );
     }
 
