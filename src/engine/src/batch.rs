@@ -168,7 +168,7 @@ pub enum PushError {
     #[error("the log entry is full")]
     Full,
     /// The operation alone would pass the greatest length of an entry that was given to [`BatchWriter::within`].
-    #[error("the write may take {len} bytes of the log, and an entry of the log has at most {limit}")]
+    #[error("the write may need {len} bytes in the log, but a log entry is limited to {limit}")]
     EntryLength {
         /// What an entry with it alone may take, in bytes.
         len: usize,
@@ -176,19 +176,21 @@ pub enum PushError {
         limit: usize,
     },
     /// A key must have 1 to [`MAX_KEY_BYTES`] bytes.
-    #[error("a key of {len} bytes cannot be logged; 1 to {MAX_KEY_BYTES} can")]
+    #[error("a key of {len} bytes cannot be logged; keys must be 1 to {MAX_KEY_BYTES} bytes")]
     KeyLength {
         /// Its length in bytes.
         len: usize,
     },
     /// A value must have at most [`MAX_VALUE_BYTES`] bytes.
-    #[error("a value of {len} bytes cannot be logged; at most {MAX_VALUE_BYTES} can")]
+    #[error("a value of {len} bytes cannot be logged; the limit is {MAX_VALUE_BYTES}")]
     ValueLength {
         /// Its length in bytes.
         len: usize,
     },
     /// Sequence numbers start at 1, and at most [`SESSION_WINDOW`] writes of a session may be unacknowledged: answer `Busy`.
-    #[error("session numbering {seq} with {first_unacked} unacknowledged is out of its window of {SESSION_WINDOW}")]
+    #[error(
+        "sequence number {seq} (first unacknowledged: {first_unacked}) is outside the session window of {SESSION_WINDOW}"
+    )]
     SessionWindow {
         /// The write's number.
         seq: u64,

@@ -974,10 +974,10 @@ pub struct Restore {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RestoreError {
     /// Keys or values of a length no entry can have, or a version later than the snapshot.
-    #[error("the snapshot holds an entry that cannot be")]
+    #[error("the snapshot contains an invalid entry")]
     Entry,
     /// Entries, their sizes or their digest are not what the head says.
-    #[error("the snapshot's entries are not those its head describes")]
+    #[error("the snapshot's entries do not match its header")]
     Mismatch,
 }
 

@@ -54,7 +54,7 @@ impl SnapshotEntry<'_> {
 /// A snapshot is being taken already, or one that was given up has not been walked to its end:
 /// [`crate::Shard::snapshot_slice`] does that.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a snapshot of this shard is under way")]
+#[error("a snapshot of this shard is in progress")]
 pub struct SnapshotBusy;
 
 /// An entry as it was when the snapshot began.

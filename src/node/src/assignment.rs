@@ -38,8 +38,8 @@ pub(crate) const fn home(shard: u16, cores: CoreId) -> CoreId {
 /// Two cores have a replica of one shard, which none of their changes leaves behind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "cores {} and {} both have a replica of shard {shard}: one of their directories is an old copy; restore the newer, or discard one with \
-     `generation repair --discard` and any file of it", .cores[0], .cores[1]
+    "cores {} and {} both have a replica of shard {shard}: one of their directories is a stale copy; restore \
+     the newer one, or discard one by passing any of its files to `generation repair --discard`", .cores[0], .cores[1]
 )]
 pub struct Ambiguous {
     /// The shard.

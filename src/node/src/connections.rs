@@ -264,7 +264,7 @@ impl Connections {
         let verdict = if cx.driver.alpn(key).as_deref() == Some(ALPN_CLIENT) {
             (self.config.authorize)(&cx.driver.peer_certificates(key))
         } else {
-            Err("this application protocol is not served".to_owned())
+            Err("unsupported application protocol (ALPN)".to_owned())
         };
         let address = cx
             .driver
@@ -274,14 +274,16 @@ impl Connections {
             Ok(identity) => {
                 let most = self.config.quic_limits.connections;
                 if cx.driver.connections() > most - most / FOR_NODES {
-                    let reason = "this core of the node has as many connections of clients as it may have";
+                    let reason =
+                        "this core has reached its limit of client connections (`limits.connections_per_core`)";
                     cx.stats.connections_crowded += 1;
                     return cx.driver.close(cx.now, key, close_code::CROWDED, reason);
                 }
                 let count = self.per_address.entry(address).or_default();
                 if *count >= self.config.node_limits.connections_per_address {
-                    let reason =
-                        format!("{count} connections of {address}, as many as it may have to this core of the node");
+                    let reason = format!(
+                        "{count} connections from {address}, the limit for this core (`limits.connections_per_address`)"
+                    );
                     cx.stats.connections_crowded += 1;
                     tracing::info!(peer = identity.name, reason, "connection refused");
                     return cx.driver.close(cx.now, key, close_code::CROWDED, &reason);
@@ -401,7 +403,7 @@ impl Connections {
             .streams
             .unfinished()
             .saturating_sub(self.config.node_limits.unfinished_bytes);
-        let reason = "too many bytes of unfinished requests";
+        let reason = "too many bytes buffered for incomplete requests";
         self.close_heaviest(cx, excess, close_code::UNFINISHED, reason, |stream| {
             stream.decoder.buffered_len()
         });
@@ -414,7 +416,7 @@ impl Connections {
             self.unread_since = None;
         } else if cx.now >= *self.unread_since.get_or_insert(cx.now) + UNREAD_PATIENCE {
             self.unread_since = None;
-            let reason = "too many bytes of replies that are not taken";
+            let reason = "too many bytes of unread replies";
             self.close_heaviest(cx, excess, close_code::UNREAD, reason, |stream| stream.output.len());
         }
     }
@@ -530,7 +532,7 @@ impl Connections {
         match watch {
             Watch::Hello(key) => {
                 if self.connection(key).is_some() && !cx.streams.has_said_hello(key) {
-                    self.timed_out(cx, key, "no Hello in time");
+                    self.timed_out(cx, key, "timed out waiting for Hello");
                 }
             }
             Watch::Silent(reference) => {
@@ -553,7 +555,7 @@ impl Connections {
                         Watch::Partial(reference, received),
                     ));
                 } else {
-                    self.timed_out(cx, key, "a request begun was not finished in time");
+                    self.timed_out(cx, key, "timed out waiting for the rest of a request");
                 }
             }
         }

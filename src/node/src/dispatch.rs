@@ -102,7 +102,7 @@ impl Closing {
     pub(crate) fn unfinished(mut self) -> Self {
         if self.code == close_code::SHUTTING_DOWN {
             self.code = close_code::STOPPED;
-            "the node has stopped before all was answered".clone_into(&mut self.reason);
+            "the node stopped before all requests were answered".clone_into(&mut self.reason);
         }
         self
     }
@@ -970,7 +970,7 @@ impl<'t, D: Disk> Turn<'_, 't, D> {
                 self.streams,
                 origin,
                 Status::Internal,
-                "an operation in the wrong place",
+                "internal error: misrouted operation",
             ),
         }
     }
@@ -1058,13 +1058,14 @@ impl<'t, D: Disk> Turn<'_, 't, D> {
         }
         let (status, message) = if !self.streams.has_said_hello(connection) {
             self.dispatch.stats.requests_rejected += 1;
-            (Status::HelloRequired, "the first request on a connection is Hello")
+            (Status::HelloRequired, "the first request on a connection must be Hello")
         } else if self.moment.stopping {
             self.dispatch.stats.requests_shutting_down += 1;
             (Status::ShuttingDown, "the node is stopping")
         } else if request.operation.opcode().is_administrative() && !self.streams.is_admin(connection) {
             self.dispatch.stats.requests_rejected += 1;
-            let message = "it takes the certificate of an administrator, which `generation certs admin` makes";
+            let message =
+                "this operation requires an administrator certificate; create one with `generation certs admin`";
             (Status::PermissionDenied, message)
         } else {
             return true;
@@ -1135,7 +1136,7 @@ impl<'t, D: Disk> Turn<'_, 't, D> {
             return self.batch(shard).in_sessions.push((origin, operation));
         }
         self.dispatch.stats.requests_busy += 1;
-        let message = format!("{window} writes of the session are without a reply");
+        let message = format!("the session has {window} unacknowledged writes; wait for their replies");
         self.replies.refuse(self.streams, origin, Status::Busy, &message);
     }
 
@@ -1296,8 +1297,8 @@ impl<'t, D: Disk> Turn<'_, 't, D> {
             return self.forward(0, incoming, origin, deadline);
         }
         let Some(controller) = self.dispatch.controller.clone() else {
-            let message = "this node belongs to no cluster that can be changed: its nodes are a list in its configuration, or it is alone. Set \
-                           `cluster.id` without `cluster.nodes` for one that can";
+            let message = "this node is standalone or has a static node list, so its cluster cannot be changed; for dynamic \
+                 membership, set `cluster.id` without `cluster.nodes`";
             return self
                 .replies
                 .refuse(self.streams, origin, Status::InvalidArgument, message);
@@ -1318,8 +1319,8 @@ impl<'t, D: Disk> Turn<'_, 't, D> {
     /// Moves a shard of this core's to another.
     fn move_shard(&mut self, shard: u16, core: CoreId, origin: Origin) {
         let Some(common) = &self.dispatch.common else {
-            let message = "this node keeps nothing on a disk and its shards stay where they are: those move that are replicated, or whose \
-                           durability is sync";
+            let message = "this node stores nothing on disk, so its shards cannot be moved; moving a shard requires \
+                 replication or durability \"sync\"";
             return self
                 .replies
                 .refuse(self.streams, origin, Status::InvalidArgument, message);
@@ -1418,7 +1419,7 @@ impl<'t, D: Disk> Turn<'_, 't, D> {
         } else {
             self.dispatch.stats.requests_rejected += 1;
             let reason = format!(
-                "this node speaks version {MAJOR}.{MINOR} of the protocol, not {}.{}",
+                "this node supports protocol version {MAJOR}.{MINOR}, not {}.{}",
                 hello.major, hello.minor
             );
             let meta = self.replies.meta(Status::UnsupportedVersion);
@@ -1612,7 +1613,7 @@ impl<'t, D: Disk> Turn<'_, 't, D> {
             self.streams,
             origin,
             Status::DeadlineExceeded,
-            "the deadline passed before it was executed",
+            "the deadline passed before the request was executed",
         );
     }
 
@@ -1622,7 +1623,7 @@ impl<'t, D: Disk> Turn<'_, 't, D> {
             self.streams,
             origin,
             Status::Busy,
-            "too many requests wait for the core that owns the shard",
+            "too many requests are queued for the core that owns the shard",
         );
     }
 
@@ -1652,7 +1653,7 @@ impl<'t, D: Disk> Turn<'_, 't, D> {
     pub(crate) fn too_stale(&mut self, shard: u16, origin: Origin, age: Option<Duration>) {
         let mut meta = self.replies.meta(Status::TooStale);
         meta.shard = shard;
-        let message = "this node has not seen as late a state of the shard as was asked for";
+        let message = "this replica is staler than the read allows";
         let options = ReplyOptions {
             age_ms: age.map(|age| u32::try_from(age.as_millis()).unwrap_or(u32::MAX)),
             ..ReplyOptions::message(message)

@@ -303,8 +303,7 @@ impl<D: Disk> Turn<'_, '_, D> {
         let busy = match &mut self.dispatch.members[usize::from(shard)] {
             Member::Group(group) => group.take_snapshot(origin).err(),
             Member::Alone(_) | Member::Elsewhere => {
-                let message = "this node keeps nothing on a disk and has no snapshots: they are taken of shards that are replicated, \
-                               or whose durability is sync";
+                let message = "this node stores nothing on disk and has no snapshots; snapshots require replication or durability \"sync\"";
                 return self.say(shard, origin, Status::InvalidArgument, message);
             }
         };
@@ -400,7 +399,7 @@ impl<D: Disk> Turn<'_, '_, D> {
             // The protocol's limits are checked when a request is decoded and are not above those of a log entry.
             Answer::Refused(error) => self.say(shard, origin, Status::ValueTooLarge, &error.to_string()),
             Answer::InDoubt if is_write && !active(Mutant::DoubtRefused) => {
-                let message = "the write was proposed, and what became of it is not known";
+                let message = "the write was proposed, but its outcome is unknown";
                 self.say(shard, origin, Status::InDoubt, message);
             }
             // A read can be repeated, whether the expiry it waited for was committed or not.
@@ -423,15 +422,15 @@ impl<D: Disk> Turn<'_, '_, D> {
             Reply::SessionExpired => (Status::SessionExpired, "the session is unknown or has expired"),
             Reply::Acknowledged => (
                 Status::InvalidArgument,
-                "the session's client has said that it has seen the reply to this number",
+                "the client has already acknowledged the reply to this sequence number",
             ),
             Reply::Busy => {
                 self.dispatch.stats.requests_busy += 1;
-                let message = "the shard's table of sessions is full: close sessions, or wait until idle ones expire";
+                let message = "the shard's session table is full: close sessions, or wait until idle ones expire";
                 return self.replies.refuse(self.streams, origin, Status::Busy, message);
             }
             Reply::Configured | Reply::PolicyFixed | Reply::ReplicaId(_) => {
-                (Status::Internal, "an answer to another question")
+                (Status::Internal, "internal error: the reply does not match the request")
             }
         };
         self.say(shard, origin, status, message);
@@ -450,7 +449,7 @@ impl<D: Disk> Turn<'_, '_, D> {
                 let mut meta = self.replies.meta(Status::Moved);
                 meta.shard = shard;
                 let message = if moved.leader == 0 {
-                    "this node's replica of the shard has ended: another node leads it, or will soon"
+                    "this node's replica of the shard has stopped: another node is the leader, or will be soon"
                 } else {
                     "another node leads the shard"
                 };
@@ -472,10 +471,13 @@ impl<D: Disk> Turn<'_, '_, D> {
             }
             Refused::Busy => return self.busy(origin),
             Refused::TooStale => return self.too_stale(shard, origin, None),
-            Refused::NoQuorum => (Status::NoQuorum, "no majority of the shard's replicas answers"),
+            Refused::NoQuorum => (
+                Status::NoQuorum,
+                "the shard has no quorum: a majority of its replicas is unreachable",
+            ),
             Refused::ReadOnly => (
                 Status::ReadOnly,
-                "the journal has no room, and no snapshot can be written that would make some: the disk is full, or fails",
+                "the journal is full and no snapshot can be written to free space: the disk is full or failing",
             ),
         };
         self.say(shard, origin, status, message);

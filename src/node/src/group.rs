@@ -688,7 +688,7 @@ impl<D: Disk> Group<D> {
             return Err("this node has no replica of the shard yet");
         };
         if self.snapshots_waiting >= SNAPSHOTS_WAITING {
-            return Err("too many wait for a snapshot of the shard");
+            return Err("too many requests are waiting for a snapshot of the shard");
         }
         self.snapshots_waiting += 1;
         let (snapshots, wake) = (Rc::clone(&self.snapshots), self.wake());
@@ -821,7 +821,7 @@ impl<D: Disk> Group<D> {
     }
 
     fn leave(&mut self, now: Instant, heir: ReplicaId, ticket: Option<Ticket>) {
-        tracing::info!(shard = self.shard, heir, "leadership is handed over");
+        tracing::info!(shard = self.shard, heir, "transferring leadership");
         self.quiescer.asked(self.shard, now);
         self.proposer.hold(true);
         self.leaving = Some(Leaving {

@@ -140,11 +140,14 @@ impl Leadership {
         if self.may_lead.replace(is_right) != is_right {
             let skew_ms = clocks.skew_ms;
             if is_right {
-                tracing::info!(skew_ms, "this node's clock is right again, and it may lead");
+                tracing::info!(
+                    skew_ms,
+                    "this node's clock is back in sync; it is eligible for leadership again"
+                );
             } else {
                 tracing::error!(
                     skew_ms,
-                    "this node's clock is wrong, and it leads nothing: check its time synchronisation"
+                    "this node's clock is out of sync, so it will not lead any shard: check its time synchronisation"
                 );
             }
         }

@@ -795,7 +795,7 @@ impl<E: Env> Core<E> {
                 let newest = keeping.borrow().clone();
                 let Some(cluster) = newest else { return };
                 if let Err(error) = kept::save(&disk, &cluster).await {
-                    tracing::warn!(%error, "the cluster's records cannot be kept; core 0 tells them at the next start");
+                    tracing::warn!(%error, "cannot persist the cluster metadata; core 0 will provide it at the next start");
                 }
                 let mut keeping = keeping.borrow_mut();
                 if keeping

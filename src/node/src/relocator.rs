@@ -96,16 +96,16 @@ pub enum RelocationError {
         cores: CoreId,
     },
     /// There is nothing to move.
-    #[error("this node has no replica of the shard that runs")]
+    #[error("this node has no running replica of the shard")]
     NotHere,
     /// Something else is under way.
-    #[error("the shard is being moved already, or its replica is about to come or to leave; try again")]
+    #[error("the shard is already being moved, or its replica is being added or removed; try again")]
     Busy,
     /// Nobody else can lead now.
-    #[error("no other replica can take the leadership now; try again when the shard is whole")]
+    #[error("no other replica can take over leadership now; try again when all replicas are healthy")]
     Leads,
     /// The other core did not take it.
-    #[error("core {core} did not take the shard, which stays: {reason}")]
+    #[error("core {core} did not accept the shard, so it was not moved: {reason}")]
     NotTaken {
         /// The core.
         core: CoreId,
@@ -113,7 +113,7 @@ pub enum RelocationError {
         reason: String,
     },
     /// A disk has failed at the moment that decides.
-    #[error("the disk failed while the shard changed cores: restart the node, which finds it on one of them ({0})")]
+    #[error("the disk failed while the shard was moving between cores: restart the node to recover it ({0})")]
     Undecided(String),
 }
 
@@ -243,8 +243,8 @@ impl<D: Disk> Relocator<D> {
         // Whoever waits for the replica that left is answered.
         (self.parts.wake)();
         match &moved {
-            Ok(()) => tracing::info!(shard, to, "a shard has moved to another core"),
-            Err(error) => tracing::warn!(shard, to, %error, "a shard was not moved"),
+            Ok(()) => tracing::info!(shard, to, "shard moved to another core"),
+            Err(error) => tracing::warn!(shard, to, %error, "shard move failed"),
         }
         moved
     }
@@ -299,7 +299,7 @@ impl<D: Disk> Relocator<D> {
         }
         if let Err(error) = started.await {
             // It is the other core's in any case, which goes on trying.
-            tracing::warn!(shard, to, %error, "a shard that has moved takes long to start");
+            tracing::warn!(shard, to, %error, "moved shard is slow to start");
         }
         Ok(())
     }
@@ -373,7 +373,7 @@ impl<D: Disk> Relocator<D> {
     ) -> RelocationError {
         // While the other core may have a whole copy, none of them runs: the next start would not know which is the newer.
         while let Err(error) = self.ask(to, shard, Step::Drop).await {
-            tracing::error!(shard, to, %error, "a shard is not served before the other core has dropped its copy: restart the node if this goes on");
+            tracing::error!(shard, to, %error, "shard unavailable until the other core drops its copy: restart the node if this persists");
             Runtime::sleep(PAUSE).await;
         }
         let state = replica.machine().carry_away();
@@ -399,7 +399,7 @@ impl<D: Disk> Relocator<D> {
             self.asked.borrow_mut().remove(&(shard, number));
             let done = match done {
                 Ok(Ok(done)) => done,
-                Ok(Err(_)) | Err(_) => Err(format!("it has not answered for {} s", PATIENCE.as_secs())),
+                Ok(Err(_)) | Err(_) => Err(format!("no response for {} s", PATIENCE.as_secs())),
             };
             done.map_err(|reason| RelocationError::NotTaken { core: to, reason })
         }
@@ -464,7 +464,7 @@ impl<D: Disk> Relocator<D> {
         let shards = &self.parts.shards;
         match step {
             Step::Expect if shards.space() == Space::Low => {
-                let message = "its journal has no room until a snapshot has been taken";
+                let message = "its journal is full until a snapshot is taken";
                 Err(std::io::Error::other(message))
             }
             Step::Expect => {
@@ -492,7 +492,7 @@ impl<D: Disk> Relocator<D> {
     async fn go_on(&self, shard: u16, state: Carried) {
         let shards = &self.parts.shards;
         while let Err(error) = shards.keep_copy(shard).await {
-            tracing::error!(shard, %error, "a shard that has come to this core cannot be kept; it is tried again");
+            tracing::error!(shard, %error, "cannot persist a shard moved to this core; retrying");
             Runtime::sleep(PAUSE).await;
         }
         D::point(points::COPY_KEPT);
@@ -503,7 +503,7 @@ impl<D: Disk> Relocator<D> {
                 Ok(()) => break,
                 // Without the state in memory it is read back.
                 Err(error) => {
-                    tracing::error!(shard, %error, "a shard that has come to this core cannot be started; it is tried again");
+                    tracing::error!(shard, %error, "cannot start a shard moved to this core; retrying");
                     Runtime::sleep(PAUSE).await;
                 }
             }

@@ -69,7 +69,7 @@ enum Ticket {
 /// A value of a reply of its own that is shorter than this counts when its stream has been written, and not before.
 const LONG: usize = 64 << 10;
 
-const UNREAD: &str = "too many bytes of replies wait to be taken from this core";
+const UNREAD: &str = "too many bytes of unread replies on this core";
 
 /// What goes to one other core.
 #[derive(Debug, Default)]
@@ -240,7 +240,12 @@ impl Replies {
             Origin::Mesh { core, .. } | Origin::MeshGather { core, .. }
                 if self.links[usize::from(core)].replies.len() > self.forwarded_reply_bytes =>
             {
-                self.refuse(streams, origin, Status::Busy, "too much is being read for another core");
+                self.refuse(
+                    streams,
+                    origin,
+                    Status::Busy,
+                    "too many bytes of reads in flight for another core",
+                );
             }
             _ => self.reply(streams, origin, meta, options, value),
         }
@@ -383,11 +388,7 @@ impl Replies {
                         }
                     });
                 }
-                _ => tracing::error!(
-                    core,
-                    ticket = answer.ticket,
-                    "another core answered what it was not asked"
-                ),
+                _ => tracing::error!(core, ticket = answer.ticket, "unexpected reply from another core"),
             }
         }
     }

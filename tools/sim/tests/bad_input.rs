@@ -546,7 +546,7 @@ fn an_address_has_so_many_connections_and_others_take_their_place() {
         other => panic!("{other}"),
     });
     assert_eq!(code, u64::from(close_code::CROWDED));
-    assert!(reason.contains("2 connections of 10.1.0.1"), "{reason}");
+    assert!(reason.contains("2 connections from 10.1.0.1"), "{reason}");
     put(&mut sim, good, b"still", b"served");
     assert_eq!(stat(&mut sim, good, "node.connections_crowded"), 1);
     // Another core's connections are counted there.

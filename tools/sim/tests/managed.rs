@@ -464,7 +464,7 @@ fn it_is_said_how_far_a_replica_is_behind() {
     let behind = eventually(&mut sim, |sim| {
         steps(sim).into_iter().find(|step| step.contains("entries behind"))
     });
-    assert!(behind.contains("node 4 catches up (some "), "{behind}");
+    assert!(behind.contains("node 4 is catching up (about "), "{behind}");
     sim.thaw(node);
     eventually(&mut sim, |sim| steps(sim).is_empty().then_some(()));
 }
@@ -579,12 +579,12 @@ fn a_node_that_comes_back_after_its_replacement_serves_nobody_and_disturbs_nobod
     assert_eq!(after.nodes.len(), 3);
     assert_eq!(read(&mut sim, &lanes, 0, b"key-0").unwrap(), b"newer");
     // The others tell it why, and so does whoever is asked to take it in again.
-    assert!(refusal_of(&mut sim, "generation://sim/node/2").contains("has left it for good"));
+    assert!(refusal_of(&mut sim, "generation://sim/node/2").contains("was removed"));
     let mut body = BytesMut::new();
     describe(&mut sim, back).encode(&mut body);
     let refused = ask(&mut sim, lanes[0], Verb::Join, &body);
     assert_eq!(status(&refused), Status::InvalidArgument);
-    assert!(refused.message.unwrap().contains("another id and an empty directory"));
+    assert!(refused.message.unwrap().contains("a new id and an empty directory"));
 }
 
 /// Lanes of an administrator's to all nodes, made anew: after restarts.
@@ -928,7 +928,7 @@ fn two_clusters_founded_apart_are_never_one() {
     describe(&mut sim, lanes[1]).encode(&mut body);
     let refused = ask(&mut sim, lanes[0], Verb::Join, &body);
     assert_eq!(status(&refused), Status::InvalidArgument);
-    assert!(refused.message.unwrap().contains("founded apart"));
+    assert!(refused.message.unwrap().contains("separately bootstrapped"));
     let records = order(&mut sim, lanes[0], Verb::Records, &[]);
     let refused = ask(&mut sim, lanes[1], Verb::Adopt, &records);
     assert_eq!(status(&refused), Status::InvalidArgument, "{:?}", refused.message);

@@ -247,7 +247,7 @@ fn what_cannot_be_moved_is_refused_with_the_reason() {
     let ops = admin(&mut sim, 0);
     let refused = call(&mut sim, ops, order);
     assert_eq!(status(&refused), Status::InvalidArgument);
-    assert!(refused.message.unwrap().contains("replicated"));
+    assert!(refused.message.unwrap().contains("requires replication"));
 }
 
 /// Each has to lead nothing before it moves. One that is not ready as soon as that is so is handed the leadership back by the next.

@@ -529,7 +529,7 @@ fn a_replica_that_has_ended_gives_its_shard_to_the_others_and_says_so() {
     assert_ne!(leader(&mut sim, lane, shard), Some(0));
     let refused = call(&mut sim, lane, Operation::Put { key: &key, value: b"x" });
     assert_eq!(status(&refused), Status::Moved, "{refused:?}");
-    assert!(refused.message.unwrap().contains("has ended"));
+    assert!(refused.message.unwrap().contains("has stopped"));
     let read = read(&mut sim, lane, &key, Consistency::Linearizable);
     assert_eq!(status(&read), Status::Moved);
     // Those that are left elect one of theirs.

@@ -101,10 +101,10 @@ impl fmt::Display for Stuck {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Reason {
     /// There is no configuration.
-    #[error("the cluster is not founded")]
+    #[error("the cluster is not bootstrapped")]
     NotFounded,
     /// Too many nodes do not answer for anybody to know what is so.
-    #[error("only {alive} of {nodes} nodes answer, and nothing is changed without a majority: start more of them")]
+    #[error("only {alive} of {nodes} nodes are reachable, and changes require a majority: start more of them")]
     NoMajority {
         /// Nodes that answer.
         alive: usize,
@@ -121,13 +121,13 @@ pub enum Reason {
         targets: Vec<u64>,
     },
     /// A node that is to have a replica does not answer.
-    #[error("waits for node {node}, which does not answer")]
+    #[error("is waiting for node {node}, which is unreachable")]
     Waiting {
         /// The node.
         node: u64,
     },
     /// A node is dead for group 0's leader and not for the group's.
-    #[error("node {node} seems dead, but the group's leader hears it: look at the network between nodes")]
+    #[error("node {node} appears dead, but the group's leader can reach it: check the network between nodes")]
     Unconfirmed {
         /// The node.
         node: u64,
@@ -139,7 +139,7 @@ pub enum Reason {
         of: Option<u64>,
     },
     /// Removing a replica would leave the others without a majority.
-    #[error("a replica cannot be removed while so many of nodes {targets:?} do not answer")]
+    #[error("cannot remove a replica while too many of nodes {targets:?} are unreachable")]
     Unsafe {
         /// The group's targets.
         targets: Vec<u64>,
@@ -277,7 +277,7 @@ impl Plan {
                     recovery: Some(Recovery { founder: 0, ..recovery }),
                     ..shard.clone()
                 };
-                let text = format!("shard {number} has begun anew, and nobody is to form its group again");
+                let text = format!("shard {number} has been recreated; recovery is complete");
                 self.step(rules, &Record::Shard(next), text);
                 continue;
             }
@@ -398,7 +398,7 @@ impl Plan {
                     state: NodeState::Gone,
                     ..node.clone()
                 };
-                let text = format!("node {} has left: nothing is held there any more", node.id);
+                let text = format!("node {} has left: it holds no more replicas", node.id);
                 self.step(rules, &Record::Node(gone), text);
             }
         }
@@ -415,7 +415,7 @@ impl Plan {
             };
             let load = level(shard, report);
             if load != shard.load && !stepped.contains(&super::records::key_of(key)) {
-                let text = format!("{key}: it serves some {} operations a second", rate_of(load));
+                let text = format!("{key}: load is about {} operations per second", rate_of(load));
                 let next = Shard { load, ..shard.clone() };
                 self.step(rules, &Record::Shard(next), text);
             }
@@ -426,9 +426,9 @@ impl Plan {
         }
         for (shard, home) in rules.cluster.shards().zip(next_homes(rules)) {
             if home != shard.home {
-                let name = home.map_or("nowhere".to_owned(), |home| format!("node {home}"));
+                let name = home.map_or("unset".to_owned(), |home| format!("node {home}"));
                 let next = Shard { home, ..shard.clone() };
-                let text = format!("{}: its home is {name}", RecordKey::Shard(shard.number));
+                let text = format!("{}: preferred leader is {name}", RecordKey::Shard(shard.number));
                 self.step(rules, &Record::Shard(next), text);
             }
         }

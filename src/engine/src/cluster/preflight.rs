@@ -28,10 +28,10 @@ use super::view::Cluster;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// There is no configuration.
-    #[error("the cluster is not founded yet: found it first")]
+    #[error("the cluster is not bootstrapped yet: run `generation cluster init` first")]
     NotFounded,
     /// No node has this id.
-    #[error("there is no node {node}: there are nodes {known:?}")]
+    #[error("there is no node {node}: known nodes are {known:?}")]
     UnknownNode {
         /// The id that was asked for.
         node: u64,
@@ -39,26 +39,29 @@ pub enum Refusal {
         known: Vec<u64>,
     },
     /// The node has left for good.
-    #[error("node {node} is gone, and its id is used up: start a node with another id and an empty directory")]
+    #[error("node {node} was removed, and its id cannot be reused: start a node with a new id and an empty directory")]
     Gone {
         /// The node.
         node: u64,
     },
     /// The node is on its way out.
-    #[error("node {node} is leaving: let it go, or resume it first")]
+    #[error("node {node} is being decommissioned: wait for that to finish, or resume it first")]
     Leaving {
         /// The node.
         node: u64,
     },
     /// No other node may lead.
-    #[error("node {node} is the last that may lead: have another node up, with its clock right, first")]
+    #[error(
+        "node {node} is the last node eligible for leadership: first bring up another node with a synchronised clock"
+    )]
     LastToLead {
         /// The node.
         node: u64,
     },
     /// Shards that only this node can lead now.
     #[error(
-        "shards {shards:?} have no other replica than that of node {node} that could lead: bring their other nodes up, or raise the replication factor"
+        "shards {shards:?} have no replica eligible for leadership except on node {node}: bring their other \
+         nodes up, or raise the replication factor"
     )]
     OnlyLeader {
         /// The node.
@@ -78,7 +81,8 @@ pub enum Refusal {
     },
     /// A zone would hold too many replicas of a shard.
     #[error(
-        "without node {node} a zone would hold {after} replicas of a shard where {before} are the most now: add a node in a zone with few of them first"
+        "without node {node}, one zone would hold {after} replicas of a shard, up from at most {before}: first \
+         add a node in a zone with few nodes"
     )]
     Zones {
         /// The node.
@@ -99,13 +103,13 @@ pub enum Refusal {
         free: u64,
     },
     /// A node that is to be replaced as dead answers.
-    #[error("node {node} is alive: decommission it, which loses no replica meanwhile, or stop it first")]
+    #[error("node {node} is alive: decommission it, which keeps full replication, or stop it first")]
     Alive {
         /// The node.
         node: u64,
     },
     /// The node that is to take over cannot.
-    #[error("node {node} is {state} and {}: only a node that is up and answers can take over", answers(*.alive))]
+    #[error("node {node} is {state} and {}: the replacement must be up and reachable", answers(*.alive))]
     CannotTakeOver {
         /// The node.
         node: u64,
@@ -115,17 +119,18 @@ pub enum Refusal {
         alive: bool,
     },
     /// A node cannot take its own place.
-    #[error("node {node} cannot take its own place: start a node with another id")]
+    #[error("node {node} cannot replace itself: start a node with another id")]
     Itself {
         /// The node.
         node: u64,
     },
     /// The id of a node is a number from 1.
-    #[error("a node's id is a number from 1")]
+    #[error("a node id must be at least 1")]
     NoId,
     /// The node has another directory than the one that is known under its id.
     #[error(
-        "node {node} is known with directory {known:032x} and came with {found:032x}: start it with its own directory, or, if that is lost, under another id and decommission node {node}"
+        "node {node} is registered with directory {known:032x} but presented {found:032x}: start it with its \
+         own directory or, if that is lost, with a new id and decommission node {node}"
     )]
     OtherDirectory {
         /// The node.
@@ -136,7 +141,7 @@ pub enum Refusal {
         found: u128,
     },
     /// The directory is another node's.
-    #[error("directory {directory:032x} is that of node {owner}: start node {node} with an empty directory")]
+    #[error("directory {directory:032x} belongs to node {owner}: start node {node} with an empty directory")]
     DirectoryTaken {
         /// The node.
         node: u64,
@@ -147,7 +152,8 @@ pub enum Refusal {
     },
     /// The node is of another cluster.
     #[error(
-        "this is cluster {own:?} ({own_id:032x}), and the node is of {found:?} ({found_id:032x}): look at its configuration and its directory"
+        "this is cluster {own:?} ({own_id:032x}), but the node belongs to {found:?} ({found_id:032x}): check \
+         its configuration and data directory"
     )]
     ForeignCluster {
         /// Name of this cluster.
@@ -170,7 +176,7 @@ pub enum Refusal {
         owner: u64,
     },
     /// No such setting.
-    #[error("there is no setting {key:?}{}: there are {}", suggestion(*.nearest), names())]
+    #[error("unknown setting {key:?}{}: valid settings are {}", suggestion(*.nearest), names())]
     UnknownSetting {
         /// What was asked for.
         key: String,
@@ -178,13 +184,13 @@ pub enum Refusal {
         nearest: Option<&'static str>,
     },
     /// The setting is fixed when the cluster is founded.
-    #[error("{key} is fixed when a cluster is founded: found another cluster and import into it")]
+    #[error("{key} is fixed at bootstrap: bootstrap a new cluster and import the data into it")]
     Fixed {
         /// The setting.
         key: &'static str,
     },
     /// The value is none of the setting.
-    #[error("{value:?} is no value of {key}: it is {expected}")]
+    #[error("invalid value {value:?} for {key}: expected {expected}")]
     Value {
         /// The setting.
         key: &'static str,
@@ -194,7 +200,7 @@ pub enum Refusal {
         expected: &'static str,
     },
     /// There is no such shard.
-    #[error("there is no shard {shard}: there are {count}, from 0")]
+    #[error("there is no shard {shard}: the cluster has {count}, numbered from 0")]
     UnknownShard {
         /// What was asked for.
         shard: u16,
@@ -202,7 +208,7 @@ pub enum Refusal {
         count: u16,
     },
     /// The shard is served.
-    #[error("shard {shard} is led by node {leader}, and nothing of it is lost")]
+    #[error("shard {shard} is led by node {leader} and needs no recovery")]
     Led {
         /// The shard.
         shard: u16,
@@ -211,8 +217,8 @@ pub enum Refusal {
     },
     /// Nodes that do not answer, or whose journal has failed, may have what the shard held.
     #[error(
-        "shard {shard} comes back by itself if nodes {nodes:?} do: start them first, restart those whose journal has failed, or, where one is lost for good, \
-         decommission it"
+        "shard {shard} will recover by itself if nodes {nodes:?} return: start them first, restart those whose \
+         journal has failed, or decommission any that are permanently lost"
     )]
     MayReturn {
         /// The shard.
@@ -222,7 +228,7 @@ pub enum Refusal {
     },
     /// The shard may still get a leader.
     #[error(
-        "shard {shard} has had no leader for {} s, and may get one yet: ask again when that has been so for {} s",
+        "shard {shard} has had no leader for {} s and may still elect one: try again once it has had none for {} s",
         .for_ms / 1000,
         LOST_AFTER_MS / 1000
     )]
@@ -233,13 +239,13 @@ pub enum Refusal {
         for_ms: u64,
     },
     /// No node could take the shard.
-    #[error("no node can lead shard {shard}: have one up, with its clock right, first")]
+    #[error("no node can lead shard {shard}: first bring up a node with a synchronised clock")]
     NobodyFit {
         /// The shard.
         shard: u16,
     },
     /// The count of recoveries has come to its end.
-    #[error("shard {shard} was created anew 65,535 times: found another cluster and import into it")]
+    #[error("shard {shard} has been recreated 65,535 times: bootstrap a new cluster and import the data into it")]
     TooOften {
         /// The shard.
         shard: u16,
@@ -314,18 +320,13 @@ pub fn drain(cluster: &Cluster, seen: &Observed, node: u64) -> Result<Vec<Step>,
     if !shards.is_empty() {
         return Err(Refusal::OnlyLeader { node, shards });
     }
-    set_state(
-        cluster,
-        drained,
-        NodeState::Draining,
-        format!("node {node} leads nothing any more"),
-    )
+    set_state(cluster, drained, NodeState::Draining, format!("draining node {node}"))
 }
 
 /// Takes back [`drain`], or [`decommission`] while the node is not gone.
 pub fn resume(cluster: &Cluster, node: u64) -> Result<Vec<Step>, Refusal> {
     let resumed = member(cluster, node)?;
-    set_state(cluster, resumed, NodeState::Up, format!("node {node} takes part again"))
+    set_state(cluster, resumed, NodeState::Up, format!("resuming node {node}"))
 }
 
 /// Has all replicas of a node move away, and the node be gone then.
@@ -362,7 +363,12 @@ pub fn decommission(cluster: &Cluster, seen: &Observed, node: u64) -> Result<Vec
     if let Some(free) = free.filter(|free| *free < used) {
         return Err(Refusal::NoRoom { node, used, free });
     }
-    set_state(cluster, leaving, NodeState::Leaving, format!("node {node} is to leave"))
+    set_state(
+        cluster,
+        leaving,
+        NodeState::Leaving,
+        format!("decommissioning node {node}"),
+    )
 }
 
 /// Bytes that the nodes that can be given replicas have free together; `None` where one of them has no known limit.
@@ -463,11 +469,11 @@ pub fn join(cluster: &Cluster, seen: &Observed, of: Membership<'_>, node: &Node)
         return Ok(Vec::new());
     }
     let how = match (known, lost) {
-        (_, Some(_)) => "is back with another directory",
-        (Some(_), None) => "is back",
+        (_, Some(_)) => "rejoins with a new directory",
+        (Some(_), None) => "rejoins",
         (None, None) => "joins",
     };
-    let text = format!("node {} {how}, at {} with {} cores", next.id, next.addr, next.cores);
+    let text = format!("node {} {how} at {} with {} cores", next.id, next.addr, next.cores);
     Ok(vec![Step::new(cluster, &Record::Node(next), text)?])
 }
 

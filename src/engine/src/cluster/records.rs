@@ -63,7 +63,7 @@ pub enum RecordError {
     #[error("record of format version {0}, this release reads {RECORD_VERSION}: upgrade this node")]
     UnsupportedVersion(u8),
     /// The bytes end inside a field.
-    #[error("record is cut short in {0}")]
+    #[error("record is truncated in {0}")]
     Short(&'static str),
     /// A field holds what it never may.
     #[error("{field} of a record {problem}")]
@@ -166,13 +166,13 @@ impl Config {
             return wrong("shards", "is not between 1 and 16,384");
         }
         if !REPLICATION_FACTORS.contains(&self.replication) {
-            return wrong("replication", "is none of 1, 3 and 5");
+            return wrong("replication", "must be 1, 3 or 5");
         }
         if self.moves_per_node == 0 {
-            return wrong("moves_per_node", "is 0, so nothing would ever move");
+            return wrong("moves_per_node", "must be at least 1, or no replica could move");
         }
         if self.moves_total == 0 {
-            return wrong("moves_total", "is 0, so nothing would ever move");
+            return wrong("moves_total", "must be at least 1, or no replica could move");
         }
         Ok(())
     }
@@ -229,7 +229,7 @@ impl fmt::Display for NodeState {
 
 /// No state of a node has this name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is no state of a node: there are up, draining, leaving and gone")]
+#[error("invalid node state {0:?}: expected up, draining, leaving or gone")]
 pub struct UnknownState(pub String);
 
 impl FromStr for NodeState {
@@ -305,7 +305,7 @@ impl Node {
         let mut fields = Fields::begin(value)?;
         let code = fields.need("state", Reader::u8)?;
         let Some(state) = NodeState::ALL.into_iter().find(|state| state.code() == code) else {
-            return wrong("state", "is none this release knows");
+            return wrong("state", "is unknown to this release");
         };
         let node = Self {
             id,
@@ -456,12 +456,12 @@ impl Shard {
         out.extend(self.epoch.to_le_bytes());
         out.extend([self.cause.code(), self.load]);
         if self.home == Some(0) {
-            return wrong("home", "is node 0, which cannot be");
+            return wrong("home", "is node 0, which is invalid");
         }
         out.extend(self.home.unwrap_or(0).to_le_bytes());
         put_ids(&mut out, &self.targets)?;
         if self.recovery.is_some_and(|recovery| recovery.times == 0) {
-            return wrong("recovery", "is said to have been 0 times");
+            return wrong("recovery", "has a count of 0");
         }
         if self.recovery.is_some() || !self.later.0.is_empty() {
             let (times, founder) = self
@@ -608,7 +608,7 @@ fn check_ids(ids: &[u64]) -> Result<(), RecordError> {
         return wrong("targets", "names more than 10 nodes");
     }
     if ids.first() == Some(&0) {
-        return wrong("targets", "names node 0, which cannot be");
+        return wrong("targets", "names node 0, which is invalid");
     }
     if !ids.is_sorted_by(|a, b| a < b) {
         return wrong("targets", "is not strictly ascending");
@@ -694,7 +694,7 @@ impl<'a> Fields<'a> {
         let times = self.need("recovery", Reader::u16)?;
         let founder = self.need("recovery", Reader::u128)?;
         match times {
-            0 if founder != 0 || self.rest.remaining() == 0 => wrong("recovery", "is said to have been 0 times"),
+            0 if founder != 0 || self.rest.remaining() == 0 => wrong("recovery", "has a count of 0"),
             0 => Ok(None),
             times => Ok(Some(Recovery { times, founder })),
         }

@@ -21,7 +21,7 @@ const MAX_VALUE_BYTES: usize = 1 << 20;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ApplyError {
     /// The key names a known kind of record, but not one of it.
-    #[error("entry {key:?} of the controller: {source}")]
+    #[error("controller entry {key:?}: {source}")]
     Key {
         /// The key, as far as it is text.
         key: String,
@@ -37,10 +37,10 @@ pub enum ApplyError {
         source: RecordError,
     },
     /// Key or value are longer than any record's.
-    #[error("an entry of the controller is too long for a record")]
+    #[error("a controller entry is too long for a record")]
     TooLong,
     /// The configuration of another cluster.
-    #[error("records of cluster {found:032x}, and this is a node of cluster {own:032x}")]
+    #[error("the metadata is for cluster {found:032x}, but this node belongs to cluster {own:032x}")]
     Foreign {
         /// The cluster this copy is of.
         own: u128,

@@ -138,7 +138,7 @@ pub enum FrameFault {
     #[error("frame with a wrong checksum")]
     Body,
     /// A whole frame of an earlier use of the file, or one written to the wrong place.
-    #[error("frame of another generation or place")]
+    #[error("frame of another generation or offset")]
     Foreign,
     /// A whole frame of this segment, but not the one that comes next.
     #[error("frame of sequence {found}")]

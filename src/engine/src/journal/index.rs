@@ -34,7 +34,7 @@ pub enum IndexError {
         shard: u32,
     },
     /// An entry that does not follow the last one.
-    #[error("entry {found} of shard {shard} where {expected} comes next")]
+    #[error("entry {found} of shard {shard} where {expected} was expected")]
     Hole {
         /// The shard.
         shard: u32,
@@ -58,7 +58,7 @@ pub enum IndexError {
         shard: u32,
     },
     /// Entries that should be there are not: an old segment is missing.
-    #[error("entries {from} to {to} of shard {shard} are missing: a segment file is gone")]
+    #[error("entries {from} to {to} of shard {shard} are missing: a segment file is lost")]
     Missing {
         /// The shard.
         shard: u32,

@@ -100,10 +100,10 @@ pub enum RecordFault {
     #[error("records do not fill their frame")]
     Length,
     /// A kind this release does not know.
-    #[error("unknown kind of record {0}")]
+    #[error("unknown record kind {0}")]
     UnknownKind(u8),
     /// A log index that no [`Version`] can hold.
-    #[error("log index {0} is past 48 bits")]
+    #[error("log index {0} exceeds 48 bits")]
     LogIndex(u64),
     /// A field out of its range, or a reserved one that is not zero.
     #[error("invalid field in a record of kind {0}")]

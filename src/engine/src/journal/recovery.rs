@@ -34,7 +34,7 @@ pub enum Bad {
 
 /// Durable frames cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{reason} at offset {offset}, where frame {sequence} was durable (up to {durable_up_to} all were)")]
+#[error("{reason} at offset {offset}, where frame {sequence} was durable (as were all up to {durable_up_to})")]
 pub struct Corruption {
     /// The caller's number of the file.
     pub file: usize,
@@ -92,7 +92,9 @@ pub enum RecoveryError {
     },
     /// The segment where the live part of the journal begins is gone, or its header is. Everything may be lost that is not in later
     /// segments, votes included: retire every replica of this journal.
-    #[error("corrupt journal: the segment of generation {generation} is gone or has lost its header (file {file:?})")]
+    #[error(
+        "corrupt journal: the segment of generation {generation} is missing or has lost its header (file {file:?})"
+    )]
     MissingSegment {
         /// Its generation.
         generation: u64,

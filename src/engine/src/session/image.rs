@@ -13,16 +13,16 @@ use crate::shard::Progress;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SessionImageError {
     /// The bytes end in the middle of a session.
-    #[error("image of sessions ends in the middle of a session")]
+    #[error("the session table image is truncated")]
     Truncated,
     /// A session comes twice.
-    #[error("session {session:#034x} comes twice in an image")]
+    #[error("duplicate session {session:#034x} in the session table image")]
     Duplicate {
         /// The session.
         session: u128,
     },
     /// A field out of its range.
-    #[error("invalid {field} of session {session:#034x} in an image")]
+    #[error("invalid {field} of session {session:#034x} in the session table image")]
     InvalidField {
         /// Which one.
         field: &'static str,

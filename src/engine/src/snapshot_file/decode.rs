@@ -10,7 +10,7 @@ use crate::journal::{BLOCK_BYTES, LogId};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ChunkFault {
     /// The bytes end before the chunk does, or are longer than it.
-    #[error("chunk is cut short, or followed by more in one piece")]
+    #[error("chunk is truncated or has trailing bytes")]
     Length,
     /// No chunk at all, or one with a length that none can have.
     #[error("not a chunk of a snapshot")]
@@ -22,13 +22,13 @@ pub enum ChunkFault {
     #[error("chunk with a wrong checksum")]
     Checksum,
     /// A kind this release does not know.
-    #[error("unknown kind of chunk {0}")]
+    #[error("unknown chunk kind {0}")]
     UnknownKind(u8),
     /// A whole chunk, but of another snapshot.
     #[error("chunk of another snapshot")]
     Foreign,
     /// A whole chunk of this snapshot, but not the one that comes next.
-    #[error("chunk {found} where {expected} comes next")]
+    #[error("chunk {found} where {expected} was expected")]
     Ordinal {
         /// What comes next.
         expected: u64,

@@ -43,7 +43,7 @@ pub(super) fn refused(message: impl Into<String>) -> (Status, String) {
 }
 
 pub(super) fn malformed(verb: Verb) -> (Status, String) {
-    (Status::Malformed, format!("the body of {verb:?} cannot be read"))
+    (Status::Malformed, format!("malformed body in {verb:?} request"))
 }
 
 impl<D: Disk> Controller<D> {
@@ -73,7 +73,8 @@ impl<D: Disk> Controller<D> {
     pub(super) async fn ask_controller(&self, verb: Verb, body: Bytes) -> Answer {
         if self.cluster.borrow().config().is_none() {
             return Err(refused(
-                "this node belongs to no cluster yet: `generation cluster init` founds one, `generation cluster join` takes it into one",
+                "this node is not in a cluster yet: bootstrap one with `generation cluster init`, or add the \
+                 node to one with `generation cluster join`",
             ));
         }
         let until = CoreInstant::now() + PATIENCE;
@@ -108,7 +109,7 @@ impl<D: Disk> Controller<D> {
                 }
             }
             if CoreInstant::now() >= until {
-                let message = "the controller has no leader: a majority of the nodes it lives on must be up";
+                let message = "the controller has no leader: a majority of its member nodes must be up";
                 return Err((Status::NoQuorum, message.to_owned()));
             }
             Runtime::sleep(PAUSE).await;
@@ -118,7 +119,7 @@ impl<D: Disk> Controller<D> {
     /// Answers another node that asks for an administrator.
     pub(crate) async fn asked(&self, payload: Bytes) -> Bytes {
         let Some((head, _)) = payload.split_first_chunk::<ASK_HEAD>() else {
-            return write_answer(&Err((Status::Malformed, "the question is cut off".to_owned())));
+            return write_answer(&Err((Status::Malformed, "the request is truncated".to_owned())));
         };
         let [code, known @ ..] = *head;
         let answer = match Verb::from_code(code) {
@@ -129,7 +130,7 @@ impl<D: Disk> Controller<D> {
             Some(_) => Err((Status::Moved, String::new())),
             None => Err((
                 Status::UnknownOperation,
-                "the controller's leader is of a release that does not know this verb; upgrade it".to_owned(),
+                "the controller leader runs a release that does not support this command; upgrade it".to_owned(),
             )),
         };
         write_answer(&answer)
@@ -143,12 +144,12 @@ impl<D: Disk> Controller<D> {
         } = Founding::decode(body).ok_or_else(|| malformed(Verb::Found))?;
         if !REPLICATION_FACTORS.contains(&replication_factor) {
             return Err(refused(format!(
-                "a replication factor of {replication_factor} is none of 1, 3 and 5"
+                "invalid replication factor {replication_factor}: must be 1, 3 or 5"
             )));
         }
         if let Some(config) = self.cluster.borrow().config() {
             return Err(refused(format!(
-                "this node belongs to cluster `{}` already; others are taken in with `generation cluster join`",
+                "this node already belongs to cluster `{}`; add other nodes with `generation cluster join`",
                 config.name
             )));
         }
@@ -160,7 +161,7 @@ impl<D: Disk> Controller<D> {
             if CoreInstant::now() >= until {
                 return Err((
                     Status::Busy,
-                    "the controller's group is not formed yet; ask again".to_owned(),
+                    "the controller's Raft group is not formed yet; try again".to_owned(),
                 ));
             }
             Runtime::sleep(PAUSE).await;
@@ -175,13 +176,13 @@ impl<D: Disk> Controller<D> {
         let records = records.map_err(|error| refused(error.to_string()))?;
         let mut changes = Vec::new();
         for record in records {
-            let step = Step::new(&self.cluster.borrow(), &record, "the cluster is founded");
+            let step = Step::new(&self.cluster.borrow(), &record, "cluster bootstrapped");
             changes.push(step.map_err(|error| refused(error.to_string()))?);
         }
         self.change(changes).await.map_err(unwritten)?;
         self.read_group();
         self.hand_out().await;
-        tracing::info!(cluster = info.cluster, "the cluster is founded");
+        tracing::info!(cluster = info.cluster, "cluster bootstrapped");
         Ok(Bytes::new())
     }
 
@@ -190,26 +191,27 @@ impl<D: Disk> Controller<D> {
         let info = self.describe();
         let records = Cluster::decode(body).map_err(|error| refused(error.to_string()))?;
         let Some(config) = records.config() else {
-            return Err(refused("these are the records of no cluster"));
+            return Err(refused("the metadata does not describe a cluster"));
         };
         if config.id != info.cluster_id || config.name != info.cluster {
             return Err(refused(format!(
-                "these are the records of cluster `{}` ({:032x}), and this node is configured for `{}` ({:032x}); set `cluster.id`, or ask \
-                 the other cluster",
+                "the metadata is for cluster `{}` ({:032x}), but this node is configured for `{}` ({:032x}); \
+                 correct `cluster.id`, or join the other cluster",
                 config.name, config.id, info.cluster, info.cluster_id
             )));
         }
         if config.shards != info.shards {
             return Err(refused(format!(
-                "the cluster has {} shards, and this node is configured for {}; set `shards = {}`",
+                "the cluster has {} shards, but this node is configured for {}; set `shards = {}`",
                 config.shards, info.shards, config.shards
             )));
         }
         match records.node(info.node) {
-            None => return Err(refused(format!("node {} is not among the cluster's nodes", info.node))),
+            None => return Err(refused(format!("node {} is not a member of the cluster", info.node))),
             Some(node) if node.directory != info.directory => {
                 return Err(refused(format!(
-                    "the cluster knows a node {} with another data directory: two nodes have the same id, or this one has lost its disk",
+                    "the cluster already has a node {} with a different data directory: two nodes have the same \
+                     id, or this one has lost its disk",
                     info.node
                 )));
             }
@@ -222,7 +224,8 @@ impl<D: Disk> Controller<D> {
         };
         if records.delta(0).any(of_another_history) {
             return Err(refused(
-                "this node belongs to another cluster of the same name and identity, which was founded apart; give it an empty data directory",
+                "this node belongs to a separately bootstrapped cluster with the same name and id; give it an \
+                 empty data directory",
             ));
         }
         let taken = self.cluster.borrow_mut().apply_delta(body);
@@ -230,7 +233,7 @@ impl<D: Disk> Controller<D> {
         self.hand_out().await;
         if self.told.get() < records.version() {
             // After a restart it would know nobody, and nobody would know that.
-            let message = "the node cannot keep the cluster's records on its disk; see its log, and have it join again";
+            let message = "the node cannot persist the cluster metadata; check its log, then join it again";
             return Err((Status::DiskFailed, message.to_owned()));
         }
         Ok(Bytes::new())
@@ -241,26 +244,27 @@ impl<D: Disk> Controller<D> {
     pub(super) fn may_join(&self, info: &NodeInfo) -> Result<(), (Status, String)> {
         if !info.is_managed {
             return Err(refused(format!(
-                "node {} cannot belong to a cluster that grows: set `cluster.id` in its configuration, and leave `cluster.nodes` out",
+                "node {} is not configured for dynamic membership: set `cluster.id` in its configuration, and \
+                 remove `cluster.nodes`",
                 info.node
             )));
         }
         if info.addr.ip().is_unspecified() || info.addr.port() == 0 {
             return Err(refused(format!(
-                "nobody can reach {}; set `advertise` in the configuration of node {}",
+                "{} is not a reachable address; set `advertise` in the configuration of node {}",
                 info.addr, info.node
             )));
         }
         if info.records > 0 && self.cluster.borrow().node(info.node).is_none() {
             return Err(refused(format!(
-                "node {} belongs to another cluster of the same name and identity, which was founded apart from this one; give it an empty data \
-                 directory",
+                "node {} belongs to a separately bootstrapped cluster with the same name and id; give it an \
+                 empty data directory",
                 info.node
             )));
         }
         if info.shards != self.own.info.shards {
             return Err(refused(format!(
-                "the cluster has {} shards, and node {} is configured for {}; set `shards = {}` there",
+                "the cluster has {} shards, but node {} is configured for {}; set `shards = {}` there",
                 self.own.info.shards, info.node, info.shards, self.own.info.shards
             )));
         }

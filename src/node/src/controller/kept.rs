@@ -31,11 +31,11 @@ pub(crate) async fn load<D: Disk>(disk: &D) -> io::Result<Cluster> {
     match cluster {
         Some(Ok(cluster)) => Ok(cluster),
         Some(Err(error)) => {
-            tracing::error!(%error, "the cluster's records that were kept here are damaged; the other nodes are asked");
+            tracing::error!(%error, "the persisted cluster metadata is corrupt; fetching it from peers");
             Ok(Cluster::new())
         }
         None => {
-            tracing::error!("the cluster's records that were kept here are cut short; the other nodes are asked");
+            tracing::error!("the persisted cluster metadata is truncated; fetching it from peers");
             Ok(Cluster::new())
         }
     }

@@ -396,7 +396,7 @@ impl<D: Disk> Controller<D> {
         }
         let stays = |place: Place| members.contains(&place.node) && self.peers.is_alive(place.node);
         if let Some(heir) = replica.heir(stays) {
-            tracing::info!(heir, "the controller is handed over");
+            tracing::info!(heir, "transferring controller leadership");
             self.quiescer.asked(CONTROLLER, CoreInstant::now().get());
             // It is tried again for as long as it leads.
             let _ = Runtime::timeout(PATIENCE, replica.hand_over(heir)).await;
@@ -430,7 +430,7 @@ impl<D: Disk> Controller<D> {
         newer.sort_unstable();
         for (version, key, value) in newer {
             if let Err(error) = cluster.apply(&key, &value, version) {
-                tracing::error!(%error, "a record of the controller cannot be read");
+                tracing::error!(%error, "cannot decode a controller record");
                 return;
             }
         }
@@ -449,7 +449,7 @@ impl<D: Disk> Controller<D> {
         let saved = kept::save(&self.disk, &cluster).await;
         self.saving.set(false);
         if let Err(error) = saved {
-            tracing::error!(%error, "the cluster's records cannot be kept; it is tried again");
+            tracing::error!(%error, "cannot persist the cluster metadata; retrying");
             return;
         }
         self.told.set(cluster.version());
@@ -605,7 +605,7 @@ impl<D: Disk> Controller<D> {
                 // One that is no member any more, or never was, may know as little as this node.
                 Ok(_) if members.contains(&node) && !heard => return,
                 Ok(_) => {}
-                Err(error) => tracing::error!(node, %error, "records of another node cannot be read"),
+                Err(error) => tracing::error!(node, %error, "cannot decode cluster metadata from a peer"),
             }
         }
         if all_answered {
@@ -691,9 +691,9 @@ impl<D: Disk> Controller<D> {
 /// Why a record was not changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Unwritten {
-    #[error("this node does not lead the controller")]
+    #[error("this node is not the controller leader")]
     NotLeader,
-    #[error("no majority of the controller's replicas has answered; ask again")]
+    #[error("the controller has no quorum; try again")]
     InDoubt,
     #[error("the record is too long")]
     TooLong,

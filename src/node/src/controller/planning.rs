@@ -112,7 +112,7 @@ impl<D: Disk> Controller<D> {
         self.planned.set(now);
         let planned = plan(&self.cluster.borrow(), &self.observe(now));
         for step in planned.steps {
-            tracing::info!(step = step.text, "the controller changes a record");
+            tracing::info!(step = step.text, "controller is updating a record");
             // What was not changed is planned again.
             if self.change(vec![step]).await.is_err() {
                 return;
@@ -139,7 +139,10 @@ impl<D: Disk> Controller<D> {
         let this = Rc::clone(self);
         self.shards.spawn(async move {
             if let Err((_, message)) = this.ask_controller(Verb::Join, body.freeze()).await {
-                tracing::warn!(message, "the cluster does not know where this node is by now");
+                tracing::warn!(
+                    message,
+                    "cannot update this node's address, cores or zone in the cluster metadata"
+                );
             }
             this.introducing.set(false);
         });
@@ -221,15 +224,15 @@ fn on_its_way(moving: &Moving) -> String {
     for (node, lag) in &moving.joining {
         // Writing to a string does not fail.
         let _ = match lag {
-            None => write!(text, " node {node} is to get a replica;"),
-            Some(0) => write!(text, " node {node} is to get a vote;"),
-            Some(lag) => write!(text, " node {node} catches up (some {lag} entries behind);"),
+            None => write!(text, " adding a replica on node {node};"),
+            Some(0) => write!(text, " promoting node {node} to voter;"),
+            Some(lag) => write!(text, " node {node} is catching up (about {lag} entries behind);"),
         };
     }
     for node in &moving.parting {
-        let _ = write!(text, " node {node} is to have none;");
+        let _ = write!(text, " removing the replica on node {node};");
     }
-    let _ = write!(text, " because of: {}", moving.cause);
+    let _ = write!(text, " reason: {}", moving.cause);
     text
 }
 

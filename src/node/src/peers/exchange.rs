@@ -514,7 +514,7 @@ impl Exchange {
             }
             Event::Writable(_) => self.mark_dirty(place),
             Event::Stopped(..) | Event::Finished(_) => {
-                self.violation(driver, key, close_code::PROTOCOL, "a lane was ended");
+                self.violation(driver, key, close_code::PROTOCOL, "a lane was closed");
             }
             Event::Closed(ref reason) => self.closed(driver, key, reason),
             Event::Available => {}
@@ -559,7 +559,7 @@ impl Exchange {
         self.now = now;
         self.expire();
         for place in std::mem::take(&mut self.leaving) {
-            self.close_all(driver, place, close_code::NONE, "the node is no peer any more", |_| {
+            self.close_all(driver, place, close_code::NONE, "the node is no longer a peer", |_| {
                 true
             });
         }
@@ -625,7 +625,7 @@ impl Exchange {
             .map(|(_, connection)| connection.key)
             .collect();
         for key in late {
-            self.close(driver, key, close_code::TIMEOUT, "no hello in time");
+            self.close(driver, key, close_code::TIMEOUT, "timed out waiting for hello");
         }
         self.detect(now_ms, driver);
         for index in 0..self.links.len() {
@@ -663,7 +663,12 @@ impl Exchange {
                         && lanes.all(|lane| lane.output.waiting() == 0)
                 });
                 if unused && !self.calls.any_on(key) {
-                    self.close(driver, key, close_code::NONE, "the other connection is used");
+                    self.close(
+                        driver,
+                        key,
+                        close_code::NONE,
+                        "duplicate connection; the other one is used",
+                    );
                 } else {
                     self.wake_by(self.now + patience);
                 }

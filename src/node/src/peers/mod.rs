@@ -98,25 +98,25 @@ impl fmt::Display for PeerId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
     /// No such core of no such node is configured. Nothing was sent.
-    #[error("there is no such peer; the cluster's configuration lists the nodes and their cores")]
+    #[error("unknown peer; check the nodes and their cores in the cluster configuration")]
     Unknown,
     /// The payload is longer than a message may be. Nothing was sent.
-    #[error("a payload of {0} bytes is longer than a message may be; send it in several")]
+    #[error("a payload of {0} bytes exceeds the message size limit; split it into several messages")]
     TooLarge(usize),
     /// Too much is queued for, or under way with, that core. Nothing was sent; try again when answers have come.
-    #[error("too much is under way with the peer; try again when answers have come")]
+    #[error("too many requests in flight to the peer; try again later")]
     Busy,
     /// There is no connection, and making one failed or is being put off after failures. Nothing was sent.
-    #[error("the peer cannot be reached at present")]
+    #[error("the peer is unreachable")]
     Unreachable,
     /// No answer by the deadline.
-    #[error("no answer in time")]
+    #[error("the request timed out")]
     Timeout {
         /// Whether the request was handed to the network whole.
         maybe_received: bool,
     },
     /// The connection was lost before the answer came.
-    #[error("the connection to the peer was lost before the answer came")]
+    #[error("the connection to the peer was lost before the reply arrived")]
     Lost {
         /// Whether the request was handed to the network whole.
         maybe_received: bool,

@@ -294,7 +294,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         D::point(points::REPLICA_GIVEN);
         if let Err(error) = snapshot::remove_of(&self.0.disk, shard.into()).await {
             // They mean nothing without a log, and go when a replica comes in their place.
-            tracing::warn!(shard, %error, "the snapshots of a replica that went to another core cannot be removed");
+            tracing::warn!(shard, %error, "cannot remove the snapshots of a replica that moved to another core");
         }
         Ok(())
     }

@@ -195,7 +195,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
                 Err(ReplicaError::Snapshots { error, .. })
                     if error.kind() == ErrorKind::InvalidData && !placement.others(shard).is_empty() =>
                 {
-                    tracing::error!(shard, replica = id, %error, "a snapshot is damaged; another is fetched");
+                    tracing::error!(shard, replica = id, %error, "corrupt snapshot; fetching a new one");
                     self.let_go(shard, id).await?;
                 }
                 Err(error) => return Err(error.into()),
@@ -273,7 +273,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         tracing::warn!(
             shard,
             replica = id,
-            "the shard had lost its majority and was created anew: what this replica held is given up"
+            "the shard lost its quorum and was recreated: discarding this replica's data"
         );
         self.let_go(shard, id).await
     }
@@ -351,7 +351,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
                 None => self.ask_for_an_id(placement, machine, &mut told).await,
             };
             if let Err(error) = done {
-                tracing::error!(shard, %error, "a replica cannot be started; it is tried again");
+                tracing::error!(shard, %error, "cannot start a replica; retrying");
             }
             Runtime::sleep(if wanted { PAUSE } else { LEAVING_PAUSE }).await;
         }
@@ -427,7 +427,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
             error,
         })?;
         if !placement.is_wanted(shard) {
-            tracing::info!(shard, replica = replica.config().id, "a replica has left");
+            tracing::info!(shard, replica = replica.config().id, "replica removed");
         }
         Ok(())
     }
@@ -563,7 +563,7 @@ impl<D: Disk, T: Transport> Admission<D, T> {
         let place = Place { node: self.node };
         raft.add_learner(id, place, false).await.ok()?;
         D::point(points::LEARNER_ADDED);
-        tracing::info!(shard = self.shard, node = self.node, replica = id, "a replica joins");
+        tracing::info!(shard = self.shard, node = self.node, replica = id, "replica joining");
         Some(id)
     }
 
@@ -605,9 +605,14 @@ impl<D: Disk, T: Transport> Admission<D, T> {
         let changed = replica.raft().change_membership(voters, false).await;
         D::point(points::LEARNER_VOTES);
         match changed {
-            Ok(_) => tracing::info!(shard = self.shard, node = self.node, replica = id, "a replica votes"),
+            Ok(_) => tracing::info!(
+                shard = self.shard,
+                node = self.node,
+                replica = id,
+                "replica promoted to voter"
+            ),
             // It asks again.
-            Err(error) => tracing::debug!(shard = self.shard, %error, "a replica was not given its vote"),
+            Err(error) => tracing::debug!(shard = self.shard, %error, "replica not promoted to voter"),
         }
     }
 }

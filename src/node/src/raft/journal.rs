@@ -101,7 +101,9 @@ pub enum OpenError {
     #[error(transparent)]
     Identity(#[from] IdentityError),
     /// It is damaged, in the file named.
-    #[error("{error} (file {file}): `generation repair --discard` retires the replicas concerned, which then rejoin")]
+    #[error(
+        "{error} (file {file}): run `generation repair --discard` to discard the affected replicas and resync them from peers"
+    )]
     Corrupt {
         /// The file's name.
         file: String,

@@ -357,7 +357,7 @@ impl<D: Disk> StateMachine<D> {
         let mut state = self.0.state.borrow_mut();
         let state = &mut *state;
         if state.life == Life::CarriedAway {
-            return Err(io::Error::other("the state goes on on another core"));
+            return Err(io::Error::other("the state machine has moved to another core"));
         }
         let index = entry.log_id.index;
         let mut replies = Vec::new();
@@ -578,7 +578,7 @@ impl<D: Disk> RaftSnapshotBuilder<Types> for SnapshotBuilder<D> {
                     }
                 }
                 Err(error) => {
-                    tracing::error!(shard = shared.config.shard, %error, "a snapshot cannot be written; it is tried again");
+                    tracing::error!(shard = shared.config.shard, %error, "cannot write a snapshot; retrying");
                     shared.state.borrow_mut().unwritten = true;
                     shared.state.borrow_mut().tell_of_snapshot(&Err(error.to_string()));
                     Runtime::sleep(RETRY).await;
@@ -651,7 +651,7 @@ impl<D: Disk> RaftStateMachine<Types> for StateMachine<D> {
         if let Some(loaded) = loaded {
             let mut state = shared.state.borrow_mut();
             if state.life != Life::Applies {
-                return Err(io::Error::other("the replica was stopped while it took in a snapshot"));
+                return Err(io::Error::other("the replica was stopped while installing a snapshot"));
             }
             state.machine = loaded.machine;
             state.membership = loaded.meta.last_membership;

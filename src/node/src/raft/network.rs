@@ -49,7 +49,7 @@ pub enum CallError {
     #[error("node {0} cannot be reached")]
     Unreachable(u64),
     /// No answer came in time.
-    #[error("no answer in time")]
+    #[error("the request timed out")]
     Timeout,
     /// The call was lost, or refused.
     #[error("{0}")]
@@ -166,7 +166,7 @@ impl<T: Transport, D: Disk> Target<T, D> {
             Ok(bytes) => match wire::read_reply(bytes) {
                 Ok(Some(reply)) => Ok(reply),
                 // It is not there, or not any more: asking again at once does not help.
-                Ok(None) => Err(unreachable(&format!("replica {} is not on its node", self.to))),
+                Ok(None) => Err(unreachable(&format!("replica {} was not found on its node", self.to))),
                 Err(error) => Err(RPCError::Network(NetworkError::new(&error))),
             },
             Err(CallError::Unreachable(node)) => Err(unreachable(&CallError::Unreachable(node).to_string())),

@@ -144,7 +144,7 @@ pub enum ReplicaError {
     },
     /// It has run before, and the journal has nothing of it.
     #[error(
-        "replica {id} of shard {shard} has lost its journal, and its votes with it: let this node join as another replica"
+        "replica {id} of shard {shard} has lost its journal, including its votes: this node must rejoin as a new replica"
     )]
     Lost {
         /// The shard.
@@ -193,10 +193,10 @@ pub struct Leader {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
     /// The leader has to be asked, and it is not who was thought or not known.
-    #[error("this replica does not lead the shard")]
+    #[error("this replica is not the shard's leader")]
     NotLeader(Option<Leader>),
     /// No majority has confirmed who leads in time.
-    #[error("no majority of the shard's replicas answers")]
+    #[error("the shard has no quorum: a majority of its replicas is unreachable")]
     NoQuorum,
     /// The replica has stopped.
     #[error("the replica has stopped")]
@@ -213,7 +213,7 @@ pub enum Ended {
     #[error("{0}")]
     Storage(String),
     /// Its task is gone.
-    #[error("its task ended without a word, which is a defect of the program")]
+    #[error("its task exited unexpectedly; this is a bug")]
     Lost,
 }
 
@@ -232,7 +232,7 @@ impl Ended {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
     /// The disk did not take it. The replica tries again by itself.
-    #[error("the snapshot cannot be written, and is tried again: {0}")]
+    #[error("cannot write the snapshot (retrying): {0}")]
     NotWritten(String),
     /// The replica has stopped.
     #[error("the replica has stopped")]
@@ -1117,7 +1117,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
     }
 
     fn unusable(&self, error: &io::Error) -> Option<ChunksReply> {
-        tracing::warn!(shard = self.0.config.machine.shard, %error, "a snapshot from the leader cannot be received");
+        tracing::warn!(shard = self.0.config.machine.shard, %error, "cannot receive a snapshot from the leader");
         None
     }
 }

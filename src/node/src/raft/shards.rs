@@ -78,7 +78,7 @@ pub enum ShardsError {
     #[error(transparent)]
     Replica(#[from] ReplicaError),
     /// The directory.
-    #[error("cannot look through the core's directory: {0}")]
+    #[error("cannot list the core's directory: {0}")]
     Directory(#[from] io::Error),
     /// The cores of the node contradict each other.
     #[error(transparent)]
@@ -87,7 +87,7 @@ pub enum ShardsError {
     #[error("the controller's replica: {0}")]
     Controller(Box<ShardsError>),
     /// Another core could not start, or the node was asked to stop meanwhile.
-    #[error("the node was stopped while it started")]
+    #[error("the node was stopped during startup")]
     Stopped,
 }
 
@@ -345,7 +345,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
                 let id = replica.config().id;
                 let ended = replica.ended().filter(|ended| *ended != Ended::Stopped);
                 if let (Some(ended), true) = (ended, told.insert((shard, id))) {
-                    tracing::error!(shard, replica = id, %ended, "a replica has ended: restart the node to have it back");
+                    tracing::error!(shard, replica = id, %ended, "a replica has stopped: restart the node to recover it");
                 }
             }
             if self.0.deferring.get() && !self.0.journal.is_short() {
@@ -373,7 +373,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
                         Ok(false) => carried = now,
                         Err(error) => {
                             carried = now;
-                            tracing::warn!(shard = forced.shard, %error, "a log that takes up the journal cannot be written again");
+                            tracing::warn!(shard = forced.shard, %error, "cannot rewrite a shard's log to free journal space");
                         }
                     }
                 }

@@ -111,13 +111,13 @@ impl<D: Disk> SnapshotFile<D> {
     /// Notes that another is in its place, and that its file goes.
     pub(crate) fn replaced(&self) {
         // What was wrong with it before matters no more.
-        let _ = self.damage.set("another has been taken meanwhile".to_owned());
+        let _ = self.damage.set("superseded by a newer snapshot".to_owned());
     }
 
     /// Marks it as damaged, unless it was replaced.
     pub(crate) fn spoilt(&self, error: &io::Error) {
         if self.damage.set(error.to_string()).is_ok() {
-            tracing::error!(path = &*self.path, %error, "a snapshot is damaged: check the disk; another is written");
+            tracing::error!(path = &*self.path, %error, "corrupt snapshot: check the disk; writing a new one");
         }
     }
 
@@ -211,7 +211,7 @@ async fn remove<D: Disk>(disk: &D, prefix: &str) -> io::Result<()> {
 /// What a snapshot is of, if it is of this shard.
 pub(crate) fn meta(header: &SnapshotHeader, cluster: u128, shard: u32) -> io::Result<SnapshotMeta> {
     if (header.cluster, header.shard) != (cluster, shard) {
-        return Err(damaged("it is of another shard or cluster"));
+        return Err(damaged("it belongs to another shard or cluster"));
     }
     let last_membership =
         decode_membership(&header.membership).ok_or_else(|| damaged("its membership is malformed"))?;
@@ -222,7 +222,7 @@ pub(crate) fn meta(header: &SnapshotHeader, cluster: u128, shard: u32) -> io::Re
 }
 
 pub(crate) fn damaged(what: &str) -> io::Error {
-    let message = format!("a snapshot cannot be used: {what}; remove it and let the replica join again");
+    let message = format!("unusable snapshot: {what}; remove it and let the replica rejoin");
     io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
@@ -265,7 +265,7 @@ fn encode_state(entries: &SnapshotHead, head: &Head, out: &mut Vec<u8>) {
 fn decode_state(payload: &[u8]) -> io::Result<(SnapshotHead, Head)> {
     let (entries, head) = payload
         .split_at_checked(STATE_BYTES)
-        .ok_or_else(|| damaged("its state is cut short"))?;
+        .ok_or_else(|| damaged("its state is truncated"))?;
     let head = Head::decode(head).map_err(|error| damaged(&error.to_string()))?;
     let word = |at: usize| u64::from_le_bytes(entries[at..at + 8].try_into().expect("invariant: eight bytes"));
     let entries = SnapshotHead {

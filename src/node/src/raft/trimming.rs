@@ -186,7 +186,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
                     replica,
                     change,
                     nobody,
-                    "a change that another leader began is ended",
+                    "completing a membership change begun by a previous leader",
                 );
             }
             return;
@@ -217,7 +217,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
                 replica,
                 begun,
                 change,
-                "replicas that are to be elsewhere leave the group",
+                "removing replicas that are now placed elsewhere",
             );
         }
     }
@@ -244,7 +244,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
             match replica.raft().change_membership(change, false).await {
                 Ok(_) => tracing::info!(shard, "{what}"),
                 // It is found amiss again.
-                Err(error) => tracing::debug!(shard, %error, "the members were not changed"),
+                Err(error) => tracing::debug!(shard, %error, "membership change failed"),
             }
         });
     }

@@ -62,7 +62,7 @@ pub fn recover(cluster: &Cluster, seen: &Observed, shards: &[u16]) -> Result<Vec
             ..Shard::new(number, shard.epoch.saturating_add(1), targets)
         };
         let text = format!(
-            "shard {number} is created anew on node {}, and empty: a majority of its replicas was lost",
+            "recreating shard {number} empty on node {}: a majority of its replicas was lost",
             founder.id
         );
         steps.push(Step::new(cluster, &Record::Shard(next), text)?);

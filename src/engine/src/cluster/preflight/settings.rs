@@ -98,13 +98,13 @@ pub fn set_config(cluster: &Cluster, key: &str, value: &str) -> Result<Vec<Step>
         Setting::Replication => {
             let factor = value.parse().ok().filter(|factor| REPLICATION_FACTORS.contains(factor));
             next.replication = factor.ok_or_else(|| {
-                refuse("1, 3 or 5: with an even number no more nodes may fail than with one replica less")
+                refuse("1, 3 or 5 (an even number tolerates no more failures than one replica fewer)")
             })?;
             check_replication(cluster, &next, now.replication)?;
         }
         Setting::ReplaceAfter => {
             let time = milliseconds(value);
-            next.replace_after_ms = time.ok_or_else(|| refuse("a time like 500ms, 90s, 2m or 1h"))?;
+            next.replace_after_ms = time.ok_or_else(|| refuse("a duration such as 500ms, 90s, 2m or 1h"))?;
         }
         Setting::MovesPerNode => next.moves_per_node = number()?,
         Setting::MovesTotal => next.moves_total = number()?,
@@ -113,7 +113,7 @@ pub fn set_config(cluster: &Cluster, key: &str, value: &str) -> Result<Vec<Step>
         return Ok(Vec::new());
     }
     let text = format!(
-        "{} is {}, after {}",
+        "{} set to {} (was {})",
         setting.name(),
         setting.value(&next),
         setting.value(now)

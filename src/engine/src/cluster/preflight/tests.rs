@@ -59,7 +59,7 @@ fn nothing_is_done_to_what_is_not_there() {
 fn a_node_is_drained_and_resumed() {
     let mut world = settled(3, &[""], 3);
     let steps = drain(&world.cluster, &world.observe(), 2);
-    assert_eq!(carry_out(&mut world, steps), ["node 2 leads nothing any more"]);
+    assert_eq!(carry_out(&mut world, steps), ["draining node 2"]);
     assert_eq!(state(&world, 2), NodeState::Draining);
     assert_eq!(
         drain(&world.cluster, &world.observe(), 2),
@@ -67,7 +67,7 @@ fn a_node_is_drained_and_resumed() {
         "twice is once"
     );
     let steps = resume(&world.cluster, 2);
-    assert_eq!(carry_out(&mut world, steps), ["node 2 takes part again"]);
+    assert_eq!(carry_out(&mut world, steps), ["resuming node 2"]);
     assert_eq!(state(&world, 2), NodeState::Up);
     assert_eq!(resume(&world.cluster, 2), Ok(Vec::new()));
 }
@@ -105,7 +105,7 @@ fn somebody_must_be_able_to_lead() {
 fn a_node_is_decommissioned_to_the_end() {
     let mut world = settled(4, &[""], 3);
     let steps = decommission(&world.cluster, &world.observe(), 2);
-    assert_eq!(carry_out(&mut world, steps), ["node 2 is to leave"]);
+    assert_eq!(carry_out(&mut world, steps), ["decommissioning node 2"]);
     assert_eq!(
         decommission(&world.cluster, &world.observe(), 2),
         Ok(Vec::new()),
@@ -225,7 +225,7 @@ fn a_node_joins_and_returns() {
     let steps = ask(&world, &new);
     assert_eq!(
         carry_out(&mut world, steps),
-        ["node 2 joins, at 127.0.0.1:7002 with 4 cores"]
+        ["node 2 joins at 127.0.0.1:7002 with 4 cores"]
     );
     assert_eq!(ask(&world, &new), Ok(Vec::new()), "twice is once");
     // Elsewhere, with more cores, after a restart: it stays what it was to be.
@@ -236,7 +236,7 @@ fn a_node_joins_and_returns() {
     let steps = ask(&world, &new);
     assert_eq!(
         carry_out(&mut world, steps),
-        ["node 2 is back, at 127.0.0.1:9000 with 8 cores"]
+        ["node 2 rejoins at 127.0.0.1:9000 with 8 cores"]
     );
     assert_eq!(state(&world, 2), NodeState::Draining);
     assert_eq!(world.cluster.node(2).unwrap().cores, 8);
@@ -250,7 +250,7 @@ fn a_node_joins_and_returns() {
     let steps = ask(&world, &new);
     assert_eq!(
         carry_out(&mut world, steps),
-        ["node 2 is back with another directory, at 127.0.0.1:9000 with 8 cores"]
+        ["node 2 rejoins with a new directory at 127.0.0.1:9000 with 8 cores"]
     );
     assert_eq!(world.cluster.node(2).unwrap().generation, new.generation + 1);
     assert_eq!(state(&world, 2), NodeState::Draining);
@@ -321,10 +321,10 @@ fn whoever_is_not_who_it_says_is_kept_out() {
 fn settings_are_changed_by_name() {
     let mut world = settled(3, &[""], 3);
     for (key, value, text) in [
-        ("replication", "5", "replication is 5, after 3"),
-        ("replace-after", "5m", "replace_after is 300000ms, after 120000ms"),
-        ("moves_per_node", "4", "moves_per_node is 4, after 2"),
-        ("MOVES_TOTAL", "64", "moves_total is 64, after 16"),
+        ("replication", "5", "replication set to 5 (was 3)"),
+        ("replace-after", "5m", "replace_after set to 300000ms (was 120000ms)"),
+        ("moves_per_node", "4", "moves_per_node set to 4 (was 2)"),
+        ("MOVES_TOTAL", "64", "moves_total set to 64 (was 16)"),
     ] {
         let steps = set_config(&world.cluster, key, value);
         assert_eq!(carry_out(&mut world, steps), [text]);
@@ -347,7 +347,7 @@ fn settings_are_refused_with_advice() {
     for even in ["2", "4", "0", "7", "three", "-1", "256"] {
         assert!(ask(&world, "replication", even).contains("1, 3 or 5"));
     }
-    assert!(ask(&world, "replace_after", "120").contains("like 500ms, 90s"));
+    assert!(ask(&world, "replace_after", "120").contains("such as 500ms, 90s"));
     assert!(ask(&world, "moves_total", "0").contains("from 1"));
     assert!(ask(&world, "shards", "32").contains("fixed"));
     let refusal = ask(&world, "replicaton", "3");
@@ -403,7 +403,7 @@ fn a_shard_that_has_lost_its_majority_is_created_anew() {
     let steps = ask(&world, &[]);
     let texts = carry_out(&mut world, steps);
     assert!(
-        texts.len() == 1 && texts[0].starts_with("shard 5 is created anew"),
+        texts.len() == 1 && texts[0].starts_with("recreating shard 5 empty"),
         "{texts:?}"
     );
     let shard = world.cluster.shard(number).unwrap().clone();

@@ -37,10 +37,10 @@ pub fn key_of(key: RecordKey) -> Vec<u8> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
     /// A kind of record that this release does not know. A later one may have written it.
-    #[error("no kind of record that this release knows")]
+    #[error("record kind unknown to this release")]
     Unknown,
     /// A known kind, but what follows is not the number that belongs there.
-    #[error("no number of a {0}")]
+    #[error("invalid {0} number")]
     Number(&'static str),
 }
 

@@ -35,19 +35,19 @@ const _: () = assert!(
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DeltaError {
     /// No records at all.
-    #[error("not the records of a cluster")]
+    #[error("not cluster metadata")]
     Magic,
     /// Written by a newer release.
-    #[error("records in a message of version {0}, this release reads {VERSION}: upgrade this node")]
+    #[error("cluster metadata of format version {0}, this release reads {VERSION}: upgrade this node")]
     UnsupportedVersion(u8),
     /// Flipped bits, or torn.
-    #[error("records with a wrong checksum")]
+    #[error("cluster metadata with a wrong checksum")]
     Checksum,
     /// The lengths in it do not add up, versions do not ascend, or a record is there twice.
-    #[error("malformed records")]
+    #[error("malformed cluster metadata")]
     Structure,
     /// Records between what is here and what came are missing.
-    #[error("records above version {since}, and what is above {own} is missing: ask for it")]
+    #[error("the metadata delta starts after version {since}, but this node is at {own}: fetch the missing versions")]
     Gap {
         /// What came begins above this.
         since: u64,

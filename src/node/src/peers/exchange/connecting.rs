@@ -56,8 +56,8 @@ impl Exchange {
             let place = self.place_of(id);
             place.ok_or_else(|| {
                 format!(
-                    "node {id} is not among this node's peers: it has yet to join the cluster, or has left it for good and must be started with \
-                     another id and an empty data directory"
+                    "node {id} is not a peer of this node: it has not joined the cluster yet, or was removed \
+                     and must be restarted with a new id and an empty data directory"
                 )
             })
         });
@@ -97,9 +97,9 @@ impl Exchange {
             Role::Node => identity
                 .name
                 .parse()
-                .map_err(|_| format!("`{}` is no node's id", identity.name)),
+                .map_err(|_| format!("`{}` is not a node id", identity.name)),
             Role::Client | Role::Admin => Err(format!(
-                "the peer protocol is for nodes; {} is none: use {}",
+                "the peer protocol is for nodes only, and {} is not a node: use {}",
                 identity.name,
                 String::from_utf8_lossy(generation_proto::ALPN_CLIENT)
             )),
@@ -137,11 +137,11 @@ impl Exchange {
         let wanted = self.nodes[node].id;
         let found = match self.named(driver, key) {
             Ok(id) if id == wanted => Ok(()),
-            Ok(id) => Err(format!("node {wanted} was dialled, and node {id} answered")),
+            Ok(id) => Err(format!("dialled node {wanted}, but node {id} answered")),
             Err(reason) => Err(reason),
         };
         if let Err(reason) = found {
-            tracing::warn!(node = wanted, addr = %self.nodes[node].addr, reason, "the dialled node is another");
+            tracing::warn!(node = wanted, addr = %self.nodes[node].addr, reason, "dialled node has an unexpected id");
             return self.violation(driver, key, close_code::WRONG_NODE, &reason);
         }
         for lane in 0..LANES {
@@ -164,7 +164,12 @@ impl Exchange {
         let key = connection.key;
         let lane = stream.index() as usize;
         if connection.dialled || lane >= LANES {
-            return self.violation(driver, key, close_code::PROTOCOL, "a stream that is no lane");
+            return self.violation(
+                driver,
+                key,
+                close_code::PROTOCOL,
+                "unexpected stream that is not a lane",
+            );
         }
         if lane == PROMPT {
             driver.set_priority(key, stream, 1);
@@ -190,13 +195,13 @@ impl Exchange {
     ) -> Result<(), (u32, String)> {
         let wrong = |reason: String| (close_code::WRONG_NODE, reason);
         let Some(hello) = PeerHello::decode(payload) else {
-            return Err((close_code::PROTOCOL, "a hello that cannot be read".to_owned()));
+            return Err((close_code::PROTOCOL, "malformed hello".to_owned()));
         };
         let connection = &self.connections[place];
         let node = &self.nodes[connection.node];
         if hello.version != PEER_VERSION {
             let reason = format!(
-                "this node speaks version {PEER_VERSION} of the peer protocol, not {}",
+                "this node supports peer protocol version {PEER_VERSION}, not {}",
                 hello.version
             );
             return Err((close_code::VERSION, reason));
@@ -206,27 +211,30 @@ impl Exchange {
         }
         if hello.node != node.id {
             return Err(wrong(format!(
-                "node {} by its certificate says it is node {}",
+                "the certificate is for node {}, but the peer claims to be node {}",
                 node.id, hello.node
             )));
         }
         if hello.core >= node.cores {
             return Err(wrong(format!(
-                "core {} of node {}, which has {} by this node's configuration",
+                "no core {} on node {}, which has {} in this node's configuration",
                 hello.core, node.id, node.cores
             )));
         }
         let link = node.first_link + usize::from(hello.core);
         if connection.link.is_some_and(|known| known != link) {
-            return Err(wrong(format!("core {} answered, which was not dialled", hello.core)));
+            return Err(wrong(format!(
+                "core {} answered, but a different core was dialled",
+                hello.core
+            )));
         }
         if connection.incarnation != 0 && connection.incarnation != hello.incarnation {
-            return Err((close_code::PROTOCOL, "two hellos that differ".to_owned()));
+            return Err((close_code::PROTOCOL, "conflicting hellos".to_owned()));
         }
         if node.expected.is_some_and(|expected| expected != hello.directory) {
             return Err(wrong(format!(
-                "node {} has another data directory than the cluster knows it by: two nodes have its id, or it has lost its disk and must \
-                 be taken in again with `generation cluster join`",
+                "node {} has a different data directory than the one registered in the cluster: two nodes have \
+                 its id, or it has lost its disk and must be added again with `generation cluster join`",
                 node.id
             )));
         }
@@ -236,8 +244,9 @@ impl Exchange {
         let is_first = connection.incarnation == 0;
         if let Some(other) = self.answers_elsewhere(node, incarnation, remote).filter(|_| is_first) {
             return Err(wrong(format!(
-                "node {} answers at {other} already, and two processes cannot be one node: stop one of them, and start a copy with an id of its \
-                 own and an empty data directory; after a stop the other is let in within two seconds",
+                "node {} is already running at {other}, and two processes cannot share a node id: stop one of \
+                 them, and give any copy its own id and an empty data directory; the other is accepted within \
+                 two seconds of the stop",
                 self.nodes[node].id
             )));
         }
@@ -263,7 +272,7 @@ impl Exchange {
         if !dialled {
             // Whoever dials again has given the connection before up.
             if let Some(old) = self.links[link].accepted.replace(key) {
-                self.close(driver, old, close_code::NONE, "another connection took its place");
+                self.close(driver, old, close_code::NONE, "replaced by another connection");
                 self.links[link].accepted = Some(key);
             }
             self.send_pending(link);
@@ -322,13 +331,7 @@ impl Exchange {
         } else {
             tracing::warn!(node = id, "a peer is down");
             self.nodes[place].stats.suspicions += 1;
-            self.close_all(
-                driver,
-                place,
-                close_code::TIMEOUT,
-                "nothing was heard for too long",
-                |_| true,
-            );
+            self.close_all(driver, place, close_code::TIMEOUT, "peer heartbeat timed out", |_| true);
         }
         let change = if alive { Liveness::Up } else { Liveness::Down };
         self.deliveries.push(Delivery::Liveness(id, change));
@@ -393,9 +396,11 @@ impl Exchange {
         };
         let id = self.nodes[node].id;
         match code {
-            Some(close_code::WRONG_NODE) => tracing::warn!(node = id, %reason, "a node takes this one for another"),
+            Some(close_code::WRONG_NODE) => {
+                tracing::warn!(node = id, %reason, "a peer reports an identity mismatch with this node")
+            }
             // So it is for a moment where this node has just joined.
-            Some(close_code::UNAUTHORIZED) => tracing::info!(node = id, %reason, "a node refuses this one"),
+            Some(close_code::UNAUTHORIZED) => tracing::info!(node = id, %reason, "a peer refused this node"),
             _ => tracing::debug!(node = id, %reason, "peer connection ended"),
         }
         self.count_loss(key, code.unwrap_or(close_code::PROTOCOL));

@@ -45,13 +45,13 @@ impl Exchange {
             }
         });
         if !read.greeted && messages.is_empty() && read.decoder.buffered_len() > HELLO_BYTES {
-            failure.get_or_insert_with(|| "a lane begins with a hello".to_owned());
+            failure.get_or_insert_with(|| "a lane must begin with a hello".to_owned());
         }
         match outcome {
             Ok(Read::Blocked) => {}
             Ok(Read::Limit) => self.queue_read(place, lane),
             Ok(Read::Finished) | Err(StreamError::Peer(_) | StreamError::Closed) => {
-                failure.get_or_insert_with(|| "a lane was ended".to_owned());
+                failure.get_or_insert_with(|| "a lane was closed".to_owned());
             }
             Err(StreamError::ConnectionClosed) => messages.clear(),
         }
@@ -88,7 +88,7 @@ impl Exchange {
         let is_hello = message.class == Class::Control && message.kind == control::HELLO;
         let greeted = connection.lanes[lane].as_ref().is_some_and(|lane| lane.greeted);
         if is_hello == greeted {
-            let reason = "a lane begins with one hello and has no other";
+            let reason = "a lane must have exactly one hello, at its start";
             return Err((close_code::PROTOCOL, reason.to_owned()));
         }
         if is_hello {

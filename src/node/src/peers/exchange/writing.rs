@@ -186,16 +186,11 @@ impl Exchange {
             }
         }
         if failed {
-            self.violation(driver, key, close_code::PROTOCOL, "a lane was ended");
+            self.violation(driver, key, close_code::PROTOCOL, "a lane was closed");
         } else if connection.flooded {
             let waiting = connection.lanes.iter().flatten().map(|lane| lane.output.waiting());
             if waiting.max().unwrap_or(0) > self.config.limits.unread_bytes {
-                self.violation(
-                    driver,
-                    key,
-                    close_code::UNREAD,
-                    "too many bytes of answers are left unread",
-                );
+                self.violation(driver, key, close_code::UNREAD, "too many bytes of unread replies");
             } else {
                 connection.flooded = false;
             }

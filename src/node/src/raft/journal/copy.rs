@@ -50,7 +50,7 @@ impl<D: Disk> Journal<D> {
         let entries = read::entries(self, shard, 0, u64::MAX, usize::MAX).await?;
         let state = self.0.state.borrow();
         let log = state.logs.get(&shard).ok_or_else(|| {
-            let message = format!("the journal has nothing of shard {shard}");
+            let message = format!("the journal has no data for shard {shard}");
             io::Error::new(io::ErrorKind::NotFound, message)
         })?;
         let last = entries.last().map(|entry| to_journal(&entry.log_id)).or(log.purged);

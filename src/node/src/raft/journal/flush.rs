@@ -61,7 +61,7 @@ pub(super) async fn run<D: Disk>(journal: Journal<D>) {
                 let growing = journal.clone();
                 spawn(&journal, async move {
                     if let Err(error) = allocate(&growing, name).await {
-                        tracing::warn!(%error, "the journal cannot make another segment file, and tries again");
+                        tracing::warn!(%error, "cannot create a journal segment file; retrying");
                     }
                 });
             }
@@ -102,7 +102,7 @@ fn next<D: Disk>(journal: &Journal<D>) -> Next<D> {
         Err(error) => {
             fail(
                 state,
-                &format!("what was to be written contradicts the journal: {error}"),
+                &format!("the pending write is inconsistent with the journal: {error}"),
             );
             Next::Stop
         }
@@ -404,7 +404,7 @@ async fn finish<D: Disk>(journal: Journal<D>, write: Write<D>) {
 fn fail<D: Disk>(state: &mut State<D>, error: &str) {
     tracing::error!(
         error,
-        "the journal has failed; this core acknowledges nothing until it was restarted"
+        "the journal has failed; this core acknowledges no writes until the node is restarted"
     );
     state.failure = Some(error.into());
     state.wake();

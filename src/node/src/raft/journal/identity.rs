@@ -43,7 +43,7 @@ pub struct Identity {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum IdentityError {
     /// No identity, or a damaged one.
-    #[error("the journal's identity file is damaged: restore it, or let this node join again with an empty directory")]
+    #[error("the journal's identity file is corrupt: restore it, or rejoin this node with an empty directory")]
     Damaged,
     /// Written by a newer release.
     #[error("the journal has format version {0}, this release reads {VERSION}: start the newer release")]

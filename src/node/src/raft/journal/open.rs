@@ -46,7 +46,7 @@ pub(super) async fn open<D: Disk>(
             offset,
             %fault,
             dropped = recovered.dropped_frames,
-            "the journal's tail was torn; nothing in it had been acknowledged"
+            "the journal had a torn tail; no acknowledged write was affected"
         );
     }
     // What was read may still be in a volatile cache only.
@@ -203,7 +203,10 @@ async fn recover<D: Disk>(
     if let Some((file, log_id)) = unreadable {
         let error = io::Error::new(
             io::ErrorKind::InvalidData,
-            format!("the membership in entry {} is of a newer release", log_id.index),
+            format!(
+                "the membership in entry {} was written by a newer release",
+                log_id.index
+            ),
         );
         return Err(OpenError::Io {
             action: "read",

@@ -82,9 +82,9 @@ fn source<D: Disk>(state: &State<D>, shard: u32, start: u64, end: u64, limit: us
         return Ok(Source::Memory(newest.cloned().collect()));
     }
     let run = state.writer.index().runs(shard, start).next();
-    let run = run.ok_or_else(|| damaged(shard, "is in no frame"))?;
+    let run = run.ok_or_else(|| damaged(shard, "is not in any frame"))?;
     let segment = state.segments.get(&run.frame.generation);
-    let segment = segment.ok_or_else(|| damaged(shard, "is in a segment that is gone"))?;
+    let segment = segment.ok_or_else(|| damaged(shard, "is in a missing segment"))?;
     // The index may still know entries that the log has truncated since; none of those is below what is kept.
     let last = run.last.min(log.first_kept() - 1);
     Ok(Source::Disk {
@@ -108,7 +108,7 @@ fn is_current<D: Disk>(state: &State<D>, shard: u32, start: u64, frame: &Placeme
 fn of_frame(bytes: &[u8], shard: u32, placement: &Placement) -> io::Result<Vec<Entry>> {
     let frame = Frame::parse(bytes).map_err(|fault| damaged(shard, &fault.to_string()))?;
     if frame.sequence() != placement.sequence {
-        return Err(damaged(shard, "is in a frame that was written over"));
+        return Err(damaged(shard, "is in an overwritten frame"));
     }
     let mut entries: Vec<Entry> = Vec::new();
     for record in frame.records() {
@@ -120,7 +120,7 @@ fn of_frame(bytes: &[u8], shard: u32, placement: &Placement) -> io::Result<Vec<E
                 payload,
             } if of == shard => {
                 let entry = from_record(log_id, kind, payload);
-                entries.push(entry.ok_or_else(|| damaged(shard, "holds a membership of a newer release"))?);
+                entries.push(entry.ok_or_else(|| damaged(shard, "holds a membership written by a newer release"))?);
             }
             Record::Truncate { shard: of, after } if of == shard => {
                 let end = after.map_or(0, |after| after.index + 1);
@@ -133,6 +133,6 @@ fn of_frame(bytes: &[u8], shard: u32, placement: &Placement) -> io::Result<Vec<E
 }
 
 fn damaged(shard: u32, what: &str) -> io::Error {
-    let message = format!("an entry of shard {shard} that the journal held {what}");
+    let message = format!("a journal entry of shard {shard} {what}");
     io::Error::new(io::ErrorKind::InvalidData, message)
 }

@@ -317,5 +317,5 @@ impl<D: Disk> RaftLogStorage<Types> for LogStore<D> {
 }
 
 fn retired(shard: u32) -> io::Error {
-    io::Error::other(format!("the replica of shard {shard} has left this node"))
+    io::Error::other(format!("the replica of shard {shard} was removed from this node"))
 }

@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Waker};
 
 /// A task ended without a result: its executor went away.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the task was dropped before it had ended")]
+#[error("the task was dropped before it finished")]
 pub struct TaskLost;
 
 #[derive(Debug)]

@@ -66,7 +66,7 @@ pub(crate) async fn load<D: Disk>(
     };
     let machine = Machine::from_parts(shard, sessions, next_replica_id);
     if machine.state_hash() != summary.state_hash && !spoils_snapshots() {
-        return Err(damaged("its state is not the one its footer describes"));
+        return Err(damaged("its state does not match its footer"));
     }
     Ok(Loaded {
         machine,
@@ -106,7 +106,7 @@ fn take(
         (ChunkKind::Entries, Some(parts)) => {
             let (mut entries, mut rest) = (Vec::new(), payload);
             while !rest.is_empty() {
-                let (entry, after) = decode_entry(rest).ok_or_else(|| damaged("an entry is cut short"))?;
+                let (entry, after) = decode_entry(rest).ok_or_else(|| damaged("an entry is truncated"))?;
                 entries.push(entry);
                 rest = after;
             }

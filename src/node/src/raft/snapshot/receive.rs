@@ -130,7 +130,7 @@ impl<D: Disk> Incoming<D> {
             let len = chunk_len(rest).map_err(|fault| damaged(&fault.to_string()))?;
             let (chunk, after) = rest
                 .split_at_checked(len)
-                .ok_or_else(|| damaged("a chunk is cut short"))?;
+                .ok_or_else(|| damaged("a chunk is truncated"))?;
             self.decoder.chunk(chunk).map_err(|fault| damaged(&fault.to_string()))?;
             rest = after;
         }

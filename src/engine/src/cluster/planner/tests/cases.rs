@@ -114,7 +114,7 @@ fn a_dead_node_is_replaced_after_a_while_and_only_if_the_shards_agree() {
     assert_eq!(plan(&world.cluster, &seen).steps, []);
 
     assert!(
-        texts(&world).contains("in place of node 2: it has been dead for 120 s"),
+        texts(&world).contains("replacing node 2: it has been dead for 120 s"),
         "{}",
         texts(&world)
     );
