@@ -291,7 +291,7 @@ impl Map {
     /// Reads a map and validates it: a map that is `Ok` routes every key to a shard that exists. What a later minor version
     /// appended is skipped.
     pub fn decode(bytes: &[u8]) -> Result<Self, MapError> {
-        const CUT: MapError = MapError::Malformed("it ends early");
+        const CUT: MapError = MapError::Malformed("it is truncated");
         let mut rest = bytes;
         let head: &MapHead = take(&mut rest).ok_or(CUT)?;
         if usize::from(head.nodes.get()) > MAX_NODES || usize::from(head.shards.get()) > MAX_SHARDS {
@@ -362,7 +362,7 @@ impl Map {
         for (node, zone) in map.nodes.iter_mut().zip(zones) {
             let name = names
                 .get(zone)
-                .ok_or(MapError::Malformed("a node is in a zone without a name"))?;
+                .ok_or(MapError::Malformed("a node's zone has no name"))?;
             (*name).clone_into(&mut node.zone);
         }
         SlotTable::new(&map.ranges, map.shards.len())?;

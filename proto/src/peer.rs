@@ -183,10 +183,10 @@ pub enum MessageError {
     #[error("a message is of unknown class {0}")]
     UnknownClass(u8),
     /// A message that asks for no answer and answers nothing carries an id.
-    #[error("a message without an answer carries the id {0}")]
+    #[error("a one-way message carries the id {0}")]
     Id(u64),
     /// A refusal is one byte, a hello, a ping and a pong have their fields.
-    #[error("a message of class {class} and kind {kind} has {len} bytes, which cannot be read")]
+    #[error("malformed message of class {class} and kind {kind} ({len} bytes)")]
     Malformed {
         /// The message's class.
         class: u8,

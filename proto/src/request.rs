@@ -362,7 +362,7 @@ struct ItemHead {
 pub enum RequestError {
     /// The operation is not known.
     #[error(
-        "unknown operation {code:#04x}; this node speaks minor version {} of the protocol",
+        "unknown operation {code:#04x}; this node supports minor version {} of the protocol",
         crate::MINOR
     )]
     UnknownOperation {
@@ -370,10 +370,10 @@ pub enum RequestError {
         code: u8,
     },
     /// A verb of `Cluster` is not known.
-    #[error("unknown verb {0} of Cluster; this node speaks minor version {minor} of the protocol", minor = crate::MINOR)]
+    #[error("unknown Cluster verb {0}; this node supports minor version {minor} of the protocol", minor = crate::MINOR)]
     UnknownVerb(u8),
     /// The body ends before what it must hold, or goes on after it.
-    #[error("the body of {0:?} is {1} bytes long, which is not what its fields add up to")]
+    #[error("the body of {0:?} is {1} bytes long, which does not match its fields")]
     BodyLength(Opcode, usize),
     /// A text is not UTF-8.
     #[error("the client name is not UTF-8")]
@@ -385,7 +385,7 @@ pub enum RequestError {
     #[error("the options end inside an option")]
     OptionsCutShort,
     /// An option's value has a wrong length.
-    #[error("option {tag:#04x} has a value of {len} bytes, which is not its length")]
+    #[error("option {tag:#04x} has an invalid length of {len} bytes")]
     OptionLength {
         /// The option.
         tag: u8,
@@ -407,7 +407,7 @@ pub enum RequestError {
         tag: u8,
     },
     /// Both if-absent and if-version.
-    #[error("if-absent and if-version exclude each other")]
+    #[error("if-absent and if-version are mutually exclusive")]
     TwoConditions,
     /// An option that may not be ignored is not known.
     #[error("unknown option {tag:#04x}, and it may not be ignored")]
@@ -416,7 +416,7 @@ pub enum RequestError {
         tag: u8,
     },
     /// An option does not go with the operation.
-    #[error("option {tag:#04x} does not go with {opcode:?}")]
+    #[error("option {tag:#04x} is not valid for {opcode:?}")]
     OptionNotApplicable {
         /// The operation.
         opcode: Opcode,
@@ -427,7 +427,7 @@ pub enum RequestError {
     #[error("session id 0 is not a session")]
     NoSession,
     /// The numbers of the writes of a request go past what a number can be.
-    #[error("the numbers of the request's writes in its session go beyond 64 bits")]
+    #[error("the request's session sequence numbers overflow 64 bits")]
     SequenceOverflow,
     /// The key is empty.
     #[error("the key is empty; keys have 1 to 65535 bytes")]

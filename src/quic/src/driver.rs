@@ -319,11 +319,8 @@ impl Driver {
                     self.handshakes -= 1;
                 }
                 self.stats.handshake_timeouts += 1;
-                slot.connection.close(
-                    now,
-                    VarInt::from_u32(0),
-                    Bytes::from_static(b"the handshake did not end in time"),
-                );
+                slot.connection
+                    .close(now, VarInt::from_u32(0), Bytes::from_static(b"the handshake timed out"));
                 slot.closing = Some(CloseReason::HandshakeTimeout);
             } else if slot.connection.poll_timeout().is_some_and(|at| at <= now) {
                 slot.connection.handle_timeout(now);

@@ -22,7 +22,7 @@ pub enum ConnectError {
     #[error("cannot connect to {0}")]
     InvalidAddress(std::net::SocketAddr),
     /// As many connections exist as [`crate::Limits::connections`] allows.
-    #[error("{0} connections exist already, which is the limit")]
+    #[error("the limit of {0} connections is reached")]
     TooManyConnections(usize),
     /// The transport refuses for another reason.
     #[error("the transport refused: {0}")]
@@ -67,7 +67,7 @@ pub enum CloseReason {
     #[error("timed out")]
     TimedOut,
     /// The handshake did not end in time.
-    #[error("the handshake did not end in time")]
+    #[error("the handshake timed out")]
     HandshakeTimeout,
 }
 

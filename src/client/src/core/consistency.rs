@@ -51,7 +51,9 @@ impl Consistency {
 
 /// A text is not a consistency.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not a consistency: expected linearizable, session, or stale:AGE such as stale:500ms or stale:2s")]
+#[error(
+    "`{0}` is not a consistency level: expected linearizable, session, or stale:AGE such as stale:500ms or stale:2s"
+)]
 pub struct ParseConsistencyError(String);
 
 impl FromStr for Consistency {

@@ -70,7 +70,7 @@ pub enum NotSent {
         reason: String,
     },
     /// A queue of the node is full.
-    #[error("{peer} is busy; try again in {} or send less at a time", Millis(.retry_after))]
+    #[error("{peer} is busy; try again in {} or reduce the request rate", Millis(.retry_after))]
     Busy {
         /// The node's address.
         peer: String,
@@ -79,8 +79,8 @@ pub enum NotSent {
     },
     /// The shard has no majority.
     #[error(
-        "shard {shard} has no majority of its replicas and takes no writes or linearizable reads; see `generation status` for \
-         the nodes that are down (stale reads go on)"
+        "shard {shard} has no quorum and rejects writes and linearizable reads; see `generation status` for the \
+         nodes that are down (stale reads still work)"
     )]
     NoQuorum {
         /// The shard.
@@ -93,7 +93,7 @@ pub enum NotSent {
         shard: u16,
     },
     /// No replica that was asked is fresh enough.
-    #[error("the replica's state is {} old, more than the read allows; allow more or read linearizable", Millis(.age))]
+    #[error("the replica's state is {} old, more than the read allows; raise the staleness bound or use a linearizable read", Millis(.age))]
     TooStale {
         /// Age of what it has.
         age: Duration,
@@ -105,13 +105,13 @@ pub enum NotSent {
         peer: String,
     },
     /// The node's disk is nearly full.
-    #[error("{peer} refuses writes because its disk is nearly full: free space there, reads go on")]
+    #[error("{peer} refuses writes because its disk is nearly full: free space there (reads still work)")]
     ReadOnly {
         /// The node's address.
         peer: String,
     },
     /// The node's disk did not take what was to be written to it.
-    #[error("the disk of {peer} did not take it: {message}")]
+    #[error("disk write failed on {peer}: {message}")]
     DiskFailed {
         /// The node's address.
         peer: String,
@@ -119,7 +119,7 @@ pub enum NotSent {
         message: String,
     },
     /// Not proposed, for a reason this version of the client does not know.
-    #[error("{peer} did not take the request (status {code}): {message}")]
+    #[error("{peer} rejected the request (status {code}): {message}")]
     Other {
         /// The node's address.
         peer: String,
@@ -129,7 +129,7 @@ pub enum NotSent {
         message: String,
     },
     /// The reply to a read does not follow the protocol.
-    #[error("the reply of {peer} cannot be understood ({reason}): client and node may be of incompatible versions")]
+    #[error("cannot decode the reply from {peer} ({reason}): client and node versions may be incompatible")]
     Protocol {
         /// The node's address.
         peer: String,
@@ -137,7 +137,7 @@ pub enum NotSent {
         reason: String,
     },
     /// The client was closed.
-    #[error("the client was closed: make a new one")]
+    #[error("the client was closed: create a new one")]
     Closed,
 }
 
@@ -155,13 +155,13 @@ pub enum Rejected {
         current: u64,
     },
     /// `incr` of something that is not a number.
-    #[error("the value is not an ASCII decimal 64-bit signed number, so nothing can be added to it")]
+    #[error("the value is not an ASCII decimal 64-bit signed number, so it cannot be incremented")]
     NotANumber,
     /// `incr` past the range of a number.
-    #[error("the sum does not fit a 64-bit signed number; the entry is as it was")]
+    #[error("the sum overflows a 64-bit signed number; the entry is unchanged")]
     Overflow,
     /// The shard's budget is used up and nothing may be evicted.
-    #[error("the shard's memory is used up and its policy is no-evict: delete entries or raise the budget")]
+    #[error("the shard is out of memory and its policy is no-evict: delete entries or raise `memory.budget`")]
     OutOfMemory,
     /// The key is empty.
     #[error("the key is empty; keys have 1 to 65535 bytes")]
@@ -207,7 +207,7 @@ pub enum Rejected {
 pub enum InDoubt {
     /// The time allowed ran out after the write was sent.
     #[error(
-        "no reply within {}; the write may or may not have been executed: read the key before you repeat it",
+        "no reply within {}; the write may or may not have been executed: read the key before retrying",
         Millis(.after)
     )]
     Timeout {
@@ -216,8 +216,8 @@ pub enum InDoubt {
     },
     /// The connection broke after the write was sent.
     #[error(
-        "the connection to {peer} broke ({reason}) before the reply came; the write may or may not have been executed: read \
-         the key before you repeat it"
+        "the connection to {peer} broke ({reason}) before the reply came; the write may or may not have been \
+         executed: read the key before retrying"
     )]
     ConnectionLost {
         /// The node's address.
@@ -227,8 +227,8 @@ pub enum InDoubt {
     },
     /// The node proposed the write and does not know its result.
     #[error(
-        "{peer} proposed the write and lost track of it ({message}); it may or may not have been executed: read the key \
-         before you repeat it"
+        "{peer} proposed the write but does not know its outcome ({message}); it may or may not have been \
+         executed: read the key before retrying"
     )]
     Unknown {
         /// The node's address.
@@ -246,7 +246,7 @@ pub enum ConnectError {
     #[error("{0}")]
     Config(String),
     /// A seed's name has no address.
-    #[error("the address of `{seed}` cannot be found ({reason}): check the name, or give it as IP:PORT")]
+    #[error("cannot resolve `{seed}` ({reason}): check the name, or give it as IP:PORT")]
     Resolve {
         /// The seed as configured.
         seed: String,
@@ -312,7 +312,7 @@ pub enum ConnectError {
     },
     /// The node speaks another major version, or no common application protocol.
     #[error(
-        "{peer} does not speak version {} of the protocol ({reason}): upgrade the older side",
+        "{peer} does not support protocol version {} ({reason}): upgrade the older side",
         generation_proto::MAJOR
     )]
     Version {
@@ -331,7 +331,7 @@ pub enum ConnectError {
     },
     /// The node has not answered several times in a row, and is only probed until it does.
     #[error(
-        "node {node} at {peer} has not answered for {} ({last}); it is asked again now and then: see `generation status`",
+        "node {node} at {peer} has not answered for {} ({last}); it is probed periodically: see `generation status`",
         Millis(.since)
     )]
     Down {
@@ -346,8 +346,8 @@ pub enum ConnectError {
     },
     /// The blocking client was called inside an asynchronous runtime.
     #[error(
-        "the blocking client was called inside an asynchronous runtime, where waiting holds up every task of its thread: use \
-         generation_client::Client there"
+        "the blocking client was called inside an asynchronous runtime, where it would block every task on the \
+         thread: use generation_client::Client there"
     )]
     InAsync,
     /// None of the seeds could be connected to.

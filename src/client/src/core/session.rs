@@ -67,7 +67,7 @@ impl fmt::Display for SessionToken {
 
 /// A text is not a token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not a token: expected SHARD.EPOCH.INDEX, joined by commas, as replies and watches give it")]
+#[error("`{0}` is not a token: expected SHARD.EPOCH.INDEX, joined by commas, as returned by replies and watches")]
 pub struct ParseTokenError(String);
 
 impl FromStr for SessionToken {

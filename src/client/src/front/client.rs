@@ -615,9 +615,7 @@ impl ClientBuilder {
             ));
         }
         let Some(ca) = &self.ca else {
-            return Err(ConnectError::Config(
-                "the authority's certificate is missing (`ca`)".to_owned(),
-            ));
+            return Err(ConnectError::Config("the CA certificate is missing (`ca`)".to_owned()));
         };
         let identity = Identity::load(&self.cluster, ca, self.certificate.as_ref(), self.key.as_ref())?;
         let mut name = self

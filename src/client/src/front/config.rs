@@ -50,7 +50,7 @@ pub enum ConfigError {
         reason: String,
     },
     /// The file does not hold what it should.
-    #[error("the client's configuration {} is wrong: {reason}", .path.display())]
+    #[error("invalid client configuration {}: {reason}", .path.display())]
     Invalid {
         /// The file.
         path: PathBuf,
@@ -123,7 +123,7 @@ impl Credential {
                 .collect(),
         };
         if certificates.is_empty() {
-            return Err(self.unusable(what, "it holds no certificate"));
+            return Err(self.unusable(what, "it contains no certificate"));
         }
         Ok(certificates)
     }
@@ -133,7 +133,7 @@ impl Credential {
             Some(text) => PrivateKeyDer::from_pem_slice(&text).map_err(|error| self.unusable(what, &error.to_string())),
             None => match self.der_items() {
                 [der] => PrivateKeyDer::try_from(der.clone()).map_err(|error| self.unusable(what, error)),
-                _ => Err(self.unusable(what, "it must be one key")),
+                _ => Err(self.unusable(what, "it must contain exactly one key")),
             },
         }
     }

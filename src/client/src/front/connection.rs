@@ -745,7 +745,7 @@ async fn write_lane(connection: Arc<Connection>, mut send: SendStream) {
             let reason: Arc<str> = match error {
                 quinn::WriteError::ConnectionLost(error) => describe(&error).into(),
                 quinn::WriteError::Stopped(code) => {
-                    format!("the node takes no more requests: {}", code_name(code)).into()
+                    format!("the node accepts no more requests: {}", code_name(code)).into()
                 }
                 other => other.to_string().into(),
             };
@@ -812,7 +812,7 @@ async fn read_frames(connection: &Connection, recv: &mut RecvStream, decoder: &m
                     Ok(None) => break,
                     Err(error) => {
                         connection.complete(&mut frames, &mut wakers);
-                        return End::Broken(PROTOCOL, format!("the node does not follow the protocol: {error}"));
+                        return End::Broken(PROTOCOL, format!("protocol violation by the node: {error}"));
                     }
                 }
             }
@@ -848,9 +848,7 @@ pub(crate) async fn next_frame(recv: &mut RecvStream, decoder: &mut Decoder) -> 
             Ok(Some(frame)) => return Ok(frame),
             Ok(None) => {}
             Err(error) => {
-                return Err(NoFrame::Broken(format!(
-                    "the node does not follow the protocol: {error}"
-                )));
+                return Err(NoFrame::Broken(format!("protocol violation by the node: {error}")));
             }
         }
         match recv.read_chunk(usize::MAX, true).await {
@@ -870,7 +868,7 @@ pub(crate) fn describe(error: &quinn::ConnectionError) -> String {
         }
         E::ApplicationClosed(close) => format!("closed by the node: {}", String::from_utf8_lossy(&close.reason)),
         E::ConnectionClosed(close) => format!("aborted by the node: {close}"),
-        E::TimedOut => "the node has gone silent".to_owned(),
+        E::TimedOut => "the node stopped responding".to_owned(),
         E::Reset => "the node was restarted".to_owned(),
         E::LocallyClosed => "closed by this client".to_owned(),
         other => other.to_string(),

@@ -591,7 +591,7 @@ impl Inner {
         // A frame that the node could not read is refused under opcode 0.
         let is_refusal = reply.opcode == 0 && Status::class_of_code(reply.meta.status) == Class::Rejected;
         if reply.opcode != opcode.code() && !is_refusal {
-            return Err(protocol_error(peer, is_write, "the reply is to another operation").into());
+            return Err(protocol_error(peer, is_write, "the reply does not match the request's operation").into());
         }
         let shard_epoch = {
             let routes = self.read_routes();
@@ -752,7 +752,7 @@ fn not_answered(
 
 /// The error for a request without a reply.
 pub(crate) fn lost(loss: Loss, peer: &str, is_write: bool, allowed: Duration) -> Error {
-    const REPLACED: &str = "the node has gone silent, and another leads the shard";
+    const REPLACED: &str = "the node stopped responding, and the shard has a new leader";
     match loss {
         Loss::Replaced { sent: true } if is_write => InDoubt::ConnectionLost {
             peer: peer.to_owned(),

@@ -174,7 +174,7 @@ impl NodeHealth {
         self.in_trouble.store(true, Ordering::Relaxed);
         drop(circuit);
         if has_opened {
-            tracing::warn!(node = self.node, %error, "the node does not answer: reads go to others where they can");
+            tracing::warn!(node = self.node, %error, "the node is not responding: reads go to other replicas where possible");
         }
         has_opened
     }

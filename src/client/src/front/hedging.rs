@@ -54,7 +54,7 @@ impl Inner {
         tracing::debug!(
             first = target.node,
             second = other.node,
-            "slow: another replica is asked too"
+            "slow reply: hedging to another replica"
         );
         self.counters.hedges.fetch_add(1, Ordering::Relaxed);
         let second_start = Instant::now();

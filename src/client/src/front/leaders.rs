@@ -111,7 +111,7 @@ impl Inner {
             self.refresh_soon(Reason::Leader, None);
         }
         if moved > 0 {
-            tracing::debug!(shards = moved, "other leaders");
+            tracing::debug!(shards = moved, "leaders changed");
             self.counters.note_announced(moved);
             self.leaders_moved();
         }

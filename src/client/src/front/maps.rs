@@ -171,7 +171,7 @@ pub(super) async fn keep_up(inner: Weak<Inner>, interval: Duration) {
         let Some(inner) = inner.upgrade() else { break };
         inner.seeds.resolve().await;
         if let Err(error) = inner.refresh(None).await {
-            tracing::debug!(%error, "no node has a map to give");
+            tracing::debug!(%error, "no node returned a cluster map");
         }
     }
 }

@@ -112,7 +112,7 @@ fn take(cache: &mut NearCache, batch: Vec<Told>) {
             Told::Begun(shard) => cache.set_live(shard, true),
             Told::Lost(shard) => cache.set_live(shard, false),
             Told::Failed(error) => {
-                tracing::warn!(%error, "the near cache is not used any more: keys cannot be watched");
+                tracing::warn!(%error, "near cache disabled: keys cannot be watched");
             }
         }
     }

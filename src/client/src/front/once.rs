@@ -259,7 +259,7 @@ impl Inner {
             if matches!(failure.error, Error::NotSent(NotSent::Connect(_))) {
                 unreachable = Some(failure.error.clone());
             }
-            tracing::debug!(error = %failure.error, ?delay, "trying again under the same number");
+            tracing::debug!(error = %failure.error, ?delay, "retrying with the same sequence number");
             self.counters.note_attempt(delay);
             if !delay.is_zero() {
                 self.pause(Some(shard), &failure.error, delay).await;

@@ -229,7 +229,7 @@ impl<'c, K: AsRef<[u8]>> Delete<'c, K> {
     /// Sends it. [`WriteReply::found`] says whether there was an entry.
     pub async fn send(self) -> Result<WriteReply, Error> {
         if self.options.condition == Condition::IfVersion(0) {
-            let reason = "version 0 means absent, and what is absent cannot be deleted: give the version that was read";
+            let reason = "version 0 means absent, and an absent key cannot be deleted: pass the version that was read";
             return Err(Rejected::InvalidArgument(reason.to_owned()).into());
         }
         let key = self.key.as_ref();

@@ -448,7 +448,7 @@ impl Pool {
         if hello.major != generation_proto::MAJOR {
             return Err(ConnectError::Version {
                 peer: peer.to_owned(),
-                reason: format!("it speaks version {}.{}", hello.major, hello.minor),
+                reason: format!("it supports version {}.{}", hello.major, hello.minor),
             });
         }
         if hello.cluster != self.cluster {
@@ -584,7 +584,7 @@ fn explain(peer: &str, error: &quinn::ConnectionError) -> ConnectError {
             if alert == 120 {
                 return ConnectError::Version {
                     peer,
-                    reason: "it knows no application protocol that this client offers".to_owned(),
+                    reason: "it supports none of this client's application protocols".to_owned(),
                 };
             }
             match client_certificate_alert(alert) {
@@ -615,18 +615,18 @@ fn is_code(close: &quinn::ApplicationClose, code: u32) -> bool {
 
 fn client_certificate_alert(alert: u64) -> Option<&'static str> {
     Some(match alert {
-        42 => "it is not acceptable: make it with `generation certs client` for this cluster",
-        43 => "it is of a kind the node does not support: make it with `generation certs client`",
+        42 => "it is not acceptable: create one with `generation certs client` for this cluster",
+        43 => "its type is not supported by the node: create one with `generation certs client`",
         44 => "it was revoked",
         45 => "it has expired: renew it with `generation certs client`",
-        46 => "the node cannot accept it: make it with `generation certs client` for this cluster",
+        46 => "the node cannot accept it: create one with `generation certs client` for this cluster",
         // Decrypt error is what a signature by another authority of the same name comes out as; that certificate and key belong
         // together has been checked before.
         48 | 51 => {
-            "it was not signed by the cluster's authority: make it with `generation certs client` and that authority"
+            "it was not signed by the cluster's authority: create one with `generation certs client` and that CA"
         }
         49 => "the node denies it access: check its name and the cluster's access policy",
-        116 => "none was shown: name one as `certificate` and `key`",
+        116 => "none was presented: set `certificate` and `key`",
         _ => return None,
     })
 }

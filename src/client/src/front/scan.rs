@@ -70,7 +70,7 @@ impl fmt::Display for Cursor {
 
 /// A text is not a cursor.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not a cursor: expected SHARD.POSITION, as a scan gives it")]
+#[error("`{0}` is not a cursor: expected SHARD.POSITION, as returned by a scan")]
 pub struct ParseCursorError(String);
 
 impl FromStr for Cursor {
@@ -165,7 +165,7 @@ impl Scan {
     /// The page at `cursor`; the first at [`Scan::first`]. The time allowed is for this page.
     pub async fn page(&self, cursor: Cursor) -> Result<ScanPage, Error> {
         if self.prefix.len() > generation_proto::limits::MAX_KEY_LEN {
-            return Err(Rejected::InvalidArgument("the prefix is longer than a key can be".to_owned()).into());
+            return Err(Rejected::InvalidArgument("the prefix exceeds the maximum key length".to_owned()).into());
         }
         if self.page_entries == 0 || self.page_entries as usize > MAX_BATCH {
             let error = format!("a page has 1 to {MAX_BATCH} entries, not {}", self.page_entries);

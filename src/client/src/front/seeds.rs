@@ -137,7 +137,7 @@ impl Seeds {
         // `locate` notes what it finds.
         let located = join_all(self.all.iter().map(|seed| self.locate(seed))).await;
         for error in located.into_iter().filter_map(Result::err) {
-            tracing::debug!(%error, "a seed is not found");
+            tracing::debug!(%error, "cannot resolve a seed");
         }
     }
 
@@ -181,9 +181,9 @@ impl Seeds {
                 seed.known().clone_from(&addresses);
                 return Ok(addresses);
             }
-            Ok(Ok(_)) => "it has none".to_owned(),
+            Ok(Ok(_)) => "no addresses found".to_owned(),
             Ok(Err(error)) => error.to_string(),
-            Err(_) => "the resolver does not answer".to_owned(),
+            Err(_) => "the resolver timed out".to_owned(),
         };
         let known = seed.known().clone();
         if known.is_empty() {
@@ -192,7 +192,11 @@ impl Seeds {
                 reason,
             });
         }
-        tracing::debug!(seed = seed.name, reason, "not resolved: the addresses it had are used");
+        tracing::debug!(
+            seed = seed.name,
+            reason,
+            "cannot resolve a seed: using its previous addresses"
+        );
         Ok(known)
     }
 }

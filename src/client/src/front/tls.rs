@@ -45,10 +45,10 @@ impl Identity {
         key: Option<&Credential>,
     ) -> Result<Self, ConnectError> {
         let mut roots = RootCertStore::empty();
-        for root in ca.certificates("the authority's certificate (`ca`)")? {
-            roots.add(root).map_err(|error| {
-                ConnectError::Config(format!("the authority's certificate (`ca`) is wrong: {error}"))
-            })?;
+        for root in ca.certificates("the CA certificate (`ca`)")? {
+            roots
+                .add(root)
+                .map_err(|error| ConnectError::Config(format!("the CA certificate (`ca`) is invalid: {error}")))?;
         }
         let (certificate, key) = match (certificate, key) {
             (Some(certificate), Some(key)) => (
@@ -57,8 +57,8 @@ impl Identity {
             ),
             _ => {
                 return Err(ConnectError::Config(
-                    "a client needs a certificate and its key: make them with `generation certs client` and name them as \
-                     `certificate` and `key`"
+                    "a client needs a certificate and its key: create them with `generation certs client` and \
+                     set `certificate` and `key`"
                         .to_owned(),
                 ));
             }
@@ -77,7 +77,7 @@ impl Identity {
         self.provider
             .secure_random
             .fill(bytes)
-            .map_err(|_| ConnectError::Config("the system gives no random bytes".to_owned()))
+            .map_err(|_| ConnectError::Config("the system's random number generator failed".to_owned()))
     }
 
     /// The TLS configuration of one connection, to `node` if its id is known. Why a node was refused is left in `refused`.
@@ -209,21 +209,23 @@ fn check_identity(der: &[u8], cluster: &str, node: Option<u64>) -> Result<(), St
             _ => None,
         });
     let (Some(identity), None) = (uris.next(), uris.next()) else {
-        return Err("it must name exactly one generation:// identity: make it with `generation certs node`".to_owned());
+        return Err(
+            "it must name exactly one generation:// identity: create it with `generation certs node`".to_owned(),
+        );
     };
     let Some((found, role)) = identity.split_once('/') else {
         return Err(format!("its identity generation://{identity} names no role"));
     };
     if found != cluster {
         return Err(format!(
-            "it is of the cluster `{found}`, not `{cluster}`: check `seeds` and `cluster`"
+            "it belongs to cluster `{found}`, not `{cluster}`: check `seeds` and `cluster`"
         ));
     }
     let id = role.strip_prefix("node/").and_then(|id| id.parse::<u64>().ok());
     match (id, node) {
-        (None, _) => Err(format!("it is that of `{role}`, not of a node")),
+        (None, _) => Err(format!("its role is `{role}`, not node")),
         (Some(found), Some(expected)) if found != expected => Err(format!(
-            "it is that of node {found}, and node {expected} should be at this address"
+            "it belongs to node {found}, but node {expected} was expected at this address"
         )),
         (Some(_), _) => Ok(()),
     }
@@ -243,7 +245,7 @@ fn explain_chain(error: &rustls::Error) -> String {
             "it is not valid yet: compare the clocks of this machine and the node's".to_owned()
         }
         rustls::Error::InvalidCertificate(C::InvalidPurpose | C::InvalidPurposeContext { .. }) => {
-            "it is not meant for a server: make it with `generation certs node`".to_owned()
+            "it is not a server certificate: create one with `generation certs node`".to_owned()
         }
         other => other.to_string(),
     }
@@ -270,10 +272,10 @@ mod tests {
             Ok(())
         );
         for (uris, reason) in [
-            (&["generation://prod/node/4"][..], "node 4, and node 3"),
+            (&["generation://prod/node/4"][..], "node 4, but node 3"),
             (&["generation://test/node/3"], "cluster `test`, not `prod`"),
-            (&["generation://prod/client/3"], "not of a node"),
-            (&["generation://prod/admin/root"], "not of a node"),
+            (&["generation://prod/client/3"], "`, not node"),
+            (&["generation://prod/admin/root"], "`, not node"),
             (&["generation://prod"], "no role"),
             (&["generation://prod/node/3", "generation://prod/node/4"], "exactly one"),
             (&["https://prod/node/3"], "exactly one"),

@@ -178,7 +178,7 @@ impl Watch {
     /// Begins to watch. When this is done every shard is watched: whatever is written afterwards is told.
     pub async fn start(self) -> Result<WatchStream, Error> {
         if self.prefix.len() > generation_proto::limits::MAX_KEY_LEN {
-            return Err(Rejected::InvalidArgument("the prefix is longer than a key can be".to_owned()).into());
+            return Err(Rejected::InvalidArgument("the prefix exceeds the maximum key length".to_owned()).into());
         }
         if self.is_key && self.prefix.is_empty() {
             return Err(Rejected::EmptyKey.into());
@@ -553,7 +553,7 @@ impl Follower {
         if matches!(error, Error::Rejected(_)) {
             return told.push(Told::Failed(error));
         }
-        tracing::debug!(%error, "a watch goes on elsewhere");
+        tracing::debug!(%error, "resuming a watch on another node");
         let inner = self.inner();
         let wait = jittered(backoff(&inner.settings.retry, self.failures), inner.random());
         self.next_try = Instant::now() + wait;

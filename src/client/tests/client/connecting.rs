@@ -88,7 +88,7 @@ async fn nodes_that_are_not_this_clusters_are_refused() {
     let expired = authority.issue_with(CLUSTER, "node/1", |params| params.not_after = date_time_ymd(2020, 1, 1));
     for (certificate, what) in [
         (authority.issue("other", "node/1"), "cluster `other`, not `test`"),
-        (authority.issue(CLUSTER, "client/1"), "not of a node"),
+        (authority.issue(CLUSTER, "client/1"), "`, not node"),
         (Authority::new().issue(CLUSTER, "node/1"), "not signed by the authority"),
         (expired, "has expired"),
     ] {
@@ -114,7 +114,7 @@ async fn a_node_that_is_not_the_one_the_map_names_is_refused() {
         .unwrap();
     let error = client.ping_node(3).await.unwrap_err();
     assert_eq!(error.code(), "server_certificate");
-    assert!(error.to_string().contains("node 2, and node 3 should be"), "{error}");
+    assert!(error.to_string().contains("node 2, but node 3 was expected"), "{error}");
 }
 
 #[tokio::test]

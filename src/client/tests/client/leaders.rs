@@ -121,7 +121,7 @@ async fn a_request_under_way_to_a_leader_that_died_is_settled_when_there_is_anot
     second.lead(&[0], 6).await;
     let error = write.await.unwrap().unwrap_err();
     assert_eq!(error.state(), State::InDoubt, "{error}");
-    assert!(error.to_string().contains("another leads the shard"), "{error}");
+    assert!(error.to_string().contains("the shard has a new leader"), "{error}");
     assert_eq!(large.await.unwrap().unwrap_err().state(), State::InDoubt);
     // Within a session it is repeated, under the same number, at the new leader.
     assert_eq!(numbered.await.unwrap().unwrap().counter, 11);
