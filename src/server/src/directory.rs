@@ -22,7 +22,7 @@ pub fn epoch_taken(directory: &Path) -> Option<u32> {
 #[derive(Debug, thiserror::Error)]
 pub enum DirectoryError {
     /// Another process serves from it.
-    #[error("{} is in use by the process with id {pid}; stop that one, or name another directory", .path.display())]
+    #[error("{} is in use by the process with id {pid}; stop that process, or use another directory", .path.display())]
     Held {
         /// The directory.
         path: PathBuf,
@@ -39,7 +39,7 @@ pub enum DirectoryError {
     },
     /// It was made for another durability.
     #[error(
-        "{} was made with durability = \"{}\", and \"{}\" is asked for; set it back, or name another data directory", .path.display(),
+        "{} was created with durability = \"{}\", but \"{}\" is configured; change it back, or use another data directory", .path.display(),
         .made.name(), .asked.name()
     )]
     Durability {

@@ -189,7 +189,7 @@ impl<T: Send + 'static> Executors<T> {
                 Ok((_, Err(failure))) => return Err(executors.abandon(failure)),
                 Err(mpsc::RecvError) => {
                     let error = io::Error::other(
-                        "the executor ended before it ran; the machine lacks io_uring or memory to lock",
+                        "the executor failed to start: io_uring is unavailable, or the locked memory limit is too low",
                     );
                     return Err(executors.abandon(start(0, error)));
                 }

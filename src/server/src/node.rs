@@ -67,9 +67,10 @@ pub enum NodeError {
     },
     /// What a core keeps is damaged.
     #[error(
-        "{file}: {damage}; nothing was changed. Where the other nodes are a majority and whole, run \
-         `generation repair --data-dir {directory} --discard {file}` and do what it says: this node's replicas join under new ids then and are \
-         sent everything. A node that is alone needs a copy of {directory} from before",
+        "{file}: {damage}; nothing was changed. If the other nodes are healthy and form a majority, run \
+         `generation repair --data-dir {directory} --discard {file}` and follow its instructions: this node's \
+         replicas then rejoin under new ids and resync from peers. A standalone node must be restored from a \
+         backup of {directory}",
         file = .file.display(), directory = .directory.display()
     )]
     Damaged {
@@ -117,7 +118,7 @@ impl NodeError {
                 let verify = format!("`generation snapshot verify {}` names the file", own.display());
                 damaged(
                     own,
-                    format!("a snapshot of shard {shard} is damaged ({error}; {verify})"),
+                    format!("a snapshot of shard {shard} is corrupt ({error}; {verify})"),
                 )
             }
             error => core(own, error),
@@ -426,11 +427,10 @@ fn core_config(
 /// Who a peer is: whom its certificate names, if it names somebody of this cluster.
 fn authorize(cluster: String) -> Authorize {
     Arc::new(move |certificates| {
-        let own = certificates.first().ok_or("no certificate was shown")?;
-        let identity =
-            Identity::from_certificate(own).map_err(|error| format!("the certificate is no use here: {error}"))?;
+        let own = certificates.first().ok_or("no certificate was presented")?;
+        let identity = Identity::from_certificate(own).map_err(|error| format!("unusable certificate: {error}"))?;
         if identity.cluster != cluster {
-            return Err(format!("{identity} is of another cluster than {cluster}"));
+            return Err(format!("{identity} does not belong to cluster {cluster}"));
         }
         let (role, name) = match identity.role {
             Role::Node(id) => (generation_node::Role::Node, id.to_string()),

@@ -48,8 +48,9 @@ pub enum PreflightError {
     },
     /// Too few addresses may be used.
     #[error(
-        "{shards} shards reserve {need} of addresses, without memory behind them, and this process may have {have}; lift the limit with \
-         `ulimit -v unlimited`, or LimitAS=infinity in the systemd unit: `memory.budget` is what limits memory",
+        "{shards} shards reserve {need} of virtual address space, but this process is limited to {have}; lift \
+         the limit with `ulimit -v unlimited`, or LimitAS=infinity in the systemd unit, and limit memory with \
+         `memory.budget` instead",
         need = ByteSize::b(*.need_bytes).display().iec(),
         have = ByteSize::b(*.have_bytes).display().iec(),
     )]

@@ -133,12 +133,12 @@ fn unknown_key(key: &str, section: &str) -> String {
         if home.is_empty() {
             "it belongs above all sections".to_owned()
         } else {
-            format!("it belongs into [{home}]")
+            format!("it belongs in [{home}]")
         }
     } else if let Some(meant) = similar(key, known) {
         format!("did you mean `{meant}`?")
     } else {
-        format!("known are `{}`", known.join("`, `"))
+        format!("valid keys are `{}`", known.join("`, `"))
     };
     format!("unknown key `{key}`{place}; {advice}")
 }

@@ -139,7 +139,7 @@ fn identity<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<
     match u128::from_str_radix(&text, 16) {
         Ok(id) if digits => Ok(Some(id)),
         _ => Err(serde::de::Error::custom(format!(
-            "`{text}` is not an identity of 32 hexadecimal digits; `openssl rand -hex 16` draws one"
+            "`{text}` is not an identity of 32 hexadecimal digits; generate one with `openssl rand -hex 16`"
         ))),
     }
 }
@@ -169,7 +169,8 @@ impl Cluster {
         if !zone.is_empty() && !self.is_managed() {
             return wrong(
                 "cluster.zone",
-                "means nothing where every node has a replica of every shard; leave `cluster.nodes` out for a cluster that grows, or `zone`",
+                "has no effect with a static node list, where every node has a replica of every shard; remove \
+                 `zone`, or remove `cluster.nodes` for dynamic membership",
             );
         }
         match nodes.len() {
@@ -191,8 +192,8 @@ impl Cluster {
         if nodes.len() > 1 && id.is_none() {
             return wrong(
                 "cluster.id",
-                "must be set where there are several nodes, to the same 32 hexadecimal digits on each; \
-                 `openssl rand -hex 16` draws them",
+                "must be set in a multi-node cluster, to the same 32 hexadecimal digits on each node; generate \
+                 them with `openssl rand -hex 16`",
             );
         }
         if *epoch == 0 {
@@ -209,7 +210,7 @@ impl Cluster {
             }
             if addr.ip().is_unspecified() || addr.port() == 0 {
                 return entry(format!(
-                    "nobody can reach {addr}; give the address and port the other nodes are to use"
+                    "{addr} is not a reachable address; give the address and port that other nodes should use"
                 ));
             }
             if let Some(first) = addresses.insert(*addr, place) {
@@ -235,7 +236,7 @@ impl Config {
                 return wrong(
                     key,
                     format!(
-                        "nobody can reach {told}; set `advertise` to the address and port the other nodes are to use"
+                        "{told} is not a reachable address; set `advertise` to the address and port that other nodes should use"
                     ),
                 );
             }
@@ -247,7 +248,8 @@ impl Config {
             return wrong(
                 "cluster.nodes",
                 format!(
-                    "the certificate is of node {id}, and the list has {listed}; list this node, or take its own certificate"
+                    "the certificate is for node {id}, but the list has {listed}; add this node to the list, or \
+                     use the right certificate"
                 ),
             );
         };
@@ -388,7 +390,7 @@ mod tests {
             (
                 format!("[cluster]\nzone = \"a\"\n{ID}\n{}", nodes(3)),
                 "cluster.zone",
-                "leave `cluster.nodes` out",
+                "remove `cluster.nodes`",
             ),
             (
                 format!("[cluster]\n{ID}\nzone = \"{}\"", "z".repeat(1000)),
@@ -419,12 +421,12 @@ mod tests {
             (
                 other("{ id = 2, addr = \"0.0.0.0:1\", cores = 1 }"),
                 "cluster.nodes",
-                "nobody can reach",
+                "is not a reachable address",
             ),
             (
                 other("{ id = 2, addr = \"10.0.0.2:0\", cores = 1 }"),
                 "cluster.nodes",
-                "nobody can reach",
+                "is not a reachable address",
             ),
             (
                 other("{ id = 2, addr = \"10.0.0.2:1\", cores = 0 }"),
@@ -444,7 +446,7 @@ mod tests {
     #[test]
     fn a_node_that_disagrees_with_the_list_is_refused() {
         for (head, id, wanted) in [
-            ("", 4, "certificate is of node 4, and the list has 1, 2, 3"),
+            ("", 4, "certificate is for node 4, but the list has 1, 2, 3"),
             ("", 2, "`listen` is 10.0.0.1:7400"),
             ("advertise = \"10.0.0.9:7400\"\n", 1, "`advertise` is 10.0.0.9:7400"),
             ("cores = 1\n", 1, "`cores` is 1"),
@@ -487,11 +489,11 @@ mod tests {
             ),
             (
                 "[cluster]\nadr = 1\n",
-                "node.toml:2: unknown key `adr` in [cluster]; known are `id`, `zone`, `heartbeat`, `lease_reads`, `epoch`, `nodes`",
+                "node.toml:2: unknown key `adr` in [cluster]; valid keys are `id`, `zone`, `heartbeat`, `lease_reads`, `epoch`, `nodes`",
             ),
             (
                 "addr = \"10.0.0.1:1\"\n",
-                "node.toml:1: unknown key `addr`; it belongs into [[cluster.nodes]]",
+                "node.toml:1: unknown key `addr`; it belongs in [[cluster.nodes]]",
             ),
             (
                 "[[cluster.nodes]]\nid = 1\naddr = \"10.0.0.1:1\"\n",

@@ -90,7 +90,8 @@ impl Config {
             if listen.is_some() || advertise.is_some() || !seeds.is_empty() {
                 return wrong(
                     "gossip.key_file",
-                    "must be set where other keys of [gossip] are; `generation certs gossip-key` makes the file, the same for all nodes",
+                    "must be set if any other [gossip] key is; create the file with `generation certs \
+                     gossip-key` and copy it to all nodes",
                 );
             }
             return Ok(());
@@ -115,13 +116,13 @@ impl Config {
         if told.is_unspecified() {
             return wrong(
                 "gossip.advertise",
-                format!("other nodes cannot reach {told}; set the address of this machine they are to use"),
+                format!("other nodes cannot reach {told}; set an address of this machine that they can reach"),
             );
         }
         if advertise.is_some_and(|advertise| advertise.port() == 0) {
             return wrong(
                 "gossip.advertise",
-                "other nodes cannot reach port 0; set the port they are to use",
+                "other nodes cannot reach port 0; set the port they should use",
             );
         }
         if let Some(seed) = seeds.iter().find(|seed| !is_seed(seed)) {

@@ -243,7 +243,9 @@ impl Default for Log {
 fn duration<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
     let text = String::deserialize(deserializer)?;
     humantime::parse_duration(&text).map_err(|error| {
-        serde::de::Error::custom(format!("`{text}` is no duration such as \"30s\" or \"500ms\": {error}"))
+        serde::de::Error::custom(format!(
+            "`{text}` is not a duration such as \"30s\" or \"500ms\": {error}"
+        ))
     })
 }
 
@@ -256,7 +258,7 @@ fn wrong<T>(key: &'static str, message: impl Into<String>) -> Result<T, ConfigEr
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read.
-    #[error("{}: {reason}{}", .path.display(), if *.missing { "; `generation serve --print-default-config` prints one to begin with" } else { "" })]
+    #[error("{}: {reason}{}", .path.display(), if *.missing { "; `generation serve --print-default-config` prints a template" } else { "" })]
     Unreadable {
         /// The file.
         path: PathBuf,
@@ -322,14 +324,14 @@ impl Config {
     /// cores ([`Config::journal_share`]), and what the machine must have, is not checked here.
     pub fn validate(&self) -> Result<(), ConfigError> {
         if self.cores == Some(0) || self.cores.is_some_and(|cores| cores > 256) {
-            return wrong("cores", "must be 1 to 256; leave it out to use all the machine has");
+            return wrong("cores", "must be 1 to 256; leave it out to use all available cores");
         }
         if let Some(cpus) = &self.cpus {
             let distinct: std::collections::BTreeSet<usize> = cpus.iter().copied().collect();
             if !self.pin || distinct.len() != cpus.len() || self.cores.map(usize::from) != Some(cpus.len()) {
                 return wrong(
                     "cpus",
-                    "must name a processor of its own for each of `cores`, and needs `pin = true`",
+                    "must name a distinct processor for each of `cores`, and needs `pin = true`",
                 );
             }
         }
@@ -341,7 +343,7 @@ impl Config {
         if advertise.ip().is_unspecified() {
             return wrong(
                 "advertise",
-                format!("clients cannot reach {advertise}; set the address of this machine they are to use"),
+                format!("clients cannot reach {advertise}; set an address of this machine that they can reach"),
             );
         }
         self.cluster.validate()?;
@@ -357,7 +359,7 @@ impl Config {
             let shards = self.shards;
             return wrong(
                 "memory.budget",
-                format!("must be at least {least} for {shards} shards; raise it or take fewer shards"),
+                format!("must be at least {least} for {shards} shards; raise it or use fewer shards"),
             );
         }
         if shard_bytes > MAX_SHARD_BYTES {
@@ -365,7 +367,7 @@ impl Config {
             let shards = self.shards;
             return wrong(
                 "memory.budget",
-                format!("must be at most {most} for {shards} shards; take more shards"),
+                format!("must be at most {most} for {shards} shards; use more shards"),
             );
         }
         if self
@@ -486,10 +488,13 @@ mod tests {
             "{text}"
         );
         let text = message("[memory]\nzzzzzzzz = 1\n");
-        assert!(text.contains("known are `budget`, `max_records`, `policy`"), "{text}");
+        assert!(
+            text.contains("valid keys are `budget`, `max_records`, `policy`"),
+            "{text}"
+        );
         // A key in the wrong section is pointed to the right one.
         let text = message("budget = \"1GiB\"\n");
-        assert!(text.contains("belongs into [memory]"), "{text}");
+        assert!(text.contains("belongs in [memory]"), "{text}");
     }
 
     #[test]

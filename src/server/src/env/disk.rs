@@ -57,7 +57,7 @@ impl RingDisk {
 
     fn path(&self, path: &str) -> io::Result<PathBuf> {
         if path.split('/').any(|part| matches!(part, "" | "." | "..")) {
-            let message = format!("`{path}` does not lie in the core's directory");
+            let message = format!("`{path}` is outside the core's directory");
             return Err(io::Error::new(ErrorKind::InvalidInput, message));
         }
         Ok(self.root.join(path))
@@ -158,7 +158,7 @@ impl Disk for RingDisk {
         if let (Ok(file), Some(directory)) = (file, path.parent())
             && let Err(error) = self.release(file, directory).await
         {
-            tracing::debug!(path = %path.display(), %error, "the space of a removed file is given back at once");
+            tracing::debug!(path = %path.display(), %error, "freeing a removed file's space all at once");
         }
         Ok(())
     }

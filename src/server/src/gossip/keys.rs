@@ -36,7 +36,7 @@ const EXTRACTION_SALT: &[u8] = b"generation gossip, format 1";
 #[derive(Debug, thiserror::Error)]
 pub enum KeyFileError {
     /// It is not there.
-    #[error("{}: there is no such file; `generation certs gossip-key` makes one, or name another as `gossip.key_file`", .0.display())]
+    #[error("{}: there is no such file; create one with `generation certs gossip-key`, or correct `gossip.key_file`", .0.display())]
     Missing(PathBuf),
     /// It cannot be read.
     #[error("{}: {error}; the user that runs the server must be able to read it", .path.display())]
@@ -47,7 +47,7 @@ pub enum KeyFileError {
         error: io::Error,
     },
     /// It is open to others.
-    #[error("{}: mode {mode:03o} lets others at the gossip keys; run `chmod 600 {}`", .path.display(), .path.display())]
+    #[error("{}: mode {mode:03o} lets other users access the gossip keys; run `chmod 600 {}`", .path.display(), .path.display())]
     Exposed {
         /// The file.
         path: PathBuf,
@@ -65,10 +65,10 @@ pub enum KeyFileError {
         reason: String,
     },
     /// It holds no key.
-    #[error("{}: it holds no key; `generation certs gossip-key` makes one", .0.display())]
+    #[error("{}: it contains no key; create one with `generation certs gossip-key`", .0.display())]
     Empty(PathBuf),
     /// It is too long to be one.
-    #[error("{}: it has {bytes} bytes, and a file of gossip keys has some lines of `id: key`; name the right file", .path.display())]
+    #[error("{}: {bytes} bytes is too large for a gossip key file (a few lines of `id: key`); check the path", .path.display())]
     TooLong {
         /// The file.
         path: PathBuf,
@@ -120,22 +120,20 @@ impl KeyRing {
             let bytes = parse_hex(key.trim()).ok_or_else(|| {
                 let length = key.trim().len();
                 wrong(format!(
-                    "the key must be 64 hexadecimal digits, and these are {length} characters; `openssl rand -hex 32` draws one"
+                    "the key must be 64 hexadecimal digits, not {length} characters; generate one with `openssl rand -hex 32`"
                 ))
             })?;
             if bytes == [0; KEY_BYTES] {
                 return Err(wrong(
-                    "a key of zeros protects nothing; `openssl rand -hex 32` draws one".into(),
+                    "an all-zero key is insecure; generate one with `openssl rand -hex 32`".into(),
                 ));
             }
             if keys.iter().any(|key| key.id == id) {
-                return Err(wrong(format!(
-                    "key {id} is there already; give each key an id of its own"
-                )));
+                return Err(wrong(format!("duplicate key id {id}; give each key a unique id")));
             }
             if keys.len() == MAX_KEYS {
                 return Err(wrong(format!(
-                    "there are more than {MAX_KEYS} keys; remove those that no node seals with any more"
+                    "there are more than {MAX_KEYS} keys; remove those that no node encrypts with any more"
                 )));
             }
             let extracted = Salt::new(HKDF_SHA256, EXTRACTION_SALT).extract(&bytes);
@@ -309,8 +307,8 @@ mod tests {
             (format!("1: {}", &good[1..]), 1, "63 characters"),
             (format!("1: {}g", &good[1..]), 1, "hexadecimal"),
             (format!("1: +{}", &good[1..]), 1, "hexadecimal"),
-            (format!("1: {}", hex(0)), 1, "zeros"),
-            (format!("1: {good}\n\n1: {}", hex(2)), 3, "of its own"),
+            (format!("1: {}", hex(0)), 1, "all-zero"),
+            (format!("1: {good}\n\n1: {}", hex(2)), 3, "unique id"),
             (many, 17, "more than 16"),
         ] {
             let message = parse(&text).unwrap_err().to_string();

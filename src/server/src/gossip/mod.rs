@@ -74,7 +74,7 @@ pub enum GossipError {
     #[error("gossip: {0}; it is set by `gossip.listen`")]
     Port(#[from] PortError),
     /// A thread.
-    #[error("the thread for gossip cannot be started: {0}")]
+    #[error("cannot start the gossip thread: {0}")]
     Thread(io::Error),
 }
 

@@ -85,7 +85,7 @@ pub(super) struct Start {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// It is no datagram of ours: too short, or of another format.
-    #[error("it is no gossip of this format")]
+    #[error("unrecognised format")]
     Format,
     /// Its sender claims to be this node: a reflection, or a second process with this node's id.
     #[error("it claims to come from this node")]
@@ -94,19 +94,19 @@ pub enum Refusal {
     #[error("the sender's clock is more than 30 s from this one's")]
     Clock,
     /// Another start of the sender has followed.
-    #[error("the sender has started again since")]
+    #[error("it predates the sender's last restart")]
     Stale,
     /// It was there before, or is too old to tell.
-    #[error("it was there before")]
+    #[error("it is a replay")]
     Replayed,
     /// It was sealed with a key that is not in the file.
-    #[error("it was sealed with a key that this node does not have")]
+    #[error("it was encrypted with a key that this node does not have")]
     UnknownKey,
     /// It was not sealed with the cluster's key, or was changed on its way.
-    #[error("it does not open: it was forged or damaged, or is of another cluster")]
+    #[error("authentication failed: it is forged, corrupt, or from another cluster")]
     Forged,
     /// It opens, and makes no sense.
-    #[error("its content makes no sense")]
+    #[error("its content is malformed")]
     Malformed,
     /// There are too many senders.
     #[error("there are too many senders")]

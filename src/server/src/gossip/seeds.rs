@@ -28,7 +28,7 @@ pub(super) async fn resolve(names: Vec<String>, found: watch::Sender<Vec<SocketA
                     wait = RETRY;
                     // Once until it is found again.
                     if said.insert(name.clone()) {
-                        tracing::warn!(name, %error, "a seed of the gossip cannot be resolved");
+                        tracing::warn!(name, %error, "cannot resolve a gossip seed");
                     }
                 }
             }

@@ -74,7 +74,7 @@ pub(super) fn run(shared: &Arc<Shared>, settings: &Settings, socket: UdpSocket, 
         }
         shared.stats.restarts.add(1);
         generation += 1;
-        tracing::error!(generation, "gossip has ended and starts again in {wait:?}: {why}");
+        tracing::error!(generation, "gossip stopped and restarts in {wait:?}: {why}");
         if shared.stops_within(wait) {
             return;
         }
@@ -100,7 +100,7 @@ fn start(
     };
     let mut salt = [0; 8];
     if let Err(error) = getrandom::fill(&mut salt) {
-        return failed("there is no randomness", &error);
+        return failed("the random number generator failed", &error);
     }
     let start = Start {
         node: settings.node,
@@ -109,7 +109,7 @@ fn start(
     };
     let runtime = match Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => Closing(Some(runtime)),
-        Err(error) => return failed("its runtime cannot be made", &error),
+        Err(error) => return failed("its runtime cannot be created", &error),
     };
     runtime
         .get()
@@ -275,12 +275,12 @@ fn read_keys(keys: &mut KeyFile, shared: &Shared) {
     match keys.changed() {
         None => {}
         Some(Ok(ring)) => {
-            tracing::info!(keys = ?ring, "gossip keys read again");
+            tracing::info!(keys = ?ring, "gossip keys reloaded");
             shared.keys.replace(ring);
             shared.stats.key_changes.add(1);
         }
         Some(Err(error)) => {
-            tracing::error!("the gossip keys in use stay in use: {error}");
+            tracing::error!("cannot reload the gossip keys; keeping the current ones: {error}");
             shared.stats.key_errors.add(1);
         }
     }

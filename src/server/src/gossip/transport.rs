@@ -66,7 +66,7 @@ impl SealedTransport {
     /// As [`Transport::open`], with the address that answers are to be sent to.
     pub(super) fn connect(&self, advertise: SocketAddr) -> anyhow::Result<SealedSocket> {
         let socket = self.socket.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let socket = tokio::net::UdpSocket::from_std(socket.context("the socket was taken already")?)?;
+        let socket = tokio::net::UdpSocket::from_std(socket.context("the socket is already in use")?)?;
         let is_v6 = socket.local_addr()?.is_ipv6();
         Ok(SealedSocket {
             socket,
@@ -182,7 +182,7 @@ impl Socket for SealedSocket {
             self.stats.unsent.add(1);
             tracing::warn!(
                 bytes = self.message.len(),
-                "gossip that is too long was not sent: there are too many nodes"
+                "oversized gossip message not sent: there are too many nodes"
             );
             return Ok(());
         }

@@ -35,16 +35,16 @@ pub enum IssueError {
     #[error("`{0}` is neither an IP address nor a DNS name")]
     Host(String),
     /// The authority's certificate cannot be read as one that `generation certs ca` made.
-    #[error("the authority's certificate {0}")]
+    #[error("the CA certificate {0}")]
     Authority(&'static str),
     /// The authority's key does not belong to its certificate.
-    #[error("the authority's private key does not belong to its certificate")]
+    #[error("the CA private key does not match its certificate")]
     KeyMismatch,
     /// The authority has expired.
-    #[error("the authority's certificate has expired; make a new one with `generation certs ca --force`")]
+    #[error("the CA certificate has expired; create a new one with `generation certs ca --force`")]
     Expired,
     /// The cryptography library refused.
-    #[error("cannot make a certificate: {0}")]
+    #[error("cannot create a certificate: {0}")]
     Library(#[from] rcgen::Error),
 }
 
@@ -87,7 +87,7 @@ impl Authority {
         let (_, certificate) = X509Certificate::from_der(&pem.contents)
             .map_err(|_| IssueError::Authority("is not an X.509 certificate"))?;
         if !certificate.is_ca() {
-            return Err(IssueError::Authority("is not that of an authority"));
+            return Err(IssueError::Authority("is not a CA certificate"));
         }
         if certificate.public_key().subject_public_key.data != key.public_key_raw() {
             return Err(IssueError::KeyMismatch);

@@ -44,7 +44,7 @@ pub struct TlsFiles {
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
     /// A file is not there.
-    #[error("{}: there is no such file; `generation certs` makes one, or name another in the configuration's [tls]", .0.display())]
+    #[error("{}: there is no such file; create one with `generation certs`, or correct the path in the configuration's [tls]", .0.display())]
     Missing(PathBuf),
     /// A file cannot be read.
     #[error("{}: {error}; the user that runs the server must be able to read it", .path.display())]
@@ -55,7 +55,7 @@ pub enum LoadError {
         error: io::Error,
     },
     /// A file holds something else.
-    #[error("{}: it holds no {wanted} in PEM form (-----BEGIN …-----)", .path.display())]
+    #[error("{}: it contains no {wanted} in PEM form (-----BEGIN …-----)", .path.display())]
     NotPem {
         /// The file.
         path: PathBuf,
@@ -63,7 +63,7 @@ pub enum LoadError {
         wanted: &'static str,
     },
     /// A private key's file is open to others.
-    #[error("{}: mode {mode:03o} lets others at the private key; run `chmod 600 {}`", .path.display(), .path.display())]
+    #[error("{}: mode {mode:03o} lets other users access the private key; run `chmod 600 {}`", .path.display(), .path.display())]
     Exposed {
         /// The file.
         path: PathBuf,
@@ -71,7 +71,7 @@ pub enum LoadError {
         mode: u32,
     },
     /// The key is of a kind that is not supported.
-    #[error("{}: {reason}; use an ECDSA P-256 or Ed25519 key, as `generation certs` makes", .path.display())]
+    #[error("{}: {reason}; use an ECDSA P-256 or Ed25519 key, such as `generation certs` creates", .path.display())]
     Key {
         /// The key's file.
         path: PathBuf,
@@ -117,7 +117,7 @@ pub enum LoadError {
         error: IdentityError,
     },
     /// The certificate is that of somebody else.
-    #[error("{}: it is the certificate of {identity}, and a server needs a node's; sign one with `generation certs node ID`", .path.display())]
+    #[error("{}: it is the certificate of {identity}, but a server needs a node certificate; sign one with `generation certs node ID`", .path.display())]
     NotANode {
         /// The file.
         path: PathBuf,
@@ -154,7 +154,7 @@ pub fn load(files: &TlsFiles) -> Result<Material, LoadError> {
     for certificate in certificates(&files.ca)? {
         roots.add(certificate).map_err(|error| LoadError::Unusable {
             path: files.ca.clone(),
-            reason: format!("it is not an authority's certificate ({error})"),
+            reason: format!("it is not a CA certificate ({error})"),
         })?;
     }
     let chain = certificates(&files.certificate)?;
