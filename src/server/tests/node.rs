@@ -234,7 +234,7 @@ fn a_node_of_dev_is_started_again_on_request_and_clients_still_know_it() {
     };
     let (code, _, errors) = restart("1");
     assert_eq!(code, Some(5), "{errors}");
-    assert!(errors.contains("start one"), "{errors}");
+    assert!(errors.contains("start it"), "{errors}");
     let mut server = dev(directory.path(), &["--port", "0"]);
     let ready = server.ready();
     let first = &ready["nodes"][0];
@@ -273,7 +273,7 @@ fn nodes_of_dev_die_with_it_and_it_ends_with_its_last_node() {
     kill_process(pid, Signal::KILL).unwrap();
     let (code, errors) = server.end();
     assert_eq!(code, 1, "{errors}");
-    assert!(errors.contains("node 1 has ended"), "{errors}");
+    assert!(errors.contains("node 1 exited"), "{errors}");
 }
 
 #[test]
@@ -281,7 +281,7 @@ fn dev_refuses_what_cannot_work_and_what_its_directory_was_not_made_with() {
     let directory = tempfile::tempdir().unwrap();
     for nodes in ["0", "101", "x"] {
         let message = refused(generation(directory.path()).args(["dev", "--nodes", nodes]));
-        assert!(message.contains("take 1 to 100"), "{message}");
+        assert!(message.contains("expected 1 to 100"), "{message}");
     }
     assert!(!directory.path().join(".generation").exists());
     let mut server = dev(directory.path(), &["--port", "0", "--shards", "4"]);
@@ -480,7 +480,7 @@ fn certificates_are_exchanged_without_a_restart() {
     let (code, errors) = server.end();
     assert_eq!(code, 0);
     assert!(
-        errors.contains("stay in use") && errors.contains("reloaded"),
+        errors.contains("keeping the current certificates") && errors.contains("reloaded"),
         "{errors}"
     );
 }

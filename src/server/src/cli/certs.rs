@@ -27,10 +27,10 @@ const DAY: Duration = Duration::from_hours(24);
     generation certs client web                   # ./certs/client-web.pem and ./certs/client-web.key\n  \
     generation certs admin ops --days 30\n  \
     generation certs gossip-key                   # ./certs/gossip.keys, the same for all nodes\n  \
-    generation certs gossip-key --add             # one more key in it, behind those it has\n\n\
-    Gossip keys are exchanged while all nodes run: add a key and copy the file to every node, then put the new line in front of\n\
-    the others and copy it again, then remove the old line and copy it once more.\n\
-    Keep ca.key away from the nodes: whoever has it can make itself any node or administrator.")]
+    generation certs gossip-key --add             # append a new key to that file\n\n\
+    To rotate gossip keys without downtime, copy the file to every node after each of these steps: add a key, move its \
+    line to the top, remove the old key.\n\n\
+    Do not store ca.key on the nodes: anyone who has it can impersonate any node or administrator.")]
 pub struct Args {
     #[command(subcommand)]
     command: CertsCommand,
@@ -38,12 +38,12 @@ pub struct Args {
 
 #[derive(Debug, Subcommand)]
 enum CertsCommand {
-    /// Make the authority of a cluster.
+    /// Create a cluster's certificate authority (CA).
     Ca {
-        /// Name of the cluster; every certificate carries it.
+        /// Cluster name, included in every certificate.
         #[arg(long, default_value = "generation")]
         cluster: String,
-        /// Days it is valid.
+        /// Validity period in days.
         #[arg(long, default_value_t = 3650, value_parser = clap::value_parser!(u32).range(1..=36500))]
         days: u32,
         #[command(flatten)]
@@ -51,7 +51,7 @@ enum CertsCommand {
     },
     /// Sign a certificate for a node.
     Node {
-        /// Id of the node, from 1; never reused in a cluster.
+        /// Node id, starting from 1; never reuse an id within a cluster.
         id: u64,
         /// A host name or address to add, for TLS tools that verify it (repeatable).
         #[arg(long = "host")]
@@ -59,23 +59,23 @@ enum CertsCommand {
         #[command(flatten)]
         signing: Signing,
     },
-    /// Sign a certificate for a program that reads and writes data.
+    /// Sign a certificate for a client that reads and writes data.
     Client {
         /// Name of the client.
         name: String,
         #[command(flatten)]
         signing: Signing,
     },
-    /// Sign a certificate for an operator of the cluster.
+    /// Sign a certificate for a cluster administrator.
     Admin {
         /// Name of the administrator.
         name: String,
         #[command(flatten)]
         signing: Signing,
     },
-    /// Draw a key for the gossip between nodes.
+    /// Generate a key that encrypts gossip between nodes.
     GossipKey {
-        /// Add it to the file that is there, behind its keys: it opens what others seal with it, and seals nothing yet.
+        /// Append the key to the existing file. It is used only for decryption until it is moved to the top.
         #[arg(long, conflicts_with = "force")]
         add: bool,
         #[command(flatten)]
@@ -85,20 +85,20 @@ enum CertsCommand {
 
 #[derive(Debug, clap::Args)]
 struct Output {
-    /// Directory to write into; made if it does not exist.
+    /// Output directory; created if it does not exist.
     #[arg(long, default_value = "certs")]
     out: PathBuf,
-    /// Replace files that exist.
+    /// Overwrite existing files.
     #[arg(long)]
     force: bool,
 }
 
 #[derive(Debug, clap::Args)]
 struct Signing {
-    /// Directory with the authority's ca.pem and ca.key [default: the directory of --out].
+    /// Directory that contains ca.pem and ca.key [default: the --out directory].
     #[arg(long)]
     ca: Option<PathBuf>,
-    /// Days it is valid, at most until the authority ends.
+    /// Validity period in days, capped at the CA's expiry.
     #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=36500))]
     days: u32,
     #[command(flatten)]
@@ -112,7 +112,7 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
         CertsCommand::Ca { cluster, days, output } => {
             let authority = Authority::new(cluster, DAY * *days, SystemTime::now())?;
             let written = write_pair(output, "ca", authority.certificate_pem(), authority.key_pem())?;
-            (format!("authority of cluster {cluster}"), written)
+            (format!("certificate authority for cluster {cluster}"), written)
         }
         CertsCommand::Node { id, hosts, signing } => sign(signing, Role::Node(*id), hosts, &format!("node-{id}"))?,
         CertsCommand::Client { name, signing } => {
@@ -134,7 +134,7 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
 
 /// What a file of gossip keys begins with.
 const GOSSIP_KEYS: &str =
-    "# Gossip keys of the cluster, the same on all nodes. The first seals, all open. Keep the file secret.\n";
+    "# Cluster gossip keys, the same on all nodes. The first key encrypts; all keys decrypt. Keep this file secret.\n";
 
 /// Draws a gossip key and appends it to the text of a file of them.
 fn draw_gossip_key(id: u16, text: &mut String) -> Result<(), Failure> {
@@ -215,7 +215,7 @@ fn read(path: &Path) -> Result<String, Failure> {
     fs::read_to_string(path).map_err(|error| {
         let remedy = match error.kind() {
             std::io::ErrorKind::NotFound => {
-                "; make the authority with `generation certs ca`, or name its directory with --ca"
+                "; create the CA with `generation certs ca`, or pass its directory with --ca"
             }
             _ => "",
         };
@@ -250,7 +250,7 @@ fn write_pair(output: &Output, stem: &str, certificate_pem: &str, key_pem: &str)
 
 fn exists(path: &Path) -> Failure {
     Failure::usage(format!(
-        "{} exists; --force replaces it, and what the old one signed or proved is void",
+        "{} already exists; use --force to overwrite it, which invalidates anything that depends on the old key",
         path.display()
     ))
 }

@@ -61,12 +61,12 @@ fn locate(
     if let Some(found) = candidates.iter().find(|path| path.symlink_metadata().is_ok()) {
         return Ok(found.clone());
     }
-    let mut message = format!("no client configuration; looked for --config, ${VARIABLE}");
+    let mut message = format!("no client configuration found; looked for --config, ${VARIABLE}");
     for path in &candidates {
         // Writing to a string cannot fail.
         let _ = write!(message, ", {}", path.display());
     }
-    message.push_str("\nStart a node in this directory with `generation dev`, or name a file with --config");
+    message.push_str("\nStart a node in this directory with `generation dev`, or pass a file with --config");
     Err(Failure::usage(message).with_code("no_configuration"))
 }
 

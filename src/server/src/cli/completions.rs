@@ -14,7 +14,7 @@ use super::{Cli, Exit, Failure};
     generation completions zsh  > ~/.zfunc/_generation        # with fpath+=~/.zfunc before compinit\n  \
     generation completions fish > ~/.config/fish/completions/generation.fish")]
 pub struct Args {
-    /// The shell to write for.
+    /// The shell to generate completions for.
     shell: Shell,
 }
 

@@ -14,7 +14,7 @@ use super::{Exit, Failure, State};
 pub struct Connection {
     #[command(flatten)]
     selection: Selection,
-    /// Time allowed for each request, retries included, such as 500ms or 10s.
+    /// Timeout for each request, including retries, such as 500ms or 10s.
     #[arg(long, value_name = "DURATION", global = true, default_value = "5s", value_parser = positive_duration)]
     timeout: Duration,
 }
@@ -27,7 +27,7 @@ impl Connection {
             let remedy = if path.exists() {
                 ""
             } else {
-                "; `generation dev` writes one into its data directory"
+                "; `generation dev` creates one in its data directory"
             };
             Failure::usage(format!("{error}{remedy}"))
         })
@@ -51,7 +51,7 @@ pub fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, 
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|error| Failure::new(Exit::Rejected, format!("no runtime: {error}")))?;
+        .map_err(|error| Failure::new(Exit::Rejected, format!("cannot start the async runtime: {error}")))?;
     let result = runtime.block_on(work);
     // A thread that still reads standard input must not hold up the end of the process.
     runtime.shutdown_background();
@@ -62,11 +62,13 @@ pub fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, 
 pub fn positive_duration(text: &str) -> Result<Duration, String> {
     let duration = match humantime::parse_duration(text) {
         Ok(duration) => duration,
-        Err(_) if text.parse::<f64>().is_ok() => return Err(format!("give it a unit, such as {text}s or {text}ms")),
-        Err(error) => return Err(format!("{error}; write it like 500ms, 30s or 1h 30m")),
+        Err(_) if text.parse::<f64>().is_ok() => {
+            return Err(format!("missing unit; use for example {text}s or {text}ms"));
+        }
+        Err(error) => return Err(format!("{error}; expected a duration such as 500ms, 30s or 1h 30m")),
     };
     if duration < Duration::from_millis(1) {
-        return Err("it must be at least 1ms".to_owned());
+        return Err("the duration must be at least 1ms".to_owned());
     }
     Ok(duration)
 }

@@ -24,7 +24,7 @@ use clap::{Parser, Subcommand};
 
 pub use exit::{Exit, Failure, State};
 
-/// A sharded in-memory key-value store and cache: server, operations and data from one command.
+/// A sharded, replicated in-memory key-value store and cache: server, admin tools and data client.
 #[derive(Debug, Parser)]
 #[command(name = "generation", version, propagate_version = true, max_term_width = 100)]
 #[command(
@@ -43,7 +43,7 @@ pub struct Cli {
 /// Options every subcommand takes, before or after its name.
 #[derive(Debug, Clone, clap::Args)]
 pub struct Globals {
-    /// Print results and errors as JSON, one object a line.
+    /// Print results and errors as JSON, one object per line.
     #[arg(long, global = true)]
     pub json: bool,
 }
@@ -51,21 +51,21 @@ pub struct Globals {
 /// The subcommands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Start a node to try things on, with throw-away certificates.
+    /// Start a local development node or cluster, with throwaway certificates.
     Dev(dev::Args),
-    /// Run a node by a configuration file.
+    /// Run a node from a configuration file.
     Serve(serve::Args),
-    /// Make a certificate authority and sign certificates for nodes, clients and administrators.
+    /// Create a certificate authority and sign certificates for nodes, clients and administrators.
     Certs(certs::Args),
-    /// Found a cluster, take nodes in and let them go, and change its configuration.
+    /// Bootstrap a cluster, add and remove nodes, and change its configuration.
     Cluster(cluster::Args),
-    /// Show the cluster, its nodes and its shards.
+    /// Show the status of the cluster, its nodes and its shards.
     Status(status::Args),
-    /// Show the counters of the nodes.
+    /// Show each node's counters.
     Stats(stats::Args),
-    /// Look at the snapshots in a data directory, and check them.
+    /// Take, list and verify snapshots.
     Snapshot(snapshot::Args),
-    /// Give up what a node's disk has damaged, so that it is sent it by the other nodes.
+    /// Discard corrupt data and resync it from peers.
     Repair(repair::Args),
     /// Read and write entries.
     Kv(kv::Args),

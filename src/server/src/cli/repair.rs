@@ -19,14 +19,14 @@ use crate::node::NodeError;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
     generation repair --data-dir generation-data --discard generation-data/core-0/journal/segment-00000003\n\n\
-    Only where the other nodes are a majority and whole: what this core alone had is lost. The node must not run. Start it afterwards;\n\
-    its replicas of that core join under new ids and are sent everything. Where it was core 0's file, the node has forgotten its cluster\n\
-    too: have it join again with `generation cluster join`.")]
+    Use this only if the other nodes are healthy and form a quorum: data that only this core held is lost. Stop the \
+    node first, and start it again afterwards. The core's replicas rejoin under new ids and resync from peers. If the \
+    file belongs to core 0, the node also loses its cluster membership: add it again with `generation cluster join`.")]
 pub struct Args {
     /// The node's data directory.
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// The damaged file, as `generation serve` names it.
+    /// The corrupt file, as reported by `generation serve`.
     #[arg(long, value_name = "FILE")]
     discard: PathBuf,
 }
@@ -53,12 +53,13 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
         format!("{discarded}\n")
     } else {
         let join = if must_join {
-            ", then have it join the others again: `generation cluster join` with its address, or `generation dev` if that made it"
+            ", then add it to the cluster again: run `generation cluster join` with its address, or restart \
+             `generation dev` if that created the node"
         } else {
             ""
         };
         format!(
-            "{} was moved to {}, which may be removed once the node is whole again; start the node now{join}\n",
+            "moved {} to {}, which can be deleted once the node has resynced; start the node now{join}\n",
             from.display(),
             aside.display()
         )
@@ -83,7 +84,7 @@ fn core_of(data: &Path, file: &Path) -> Result<String, Failure> {
     match core.filter(is_core) {
         Some(core) => Ok(core.to_owned()),
         None => Err(Failure::usage(format!(
-            "{} does not lie in a core's directory of {}; name a file as `generation serve` does",
+            "{} is not in a core directory (core-N) of {}; pass the file that `generation serve` reported",
             file.display(),
             data.display()
         ))),

@@ -45,7 +45,7 @@ pub(super) fn run(
     let (tell, happened) = mpsc::channel();
     // Before the node is started: a signal that comes meanwhile must not kill a process that holds a half-made node.
     let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP])
-        .map_err(|error| Failure::new(Exit::Rejected, format!("cannot watch for signals: {error}")))?;
+        .map_err(|error| Failure::new(Exit::Rejected, format!("cannot install signal handlers: {error}")))?;
     let tell_signal = tell.clone();
     thread::Builder::new()
         .name("signals".into())
@@ -68,7 +68,7 @@ pub(super) fn run(
         match happened.recv() {
             Ok(Happened::Signal(SIGHUP)) => match node.certificates.reload() {
                 Ok(()) => tracing::info!("certificates reloaded"),
-                Err(error) => tracing::error!("the certificates in use stay in use: {error}"),
+                Err(error) => tracing::error!("certificate reload failed, keeping the current certificates: {error}"),
             },
             Ok(Happened::Signal(signal)) => {
                 tracing::info!(signal, "stopping");
@@ -89,7 +89,7 @@ pub(super) fn run(
         Some(result) => result.map(|()| Exit::Ok).map_err(Failure::from),
         None => Err(Failure::new(
             Exit::Rejected,
-            format!("the node was abandoned before it had stopped; it may take {patience:?}"),
+            format!("exiting before graceful shutdown finished; shutdown can take up to {patience:?}"),
         )),
     }
 }

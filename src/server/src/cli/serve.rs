@@ -13,13 +13,13 @@ use crate::directory::{DataDirectory, DirectoryError};
 use crate::logging;
 use crate::node::{NodeError, Prepared};
 
-/// Options of `generation serve`. Those that are also keys of the configuration file win over it.
+/// Options of `generation serve`. Flags override the configuration file.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
-    generation serve --print-default-config > node.toml     # a documented file to begin with\n  \
-    generation serve --config node.toml --check-config      # says what is wrong with it, and what the machine lacks\n  \
+    generation serve --print-default-config > node.toml     # a documented starting point\n  \
+    generation serve --config node.toml --check-config      # check the file and this machine\n  \
     generation serve --config node.toml\n\n\
-    SIGTERM and SIGINT stop the node gracefully. SIGHUP makes it read its certificates again.")]
+    SIGTERM and SIGINT stop the node gracefully. SIGHUP reloads its certificates.")]
 pub struct Args {
     /// Configuration file (TOML).
     #[arg(long, value_name = "FILE", required_unless_present = "print_default_config")]
@@ -33,28 +33,28 @@ pub struct Args {
     /// Address and UDP port to listen on.
     #[arg(long, value_name = "ADDR:PORT")]
     listen: Option<SocketAddr>,
-    /// Address and port clients are told.
+    /// Address and port advertised to clients.
     #[arg(long, value_name = "ADDR:PORT")]
     advertise: Option<SocketAddr>,
-    /// Directory for what outlives the process.
+    /// Directory for persistent data.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Cores to serve with.
+    /// Number of cores to use.
     #[arg(long)]
     cores: Option<u16>,
     /// Number of shards.
     #[arg(long)]
     shards: Option<u16>,
-    /// Bytes of entries the node holds, such as 256MiB.
+    /// Memory budget for entries, such as 256MiB.
     #[arg(long, value_name = "SIZE")]
     memory: Option<ByteSize>,
-    /// Entries the node holds at most.
+    /// Maximum number of entries on the node.
     #[arg(long, value_name = "N")]
     max_records: Option<u64>,
-    /// What is logged, such as `info` or `info,generation_node=debug`.
+    /// Log filter, such as `info` or `info,generation_node=debug`.
     #[arg(long, value_name = "FILTER", env = "GENERATION_LOG")]
     log: Option<String>,
-    /// Die with the process of this id, which must be the parent.
+    /// Exit when this process exits; it must be the parent process.
     #[arg(long, value_name = "PID", hide = true)]
     exit_with_parent: Option<u32>,
 }
@@ -79,7 +79,7 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
                 serde_json::json!({ "ok": true, "identity": identity.to_string() })
             )
         } else {
-            format!("{}: good, for {}\n", path.display(), identity)
+            format!("{}: configuration is valid for {}\n", path.display(), identity)
         });
     }
     let directory = args.exit_with_parent.map(|parent| {
@@ -106,7 +106,7 @@ fn exit_with_parent(parent: u32) -> Result<(), Failure> {
         .map_err(|error| failed(&error))?;
     // It may have ended before it was watched; then somebody else is the parent by now.
     if std::os::unix::process::parent_id() != parent {
-        return Err(failed(&format!("the process {parent} is not the parent of this one")));
+        return Err(failed(&format!("process {parent} is not the parent process")));
     }
     Ok(())
 }

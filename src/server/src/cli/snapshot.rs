@@ -25,7 +25,8 @@ const ENDING: &str = "snapshot";
     generation snapshot list generation-data\n  \
     generation snapshot verify generation-data\n  \
     generation snapshot verify generation-data/core-0/snapshots/*.snapshot --json\n\n\
-    Nodes take snapshots by themselves; `now` is for the moment before a copy of a disk is made. A damaged one ends `verify` with exit code 7; a node fetches the shard from the others then.")]
+    Nodes take snapshots automatically; use `now` just before you back up a disk. `verify` exits with code 7 if a \
+    snapshot is corrupt; a node with a corrupt snapshot resyncs the shard from its peers.")]
 pub struct Args {
     #[command(subcommand)]
     command: Command,
@@ -33,30 +34,30 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// Have every node write a snapshot of every shard it holds, and wait until they are durable.
+    /// Take a snapshot of every shard on every node, and wait until the snapshots are durable.
     Now(Now),
-    /// Say which snapshots there are, by their first chunks.
+    /// List snapshots, reading only their headers.
     List(Paths),
-    /// Check every checksum of snapshots, and that they are complete.
+    /// Verify that snapshots are complete and that all checksums match.
     Verify(Paths),
 }
 
-/// Taking snapshots. It needs an administrator's certificate, such as the one `generation dev` writes.
+/// Take snapshots. Requires an admin certificate, such as the one `generation dev` writes.
 #[derive(Debug, clap::Args)]
 struct Now {
     #[command(flatten)]
     connection: Connection,
-    /// Only of this shard (repeatable).
+    /// Snapshot only this shard (repeatable).
     #[arg(long = "shard", value_name = "SHARD")]
     shards: Vec<u16>,
-    /// How long one snapshot may take.
+    /// Timeout for each snapshot.
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = positive_duration)]
     wait: Duration,
 }
 
 #[derive(Debug, clap::Args)]
 struct Paths {
-    /// Snapshots, or directories in which they are looked for, such as a node's data directory.
+    /// Snapshot files, or directories to search, such as a node's data directory.
     #[arg(required = true, value_name = "PATH")]
     paths: Vec<PathBuf>,
 }
@@ -75,7 +76,7 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     files.sort();
     if whole && files.is_empty() {
         return Err(Failure::usage(
-            "there is no snapshot to verify; a node keeps them in core-N/snapshots of its data directory",
+            "no snapshots found to verify; a node stores them under core-N/snapshots in its data directory",
         ));
     }
     let mut damaged = Vec::new();
@@ -148,7 +149,7 @@ impl Now {
                 let index = index.to_string();
                 format!("{}\n", json!({ "node": node, "shard": shard, "index": index }))
             } else {
-                format!("node {node}, shard {shard}: up to index {index}\n")
+                format!("node {node}, shard {shard}: snapshot at log index {index}\n")
             })?;
         }
         Ok(())
@@ -263,7 +264,7 @@ impl Snapshot {
             // Writing to a string cannot fail.
             let _ = write!(
                 text,
-                ", sound, {} chunks, state {:032x}",
+                ", valid, {} chunks, state hash {:032x}",
                 summary.chunks, summary.state_hash
             );
         }

@@ -13,13 +13,13 @@ use super::{Exit, Failure, Globals, serve};
     generation stats\n  \
     generation stats --node 2\n  \
     generation stats --json | jq '.stats[\"core.0.turns\"]'\n  \
-    generation stats | grep gossip_refused           # datagrams that a node did not take from others, and why\n\n\
-    Counters grow from a node's start on; what is done a second is the difference of two looks. A node that does not answer\n\
-    is reported on standard error; the exit code is 5 then.")]
+    generation stats | grep gossip_refused           # rejected gossip datagrams, by reason\n\n\
+    Counters are cumulative since the node started; subtract two samples to get a rate. If a node does not respond, \
+    it is reported on standard error and the exit code is 5.")]
 pub struct Args {
     #[command(flatten)]
     connection: Connection,
-    /// Only this node's.
+    /// Show only this node's counters.
     #[arg(long, value_name = "NODE")]
     node: Option<u64>,
 }

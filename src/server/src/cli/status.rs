@@ -17,7 +17,9 @@ use crate::config::Durability;
 #[command(after_help = "Examples:\n  \
     generation status\n  \
     generation status --json | jq '.shards[] | {id, leader}'\n\n\
-    Lag is how many entries of the leader's log a replica has not applied. A learner has no vote yet: wait until it has one before you stop another node. A node that does not answer is reported as unreachable; the exit code is 5 when none does.")]
+    Lag is the number of entries in the leader's log that a replica has not applied. A learner does not vote yet: wait \
+    until it becomes a voter before you stop another node. A node that does not respond is reported as unreachable; \
+    the exit code is 5 if no node responds.")]
 pub struct Args {
     #[command(flatten)]
     connection: Connection,
@@ -107,17 +109,18 @@ impl Status<'_> {
         let get = |counter| self.of(node).and_then(|stats| stats.get(counter));
         let mut warnings = Vec::new();
         if get("node.journal_failed") == Some(1) {
-            warnings
-                .push("its journal has failed and it acknowledges nothing: see its log, then restart it".to_owned());
+            warnings.push(
+                "journal has failed, so writes are not acknowledged; check the node's log, then restart it".to_owned(),
+            );
         }
         if let Some(skew_ms) = get("node.clock_skew_ms").filter(|skew_ms| *skew_ms > TOLERATED_SKEW_MS) {
             warnings.push(format!(
-                "its clock is {skew_ms} ms off the others': check its time synchronisation"
+                "clock is {skew_ms} ms off from the other nodes; check time synchronisation"
             ));
         }
         if get("node.lease_reads") == Some(1) {
             warnings.push(
-                "it answers reads on leases (cluster.lease_reads): out of date where its machine is paused unnoticed"
+                "lease reads are enabled (cluster.lease_reads); reads can be stale after an undetected machine pause"
                     .to_owned(),
             );
         }
@@ -132,7 +135,7 @@ impl Status<'_> {
             let reasons: BTreeSet<&str> = reasons.collect();
             let reasons: Vec<&str> = reasons.into_iter().collect();
             warnings.push(format!(
-                "its replicas of shards {} have ended ({}): see its log, check its disk, then restart it",
+                "replicas of shards {} have stopped ({}); check the node's log and disk, then restart it",
                 ended.join(", "),
                 reasons.join(", ")
             ));
@@ -140,7 +143,7 @@ impl Status<'_> {
         let damaged = shards("damaged_snapshots", |count| count != 0);
         if !damaged.is_empty() {
             warnings.push(format!(
-                "snapshots of shards {} were found damaged since its start, and others written: check its disk",
+                "corrupt snapshots of shards {} were found and replaced since the node started; check its disk",
                 damaged.join(", ")
             ));
         }

@@ -80,7 +80,7 @@ fn a_directory_of_another_cluster_durability_or_release_is_refused() {
         (
             "durability = \"sync\"",
             "durability = \"memory\"",
-            "was made with durability = \"sync\"",
+            "was created with durability = \"sync\"",
         ),
     ] {
         reconfigure(&cluster, from, to);

@@ -225,8 +225,8 @@ fn in_memory_a_shard_that_lost_its_majority_is_created_anew_when_an_operator_say
         wait_until("recovery to be allowed", || {
             let answer = recover(&cluster, &["--all"]);
             let message = String::from_utf8_lossy(&answer.stderr).into_owned();
-            let is_early = message.contains("ask again")
-                || message.contains("comes back by itself")
+            let is_early = message.contains("try again")
+                || message.contains("will recover by itself")
                 || message.contains("no leader: a majority");
             assert!(answer.status.success() || is_early, "{message}");
             answer.status.success() && answer.stdout == b"{\"recovered\":[0,1,2,3]}\n"

@@ -77,10 +77,10 @@ fn nodes_come_and_go_and_no_acknowledged_write_is_lost() {
     let (result, steps) = said(&cluster, &["cluster", "decommission", "2", "--wait", "2m"]);
     assert_eq!(result.lines().count(), 1, "{result}");
     assert!(
-        steps.starts_with("doing: ") || steps.starts_with("node 2 has "),
+        steps.starts_with("in progress: ") || steps.starts_with("node 2 has "),
         "{steps}"
     );
-    assert!(steps.contains(" replicas still\n"), "{steps}");
+    assert!(steps.contains(" replicas left\n"), "{steps}");
     let status = run(&cluster, &["cluster", "status"]);
     assert_eq!(share(&status, 2), (0, 0), "{status}");
     let message = refused(&cluster, &["cluster", "decommission", "3"]);

@@ -416,7 +416,7 @@ fn a_watch_tells_what_happens_and_goes_on_where_it_was() {
     let token = stopped["token"].as_str().unwrap();
     let run = node.kv(&["watch", "watched:", "--from", token, "--limit", "1"]);
     assert_eq!((run.code, run.text()), (0, "put\twatched:3\tmeanwhile\n"), "{run:?}");
-    assert!(run.stderr.contains("go on with --from "), "{run:?}");
+    assert!(run.stderr.contains("resume with --from "), "{run:?}");
     // Of another life of the shard nothing is remembered.
     let long_ago = format!("{}.0.1", put["shard"]);
     let mut child = node.spawn(&["watch", "watched:", "--from", &long_ago]);

@@ -26,17 +26,18 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// Options of `generation cluster`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
-    generation cluster init                          # the node of client.toml founds the cluster\n  \
+    generation cluster init                          # bootstrap on the node in client.toml\n  \
     generation cluster join 10.0.0.2:7400 10.0.0.3:7400\n  \
     generation cluster status\n  \
     generation cluster drain 2 && generation cluster resume 2\n  \
     generation cluster decommission 3 --wait 10m\n  \
     generation cluster move-shard 3 --node 2 --core 1\n  \
-    generation cluster recover-shard --all           # after too many nodes lost what they held: see its help\n  \
+    generation cluster recover-shard --all           # after permanent quorum loss; see its help\n  \
     generation cluster config set replication 5\n\n\
-    Nodes of such a cluster have `cluster.id` in their configuration and no `cluster.nodes`. A node that is started belongs to no cluster\n\
-    until it is told to found one or taken into one. Each command needs an administrator's certificate.\n\n\
-    While a command waits (--wait), standard error says what the cluster is at, a line for each step; with --json it does not.")]
+    These commands manage nodes that have `cluster.id` but no `cluster.nodes` in their configuration. A new node \
+    belongs to no cluster until you bootstrap one on it (init) or add it to one (join). Every command requires an \
+    admin certificate.\n\n\
+    With --wait, progress is printed on standard error, one line per step, unless --json is set.")]
 pub struct Args {
     #[command(subcommand)]
     command: Command,
@@ -44,27 +45,27 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// Have a node found the cluster. It is alone in it at first.
+    /// Bootstrap a new cluster with one node.
     Init(Init),
-    /// Take nodes into the cluster.
+    /// Add nodes to the cluster.
     Join(Join),
-    /// Show the nodes, where replicas are and are to be, and what the controller is at.
+    /// Show nodes, current and target replica placement, and controller progress.
     Status(Status),
-    /// Have a node lead nothing, before maintenance. Its replicas stay.
+    /// Transfer all leadership away from a node before maintenance. Its replicas stay.
     Drain(OfNode),
-    /// Have a drained node lead again.
+    /// Allow a drained node to lead shards again.
     Resume(OfNode),
-    /// Have a node's replicas move to the others, and the node leave.
+    /// Move a node's replicas to other nodes, then remove it from the cluster.
     Decommission(OfNode),
-    /// Make a dead node's replicas elsewhere now instead of after `replace-after`; the node is gone for good.
+    /// Permanently remove a dead node and rebuild its replicas now, without waiting for `replace-after`.
     Replace(Replace),
-    /// Have the controller spread replicas evenly without waiting for its next look, and say how far it is.
+    /// Start rebalancing replicas now, and report progress.
     Rebalance(Rebalance),
-    /// Move a shard to another core of a node. The other nodes' replicas of it stay where they are.
+    /// Move a shard to another core of a node. Its replicas on other nodes are not affected.
     MoveShard(MoveShard),
-    /// Create shards anew, empty, that have lost a majority of their replicas for good.
+    /// Recreate shards that have permanently lost quorum. Their data is lost.
     RecoverShard(RecoverShard),
-    /// Look at the cluster's configuration, or change it.
+    /// Show or change the cluster configuration.
     Config(Setting),
 }
 
@@ -72,10 +73,10 @@ enum Command {
 struct Init {
     #[command(flatten)]
     connection: Connection,
-    /// Replicas of each shard, once there are nodes enough: 1, 3 or 5.
+    /// Replicas per shard, once there are enough nodes: 1, 3 or 5.
     #[arg(long, value_name = "N", default_value_t = 3)]
     replication_factor: u8,
-    /// How long a node is dead before its replicas are made elsewhere.
+    /// How long a node must be down before its replicas are rebuilt on other nodes.
     #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = positive_duration)]
     replace_after: Duration,
 }
@@ -84,10 +85,10 @@ struct Init {
 struct Join {
     #[command(flatten)]
     connection: Connection,
-    /// Addresses of the nodes that are to join.
+    /// Addresses of the nodes to add.
     #[arg(required = true, value_name = "HOST:PORT")]
     nodes: Vec<String>,
-    /// Wait so long at most until every shard has its replicas; 0s: do not wait.
+    /// Maximum time to wait until every shard is fully replicated; 0s does not wait.
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = humantime::parse_duration)]
     wait: Duration,
 }
@@ -104,7 +105,7 @@ struct OfNode {
     connection: Connection,
     /// The node's id.
     node: u64,
-    /// Wait so long at most until it is done; 0s: do not wait.
+    /// Maximum time to wait for completion; 0s does not wait.
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = humantime::parse_duration)]
     wait: Duration,
 }
@@ -115,7 +116,7 @@ struct Replace {
     connection: Connection,
     /// The dead node's id.
     dead: u64,
-    /// The node that takes its place; without it, whichever is best.
+    /// The replacement node [default: chosen automatically].
     #[arg(long, value_name = "NODE", default_value_t = 0, hide_default_value = true)]
     with: u64,
 }
@@ -124,7 +125,7 @@ struct Replace {
 struct Rebalance {
     #[command(flatten)]
     connection: Connection,
-    /// Wait so long at most until it is done; 0s: do not wait.
+    /// Maximum time to wait for completion; 0s does not wait.
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = humantime::parse_duration)]
     wait: Duration,
 }
@@ -133,15 +134,15 @@ struct Rebalance {
 struct MoveShard {
     #[command(flatten)]
     connection: Connection,
-    /// The shard.
+    /// The shard to move.
     shard: u16,
     /// The node's id.
     #[arg(long, value_name = "NODE")]
     node: u64,
-    /// The core, from 0.
+    /// The target core, starting from 0.
     #[arg(long, value_name = "CORE")]
     core: u16,
-    /// How long it may take: what the shard holds is written once more.
+    /// Timeout for the move, which rewrites all of the shard's data.
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = positive_duration)]
     wait: Duration,
 }
@@ -150,20 +151,21 @@ struct MoveShard {
 #[command(after_help = "Examples:\n  \
     generation cluster recover-shard 5 9\n  \
     generation cluster recover-shard --all --wait 10s\n\n\
-    What such a shard held is lost, what single replicas still have of it too. A shard comes back by itself once a majority of the nodes that \
-    had it is up with what they kept, so start those first. With `durability = \"memory\"` nodes keep nothing: there a shard is lost when a \
-    majority of them was restarted at once. Refused for shards that have a leader, had one until a moment ago, or had replicas on nodes that do \
-    not answer.")]
+    All data in a recovered shard is lost, including what its surviving replicas still hold. A shard recovers \
+    automatically once a quorum of its nodes is back with their data, so start those nodes first. With \
+    `durability = \"memory\"` nothing is persisted, so a shard is lost when a majority of its nodes restart at \
+    once. The command is rejected for shards that have a leader, had one very recently, or had replicas on nodes that \
+    are unreachable.")]
 struct RecoverShard {
     #[command(flatten)]
     connection: Connection,
-    /// The shards.
+    /// The shards to recover.
     #[arg(required_unless_present = "all", conflicts_with = "all", value_name = "SHARD")]
     shards: Vec<u16>,
-    /// All shards that have lost a majority.
+    /// Recover all shards that have lost quorum.
     #[arg(long)]
     all: bool,
-    /// Wait so long at most until they are served again; 0s: do not wait.
+    /// Maximum time to wait until the shards are available; 0s does not wait.
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = humantime::parse_duration)]
     wait: Duration,
 }
@@ -178,16 +180,16 @@ struct Setting {
 
 #[derive(Debug, clap::Subcommand)]
 enum What {
-    /// Print the configuration, or one setting of it.
+    /// Print all settings, or a single one.
     Get {
-        /// The setting.
+        /// Name of the setting.
         name: Option<String>,
     },
     /// Change a setting.
     Set {
-        /// The setting.
+        /// Name of the setting.
         name: String,
-        /// What it is to be.
+        /// New value.
         value: String,
     },
 }
@@ -238,7 +240,8 @@ pub async fn member(client: &Client, newcomer: u64) -> Result<u64, Failure> {
     }
     Err(Failure::new(
         Exit::Unavailable,
-        "no node of the cluster answers that could take another in; `generation cluster init` founds one where there is none",
+        "no cluster member is reachable to add the node; check that the members are running, or bootstrap a new \
+         cluster with `generation cluster init`",
     ))
 }
 
@@ -263,7 +266,7 @@ pub async fn describe(client: &Client) -> Result<NodeInfo, Failure> {
     info.ok_or_else(|| {
         Failure::new(
             Exit::Rejected,
-            "what the node says of itself cannot be read; is it of another release?",
+            "cannot decode the node's description; check that the node runs the same release as this command",
         )
     })
 }
@@ -283,7 +286,7 @@ impl Init {
         })?;
         let json = json!({ "cluster": info.cluster, "node": info.node });
         let text = format!(
-            "cluster {} is founded on node {} at {}; take others in with `generation cluster join`",
+            "bootstrapped cluster {} on node {} at {}; add nodes with `generation cluster join`",
             info.cluster, info.node, info.addr
         );
         done(globals, &json, &text)
@@ -395,7 +398,7 @@ async fn look_until(
             return Err(Failure::new(
                 Exit::Unavailable,
                 format!(
-                    "it goes on, but is not done within the time given: {}",
+                    "timed out waiting; the operation is still running (see `generation cluster status`): {}",
                     view.outstanding()
                 ),
             ));
@@ -416,8 +419,8 @@ impl OfNode {
                 _ => view.is_settled(),
             };
             let rest = |view: &View| match verb {
-                Verb::Drain => Some(format!("node {node} leads {} shards still", view.led_by(node))),
-                Verb::Decommission => Some(format!("node {node} has {} replicas still", view.held_by(node))),
+                Verb::Drain => Some(format!("node {node} still leads {} shards", view.led_by(node))),
+                Verb::Decommission => Some(format!("node {node} has {} replicas left", view.held_by(node))),
                 _ => None,
             };
             wait_aloud(globals, &client, self.wait, is_done, rest).await?;
@@ -427,13 +430,13 @@ impl OfNode {
         let (name, text) = match verb {
             Verb::Drain => (
                 "drain",
-                format!("node {node} hands its leaderships over and gets no others"),
+                format!("draining node {node}: it transfers its leaderships and takes no new ones"),
             ),
             Verb::Decommission => (
                 "decommission",
-                format!("node {node}'s replicas move to the others; then it leaves"),
+                format!("decommissioning node {node}: it is removed once its replicas have moved to other nodes"),
             ),
-            _ => ("resume", format!("node {node} leads again")),
+            _ => ("resume", format!("node {node} can lead shards again")),
         };
         done(globals, &json!({ name: node }), &text)
     }
@@ -451,7 +454,7 @@ impl Replace {
             Ok(())
         })?;
         let text = format!(
-            "node {}'s replicas are made elsewhere; it does not come back",
+            "node {} is permanently removed; rebuilding its replicas on other nodes",
             self.dead
         );
         done(globals, &json!({ "replace": self.dead, "with": self.with }), &text)
@@ -469,9 +472,9 @@ impl Rebalance {
             Ok((view.is_settled(), view.outstanding()))
         })?;
         let text = if settled {
-            "replicas are spread evenly".to_owned()
+            "replicas are balanced".to_owned()
         } else {
-            format!("replicas are being spread: {outstanding}")
+            format!("rebalancing: {outstanding}")
         };
         done(globals, &json!({ "rebalanced": settled }), &text)
     }
@@ -499,7 +502,7 @@ impl RecoverShard {
             encode_shards(self.shards.iter().copied(), &mut body);
             let answer = ask(&client, Verb::Recover, &body).await?;
             let recovered = decode_shards(&answer);
-            let recovered = recovered.ok_or_else(|| show::unreadable("which shards are created anew"))?;
+            let recovered = recovered.ok_or_else(|| show::unreadable("invalid list of recovered shards"))?;
             let leaderless = |view: &View| recovered.iter().filter(|shard| !view.is_led(**shard)).count();
             let rest = |view: &View| Some(format!("{} shards have no leader yet", leaderless(view)));
             let is_done = |view: &View| leaderless(view) == 0;
@@ -508,9 +511,9 @@ impl RecoverShard {
             Ok(recovered)
         })?;
         let text = if recovered.is_empty() {
-            "every shard has a leader: nothing is lost, and nothing was done".to_owned()
+            "every shard has a leader; nothing to recover".to_owned()
         } else {
-            format!("shards {recovered:?} are created anew, and empty: what they held is lost")
+            format!("recreated shards {recovered:?} as empty shards; their previous data is lost")
         };
         done(globals, &json!({ "recovered": recovered }), &text)
     }
@@ -528,7 +531,7 @@ fn set(connection: &Connection, name: &str, value: &str, globals: &Globals) -> R
         client.close().await;
         Ok(())
     })?;
-    done(globals, &json!({ name: value }), &format!("{name} is {value}"))
+    done(globals, &json!({ name: value }), &format!("{name} set to {value}"))
 }
 
 /// How many replicas of shards a map shows on a node, and how many shards the node leads.

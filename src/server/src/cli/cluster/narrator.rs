@@ -56,14 +56,17 @@ mod tests {
         let mut narrator = Narrator::new(&Globals { json: false });
         let mut news = |lines: &[&str]| narrator.news(lines.iter().map(|line| (*line).to_owned()));
         assert_eq!(
-            news(&["doing: a", "node 1 has 2 replicas still"]),
-            "doing: a\nnode 1 has 2 replicas still\n"
+            news(&["in progress: a", "node 1 has 2 replicas left"]),
+            "in progress: a\nnode 1 has 2 replicas left\n"
         );
-        assert_eq!(news(&["doing: a", "node 1 has 2 replicas still"]), "");
-        assert_eq!(news(&["doing: b\u{1b}[2J\nc", "doing: a"]), "doing: b [2J c\n");
+        assert_eq!(news(&["in progress: a", "node 1 has 2 replicas left"]), "");
         assert_eq!(
-            news(&["doing: a", "node 1 has 2 replicas still"]),
-            "node 1 has 2 replicas still\n"
+            news(&["in progress: b\u{1b}[2J\nc", "in progress: a"]),
+            "in progress: b [2J c\n"
+        );
+        assert_eq!(
+            news(&["in progress: a", "node 1 has 2 replicas left"]),
+            "node 1 has 2 replicas left\n"
         );
     }
 }

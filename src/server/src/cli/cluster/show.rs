@@ -20,10 +20,7 @@ pub struct View {
 }
 
 pub(super) fn unreadable(error: impl std::fmt::Display) -> Failure {
-    Failure::new(
-        Exit::Rejected,
-        format!("what the cluster answers cannot be read: {error}"),
-    )
+    Failure::new(Exit::Rejected, format!("cannot decode the cluster's response: {error}"))
 }
 
 impl View {
@@ -32,7 +29,7 @@ impl View {
         let map = client.map().await?;
         let records = Cluster::decode(&ask(client, Verb::Records, &[]).await?).map_err(unreadable)?;
         let progress = ask(client, Verb::Progress, &[]).await?;
-        let progress = Progress::decode(&progress).ok_or_else(|| unreadable("what the controller is at"))?;
+        let progress = Progress::decode(&progress).ok_or_else(|| unreadable("invalid controller progress"))?;
         Ok(Self { map, records, progress })
     }
 
@@ -84,7 +81,7 @@ impl View {
 
     /// What the controller is at, and what it cannot do, a line each.
     pub(super) fn doings(&self) -> impl Iterator<Item = String> {
-        let steps = self.progress.steps.iter().map(|step| format!("doing: {step}"));
+        let steps = self.progress.steps.iter().map(|step| format!("in progress: {step}"));
         let stuck = self.progress.stuck.iter().map(|stuck| format!("stuck: {stuck}"));
         steps.chain(stuck)
     }
@@ -94,7 +91,7 @@ impl View {
         let Progress { steps, stuck, .. } = &self.progress;
         let all: Vec<&str> = stuck.iter().chain(steps).take(3).map(String::as_str).collect();
         if all.is_empty() {
-            "replicas are being sent what they lack".to_owned()
+            "replicas are catching up".to_owned()
         } else {
             all.join("; ")
         }
@@ -153,8 +150,8 @@ impl View {
             .map(|group| group.targets.clone())
             .unwrap_or_default();
         let led = match self.progress.leader {
-            0 => "without a leader".to_owned(),
-            node => format!("led from node {node}"),
+            0 => "no leader".to_owned(),
+            node => format!("leader on node {node}"),
         };
         // Writing to a string does not fail.
         let _ = writeln!(out, "cluster {name}: controller on nodes {members:?}, {led}\n");
@@ -189,7 +186,7 @@ impl View {
         let leaderless = self.map.shards.iter().filter(|shard| shard.leader == 0).count();
         let _ = writeln!(
             out,
-            "\n{} shards: {moving} on their way to where they are to be, {leaderless} without a leader",
+            "\n{} shards: {moving} rebalancing, {leaderless} without a leader",
             self.map.shards.len()
         );
         for doing in self.doings() {
@@ -233,7 +230,7 @@ pub(super) fn setting(connection: &Connection, name: Option<&str>, globals: &Glo
     let Some(config) = records.config() else {
         return Err(Failure::new(
             Exit::NotFound,
-            "the node belongs to no cluster yet: `generation cluster init` founds one",
+            "the node is not in a cluster yet; bootstrap one with `generation cluster init`",
         ));
     };
     let mut all = settings(config);
@@ -244,7 +241,7 @@ pub(super) fn setting(connection: &Connection, name: Option<&str>, globals: &Glo
         if all.is_empty() {
             return Err(Failure::new(
                 Exit::NotFound,
-                format!("there is no setting `{name}`; there are {known}"),
+                format!("unknown setting `{name}`; valid settings are {known}"),
             ));
         }
     }

@@ -61,7 +61,7 @@ impl Asked {
     /// Answers. Who asked may be gone.
     pub(super) fn answer(mut self, answer: &Answer) {
         if let Err(error) = write_line(&mut self.stream, answer) {
-            tracing::debug!(%error, "a command went away before its answer");
+            tracing::debug!(%error, "control client disconnected before the reply");
         }
     }
 }
@@ -87,7 +87,7 @@ pub(super) fn listen(directory: &Path, each: impl Fn(Asked) + Send + 'static) ->
                 .and_then(|()| read_line(&stream));
             match request {
                 Ok(request) => each(Asked { request, stream }),
-                Err(error) => tracing::debug!(%error, "not a request"),
+                Err(error) => tracing::debug!(%error, "invalid control request"),
             }
         }
     })?;
@@ -100,7 +100,7 @@ pub(super) fn ask(directory: &Path, request: &Request) -> Result<Answer, Failure
         Failure::new(
             Exit::Unavailable,
             format!(
-                "no `generation dev` runs on {}: {error}; start one, or name its directory with --data",
+                "`generation dev` is not running in {}: {error}; start it, or pass its directory with --data",
                 directory.display()
             ),
         )
@@ -111,7 +111,7 @@ pub(super) fn ask(directory: &Path, request: &Request) -> Result<Answer, Failure
         Failure::new(
             Exit::InDoubt,
             format!(
-                "`generation dev` on {} gave no answer: {error}; see what it printed",
+                "`generation dev` in {} did not respond: {error}; check its output",
                 directory.display()
             ),
         )

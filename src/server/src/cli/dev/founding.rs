@@ -73,7 +73,7 @@ impl Founding {
             Ok(text) => Some(toml::from_str(&text).map_err(|error| {
                 let message = error.message();
                 Failure::usage(format!(
-                    "{}: {message}; name another directory with --data",
+                    "{}: {message}; choose another directory with --data",
                     path.display()
                 ))
             })?),
@@ -176,8 +176,8 @@ impl Founding {
         match options.iter().chain(&port).find(|(_, kept, asked)| kept != asked) {
             None => Ok(()),
             Some((option, kept, asked)) => Err(Failure::usage(format!(
-                "{data} holds a cluster of {option} {kept}, not {asked}; start it with {option} {kept}, name another directory with --data, \
-                 or remove {data} with everything in it",
+                "{data} holds a cluster created with {option} {kept}, not {asked}; start it with {option} {kept}, \
+                 choose another directory with --data, or delete {data} and all its data",
                 data = data.display(),
             ))),
         }
@@ -203,7 +203,7 @@ impl Founding {
             let _ = write!(more, "\n[[added]]\nid = {id}\nport = {port}\nzone = {zone:?}\n");
         }
         format!(
-            "# Written by `generation dev` when it founded the cluster whose nodes lie beside this file.\n\
+            "# Written by `generation dev` when it bootstrapped the cluster in this directory.\n\
              id = \"{id}\"\n\
              epoch = {epoch}\n\
              nodes = {nodes}\n\
@@ -222,7 +222,8 @@ impl Founding {
 
 fn draw_id() -> Result<String, Failure> {
     let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes).map_err(|error| Failure::new(Exit::Rejected, format!("no random numbers: {error}")))?;
+    getrandom::fill(&mut bytes)
+        .map_err(|error| Failure::new(Exit::Rejected, format!("cannot generate random bytes: {error}")))?;
     Ok(format!("{:032x}", u128::from_le_bytes(bytes)))
 }
 
@@ -236,7 +237,8 @@ fn refuse_foreign(data: &Path) -> Result<(), Failure> {
     {
         None => Ok(()),
         Some(foreign) => Err(Failure::usage(format!(
-            "{} is there and was not made by `generation dev`, which would replace it; name another directory with --data",
+            "{} exists and was not created by `generation dev`, which would overwrite it; choose another directory \
+             with --data",
             foreign.display()
         ))),
     }

@@ -50,65 +50,68 @@ const STOP: Duration = Duration::from_millis(3_500);
     args_conflicts_with_subcommands = true,
     after_help = "Examples:\n  \
     generation dev                                   # one node, port 7400, runs until Ctrl-C\n  \
-    generation dev --nodes 3                         # three nodes, of which any one may fail\n  \
-    generation dev --cores 2 --memory 1GiB --json    # prints one JSON line when it accepts requests\n  \
+    generation dev --nodes 3                         # three nodes, tolerates one failure\n  \
+    generation dev --cores 2 --memory 1GiB --json    # prints one JSON line when ready\n  \
     generation kv put greeting hello                 # in another terminal, in the same directory\n  \
-    generation dev restart-node 1                    # in another terminal: end it if it runs, start it again\n  \
-    generation dev add-node                          # in another terminal: one node more\n\n\
-    Entries lie in the directory and are there again at the next start; with --durability memory they are gone with `generation dev`.\n\
-    A directory is started with the nodes, cores, shards and durability that it was made with."
+    generation dev restart-node 1                    # in another terminal: restart node 1\n  \
+    generation dev add-node                          # in another terminal: add a node\n\n\
+    Data is stored in the data directory and survives restarts; with --durability memory it is lost when \
+    `generation dev` exits. An existing directory must be started with the same nodes, cores, shards and durability it \
+    was created with."
 )]
 pub struct Args {
     #[command(subcommand)]
     command: Option<DevCommand>,
-    /// Nodes to start. Each shard has replicas on three of them, on five where there are five, of which any minority may fail.
+    /// Number of nodes. Each shard has up to three replicas, or five with five nodes, and tolerates the failure of a
+    /// minority of them.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = number_of_nodes)]
     nodes: u16,
-    /// Zones the nodes are dealt out to; 0: none.
+    /// Number of zones to spread the nodes across; 0 for none.
     #[arg(long, value_name = "Z", default_value_t = 0)]
     zones: u16,
-    /// What an acknowledged write has survived: it is on the disks of a majority of the nodes, or in their memory.
+    /// When a write is acknowledged: once a quorum has it on disk (sync) or in memory (memory).
     #[arg(long, value_name = "sync|memory", default_value = "sync", value_parser = durability)]
     durability: Durability,
-    /// Cores each node serves with.
+    /// Number of cores per node.
     #[arg(long, value_name = "C", default_value_t = 1)]
     cores: u16,
-    /// Number of shards, a power of two [default: eight for each core of a node]
+    /// Number of shards, a power of two [default: eight per core of a node]
     #[arg(long, value_name = "S")]
     shards: Option<u16>,
-    /// Bytes of entries each node holds.
+    /// Memory budget for entries, per node.
     #[arg(long, value_name = "SIZE", default_value = "256MiB")]
     memory: ByteSize,
-    /// Entries each node holds at most, whatever their size.
+    /// Maximum number of entries per node, regardless of their size.
     #[arg(long, value_name = "N")]
     max_records: Option<u64>,
-    /// Directory for everything that is written.
+    /// Directory for data, certificates and configuration.
     #[arg(long, value_name = "DIR", default_value = ".generation")]
     data: PathBuf,
-    /// UDP port of the first node; the others listen on those that follow, and gossip 10,000 above. 0 takes any that are free.
+    /// UDP port of the first node; the other nodes use the following ports, and gossip uses port + 10,000. 0 picks
+    /// free ports.
     #[arg(long, value_name = "P", default_value_t = 7400)]
     port: u16,
-    /// What is logged, such as `info` or `info,generation_node=debug`.
+    /// Log filter, such as `info` or `info,generation_node=debug`.
     #[arg(long, value_name = "FILTER", env = "GENERATION_LOG", default_value = "warn")]
     log: String,
 }
 
 #[derive(Debug, clap::Subcommand)]
 enum DevCommand {
-    /// End a node of the running `generation dev` if it still runs, and start it again.
+    /// Restart a node of the running `generation dev`, or start it if it has exited.
     RestartNode {
-        /// Id of the node, from 1.
+        /// Node id, starting from 1.
         id: u64,
-        /// Directory of the `generation dev` that runs.
+        /// Data directory of the running `generation dev`.
         #[arg(long, value_name = "DIR", default_value = ".generation")]
         data: PathBuf,
     },
-    /// Start one node more beside the running ones, and take it into their cluster.
+    /// Start another node and add it to the running cluster.
     AddNode {
-        /// Its zone; without it, the next in turn.
+        /// Zone of the new node [default: the next zone, round-robin].
         #[arg(long)]
         zone: Option<String>,
-        /// Directory of the `generation dev` that runs.
+        /// Data directory of the running `generation dev`.
         #[arg(long, value_name = "DIR", default_value = ".generation")]
         data: PathBuf,
     },
@@ -199,14 +202,14 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
 fn number_of_nodes(text: &str) -> Result<u16, String> {
     match text.parse() {
         Ok(nodes @ 1..=MAX_NODES) => Ok(nodes),
-        _ => Err(format!("take 1 to {MAX_NODES}")),
+        _ => Err(format!("expected 1 to {MAX_NODES}")),
     }
 }
 
 fn durability(text: &str) -> Result<Durability, String> {
     let known = [Durability::Sync, Durability::Memory];
     let found = known.into_iter().find(|durability| durability.name() == text);
-    found.ok_or_else(|| "take sync or memory".to_owned())
+    found.ok_or_else(|| "expected sync or memory".to_owned())
 }
 
 /// Has the `generation dev` that runs on `data` do something.
@@ -215,7 +218,7 @@ fn tell(data: &Path, request: &Request, globals: &Globals) -> Result<Exit, Failu
         Answer::Running { id, addr, pid } => serve::print(&if globals.json {
             format!("{}\n", serde_json::json!({ "id": id, "addr": addr, "pid": pid }))
         } else {
-            format!("node {id} serves on {addr} with pid {pid}\n")
+            format!("node {id} is listening on {addr} with pid {pid}\n")
         }),
         Answer::Refused(why) => Err(Failure::new(Exit::Rejected, why)),
     }
@@ -225,7 +228,8 @@ fn tell(data: &Path, request: &Request, globals: &Globals) -> Result<Exit, Failu
 fn ports(args: &Args) -> Result<Vec<u16>, Failure> {
     if args.port > 0 {
         let last = args.port.checked_add(args.nodes - 1);
-        let last = last.ok_or_else(|| Failure::usage("--port: there is no port for the last node"))?;
+        let last =
+            last.ok_or_else(|| Failure::usage("--port: the last node's port is out of range; choose a lower port"))?;
         return Ok((args.port..=last).collect());
     }
     // Each node is told the others' ports, so they are chosen here. All are held until all are chosen, so that they differ.
@@ -270,7 +274,7 @@ impl Held {
 fn watch_signals(tell: mpsc::Sender<Happened>) -> Result<(), Failure> {
     // A terminal's hang-up stops it like Ctrl-C.
     let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP])
-        .map_err(|error| Failure::new(Exit::Rejected, format!("cannot watch for signals: {error}")))?;
+        .map_err(|error| Failure::new(Exit::Rejected, format!("cannot install signal handlers: {error}")))?;
     thread::Builder::new()
         .name("signals".into())
         .spawn(move || {
@@ -344,7 +348,7 @@ impl Supervisor<'_> {
         // One that was started again since has not ended.
         if let Some(status) = running.as_ref().and_then(Running::ended) {
             *running = None;
-            tracing::warn!("node {id} has ended ({status}); `generation dev restart-node {id}` starts it again");
+            tracing::warn!("node {id} exited ({status}); restart it with `generation dev restart-node {id}`");
         }
     }
 
@@ -365,9 +369,9 @@ impl Supervisor<'_> {
                     addr: running.addr.to_string(),
                     pid: running.pid,
                 },
-                None => Answer::Refused(format!("node {id} has ended at once")),
+                None => Answer::Refused(format!("node {id} exited right after starting")),
             },
-            Err(failure) => Answer::Refused(format!("{}; `generation dev` has printed why", failure.message)),
+            Err(failure) => Answer::Refused(format!("{}; see the output of `generation dev`", failure.message)),
         }
     }
 
@@ -384,8 +388,8 @@ impl Supervisor<'_> {
 
     fn add(&mut self, zone: Option<String>) -> Result<Answer, Failure> {
         if self.args.is_alone() {
-            let message = "a node that is alone and keeps nothing takes in no other; start `generation dev` with --nodes 3, or without \
-                           --durability memory";
+            let message = "cannot add a node to a standalone in-memory node; start `generation dev` with --nodes 3, or \
+                           without --durability memory";
             return Ok(Answer::Refused(message.to_owned()));
         }
         let id = self.nodes.iter().map(|(plan, _)| plan.id).max().unwrap_or(0) + 1;
@@ -415,7 +419,7 @@ impl Supervisor<'_> {
                 addr: running.addr.to_string(),
                 pid: running.pid,
             }),
-            None => Ok(Answer::Refused(format!("node {id} has ended at once"))),
+            None => Ok(Answer::Refused(format!("node {id} exited right after starting"))),
         }
     }
 
@@ -438,7 +442,7 @@ impl Supervisor<'_> {
         }
         Err(Failure::new(
             Exit::Rejected,
-            format!("not every node stopped by itself: {killed:?}"),
+            format!("nodes {killed:?} did not shut down cleanly"),
         ))
     }
 }
@@ -464,8 +468,8 @@ fn announcement(running: &[&Running], client_config: &Path, args: &Args, shards:
     let (cores, memory) = (args.cores, args.memory.display().iec());
     let durability = args.durability.name();
     format!(
-        "Generation listens on {} (UDP, QUIC): cores {cores}, shards {shards}, memory {memory}, durability {durability}. Ctrl-C stops \
-         it.\n\
+        "Generation is listening on {} (UDP, QUIC): cores {cores}, shards {shards}, memory {memory}, durability \
+         {durability}. Press Ctrl-C to stop.\n\
          Client configuration: {}\n\n\
          Try, in another terminal:\n  \
          generation kv put{option} greeting hello\n  \

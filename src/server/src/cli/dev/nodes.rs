@@ -62,7 +62,7 @@ pub(super) fn start(plan: &NodePlan, on_end: impl FnOnce(u64) + Send + 'static) 
     let failed = |error: &dyn std::fmt::Display| {
         Failure::new(
             Exit::Rejected,
-            format!("the process of node {id} cannot be started: {error}"),
+            format!("cannot start the process for node {id}: {error}"),
         )
     };
     let program = std::env::current_exe().map_err(|error| failed(&error))?;
@@ -151,7 +151,7 @@ impl Starting {
                 signal(&self.process, Signal::KILL);
                 Err(Failure::new(
                     Exit::Rejected,
-                    format!("node {} does not serve after {} s", self.id, START.as_secs()),
+                    format!("node {} was not ready after {} s", self.id, START.as_secs()),
                 ))
             }
             Err(mpsc::RecvTimeoutError::Disconnected) => {
@@ -192,6 +192,6 @@ impl Running {
 
 fn signal(process: &OwnedFd, signal: Signal) {
     if let Err(error) = pidfd_send_signal(process, signal) {
-        tracing::debug!(%error, "the process has ended already");
+        tracing::debug!(%error, "the process has already exited");
     }
 }

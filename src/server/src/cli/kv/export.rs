@@ -35,7 +35,7 @@ pub(crate) struct Args {
     /// Format [default: csv for a file named *.csv, else ndjson].
     #[arg(long)]
     format: Option<Format>,
-    /// Go on where a failed export stopped, as it says.
+    /// Resume a failed export from the cursor it printed.
     #[arg(long, value_name = "CURSOR")]
     resume_from: Option<Cursor>,
     #[command(flatten)]
@@ -43,9 +43,9 @@ pub(crate) struct Args {
 }
 
 const EXPORT_HELP: &str = "\
-Every entry that is there from the beginning to the end of the export is written at least once, in no
-particular order; what comes or goes meanwhile may be written or not. The time to live that is left is
-written as ttl_ms. An existing file is replaced when the export is complete, not before.
+Every entry that exists for the whole export is written at least once, in no particular order.
+Entries added or removed during the export may or may not be included. The remaining time to live
+is written as ttl_ms. An existing file is replaced only when the export is complete.
 
 Examples:
   generation kv export all.ndjson
@@ -131,7 +131,7 @@ pub(crate) async fn run(args: &Args, connection: &Connection, globals: &Globals)
                     Target::Stdout | Target::Direct => " were written".to_owned(),
                 };
                 let again = format!(
-                    "\n{} entries{kept}. Go on with the same options and --resume-from {cursor}",
+                    "\n{} entries{kept}. To resume, rerun with the same options and --resume-from {cursor}",
                     summary.exported
                 );
                 failure.message.push_str(&again);
@@ -147,7 +147,7 @@ fn open(path: &Path, resumes: bool) -> Result<(Target, Box<dyn Write>), Failure>
     }
     if path.is_dir() {
         return Err(Failure::usage(format!(
-            "{} is a directory; name a file, or - for standard output",
+            "{} is a directory; pass a file, or - for standard output",
             path.display()
         )));
     }

@@ -56,16 +56,16 @@ pub(crate) struct Args {
     /// Format [default: csv for a file named *.csv, else ndjson].
     #[arg(long)]
     format: Option<Format>,
-    /// Time to live of entries whose line gives none.
+    /// Time to live for entries that do not specify one.
     #[arg(long, value_name = "DURATION", value_parser = crate::cli::connection::positive_duration)]
     ttl: Option<Duration>,
-    /// Leave keys that exist as they are.
+    /// Skip keys that already exist.
     #[arg(long)]
     if_absent: bool,
-    /// Start at this line, as a failed import says.
+    /// Resume a failed import from the line number it printed.
     #[arg(long, value_name = "LINE", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     resume_from: u64,
-    /// Print every bad line, not the first 100 only.
+    /// Print every bad line, not just the first 100.
     #[arg(long)]
     all_bad_lines: bool,
     #[command(flatten)]
@@ -73,17 +73,19 @@ pub(crate) struct Args {
 }
 
 const IMPORT_HELP: &str = "\
-NDJSON has one object a line:
+NDJSON has one object per line:
   {\"key\":\"a\",\"value\":\"1\"}
   {\"key\":\"b\",\"value\":\"2\",\"ttl_ms\":60000}
   {\"key_b64\":\"/wA=\",\"value_b64\":\"AAEC\"}          bytes that are not UTF-8
-  {\"key\":\"c\",\"value\":{\"any\":[\"JSON\"]}}           stored as it is written
-CSV starts with a line that names its columns: key or key_b64, value or value_b64, optionally ttl_ms.
+  {\"key\":\"c\",\"value\":{\"any\":[\"JSON\"]}}           stored verbatim
+CSV starts with a header row: key or key_b64, value or value_b64, and optionally ttl_ms.
 
-Lines that cannot be stored are reported by number and passed over; the exit code is 1 then. Lines whose reply
-is lost, because a leader has died, are in doubt: they are reported too, and the exit code is 6. With
---exactly-once they are sent again instead, and executed once. An import that fails on the way says which line to go on from (--resume-from): every line before it was stored or reported.
-Importing a line twice does no harm, unless something else wrote the key meanwhile.
+Lines that cannot be stored are reported by line number and skipped, and the exit code is 1. Lines
+whose reply is lost in a leader failure are in doubt: they are also reported, and the exit code is
+6. With --exactly-once they are retried instead, and applied only once.
+
+A failed import prints the line to resume from (--resume-from); every earlier line was stored or
+reported. Importing a line twice is safe unless another client wrote the key in between.
 
 Examples:
   generation kv import airports.ndjson
@@ -168,7 +170,7 @@ fn open(path: &Path) -> Result<(Box<dyn BufRead + Send>, Option<u64>), Failure> 
     let metadata = file.metadata().map_err(failure)?;
     if metadata.is_dir() {
         return Err(Failure::usage(format!(
-            "{} is a directory; name a file, or - for standard input",
+            "{} is a directory; pass a file, or - for standard input",
             path.display()
         )));
     }
@@ -343,7 +345,7 @@ impl Import<'_> {
                 interrupted = &mut interrupt, if self.failure.is_none() => {
                     let text = match interrupted {
                         Ok(()) => "interrupted".to_owned(),
-                        Err(error) => format!("no signals: {error}"),
+                        Err(error) => format!("cannot install signal handlers: {error}"),
                     };
                     self.failure = Some(Failure::new(Exit::Rejected, text).with_code("interrupted"));
                 }
@@ -497,7 +499,7 @@ impl Import<'_> {
         let failure = match self.summary.bad_lines + self.summary.in_doubt {
             n if n <= REPORTED || self.report_all => failure,
             n if n == REPORTED + 1 => {
-                let message = "more such lines follow; --all-bad-lines prints them".to_owned();
+                let message = "further line errors omitted; use --all-bad-lines to print them".to_owned();
                 Failure { message, ..failure }
             }
             _ => return,
@@ -543,8 +545,9 @@ fn report(args: &Args, summary: &Summary, failure: Option<Failure>, globals: &Gl
     let failure = failure.or_else(|| {
         let (count, bad) = (summary.in_doubt, summary.bad_lines);
         (count > 0).then(|| {
-            let message =
-                format!("{count} lines may have been stored or not, and {bad} bad lines were not; all others were");
+            let message = format!(
+                "{count} lines may or may not have been stored, and {bad} bad lines were skipped; the rest were stored"
+            );
             Failure::new(Exit::InDoubt, message)
                 .with_code("lines_in_doubt")
                 .with_state(State::InDoubt)
@@ -555,14 +558,14 @@ fn report(args: &Args, summary: &Summary, failure: Option<Failure>, globals: &Gl
             // Where nothing was done there is nothing to go on from.
             if let Some(line) = summary.resume_from.filter(|&line| line > args.resume_from) {
                 let doubt = match failure.state {
-                    State::InDoubt => "; lines after it may have been stored or not, storing them again does no harm",
+                    State::InDoubt => "; later lines may or may not have been stored, and are safe to import again",
                     State::NotSent | State::Rejected => "",
                 };
                 // Writing to a string cannot fail.
                 let _ = write!(
                     failure.message,
                     "\nEvery line before {line} was stored or reported{doubt}. \
-                     Go on with the same options and --resume-from {line}"
+                     To resume, rerun with the same options and --resume-from {line}"
                 );
             }
             Err(failure)

@@ -35,8 +35,8 @@ use super::{Exit, Failure, Globals};
     generation kv keys --prefix user: --limit 10\n  \
     generation kv watch user:\n  \
     generation kv import data.ndjson && generation kv export backup.ndjson\n\n\
-    `-` as a value reads standard input. With --json each key is one object on a line, and bytes\n\
-    that are not UTF-8 are in base64 (key_b64, value_b64). More: generation kv COMMAND --help")]
+    Pass `-` as a value to read standard input. With --json, each key is one object per line, and bytes that are not \
+    UTF-8 are base64-encoded (key_b64, value_b64). See also: generation kv COMMAND --help")]
 pub struct Args {
     #[command(flatten)]
     connection: Connection,
@@ -46,15 +46,15 @@ pub struct Args {
 
 #[derive(Debug, Subcommand)]
 enum KvCommand {
-    /// Print the value of a key; exit code 3 when there is none.
+    /// Print the value of a key; exit code 3 if it does not exist.
     Get(Get),
-    /// Store a value; the former time to live is dropped.
+    /// Store a value, replacing any previous value and time to live.
     Put(Put),
-    /// Remove a key; exit code 3 when there is none.
+    /// Delete a key; exit code 3 if it does not exist.
     Delete(Delete),
-    /// Add to a decimal number and print the sum; a missing key counts as 0.
+    /// Increment a decimal integer and print the result; a missing key counts as 0.
     Incr(Incr),
-    /// Change the time to live of a key; exit code 3 when there is none.
+    /// Change the time to live of a key; exit code 3 if it does not exist.
     Touch(Touch),
     /// Print the values of several keys.
     Mget(Mget),
@@ -62,18 +62,18 @@ enum KvCommand {
     Keys(Keys),
     /// List keys and values.
     Entries(Entries),
-    /// Print what happens to keys, as it happens.
+    /// Stream changes to keys as they happen.
     Watch(watch::Args),
-    /// Store the entries of a file (NDJSON or CSV).
+    /// Import entries from a file (NDJSON or CSV).
     Import(import::Args),
-    /// Write the entries into a file (NDJSON or CSV).
+    /// Export entries to a file (NDJSON or CSV).
     Export(export::Args),
 }
 
 /// Options of commands on keys.
 #[derive(Debug, clap::Args)]
 struct KeyOptions {
-    /// Keys are given in base64, for bytes that a shell cannot pass.
+    /// Treat keys as base64, for bytes that a shell cannot pass.
     #[arg(long)]
     key_b64: bool,
 }
@@ -94,7 +94,7 @@ impl KeyOptions {
 /// Options of writes.
 #[derive(Debug, clap::Args)]
 pub(crate) struct WriteOptions {
-    /// Send a write again where its reply is lost; the cluster executes it once all the same. Costs a session for each shard.
+    /// Retry a write whose reply is lost; the cluster applies it only once. Uses one session per shard.
     #[arg(long)]
     exactly_once: bool,
 }
@@ -113,10 +113,10 @@ impl WriteOptions {
 /// Options of reads.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ReadOptions {
-    /// How fresh: linearizable (the default), session (at least what --session-token has seen) or stale:500ms.
+    /// Read consistency: linearizable (the default), session (at least as fresh as --session-token) or stale:500ms.
     #[arg(long, value_name = "LEVEL")]
     consistency: Option<Consistency>,
-    /// Read at least what this token has seen; --json prints one with each result.
+    /// Read data at least as fresh as this token; --json prints a token with each result.
     #[arg(long, value_name = "TOKEN")]
     session_token: Option<SessionToken>,
 }
@@ -130,7 +130,7 @@ impl ReadOptions {
                 "--consistency session needs --session-token; --json prints a token with each result",
             )),
             (Some(level), None) => Ok(level.clone()),
-            (Some(_), Some(_)) => Err(Failure::usage("--session-token goes with --consistency session only")),
+            (Some(_), Some(_)) => Err(Failure::usage("--session-token requires --consistency session")),
         }
     }
 }
@@ -138,7 +138,7 @@ impl ReadOptions {
 /// Which keys a listing is of.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Prefix {
-    /// Only keys that begin with this.
+    /// Only keys with this prefix.
     #[arg(long, value_name = "PREFIX", default_value = "", hide_default_value = true)]
     prefix: OsString,
 }
@@ -152,7 +152,7 @@ impl Prefix {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
     generation kv get greeting\n  \
-    generation kv get photo > photo.jpg               # the bytes as they are\n  \
+    generation kv get photo > photo.jpg               # raw bytes\n  \
     generation kv get greeting --json\n  \
     generation kv get greeting --consistency stale:500ms\n  \
     generation kv get greeting || echo absent         # exit code 3")]
@@ -194,10 +194,10 @@ struct Put {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
     generation kv delete greeting\n  \
-    generation kv delete config --if-version 65536    # exit code 4 when it changed meanwhile")]
+    generation kv delete config --if-version 65536    # exit code 4 if the version has changed")]
 struct Delete {
     key: OsString,
-    /// Remove only if the entry has this version.
+    /// Delete only if the entry has this version.
     #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(1..))]
     if_version: Option<u64>,
     #[command(flatten)]
@@ -208,13 +208,13 @@ struct Delete {
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
-    generation kv incr visits             # prints the sum\n  \
+    generation kv incr visits             # prints the new value\n  \
     generation kv incr stock -3\n  \
-    generation kv incr visits --exactly-once   # a lost reply does not count twice\n\n\
-    The value is an ASCII decimal 64-bit signed number; its time to live stays as it is.")]
+    generation kv incr visits --exactly-once   # a retry never counts twice\n\n\
+    The value is a signed 64-bit integer in ASCII decimal. Its time to live is unchanged.")]
 struct Incr {
     key: OsString,
-    /// What to add.
+    /// Amount to add.
     #[arg(default_value_t = 1, allow_negative_numbers = true)]
     delta: i64,
     #[command(flatten)]
@@ -235,7 +235,7 @@ struct Touch {
     /// Time until the entry expires, from now.
     #[arg(long, value_name = "DURATION", value_parser = positive_duration, group = "change")]
     ttl: Option<Duration>,
-    /// Let the entry live for ever.
+    /// Remove the time to live, so that the entry never expires.
     #[arg(long, group = "change")]
     persist: bool,
     #[command(flatten)]
@@ -249,7 +249,7 @@ struct Touch {
     generation kv mget user:1 user:2\n  \
     generation kv mget user:1 user:2 --json | jq .value\n\n\
     Prints key, tab, value, with control characters and backslashes escaped; --json is for\n\
-    programs. Keys that do not exist are named on standard error, and the exit code is 0.")]
+    programs. Keys that do not exist are reported on standard error, and the exit code is 0.")]
 struct Mget {
     #[arg(required = true, value_name = "KEY")]
     wanted: Vec<OsString>,
@@ -263,15 +263,15 @@ struct Mget {
 #[command(after_help = "Examples:\n  \
     generation kv keys --prefix user: --limit 10\n  \
     generation kv keys --null | xargs -0 -n1 generation kv get\n\n\
-    Keys come in no particular order, each as its raw bytes (escaped on a terminal). One that is\n\
-    there from the beginning to the end of the listing is listed at least once.")]
+    Keys are printed in no particular order, as raw bytes (escaped on a terminal). A key that exists\n\
+    for the whole listing is printed at least once.")]
 struct Keys {
     #[command(flatten)]
     prefix: Prefix,
-    /// Most keys to print.
+    /// Maximum number of keys to print.
     #[arg(long, value_name = "N")]
     limit: Option<u64>,
-    /// End each key with a zero byte, not with a newline.
+    /// End each key with a NUL byte instead of a newline.
     #[arg(long, short = '0')]
     null: bool,
     #[command(flatten)]
@@ -287,7 +287,7 @@ struct Keys {
 struct Entries {
     #[command(flatten)]
     prefix: Prefix,
-    /// Most entries to print.
+    /// Maximum number of entries to print.
     #[arg(long, value_name = "N")]
     limit: Option<u64>,
     #[command(flatten)]

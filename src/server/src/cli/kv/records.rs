@@ -24,10 +24,10 @@ use serde_json::value::RawValue;
 /// Longest record read, in bytes: the largest key and value with every byte written as a six-byte escape.
 pub(crate) const MAX_RECORD_LEN: usize = 6 * (MAX_KEY_LEN + MAX_VALUE_BYTES) + 4096;
 
-/// How a file holds entries.
+/// File format for entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Format {
-    /// One JSON object a line.
+    /// One JSON object per line.
     Ndjson,
     /// Comma-separated values with a header.
     Csv,
@@ -187,12 +187,12 @@ impl<R: BufRead> Reader<R> {
 /// Keys and values that no node takes are bad lines. A node may have a lower limit, which the client keeps for each entry.
 fn check(key: &[u8], value: &[u8], ttl_ms: Option<u64>) -> Result<(), String> {
     match (key.len(), value.len(), ttl_ms) {
-        (0, ..) => Err(format!("the key is empty; keys have 1 to {MAX_KEY_LEN} bytes")),
+        (0, ..) => Err(format!("the key is empty; keys must be 1 to {MAX_KEY_LEN} bytes")),
         (len, ..) if len > MAX_KEY_LEN => Err(format!("the key has {len} bytes, more than the limit of {MAX_KEY_LEN}")),
         (_, len, _) if len > MAX_VALUE_BYTES => Err(format!(
             "the value has {len} bytes, more than the limit of {MAX_VALUE_BYTES}"
         )),
-        (.., Some(0)) => Err("ttl_ms is 0; a time to live is at least 1 ms".to_owned()),
+        (.., Some(0)) => Err("ttl_ms is 0; a time to live must be at least 1 ms".to_owned()),
         _ => Ok(()),
     }
 }
@@ -394,7 +394,7 @@ impl<R: Read> Read for Metered<R> {
         if window.ahead() > MAX_RECORD_LEN {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                format!("a record is longer than {MAX_RECORD_LEN} bytes: is a quote left open?"),
+                format!("a record is longer than {MAX_RECORD_LEN} bytes; check for an unclosed quote"),
             ));
         }
         let read = self.input.read(buffer)?;
@@ -433,10 +433,10 @@ impl Columns {
                 b"value" => &mut columns.value,
                 b"value_b64" => &mut columns.value_b64,
                 b"ttl_ms" => &mut columns.ttl_ms,
-                other => return Err(format!("{NAMES}; \"{}\" is none of them", other.escape_ascii())),
+                other => return Err(format!("{NAMES}; \"{}\" is not one of them", other.escape_ascii())),
             };
             if column.replace(at).is_some() {
-                return Err(format!("the column \"{}\" is there twice", name.escape_ascii()));
+                return Err(format!("the column \"{}\" appears twice", name.escape_ascii()));
             }
         }
         if columns.key.or(columns.key_b64).is_none() || columns.value.or(columns.value_b64).is_none() {
@@ -500,7 +500,7 @@ impl<R: BufRead> CsvReader<R> {
         }
         let cell = |column: Option<usize>| column.and_then(|at| record.get(at)).filter(|cell| !cell.is_empty());
         let bytes = |plain: Option<usize>, encoded: Option<usize>, name: &str| match (cell(plain), cell(encoded)) {
-            (Some(_), Some(_)) => Err(format!("both \"{name}\" and \"{name}_b64\" are filled in")),
+            (Some(_), Some(_)) => Err(format!("both \"{name}\" and \"{name}_b64\" are set")),
             (Some(plain), None) => Ok(Cow::Borrowed(plain)),
             (None, Some(encoded)) => decode_base64(encoded, &format!("{name}_b64")).map(Cow::Owned),
             (None, None) => Ok(Cow::Borrowed(&[][..])),

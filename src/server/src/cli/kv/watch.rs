@@ -21,32 +21,32 @@ use crate::cli::{Exit, Failure};
     generation kv watch config --key --limit 1        # until the key changes\n  \
     generation kv watch user: --entries --json | jq .value\n  \
     generation kv watch user: --from 0.1.65535,1.1.131071\n\n\
-    Prints put, delete, evict or expire, tab, key, tab, value, with control characters and\n\
-    backslashes escaped; `compacted` and a shard's number where changes of that shard are missing,\n\
-    because nobody remembers them any more. --json prints an object a line for programs; the first\n\
-    says that whatever is written from now on will be told.\n\n\
-    When it ends it says what to give --from to go on, on standard error (--json: in its last line).\n\
-    Exit code 0: stopped, by Ctrl-C, --limit or its reader; 1: refused; 5: nobody could tell of a\n\
-    shard for as long as --patience.")]
+    Prints the event (put, delete, evict or expire), key and value, separated by tabs, with control characters and \
+    backslashes escaped. `compacted` and a shard number mean that changes to that shard were missed because its \
+    history is no longer retained. --json prints one object per line; the first confirms that the watch is established \
+    and that all later writes will be reported.\n\n\
+    On exit it prints a resume token for --from on standard error (with --json, in the last line).\n\n\
+    Exit codes: 0 stopped by Ctrl-C, --limit or a closed pipe; 1 rejected; 5 a shard was unavailable for longer than \
+    --patience.")]
 pub(crate) struct Args {
-    /// Keys that begin with this; an empty one is all.
+    /// Key prefix to watch; an empty prefix matches all keys.
     prefix: OsString,
-    /// Watch this key alone.
+    /// Watch exactly this key instead of a prefix.
     #[arg(long)]
     key: bool,
-    /// Begin with what there is, and list a shard again when changes of it are missing.
+    /// List existing entries first, and list a shard again if changes to it were missed.
     #[arg(long)]
     entries: bool,
-    /// Without values.
+    /// Omit values.
     #[arg(long)]
     keys_only: bool,
-    /// Go on where an earlier watch of the same keys stopped, as it says.
+    /// Resume an earlier watch of the same keys from the token it printed.
     #[arg(long, value_name = "TOKEN")]
     from: Option<WatchToken>,
-    /// End after so many changes.
+    /// Exit after this many changes.
     #[arg(long, value_name = "N")]
     limit: Option<u64>,
-    /// How long a shard may be without anybody who tells of it.
+    /// How long a shard may be unavailable before the watch fails.
     #[arg(long, value_name = "DURATION", value_parser = positive_duration, default_value = "30s")]
     patience: Duration,
     #[command(flatten)]
@@ -115,13 +115,13 @@ pub(crate) async fn run(args: &Args, connection: &Connection, json: bool, out: &
         result = result.and(last);
     } else if let Err(Stop::Failure(failure)) = &mut result {
         *failure = Failure {
-            message: format!("{}\nGo on with --from {token}", failure.message),
+            message: format!("{}\nResume with --from {token}", failure.message),
             ..std::mem::replace(failure, Failure::usage(""))
         };
     } else {
         result = result.and(out.flush());
         // Whoever has closed standard output may have closed this too.
-        let _ = writeln!(std::io::stderr(), "generation: go on with --from {token}");
+        let _ = writeln!(std::io::stderr(), "generation: resume with --from {token}");
     }
     client.close().await;
     result.map(|()| Exit::Ok)
