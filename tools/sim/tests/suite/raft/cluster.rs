@@ -15,7 +15,7 @@ use generation_sim::history::{Event, Freshness, Header, History, Op, Outcome as 
 use generation_sim::{Dice, Kill, Sim, SimEnv, Weather};
 use openraft_rt::{AsyncRuntime as _, Oneshot as _, OneshotSender as _};
 
-use crate::group::{Hub, NODES, SHARDS, serve};
+use super::group::{Hub, NODES, SHARDS, serve};
 
 const CLIENTS: u32 = 6;
 const KEYS: u64 = 6;
@@ -246,7 +246,7 @@ impl Cluster {
     fn serve(&mut self, node: usize, beginning: Beginning) {
         let record = Rc::clone(&self.record);
         let clock = self.envs[NODES].clone();
-        let noted = move |replica: &crate::group::Member| {
+        let noted = move |replica: &super::group::Member| {
             let Some(applied) = replica.machine().applied() else {
                 return;
             };
@@ -406,7 +406,7 @@ fn a_failed_sync_moves_the_leaders_away() {
     let leads = |cluster: &Cluster, node: usize, shard: u16| {
         cluster.hub.borrow().replicas[node]
             .get(&shard)
-            .is_some_and(crate::group::Member::leads)
+            .is_some_and(super::group::Member::leads)
     };
     cluster.sim.run_for(Duration::from_secs(3));
     let node = (0..NODES)

@@ -6,7 +6,7 @@ use std::fs;
 use std::io::Write as _;
 use std::path::Path;
 
-use crate::node::{Node, finish, numbered, wait_until};
+use super::node::{Node, finish, numbered, wait_until};
 
 const AIRPORTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/airports.ndjson");
 
@@ -231,7 +231,7 @@ fn an_interrupted_import_says_where_to_go_on() {
     rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
     let output = child.wait_with_output().unwrap();
     drop(stdin);
-    let run = crate::node::Run::new(output);
+    let run = super::node::Run::new(output);
     assert_eq!(
         (run.code, run.error()["code"].as_str()),
         (1, Some("interrupted")),

@@ -1,14 +1,12 @@
 //! A cluster whose nodes come and go: founded by one, joined by others.
 
-mod common;
-
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use crate::common::*;
 use bytes::BytesMut;
-use common::*;
 use generation_node::peers::PeerId;
 use generation_node::records::Cluster as Records;
 use generation_node::records::records::NodeState;

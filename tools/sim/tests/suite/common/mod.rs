@@ -1,6 +1,5 @@
 //! One connection, one stream, one request at a time.
-#![allow(unreachable_pub, reason = "a module shared by test binaries")]
-#![allow(dead_code, reason = "each test binary uses its own part")]
+#![allow(unreachable_pub, reason = "a module shared by the tests")]
 
 use bytes::BytesMut;
 use generation_proto::request::{Item, ItemList, KeyList};

@@ -1,12 +1,10 @@
 //! Watching keys at a node: all shards at once, slow readers, and what is remembered for them.
 
-mod common;
-
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::common::*;
 use bytes::BytesMut;
-use common::*;
 use generation_node::{Durability, Membership, NodeLimits, Replication, Timing};
 use generation_proto::{Notice, NoticeKind, Operation, Place, PlaceList, RequestOptions, Status, Watch};
 use generation_sim::history::{Event, Told as What};
@@ -194,7 +192,7 @@ fn who_does_not_read_is_told_what_is_missing_and_slows_nobody() {
         ..generation_quic::Limits::default()
     };
     let client = sim.client(limits);
-    let deaf = common::lane(&mut sim, client, 0);
+    let deaf = crate::common::lane(&mut sim, client, 0);
     let watching = Watching::begin(&mut sim, deaf, b"", (0..2).map(place));
     watching.until(&mut sim, |told| told.len() == 2);
     sim.clients[client].set_reading(watching.lane.key, watching.lane.stream, false);

@@ -1,12 +1,10 @@
 //! What must not hurt a node: broken frames, absurd sizes, silence, floods, peers that take nothing, strangers.
 
-mod common;
-
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use crate::common::*;
 use bytes::BytesMut;
-use common::*;
 use generation_node::{NodeLimits, close_code};
 use generation_proto::frame::HEADER_LEN;
 use generation_proto::request::{KeyList, Scan};

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::node::{Node, Run, free_port, generation};
+use super::node::{Node, Run, free_port, generation};
 
 #[test]
 fn the_configuration_is_found_where_it_is_documented() {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::node::{Node, Run, generation, numbered, read_some, wait_until};
+use super::node::{Node, Run, generation, numbered, read_some, wait_until};
 
 const EVERY_BYTE: [u8; 256] = {
     let mut bytes = [0; 256];

@@ -1,12 +1,10 @@
 //! Nodes that die, freeze, come back and have wrong clocks; links that are cut: each fault by itself.
 
-mod common;
-
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use common::*;
+use crate::common::*;
 use generation_node::env::Env;
 use generation_proto::{Operation, RequestOptions};
 use generation_sim::{Ambush, Host, Kill, NodeSetup, Sim, Strike, Weather};
@@ -24,7 +22,7 @@ fn a_killed_node_answers_nothing_and_a_started_one_is_empty() {
     assert!(sim.clients[lane.client].response(lane.key, lost).is_none());
     sim.start(0);
     assert_eq!(sim.starts(0), 2);
-    let again = common::lane(&mut sim, lane.client, 0);
+    let again = crate::common::lane(&mut sim, lane.client, 0);
     assert_eq!(get(&mut sim, again, b"k"), None);
     assert_eq!(sim.counters().kills, 1);
 }

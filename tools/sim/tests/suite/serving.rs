@@ -1,10 +1,8 @@
 //! The real node, without glommio: every operation over one and several cores, and the same run from the same seed.
 
-mod common;
-
 use std::time::Duration;
 
-use common::*;
+use crate::common::*;
 use generation_engine::ShardConfig;
 use generation_node::NodeLimits;
 use generation_proto::reply::{MultiResult, Page};
@@ -54,7 +52,7 @@ fn every_core_serves_every_shard() {
 }
 
 fn lane_to(sim: &mut Sim, client: usize, core: u8) -> Lane {
-    common::lane(sim, client, core)
+    crate::common::lane(sim, client, core)
 }
 
 #[test]

@@ -16,7 +16,7 @@ use generation_node::raft::types::Place;
 use generation_sim::{Dice, SimDisk, SimEnv};
 use openraft_rt::{AsyncRuntime as _, Oneshot as _, OneshotSender as _};
 
-use crate::suites::{JOURNAL, machine_config};
+use super::suites::{JOURNAL, machine_config};
 
 pub(crate) const NODES: usize = 3;
 pub(crate) const SHARDS: u16 = 2;

@@ -1,11 +1,9 @@
 //! Clients that are told who leads, and clients whose node was started again.
 
-mod common;
-
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use common::*;
+use crate::common::*;
 use generation_node::{Durability, Membership, Replication, Timing};
 use generation_proto::options::Moved;
 use generation_proto::{Operation, RequestOptions, ShardLeader, SlotTable, Status};

@@ -1,10 +1,8 @@
 //! Shards that move between the cores of a node, and what is left when it dies meanwhile.
 
-mod common;
-
 use std::time::Duration;
 
-use common::*;
+use crate::common::*;
 use generation_node::{Durability, Membership, Replication, Timing};
 use generation_proto::{Operation, SlotTable, Status};
 use generation_sim::{Ambush, ClientIdentity, Kill, NodeSetup, Sim, Strike, Weather};

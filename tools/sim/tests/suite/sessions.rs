@@ -1,11 +1,9 @@
 //! Writes in sessions happen once: on a node alone, and in a cluster whose leader dies between applying a write and answering it.
 
-mod common;
-
 use std::time::Duration;
 
+use crate::common::*;
 use bytes::BytesMut;
-use common::*;
 use generation_engine::ShardConfig;
 use generation_engine::session::SessionLimits;
 use generation_node::{Durability, Policy, Replication, Timing};

@@ -1,10 +1,8 @@
 //! Three nodes that replicate: what may be read where, what idle shards do, and what a group takes before it is complete.
 
-mod common;
-
 use std::time::Duration;
 
-use common::*;
+use crate::common::*;
 use generation_node::{Durability, Replication, Timing, points};
 use generation_proto::reply::Page;
 use generation_proto::request::Scan;

@@ -1,0 +1,6 @@
+//! One node and its command line. They are one binary, because each binary links the server again.
+
+mod certs;
+mod kv;
+mod node;
+mod raft;

@@ -1,0 +1,21 @@
+//! Tests of whole nodes in the simulator. They are one binary, because each binary compiles and links the node again.
+
+mod bad_input;
+mod bad_peers;
+mod common;
+mod disk;
+mod faults;
+mod gossip;
+mod histories;
+mod large;
+mod leaders;
+mod managed;
+mod peers;
+mod raft;
+mod regressions;
+mod relocation;
+mod replicated;
+mod runs;
+mod serving;
+mod sessions;
+mod watches;
