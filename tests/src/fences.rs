@@ -46,10 +46,17 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
         "generation-benches",
         &["generation-engine", "generation-proto", "generation-quic"],
     ),
-    // The tests of the whole stand outside: real processes through the client, and the simulator's checks for what clients saw.
+    // The tests of the whole stand outside: real processes through the client, the simulator's checks for what clients saw, and the
+    // fuzz targets of the pure crates.
     (
         "generation-tests",
-        &["generation-client", "generation-cluster-load", "generation-sim"],
+        &[
+            "generation-client",
+            "generation-cluster-load",
+            "generation-engine",
+            "generation-proto",
+            "generation-sim",
+        ],
     ),
 ];
 

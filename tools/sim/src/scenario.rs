@@ -5,6 +5,7 @@ mod group;
 mod incidents;
 mod managed;
 mod single;
+mod storage;
 
 use std::fmt;
 use std::time::Duration;
@@ -70,6 +71,7 @@ pub const SCENARIOS: &[Scenario] = &[
     cluster::FOUNDED,
     group::LAGGING,
     managed::WAVERING,
+    storage::OUTRUN,
 ];
 
 impl Scenario {
