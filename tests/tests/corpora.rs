@@ -22,7 +22,7 @@ macro_rules! fuzz_target {
 macro_rules! targets {
     ($($name:ident: $path:literal, $golden:literal;)*) => {
         $(
-            #[allow(unused_attributes, unreachable_pub, clippy::pedantic, reason = "written as the root of a binary")]
+            #[allow(unused_attributes, unused_imports, unreachable_pub, clippy::pedantic, reason = "written as the root of a binary")]
             #[path = $path]
             mod $name;
 
