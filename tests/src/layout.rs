@@ -1,4 +1,4 @@
-//! The tree as it is committed, and the commands that the README tells people to type.
+//! The tree as it is committed, and the commands that the manual tells people to type.
 
 use std::path::Path;
 use std::process::Command;
@@ -54,7 +54,8 @@ pub fn commands(text: &str) -> Vec<String> {
     for line in text.lines() {
         let line = line.trim();
         if let Some(language) = line.strip_prefix("```") {
-            inside = !inside && matches!(language.trim(), "sh" | "shell" | "bash" | "console");
+            let language = language.split_whitespace().next();
+            inside = !inside && matches!(language, Some("sh" | "shell" | "bash" | "console"));
             continue;
         }
         if !inside || line.is_empty() || line.starts_with('#') {
@@ -128,6 +129,7 @@ mod tests {
     fn commands_are_those_of_shell_blocks() {
         let text = "a\n```sh\n# why\n$ one \\\n  --two\nthree # four\n```\n```rust\nlet x;\n```\n```\nplain\n```\n";
         assert_eq!(commands(text), ["one --two", "three # four"]);
+        assert_eq!(commands("```sh not-run\nfive\n```\nprose\n"), ["five"]);
     }
 
     #[test]

@@ -2,14 +2,24 @@
 //! is proved.
 //!
 //! [`fences`] checks the dependency graph, [`source`] the text of the pure crates, [`layout`] the tree and the commands that
-//! the README promises. Each is a function from plain values to a list of violations, so that its own unit tests can plant a
-//! violation and see it found.
+//! the manual promises, [`docs`] its links. Each is a function from plain values to a list of violations, so that its own unit
+//! tests can plant a violation and see it found.
 
+pub mod docs;
 pub mod fences;
 pub mod layout;
 pub mod source;
 
 use std::path::{Path, PathBuf};
+
+// The Rust examples of these pages are compiled as doctests.
+#[cfg(doctest)]
+#[doc = include_str!("../../README.md")]
+pub struct Readme;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/client.md")]
+pub struct ClientGuide;
 
 /// The root of the workspace.
 pub fn workspace_root() -> PathBuf {

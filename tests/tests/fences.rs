@@ -1,11 +1,25 @@
-//! The fences of the real workspace: dependencies, effects in the text of the pure crates, the tree, the README.
+//! The fences of the real workspace: dependencies, effects in the text of the pure crates, the tree, the manual.
 
 use generation_tests::fences::Graph;
-use generation_tests::{layout, source, workspace_root};
+use generation_tests::{docs, layout, source, workspace_root};
 
 fn list(violations: &[impl std::fmt::Display]) -> String {
     let lines: Vec<String> = violations.iter().map(ToString::to_string).collect();
     lines.join("\n")
+}
+
+/// Path and text of every Markdown file under version control.
+fn pages() -> Vec<(String, String)> {
+    let root = workspace_root();
+    let mut pages = Vec::new();
+    for file in layout::committed_files(&root) {
+        let path = root.join(&file);
+        if path.extension().is_some_and(|extension| extension == "md") {
+            pages.push((file, std::fs::read_to_string(path).unwrap()));
+        }
+    }
+    assert!(pages.iter().any(|(file, _)| file == "README.md"), "git lists the pages");
+    pages
 }
 
 #[test]
@@ -61,17 +75,55 @@ fn nothing_foreign_stands_at_the_root() {
 }
 
 #[test]
-fn the_commands_of_the_readme_exist() {
+fn the_commands_of_the_manual_exist() {
     let root = workspace_root();
-    let readme = std::fs::read_to_string(root.join("README.md")).unwrap();
-    let commands = layout::commands(&readme);
-    assert!(
-        commands.iter().any(|command| command == "tests/run"),
-        "the README names the test command"
-    );
-    let complaints: Vec<String> = commands
-        .iter()
-        .filter_map(|command| layout::complaint(&root, command).map(|why| format!("{command}: {why}")))
-        .collect();
+    let mut complaints = Vec::new();
+    for (file, text) in pages() {
+        let commands = layout::commands(&text);
+        assert!(
+            file != "README.md" || commands.iter().any(|command| command == "tests/run"),
+            "the README names the test command"
+        );
+        for command in commands {
+            if let Some(why) = layout::complaint(&root, &command) {
+                complaints.push(format!("{file}: {command}: {why}"));
+            }
+        }
+    }
     assert!(complaints.is_empty(), "{}", list(&complaints));
+}
+
+#[test]
+fn the_links_of_the_manual_resolve() {
+    let root = workspace_root();
+    let mut complaints = Vec::new();
+    for (file, text) in pages() {
+        for link in docs::links(&text) {
+            if let Some(why) = docs::broken(&root.join(&file), &link) {
+                complaints.push(format!("{file}: {link}: {why}"));
+            }
+        }
+    }
+    assert!(complaints.is_empty(), "{}", list(&complaints));
+}
+
+#[test]
+fn no_example_of_the_manual_escapes_its_test() {
+    let doctests = include_str!("../src/lib.rs");
+    for (file, text) in pages() {
+        if file != "README.md" && !file.starts_with("docs/") {
+            continue;
+        }
+        for info in docs::info_strings(&text) {
+            assert!(
+                !info.starts_with("rust") || doctests.contains(&format!("\"../../{file}\"")),
+                "{file} has a Rust example: include the page in tests/src/lib.rs"
+            );
+            let is_shell = info.starts_with("sh") || matches!(info, "bash" | "console");
+            assert!(
+                !is_shell || matches!(info, "sh" | "sh not-run"),
+                "{file}: mark the `{info}` block `sh` or `sh not-run`, which tests/docs knows"
+            );
+        }
+    }
 }
