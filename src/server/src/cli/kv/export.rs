@@ -13,10 +13,11 @@ use generation_client::{Cursor, Scan, ScanPage};
 use indicatif::HumanCount;
 use serde::Serialize;
 
+use super::bulk::Bulk;
 use super::output::{Output, Stop, escape};
 use super::progress::{Progress, per_second};
 use super::records::Format;
-use super::write::Writer;
+use super::write::{Lifetime, Writer};
 use super::{Prefix, ReadOptions};
 use crate::cli::connection::Connection;
 use crate::cli::{Exit, Failure, Globals};
@@ -32,7 +33,7 @@ pub(crate) struct Args {
     file: PathBuf,
     #[command(flatten)]
     prefix: Prefix,
-    /// Format [default: csv for a file named *.csv, else ndjson].
+    /// Format [default: csv for *.csv, tsv for *.tsv, else ndjson].
     #[arg(long)]
     format: Option<Format>,
     /// Resume a failed export from the cursor it printed.
@@ -40,12 +41,18 @@ pub(crate) struct Args {
     resume_from: Option<Cursor>,
     #[command(flatten)]
     read: ReadOptions,
+    #[command(flatten)]
+    bulk: Bulk,
 }
 
 const EXPORT_HELP: &str = "\
 Every entry that exists for the whole export is written at least once, in no particular order.
-Entries added or removed during the export may or may not be included. The remaining time to live
-is written as ttl_ms. An existing file is replaced only when the export is complete.
+Entries added or removed during the export may or may not be included. An entry that expires has its
+remaining time to live in ttl_ms and its expiry time in expires_at_ms. An existing file is replaced
+only when the export is complete.
+
+In CSV, bytes that are not UTF-8 and text that a spreadsheet would run as a formula are written to
+the key_b64 and value_b64 columns.
 
 Examples:
   generation kv export all.ndjson
@@ -80,7 +87,7 @@ enum Target {
 pub(crate) async fn run(args: &Args, connection: &Connection, globals: &Globals) -> Result<Exit, Failure> {
     let consistency = args.read.consistency()?;
     let (target, file) = open(&args.file, args.resume_from.is_some())?;
-    let client = connection.connect().await?;
+    let client = args.bulk.connect(connection).await?;
     let scan = client
         .entries()
         .prefix(args.prefix.bytes())
@@ -232,16 +239,16 @@ fn fetch(scan: &Scan, cursor: Cursor) -> tokio::task::JoinHandle<Result<ScanPage
 fn write_page<W: Write>(writer: &mut Writer<W>, page: &ScanPage, summary: &mut Summary) -> Result<(), Stop> {
     let (mut entries, mut bytes) = (0, 0);
     for entry in &page.entries {
-        let ttl_ms = match entry.expires_at_ms {
+        let lifetime = match entry.expires_at_ms {
             None => None,
-            // What is over by the node's clock is gone, though nobody has removed it yet.
+            // Skip an entry that has expired by the node's clock but has not been removed yet.
             Some(expires_at_ms) => match expires_at_ms.saturating_sub(page.meta.server_time_ms) {
                 0 => continue,
-                ttl_ms => Some(ttl_ms),
+                ttl_ms => Some(Lifetime { ttl_ms, expires_at_ms }),
             },
         };
         writer
-            .write(&entry.key, &entry.value, ttl_ms)
+            .write(&entry.key, &entry.value, lifetime)
             .map_err(|error| output_failed(&error))?;
         entries += 1;
         bytes += (entry.key.len() + entry.value.len()) as u64;

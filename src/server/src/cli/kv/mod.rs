@@ -1,8 +1,9 @@
 //! `generation kv`: entries read and written from a shell.
 //!
 //! Values go in and out as raw bytes; `--json` makes every result an object a line, binary-safe. The exit code says what became
-//! of a request, see [`crate::cli::Exit`]. Routing, retries and the meaning of errors are the client's; nothing of them is here.
+//! of a request, see [`crate::cli::Exit`]. Routing, retries and the meaning of errors belong to the client library.
 
+mod bulk;
 mod export;
 mod import;
 mod output;
@@ -20,7 +21,9 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use clap::Subcommand;
 use generation_client::{Client, Consistency, Meta, Scan, SessionToken, WriteReply};
+use generation_node::MAX_VALUE_BYTES;
 
+use self::bulk::Bulk;
 use self::output::{Output, Row, Stop, escape};
 use super::connection::{Connection, block_on, positive_duration};
 use super::{Exit, Failure, Globals};
@@ -257,6 +260,8 @@ struct Mget {
     keys: KeyOptions,
     #[command(flatten)]
     read: ReadOptions,
+    #[command(flatten)]
+    bulk: Bulk,
 }
 
 #[derive(Debug, clap::Args)]
@@ -276,6 +281,8 @@ struct Keys {
     null: bool,
     #[command(flatten)]
     read: ReadOptions,
+    #[command(flatten)]
+    bulk: Bulk,
 }
 
 #[derive(Debug, clap::Args)]
@@ -292,6 +299,8 @@ struct Entries {
     limit: Option<u64>,
     #[command(flatten)]
     read: ReadOptions,
+    #[command(flatten)]
+    bulk: Bulk,
 }
 
 /// Runs `generation kv`.
@@ -329,7 +338,7 @@ async fn execute(command: &KvCommand, connection: &Connection, json: bool, out: 
                 .map(|key| args.keys.key(key))
                 .collect::<Result<Vec<_>, _>>()?;
             let consistency = args.read.consistency()?;
-            let client = connection.connect().await?;
+            let client = args.bulk.connect(connection).await?;
             let exit = mget(&client, keys, consistency, json, out).await;
             client.close().await;
             exit
@@ -384,7 +393,7 @@ async fn execute(command: &KvCommand, connection: &Connection, json: bool, out: 
         }
         KvCommand::Keys(args) => {
             let consistency = args.read.consistency()?;
-            let client = connection.connect().await?;
+            let client = args.bulk.connect(connection).await?;
             let scan = client.keys().prefix(args.prefix.bytes()).consistency(consistency);
             let line = |key: &[u8], _: &[u8], out: &mut Output| key_line(key, args.null, out);
             let listed = list(&scan, false, args.limit, json, out, line).await;
@@ -393,7 +402,7 @@ async fn execute(command: &KvCommand, connection: &Connection, json: bool, out: 
         }
         KvCommand::Entries(args) => {
             let consistency = args.read.consistency()?;
-            let client = connection.connect().await?;
+            let client = args.bulk.connect(connection).await?;
             let scan = client.entries().prefix(args.prefix.bytes()).consistency(consistency);
             let listed = list(&scan, true, args.limit, json, out, |key, value, out| {
                 out.line(&format!("{}\t{}", escape(key), escape(value)))
@@ -417,23 +426,23 @@ fn key_line(key: &[u8], null: bool, out: &mut Output) -> Result<(), Stop> {
     out.raw(if null { b"\0" } else { b"\n" })
 }
 
-/// The value of a `put`: the argument, or standard input.
+/// The value of a `put`: the argument, or standard input, which is read no further than the longest possible value.
 fn value(argument: &OsString) -> Result<Vec<u8>, Failure> {
     if argument != "-" {
         return Ok(argument.clone().into_vec());
     }
-    let limit = generation_proto::limits::MAX_VALUE_LEN;
     let mut value = Vec::new();
     std::io::stdin()
         .lock()
-        .take(limit as u64 + 1)
+        .take(MAX_VALUE_BYTES as u64 + 1)
         .read_to_end(&mut value)
         .map_err(|error| Failure::usage(format!("standard input: {error}")))?;
-    if value.len() > limit {
-        return Err(
-            Failure::new(Exit::Rejected, format!("the value is longer than {limit} bytes"))
-                .with_code("value_too_large"),
+    if value.len() > MAX_VALUE_BYTES {
+        let message = format!(
+            "the value is longer than {MAX_VALUE_BYTES} bytes, the highest limit a node can have (`max_value`); \
+             split it over several keys"
         );
+        return Err(Failure::new(Exit::Rejected, message).with_code("value_too_large"));
     }
     Ok(value)
 }
@@ -453,6 +462,7 @@ async fn get(
             found: reply.is_found(),
             value,
             ttl: reply.ttl(),
+            expires_at_ms: reply.entry.as_ref().and_then(|entry| entry.expires_at_ms),
             version: reply.version(),
             meta: &reply.meta,
         })?;
@@ -492,6 +502,7 @@ async fn mget(
                 found: reply.is_found(),
                 value,
                 ttl: reply.ttl(),
+                expires_at_ms: reply.entry.as_ref().and_then(|entry| entry.expires_at_ms),
                 version: reply.version(),
                 meta: &reply.meta,
             })?;
@@ -522,6 +533,7 @@ fn written(
             found: reply.found,
             value: value.map(str::as_bytes),
             ttl: ttl.filter(|_| reply.found),
+            expires_at_ms: reply.expires_at_ms,
             version: reply.version(),
             meta: &reply.meta,
         })?;
@@ -575,6 +587,7 @@ async fn list(
                     found: true,
                     value: with_values.then_some(&entry.value[..]),
                     ttl,
+                    expires_at_ms: entry.expires_at_ms,
                     version: entry.version,
                     meta: &meta,
                 })?;

@@ -19,6 +19,7 @@ pub(crate) struct Row<'a> {
     pub(crate) found: bool,
     pub(crate) value: Option<&'a [u8]>,
     pub(crate) ttl: Option<Duration>,
+    pub(crate) expires_at_ms: Option<u64>,
     pub(crate) version: u64,
     pub(crate) meta: &'a Meta,
 }
@@ -33,6 +34,9 @@ impl Serialize for Row<'_> {
         }
         map.serialize_entry("version", &self.version.to_string())?;
         map.serialize_entry("ttl_ms", &self.ttl.map(millis))?;
+        if let Some(expires_at_ms) = self.expires_at_ms {
+            map.serialize_entry("expires_at_ms", &expires_at_ms)?;
+        }
         map.serialize_entry("shard", &self.meta.shard)?;
         map.serialize_entry("index", &self.meta.index.to_string())?;
         map.serialize_entry("consistency", self.meta.consistency())?;
@@ -167,24 +171,26 @@ mod tests {
             found: true,
             value: Some(b"\xff\0"),
             ttl: Some(Duration::from_millis(1500)),
+            expires_at_ms: Some(1_800_000_001_500),
             version: meta.version,
             meta: &meta,
         };
         assert_eq!(
             serde_json::to_string(&row).unwrap(),
-            r#"{"key":"ä\n","found":true,"value_b64":"/wA=","version":"1152921504606846976","ttl_ms":1500,"shard":3,"index":"9","consistency":"linearizable","session_token":"3.1.9"}"#
+            r#"{"key":"ä\n","found":true,"value_b64":"/wA=","version":"1152921504606846976","ttl_ms":1500,"expires_at_ms":1800000001500,"shard":3,"index":"9","consistency":"linearizable","session_token":"3.1.9"}"#
         );
         let absent = Row {
             key: b"\xff",
             found: false,
             value: None,
             ttl: None,
+            expires_at_ms: None,
             version: 0,
             meta: &meta,
         };
         let text = serde_json::to_string(&absent).unwrap();
         assert!(
-            text.starts_with(r#"{"key_b64":"/w==","found":false,"version":"0","ttl_ms":null"#),
+            text.starts_with(r#"{"key_b64":"/w==","found":false,"version":"0","ttl_ms":null,"shard""#),
             "{text}"
         );
     }

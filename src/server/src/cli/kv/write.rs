@@ -10,8 +10,18 @@ use serde::{Serialize, Serializer};
 use super::output::put_bytes;
 use super::records::Format;
 
-/// Header of an exported CSV. Bytes that are not UTF-8 go to the `_b64` column, the other of the two is empty then.
-const CSV_HEADER: [&str; 5] = ["key", "key_b64", "value", "value_b64", "ttl_ms"];
+/// Header of an exported CSV. Of each plain and `_b64` column, one is empty.
+const CSV_HEADER: [&str; 6] = ["key", "key_b64", "value", "value_b64", "ttl_ms", "expires_at_ms"];
+
+/// Characters that start a formula in a spreadsheet, with their full-width forms.
+const FORMULA_STARTS: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
+
+/// When an exported entry expires, by the clock of the node that returned it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Lifetime {
+    pub(crate) ttl_ms: u64,
+    pub(crate) expires_at_ms: u64,
+}
 
 /// Writes entries in one of the formats.
 pub(crate) enum Writer<W: Write> {
@@ -22,7 +32,7 @@ pub(crate) enum Writer<W: Write> {
 struct Line<'a> {
     key: &'a [u8],
     value: &'a [u8],
-    ttl_ms: Option<u64>,
+    lifetime: Option<Lifetime>,
 }
 
 impl Serialize for Line<'_> {
@@ -30,8 +40,9 @@ impl Serialize for Line<'_> {
         let mut map = serializer.serialize_map(None)?;
         put_bytes(&mut map, "key", "key_b64", self.key)?;
         put_bytes(&mut map, "value", "value_b64", self.value)?;
-        if let Some(ttl_ms) = self.ttl_ms {
-            map.serialize_entry("ttl_ms", &ttl_ms)?;
+        if let Some(lifetime) = self.lifetime {
+            map.serialize_entry("ttl_ms", &lifetime.ttl_ms)?;
+            map.serialize_entry("expires_at_ms", &lifetime.expires_at_ms)?;
         }
         map.end()
     }
@@ -42,8 +53,9 @@ impl<W: Write> Writer<W> {
     pub(crate) fn new(format: Format, out: W, goes_on: bool) -> io::Result<Self> {
         Ok(match format {
             Format::Ndjson => Self::Ndjson(out),
-            Format::Csv => {
-                let mut csv = csv::Writer::from_writer(out);
+            Format::Csv | Format::Tsv => {
+                let separator = if format == Format::Tsv { b'\t' } else { b',' };
+                let mut csv = csv::WriterBuilder::new().delimiter(separator).from_writer(out);
                 if !goes_on {
                     csv.write_record(CSV_HEADER).map_err(io::Error::from)?;
                 }
@@ -53,17 +65,19 @@ impl<W: Write> Writer<W> {
     }
 
     /// Writes one entry.
-    pub(crate) fn write(&mut self, key: &[u8], value: &[u8], ttl_ms: Option<u64>) -> io::Result<()> {
+    pub(crate) fn write(&mut self, key: &[u8], value: &[u8], lifetime: Option<Lifetime>) -> io::Result<()> {
         match self {
             Self::Ndjson(out) => {
-                serde_json::to_writer(&mut *out, &Line { key, value, ttl_ms })?;
+                serde_json::to_writer(&mut *out, &Line { key, value, lifetime })?;
                 out.write_all(b"\n")
             }
             Self::Csv(csv) => {
                 let (key, key_b64) = cells(key);
                 let (value, value_b64) = cells(value);
-                let ttl_ms = ttl_ms.map(|ttl_ms| ttl_ms.to_string()).unwrap_or_default();
-                csv.write_record([key, key_b64.as_bytes(), value, value_b64.as_bytes(), ttl_ms.as_bytes()])
+                let (ttl_ms, expires_at_ms) = lifetime
+                    .map(|lifetime| (lifetime.ttl_ms.to_string(), lifetime.expires_at_ms.to_string()))
+                    .unwrap_or_default();
+                csv.write_record([key, &key_b64, value, &value_b64, &ttl_ms, &expires_at_ms])
                     .map_err(io::Error::from)
             }
         }
@@ -78,28 +92,56 @@ impl<W: Write> Writer<W> {
 }
 
 /// The plain and the base64 cell of some bytes; one of them is empty.
-fn cells(bytes: &[u8]) -> (&[u8], String) {
-    if std::str::from_utf8(bytes).is_ok() {
-        (bytes, String::new())
-    } else {
-        (&[], BASE64_STANDARD.encode(bytes))
+fn cells(bytes: &[u8]) -> (&str, String) {
+    if let Ok(text) = std::str::from_utf8(bytes)
+        && !has_formula(text)
+    {
+        return (text, String::new());
     }
+    let mut encoded = BASE64_STANDARD.encode(bytes);
+    if encoded.starts_with('+') {
+        // Base64 itself can look like a formula. An import drops the apostrophe.
+        encoded.insert(0, '\'');
+    }
+    ("", encoded)
+}
+
+/// Whether a spreadsheet might run part of `text` as a formula (OWASP, "CSV Injection").
+///
+/// A spreadsheet that expects another separator ignores our quotes, so a cell can also start after a semicolon, a tab or a line
+/// break.
+fn has_formula(text: &str) -> bool {
+    let is_formula = |cell: &str| {
+        let cell = cell.trim_start_matches(|c: char| c.is_whitespace() || c.is_control() || c == '"');
+        cell.starts_with(FORMULA_STARTS) && !cell.trim_end().parse::<f64>().is_ok_and(f64::is_finite)
+    };
+    let bytes = text.as_bytes();
+    let mut breaks = memchr::memchr3_iter(b';', b'\t', b'\n', bytes).chain(memchr::memchr_iter(b'\r', bytes));
+    if breaks.next().is_none() {
+        return is_formula(text);
+    }
+    text.starts_with(['\t', '\r']) || text.split([';', '\t', '\n', '\r']).any(is_formula)
 }
 
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::records::{Batch, Reader, Step};
+    use super::super::records::{Batch, Expiry, Options, Reader, Step};
     use super::*;
 
+    /// Key, value and expiry time.
     type Entry = (Vec<u8>, Vec<u8>, Option<u64>);
 
     fn write_all(format: Format, entries: &[Entry]) -> Vec<u8> {
         let mut text = Vec::new();
         let mut writer = Writer::new(format, &mut text, false).unwrap();
-        for (key, value, ttl_ms) in entries {
-            writer.write(key, value, *ttl_ms).unwrap();
+        for (key, value, expires_at_ms) in entries {
+            let lifetime = expires_at_ms.map(|expires_at_ms| Lifetime {
+                ttl_ms: 30_000,
+                expires_at_ms,
+            });
+            writer.write(key, value, lifetime).unwrap();
         }
         writer.flush().unwrap();
         drop(writer);
@@ -107,7 +149,7 @@ mod tests {
     }
 
     fn read_all(format: Format, text: &[u8]) -> Vec<Entry> {
-        let mut reader = Reader::new(format, text, 1).unwrap();
+        let mut reader = Reader::new(text, &Options::new(format)).unwrap();
         let mut batch = Batch::default();
         loop {
             match reader.read(&mut batch).unwrap() {
@@ -118,7 +160,13 @@ mod tests {
         }
         batch
             .into_entries()
-            .map(|entry| (entry.key.to_vec(), entry.value.to_vec(), entry.ttl_ms))
+            .map(|entry| {
+                let expires_at_ms = entry.expiry.map(|expiry| match expiry {
+                    Expiry::At(at_ms) => at_ms,
+                    Expiry::After(_) => panic!("the absolute time takes precedence"),
+                });
+                (entry.key.to_vec(), entry.value.to_vec(), expires_at_ms)
+            })
             .collect()
     }
 
@@ -126,23 +174,51 @@ mod tests {
     fn ndjson_and_csv_look_as_documented() {
         let entries: [Entry; 3] = [
             (b"a".to_vec(), b"1".to_vec(), None),
-            (b"q".to_vec(), b"x,\"y\"\n".to_vec(), Some(30_000)),
+            (b"q".to_vec(), b"x,\"y\"\n".to_vec(), Some(1_800_000_030_000)),
             (b"\xff".to_vec(), b"\0\xff".to_vec(), None),
         ];
         assert_eq!(
             String::from_utf8(write_all(Format::Ndjson, &entries)).unwrap(),
-            "{\"key\":\"a\",\"value\":\"1\"}\n{\"key\":\"q\",\"value\":\"x,\\\"y\\\"\\n\",\"ttl_ms\":30000}\n{\"key_b64\":\"/w==\",\"value_b64\":\"AP8=\"}\n"
+            "{\"key\":\"a\",\"value\":\"1\"}\n{\"key\":\"q\",\"value\":\"x,\\\"y\\\"\\n\",\"ttl_ms\":30000,\"expires_at_ms\":1800000030000}\n{\"key_b64\":\"/w==\",\"value_b64\":\"AP8=\"}\n"
         );
         assert_eq!(
             String::from_utf8(write_all(Format::Csv, &entries)).unwrap(),
-            "key,key_b64,value,value_b64,ttl_ms\na,,1,,\nq,,\"x,\"\"y\"\"\n\",,30000\n,/w==,,AP8=,\n"
+            "key,key_b64,value,value_b64,ttl_ms,expires_at_ms\na,,1,,,\nq,,\"x,\"\"y\"\"\n\",,30000,1800000030000\n,/w==,,AP8=,,\n"
         );
+        assert!(write_all(Format::Tsv, &entries).starts_with(b"key\tkey_b64\t"));
+    }
+
+    #[test]
+    fn no_cell_is_a_formula() {
+        for text in [
+            "=1+1", "+A1", "-2+3", "@SUM(A1)", " =1", "\t1", "\r1", "＝1", "-inf", "a;=1", "a;\"=1", "a\n=1", "a\t@b",
+        ] {
+            assert_eq!(cells(text.as_bytes()), ("", BASE64_STANDARD.encode(text)));
+        }
+        for text in [
+            "",
+            "-5",
+            "+49",
+            "-1.5e-3",
+            "a=b",
+            "a@b.org",
+            "1-2",
+            "[1,-2]",
+            "a;-5",
+            "two\nlines",
+        ] {
+            assert_eq!(cells(text.as_bytes()), (text, String::new()));
+        }
+        assert_eq!(cells(b"\xf8\x0d\x7e"), ("", "'+A1+".to_owned()));
     }
 
     fn bytes(min_len: usize) -> impl Strategy<Value = Vec<u8>> {
         prop_oneof![
             prop::collection::vec(any::<u8>(), min_len..24),
-            prop::collection::vec(prop::sample::select(b"\",\n\r\\ a\xef\xbb\xbf\0".to_vec()), min_len..24),
+            prop::collection::vec(
+                prop::sample::select(b"\",;\t=-\n\r\\ a\xef\xbb\xbf\0".to_vec()),
+                min_len..24
+            ),
             ".{1,12}".prop_map(String::into_bytes),
         ]
     }
@@ -150,9 +226,9 @@ mod tests {
     proptest! {
         #[test]
         fn what_is_exported_is_imported(
-            entries in prop::collection::vec((bytes(1), bytes(0), prop::option::of(1..=u64::MAX)), 0..20)
+            entries in prop::collection::vec((bytes(1), bytes(0), prop::option::of(1_000_000_000_000..=u64::MAX)), 0..20)
         ) {
-            for format in [Format::Ndjson, Format::Csv] {
+            for format in [Format::Ndjson, Format::Csv, Format::Tsv] {
                 prop_assert_eq!(read_all(format, &write_all(format, &entries)), entries.clone());
             }
         }

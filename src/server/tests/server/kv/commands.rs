@@ -1,11 +1,11 @@
 //! Commands on keys.
 
-use std::io::{BufRead as _, BufReader};
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::time::Duration;
 
 use serde_json::Value;
 
-use super::node::{Node, Run, generation, numbered, read_some, wait_until};
+use super::node::{Node, Run, finish, generation, numbered, read_some, wait_until};
 
 const EVERY_BYTE: [u8; 256] = {
     let mut bytes = [0; 256];
@@ -286,6 +286,18 @@ fn what_cannot_be_stored_is_rejected() {
 }
 
 #[test]
+fn an_oversized_input_is_refused_without_reading_it_all() {
+    let node = Node::shared();
+    let mut child = node.spawn(&["put", "endless", "-", "--json"]);
+    let mut stdin = child.stdin.take().unwrap();
+    let mebibyte = vec![b'x'; 1 << 20];
+    let accepted = (0..64).take_while(|_| stdin.write_all(&mebibyte).is_ok()).count();
+    let run = finish(child, stdin);
+    assert!(accepted <= 17, "{accepted} MiB were read");
+    assert_eq!((run.code, run.error()["code"].as_str()), (1, Some("value_too_large")));
+}
+
+#[test]
 fn wrong_usage_is_exit_code_2_and_says_what_is_right() {
     let node = Node::shared();
     for (arguments, part) in [
@@ -306,6 +318,7 @@ fn wrong_usage_is_exit_code_2_and_says_what_is_right() {
         (&["gte", "k"], "get"),
         (&["import", "no such file"], "no such file"),
         (&["import", "."], "directory"),
+        (&["import", "-", "--encoding", "ansi"], "windows-1252"),
         (&["export", "/no/such/directory/file"], "/no/such/directory"),
     ] {
         let run = node.kv(arguments);

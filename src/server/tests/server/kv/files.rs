@@ -6,7 +6,7 @@ use std::fs;
 use std::io::Write as _;
 use std::path::Path;
 
-use super::node::{Node, finish, numbered, wait_until};
+use super::node::{Node, Run, finish, generation, numbered, wait_until};
 
 const AIRPORTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/airports.ndjson");
 
@@ -60,7 +60,7 @@ fn real_data_goes_in_and_comes_out_the_same() {
     assert!(
         fs::read_to_string(&csv)
             .unwrap()
-            .starts_with("key,key_b64,value,value_b64,ttl_ms\n")
+            .starts_with("key,key_b64,value,value_b64,ttl_ms,expires_at_ms\n")
     );
     assert_eq!(other.json(&["import", csv.to_str().unwrap()])["imported"], 7884);
     assert_eq!(other.kv(&["export", second.to_str().unwrap()]).code, 0);
@@ -74,6 +74,7 @@ fn bytes_and_times_to_live_survive_a_file() {
     node.kv_with_input(&["put", "bytes", "-"], &bytes);
     node.kv(&["put", "--key-b64", "/wA=", ""]);
     node.kv(&["put", "short", "x", "--ttl", "1h"]);
+    node.kv(&["put", "=formula", "=1+1"]);
     node.kv(&["put", "lines", "a,\"b\"\r\n'c'\t"]);
     for file in ["odd.ndjson", "odd.csv"] {
         assert_eq!(node.kv(&["export", file]).code, 0);
@@ -83,10 +84,126 @@ fn bytes_and_times_to_live_survive_a_file() {
         assert_eq!(run.code, 0, "{run:?}");
         assert!(other.kv(&["get", "bytes"]).stdout == bytes);
         assert_eq!(other.json(&["get", "--key-b64", "/wA="])["found"], true);
+        assert_eq!(other.kv(&["get", "=formula"]).text(), "=1+1");
         assert_eq!(other.kv(&["get", "lines"]).text(), "a,\"b\"\r\n'c'\t");
         let left = other.json(&["get", "short"])["ttl_ms"].as_u64().unwrap();
         assert!((3_000_000..=3_600_000).contains(&left), "{left}");
     }
+    let csv = fs::read_to_string(node.directory().join("odd.csv")).unwrap();
+    assert!(!csv.contains("=formula") && !csv.contains("=1+1"), "{csv}");
+}
+
+#[test]
+fn an_entry_that_expired_after_the_export_stays_gone() {
+    let node = Node::shared();
+    node.json(&["put", "expiry:long", "x", "--ttl", "1h"]);
+    let commands = [
+        (&["export", "-"][..], "ndjson"),
+        (&["export", "-", "--format", "csv"], "csv"),
+        (&["entries", "--json"], "ndjson"),
+    ];
+    let mut files = Vec::new();
+    wait_until("the entry is exported before it expires", || {
+        node.json(&["put", "expiry:short", "x", "--ttl", "2s"]);
+        files = commands
+            .iter()
+            .map(|(command, format)| (node.kv(&[command, &["--prefix", "expiry:"][..]].concat()), *format))
+            .collect();
+        files.iter().all(|(run, _)| run.text().contains("expiry:short"))
+    });
+    wait_until("the entry expires", || node.kv(&["get", "expiry:short"]).code == 3);
+    for (exported, format) in files {
+        node.json(&["delete", "expiry:long"]);
+        let import = ["import", "-", "--format", format, "--ttl", "5h", "--json"];
+        let run = node.kv_with_input(&import, &exported.stdout);
+        let summary = run.json();
+        assert_eq!(
+            (run.code, &summary["imported"], &summary["expired"]),
+            (0, &1.into(), &1.into()),
+            "{run:?}"
+        );
+        assert_eq!(node.kv(&["get", "expiry:short"]).code, 3);
+        let left = node.json(&["get", "expiry:long"])["ttl_ms"].as_u64().unwrap();
+        assert!((3_000_000..3_600_000).contains(&left), "{left}");
+    }
+}
+
+#[test]
+fn csv_problems_reach_the_user_with_their_line() {
+    let node = Node::shared();
+    let import = |options: &[&str], text: &[u8]| {
+        node.kv_with_input(&[&["import", "-", "--format", "csv"], options].concat(), text)
+    };
+    let run = import(&[], b"key,value\nq:a,\"big sale\nq:b,two\nq:c,\"three\"\n");
+    assert!(run.code == 1 && run.stderr.contains("line 2: a quote"), "{run:?}");
+    assert_eq!(node.kv(&["mget", "q:a", "q:b", "q:c"]).text(), "q:b\ttwo\nq:c\tthree\n");
+
+    // Where the end of the row is unknown, the import stops after storing the rows before it.
+    let run = import(&["--json"], b"key,value\nq:d,four\nq:e,\"one\nq:f,two\nsaid \"hi\"\n");
+    assert_eq!((run.code, &run.json()["resume_from"]), (2, &3.into()), "{run:?}");
+    assert_eq!(node.kv(&["mget", "q:d", "q:e", "q:f"]).text(), "q:d\tfour\n");
+
+    let latin = b"Key;Value;Note\nq:m\xfcller;caf\xe9;x\n";
+    let run = import(&["--ignore", "note", "--json"], latin);
+    let warning: serde_json::Value = serde_json::from_str(&run.stderr).unwrap();
+    assert_eq!((run.code, &warning["warning"]["code"]), (0, &"not_utf8".into()));
+    let run = import(&["--ignore", "note", "--encoding", "windows-1252"], latin);
+    assert_eq!((run.code, run.stderr.as_str()), (0, ""));
+    assert_eq!(node.kv(&["get", "q:müller"]).text(), "café");
+}
+
+#[test]
+fn repeated_keys_are_merged_into_few_writes() {
+    let node = Node::start(&[]);
+    let mut text = String::new();
+    for n in 0..10_000 {
+        writeln!(text, "{{\"key\":\"k{}\",\"value\":{n}}}", n % 4).unwrap();
+    }
+    let summary = node
+        .kv_with_input(&["import", "-", "--if-absent", "--json"], text.as_bytes())
+        .json();
+    assert_eq!((&summary["imported"], &summary["kept"]), (&4.into(), &9996.into()));
+    assert_eq!(node.kv(&["get", "k3"]).text(), "3");
+    let summary = node.kv_with_input(&["import", "-", "--json"], text.as_bytes()).json();
+    assert_eq!(summary["imported"], 10_000);
+    let last = node.json(&["get", "k3"]);
+    assert_eq!(last["value"], "9999");
+    let log_index: u64 = last["index"].as_str().unwrap().parse().unwrap();
+    assert!(log_index < 100, "one log entry per line would be thousands: {last}");
+}
+
+#[test]
+fn a_plain_import_continues_when_one_of_three_nodes_dies() {
+    let node = Node::start(&["--nodes", "3", "--shards", "2", "--durability", "memory"]);
+    let mut leader = None;
+    wait_until("every node has voting replicas", || {
+        let mut status = generation(node.directory());
+        status.args(["status", "--json", "--config"]).arg(node.config());
+        let status: serde_json::Value = serde_json::from_slice(&status.output().unwrap().stdout).unwrap_or_default();
+        leader = status["shards"][0]["leader"].as_u64();
+        let votes = |shard: usize, replica: usize| status["shards"][shard]["replicas"][replica]["votes"] == true;
+        leader.is_some() && (0..2).all(|shard| (0..3).all(|replica| votes(shard, replica)))
+    });
+    let mut child = node.spawn(&["import", "-", "--timeout", "30s", "--json"]);
+    let mut stdin = child.stdin.take().unwrap();
+    stdin.write_all(numbered("k", 1..=2048, "old").as_bytes()).unwrap();
+    let count = || node.kv(&["keys"]).text().lines().count();
+    wait_until("the first batch is stored", || count() == 2048);
+    // The import learns of the failure only by writing to the dead node, which leaves those lines in doubt.
+    node.kill(leader.unwrap());
+    for value in ["newer", "newest"] {
+        stdin.write_all(numbered("k", 1..=3000, value).as_bytes()).unwrap();
+    }
+    let run = finish(child, stdin);
+    let summary = run.json();
+    assert_eq!(
+        (run.code, &summary["imported"], &summary["in_doubt"]),
+        (0, &8048.into(), &0.into()),
+        "{run:?}"
+    );
+    let listed = node.kv(&["entries", "--timeout", "30s"]);
+    let newest = listed.text().lines().filter(|line| line.ends_with("\tnewest"));
+    assert_eq!(newest.count(), 3000, "{}", listed.stderr);
 }
 
 #[test]
@@ -135,7 +252,7 @@ fn bad_lines_are_numbered_and_do_not_stop_an_import() {
 fn the_last_line_of_a_key_wins() {
     let node = Node::shared();
     let mut text = String::new();
-    // Few keys, at distances from one line to several batches. Writes of one key wait for each other, and for the disk.
+    // Few keys, at distances from one line to several batches.
     let key = |n: u32| if n % 100 < 3 { 0 } else { n % 7001 };
     for n in 0..30_000 {
         let key = key(n);
@@ -231,7 +348,7 @@ fn an_interrupted_import_says_where_to_go_on() {
     rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
     let output = child.wait_with_output().unwrap();
     drop(stdin);
-    let run = super::node::Run::new(output);
+    let run = Run::new(output);
     assert_eq!(
         (run.code, run.error()["code"].as_str()),
         (1, Some("interrupted")),

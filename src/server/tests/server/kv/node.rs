@@ -17,8 +17,8 @@ pub(crate) const PATIENCE: Duration = Duration::from_mins(1);
 /// A `generation dev` that ends with this value.
 pub(crate) struct Node {
     child: Child,
-    /// The process that serves.
-    pid: rustix::process::Pid,
+    /// The serving processes, in the order of their node ids.
+    pids: Vec<rustix::process::Pid>,
     directory: TempDir,
     config: PathBuf,
 }
@@ -64,10 +64,13 @@ impl Node {
         assert_eq!(ready["ready"], true, "{line}");
         let config = PathBuf::from(ready["client_config"].as_str().unwrap());
         assert!(config.is_file(), "{line}");
-        let pid = ready["nodes"][0]["pid"].as_i64().unwrap();
+        let pids = ready["nodes"].as_array().unwrap().iter().map(|node| {
+            let pid = i32::try_from(node["pid"].as_i64().unwrap()).unwrap();
+            rustix::process::Pid::from_raw(pid).unwrap()
+        });
         Self {
             child,
-            pid: rustix::process::Pid::from_raw(i32::try_from(pid).unwrap()).unwrap(),
+            pids: pids.collect(),
             directory,
             config,
         }
@@ -83,7 +86,12 @@ impl Node {
 
     /// Sends the serving process a signal.
     pub(crate) fn signal(&self, signal: rustix::process::Signal) {
-        rustix::process::kill_process(self.pid, signal).unwrap();
+        rustix::process::kill_process(self.pids[0], signal).unwrap();
+    }
+
+    /// Kills one node of a cluster.
+    pub(crate) fn kill(&self, id: u64) {
+        rustix::process::kill_process(self.pids[id as usize - 1], rustix::process::Signal::KILL).unwrap();
     }
 
     /// `generation kv` on this node.
