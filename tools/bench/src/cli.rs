@@ -12,41 +12,41 @@ use crate::schedule::{Arrival, LatenessLimit};
 use crate::workload::{KeyDistribution, Mix, SizeDistribution, TraceFormat, WorkloadSpec};
 
 const EXAMPLES: &str = "Examples:
-  generation-bench                                              the canonical workload against a node of its own
-  generation-bench compare --peers redis,memcached --seconds 3  ratios against peers that it starts itself
-  generation-bench compare --scenario snapshot --peers redis     the tail while a snapshot is taken
-  generation-bench compare --scenario failover --peers etcd      service while a node is killed
+  generation-bench                                              the canonical workload against a temporary node
+  generation-bench compare --peers redis,memcached --seconds 3  compare with peers that it starts
+  generation-bench compare --scenario snapshot --peers redis    tail latency during a snapshot
+  generation-bench compare --scenario failover --peers etcd     availability when a node is killed
   generation-bench run --target redis --rate 20000 --report out.html
   generation-bench run --target generation --closed --connections 50 --depth 64 --mix get
   generation-bench run --trace web.trace.xz --trace-format u32be --refill --mix get
   generation-bench sweep --target memcached --addr 127.0.0.1:11211 --bound 1ms
   generation-bench diff before.json after.json
 
-Exit codes: 0 ok, 1 the run is invalid or a comparison has failures, 2 usage, 5 a server could not be reached, started or was lost.";
+Exit codes: 0 ok, 1 the run is invalid or a comparison has failures, 2 usage, 5 a server was unreachable, did not start or was lost.";
 
 const RUN_EXAMPLES: &str = "Examples:
-  Independent users who send 20,000 operations a second, whatever the server does (open loop):
+  20,000 operations per second, regardless of replies (open loop):
     generation-bench run --target redis --rate 20000
-  As redis-benchmark -c 50 -P 16 measures (closed loop):
+  The equivalent of redis-benchmark -c 50 -P 16 (closed loop):
     generation-bench run --target redis --closed --connections 50 --depth 16 --mix get
-  The hit ratio of an empty cache with little memory on a trace:
+  The hit ratio of a small, initially empty cache on a trace:
     generation-bench run --target memcached --trace web.trace.xz --trace-format u32be --mix get --refill --closed --once
 
-Latency counts from the moment an operation was meant to be sent, service time from when it was. Where the two differ, operations waited.";
+Latency is measured from an operation's scheduled send time, service time from its actual send time. The difference is queueing.";
 
 const COMPARE_EXAMPLES: &str = "Examples:
-  Reads and writes at several depths, beside Redis and memcached, plaintext and TLS:
+  Reads and writes at several pipeline depths, against Redis and memcached, plaintext and TLS:
     generation-bench compare --peers redis,memcached --json out.json --report out.html
-  Two rows, more exactly:
+  Two rows, with higher precision:
     generation-bench compare --peers redis --rows get:50x16,put:1x1 --seconds 12 --rounds 6
-  What a snapshot does to the tail, and what a node's death does to service:
+  Tail latency during a snapshot, and availability during a node failure:
     generation-bench compare --scenario snapshot
     generation-bench compare --scenario failover --peers etcd,redis
-  How fast a node comes back with a gigabyte on its disk:
+  Restart time of a node with a gigabyte on disk:
     generation-bench compare --scenario restart --keys 4500000 --files /var/tmp
 
-2.10 [1.95-2.20] reads: Generation is 2.1 times better in the median of the rounds, 1.95 and 2.2 times in the worst and the best one.
-A/A is how far two runs of the same server lay apart; a ratio marked ~ is no larger than that, and means that no difference was seen.";
+2.10 [1.95-2.20] means that Generation is 2.1 times better in the median round, 1.95 times in the worst and 2.2 times in the best.
+A/A is the difference between two runs of the same server. A ratio marked ~ is within that noise.";
 
 const SWEEP_EXAMPLES: &str = "Examples:
   generation-bench sweep --target redis --bound 1ms --seconds 3 --report knee.html
@@ -54,12 +54,12 @@ const SWEEP_EXAMPLES: &str = "Examples:
 
 /// Latency benchmark of Generation and its peers.
 ///
-/// Latency counts from the moment an operation was meant to be sent (open loop), so a stalled server cannot hide
+/// Latency is measured from each operation's scheduled send time (open loop), so a stalled server cannot hide
 /// its stall. A run in which the generator itself fell behind is marked invalid.
 #[derive(Debug, Parser)]
 #[command(name = "generation-bench", version, about, long_about, max_term_width = 120, after_help = EXAMPLES)]
 pub struct Cli {
-    /// What to do; without one, the canonical workload runs against a node of its own.
+    /// The command; without one, the canonical workload runs against a temporary node.
     #[command(subcommand)]
     pub command: Option<Command>,
 }
@@ -76,7 +76,7 @@ pub enum Command {
     /// Find the highest rate at which the 99.9th percentile stays under a bound.
     #[command(after_help = SWEEP_EXAMPLES)]
     Sweep(SweepArgs),
-    /// Run the canonical workload (also without any argument): 90 % reads, 10 % writes, zipf, 20,000/s.
+    /// Run the canonical workload (the default): 90 % reads, 10 % writes, zipf, 20,000/s.
     Canonical(CanonicalArgs),
     /// Show what changed between two JSON reports.
     Diff {
@@ -85,11 +85,11 @@ pub enum Command {
         /// The later report.
         after: PathBuf,
     },
-    /// Print a JSON report again, or draw it as a page.
+    /// Print a JSON report as tables, or render it as HTML.
     Report {
         /// The report.
         json: PathBuf,
-        /// The page [default: tables on standard output].
+        /// Write an HTML page [default: tables on standard output].
         html: Option<PathBuf>,
     },
 }
@@ -126,19 +126,19 @@ pub struct TargetArgs {
     /// Kind of server
     #[arg(long, default_value = "redis")]
     pub target: TargetKind,
-    /// Its address [default: the usual port on this machine]; several for the members of an etcd
+    /// Server address; one per member of an etcd cluster [default: the server's standard port on localhost]
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     pub addr: Vec<String>,
     /// The client configuration that `generation dev` writes
     #[arg(long, value_name = "FILE", default_value = ".generation/client.toml")]
     pub config: PathBuf,
-    /// Ask for the slots and speak to every master (redis)
+    /// Use Redis Cluster: discover the slots and connect to every master
     #[arg(long)]
     pub cluster: bool,
-    /// Speak TLS and trust this authority (PEM)
+    /// Use TLS and trust this CA certificate (PEM)
     #[arg(long, value_name = "FILE")]
     pub ca: Option<PathBuf>,
-    /// The client's certificate chain (PEM), where the server asks for one
+    /// The client's certificate chain (PEM), if the server requires one
     #[arg(long, value_name = "FILE", requires = "key")]
     pub cert: Option<PathBuf>,
     /// The client's key (PEM)
@@ -147,7 +147,7 @@ pub struct TargetArgs {
     /// Name in the server's certificate, if it is not the address
     #[arg(long, value_name = "NAME", requires = "ca")]
     pub server_name: Option<String>,
-    /// Process ids of the server, to measure its processor time
+    /// Process ids of the server, to measure its CPU time
     #[arg(long, value_name = "PID", value_delimiter = ',')]
     pub server_pid: Vec<u32>,
 }
@@ -188,16 +188,16 @@ pub struct WorkloadArgs {
     /// Keys in one multi-get
     #[arg(long, value_name = "N", default_value_t = 16)]
     pub multiget_keys: usize,
-    /// Write a key after a read has missed it, as an application in front of a database does
+    /// Write a key after a read misses it (cache-aside)
     #[arg(long)]
     pub refill: bool,
-    /// Replay a trace instead of drawing keys (.gz, .zst, .xz are decompressed)
+    /// Replay a trace instead of generating keys (.gz, .zst, .xz are decompressed)
     #[arg(long, value_name = "FILE")]
     pub trace: Option<PathBuf>,
-    /// Format of the trace, if its name does not tell
+    /// Format of the trace, if it cannot be inferred from the file name
     #[arg(long, value_name = "FORMAT", requires = "trace")]
     pub trace_format: Option<TraceFormat>,
-    /// Seed of every random choice
+    /// Random seed
     #[arg(long, default_value_t = 42)]
     pub seed: u64,
 }
@@ -227,16 +227,16 @@ impl WorkloadArgs {
 #[derive(Clone, Debug, Default, Args)]
 #[command(next_help_heading = "Closed loop")]
 pub struct ClosedArgs {
-    /// Send when replies come back instead (closed loop): batches of --depth on each connection
+    /// Use a closed loop: send a batch of --depth operations per connection, then wait for the replies
     #[arg(long, conflicts_with_all = ["rate", "arrival"])]
     pub closed: bool,
-    /// Operations on each connection in a closed loop
+    /// Pipeline depth per connection in a closed loop
     #[arg(long, value_name = "N", default_value_t = 1, requires = "closed")]
     pub depth: u32,
-    /// One reply lets one operation go, instead of whole batches
+    /// Use a sliding window instead of batches: send one operation per reply
     #[arg(long, requires = "closed")]
     pub window: bool,
-    /// Replay the trace once, measured from its first access on, instead of for --seconds: for hit ratios
+    /// Replay the trace once, without warm-up, instead of for --seconds; use it for hit ratios
     #[arg(long, requires_all = ["closed", "trace"], conflicts_with_all = ["seconds", "warmup"])]
     pub once: bool,
 }
@@ -245,10 +245,10 @@ pub struct ClosedArgs {
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Load")]
 pub struct LoadArgs {
-    /// Operations a second, sent on schedule whatever the server does (open loop)
+    /// Operations per second, sent on schedule regardless of replies (open loop)
     #[arg(long, value_name = "N", default_value_t = 10_000.0)]
     pub rate: f64,
-    /// How arrivals are spaced
+    /// Distribution of arrival times
     #[arg(long, default_value = "poisson")]
     pub arrival: Arrival,
     /// Connections
@@ -263,25 +263,25 @@ pub struct LoadArgs {
     /// Measured seconds
     #[arg(long, value_name = "S", default_value_t = 10.0)]
     pub seconds: f64,
-    /// Seconds before measuring
+    /// Warm-up seconds
     #[arg(long, value_name = "S", default_value_t = 1.0)]
     pub warmup: f64,
-    /// Seconds of one interval of the timeline
+    /// Length of a timeline interval, in seconds
     #[arg(long, value_name = "S", default_value_t = 1.0)]
     pub interval: f64,
     /// Seconds to wait for the last replies
     #[arg(long, value_name = "S", default_value_t = 5.0)]
     pub drain: f64,
-    /// Sleep in the kernel between sends instead of polling: for a machine the generator shares with the server
+    /// Sleep between sends instead of polling; use it when the generator shares CPUs with the server
     #[arg(long)]
     pub park: bool,
-    /// A send later than this is late, in milliseconds
+    /// Delay after which a send counts as late, in milliseconds
     #[arg(long, value_name = "MS", default_value_t = 1.0)]
     pub late_after: f64,
-    /// Share of late sends that makes a run invalid, in per cent
+    /// Percentage of late sends that makes a run invalid
     #[arg(long, value_name = "PER CENT", default_value_t = 1.0)]
     pub late_limit: f64,
-    /// Most unanswered operations of a thread in an open loop
+    /// Maximum operations in flight per thread in an open loop
     #[arg(long, value_name = "N", default_value_t = 65_536)]
     pub max_in_flight: usize,
 }
@@ -331,16 +331,16 @@ impl LoadArgs {
 #[derive(Clone, Debug, Default, Args)]
 #[command(next_help_heading = "Output")]
 pub struct OutputArgs {
-    /// Write everything as JSON
+    /// Write the full results as JSON
     #[arg(long, value_name = "FILE")]
     pub json: Option<PathBuf>,
-    /// Draw it as one self-contained page
+    /// Write the report as a self-contained HTML page
     #[arg(long, value_name = "FILE")]
     pub report: Option<PathBuf>,
     /// Write the intervals of every run as an HDR histogram log (V2)
     #[arg(long, value_name = "FILE")]
     pub hdr_log: Option<PathBuf>,
-    /// No progress while it runs
+    /// Do not show progress
     #[arg(long)]
     pub quiet: bool,
 }
@@ -363,7 +363,7 @@ pub struct RunArgs {
     /// Where results go.
     #[command(flatten)]
     pub output: OutputArgs,
-    /// Do not write the data set first
+    /// Do not load the data set first
     #[arg(long)]
     pub no_load: bool,
 }
@@ -371,7 +371,7 @@ pub struct RunArgs {
 /// Arguments of `canonical`.
 #[derive(Debug, Default, Args)]
 pub struct CanonicalArgs {
-    /// The generation program [default: beside this one, else built by cargo]
+    /// Path of the generation binary [default: next to this one, else built with cargo]
     #[arg(long, value_name = "FILE")]
     pub generation_bin: Option<PathBuf>,
     /// Where results go.
@@ -394,16 +394,16 @@ pub struct SweepArgs {
     /// Where results go.
     #[command(flatten)]
     pub output: OutputArgs,
-    /// The 99.9th percentile must stay under it
+    /// Upper bound for the 99.9th percentile of latency
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, default_value = "1ms")]
     pub bound: Duration,
-    /// No rate above it is tried
+    /// Highest rate to try
     #[arg(long, value_name = "N", default_value_t = 10_000_000.0)]
     pub max_rate: f64,
-    /// Gap between a good and a bad rate at which to stop, in per cent
+    /// Stop when a passing and a failing rate are within this percentage
     #[arg(long, value_name = "PER CENT", default_value_t = 5.0)]
     pub precision: f64,
-    /// Do not write the data set first
+    /// Do not load the data set first
     #[arg(long)]
     pub no_load: bool,
 }
@@ -411,28 +411,28 @@ pub struct SweepArgs {
 /// Arguments of `compare`.
 #[derive(Debug, Args)]
 pub struct CompareArgs {
-    /// What is compared
+    /// Scenario to run
     #[arg(long, default_value = "single")]
     pub scenario: Scenario,
-    /// Servers to compare with; in the scenario `single` each comes plaintext and with TLS [default: those usual for the scenario]
+    /// Servers to compare with; the scenario `single` runs each with and without TLS [default: depends on the scenario]
     #[arg(long, value_delimiter = ',')]
     pub peers: Vec<Kind>,
-    /// Rows to measure, such as get:50x64,put:1x1 (operation:connections x operations written at once)
+    /// Rows to measure, such as get:50x64,put:1x1 (operation:connections x pipeline depth)
     #[arg(long, value_delimiter = ',')]
     pub rows: Vec<Row>,
-    /// Rounds of each row
+    /// Rounds per row
     #[arg(long, value_name = "N", default_value_t = 3)]
     pub rounds: usize,
-    /// Measured seconds of each server in each row, spread over the rounds [default: 3; snapshot and failover, one run each: 30]
+    /// Measured seconds per server and row, spread over the rounds [default: 3; snapshot and failover, one run each: 30]
     #[arg(long, value_name = "S")]
     pub seconds: Option<f64>,
-    /// Seconds before measuring, in every run
+    /// Warm-up seconds of each run
     #[arg(long, value_name = "S", default_value_t = 0.3)]
     pub warmup: f64,
-    /// Operations a second of the open loop [default: snapshot 10,000, failover 2,000]
+    /// Operations per second in the open loop [default: snapshot 10,000, failover 2,000]
     #[arg(long, value_name = "N")]
     pub rate: Option<f64>,
-    /// Operations of the scenario snapshot
+    /// Operation mix for the snapshot scenario
     #[arg(long, value_name = "MIX", default_value = "get=90,put=10")]
     pub mix: Mix,
     /// Number of keys
@@ -450,24 +450,24 @@ pub struct CompareArgs {
     /// CPU of the client [default: the last]
     #[arg(long, value_name = "CPU", value_delimiter = ',')]
     pub client_cpus: Vec<usize>,
-    /// The generation program [default: beside this one, else built by cargo]
+    /// Path of the generation binary [default: next to this one, else built with cargo]
     #[arg(long, value_name = "FILE")]
     pub generation_bin: Option<PathBuf>,
-    /// Further arguments of `generation dev`, such as --generation-args=--shards=4
+    /// Extra arguments for `generation dev`, such as --generation-args=--shards=4
     #[arg(long, value_name = "ARGS", value_delimiter = ' ', allow_hyphen_values = true)]
     pub generation_args: Vec<String>,
-    /// What generation does with a write before it acknowledges it [default: memory, as Redis and memcached are started; sync in
+    /// Durability of Generation [default: memory, like Redis and memcached; sync for
     /// snapshot, replicated, failover and restart]
     #[arg(long, value_name = "LEVEL")]
     pub durability: Option<Durability>,
-    /// Directory for the files of servers that sync [default: in memory (/dev/shm), so that no disk is measured; restart: the system's
-    /// for temporary files]
+    /// Data directory for servers that sync [default: /dev/shm, so that no disk is measured; for restart, the system's
+    /// temporary directory]
     #[arg(long, value_name = "DIR")]
     pub files: Option<PathBuf>,
     /// Memory given to each server, in MiB
     #[arg(long, value_name = "MIB", default_value_t = 2_048)]
     pub memory: u64,
-    /// Compare the peers among themselves; the first is the baseline
+    /// Compare only the peers; the first is the baseline
     #[arg(long)]
     pub without_generation: bool,
     /// Where results go.
@@ -482,13 +482,13 @@ pub enum Scenario {
     Single,
     /// Resident bytes per entry
     Footprint,
-    /// Three nodes: reads and writes that a majority (Redis: one node) must have seen
+    /// Three nodes: reads and writes confirmed by a majority (Redis: by one node)
     Replicated,
-    /// The tail of the latency while a snapshot is taken
+    /// Tail latency during a snapshot
     Snapshot,
-    /// Service while a node is killed, and acknowledged writes afterwards
+    /// Availability when a node is killed, and whether acknowledged writes survive
     Failover,
-    /// Time to serve again after SIGKILL, beside reading the same files; Generation alone
+    /// Recovery time after SIGKILL, compared with reading the same files; Generation only
     Restart,
 }
 

@@ -86,7 +86,9 @@ impl std::str::FromStr for Row {
             };
             (row.connections > 0 && row.depth > 0).then_some(row)
         };
-        parse().ok_or_else(|| format!("{text:?} is not a row: write get:50x64 (operation:connections x depth)"))
+        parse().ok_or_else(|| {
+            format!("{text:?} is not a row: expected a form such as get:50x64 (operation:connections x depth)")
+        })
     }
 }
 
@@ -375,7 +377,7 @@ impl RowResult {
         if self.generator_bound(index, server_cpus) {
             remarks.push(
                 "the generator was the bottleneck: the rate is a lower bound, the latencies include the generator's own queue; the CPU \
-                 time stands"
+                 time is still valid"
                     .to_owned(),
             );
         }
@@ -385,7 +387,7 @@ impl RowResult {
         };
         if 2 * runs().filter(|run| idle(run)).count() > runs().count() {
             remarks.push(
-                "neither side was busy: they waited for each other, or for a CPU that others used; the rate says no more than the latency does"
+                "neither side was busy: they waited for each other or for a shared CPU, so the rate only reflects latency"
                     .to_owned(),
             );
         }
@@ -396,7 +398,7 @@ impl RowResult {
         let misses: u64 = runs().map(|run| run.misses).sum();
         if misses > 0 {
             remarks.push(format!(
-                "{misses} reads found nothing: it does not hold the whole data set (--memory, --keys)"
+                "{misses} reads found nothing: the server does not hold the whole data set (--memory, --keys)"
             ));
         }
         remarks

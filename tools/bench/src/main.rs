@@ -41,7 +41,7 @@ fn main() -> ExitCode {
         let armed = signal_hook::flag::register_conditional_shutdown(signal, 130, Arc::clone(&stop))
             .and_then(|_| signal_hook::flag::register(signal, Arc::clone(&stop)));
         if let Err(error) = armed {
-            eprintln!("cannot catch signals: {error}");
+            eprintln!("cannot install signal handlers: {error}");
         }
     }
     let outcome = match cli.command {
@@ -541,7 +541,7 @@ fn compare_all(args: &CompareArgs, stop: &AtomicBool) -> Result<ExitCode, BenchE
         let seconds = settings.time_of(runs).as_secs();
         screen.bar.suspend(|| {
             eprintln!(
-                "{} rows x {} rounds x {} servers and the first again: {runs} runs, about {} min {} s and the loading",
+                "{} rows x {} rounds x {} servers, plus an A/A run: {runs} runs, about {} min {} s plus loading",
                 settings.rows.len(),
                 settings.rounds,
                 servers.len(),

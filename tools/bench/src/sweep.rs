@@ -95,14 +95,14 @@ pub fn conclusion(target: &str, bound: &str, good: Option<&str>, limit: Option<V
     match (good, limit) {
         (Some(good), Some(Verdict::Bad)) => format!("{target}: p99.9 stays under {bound} up to {good} operations/s"),
         (Some(good), _) => format!(
-            "{target}: p99.9 stays under {bound} up to at least {good} operations/s; the generator went no further (--threads, --max-rate)"
+            "{target}: p99.9 stays under {bound} up to at least {good} operations/s; the generator reached its limit (--threads, --max-rate)"
         ),
         (None, Some(Verdict::GeneratorTooSlow)) => format!(
-            "nothing is known of {target}: the generator fell behind at every rate; is the machine busy? Give the client a core of its \
-             own (--client-cpus)"
+            "no result for {target}: the generator fell behind at every rate; is the machine busy? Give the client a \
+             dedicated core (--client-cpus)"
         ),
         (None, _) => format!(
-            "{target}: p99.9 is over {bound} at every rate tried; a lower one has too few operations in a run to tell (--seconds)"
+            "{target}: p99.9 is over {bound} at every rate tried; lower rates give too few samples per run (raise --seconds)"
         ),
     }
 }
@@ -167,7 +167,7 @@ mod tests {
         assert!(say(Some("9 k"), Some(Verdict::Bad)).ends_with("up to 9 k operations/s"));
         assert!(say(Some("9 k"), Some(Verdict::GeneratorTooSlow)).contains("at least 9 k"));
         assert!(say(Some("9 k"), None).contains("at least 9 k"));
-        assert!(say(None, Some(Verdict::GeneratorTooSlow)).contains("nothing is known of x"));
+        assert!(say(None, Some(Verdict::GeneratorTooSlow)).contains("no result for x"));
         assert!(say(None, Some(Verdict::Bad)).contains("over 1 ms at every rate"));
     }
 

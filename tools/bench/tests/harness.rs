@@ -268,7 +268,7 @@ fn nobody_listening_on_udp_is_noticed_before_quic_gives_up() {
         panic!("nobody listens, and yet it connected");
     };
     assert!(
-        matches!(error, TargetError::Unreachable { .. }) && error.to_string().contains("nobody listens"),
+        matches!(error, TargetError::Unreachable { .. }) && error.to_string().contains("connection refused"),
         "{error}"
     );
 }
@@ -279,7 +279,7 @@ fn a_server_that_never_answers_a_plaintext_request_may_want_tls() {
     let mode = Mode::Closed { depth: 1, window: true };
     let result = measure(&connector(addr), &settings(mode, Duration::from_hours(1))).unwrap();
     let error = result.error.expect("an error");
-    assert!(error.contains("does this port want TLS (--ca)?"), "{error}");
+    assert!(error.contains("does this port require TLS (--ca)?"), "{error}");
 }
 
 #[test]
@@ -395,7 +395,7 @@ fn a_wrong_certificate_is_named_as_such() {
     };
     let error = measure(&target(ours.1.ca.clone()), &settings(mode, Duration::from_secs(1))).unwrap_err();
     assert!(matches!(error, BenchError::Target(TargetError::Tls { .. })), "{error}");
-    assert!(error.to_string().contains("not signed by the authority"), "{error}");
+    assert!(error.to_string().contains("not signed by the CA"), "{error}");
     let missing = measure(
         &target("/nonexistent/ca.pem".into()),
         &settings(mode, Duration::from_secs(1)),

@@ -37,5 +37,5 @@ fn the_files_of_all_entries_are_read_and_every_key_is_found_again() {
 fn a_node_that_comes_back_without_some_keys_makes_the_run_invalid() {
     let (code, run) = restart(&["--generation-args=--max-records=1000"]);
     assert_eq!(code, Some(1));
-    assert!(run.invalid[0].contains("are not there"), "{:?}", run.invalid);
+    assert!(run.invalid[0].contains("are missing"), "{:?}", run.invalid);
 }

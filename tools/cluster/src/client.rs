@@ -27,6 +27,6 @@ pub fn block_on<T>(work: impl Future<Output = Result<T, LoadError>>) -> Result<T
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(LoadError::system("cannot make a runtime"))?;
+        .map_err(LoadError::system("cannot start the async runtime"))?;
     runtime.block_on(work)
 }

@@ -120,7 +120,7 @@ impl Subject<'_> {
             Action::StartStopped => {
                 let stopped = nodes.stopped();
                 nodes.start(&stopped)?;
-                Ok(format!("started {stopped:?}, which serve"))
+                Ok(format!("started {stopped:?}, now serving"))
             }
             Action::Add(count) => self.add(*count),
             Action::Drain(ids) => self.each("drain", ids),
@@ -131,7 +131,7 @@ impl Subject<'_> {
                     nodes.strike(*id);
                     nodes.stop(&[*id]);
                 }
-                Ok(format!("decommissioned {ids:?}, which have left"))
+                Ok(format!("decommissioned {ids:?}"))
             }
             Action::WaitWhole => {
                 self.wait_until_whole(PATIENCE)?;
@@ -164,10 +164,12 @@ impl Subject<'_> {
         self.program.cluster(self.client, &words)?;
         // The controller has to hear of them first, and nothing is outstanding before it has. Who leads has a replica.
         observe::wait_until_even(self.client, SHARED)?
-            .ok_or_else(|| LoadError::Client(format!("{ids:?} do not get their part of the leaders")))?;
+            .ok_or_else(|| LoadError::Client(format!("{ids:?} did not receive their share of leaders")))?;
         let words = ["rebalance", "--wait", MOVES].map(str::to_owned);
         self.program.cluster(self.client, &words)?;
-        Ok(format!("{ids:?} joined and have their part of replicas and leaders"))
+        Ok(format!(
+            "{ids:?} joined and received their share of replicas and leaders"
+        ))
     }
 
     fn freeze(&self, ids: &[u64], time: Duration) -> String {
@@ -190,7 +192,7 @@ impl Subject<'_> {
         let late = if killed.is_empty() {
             String::new()
         } else {
-            format!(", of which {killed:?} did not stop by themselves")
+            format!(", of which {killed:?} had to be killed")
         };
         Ok(format!("restarted {ids:?} in turn{late}"))
     }
@@ -239,7 +241,7 @@ fn reconnect(clients: u32, config: &Path) -> Result<String, LoadError> {
             .as_millis()
     };
     let text = format!(
-        "{} of {clients} clients connected and read: half after {} ms, 99 % after {} ms, all after {} ms",
+        "{} of {clients} clients connected and read a key: 50 % after {} ms, 99 % after {} ms, all after {} ms",
         times.len(),
         at(50),
         at(99),

@@ -45,7 +45,7 @@ pub(crate) fn write(config: &Path, workload: &WorkloadSpec, stop: &AtomicBool) -
                     for (item, result) in left.iter().zip(written) {
                         match result {
                             Err(error) if error.state() != State::NotSent || begun.elapsed() > PATIENCE => {
-                                return Err(LoadError::Client(format!("the keys cannot be written: {error}")));
+                                return Err(LoadError::Client(format!("cannot load the keys: {error}")));
                             }
                             Err(_) => failed.push(*item),
                             Ok(_) => {}

@@ -38,7 +38,7 @@ pub(crate) fn read(config: &Path, lasting: Duration) -> Result<String, LoadError
     let leader = read(false, &Consistency::ReadYourWrites)?;
     let all = read(true, &Consistency::ReadYourWrites)?;
     Ok(format!(
-        "one shard gave {all:.0} session reads a second from all its replicas and {leader:.0} from its leader alone: {:.2} times; linearizable ones: {linearizable:.0}",
+        "one shard served {all:.0} session reads per second from all its replicas and {leader:.0} from its leader alone: {:.2} times; linearizable reads: {linearizable:.0}",
         all / leader
     ))
 }

@@ -96,7 +96,7 @@ impl Limits {
 
     fn put(&self, resource: Resource, file: &str, text: &str) -> io::Result<()> {
         let group = self.groups.iter().find(|(of, _)| *of == resource);
-        let (_, group) = group.ok_or_else(|| io::Error::other("the group was made without this resource"))?;
+        let (_, group) = group.ok_or_else(|| io::Error::other("the control group does not have this controller"))?;
         fs::write(group.join(file), text)
     }
 }

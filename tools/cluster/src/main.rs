@@ -56,19 +56,20 @@ const PATIENCE: Duration = Duration::from_mins(2);
 /// How long even leaders are waited for.
 const EVEN: Duration = Duration::from_secs(20);
 
-/// Starts a cluster on this machine, loads it, does things to it, and reports what service it gave meanwhile.
+/// Runs a local cluster under load, injects failures and membership changes, and reports availability.
 #[derive(Debug, Parser)]
 #[command(
     name = "generation-cluster-load",
     version,
     max_term_width = 100,
     after_help = "Examples:\n  \
-        generation-cluster-load --print-script > storm.toml    # a documented script to begin with\n  \
+        generation-cluster-load --print-script > storm.toml    # a documented script to start from\n  \
         generation-cluster-load --script storm.toml --html storm.html\n\n\
-        Exit codes: 0 good, 1 an acknowledged write is lost, an event was not carried out or a shard took no write, 2 usage, 5 the cluster does not run."
+        Exit codes: 0 passed, 1 an acknowledged write was lost, an event failed or a shard accepted no \
+        write, 2 usage, 5 the cluster failed to run."
 )]
 struct Args {
-    /// What to do (TOML) [default: the load alone, on five nodes].
+    /// Script of the run (TOML) [default: five nodes under load, no events].
     #[arg(long, value_name = "FILE")]
     script: Option<PathBuf>,
     /// Print the documented default script and exit.
@@ -77,7 +78,7 @@ struct Args {
     /// Check the script and exit.
     #[arg(long)]
     check: bool,
-    /// The program to test [default: the one beside this program].
+    /// Path of the generation binary [default: next to this one].
     #[arg(long, value_name = "FILE")]
     generation_bin: Option<PathBuf>,
     /// Directory for the nodes' files, kept afterwards; it must be new or empty [default: a temporary one].
@@ -86,7 +87,7 @@ struct Args {
     /// Write the report as JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
-    /// Write the report as a page.
+    /// Write the report as an HTML page.
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
 }
@@ -104,7 +105,7 @@ enum Failure {
     #[error(transparent)]
     Bench(#[from] generation_bench::BenchError),
     /// The page.
-    #[error("the page cannot be drawn: {0}")]
+    #[error("cannot render the HTML report: {0}")]
     Page(String),
 }
 
@@ -136,7 +137,7 @@ fn perform(args: &Args) -> Result<bool, Failure> {
         .transpose()?
         .unwrap_or_default();
     if args.check {
-        println!("good: {} events in {:?}", script.events.len(), script.duration);
+        println!("valid: {} events in {:?}", script.events.len(), script.duration);
         return Ok(true);
     }
     let stop = Arc::new(AtomicBool::new(false));
@@ -144,7 +145,7 @@ fn perform(args: &Args) -> Result<bool, Failure> {
         // The first signal ends the load and reports what there is; the second ends the program, and the nodes with it.
         signal_hook::flag::register_conditional_shutdown(signal, 130, Arc::clone(&stop))
             .and_then(|_| signal_hook::flag::register(signal, Arc::clone(&stop)))
-            .map_err(LoadError::system("cannot catch signals"))?;
+            .map_err(LoadError::system("cannot install signal handlers"))?;
     }
     more_files();
     let program = generation_program(args.generation_bin.as_deref()).map_err(generation_bench::BenchError::from)?;
@@ -156,7 +157,7 @@ fn perform(args: &Args) -> Result<bool, Failure> {
         std::fs::create_dir_all(directory).map_err(LoadError::system(&directory.display().to_string()))?;
         directory.clone()
     } else {
-        temporary = tempfile::tempdir().map_err(LoadError::system("there is no temporary directory"))?;
+        temporary = tempfile::tempdir().map_err(LoadError::system("cannot create a temporary directory"))?;
         temporary.path().to_owned()
     };
     // Commands are run in it.
@@ -232,7 +233,7 @@ fn start(subject: Subject<'_>, founder: &Path) -> Result<Startup, LoadError> {
 fn layout(script: &Script) -> Result<Layout, LoadError> {
     let cluster = &script.cluster;
     let count = script.all_nodes();
-    let addresses = files::free_addresses(2 * count).map_err(LoadError::system("there are no free ports"))?;
+    let addresses = files::free_addresses(2 * count).map_err(LoadError::system("cannot find free ports"))?;
     let (own, gossip) = addresses.split_at(count as usize);
     let places = (1_u64..)
         .zip(own.iter().zip(gossip))

@@ -56,7 +56,9 @@ impl Nodes {
             Ok((plan.id, limits))
         };
         let limits: std::io::Result<AllLimits> = limited.map(limit).collect();
-        let limits = limits.map_err(LoadError::system("cluster.cpu_percent needs control groups, and root"))?;
+        let limits = limits.map_err(LoadError::system(
+            "cluster.cpu_percent needs control groups and root privileges",
+        ))?;
         let running = Running::default();
         let (orders, ordered) = mpsc::channel::<Order>();
         let children = Arc::clone(&running);
@@ -99,8 +101,11 @@ impl Nodes {
         for (plan, ready) in starting {
             if ready.recv_timeout(START).is_err() {
                 let log = std::fs::read_to_string(&plan.log).unwrap_or_default();
-                let last = log.lines().last().unwrap_or("it has said nothing");
-                return Err(LoadError::Program(format!("node {} does not serve: {last}", plan.id)));
+                let last = log.lines().last().unwrap_or("no output");
+                return Err(LoadError::Program(format!(
+                    "node {} did not start serving: {last}",
+                    plan.id
+                )));
             }
         }
         Ok(())

@@ -22,7 +22,7 @@ const CAUGHT_UP_ENTRIES: u64 = 256;
 pub fn wait_until_whole(config: &Path, nodes: u64, replicas: u64, patience: Duration) -> Result<Duration, LoadError> {
     let began = Instant::now();
     block_on(async {
-        let mut last = "nobody answers".to_owned();
+        let mut last = "no node responds".to_owned();
         while began.elapsed() < patience {
             match connect(config, ANSWER).await {
                 Ok(client) => {
@@ -38,7 +38,7 @@ pub fn wait_until_whole(config: &Path, nodes: u64, replicas: u64, patience: Dura
             tokio::time::sleep(STEP).await;
         }
         Err(LoadError::Client(format!(
-            "the cluster is not whole after {patience:?}: {last}"
+            "the cluster is not healthy after {patience:?}: {last}"
         )))
     })
 }
@@ -95,7 +95,7 @@ pub fn wait_until_known(config: &Path, addrs: &[SocketAddr], patience: Duration)
             }
             if Instant::now() >= until {
                 return Err(LoadError::Client(format!(
-                    "the node at {addr} has no whole map after {patience:?}"
+                    "the node at {addr} has no complete cluster map after {patience:?}"
                 )));
             }
             tokio::time::sleep(STEP).await;

@@ -125,7 +125,11 @@ async fn names(client: &Client, shards: u16) -> Result<Vec<String>, LoadError> {
         }
     }
     let names: Option<Vec<String>> = names.into_iter().collect();
-    names.ok_or_else(|| LoadError::Client(format!("{missing} shards have none of {NAMES} keys")))
+    names.ok_or_else(|| {
+        LoadError::Client(format!(
+            "no probe key found for {missing} shards among {NAMES} candidates"
+        ))
+    })
 }
 
 async fn probe(

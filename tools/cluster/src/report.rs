@@ -180,7 +180,7 @@ impl std::fmt::Display for Interrupted {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
             f,
-            "p50 {}, p99 {}, longest {}, of {} shards interrupted",
+            "p50 {}, p99 {}, max {}, over {} interrupted shards",
             ms(self.p50_ms),
             ms(self.p99_ms),
             ms(self.longest_ms),
@@ -281,35 +281,33 @@ impl Report {
         }
         let led = |led: &BTreeMap<u64, u64>| by_node(led.iter().map(|(node, count)| (*node, *count)));
         let mut cluster = vec![
-            row("nodes at the beginning", self.startup.nodes.to_string()),
-            row("all of them serve after", ms(self.startup.serving_ms)),
-            row("all have joined after", ms(self.startup.joined_ms)),
+            row("initial nodes", self.startup.nodes.to_string()),
+            row("all nodes serving after", ms(self.startup.serving_ms)),
+            row("all nodes joined after", ms(self.startup.joined_ms)),
             row("every node has a full map after", ms(self.startup.known_ms)),
             row("every shard has all its replicas after", ms(self.startup.whole_ms)),
             row(
-                "idle CPU of a node, % of a core",
+                "idle CPU per node, % of a core",
                 by_node(
                     self.idle_cpu
                         .iter()
                         .map(|(node, share)| (*node, format!("{:.2}", share * 100.0))),
                 ),
             ),
-            row("shards led, before", led(&self.leaders[0])),
+            row("shards led, at the start", led(&self.leaders[0])),
             row("shards led, at the end", led(&self.leaders[1])),
-            row("terms begun meanwhile, by election or transfer", self.terms.to_string()),
-            row("whole again after the load", ms(self.settling.whole_ms)),
+            row("new terms (elections and transfers)", self.terms.to_string()),
+            row("time to healthy after the load", ms(self.settling.whole_ms)),
             row(
-                "leaders even again",
-                self.settling
-                    .even_ms
-                    .map_or("not while it was waited for".to_owned(), ms),
+                "time to balanced leaders",
+                self.settling.even_ms.map_or("timed out".to_owned(), ms),
             ),
             row("probes acknowledged", format!("{acknowledged} of {sent}")),
-            row("probes that failed", counts(&failures)),
+            row("probes failed", counts(&failures)),
             row(
                 "acknowledged writes lost",
                 self.lost
-                    .map_or("not looked for: entries may be evicted".to_owned(), |lost| {
+                    .map_or("not checked: entries may be evicted".to_owned(), |lost| {
                         lost.to_string()
                     }),
             ),
@@ -318,16 +316,16 @@ impl Report {
             cluster.push(row("p99 of writes before the first event", short_ms(before_ms)));
         }
         if let Some(interrupted) = &self.interrupted {
-            cluster.push(row("without writes after a kill", interrupted.to_string()));
+            cluster.push(row("write outage after a kill", interrupted.to_string()));
         }
         if !self.gossip_bytes.is_empty() {
             cluster.push(row(
-                "gossip sent since the start, bytes",
+                "gossip bytes sent",
                 by_node(self.gossip_bytes.iter().map(|(node, bytes)| (*node, *bytes))),
             ));
         }
         if let Some(load) = &self.load {
-            cluster.push(row("load, failures by kind", counts(&load.failures)));
+            cluster.push(row("load failures by kind", counts(&load.failures)));
         }
         cluster
     }
@@ -345,7 +343,7 @@ impl Report {
             .zip(&self.writes.meanwhile_p99_ms)
             .map(|(event, p99_ms)| {
                 let what = match &event.error {
-                    Some(error) => format!("{}: NOT DONE: {error}", event.text),
+                    Some(error) => format!("{}: FAILED: {error}", event.text),
                     None => event.text.clone(),
                 };
                 let p99 = p99_ms.map_or(String::new(), short_ms);
@@ -373,24 +371,13 @@ impl Report {
             section("Cluster", &["", ""], self.cluster()),
             section(
                 "Events",
-                &["at", "what", "took", "p99 of writes meanwhile"],
+                &["at", "event", "duration", "p99 of writes during it"],
                 events.collect(),
             ),
+            section("Outages, all shards", &["duration", "count"], histogram.collect()),
             section(
-                "Times without service, all shards",
-                &["lasted", "times"],
-                histogram.collect(),
-            ),
-            section(
-                "Service by shard",
-                &[
-                    "shard",
-                    "times without",
-                    "longest",
-                    "together",
-                    "acknowledged",
-                    "failures",
-                ],
+                "Availability by shard",
+                &["shard", "outages", "longest", "total", "acknowledged", "failures"],
                 shards.collect(),
             ),
         ]

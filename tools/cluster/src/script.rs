@@ -28,7 +28,7 @@ pub(crate) enum ScriptError {
         error: std::io::Error,
     },
     /// It is not of the form.
-    #[error("{path}: {message}; `generation-cluster-load --print-script` prints one to begin with")]
+    #[error("{path}: {message}; `generation-cluster-load --print-script` prints an example")]
     Form {
         /// The file.
         path: String,
@@ -171,13 +171,13 @@ impl std::fmt::Display for Action {
             Self::Kill(nodes) => write!(f, "kill {nodes:?}"),
             Self::KillPercent(percent) => write!(f, "kill {percent} %"),
             Self::KillZone(zone) => write!(f, "kill zone {zone}"),
-            Self::StartStopped => write!(f, "start the stopped"),
+            Self::StartStopped => write!(f, "start stopped nodes"),
             Self::Add(1) => write!(f, "add a node"),
             Self::Add(nodes) => write!(f, "add {nodes} nodes"),
             Self::Drain(nodes) => write!(f, "drain {nodes:?}"),
             Self::Resume(nodes) => write!(f, "resume {nodes:?}"),
             Self::Decommission(nodes) => write!(f, "decommission {nodes:?}"),
-            Self::WaitWhole => write!(f, "wait until whole"),
+            Self::WaitWhole => write!(f, "wait until healthy"),
             Self::RollingRestart(_) => write!(f, "rolling restart"),
             Self::Freeze(nodes, time) => write!(f, "freeze {nodes:?} for {time:?}"),
             Self::FreezeZone(zone, time) => write!(f, "freeze zone {zone} for {time:?}"),
@@ -222,7 +222,7 @@ impl<'de> Deserialize<'de> for Event {
             let message = if freezes {
                 "`freeze` needs `for`, such as for = \"2s\""
             } else {
-                "`for` belongs to `freeze`"
+                "`for` is only valid with `freeze` or `freeze_zone`"
             };
             return Err(wrong(message.into()));
         }
@@ -230,7 +230,7 @@ impl<'de> Deserialize<'de> for Event {
         let word = |key: &str, given: Option<String>, only: &str, action: Action| match given {
             None => Ok(None),
             Some(given) if given == only => Ok(Some(action)),
-            Some(other) => Err(wrong(format!("{key} = \"{only}\" is all there is, not \"{other}\""))),
+            Some(other) => Err(wrong(format!("expected {key} = \"{only}\", not \"{other}\""))),
         };
         let actions = [
             table.kill.map(Action::Kill),
@@ -252,7 +252,7 @@ impl<'de> Deserialize<'de> for Event {
         match (actions.next(), actions.next()) {
             (Some(action), None) => Ok(Self { at: table.at, action }),
             _ => Err(wrong(
-                "an event has `at` and one of `kill`, `kill_percent`, `kill_zone`, `start`, `add`, `drain`, `resume`, `decommission`, `wait`, \
+                "an event needs `at` and exactly one of `kill`, `kill_percent`, `kill_zone`, `start`, `add`, `drain`, `resume`, `decommission`, `wait`, \
                  `rolling_restart`, `freeze`, `freeze_zone`, `reconnect`, `read_hot`"
                     .into(),
             )),
@@ -374,7 +374,7 @@ impl Script {
         if all > MAX_NODES {
             return wrong(
                 "cluster.nodes",
-                format!("with those that join, {all} are more than {MAX_NODES}"),
+                format!("including added nodes, {all} exceeds the limit of {MAX_NODES}"),
             );
         }
         if ![1, 3, 5].contains(replicas) {
@@ -383,7 +383,7 @@ impl Script {
         if self.cluster.cpu_percent > 100 {
             return wrong(
                 "cluster.cpu_percent",
-                "is of one core, which is all a node has; at most 100".into(),
+                "must be at most 100, because each node has one core".into(),
             );
         }
         if zones > nodes {
@@ -400,7 +400,7 @@ impl Script {
                     .bytes()
                     .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'.')
             {
-                return wrong(key, format!("`{text}` is no value of a node's configuration"));
+                return wrong(key, format!("`{text}` is not a valid node configuration value"));
             }
         }
         Ok(())
@@ -412,10 +412,10 @@ impl Script {
             return wrong("load.rate", "must be 0, or 1 to 1000000".into());
         }
         if self.load.reads > 100 {
-            return wrong("load.reads", "are of a hundred operations; at most 100".into());
+            return wrong("load.reads", "is a percentage and must be at most 100".into());
         }
         if self.load.keys == 0 || self.load.connections == 0 {
-            return wrong("load", "needs keys and connections".into());
+            return wrong("load", "keys and connections must be at least 1".into());
         }
         if !(Duration::from_millis(5)..=Duration::from_secs(1)).contains(&self.probe.interval) {
             return wrong("probe.interval", "must be \"5ms\" to \"1s\"".into());
@@ -444,19 +444,19 @@ impl Script {
                 | Action::Resume(nodes)
                 | Action::Decommission(nodes) => {
                     if nodes.is_empty() {
-                        return event("it names no node".into());
+                        return event("the list of nodes is empty".into());
                     }
                     nodes
                 }
                 Action::KillPercent(percent) if !(1..=100).contains(percent) => {
-                    return event("it must be of 1 to 100 of a hundred nodes".into());
+                    return event("the percentage must be 1 to 100".into());
                 }
                 Action::KillZone(zone) | Action::FreezeZone(zone, _) if !(1..=zones).contains(zone) => {
                     return event(format!("there is no zone {zone}; cluster.zones is {zones}"));
                 }
-                Action::Add(0) => return event("it adds no node".into()),
+                Action::Add(0) => return event("must add at least one node".into()),
                 Action::Reconnect(clients) if !(1..=MAX_CLIENTS).contains(clients) => {
-                    return event(format!("1 to {MAX_CLIENTS} clients can connect"));
+                    return event(format!("the number of clients must be 1 to {MAX_CLIENTS}"));
                 }
                 _ => &[],
             };
@@ -488,7 +488,9 @@ mod time {
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
         let text = String::deserialize(deserializer)?;
         humantime::parse_duration(&text).map_err(|error| {
-            serde::de::Error::custom(format!("`{text}` is no duration such as \"2s\" or \"500ms\": {error}"))
+            serde::de::Error::custom(format!(
+                "`{text}` is not a duration such as \"2s\" or \"500ms\": {error}"
+            ))
         })
     }
 }
@@ -533,8 +535,8 @@ mod tests {
                 "kill [2, 3]",
                 "kill 25 %",
                 "kill zone 2",
-                "start the stopped",
-                "wait until whole",
+                "start stopped nodes",
+                "wait until healthy",
                 "add 3 nodes",
                 "drain [1]",
                 "resume [1]",
@@ -561,7 +563,7 @@ mod tests {
         let event = |text: &str| format!("[[event]]\nat = \"5s\"\n{text}\n");
         for (text, wanted) in [
             ("durations = \"5s\"".to_owned(), "line 1: unknown field `durations`"),
-            ("\nduration = \"soon\"".to_owned(), "line 2: `soon` is no duration"),
+            ("\nduration = \"soon\"".to_owned(), "line 2: `soon` is not a duration"),
             ("duration = \"1ms\"".to_owned(), "duration: must be"),
             ("idle = \"0s\"".to_owned(), "idle: must be"),
             ("[cluster]\nnodes = 0".to_owned(), "cluster.nodes: must be 1 to 64"),
@@ -572,8 +574,8 @@ mod tests {
             ),
             ("[cluster]\nzones = 6".to_owned(), "cluster.zones"),
             ("[cluster]\ncpu_percent = 101".to_owned(), "cluster.cpu_percent"),
-            (event("add = 60"), "65 are more than 64"),
-            (event("add = 0"), "adds no node"),
+            (event("add = 60"), "65 exceeds the limit of 64"),
+            (event("add = 0"), "must add at least one node"),
             (event("kill_zone = 1"), "there is no zone 1"),
             (event("wait = \"long\""), "wait = \"whole\""),
             ("[load]\nreads = 101".to_owned(), "load.reads"),
@@ -582,13 +584,16 @@ mod tests {
             ("[probe]\ntimeout = \"1ms\"".to_owned(), "probe.timeout"),
             (event(""), "one of `kill`"),
             (event("kill = [1]\nreconnect = 5"), "one of `kill`"),
-            (event("kill = []"), "event 1 (kill []): it names no node"),
+            (event("kill = []"), "event 1 (kill []): the list of nodes is empty"),
             (event("kill = [6]"), "there is no node 6; nodes are 1 to 5"),
             (event("kill_percent = 0"), "1 to 100"),
             (event("freeze = [1]"), "`freeze` needs `for`"),
-            (event("kill = [1]\nfor = \"1s\""), "`for` belongs to `freeze`"),
+            (
+                event("kill = [1]\nfor = \"1s\""),
+                "`for` is only valid with `freeze` or `freeze_zone`",
+            ),
             (event("start = \"all\""), "start = \"stopped\""),
-            (event("reconnect = 0"), "clients can connect"),
+            (event("reconnect = 0"), "number of clients must be"),
             ("[[event]]\nat = \"30s\"\nkill = [1]".to_owned(), "not before the end"),
         ] {
             let message = parse(&text).unwrap_err().to_string();

@@ -181,7 +181,7 @@ fn nothing_acknowledged_is_lost_while_nodes_die_and_restart() {
     let wanted = [
         "[12] joined",
         "killed [2]",
-        "started [2], which serve",
+        "started [2], now serving",
         "every shard has",
         "killed [",
         "started [",
@@ -192,19 +192,19 @@ fn nothing_acknowledged_is_lost_while_nodes_die_and_restart() {
     let (text, page) = play(SCRIPT, 16, &wanted);
     for wanted in [
         "full map after",
-        "without writes after a kill",
+        "write outage after a kill",
         "acknowledged writes lost",
     ] {
         assert!(text.contains(wanted), "{text}");
     }
-    assert!(page.contains("<svg") && page.contains("Times without service") && !page.contains("<script"));
+    assert!(page.contains("<svg") && page.contains("Outages, all shards") && !page.contains("<script"));
 }
 
 #[test]
 fn nothing_acknowledged_is_lost_while_zones_fail_and_nodes_are_serviced() {
     let wanted = [
         "killed [2], zone 2",
-        "started [2], which serve",
+        "started [2], now serving",
         "every shard has",
         "froze [1]",
         "froze [3]",
@@ -212,10 +212,10 @@ fn nothing_acknowledged_is_lost_while_zones_fail_and_nodes_are_serviced() {
         "drain [1]: done",
         "resume [1]: done",
         "restarted [1, 2, 3] in turn",
-        "one shard gave",
+        "one shard served",
     ];
     let (text, _) = play(ZONES, 4, &wanted);
-    assert!(!text.contains("did not stop by themselves"), "{text}");
+    assert!(!text.contains("had to be killed"), "{text}");
 }
 
 #[test]

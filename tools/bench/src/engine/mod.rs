@@ -133,7 +133,7 @@ impl RunSettings {
         }
         match self.mode {
             Mode::Open { rate_per_s, .. } if !(rate_per_s.is_finite() && rate_per_s > 0.0 && rate_per_s <= 1e9) => {
-                return Err("--rate must be above 0 and at most 1e9 operations a second".to_owned());
+                return Err("--rate must be above 0 and at most 1e9 operations per second".to_owned());
             }
             Mode::Closed { depth, .. } if !(1..=65_536).contains(&depth) => {
                 return Err("--depth must be 1 to 65536".to_owned());

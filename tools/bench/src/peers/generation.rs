@@ -21,9 +21,9 @@ use crate::target::generation::GenerationConnector;
 /// What a node does with a write before it acknowledges it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Durability {
-    /// A majority has it on disk
+    /// Acknowledge a write once a majority has it on disk
     Sync,
-    /// A majority has it in memory
+    /// Acknowledge a write once a majority has it in memory
     Memory,
 }
 
@@ -162,7 +162,7 @@ impl Server {
     /// Kills every process of a Generation and starts it again with the files it has left; how long that took until it served.
     pub fn restart(&mut self) -> Result<Duration, PeerError> {
         let Control::Generation { launch, .. } = &self.control else {
-            return Err(self.unable("is not restarted here: leave it out of --peers"));
+            return Err(self.unable("is not supported by the restart scenario: remove it from --peers"));
         };
         let open = |node: &Node| pidfd_open(Pid::from_raw(node.pid.cast_signed())?, PidfdFlags::empty()).ok();
         let dying: Vec<_> = self.nodes.iter().filter_map(open).collect();
@@ -175,7 +175,7 @@ impl Server {
         // Until they have ended, as a supervisor does. Orphans may be reaped seconds later.
         for node in &dying {
             let ended = rustix::io::retry_on_intr(|| poll(&mut [PollFd::new(node, PollFlags::IN)], None));
-            ended.map_err(|error| self.unable(&format!("cannot be waited for: {error}")))?;
+            ended.map_err(|error| self.unable(&format!("could not be waited for: {error}")))?;
         }
         let begin = Instant::now();
         let (child, ready) = launch.start(self.directory.path())?;
@@ -189,7 +189,7 @@ impl Server {
     /// journals as is in use.
     pub fn files_to_recover(&self) -> Result<Vec<(PathBuf, u64)>, PeerError> {
         let Control::Generation { program, config, .. } = &self.control else {
-            return Err(self.unable("does not say which files it would read"));
+            return Err(self.unable("does not report which files it reads on restart"));
         };
         let told = Command::new(program)
             .args(["stats", "--json", "--config"])
@@ -197,7 +197,7 @@ impl Server {
             .output()
             .map_err(PeerError::system(program.display().to_string()))?;
         let told: Stats = serde_json::from_slice(&told.stdout)
-            .map_err(|error| self.unable(&format!("does not tell its counters: {error}")))?;
+            .map_err(|error| self.unable(&format!("did not report its counters: {error}")))?;
         let used = |core: &str| {
             let value = told.stats.get(&format!("core.{core}.journal_bytes"));
             value.and_then(|value| value.parse::<u64>().ok()).unwrap_or(0)
@@ -269,7 +269,7 @@ impl Launch {
         command.args(&self.durability);
         command.args(&settings.arguments);
         let log = directory.join("log");
-        let errors = std::fs::File::create(&log).map_err(PeerError::system("cannot make a log"))?;
+        let errors = std::fs::File::create(&log).map_err(PeerError::system("cannot create a log file"))?;
         let mut child = command
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
@@ -299,7 +299,7 @@ impl Launch {
         let status = child.wait().map(|status| status.to_string()).unwrap_or_default();
         let words = std::fs::read_to_string(&log).unwrap_or_default();
         let hint = if settings.nodes > 1 {
-            "; if this program does not offer --nodes yet, pass --without-generation to measure the peers alone"
+            "; if this binary does not support --nodes, pass --without-generation to measure the peers alone"
         } else {
             ""
         };
@@ -319,7 +319,7 @@ fn durability_arguments(settings: &DevSettings, name: &str) -> Result<Vec<&'stat
         (false, Durability::Sync) => Err(PeerError::Unable {
             name: name.to_owned(),
             message: format!(
-                "cannot sync: {} dev knows no --durability and serves from memory; pass --durability memory, or --without-generation to \
+                "cannot sync: {} dev has no --durability option and serves from memory; pass --durability memory, or --without-generation to \
                  measure the peers alone",
                 settings.program.display()
             ),
@@ -358,7 +358,7 @@ fn free_ports(count: usize) -> Result<u16, PeerError> {
     }
     Err(PeerError::NotStarted {
         name: "generation".to_owned(),
-        message: format!("no {count} neighbouring ports are free"),
+        message: format!("cannot find {count} consecutive free ports"),
     })
 }
 
@@ -380,7 +380,7 @@ pub fn program(given: Option<&Path>) -> Result<PathBuf, PeerError> {
     if let Some(path) = given {
         return Ok(path.to_owned());
     }
-    let own = std::env::current_exe().map_err(PeerError::system("cannot find this program"))?;
+    let own = std::env::current_exe().map_err(PeerError::system("cannot find the path of this executable"))?;
     let beside = own.with_file_name("generation");
     if beside.is_file() && !older_than_sources(&beside) {
         return Ok(beside);
@@ -400,7 +400,7 @@ pub fn program(given: Option<&Path>) -> Result<PathBuf, PeerError> {
     Err(PeerError::NotStarted {
         name: "generation".to_owned(),
         message: format!(
-            "no program of the present sources at {}: build it with cargo build --release -p generation-server, or pass --generation-bin",
+            "no up-to-date binary at {}: build it with cargo build --release -p generation-server, or pass --generation-bin",
             beside.display()
         ),
     })

@@ -8,35 +8,32 @@ use super::PeerError;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Program {
     name: &'static str,
-    /// The package that has it in every supported Debian, else what to do.
     source: Source,
 }
 
+/// The package that provides a program. conda-forge is preferred, because its releases are more recent than Debian's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Source {
-    Package(&'static str),
-    Advice(&'static str),
+    CondaForge(&'static str),
+    Debian(&'static str),
 }
 
 impl Program {
     pub(super) const REDIS: Self = Self {
         name: "redis-server",
-        source: Source::Package("redis-server"),
+        source: Source::CondaForge("redis-server"),
     };
     pub(super) const VALKEY: Self = Self {
         name: "valkey-server",
-        source: Source::Advice(
-            "valkey-server: from Debian 13 on, apt-get install valkey-server; Debian 12 has no such package: build it from its source \
-             (make BUILD_TLS=yes, then sudo make install)",
-        ),
+        source: Source::CondaForge("valkey-server"),
     };
     pub(super) const MEMCACHED: Self = Self {
         name: "memcached",
-        source: Source::Package("memcached"),
+        source: Source::Debian("memcached"),
     };
     pub(super) const ETCD: Self = Self {
         name: "etcd",
-        source: Source::Package("etcd-server"),
+        source: Source::CondaForge("etcd"),
     };
 
     /// The program on the path, `/usr/sbin` and `/usr/local/sbin` included.
@@ -49,28 +46,25 @@ impl Program {
     }
 }
 
-/// Says of programs that are not there how to get them, in one go.
+/// The error for programs that are not installed, with a command that installs each.
 pub(super) fn missing(programs: &[Program]) -> PeerError {
     let names: Vec<_> = programs.iter().map(|program| program.name).collect();
-    let packages: Vec<_> = programs
-        .iter()
-        .filter_map(|program| match program.source {
-            Source::Package(package) => Some(package),
-            Source::Advice(_) => None,
-        })
-        .collect();
-    let mut advice = Vec::new();
-    if !packages.is_empty() {
-        advice.push(format!("On Debian: sudo apt-get install {}", packages.join(" ")));
-    }
-    advice.extend(programs.iter().filter_map(|program| match program.source {
-        Source::Package(_) => None,
-        Source::Advice(text) => Some(text.to_owned()),
+    let mut advice = vec!["Remove them from --peers, or install them:".to_owned()];
+    advice.extend(programs.iter().map(|program| match program.source {
+        Source::CondaForge(package) => format!("  micromamba create -c conda-forge {package} -n {package}"),
+        Source::Debian(package) => format!("  sudo apt-get install {package}"),
     }));
-    advice.push("or leave it out of --peers".to_owned());
+    let is_conda = |program: &Program| matches!(program.source, Source::CondaForge(_));
+    if programs.iter().any(is_conda) {
+        advice.push(
+            "Then add each environment's bin directory to PATH. Put Redis before Valkey, whose package also has a \
+             redis-server."
+                .to_owned(),
+        );
+    }
     PeerError::Missing {
         programs: names.join(", "),
-        advice: advice.join("; "),
+        advice: advice.join("\n"),
     }
 }
 
@@ -79,15 +73,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packages_are_named_in_one_command_and_what_is_no_package_apart() {
-        let text = missing(&[Program::REDIS, Program::VALKEY, Program::MEMCACHED]).to_string();
+    fn each_missing_program_gets_its_install_command() {
+        let text = missing(&[Program::REDIS, Program::VALKEY, Program::MEMCACHED, Program::ETCD]).to_string();
         assert!(
-            text.starts_with("not installed: redis-server, valkey-server, memcached."),
+            text.starts_with("not installed: redis-server, valkey-server, memcached, etcd."),
             "{text}"
         );
-        assert!(text.contains("sudo apt-get install redis-server memcached;"), "{text}");
-        assert!(text.contains("Debian 12 has no such package"), "{text}");
+        for command in [
+            "micromamba create -c conda-forge redis-server -n redis-server",
+            "micromamba create -c conda-forge valkey-server -n valkey-server",
+            "micromamba create -c conda-forge etcd -n etcd",
+            "sudo apt-get install memcached",
+        ] {
+            assert!(text.lines().any(|line| line.trim() == command), "{text}");
+        }
         let text = missing(&[Program::VALKEY]).to_string();
-        assert!(!text.contains("sudo apt-get"), "{text}");
+        assert!(text.contains("PATH") && !text.contains("sudo apt-get"), "{text}");
+        assert!(!missing(&[Program::MEMCACHED]).to_string().contains("PATH"));
     }
 }

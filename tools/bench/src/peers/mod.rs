@@ -55,9 +55,9 @@ pub enum Kind {
     Etcd,
     /// etcd, TLS.
     EtcdTls,
-    /// Generation once more, acknowledging what a majority has in memory.
+    /// Generation with `memory` durability.
     GenerationMemory,
-    /// Generation once more, acknowledging what a majority has on disk.
+    /// Generation with `sync` durability.
     GenerationSync,
 }
 
@@ -118,9 +118,12 @@ impl Kind {
     }
 
     fn find(self) -> Result<PathBuf, PeerError> {
-        let program = self
-            .program()
-            .ok_or_else(|| PeerError::not_started(self.name(), "it is started as the baseline is".to_owned()))?;
+        let program = self.program().ok_or_else(|| {
+            PeerError::not_started(
+                self.name(),
+                "it has no program of its own; it runs from the generation binary".to_owned(),
+            )
+        })?;
         program.find().ok_or_else(|| install::missing(&[program]))
     }
 
@@ -176,7 +179,7 @@ pub enum PeerError {
         message: String,
     },
     /// Its certificates could not be made.
-    #[error("cannot make certificates: {0}")]
+    #[error("cannot create certificates: {0}")]
     Certificates(String),
 }
 
@@ -290,7 +293,7 @@ impl Server {
             Kind::Redis | Kind::Valkey => Self::start_redis_cluster(kind, &path, cpus),
             _ => Err(PeerError::Unable {
                 name: kind.name().to_owned(),
-                message: "has no replication that is compared here: leave it out of --peers".to_owned(),
+                message: "is not supported by replicated scenarios: remove it from --peers".to_owned(),
             }),
         }
     }
@@ -406,7 +409,7 @@ impl Server {
 
     /// Spawns one node with its output in the directory.
     fn spawn(&mut self, mut command: Command, addr: SocketAddr) -> Result<(), PeerError> {
-        let cannot = || PeerError::system("cannot make a log");
+        let cannot = || PeerError::system("cannot create a log file");
         let log = self.directory.path().join(format!("log{}", self.processes.len()));
         let log = std::fs::File::create(log).map_err(cannot())?;
         let errors = log.try_clone().map_err(cannot())?;
@@ -503,7 +506,7 @@ impl Server {
                 nodes: self.nodes.iter().map(|node| node.addr).collect(),
             })),
             Control::Generation { config, .. } => Ok(Arc::new(GenerationConnector { config: config.clone() })),
-            Control::Redis | Control::Memcached => Err(self.unable("is one node: nothing takes over from it")),
+            Control::Redis | Control::Memcached => Err(self.unable("is a single node and cannot fail over")),
         }
     }
 
@@ -522,7 +525,7 @@ impl Server {
             .nodes
             .iter()
             .find_map(|node| cluster.layout(node.addr).ok())
-            .ok_or_else(|| self.unable("does not say who serves what"))?;
+            .ok_or_else(|| self.unable("does not report which node serves which slots"))?;
         let slots = |node: &Node| -> usize {
             let of_node = layout.places.iter().filter(|place| place.addr == node.addr);
             of_node.map(|place: &Place| layout.slots_of(*place)).sum()
@@ -547,11 +550,11 @@ impl Server {
                     Ok(())
                 } else {
                     Err(self.unable(
-                        "does not offer `generation snapshot now` yet: pass --without-generation to measure the peers alone",
+                        "does not support `generation snapshot now`: pass --without-generation to measure the peers alone",
                     ))
                 }
             }
-            _ => Err(self.unable("takes no snapshot on command: leave it out of --peers")),
+            _ => Err(self.unable("does not support on-demand snapshots: remove it from --peers")),
         }
     }
 
@@ -585,7 +588,7 @@ impl Server {
                             .collect());
                     }
                     if notes.over() {
-                        return Err("the run ended before the snapshot: pass more --seconds".to_owned());
+                        return Err("the run ended before the snapshot: raise --seconds".to_owned());
                     }
                     std::thread::sleep(Duration::from_millis(5));
                 }
@@ -604,7 +607,7 @@ impl Server {
                     Err(String::from_utf8_lossy(&output.stderr).trim().to_owned())
                 }
             }
-            _ => Err("takes no snapshot on command".to_owned()),
+            _ => Err("does not support on-demand snapshots".to_owned()),
         }
     }
 
@@ -653,7 +656,7 @@ impl Drop for Server {
 }
 
 fn directory() -> Result<tempfile::TempDir, PeerError> {
-    tempfile::tempdir().map_err(PeerError::system("cannot make a directory for a server"))
+    tempfile::tempdir().map_err(PeerError::system("cannot create a directory for a server"))
 }
 
 /// A directory for what a server must write: below `parent`, else in memory where the system has that.

@@ -27,7 +27,7 @@ pub fn diff(before: &Report, after: &Report) -> Result<String, String> {
             if before.len() != after.len() {
                 let _ = writeln!(
                     text,
-                    "note: {} runs against {}: the first ones are compared",
+                    "note: the reports have {} and {} runs; extra runs are ignored",
                     before.len(),
                     after.len()
                 );
@@ -40,7 +40,7 @@ pub fn diff(before: &Report, after: &Report) -> Result<String, String> {
             environments(&mut text, &a.environment, &b.environment);
             for before in &a.rows {
                 let Some(after) = b.rows.iter().find(|row| row.row == before.row) else {
-                    let _ = writeln!(text, "{}: only in the first", before.row);
+                    let _ = writeln!(text, "{}: only in the first report", before.row);
                     continue;
                 };
                 for (index, server) in a.servers.iter().enumerate() {
@@ -59,7 +59,7 @@ pub fn diff(before: &Report, after: &Report) -> Result<String, String> {
                 }
             }
         }
-        _ => return Err("one is a run, the other a comparison".to_owned()),
+        _ => return Err("cannot compare a run report with a comparison report".to_owned()),
     }
     Ok(text)
 }
@@ -67,15 +67,15 @@ pub fn diff(before: &Report, after: &Report) -> Result<String, String> {
 fn environments(text: &mut String, a: &crate::system::Environment, b: &crate::system::Environment) {
     for (what, a, b) in [("CPU", &a.cpu, &b.cpu), ("kernel", &a.kernel, &b.kernel)] {
         if a != b {
-            let _ = writeln!(text, "note: another {what}: {a} / {b}");
+            let _ = writeln!(text, "note: different {what}: {a} / {b}");
         }
     }
     if a.cpus != b.cpus {
-        let _ = writeln!(text, "note: {} CPUs against {}", a.cpus, b.cpus);
+        let _ = writeln!(text, "note: different CPU count: {} / {}", a.cpus, b.cpus);
     }
     for (server, before) in &a.durability {
         if let Some(after) = b.durability.get(server).filter(|after| *after != before) {
-            let _ = writeln!(text, "note: {server} acknowledged otherwise: {before} / {after}");
+            let _ = writeln!(text, "note: different durability for {server}: {before} / {after}");
         }
     }
     if a.optimised != b.optimised {
@@ -94,7 +94,7 @@ fn runs(text: &mut String, before: &RunResult, after: &RunResult) {
     for (which, run) in [("first", before), ("second", after)] {
         if !run.valid {
             let reason = run.invalid.first().or(run.error.as_ref()).map_or("", String::as_str);
-            let _ = writeln!(text, "note: the {which} is invalid: {reason}");
+            let _ = writeln!(text, "note: the {which} run is invalid: {reason}");
         }
     }
     for metric in [Metric::ServerCpu, Metric::Rate] {

@@ -80,7 +80,7 @@ pub fn render_with(report: &Report, title: &str, sections: &[Section]) -> Result
             body.push_str(&of_all(runs)?);
             Ok(page(&escape(title), environment, &body))
         }
-        Report::Comparison { .. } => Err("a comparison has a page of its own".to_owned()),
+        Report::Comparison { .. } => Err("a comparison cannot be rendered as a run".to_owned()),
     }
 }
 
@@ -257,7 +257,7 @@ fn round_number(value: f64) -> String {
 
 fn verdict(body: &mut String, run: &RunResult) {
     for reason in run.invalid.iter().chain(&run.error) {
-        let _ = write!(body, "<p class=\"bad\">Not to be used: {}</p>", escape(reason));
+        let _ = write!(body, "<p class=\"bad\">Invalid run: {}</p>", escape(reason));
     }
 }
 
@@ -636,7 +636,7 @@ fn page(title: &str, environment: &Environment, body: &str) -> String {
          figcaption{{padding-left:84px;font-size:13px}}figcaption span{{margin-right:1.2rem;white-space:nowrap}}\
          figcaption i{{display:inline-block;width:18px;height:3px;margin-right:.4rem;vertical-align:middle}}\
          .bad{{color:#b00;font-weight:600}}.small{{color:#666;font-size:13px}}</style></head><body>\
-         <h1>{title}</h1><p class=\"small\">{} × {}{}, Linux {}, load before {:.2}<br>{}<br><code>{}</code></p>{warnings}{body}</body></html>\n",
+         <h1>{title}</h1><p class=\"small\">{} × {}{}, Linux {}, load average at start {:.2}<br>{}<br><code>{}</code></p>{warnings}{body}</body></html>\n",
         environment.cpus,
         escape(&environment.cpu),
         if environment.virtual_machine { " (virtual)" } else { "" },

@@ -65,7 +65,7 @@ impl Report {
         if *format > FORMAT {
             return Err(report_error(
                 path,
-                &format!("its layout is of version {format}, this program knows {FORMAT}"),
+                &format!("the report has format version {format}, but this program reads version {FORMAT}"),
             ));
         }
         Ok(report)

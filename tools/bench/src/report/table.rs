@@ -88,11 +88,7 @@ pub fn yielded(result: &RunResult) -> String {
     }
     let _ = write!(text, ", client busy {:.0} %", result.client_busy * 100.0);
     if result.stolen >= 0.001 {
-        let _ = write!(
-            text,
-            ", {:.1} % of the CPUs' time taken by the hypervisor",
-            result.stolen * 100.0
-        );
+        let _ = write!(text, ", {:.1} % CPU steal time", result.stolen * 100.0);
     }
     if matches!(result.settings.mode, Mode::Open { .. }) {
         let _ = write!(
@@ -141,7 +137,7 @@ pub fn run(result: &RunResult) -> String {
     if open && result.lateness.held > 0 {
         let _ = writeln!(
             text,
-            "{} sends waited for the target (its bound of unanswered operations); their wait is in the latency",
+            "{} sends were delayed by the limit on operations in flight; the latency includes that delay",
             result.lateness.held
         );
     }
@@ -325,7 +321,7 @@ pub fn machine(environment: &Environment) -> String {
     }
     let _ = writeln!(
         text,
-        "{} x {}{}, Linux {}, load before {:.2}",
+        "{} x {}{}, Linux {}, load average at start {:.2}",
         environment.cpus,
         environment.cpu,
         if environment.virtual_machine { " (virtual)" } else { "" },
@@ -341,9 +337,8 @@ pub fn machine(environment: &Environment) -> String {
 /// What speaks against believing figures measured there.
 pub fn warnings(environment: &Environment) -> Vec<&'static str> {
     let busy = environment.load_before[0] > environment.cpus as f64 / 2.0;
-    let busy = busy.then_some(
-        "the machine was busy before the start: believe the processor time per operation, not latencies or rates",
-    );
+    let busy = busy
+        .then_some("the machine was busy before the start: rely on CPU time per operation, not on latencies or rates");
     let slow =
         (!environment.optimised).then_some("this program was built without optimisation: use cargo run --release");
     busy.into_iter().chain(slow).collect()
@@ -354,8 +349,8 @@ pub fn legend(comparison: &Comparison) -> String {
     let mut text = String::new();
     let _ = writeln!(
         text,
-        "Ratios: how many times better {} is (above 1), median [min-max] over the rounds, each within its round. ~ marks no \
-         difference: one below the noise floor (A/A), or one on which the rounds do not agree.",
+        "Ratios: how many times better {} is (above 1), median [min-max] over the rounds, computed per round. ~ marks a \
+         difference that is below the noise floor (A/A) or inconsistent across rounds.",
         comparison.servers.first().map_or("the first", String::as_str)
     );
     let memory: Vec<_> = comparison
@@ -368,7 +363,7 @@ pub fn legend(comparison: &Comparison) -> String {
                     .found
                     .map_or(0, |found| footprint.entries.saturating_sub(found));
                 let missing = if missing > 0 {
-                    format!(", {missing} of the {} loaded are not there", footprint.entries)
+                    format!(", {missing} of the {} loaded are missing", footprint.entries)
                 } else {
                     String::new()
                 };
@@ -384,7 +379,7 @@ pub fn legend(comparison: &Comparison) -> String {
     let workload = &comparison.settings.workload;
     let _ = writeln!(
         text,
-        "Resident bytes an entry, whole process (growth by loading), {} keys of {}+{} B: {}",
+        "Resident bytes per entry, whole process (growth during loading), {} keys of {}+{} B: {}",
         workload.keys,
         workload.key_len,
         workload.value_size,
@@ -430,12 +425,12 @@ pub fn ending(comparison: &Comparison) -> String {
         let _ = writeln!(text, "*** ENDED EARLY: {error} ***");
     }
     if comparison.interrupted {
-        let _ = writeln!(text, "interrupted: no more was measured than what is printed here");
+        let _ = writeln!(text, "interrupted: the results are partial");
     }
     for run in comparison.partial.iter().filter(|run| run.operations > 0) {
         let _ = writeln!(
             text,
-            "of a round without its end, in no ratio: {}, {} over {} connections, {}: {} operations/s, p50 {}, p99.9 {}",
+            "unfinished round, excluded from ratios: {}, {} over {} connections, {}: {} operations/s, p50 {}, p99.9 {}",
             run.target,
             run.workload.mix,
             run.settings.connections,

@@ -80,7 +80,7 @@ pub fn failover(server: &Server, settings: &ScenarioSettings, watch: &mut Watch<
             result.valid = false;
             result
                 .invalid
-                .push(format!("the acknowledged writes could not be looked for: {reason}"));
+                .push(format!("the acknowledged writes could not be verified: {reason}"));
         }
     }
     result.findings = findings;
@@ -137,7 +137,7 @@ fn account(operations: &[Ended], kill_s: f64) -> Vec<Finding> {
 /// Looks for every key once, over new connections, and counts those that are not there.
 ///
 /// # Errors
-/// Why some could not be looked for.
+/// Why some could not be verified.
 fn missing(connector: &dyn Connector, keys: &[u64], key_len: usize) -> Result<u64, String> {
     let mut target = connector.connect(1).map_err(|error| error.to_string())?;
     let deadline = Instant::now() + SEARCH;
@@ -167,7 +167,7 @@ fn missing(connector: &dyn Connector, keys: &[u64], key_len: usize) -> Result<u6
         while completions.len() < batch.len() {
             if Instant::now() > deadline {
                 return Err(format!(
-                    "{} keys are not answered within {SEARCH:?}",
+                    "{} keys got no reply within {SEARCH:?}",
                     left.len() + batch.len()
                 ));
             }

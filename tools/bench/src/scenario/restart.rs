@@ -62,7 +62,7 @@ pub fn restart(
         result.valid = false;
         let lost = workload.keys - found;
         result.invalid.push(format!(
-            "{lost} of {} keys are not there after the restarts (--memory, --keys)",
+            "{lost} of {} keys are missing after the restarts (--memory, --keys)",
             workload.keys
         ));
     }
@@ -128,7 +128,7 @@ fn read(path: &PathBuf, len_bytes: u64) -> io::Result<()> {
 
 fn unreadable(path: &Path, error: &io::Error) -> BenchError {
     BenchError::Load(format!(
-        "{} cannot be read past the page cache: {error}; name a directory on a disk with --files",
+        "{} cannot be read with direct I/O: {error}; name a directory on a disk with --files",
         path.display()
     ))
 }

@@ -65,7 +65,7 @@ pub fn snapshot(server: &Server, settings: &ScenarioSettings, watch: &mut Watch<
         }
         Some(Err(reason)) => {
             result.valid = false;
-            result.invalid.push(format!("no whole snapshot was taken: {reason}"));
+            result.invalid.push(format!("the snapshot did not complete: {reason}"));
         }
         None => {}
     }

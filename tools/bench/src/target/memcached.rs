@@ -61,7 +61,7 @@ impl StreamProtocol for Meta {
         let head = &bytes[..bytes.len().min(MAX_LINE_BYTES)];
         let Some(end) = head.iter().position(|byte| *byte == b'\n') else {
             return if head.len() == MAX_LINE_BYTES {
-                Err("a line without end".to_owned())
+                Err("unterminated reply line".to_owned())
             } else {
                 Ok(None)
             };
@@ -95,7 +95,7 @@ impl StreamProtocol for Meta {
                 let memory = line.windows(6).any(|word| word == b"memory");
                 Outcome::Failed(if memory { Failure::OutOfMemory } else { Failure::Busy })
             }
-            b"ERROR" => return Err("it knows no meta commands: memcached 1.6 or newer is needed".to_owned()),
+            b"ERROR" => return Err("the server does not support meta commands: use memcached 1.6 or newer".to_owned()),
             _ => return Err(format!("unexpected reply {:?}", String::from_utf8_lossy(line))),
         };
         Ok(Some((end + 1, outcome)))

@@ -304,5 +304,5 @@ pub fn resolve(addr: &str) -> Result<SocketAddr, TargetError> {
         message,
     };
     let mut addrs = addr.to_socket_addrs().map_err(|error| failed(error.to_string()))?;
-    addrs.next().ok_or_else(|| failed("no address of that name".to_owned()))
+    addrs.next().ok_or_else(|| failed("the name has no address".to_owned()))
 }

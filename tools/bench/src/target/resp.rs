@@ -127,7 +127,7 @@ impl Resp {
     fn failure(&mut self, text: &str) -> Result<Failure, String> {
         let mut words = text.split_ascii_whitespace();
         Ok(match words.next().unwrap_or_default() {
-            "MOVED" if !self.in_cluster => return Err("it serves a part of a cluster: pass --cluster".to_owned()),
+            "MOVED" if !self.in_cluster => return Err("the server is part of a cluster: pass --cluster".to_owned()),
             "MOVED" => {
                 if let (Some(slot), Some(addr)) = (words.next().and_then(|slot| slot.parse().ok()), words.next()) {
                     self.moved = Some((slot, addr.to_owned()));

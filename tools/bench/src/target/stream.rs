@@ -153,7 +153,7 @@ impl<P: StreamProtocol> StreamTarget<P> {
         let hint = if connection.answered || connection.tls.is_some() {
             ""
         } else {
-            "; it never answered: does this port want TLS (--ca)?"
+            "; it never answered: does this port require TLS (--ca)?"
         };
         TargetError::Lost {
             name: self.name.clone(),
@@ -309,7 +309,7 @@ impl Connection {
             };
             self.start += length;
             let Some((token, logical, expected)) = self.expected.front_mut() else {
-                return Err("a reply that nothing asked for".to_owned());
+                return Err("a reply without a matching request".to_owned());
             };
             let outcome = if expected.multi {
                 expected.fold(outcome)
@@ -430,7 +430,7 @@ pub(super) fn dial(
                 session.complete_io(&mut stream).map_err(|error| {
                     failed(match error.kind() {
                         io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
-                            format!("nothing came back within {CONNECT_TIMEOUT:?}; does it speak TLS at this port?")
+                            format!("no response within {CONNECT_TIMEOUT:?}; does this port use TLS?")
                         }
                         _ => error.to_string(),
                     })
@@ -446,7 +446,7 @@ pub(super) fn dial(
 /// Adds what to do about the handshake failures that users meet.
 fn describe_tls(message: String) -> String {
     if message.contains("UnknownIssuer") || message.contains("BadSignature") {
-        format!("{message}; the server's certificate is not signed by the authority given with --ca")
+        format!("{message}; the server's certificate is not signed by the CA given with --ca")
     } else if message.contains("NotValidForName") {
         format!("{message}; pass the name in the server's certificate with --server-name")
     } else {

@@ -34,7 +34,7 @@ pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TargetE
         .and_then(Iterator::collect)
         .map_err(|error| unusable(path, &error))?;
     if certificates.is_empty() {
-        Err(unusable(path, &"no certificate in it"))
+        Err(unusable(path, &"the file contains no certificate"))
     } else {
         Ok(certificates)
     }

@@ -39,7 +39,7 @@ impl KeyDistribution {
             }
             Self::Hotspot { keys, operations } if !(keys > 0.0 && keys <= 1.0 && (0.0..=1.0).contains(&operations)) => {
                 Err(format!(
-                    "the shares of hotspot:{keys}:{operations} must lie between 0 and 1"
+                    "the fractions in hotspot:{keys}:{operations} must be between 0 and 1"
                 ))
             }
             _ => Ok(()),

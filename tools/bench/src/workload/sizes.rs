@@ -42,7 +42,7 @@ impl SizeDistribution {
             return Err(format!("values may have at most {MAX_VALUE_BYTES} bytes"));
         }
         match *self {
-            Self::Uniform { min, max } if min > max => Err(format!("the sizes {min} to {max} run backwards")),
+            Self::Uniform { min, max } if min > max => Err(format!("the minimum size {min} exceeds the maximum {max}")),
             Self::LogNormal { median, sigma, .. } if median == 0 || !(0.0..=10.0).contains(&sigma) => {
                 Err("a log-normal size needs a median above 0 and a sigma of 0 to 10".to_owned())
             }
@@ -74,7 +74,7 @@ impl std::str::FromStr for SizeDistribution {
             let (median, sigma, max) = match parts[..] {
                 [median, sigma] => (median, sigma, "65536"),
                 [median, sigma, max] => (median, sigma, max),
-                _ => return Err("write lognormal:MEDIAN:SIGMA[:MAX]".to_owned()),
+                _ => return Err("expected lognormal:MEDIAN:SIGMA[:MAX]".to_owned()),
             };
             let sigma = sigma.parse().map_err(|_| format!("{sigma:?} is not a number"))?;
             Self::LogNormal {

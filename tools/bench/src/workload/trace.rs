@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 #[serde(rename_all = "lowercase")]
 #[value(rename_all = "lowercase")]
 pub enum TraceFormat {
-    /// One identifier (any text) a line.
+    /// One identifier (any text) per line.
     Lines,
     /// libCacheSim's binary `oracleGeneral`.
     OracleGeneral,
@@ -76,7 +76,7 @@ impl TraceFormat {
 #[derive(Debug, thiserror::Error)]
 pub enum TraceError {
     /// The name does not tell the format.
-    #[error("cannot tell the format of {path}: pass --trace-format lines|oraclegeneral|lis|u32be|sized")]
+    #[error("cannot infer the format of {path}: pass --trace-format lines|oraclegeneral|lis|u32be|sized")]
     UnknownFormat {
         /// The file.
         path: PathBuf,
@@ -106,7 +106,7 @@ pub enum TraceError {
         path: PathBuf,
     },
     /// More accesses than are kept in memory.
-    #[error("the trace {path} has more than {MAX_ACCESSES} accesses: cut it")]
+    #[error("the trace {path} has more than {MAX_ACCESSES} accesses: truncate it")]
     TooLong {
         /// The file.
         path: PathBuf,
@@ -279,7 +279,9 @@ fn binary<const RECORD: usize>(
         if filled < RECORD {
             return Err(builder.malformed(
                 format!("byte {offset}"),
-                &format!("the last record has {filled} bytes of {RECORD}: another format, or a torn file"),
+                &format!(
+                    "the last record has {filled} bytes of {RECORD}: the format is wrong or the file is truncated"
+                ),
             ));
         }
         let (id, size) = decode(&record);
@@ -311,7 +313,7 @@ fn lines(builder: &mut Builder<'_>, format: TraceFormat, source: &mut dyn BufRea
         {
             return Err(builder.malformed(
                 at(),
-                "not a text: pass --trace-format u32be or oraclegeneral if it is one",
+                "not a text file: for a binary trace, pass --trace-format u32be or oraclegeneral",
             ));
         }
         if text.len() > 4_096 {

@@ -200,7 +200,7 @@ fn unframe(body: &[u8]) -> Result<&[u8], String> {
     };
     let announced = u32::from_be_bytes([head[1], head[2], head[3], head[4]]) as usize;
     if head[0] != 0 || announced != message.len() {
-        return Err("a reply that is compressed or not one message".to_owned());
+        return Err("the reply is compressed or is not a single message".to_owned());
     }
     Ok(message)
 }

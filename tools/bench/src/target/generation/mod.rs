@@ -100,11 +100,11 @@ impl GenerationTarget {
         let mut target = Self::empty(connections)?;
         let map = target.scout(seed, crypto)?;
         let routes =
-            Routes::new(&map).map_err(|error| protocol_error(seed, format!("the map cannot be used: {error}")))?;
+            Routes::new(&map).map_err(|error| protocol_error(seed, format!("invalid cluster map: {error}")))?;
         let routes = routes.ok_or_else(|| TargetError::Unreachable {
             name: "generation".to_owned(),
             addr: seed,
-            message: "the map has a shard without a leader".to_owned(),
+            message: "a shard in the cluster map has no leader".to_owned(),
         })?;
         target.ports.clear();
         for place in routes.places() {
@@ -139,7 +139,7 @@ impl GenerationTarget {
         self.ports[0].submit(&request);
         self.greet(true)?
             .map
-            .ok_or_else(|| protocol_error(seed, "no map came".to_owned()))
+            .ok_or_else(|| protocol_error(seed, "no cluster map was received".to_owned()))
     }
 
     /// Ports of some connections to one place, not yet greeted.

@@ -50,7 +50,7 @@ pub(super) struct Port {
     /// Whether there is something to write that QUIC may take.
     dirty: bool,
     readable: bool,
-    /// Since when the node's system has answered that nobody listens there, and nothing else has come.
+    /// Since when the node's system has answered that connection refused, and nothing else has come.
     refused_since: Option<Instant>,
     /// A train the socket did not take.
     unsent: Option<generation_quic::Transmit>,
@@ -210,7 +210,7 @@ impl Port {
         if !self.refused_since.is_some_and(gone) {
             return Ok(());
         }
-        let message = "nobody listens there".to_owned();
+        let message = "connection refused".to_owned();
         if self.greeted {
             return Err(self.lost(message));
         }
@@ -271,7 +271,10 @@ impl Port {
                 Event::Connected => {
                     self.stream = self.driver.open(self.key);
                     if self.stream.is_none() {
-                        return Err(protocol_error(self.addr, "it allows no stream".to_owned()));
+                        return Err(protocol_error(
+                            self.addr,
+                            "the node does not allow opening a stream".to_owned(),
+                        ));
                     }
                     self.dirty = true;
                 }
@@ -318,7 +321,7 @@ impl Port {
         });
         match (failed, read) {
             (Some(message), _) => Err(protocol_error(addr, message)),
-            (None, Ok(Read::Finished)) => Err(self.lost("the node has ended the stream".to_owned())),
+            (None, Ok(Read::Finished)) => Err(self.lost("the node closed the stream".to_owned())),
             // A closed connection has an event of its own.
             (None, Ok(_) | Err(StreamError::ConnectionClosed)) => Ok(()),
             (None, Err(error)) => Err(self.lost(error.to_string())),

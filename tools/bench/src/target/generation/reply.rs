@@ -36,7 +36,7 @@ pub(super) fn answer(
         if reply.meta.status() != Some(Status::Ok) {
             let status = reply.meta.status().map_or("an unknown status", Status::name);
             return Err(format!(
-                "it answered {status} to the greeting: {}",
+                "the node answered Hello with {status}: {}",
                 reply.options.message.unwrap_or_default()
             ));
         }
