@@ -2,6 +2,7 @@
 //! sits in a page cache that a failed sync could lose behind our back.
 //!
 //! Listing a directory, making one, its length and asking for free space block for microseconds; all happen at the start, or seldom.
+//! A removed file is never closed on the core, because that close frees its blocks and can wait for the disk.
 
 use std::ffi::CString;
 use std::fs;
@@ -86,17 +87,16 @@ impl RingDisk {
 
     /// Gives the space of a file that was removed from `directory` back piece by piece, unless somebody may still read it: a follower that is sent
     /// it, a backup. All at once keeps the journal's writes waiting, some 20 ms for 100 MB.
-    async fn release(&self, file: OwnedFd, directory: &Path) -> io::Result<()> {
-        let stat = fstat(&file)?;
+    async fn release(&self, file: &Rc<OwnedFd>, directory: &Path) -> io::Result<()> {
+        let stat = fstat(file)?;
         let len = stat.st_size.cast_unsigned();
-        if len <= RELEASE_BYTES || stat.st_nlink > 0 || !is_open_once(&file) {
+        if len <= RELEASE_BYTES || stat.st_nlink > 0 || !is_open_once(file) {
             return Ok(());
         }
         // No crash may bring it back with holes.
         self.sync(directory).await?;
-        let file = Rc::new(file);
         for offset in (0..len).step_by(RELEASE_BYTES as usize) {
-            self.ring.punch_hole(&file, offset, RELEASE_BYTES).await?;
+            self.ring.punch_hole(file, offset, RELEASE_BYTES).await?;
             // It may have completed at once.
             super::pass().await;
         }
@@ -142,7 +142,7 @@ impl Disk for RingDisk {
         let _ = fcntl_setfl(&file, OFlags::DIRECT);
         Ok(RingFile {
             ring: self.ring.clone(),
-            file: Rc::new(file),
+            file: Some(Rc::new(file)),
         })
     }
 
@@ -155,10 +155,15 @@ impl Disk for RingDisk {
         let path = self.path(path)?;
         let file = self.ring.open(c_string(&path)?, libc::O_RDWR | libc::O_NOFOLLOW).await;
         self.ring.remove(c_string(&path)?).await?;
-        if let (Ok(file), Some(directory)) = (file, path.parent())
-            && let Err(error) = self.release(file, directory).await
-        {
+        let (Ok(file), Some(directory)) = (file.map(Rc::new), path.parent()) else {
+            return Ok(());
+        };
+        if let Err(error) = self.release(&file, directory).await {
             tracing::debug!(path = %path.display(), %error, "freeing a removed file's space all at once");
+        }
+        if let Some(file) = Rc::into_inner(file) {
+            // The name is gone, which is all that was asked for.
+            let _ = self.ring.close(file).await;
         }
         Ok(())
     }
@@ -176,7 +181,19 @@ impl Disk for RingDisk {
 /// A file that is read and written past the page cache, where that can be.
 pub struct RingFile {
     ring: Ring,
-    file: Rc<OwnedFd>,
+    /// `None` only while this is dropped.
+    file: Option<Rc<OwnedFd>>,
+}
+
+impl Drop for RingFile {
+    fn drop(&mut self) {
+        // A snapshot that was replaced while it was being sent.
+        if let Some(file) = self.file.take().and_then(Rc::into_inner)
+            && fstat(&file).is_ok_and(|stat| stat.st_nlink == 0)
+        {
+            drop(self.ring.close(file));
+        }
+    }
 }
 
 impl std::fmt::Debug for RingFile {
@@ -212,11 +229,11 @@ impl File for RingFile {
     type Bytes = RingBytes;
 
     async fn len(&self) -> io::Result<u64> {
-        Ok(fstat(&*self.file)?.st_size.cast_unsigned())
+        Ok(fstat(self.file())?.st_size.cast_unsigned())
     }
 
     async fn allocate(&self, len: u64) -> io::Result<()> {
-        self.ring.allocate(&self.file, len).await
+        self.ring.allocate(self.file(), len).await
     }
 
     fn read_at(&self, offset: u64, len: usize) -> impl Future<Output = io::Result<RingBytes>> {
@@ -224,13 +241,13 @@ impl File for RingFile {
         let skipped = (offset % BLOCK_BYTES as u64) as usize;
         let (begin, end) = (offset - skipped as u64, skipped + len);
         // At once: a stream that reads ahead polls its newest reads only when it has run out of older ones.
-        let first = self.ring.read(&self.file, self.ring.buffer(end), 0, begin);
+        let first = self.ring.read(self.file(), self.ring.buffer(end), 0, begin);
         async move {
             let (mut filled, mut buffer) = first.await?;
             while filled < end {
                 let from = filled - filled % BLOCK_BYTES;
                 let count;
-                (count, buffer) = self.ring.read(&self.file, buffer, from, begin + from as u64).await?;
+                (count, buffer) = self.ring.read(self.file(), buffer, from, begin + from as u64).await?;
                 if from + count <= filled {
                     break;
                 }
@@ -256,7 +273,7 @@ impl File for RingFile {
     }
 
     async fn sync_data(&self) -> io::Result<()> {
-        self.ring.sync(&self.file, true).await
+        self.ring.sync(self.file(), true).await
     }
 
     async fn close(self) -> io::Result<()> {
@@ -266,6 +283,10 @@ impl File for RingFile {
 }
 
 impl RingFile {
+    fn file(&self) -> &Rc<OwnedFd> {
+        self.file.as_ref().expect("invariant: it is open until it is dropped")
+    }
+
     /// Writes all of `bytes`, each piece durably if that `is_durable`.
     async fn write(&self, offset: u64, bytes: &[u8], is_durable: bool) -> io::Result<()> {
         if !offset.is_multiple_of(BLOCK_BYTES as u64) || !bytes.len().is_multiple_of(BLOCK_BYTES) {
@@ -280,7 +301,7 @@ impl RingFile {
             buffer.bytes_mut()[..piece.len()].copy_from_slice(piece);
             let count = self
                 .ring
-                .write(&self.file, buffer, offset + written as u64, is_durable)
+                .write(self.file(), buffer, offset + written as u64, is_durable)
                 .await?;
             // What goes on from the middle of a block cannot bypass the page cache.
             if count == 0 || (count < piece.len() && !count.is_multiple_of(BLOCK_BYTES)) {

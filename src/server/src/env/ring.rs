@@ -15,7 +15,7 @@ use std::cell::RefCell;
 use std::ffi::CString;
 use std::future::{Future, poll_fn};
 use std::io;
-use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, FromRawFd as _, OwnedFd};
+use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, FromRawFd as _, IntoRawFd as _, OwnedFd};
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 
@@ -250,6 +250,15 @@ impl Ring {
         let (number, _) = self.run(&entry.build(), held).await?;
         // SAFETY: the kernel has just opened it for this operation, and nobody else knows its number.
         Ok(unsafe { OwnedFd::from_raw_fd(number) })
+    }
+
+    /// Closes a file on a kernel worker, whether or not the future is polled. The last close of a removed file frees its blocks, and
+    /// may wait for the disk to discard them.
+    pub(super) fn close(&self, file: OwnedFd) -> impl Future<Output = io::Result<()>> + use<> {
+        // Without the flag the kernel would do it on this thread.
+        let entry = opcode::Close::new(types::Fd(file.into_raw_fd())).build();
+        self.run(&entry.flags(squeue::Flags::ASYNC), Held::default())
+            .map_ok(drop)
     }
 
     /// Gives a file another name.
