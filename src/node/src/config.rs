@@ -132,9 +132,10 @@ pub struct Replication {
     /// Length of a segment of a core's journal in bytes, a multiple of 4096, at least [`Replication::MIN_SEGMENT_BYTES`] and longer by
     /// that than the longest value.
     pub segment_bytes: u64,
-    /// Most segments of a core's journal, at least 4.
+    /// Upper bound on the segments of a core's journal, at least 4.
     pub segments: usize,
-    /// Bytes a shard's log must have grown by before a snapshot is taken, unless the journal needs room.
+    /// Bytes a shard's log must have grown by before a snapshot is taken, unless the journal needs room. A journal with less data than
+    /// this is sized as if it had this much.
     pub snapshot_bytes: u64,
     /// Patience of replicas with each other.
     pub timing: Timing,
@@ -169,6 +170,9 @@ impl NodeLimits {
 impl Replication {
     /// A shorter segment holds too few entries beside what is kept free for votes.
     pub const MIN_SEGMENT_BYTES: u64 = 1 << 20;
+
+    /// A core's journal may grow to this many times the data of its shards, within [`Replication::segments`].
+    pub const JOURNAL_PER_DATA: u64 = 4;
 }
 
 /// Everything one core of a node needs to know. All cores of a node are given the same.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use generation_engine::batch::Operation;
 use generation_engine::machine::Reply;
-use generation_engine::{Cursor, EntryRef, Outcome, Shard, Version};
+use generation_engine::{Command, Cursor, EntryRef, Outcome, Shard, Version};
 use generation_proto::limits::FRAME_OVERHEAD;
 use generation_proto::reply::{Page, PageEntry, ReplyTemplate};
 use generation_proto::request::Scan;
@@ -26,6 +26,9 @@ use generation_engine::mutants::{Mutant, active};
 
 /// How long a client waits before it asks again who leads a shard, where nobody does.
 const LEADERLESS_RETRY: Duration = Duration::from_millis(50);
+
+/// A turn's writes to one shard are bulk writes if their keys and values are longer than this: the smallest frame of the journal.
+const BULK_BYTES: usize = 4 << 10;
 
 /// How fresh what is read may be called.
 #[derive(Debug, Clone, Copy)]
@@ -60,6 +63,21 @@ fn lasting(incoming: &[Incoming], reader: &Reader, key: &[u8]) -> Read {
         consistency: Consistency::Linearizable,
         deadline: from.deadline,
     }
+}
+
+/// Whether a turn's writes to one shard are bulk writes.
+fn is_bulk(batch: &Batch<'_>) -> bool {
+    let plain = batch.writes.iter().map(|(_, command)| command);
+    let in_sessions = batch
+        .in_sessions
+        .iter()
+        .filter_map(|(_, operation)| operation.command());
+    let lengths = plain.chain(in_sessions).map(|command| match command {
+        Command::Put { key, value, .. } => key.len() + value.len(),
+        Command::Delete { key, .. } | Command::Incr { key, .. } | Command::Touch { key, .. } => key.len(),
+        _ => 0,
+    });
+    lengths.sum::<usize>() > BULK_BYTES
 }
 
 impl<D: Disk> Turn<'_, '_, D> {
@@ -118,6 +136,7 @@ impl<D: Disk> Turn<'_, '_, D> {
     fn execute_in_group(&mut self, shard: u16, group: &mut Group<D>, batch: &mut Batch<'_>) {
         let now = self.moment.now;
         if !batch.writes.is_empty() || !batch.in_sessions.is_empty() {
+            group.throttle(now);
             self.propose(shard, group, batch);
         }
         let alone = group.replica().filter(|replica| replica.alone().is_some());
@@ -192,7 +211,11 @@ impl<D: Disk> Turn<'_, '_, D> {
 
     /// Proposes the writes of a turn.
     fn propose(&mut self, shard: u16, group: &mut Group<D>, batch: &mut Batch<'_>) {
-        let replica = match group.may_propose(self.moment.now) {
+        let admitted = group.may_propose(self.moment.now).and_then(|replica| {
+            let refused = group.refuses_bulk(self.moment.now).filter(|_| is_bulk(batch));
+            refused.map_or(Ok(replica), Err)
+        });
+        let replica = match admitted {
             Ok(replica) => replica,
             Err(refused) => {
                 let plain = batch.writes.drain(..).map(|(origin, _)| origin);
@@ -350,6 +373,7 @@ impl<D: Disk> Turn<'_, '_, D> {
     fn settle(&mut self, shard: u16, group: &mut Group<D>) {
         let mut answers = Vec::new();
         let (wake, now, now_ms) = (group.wake(), self.moment.now, self.moment.now_ms);
+        group.throttle(now);
         let note = |token, answer| answers.push((token, answer));
         if let Some(replica) = group.replica() {
             group.proposer.drain(&replica, now, now_ms, &wake, note);
@@ -460,14 +484,12 @@ impl<D: Disk> Turn<'_, '_, D> {
                 return self.replies.reply(self.streams, origin, &meta, &options, &[]);
             }
             Refused::Leaderless => {
-                self.dispatch.stats.requests_busy += 1;
-                let mut meta = self.replies.meta(Status::Busy);
-                meta.shard = shard;
-                let options = ReplyOptions {
-                    retry_after_ms: Some(LEADERLESS_RETRY.as_millis() as u32),
-                    ..ReplyOptions::message("the shard is electing its leader")
-                };
-                return self.replies.reply(self.streams, origin, &meta, &options, &[]);
+                return self.retry_after(shard, origin, LEADERLESS_RETRY, "the shard is electing its leader");
+            }
+            Refused::Throttled(wait) => {
+                let message = "writes fill the journal faster than snapshots free it: retry, or give the journal more disk space (`journal.size`)";
+                let wait = wait.max(self.dispatch.node_limits.retry_after);
+                return self.retry_after(shard, origin, wait, message);
             }
             Refused::Busy => return self.busy(origin),
             Refused::TooStale => return self.too_stale(shard, origin, None),
@@ -481,6 +503,18 @@ impl<D: Disk> Turn<'_, '_, D> {
             ),
         };
         self.say(shard, origin, status, message);
+    }
+
+    /// Answers `Busy`, with how long to wait.
+    fn retry_after(&mut self, shard: u16, origin: Origin, wait: Duration, message: &str) {
+        self.dispatch.stats.requests_busy += 1;
+        let mut meta = self.replies.meta(Status::Busy);
+        meta.shard = shard;
+        let options = ReplyOptions {
+            retry_after_ms: Some(wait.as_millis() as u32),
+            ..ReplyOptions::message(message)
+        };
+        self.replies.reply(self.streams, origin, &meta, &options, &[]);
     }
 
     /// Leaves pages to the turns that follow where they are too much for this one: they were asked for over many turns, and confirmed together.

@@ -9,6 +9,7 @@
 //! - Whoever reads is answered within the patience of the replica, twice its longest election time-out, whatever happens to the group;
 //!   whoever writes, within [`WRITE_PATIENCE`].
 //! - Nothing is acknowledged before a majority of the replicas that the group is to have votes in it.
+//! - While writers outrun snapshots, entries are held back briefly before they are proposed ([`throttle`]).
 //! - `Moved`, `Busy`, `ReadOnly` and `NoQuorum` are answers to what was not proposed.
 //! - A replica that has ended sends whoever asks to the others, where there are any. One that leaves answers all who wait for it: what was
 //!   proposed is in doubt, and the rest is sent on.
@@ -43,6 +44,7 @@ use crate::raft::network::Transport as _;
 use crate::raft::proposer::Proposer;
 use crate::raft::replica::{self, Leader, ReadError, SnapshotError};
 use crate::raft::runtime::{Runtime, current};
+use crate::raft::shards::throttle::{self, Gate};
 use crate::raft::shards::{Shards, Space};
 use crate::raft::transport::PeerTransport;
 use crate::raft::types::{LogId, ReplicaId};
@@ -190,6 +192,8 @@ pub(crate) enum Refused {
     Leaderless,
     NoQuorum,
     Busy,
+    /// Writers have outrun the snapshots. The client should wait at least this long.
+    Throttled(Duration),
     ReadOnly,
     /// No state as late as was asked for will come here.
     TooStale,
@@ -229,6 +233,7 @@ pub(crate) struct Group<D: Disk> {
     /// Nothing is proposed because the replica is to go on on another core.
     departing: bool,
     pub(crate) proposer: Proposer<Token>,
+    gate: Gate,
     news: Rc<News>,
     wake: Rc<dyn Fn()>,
     patience: Duration,
@@ -318,6 +323,7 @@ impl<D: Disk> Group<D> {
             relocator: Rc::clone(&common.relocator),
             departing: false,
             proposer: Proposer::new(WRITE_PATIENCE, common.company.clone()),
+            gate: Gate::default(),
             news: Rc::clone(&common.news),
             wake: Rc::new(wake),
             patience: common.patience,
@@ -454,14 +460,35 @@ impl<D: Disk> Group<D> {
         }
         if self.shards.space() == Space::Low {
             // The snapshot that makes room takes a moment, where it can be written.
-            let full = self.shards.is_full();
-            return Err(if full { Refused::ReadOnly } else { Refused::Busy });
+            if self.shards.is_full() {
+                return Err(Refused::ReadOnly);
+            }
+            return Err(Refused::Throttled(Duration::ZERO));
         }
         if self.proposer.is_full() {
             return Err(Refused::Busy);
         }
         self.quiescer.asked(self.shard, now);
         Ok(replica)
+    }
+
+    /// Why bulk writes are refused although small ones may be proposed, if they are.
+    pub(crate) fn refuses_bulk(&self, now: Instant) -> Option<Refused> {
+        throttle::refusal(self.shards.debt(now)).map(Refused::Throttled)
+    }
+
+    /// Holds the next entry back or releases it, as the throttle says. To be called before the proposer may send.
+    pub(crate) fn throttle(&mut self, now: Instant) {
+        let proposed = self.proposer.on_their_way();
+        let queued = self.proposer.in_flight() - proposed;
+        self.gate = self.gate.advance(now, self.shards.debt(now), proposed, queued);
+        self.update_hold();
+    }
+
+    fn update_hold(&mut self) {
+        let is_throttled = self.gate.next_check().is_some();
+        self.proposer
+            .hold(self.leaving.is_some() || self.departing || is_throttled);
     }
 
     /// What stands in front of the first writes of each term: the limits that this leader's node is configured to, which every replica
@@ -782,13 +809,16 @@ impl<D: Disk> Group<D> {
     }
 
     /// Of all replicas of the core: whether what is acknowledged is on disks, whether the journal has failed, how far the node's clock is
-    /// off the others', in milliseconds, and whether leaders trust their leases.
-    pub(crate) fn flags(&self) -> [u64; 4] {
+    /// off the others', in milliseconds, whether leaders trust their leases, and how the journal fares.
+    pub(crate) fn flags(&self) -> stats::Flags {
         [
             u64::from(self.shards.journal().is_durable()),
             u64::from(self.shards.failure().is_some()),
             self.leadership.clocks().skew_ms.unsigned_abs(),
             u64::from(self.lease_reads),
+            self.shards.journal().limit_bytes(),
+            self.shards.throttled().as_millis() as u64,
+            self.shards.journal().slowest_write().as_millis() as u64,
         ]
     }
 
@@ -884,7 +914,7 @@ impl<D: Disk> Group<D> {
         self.leaving = None;
         self.come_back();
         self.departing = self.relocator.is_leaving(self.shard);
-        self.proposer.hold(self.departing);
+        self.update_hold();
         if self.departing && !replica.leads() {
             // At once: the next leader may have to leave its core too, and hand the shard back.
             self.rest();
@@ -915,6 +945,9 @@ impl<D: Disk> Group<D> {
     /// When something that waits is to be given up, at the latest.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         let behind = self.behind.iter().map(|behind| behind.until).min();
-        [self.proposer.next_deadline(), behind].into_iter().flatten().min()
+        [self.proposer.next_deadline(), behind, self.gate.next_check()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 }

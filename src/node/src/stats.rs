@@ -15,6 +15,8 @@
 //! - `core.N.durability_sync` and `core.N.journal_failed` (0 or 1), `core.N.clock_skew_ms` (how far the node's clock is off the median of
 //!   all nodes'), `core.N.lease_reads` (0 or 1: leaders answer reads on their leases), and the same of the node, if it is replicated.
 //! - `core.N.journal_bytes`: of the files of the core's journal that a restart would read.
+//! - `core.N.journal_limit_bytes` (what the journal may grow to at present), `core.N.journal_throttled_ms` (for how long writers have
+//!   been held back because snapshots were behind) and `core.N.journal_slowest_write_ms`. The node's are the highest of its cores'.
 
 use bytes::BytesMut;
 use generation_engine::Shard;
@@ -188,10 +190,21 @@ pub(crate) fn encode_of_shard(number: u16, counters: &[(&str, u64)], out: &mut B
 }
 
 /// What a core says of its replicas as a whole; the node says the most that one of its cores does.
-const FLAGS: [&str; 4] = ["durability_sync", "journal_failed", "clock_skew_ms", "lease_reads"];
+const FLAGS: [&str; 7] = [
+    "durability_sync",
+    "journal_failed",
+    "clock_skew_ms",
+    "lease_reads",
+    "journal_limit_bytes",
+    "journal_throttled_ms",
+    "journal_slowest_write_ms",
+];
+
+/// Values in the order of [`FLAGS`].
+pub(crate) type Flags = [u64; FLAGS.len()];
 
 /// Appends what a core says of its replicas as a whole: in the order of [`FLAGS`].
-pub(crate) fn encode_flags(core: u16, flags: [u64; 4], out: &mut BytesMut) {
+pub(crate) fn encode_flags(core: u16, flags: Flags, out: &mut BytesMut) {
     for (name, value) in FLAGS.iter().zip(flags) {
         encode_of_core(core, name, value, out);
     }

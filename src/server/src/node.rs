@@ -130,6 +130,8 @@ impl NodeError {
 pub struct Prepared {
     /// The node's certificates.
     pub certificates: Arc<Certificates>,
+    /// What works, but probably not as well as intended.
+    pub warning: Option<String>,
     /// With how many cores it is to serve.
     cores: u16,
     /// What its journals take, if it has any.
@@ -150,10 +152,11 @@ impl Prepared {
         }
         let journal = config
             .is_replicated()
-            .then(|| config.journal_share(cores))
+            .then(|| config.journal_share(cores, preflight::raise_open_files()))
             .transpose()?;
         Ok(Self {
             certificates,
+            warning: journal.and_then(|share| config.journal_warning(&share, cores)),
             cores,
             journal,
         })
@@ -191,9 +194,13 @@ impl Node {
     ) -> Result<Self, NodeError> {
         let Prepared {
             certificates,
+            warning,
             cores,
             journal,
         } = Prepared::new(config)?;
+        if let Some(warning) = warning {
+            tracing::warn!("{warning}");
+        }
         let directory = match directory {
             Some(directory) => directory,
             None => DataDirectory::open(&config.data_dir)?,

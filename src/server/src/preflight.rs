@@ -3,7 +3,7 @@
 use std::io;
 
 use bytesize::ByteSize;
-use rustix::process::{Resource, getrlimit};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::thread::{CpuSet, sched_getaffinity};
 
 use crate::config::Config;
@@ -135,6 +135,21 @@ pub fn check(config: &Config, cores: u16) -> Result<(), PreflightError> {
         }),
         _ => Ok(()),
     }
+}
+
+/// Raises this process's limit on open files as far as it may, and returns it. Each journal segment is an open file, and the usual soft
+/// limit of 1,024 exists only for programs that use `select`.
+pub fn raise_open_files() -> u64 {
+    let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
+    // If it is refused, the journals stay within the old limit.
+    let _ = setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: maximum,
+            maximum,
+        },
+    );
+    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
 /// Processors this process may run on, by number.

@@ -86,6 +86,8 @@ struct ShardLog {
     state: ShardState,
     /// Live entries by index. Without holes; the first may begin before `state.first`.
     runs: VecDeque<Run>,
+    /// The sum of the lengths of their frames.
+    held_bytes: u64,
 }
 
 /// One segment.
@@ -190,9 +192,15 @@ impl Index {
 
     /// Bytes of the frames that hold live entries of a shard. A frame that several shards share counts for each.
     pub fn held_bytes(&self, shard: u32) -> u64 {
-        self.shards
-            .get(&shard)
-            .map_or(0, |log| log.runs.iter().map(|run| run.frame.len).sum())
+        self.shards.get(&shard).map_or(0, |log| log.held_bytes)
+    }
+
+    /// The generation of the oldest segment with live entries of a shard, and the index of its last entry there.
+    pub fn oldest_segment(&self, shard: u32) -> Option<(u64, u64)> {
+        let runs = &self.shards.get(&shard)?.runs;
+        let generation = runs.front()?.frame.generation;
+        let count = runs.partition_point(|run| run.frame.generation == generation);
+        Some((generation, runs[count - 1].last))
     }
 
     /// Takes in the next frame. After an error the index is of no use any more.
@@ -243,13 +251,7 @@ impl Index {
             };
             let shard = state.shard;
             if begins {
-                loaded.insert(
-                    shard,
-                    ShardLog {
-                        state,
-                        runs: VecDeque::new(),
-                    },
-                );
+                loaded.insert(shard, ShardLog::new(state));
             } else if known.next().is_none_or(|log| log.state != state) {
                 return Err(IndexError::Checkpoint { shard });
             }
@@ -277,13 +279,7 @@ impl Index {
                     last: None,
                     first: 0,
                 };
-                self.shards.insert(
-                    shard,
-                    ShardLog {
-                        state,
-                        runs: VecDeque::new(),
-                    },
-                );
+                self.shards.insert(shard, ShardLog::new(state));
                 return Ok(());
             }
             Record::State(_) => return Err(RecordFault::InvalidField(0).into()),
@@ -326,6 +322,11 @@ impl Index {
                 next = Some(run.last + 1);
                 *runs.entry(run.frame.generation).or_default() += 1;
             }
+            let held_bytes: u64 = log.runs.iter().map(|run| run.frame.len).sum();
+            assert_eq!(
+                held_bytes, log.held_bytes,
+                "the bytes that a shard holds are miscounted"
+            );
             if let (Some(run), Some(last)) = (log.runs.back(), log.state.last) {
                 assert_eq!(run.last, last.index, "the runs of a shard end before its log");
             }
@@ -339,6 +340,14 @@ impl Index {
 }
 
 impl ShardLog {
+    fn new(state: ShardState) -> Self {
+        Self {
+            state,
+            runs: VecDeque::new(),
+            held_bytes: 0,
+        }
+    }
+
     fn append(
         &mut self,
         log_id: LogId,
@@ -364,6 +373,7 @@ impl ShardLog {
                     last: found,
                     frame: placement,
                 });
+                self.held_bytes += placement.len;
                 if let Some(segment) = segments.get_mut(&placement.generation) {
                     segment.runs += 1;
                 }
@@ -399,6 +409,7 @@ impl ShardLog {
             && !keeps(run)
         {
             free(segments, run, sequence);
+            self.held_bytes -= run.frame.len;
             self.runs.pop_back();
         }
         if let (Some(run), Some(after)) = (self.runs.back_mut(), after) {
@@ -412,11 +423,18 @@ impl ShardLog {
         if self.state.purged.is_some_and(|purged| purged.index >= up_to.index) {
             return;
         }
+        // A segment at a time: a long log of small frames has millions of runs.
         while let Some(run) = self.runs.front()
             && run.last <= up_to.index
         {
-            free(segments, run, sequence);
-            self.runs.pop_front();
+            let generation = run.frame.generation;
+            let is_purged = |run: &Run| run.frame.generation == generation && run.last <= up_to.index;
+            let count = self.runs.partition_point(is_purged);
+            self.held_bytes -= self.runs.drain(..count).map(|run| run.frame.len).sum::<u64>();
+            if let Some(segment) = segments.get_mut(&generation) {
+                segment.runs -= count as u64;
+                segment.freed_by = segment.freed_by.max(sequence);
+            }
         }
         self.state.purged = Some(up_to);
         self.state.first = up_to.index + 1;

@@ -246,9 +246,11 @@ impl Writer {
     /// whichever they are, do not count.
     pub fn needs_snapshot(&self, free_files: usize, reserved: usize) -> bool {
         let left = |files: usize| (free_files + files).saturating_sub(reserved);
+        // More than these change nothing, and a large journal has thousands.
+        let enough = reserved + 2;
         let (now, next) = (
-            left(self.recyclable().count()),
-            left(self.index.dead(self.durable_up_to).count()),
+            left(self.recyclable().take(enough).count()),
+            left(self.index.dead(self.durable_up_to).take(enough).count()),
         );
         now <= 1 && next <= now
     }

@@ -19,8 +19,9 @@
 //!   kept for votes and the like, and proposals are refused then. A journal without any room waits; it does not fail.
 //! - Votes wait for the disk; purges, truncations and commit marks do not: they are in front of whatever is acknowledged later.
 //!
-//! Not here: when snapshots are taken ([`Journal::forced_snapshot`] names the shard), what entries mean.
+//! Not here: when snapshots are taken, what entries mean.
 
+mod capacity;
 mod copy;
 mod flush;
 mod identity;
@@ -75,7 +76,7 @@ pub struct JournalConfig {
     pub identity: Identity,
     /// Length of each segment file in bytes, a multiple of 4096.
     pub segment_bytes: u64,
-    /// Most segment files there may be, at least 4.
+    /// Upper bound on the number of segment files, at least 4.
     pub segments: usize,
     /// Bytes of entries kept in memory for each shard, beside those that are not durable yet.
     pub kept_bytes: usize,
@@ -196,6 +197,17 @@ struct State<D: Disk> {
     next_file: u64,
     /// How many files there were at the start.
     found_files: usize,
+    /// The last sequence that was there at the start.
+    recovered_up_to: u64,
+    /// How many files there may be now, and how many there should be once the journal has shrunk.
+    limit: usize,
+    target: usize,
+    /// A surplus file is being removed.
+    shrinking: bool,
+    /// Bytes of frames sealed since the start.
+    written_bytes: u64,
+    /// The longest time that a frame took to become durable.
+    slowest_write: Duration,
     /// Whether another file could not be allocated; tried again when the flusher next looks.
     full: bool,
     growing: bool,
@@ -206,6 +218,8 @@ struct State<D: Disk> {
     idle_after: u64,
     failure: Option<Rc<str>>,
     flusher: Option<Waker>,
+    /// Woken when a segment is opened.
+    compaction: Option<Waker>,
     stopped: bool,
 }
 
@@ -253,7 +267,7 @@ impl<D: Disk> Journal<D> {
         Self(Rc::new(Inner {
             ambient,
             disk: None,
-            state: RefCell::new(State::new(writer)),
+            state: RefCell::new(State::new(writer, config.segments)),
             config,
         }))
     }
@@ -371,7 +385,7 @@ impl<D: Disk> Journal<D> {
         // In good time: a snapshot takes a while, and what comes meanwhile needs room too.
         let left = self.files_left(&state, state.writer.recyclable().count());
         let dead = state.writer.index().dead(state.writer.durable_up_to()).count();
-        if left > self.files_in_good_time() || self.files_left(&state, dead) > left {
+        if left > state.files_in_good_time() || self.files_left(&state, dead) > left {
             return None;
         }
         state.writer.index().forced_snapshot(busy)
@@ -439,16 +453,11 @@ impl<D: Disk> Journal<D> {
         Ok(true)
     }
 
-    /// Whether so little room is left of what there was when a snapshot was asked for that one under way must not take its time.
+    /// Whether the journal urgently needs room: at most a quarter of its current limit is left.
     pub(crate) fn is_short(&self) -> bool {
         let state = self.0.state.borrow();
         let left = self.files_left(&state, state.writer.recyclable().count());
-        self.0.disk.is_some() && left <= self.files_in_good_time() / 2
-    }
-
-    /// With so many files left a snapshot is asked for.
-    fn files_in_good_time(&self) -> usize {
-        (self.0.config.segments / 2).max(2)
+        self.0.disk.is_some() && left <= state.files_in_good_time() / 2
     }
 
     /// The longest entry that is taken, in bytes.
@@ -470,6 +479,11 @@ impl<D: Disk> Journal<D> {
     pub fn grown_bytes(&self, shard: u32) -> u64 {
         let state = self.0.state.borrow();
         state.logs.get(&shard).map_or(0, ShardLog::grown_bytes)
+    }
+
+    /// The longest time that the disk has taken for a frame since the start.
+    pub(crate) fn slowest_write(&self) -> Duration {
+        self.0.state.borrow().slowest_write
     }
 
     /// What failed, if anything did: nothing is acknowledged any more.
@@ -494,34 +508,21 @@ impl<D: Disk> Journal<D> {
         state.wake();
     }
 
-    /// Files that are ready, are being made or can be.
-    fn spare_files(&self, state: &State<D>) -> usize {
-        let made = state.segments.len() + state.free.len();
-        let more = self.0.config.segments.saturating_sub(made);
-        state.free.len() + if state.full { 0 } else { more }
-    }
-
-    /// Files above the limit. They were made in an emergency, and what is not in use of as many is for the next one.
+    /// Files above the upper bound. They were made in an emergency, and what is not in use of as many is for the next one.
     fn reserved_files(&self, state: &State<D>) -> usize {
         state.files().saturating_sub(self.0.config.segments)
     }
 
     /// Files that can be opened beside those for emergencies, if so many are `recyclable`.
     fn files_left(&self, state: &State<D>, recyclable: usize) -> usize {
-        (self.spare_files(state) + recyclable).saturating_sub(self.reserved_files(state))
+        (state.spare_files() + recyclable).saturating_sub(self.reserved_files(state))
     }
 
     /// Whether the next segment would take the last of them.
     fn needs_snapshot(&self, state: &State<D>) -> bool {
         state
             .writer
-            .needs_snapshot(self.spare_files(state), self.reserved_files(state))
-    }
-
-    /// How many files there may be now. Emergencies before the last start have used theirs up.
-    fn most_files(&self, state: &State<D>) -> usize {
-        let most = self.0.config.segments.max(state.found_files);
-        most + if state.emergency { EMERGENCY_FILES } else { 0 }
+            .needs_snapshot(state.spare_files(), self.reserved_files(state))
     }
 
     /// Queues a record for the next frame. In memory nothing is to be waited for.
@@ -564,8 +565,14 @@ impl Waiting {
 }
 
 impl<D: Disk> State<D> {
-    fn new(writer: Writer) -> Self {
+    fn new(writer: Writer, limit: usize) -> Self {
         Self {
+            recovered_up_to: writer.durable_up_to(),
+            limit,
+            target: limit,
+            shrinking: false,
+            written_bytes: 0,
+            slowest_write: Duration::ZERO,
             logs: BTreeMap::new(),
             queue: VecDeque::new(),
             committed: BTreeMap::new(),
@@ -582,12 +589,25 @@ impl<D: Disk> State<D> {
             idle_after: 0,
             failure: None,
             flusher: None,
+            compaction: None,
             stopped: false,
         }
     }
 
     fn files(&self) -> usize {
         self.segments.len() + self.free.len() + usize::from(self.growing)
+    }
+
+    /// Files that are ready, are being made or can be.
+    fn spare_files(&self) -> usize {
+        let made = self.segments.len() + self.free.len();
+        let more = self.limit.saturating_sub(made);
+        self.free.len() + if self.full { 0 } else { more }
+    }
+
+    /// With so many files left a snapshot is overdue.
+    fn files_in_good_time(&self) -> usize {
+        (self.limit / 2).max(2)
     }
 
     fn wake(&mut self) {

@@ -12,7 +12,7 @@
 //!
 //! Not here: the log, what operations mean, when snapshots are taken.
 
-use std::cell::{OnceCell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
 use std::rc::Rc;
@@ -28,7 +28,7 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft_rt::{AsyncRuntime as _, Oneshot as _, OneshotSender as _};
 
 use super::runtime::{Ambient, LocalOneshot, OneshotReceiver, OneshotSender, Runtime, yield_now};
-use super::snapshot::{self, Image, SnapshotFile};
+use super::snapshot::{self, Image, Pacing, SnapshotFile};
 use super::types::{
     Entry, LeaderId, LogId, Payload, Place, ReplicaId, Replies, SnapshotMeta, StoredMembership, Types, none_since,
 };
@@ -87,7 +87,25 @@ pub(crate) struct Shared<D: Disk> {
     config: MachineConfig,
     /// Says whether room in the journal is wanted so urgently that a snapshot takes the core for itself.
     hurries: OnceCell<Hurry>,
+    pacing: OnceCell<Rc<Pacing>>,
+    /// Whether a transfer that a restart interrupted may still have a file.
+    may_have_interrupted: Cell<bool>,
     state: RefCell<State<D>>,
+}
+
+/// How large a shard and its snapshots are. All but `data_bytes` are estimates.
+#[derive(Debug, Clone, Copy)]
+#[expect(clippy::struct_field_names, reason = "numbers carry their unit")]
+pub(crate) struct Sizes {
+    /// What the entries count against the budget.
+    pub(crate) data_bytes: u64,
+    /// A snapshot that began now.
+    pub(crate) image_bytes: u64,
+    /// The newest snapshot on the disk.
+    pub(crate) saved_bytes: u64,
+    /// What the running snapshot has written, and what it has yet to write.
+    pub(crate) written_bytes: u64,
+    pub(crate) remaining_bytes: u64,
 }
 
 /// Whether snapshots are to be taken, sent and taken in as fast as can be.
@@ -115,6 +133,9 @@ struct State<D: Disk> {
     unwritten: bool,
     /// What the image under way begins with.
     heads: Option<(SnapshotHead, Head, u128)>,
+    /// See [`Sizes`].
+    saved_bytes: u64,
+    written_bytes: u64,
     /// Who waits until an index has been applied.
     waiting: BTreeMap<u64, Vec<OneshotSender<()>>>,
     entries: u64,
@@ -186,6 +207,8 @@ impl<D: Disk> StateMachine<D> {
             building: false,
             unwritten: false,
             heads: None,
+            saved_bytes: 0,
+            written_bytes: 0,
             waiting: BTreeMap::new(),
             entries: 0,
             damaged_snapshots: 0,
@@ -200,6 +223,8 @@ impl<D: Disk> StateMachine<D> {
             disk,
             config,
             hurries: OnceCell::new(),
+            pacing: OnceCell::new(),
+            may_have_interrupted: Cell::new(true),
             state: RefCell::new(state),
         })))
     }
@@ -236,6 +261,29 @@ impl<D: Disk> StateMachine<D> {
     /// Whether there is no time to leave most of the core to others.
     pub(super) fn hurries(&self) -> bool {
         self.0.hurries()
+    }
+
+    /// Has its snapshots paced, and counted, with the others of its core. Once a state machine.
+    pub(super) fn pace_with(&self, pacing: Rc<Pacing>) {
+        // The first stays.
+        let _ = self.0.pacing.set(pacing);
+    }
+
+    /// How large the shard and its snapshots are.
+    pub(super) fn sizes(&self) -> Sizes {
+        let state = self.0.state.borrow();
+        let (shard, held) = (state.machine.shard(), state.machine.shard().stats());
+        let running = state.heads.as_ref().filter(|_| state.building);
+        let expected = running.map_or(0, |(head, ..)| {
+            snapshot::image_bytes(shard, head.records, head.used_bytes)
+        });
+        Sizes {
+            data_bytes: held.used_bytes,
+            image_bytes: snapshot::image_bytes(shard, held.records, held.used_bytes),
+            saved_bytes: state.saved_bytes,
+            written_bytes: state.written_bytes,
+            remaining_bytes: expected.saturating_sub(state.written_bytes),
+        }
     }
 
     /// The last entry applied.
@@ -451,6 +499,33 @@ impl<D: Disk> Shared<D> {
         self.hurries.get().is_some_and(|hurries| hurries())
     }
 
+    /// The share of its usual rests that a snapshot may take, from 0 to 1.
+    pub(crate) fn leisure(&self) -> f64 {
+        self.pacing.get().map_or(1.0, |pacing| pacing.leisure())
+    }
+
+    /// Counts bytes that the running snapshot has written.
+    pub(crate) fn wrote(&self, bytes: u64) {
+        self.state.borrow_mut().written_bytes += bytes;
+        self.count(bytes);
+    }
+
+    fn count(&self, work_bytes: u64) {
+        if let Some(pacing) = self.pacing.get() {
+            pacing.count(work_bytes);
+        }
+    }
+
+    /// Removes what an interrupted transfer has left. Only a start leaves such files, and listing the directory blocks the core while
+    /// another snapshot is renamed or removed, so it is done once.
+    pub(crate) async fn remove_interrupted(&self) -> io::Result<()> {
+        if self.may_have_interrupted.get() {
+            snapshot::remove_interrupted(&self.disk, self.config.shard).await?;
+            self.may_have_interrupted.set(false);
+        }
+        Ok(())
+    }
+
     /// Begins an image of the state as it is now. `None`: one that was given up has not been walked to its end yet; a part of that was
     /// done.
     fn begin(&self) -> Option<Image> {
@@ -463,6 +538,7 @@ impl<D: Disk> Shared<D> {
             return None;
         };
         state.machine.sessions_mut().image_begin();
+        state.written_bytes = 0;
         state.heads = Some((entries, state.machine.head(), state.machine.state_hash()));
         Some(Image {
             meta: state.meta(),
@@ -571,7 +647,12 @@ impl<D: Disk> RaftSnapshotBuilder<Types> for SnapshotBuilder<D> {
                 continue;
             };
             match snapshot::write(shared, &image).await {
-                Ok(Some(built)) => break shared.keep(built).await,
+                Ok(Some(built)) => {
+                    let kept = shared.keep(built).await;
+                    let mut state = shared.state.borrow_mut();
+                    state.saved_bytes = state.written_bytes;
+                    break kept;
+                }
                 Ok(None) => {
                     if let Some(newer) = shared.current() {
                         break newer;
@@ -586,7 +667,8 @@ impl<D: Disk> RaftSnapshotBuilder<Types> for SnapshotBuilder<D> {
             }
         };
         let mut state = shared.state.borrow_mut();
-        (state.building, state.unwritten) = (false, false);
+        (state.building, state.unwritten, state.written_bytes) = (false, false, 0);
+        shared.count(Pacing::FIXED_COST_BYTES);
         state.tell_of_snapshot(&Ok(built.index().unwrap_or(0)));
         Ok(as_snapshot(built))
     }
@@ -657,6 +739,8 @@ impl<D: Disk> RaftStateMachine<Types> for StateMachine<D> {
             state.membership = loaded.meta.last_membership;
             state.generation += 1;
             state.heads = None;
+            let held = state.machine.shard().stats();
+            state.saved_bytes = snapshot::image_bytes(state.machine.shard(), held.records, held.used_bytes);
             let applied = state.machine.shard().applied_index();
             if let Some(history) = &mut state.history {
                 history.replaced(applied);

@@ -1,8 +1,7 @@
 //! All replicas of one core, with the journal they share, and what must be seen to from time to time.
 //!
 //! # What holds
-//! - A snapshot is taken of the shard that keeps the journal from using its oldest file again, in good time, and of a shard whose log has
-//!   grown past what a restart should have to read and past the image itself.
+//! - Snapshots are taken before the journal runs out of room, and writers that outrun them are slowed down ([`compaction`]).
 //! - Of a shard whose newest snapshot was found damaged another is taken at once: its state is what it was.
 //! - A replica that has ended is said to have, once, and left alone until the node is restarted.
 //! - In memory, nothing is left of an earlier start.
@@ -11,18 +10,24 @@
 //!
 //! Not here: which replicas a core has, what clients ask of them.
 
+mod compaction;
+mod schedule;
+pub(crate) mod throttle;
+
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
+use self::compaction::Compaction;
+use self::throttle::{Gate, Throttle};
 use super::joining::{Placed, marks};
 pub use super::journal::Space;
 use super::journal::{Journal, JournalConfig, OpenError};
@@ -30,7 +35,7 @@ use super::machine::Carried;
 use super::network::Transport;
 use super::replica::{Ended, Replica, ReplicaConfig, ReplicaError};
 use super::runtime::{Ambient, CoreInstant, Runtime, within};
-use super::snapshot;
+use super::snapshot::{self, Pacing};
 use super::types::{Place, ReplicaId};
 use super::wire;
 use crate::assignment::Ambiguous;
@@ -41,11 +46,14 @@ use crate::view::View;
 /// How often the replicas are seen to.
 const TEND: Duration = Duration::from_millis(50);
 
+/// How often snapshots are seen to while the journal waits for them.
+const TEND_PRESSING: Duration = Duration::from_millis(10);
+
+/// An append that is no longer than this is a heartbeat, or costs the journal as little as one. It is never delayed.
+const SMALL_APPEND_BYTES: usize = 256;
+
 /// How long a hand-over may take after the journal has failed.
 const FAREWELL: Duration = Duration::from_secs(1);
-
-/// How often a log may be written again that keeps the journal from using its files again.
-const CARRY: Duration = Duration::from_secs(1);
 
 /// What an acknowledged write has survived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -64,7 +72,7 @@ pub struct ShardsConfig {
     pub journal: JournalConfig,
     /// What acknowledged means.
     pub durability: Durability,
-    /// Bytes a shard's log must have grown by before a snapshot is taken, unless the journal needs room.
+    /// See [`Replication::snapshot_bytes`](crate::Replication::snapshot_bytes).
     pub snapshot_bytes: u64,
 }
 
@@ -115,6 +123,10 @@ pub(super) struct Inner<D: Disk, T> {
     /// Which nodes should lead, as far as that is known.
     fit: RefCell<Option<IsFit>>,
     snapshot_bytes: u64,
+    /// The cores that share the disk.
+    cores: u16,
+    pacing: Rc<Pacing>,
+    throttle: RefCell<Throttle>,
     /// Snapshots are taken only where the journal is short of room.
     deferring: Cell<bool>,
 }
@@ -144,6 +156,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         transport: T,
         config: ShardsConfig,
     ) -> Result<Self, ShardsError> {
+        let cores = config.journal.identity.cores;
         let journal = match config.durability {
             Durability::Sync => Journal::open(Rc::clone(&ambient), disk.clone(), config.journal).await?,
             Durability::Memory => {
@@ -166,6 +179,9 @@ impl<D: Disk, T: Transport> Shards<D, T> {
             carried: RefCell::default(),
             fit: RefCell::default(),
             snapshot_bytes: config.snapshot_bytes,
+            cores,
+            pacing: Rc::default(),
+            throttle: RefCell::default(),
             deferring: Cell::new(false),
         }));
         let tending = shards.clone();
@@ -200,6 +216,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
             carried,
         ));
         let replica = starting.await?;
+        replica.machine().pace_with(Rc::clone(&inner.pacing));
         inner.journal.started(shard.into());
         inner.replicas.borrow_mut().insert(shard, replica.clone());
         Ok(replica)
@@ -244,6 +261,16 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         self.0.journal.space()
     }
 
+    /// How far writers are ahead of the rate that snapshots allow. Zero unless they outrun the snapshots.
+    pub(crate) fn debt(&self, now: Instant) -> Duration {
+        self.0.throttle.borrow_mut().debt(now, self.0.journal.written_bytes())
+    }
+
+    /// For how long writers have been throttled since the start.
+    pub(crate) fn throttled(&self) -> Duration {
+        self.0.throttle.borrow().total()
+    }
+
     /// Whether no snapshot can be written that would give the journal room again.
     pub(crate) fn is_full(&self) -> bool {
         let replicas = self.0.replicas.borrow();
@@ -265,9 +292,26 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         if kind == wire::kind::JOIN {
             return self.join(shard, payload).await;
         }
-        match self.replica(shard) {
-            Some(replica) => replica.handle(kind, payload).await,
-            None => wire::reply(None::<&()>),
+        let Some(replica) = self.replica(shard) else {
+            return wire::reply(None::<&()>);
+        };
+        let fills_journal = kind == wire::kind::APPEND && payload.len() > SMALL_APPEND_BYTES;
+        let reply = replica.handle(kind, payload).await;
+        if fills_journal {
+            // The reply waits and not the request, so that appends stay in order.
+            self.wait_for_throttle().await;
+        }
+        reply
+    }
+
+    /// Waits for the debt to be repaid, for as long as a follower may.
+    async fn wait_for_throttle(&self) {
+        let mut gate = Gate::Open;
+        loop {
+            let now = CoreInstant::now().get();
+            gate = gate.advance(now, self.debt(now).min(throttle::MAX_REPLY_DELAY), 0, 0);
+            let Some(check) = gate.next_check() else { return };
+            Runtime::sleep_until(check.into()).await;
         }
     }
 
@@ -330,16 +374,22 @@ impl<D: Disk, T: Transport> Shards<D, T> {
 
     async fn tend(&self) {
         let mut told = BTreeSet::new();
-        let mut carried = CoreInstant::now();
+        let mut compaction = Compaction::new();
+        let (mut is_pressing, mut reviewed) = (false, CoreInstant::now());
         loop {
-            Runtime::sleep(TEND).await;
+            // A fast writer can fill a small journal between two ticks. Either way it is time to look.
+            let tick = if is_pressing { TEND_PRESSING } else { TEND };
+            let _ = Runtime::timeout(tick, self.0.journal.next_segment()).await;
             if self.0.journal.is_stopped() {
                 return;
             }
             if self.failure().is_some() {
                 return self.withdraw().await;
             }
-            self.review();
+            if CoreInstant::now() >= reviewed + TEND {
+                reviewed = CoreInstant::now();
+                self.review();
+            }
             let mut replicas = self.replicas();
             for (shard, replica) in replicas.extract_if(.., |(_, replica)| replica.has_ended()) {
                 let id = replica.config().id;
@@ -348,54 +398,11 @@ impl<D: Disk, T: Transport> Shards<D, T> {
                     tracing::error!(shard, replica = id, %ended, "a replica has stopped: restart the node to recover it");
                 }
             }
-            if self.0.deferring.get() && !self.0.journal.is_short() {
-                continue;
-            }
-            let busy = |shard: u32| {
-                let replica = replicas.iter().find(|(number, _)| u32::from(*number) == shard);
-                replica.is_none_or(|(_, replica)| replica.machine().is_building())
-            };
-            if let Some((_, replica)) = replicas.iter().find(|(_, replica)| replica.machine().needs_snapshot()) {
-                replica.snapshot().await;
-            }
-            if let Some(forced) = self.0.journal.forced_snapshot(busy)
-                && let Some(replica) = self.replica(forced.shard as u16)
-            {
-                let (machine, now) = (replica.machine(), CoreInstant::now());
-                let applied = machine.applied().map(|applied| applied.index);
-                if machine.snapshot_index() < applied || applied >= Some(forced.up_to) {
-                    replica.snapshot().await;
-                } else if now >= carried + CARRY {
-                    // What is left of it there is not known to be committed, and another snapshot would have nothing more.
-                    match self.0.journal.carry_forward(forced.shard).await {
-                        // There may be others in its file.
-                        Ok(true) => {}
-                        Ok(false) => carried = now,
-                        Err(error) => {
-                            carried = now;
-                            tracing::warn!(shard = forced.shard, %error, "cannot rewrite a shard's log to free journal space");
-                        }
-                    }
-                }
-            }
-            if replicas.iter().any(|(_, replica)| replica.machine().is_building()) {
-                // One at a time, unless the journal needs room.
-                continue;
-            }
-            let due = replicas.iter().find(|(shard, replica)| self.is_due(*shard, replica));
-            if let Some((_, replica)) = due {
-                replica.snapshot().await;
+            is_pressing = false;
+            if !self.0.deferring.get() || self.0.journal.is_short() {
+                is_pressing = compaction.step(self, &replicas).await;
             }
         }
-    }
-
-    /// Whether a shard's log has grown so far that its image is worth its while: past what a restart should have to read, and past the
-    /// image itself, so that no more is written for snapshots than for the log.
-    fn is_due(&self, shard: u16, replica: &Replica<D, T>) -> bool {
-        let applied = replica.machine().applied().map(|applied| applied.index);
-        let image = replica.machine().with(|machine| machine.shard().stats().used_bytes);
-        let grown = self.0.journal.grown_bytes(u32::from(shard));
-        grown > self.0.snapshot_bytes.max(image) && applied > replica.machine().snapshot_index()
     }
 
     /// Hands leaderships over and stops, after a failure of the journal.

@@ -49,15 +49,15 @@ use std::rc::Rc;
 
 use generation_engine::machine::Head;
 use generation_engine::snapshot_file::{CHUNK_HEADER_BYTES, Decoder, SnapshotHeader, chunk_len};
-use generation_engine::{SnapshotHead, Tolerated};
+use generation_engine::{Shard, SnapshotHead, Tolerated};
 
 use super::membership;
 use super::types::{LogId, SnapshotMeta, StoredMembership, from_journal, to_journal};
 use crate::env::disk::{Disk, File, Open};
 
 pub(crate) use load::load;
-pub(crate) use pace::Pace;
-pub(crate) use receive::{Expected, Incoming};
+pub(crate) use pace::{Pace, Pacing};
+pub(crate) use receive::{Expected, Incoming, remove_interrupted};
 pub(crate) use send::Outgoing;
 pub(crate) use write::{Image, write};
 
@@ -141,6 +141,11 @@ pub(crate) async fn read_chunk(file: &impl File, offset: u64) -> io::Result<Opti
     }
     chunk.truncate(len);
     Ok(Some(chunk))
+}
+
+/// The approximate length of the snapshot of a shard with so many entries, which count `used_bytes` against its budget.
+pub(crate) fn image_bytes(shard: &Shard, records: u64, used_bytes: u64) -> u64 {
+    used_bytes.saturating_sub(records * (shard.cost(0, 0) - ENTRY_BYTES as u64))
 }
 
 /// The name of a complete snapshot.

@@ -69,7 +69,7 @@ pub struct Member {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Journal {
-    /// Bytes of the journals of all cores; without it 1 GiB, or what the cores need.
+    /// Upper bound on the bytes of the journals of all cores; without it, a multiple of the memory budget.
     pub size: Option<ByteSize>,
     /// Bytes of one segment file.
     pub segment: ByteSize,
@@ -111,8 +111,14 @@ impl Default for Journal {
     }
 }
 
-/// Bytes of the journals of all cores, where they need no more.
+/// Bytes that the journals of all cores may take by default, however little data there is.
 const SIZE_BYTES: u64 = 1 << 30;
+
+/// Most segments of a core's journal by default. Each is an open file.
+const MAX_SEGMENTS: u64 = 2_048;
+
+/// A `journal.size` below this many times the memory budget makes snapshots of a full node cost about as much as the log, or more.
+const ADVISED_PER_BUDGET: u64 = 2;
 
 /// Least number of segments of a core's journal: below, a snapshot that is being taken would hold up writes.
 const MIN_SEGMENTS: u64 = 4;
@@ -283,8 +289,8 @@ impl Config {
         self.durability == Durability::Sync || self.cluster.nodes.len() > 1 || self.cluster.is_managed()
     }
 
-    /// One core's part of the journals on a node of `cores`.
-    pub fn journal_share(&self, cores: u16) -> Result<JournalShare, ConfigError> {
+    /// One core's part of the journals on a node of `cores`, in a process that may have `open_files` files open.
+    pub fn journal_share(&self, cores: u16, open_files: u64) -> Result<JournalShare, ConfigError> {
         let Journal {
             size,
             segment,
@@ -305,7 +311,7 @@ impl Config {
             return wrong("journal.segment", format!("must be a multiple of {BLOCK_BYTES} bytes"));
         }
         let share = size / u64::from(cores);
-        let segments = share / segment;
+        let mut segments = share / segment;
         if segments < MIN_SEGMENTS {
             return wrong(
                 "journal.size",
@@ -319,11 +325,44 @@ impl Config {
                 format!("must be at least `journal.segment`, {}", iec(segment)),
             );
         }
+        if self.journal.size.is_none() {
+            let for_budget = self
+                .memory
+                .budget
+                .as_u64()
+                .saturating_mul(Replication::JOURNAL_PER_DATA);
+            // The other half of the open files is for snapshots and sockets.
+            let most = (open_files / 2 / u64::from(cores)).min(MAX_SEGMENTS);
+            segments = segments.max((for_budget / u64::from(cores) / segment).min(most));
+        }
         Ok(JournalShare {
             segment_bytes: segment,
             segments: segments as usize,
             snapshot_bytes,
         })
+    }
+
+    /// A warning, if the journals of `cores` cores are too small for the memory budget.
+    pub fn journal_warning(&self, share: &JournalShare, cores: u16) -> Option<String> {
+        let budget = self.memory.budget.as_u64();
+        let size = share.segment_bytes * share.segments as u64 * u64::from(cores);
+        let size = self.journal.size.map_or(size, |size| size.as_u64());
+        let advised = budget.saturating_mul(ADVISED_PER_BUDGET);
+        if self.durability == Durability::Memory || size >= advised {
+            return None;
+        }
+        let iec = |bytes| ByteSize::b(bytes).display().iec();
+        let remedy = if self.journal.size.is_some() {
+            format!("remove `journal.size`, or raise it to at least {}", iec(advised))
+        } else {
+            "raise `journal.segment`, or the limit on open files (`ulimit -n`)".to_owned()
+        };
+        Some(format!(
+            "the journal is limited to {}, too small for a `memory.budget` of {}: once the node fills up, frequent \
+             snapshots will slow sustained writes down; {remedy}",
+            iec(size),
+            iec(budget)
+        ))
     }
 }
 
@@ -508,11 +547,12 @@ mod tests {
 
     #[test]
     fn journals_are_split_over_the_cores() {
-        let share = |text: &str, cores| parse(text).journal_share(cores);
-        let whole = share("", 1).unwrap();
+        let share = |text: &str, cores| parse(text).journal_share(cores, u64::MAX);
+        let little = "memory.budget = \"64MiB\"";
+        let whole = share(little, 1).unwrap();
         assert_eq!((whole.segments, whole.segment_bytes), (32, 32 << 20));
         assert_eq!(whole.snapshot_bytes, 256 << 20);
-        assert_eq!(share("", 8).unwrap().segments, 4);
+        assert_eq!(share(little, 8).unwrap().segments, 4);
         assert_eq!(share("", 100).unwrap().segments, 4, "what the cores need");
         for (text, cores, key) in [
             ("journal.size = \"1GiB\"", 9, "journal.size"),
@@ -530,6 +570,33 @@ mod tests {
         }
         let small = share("limits.max_value = \"64KiB\"\njournal.segment = \"2MiB\"\njournal.size = \"8MiB\"\njournal.snapshot_after = \"4MiB\"", 1).unwrap();
         assert_eq!((small.segments, small.snapshot_bytes), (4, 4 << 20));
+    }
+
+    #[test]
+    fn the_default_bound_follows_the_budget_and_a_small_one_gets_a_warning() {
+        for (text, open_files, segments, remedy) in [
+            ("memory.budget = \"16GiB\"", 1 << 20, 1_024, None),
+            ("memory.budget = \"16GiB\"", 1_024, 256, Some("ulimit -n")),
+            ("memory.budget = \"128GiB\"", 1 << 20, 2_048, Some("`journal.segment`")),
+            ("journal.size = \"2GiB\"", 64, 32, None),
+            ("journal.size = \"1GiB\"", 64, 16, Some("at least 2.0 GiB")),
+            ("journal.size = \"1GiB\"\ndurability = \"memory\"", 64, 16, None),
+        ] {
+            let config = parse(text);
+            let share = config.journal_share(2, open_files).unwrap();
+            assert_eq!(share.segments, segments, "{text}");
+            match (config.journal_warning(&share, 2), remedy) {
+                (Some(warning), Some(remedy)) => assert!(warning.contains(remedy), "{warning}"),
+                (warning, remedy) => assert_eq!(warning.as_deref(), remedy, "{text}"),
+            }
+        }
+    }
+
+    /// In `memory` durability this is how much of its log a shard keeps in memory.
+    #[test]
+    fn the_snapshot_threshold_does_not_grow_with_the_budget() {
+        let share = parse("memory.budget = \"64GiB\"").journal_share(1, u64::MAX).unwrap();
+        assert_eq!(share.snapshot_bytes, 256 << 20);
     }
 
     #[test]

@@ -467,7 +467,7 @@ mod tests {
         assert_eq!(config.gossip.seeds.len(), 1);
         config.validate().unwrap();
         assert_eq!(config.member(1).unwrap().map(|member| member.cores), Some(2));
-        config.journal_share(2).unwrap();
+        config.journal_share(2, u64::MAX).unwrap();
     }
 
     #[test]

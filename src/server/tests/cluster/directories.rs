@@ -45,7 +45,7 @@ pub(crate) fn with_small_journal(cluster: &Cluster, directory: &str, journal: &s
     );
     reconfigure(
         cluster,
-        "size = 268435456\nsegment = 33554432",
+        "segment = 33554432\nsnapshot_after = 67108864",
         &format!("size = \"{journal}\"\nsegment = \"2MiB\"\nsnapshot_after = \"2MiB\""),
     );
     reconfigure(cluster, "[log]", "[limits]\nmax_value = \"64KiB\"\n\n[log]");

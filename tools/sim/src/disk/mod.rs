@@ -86,6 +86,8 @@ enum Speed {
     Read,
     Write,
     Sync,
+    /// A write that makes its file so many bytes longer.
+    Append(u64),
 }
 
 impl SimDisk {
@@ -125,13 +127,16 @@ impl SimDisk {
             let mut world = self.world.borrow_mut();
             let world = &mut *world;
             let weather = &world.nodes[self.node].disk;
-            let shortest = match speed {
-                Speed::Read => weather.read,
-                Speed::Write => weather.write,
-                Speed::Sync => weather.sync,
+            let (kind, shortest, appended) = match speed {
+                Speed::Read => (0, weather.read, 0),
+                Speed::Write => (1, weather.write, 0),
+                Speed::Append(bytes) => (1, weather.write, bytes),
+                Speed::Sync => (2, weather.sync, 0),
             };
-            let latency = weather.latency(shortest, &mut world.dice);
-            world.note(&[self.node as u64, speed as u64, latency.as_nanos() as u64]);
+            let transfer_micros = (appended * 1_000_000).checked_div(weather.append_bytes_per_second);
+            let transfer = Duration::from_micros(transfer_micros.unwrap_or(0));
+            let latency = weather.latency(shortest, &mut world.dice) + transfer;
+            world.note(&[self.node as u64, kind, latency.as_nanos() as u64]);
             world.now + latency.max(Duration::from_nanos(1))
         };
         until(&self.world, self.node, at).await;
@@ -289,7 +294,9 @@ impl File for SimFile {
             file: self,
             id: Some(id),
         };
-        self.disk.takes(Speed::Write).await?;
+        let len = self.disk.with(|storage, _, _| storage.len(self.inode));
+        let appended = (offset + bytes.len() as u64).saturating_sub(len);
+        self.disk.takes(Speed::Append(appended)).await?;
         flying.id = None;
         self.disk
             .with(|storage, weather, dice| storage.finish_write(weather, dice, self.inode, id))

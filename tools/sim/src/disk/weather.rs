@@ -13,6 +13,9 @@ pub struct DiskWeather {
     pub write: Duration,
     /// Shortest time of a sync.
     pub sync: Duration,
+    /// Bytes a second of each write that makes its file longer; 0: no limit. Snapshots are written that way, and journal segments are
+    /// allocated in advance, so a low value lets writers outrun snapshots.
+    pub append_bytes_per_second: u64,
     /// At most this many times longer, in percent; 0 makes operations complete in the order they began.
     pub jitter_percent: u64,
     /// Operations that stall, of 1,000.
@@ -38,6 +41,7 @@ impl Default for DiskWeather {
             read: Duration::from_micros(60),
             write: Duration::from_micros(20),
             sync: Duration::from_micros(100),
+            append_bytes_per_second: 0,
             jitter_percent: 100,
             stall_per_mille: 0,
             stall: Duration::ZERO,

@@ -24,8 +24,8 @@ const IDLE: Duration = Duration::from_millis(200);
 /// How long to wait before a full disk is asked for another file again.
 const FULL_RETRY: Duration = Duration::from_secs(1);
 
-/// Files made ready before they are needed.
-const AHEAD: usize = 2;
+/// A frame that takes this long to become durable is logged: every shard of the core has waited for it.
+const SLOW_WRITE: Duration = Duration::from_millis(100);
 
 /// Kept at the end of each segment for what makes room, votes and what a new leader writes, in bytes.
 pub(super) const SPARE_BYTES: usize = 8 * BLOCK_BYTES;
@@ -45,6 +45,8 @@ enum Next<D: Disk> {
     Write(Write<D>),
     /// Another file is needed or should be made ready.
     Grow(String),
+    /// This file is not needed any more.
+    Shrink(Segment<D>),
     Wait(Option<Duration>),
     Stop,
 }
@@ -64,6 +66,10 @@ pub(super) async fn run<D: Disk>(journal: Journal<D>) {
                         tracing::warn!(%error, "cannot create a journal segment file; retrying");
                     }
                 });
+            }
+            Next::Shrink(segment) => {
+                let shrinking = journal.clone();
+                spawn(&journal, async move { shrinking.remove_file(segment).await });
             }
             Next::Wait(limit) => wait(&journal, limit).await,
             Next::Stop => return,
@@ -85,6 +91,9 @@ fn next<D: Disk>(journal: &Journal<D>) -> Next<D> {
     }
     if let Some(name) = begin_growing(journal, state) {
         return Next::Grow(name);
+    }
+    if let Some(segment) = journal.take_surplus(state) {
+        return Next::Shrink(segment);
     }
     if state.in_flight == IN_FLIGHT {
         return Next::Wait(None);
@@ -178,6 +187,7 @@ fn seal<D: Disk>(journal: &Journal<D>, state: &mut State<D>) -> Result<Option<Wr
     let (sequence, offset) = (placement.sequence, placement.offset);
     // There was room for marks that wait. What is behind the frame is the next one's, which may be written first.
     bytes.truncate(placement.len as usize);
+    state.written_bytes += placement.len;
     if count == 0 {
         state.idle_after = sequence;
     }
@@ -338,6 +348,9 @@ fn begin_segment<D: Disk>(journal: &Journal<D>, state: &mut State<D>) -> Result<
     let sequence = opened.placement.sequence;
     let file = Rc::clone(&segment.file);
     state.segments.insert(state.writer.generation(), segment);
+    if let Some(waker) = state.compaction.take() {
+        waker.wake();
+    }
     Ok(Some(Write {
         file,
         offset: 0,
@@ -361,6 +374,7 @@ async fn finish<D: Disk>(journal: Journal<D>, write: Write<D>) {
             points::FRAME_WRITTEN
         });
     };
+    let began = journal.0.ambient.now();
     let result = if active(Mutant::FrameUnsynced) {
         let result = file.write_at(offset, &bytes).await;
         written();
@@ -368,10 +382,19 @@ async fn finish<D: Disk>(journal: Journal<D>, write: Write<D>) {
     } else {
         file.write_durably(offset, &bytes, written).await
     };
+    let took = journal.0.ambient.now().saturating_duration_since(began);
+    if took >= SLOW_WRITE {
+        tracing::info!(
+            ?took,
+            bytes = bytes.len(),
+            "slow journal write: the disk or the machine has stalled"
+        );
+    }
     drop(bytes);
     D::point(points::FRAME_SYNCED);
     let mut state = journal.0.state.borrow_mut();
     state.in_flight -= 1;
+    state.slowest_write = state.slowest_write.max(took);
     if state.failure.is_some() {
         return;
     }
@@ -421,7 +444,7 @@ pub(super) async fn grow<D: Disk>(journal: &Journal<D>) -> io::Result<()> {
 
 /// Names the file to [`allocate`] next, if there are few and one can be made.
 fn begin_growing<D: Disk>(journal: &Journal<D>, state: &mut State<D>) -> Option<String> {
-    if state.growing || state.full || state.free.len() >= AHEAD || state.files() >= journal.most_files(state) {
+    if state.growing || state.full || !journal.wants_file(state) {
         return None;
     }
     state.growing = true;

@@ -69,7 +69,7 @@ pub(super) async fn open<D: Disk>(
         recovered.next_sequence,
         recovered.next_generation,
     );
-    let mut state = State::new(writer);
+    let mut state = State::new(writer, config.segments);
     state.logs = logs;
     state.found_files = segments.len();
     state.idle_after = recovered.next_sequence - 1;

@@ -348,6 +348,55 @@ fn a_journal_stays_within_its_files() {
     });
 }
 
+/// A journal grows to the size that is asked for, reuses its files before it makes more, and gives them back.
+#[test]
+fn a_journal_follows_the_size_that_is_asked_for() {
+    let bench = Bench::new();
+    let disk = MemoryDisk::on(&bench);
+    let config = JournalConfig {
+        segments: 100,
+        ..config()
+    };
+    let segment = config.segment_bytes;
+    let files = || disk.paths().iter().filter(|path| path.contains("segment")).count();
+    let mut next = 0;
+    // Four entries fill a segment.
+    let mut write = async |journal: &Journal<MemoryDisk>, count: u64, kept: u64, wanted: u64| {
+        let mut store = journal.shard(0, 1);
+        for index in next..next + count {
+            journal.resize(wanted * segment, 0);
+            store.blocking_append([entry(1, index, 50_000)]).await.unwrap();
+            if let Some(purged) = index.checked_sub(kept) {
+                store.purge(log_id(1, purged)).await.unwrap();
+            }
+        }
+        next += count;
+    };
+    bench.run(async {
+        let journal = Journal::open(bench.ambient(), disk.clone(), config.clone())
+            .await
+            .unwrap();
+        write(&journal, 200, 60, 40).await;
+        assert_eq!(journal.limit_bytes(), 40 * segment);
+        assert!((15..24).contains(&files()), "{} files", files());
+        // A lower limit takes effect as the log is purged, and does not make the journal short of room.
+        journal.resize(0, 0);
+        assert!(!journal.is_short() && journal.space() == Space::Ample);
+        assert!(journal.usage().target_bytes < journal.usage().capacity_bytes);
+        write(&journal, 40, 4, 0).await;
+        assert_eq!((journal.limit_bytes(), files()), (8 * segment, 8));
+        journal.stop();
+    });
+    bench.run(async {
+        let journal = Journal::open(bench.ambient(), disk.clone(), config.clone())
+            .await
+            .unwrap();
+        let store = &mut journal.shard(0, 1);
+        assert_eq!(indexes(store).await.last(), Some(&(1, 239)));
+        journal.stop();
+    });
+}
+
 /// Without a snapshot the journal waits, refuses proposals in time, and goes on when one has come.
 #[test]
 fn a_full_journal_waits_and_does_not_fail() {

@@ -5,8 +5,10 @@
 //! again. So after each piece of work the image rests for some times as long. A piece that has waited for the disk, or for the replica
 //! that it was sent to, counts with its wait: where those are slow they are spared as well.
 //!
-//! Where the journal is short of room there is no rest: writes would be refused before the snapshot makes room for them.
+//! A snapshot that the journal waits for rests less the faster the journal fills ([`Pacing`]). Where the journal is short of room there
+//! is no rest: writes would be refused before the snapshot makes room for them.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use crate::raft::runtime::{CoreInstant, Runtime, yield_now};
@@ -17,6 +19,45 @@ const REST: u32 = 3;
 
 /// The longest rest: a piece of work that took long because the core or the disk was busy says nothing about the next.
 const LONGEST_REST: Duration = Duration::from_millis(10);
+
+/// What the snapshots of a core share with their scheduler.
+#[derive(Debug)]
+pub(crate) struct Pacing {
+    leisure: Cell<f64>,
+    work_bytes: Cell<u64>,
+}
+
+impl Default for Pacing {
+    fn default() -> Self {
+        Self {
+            leisure: Cell::new(1.0),
+            work_bytes: Cell::new(0),
+        }
+    }
+}
+
+impl Pacing {
+    /// What creating, syncing and renaming a snapshot file costs, in bytes written.
+    pub(crate) const FIXED_COST_BYTES: u64 = 64 << 10;
+
+    /// The share of their usual rests that snapshots take, from 0 to 1.
+    pub(crate) fn leisure(&self) -> f64 {
+        self.leisure.get()
+    }
+
+    pub(crate) fn set_leisure(&self, leisure: f64) {
+        self.leisure.set(leisure);
+    }
+
+    /// Bytes that snapshots have written since the start, and the fixed cost of those that are complete.
+    pub(crate) fn work_bytes(&self) -> u64 {
+        self.work_bytes.get()
+    }
+
+    pub(crate) fn count(&self, work_bytes: u64) {
+        self.work_bytes.update(|done| done + work_bytes);
+    }
+}
 
 /// The pace of one image.
 pub(crate) struct Pace<'a> {
@@ -35,11 +76,17 @@ impl<'a> Pace<'a> {
 
     /// Ends a piece of work, rests, and begins the next. Others have their turn in any case.
     pub(crate) async fn rest(&mut self) {
+        self.rest_partly(1.0).await;
+    }
+
+    /// The same with a share of the usual rest, from 0 to 1.
+    pub(super) async fn rest_partly(&mut self, share: f64) {
         let worked = CoreInstant::now().get().saturating_duration_since(self.began.get());
-        if worked.is_zero() || (self.hurries)() {
+        let rest = (worked * REST).min(LONGEST_REST).mul_f64(share);
+        if rest.is_zero() || (self.hurries)() {
             yield_now().await;
         } else {
-            Runtime::sleep((worked * REST).min(LONGEST_REST)).await;
+            Runtime::sleep(rest).await;
         }
         self.began = CoreInstant::now();
     }
@@ -78,6 +125,18 @@ mod tests {
     fn an_image_that_the_journal_waits_for_does_not_rest() {
         let (took, worked) = hundred_slices(SLICE, true);
         assert_eq!(took, worked);
+    }
+
+    #[test]
+    fn an_image_that_falls_behind_rests_less() {
+        let bench = Bench::new();
+        let start = bench.ambient().now();
+        bench.run(async {
+            let mut pace = Pace::new(&|| false);
+            bench.pass(SLICE);
+            pace.rest_partly(0.5).await;
+        });
+        assert_eq!(bench.ambient().now() - start, SLICE + SLICE * REST / 2);
     }
 
     #[test]

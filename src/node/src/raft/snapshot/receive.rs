@@ -22,7 +22,7 @@ pub(super) fn interrupted(name: &str) -> Option<String> {
 }
 
 /// Makes room for the replica's own snapshot, with which it needs nobody else's.
-pub(super) async fn remove_interrupted<D: Disk>(disk: &D, shard: u32) -> io::Result<()> {
+pub(crate) async fn remove_interrupted<D: Disk>(disk: &D, shard: u32) -> io::Result<()> {
     remove(disk, &format!("{shard:05}{INTERRUPTED}")).await
 }
 

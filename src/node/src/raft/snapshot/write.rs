@@ -7,7 +7,6 @@ use generation_engine::snapshot_file::{ChunkKind, Encoder, SnapshotHeader};
 use generation_engine::{Progress, SnapshotEntry};
 
 use super::pace::Pace;
-use super::receive::remove_interrupted;
 use super::{DIRECTORY, ENTRY_BYTES, SYNC_BYTES, SnapshotFile, encode_membership, encode_state, path};
 use crate::env::disk::{Disk, File, Open};
 use crate::points;
@@ -18,7 +17,7 @@ use generation_engine::mutants::{Mutant, active};
 /// Bytes of a chunk of entries or sessions, roughly: a page of large values makes it longer.
 const CHUNK_BYTES: usize = 128 << 10;
 
-/// Entries visited before other tasks get a turn.
+/// Entries visited before other tasks get a turn, unless the snapshot is behind.
 const SLICE_RECORDS: usize = 256;
 
 /// An image under way: what it is of, and of which incarnation of the state.
@@ -73,7 +72,7 @@ pub(crate) async fn write<D: Disk>(shared: &Rc<Shared<D>>, image: &Image) -> io:
 
 /// Whether the whole image was written and synced.
 async fn file<D: Disk>(shared: &Rc<Shared<D>>, image: &Image, id: u128, path: &str) -> io::Result<bool> {
-    remove_interrupted(shared.disk(), shared.config().shard).await?;
+    shared.remove_interrupted().await?;
     let file = shared.disk().open(path, Open::CreateNew).await?;
     let header = SnapshotHeader {
         cluster: shared.config().cluster,
@@ -97,6 +96,7 @@ async fn file<D: Disk>(shared: &Rc<Shared<D>>, image: &Image, id: u128, path: &s
     for kind in [ChunkKind::Sessions, ChunkKind::Entries] {
         loop {
             while payload.len() < CHUNK_BYTES && done == Progress::More {
+                let before = payload.len();
                 let slice = shared.with_image(image, |machine| match kind {
                     ChunkKind::Sessions => machine.sessions_mut().image_slice(CHUNK_BYTES, &mut payload),
                     _ => machine
@@ -105,7 +105,11 @@ async fn file<D: Disk>(shared: &Rc<Shared<D>>, image: &Image, id: u128, path: &s
                 });
                 let Some(slice) = slice else { return Ok(false) };
                 done = slice;
-                pace.rest().await;
+                // A busy core takes milliseconds to come back. A snapshot that is behind takes a whole chunk each time.
+                let leisure = shared.leisure();
+                if leisure > 0.0 || payload.len() == before {
+                    pace.rest_partly(leisure).await;
+                }
             }
             if !payload.is_empty() {
                 encoder
@@ -114,12 +118,13 @@ async fn file<D: Disk>(shared: &Rc<Shared<D>>, image: &Image, id: u128, path: &s
                 file.write_at(offset, &out).await?;
                 D::point(points::SNAPSHOT_SLICE);
                 offset += out.len() as u64;
+                shared.wrote(out.len() as u64);
                 out.clear();
                 if offset - synced >= SYNC_BYTES && !active(Mutant::SnapshotUnsynced) {
                     file.sync_data().await?;
                     synced = offset;
                 }
-                pace.rest().await;
+                pace.rest_partly(shared.leisure()).await;
             }
             if done == Progress::Done {
                 break;

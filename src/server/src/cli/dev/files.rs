@@ -22,12 +22,10 @@ const LIFETIME: Duration = Duration::from_hours(24 * 365);
 /// An authority with less left is replaced.
 const RENEWED: Duration = Duration::from_hours(24 * 30);
 
-/// Bytes of a node's journals, where its cores are few enough.
-const JOURNALS_BYTES: u64 = 256 << 20;
-/// Bytes of a segment of them: the longest value fits.
+/// `journal.snapshot_after` times the cores. It is lower than the default, which keeps the journals of a node with little data small.
+const SNAPSHOT_AFTER_BYTES: u64 = 64 << 20;
+/// Bytes of a journal segment: the longest value fits.
 const SEGMENT_BYTES: u64 = 32 << 20;
-/// Least bytes of a core's journal.
-const JOURNAL_BYTES: u64 = 4 * SEGMENT_BYTES;
 
 /// A node to be started.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -215,8 +213,11 @@ fn node_config(plan: &NodePlan, args: &Args, founding: &Founding, zone: &str, cp
     if let Some(records) = args.max_records {
         let _ = writeln!(text, "max_records = {records}");
     }
-    let journals = JOURNALS_BYTES.max(JOURNAL_BYTES * u64::from(args.cores));
-    let _ = write!(text, "\n[journal]\nsize = {journals}\nsegment = {SEGMENT_BYTES}\n");
+    let snapshot_after = SEGMENT_BYTES.max(SNAPSHOT_AFTER_BYTES / u64::from(args.cores.max(1)));
+    let _ = write!(
+        text,
+        "\n[journal]\nsegment = {SEGMENT_BYTES}\nsnapshot_after = {snapshot_after}\n"
+    );
     text += &gossip_section(founding, args, plan.listen);
     // A filter is a free text; Rust's escapes are TOML's for what can stand on a command line.
     let _ = write!(text, "\n[log]\nfilter = {:?}\n", args.log);

@@ -414,10 +414,15 @@ fn a_failed_sync_moves_the_leaders_away() {
         .expect("somebody leads");
     cluster.clients(&mut Dice::new(3), Duration::from_secs(20));
     cluster.sim.run_for(Duration::from_secs(1));
-    cluster.sim.fail_syncs(node, 1);
+    // The sync that fails may be a snapshot's, which is merely written again.
+    let failed = (0..3).any(|_| {
+        cluster.sim.fail_syncs(node, 1);
+        cluster.sim.run_for(Duration::from_millis(100));
+        let hub = cluster.hub.borrow();
+        hub.journals[node].as_ref().unwrap().failure().is_some()
+    });
+    assert!(failed);
     cluster.sim.run_for(Duration::from_secs(6));
-    let failed = cluster.hub.borrow().journals[node].as_ref().unwrap().failure();
-    assert!(failed.is_some());
     for shard in 0..SHARDS {
         let leaders: Vec<usize> = (0..NODES).filter(|node| leads(&cluster, *node, shard)).collect();
         assert!(leaders.iter().any(|leader| *leader != node), "{leaders:?}");

@@ -4,3 +4,4 @@
 mod cluster;
 mod group;
 mod suites;
+mod sustained;
