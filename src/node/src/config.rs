@@ -87,6 +87,9 @@ pub struct NodeLimits {
     pub watch_linger: Duration,
     /// How often a watcher is told how far it has been told, where nothing has happened that it wants to know.
     pub watch_marks: Duration,
+    /// Remembered changes that are examined for all watchers of a core in one pass, of which a turn has a few. One watcher gets a
+    /// sixteenth of them, and goes on in the next pass.
+    pub watch_scan: usize,
     /// Shards that may be watched on a core, counted for each watcher. A request beyond them is answered `Busy`.
     pub watched_shards: usize,
     /// How long a session may be idle before it expires. Part of the replicated state: what the node that leads a shard is told counts.
@@ -115,6 +118,7 @@ impl Default for NodeLimits {
             watch_history_bytes: 32 << 20,
             watch_linger: Duration::from_mins(1),
             watch_marks: Duration::from_millis(250),
+            watch_scan: 64 << 10,
             watched_shards: 1 << 20,
             session_window: SESSION_WINDOW,
             session_idle: Duration::from_millis(SessionLimits::default().idle_ms),

@@ -9,6 +9,8 @@
 //! - Of each shard a watcher is told every change that it wants, in the order of versions, each once; or it is told that some are missing.
 //! - A watcher is told more only when the transport has taken what it was told before. Until then it costs a mark: changes are remembered for
 //!   the shard, not for each watcher, and one that is too slow finds them forgotten. Nobody else waits for it.
+//! - A pass examines a bounded number of changes ([`NodeLimits::watch_scan`]), however far back watchers resume and however few changes
+//!   they want. Those that have more to examine take turns.
 //! - A shard that nobody watches, here or at another replica, and nobody has for [`NodeLimits::watch_linger`], remembers nothing.
 //! - Replicas tell each other that they are watched, so that whoever loses one goes on at another.
 //!
@@ -42,6 +44,9 @@ const REPLY_BYTES: usize = 64 << 10;
 
 /// Bytes of a prefix that count as much as a shard.
 const PREFIX_BYTES: usize = 32;
+
+/// One watcher may use this fraction of a pass's scan budget.
+const SCAN_SHARES: usize = 16;
 
 /// How far a shard is.
 #[derive(Debug, Clone, Copy)]
@@ -96,6 +101,12 @@ struct Watcher {
 }
 
 impl Watcher {
+    /// What examining one change counts against the scan budget: comparing a long prefix takes longer.
+    fn scan_cost(&self) -> usize {
+        let (Wanted::Key(bytes) | Wanted::Prefix(bytes)) = &self.wanted;
+        1 + bytes.len() / (8 * PREFIX_BYTES)
+    }
+
     fn wants(&self, change: &Remembered) -> bool {
         match &self.wanted {
             Wanted::Key(key) => change.key() == &key[..],
@@ -133,6 +144,9 @@ pub(crate) struct Watches {
     linger: Duration,
     marks: Duration,
     most: usize,
+    /// The scan budget of a pass, and what is left of it in this one.
+    scan: usize,
+    scan_left: usize,
     watchers: BTreeMap<u64, Watcher>,
     /// Those that watch for streams of other cores.
     of_cores: BTreeMap<(CoreId, u64), u64>,
@@ -165,6 +179,8 @@ impl Watches {
             linger: limits.watch_linger,
             marks: limits.watch_marks,
             most: limits.watched_shards,
+            scan: limits.watch_scan.max(SCAN_SHARES),
+            scan_left: 0,
             watchers: BTreeMap::new(),
             of_cores: BTreeMap::new(),
             number: 0,
@@ -331,9 +347,15 @@ impl Watches {
             }
         }
         let mut wrote = false;
-        for number in std::mem::take(&mut self.ready) {
+        self.scan_left = self.scan;
+        let mut ready = std::mem::take(&mut self.ready).into_iter();
+        while self.scan_left > 0
+            && let Some(number) = ready.next()
+        {
             wrote |= self.tell_one(number, look, streams, replies, meta);
         }
+        // Those who had no turn go first in the next pass.
+        self.ready.splice(..0, ready);
         wrote
     }
 
@@ -364,6 +386,8 @@ impl Watches {
                 replies.post(core, MeshMessage::NoticesTaken(number));
             }
         }
+        let share = self.scan / SCAN_SHARES;
+        let mut scan_left = share;
         while let Some(&shard) = watcher.behind.last()
             && body.len() < REPLY_BYTES
         {
@@ -377,6 +401,7 @@ impl Watches {
                 follower,
                 shard,
                 body: &mut body,
+                scan_left: &mut scan_left,
                 notices: &mut self.notices,
                 compacted: &mut self.compacted,
             };
@@ -396,6 +421,12 @@ impl Watches {
                 telling.follower.is_behind = false;
             }
             watcher.behind.pop();
+        }
+        self.scan_left = self.scan_left.saturating_sub(share - scan_left);
+        if scan_left == 0 && !watcher.behind.is_empty() {
+            // Its other shards get their turn, and it goes on even if there is nothing to send that would bring it back.
+            watcher.behind.rotate_right(1);
+            make_ready(&mut self.ready, number, watcher);
         }
         if body.is_empty() {
             return false;
@@ -512,12 +543,13 @@ struct Telling<'t> {
     follower: &'t mut Follower,
     shard: u16,
     body: &'t mut BytesMut,
+    scan_left: &'t mut usize,
     notices: &'t mut u64,
     compacted: &'t mut u64,
 }
 
 impl Telling<'_> {
-    /// Appends what there is to tell. `false`: there is more, and no room for it.
+    /// Appends what there is to tell. `false`: there is more, and no room or scan budget for it.
     fn tell(&mut self, history: &History, reached: Reached) -> bool {
         let end = end_of(reached.index);
         if std::mem::replace(&mut self.follower.epoch, reached.epoch) != reached.epoch {
@@ -538,7 +570,13 @@ impl Telling<'_> {
             return true;
         };
         let mut has_told = false;
+        let scan_cost = self.watcher.scan_cost();
         for change in changes {
+            if *self.scan_left == 0 {
+                self.follower.is_due |= has_told;
+                return false;
+            }
+            *self.scan_left = self.scan_left.saturating_sub(scan_cost);
             if self.watcher.wants(change) {
                 let value = if self.watcher.values { change.value() } else { &[] };
                 let len = Notice::OVERHEAD + change.key().len() + value.len();
@@ -593,5 +631,63 @@ impl Telling<'_> {
             value: &[],
         }
         .encode(self.body);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use generation_engine::{Change, Version};
+
+    use super::*;
+
+    #[test]
+    fn a_resumed_watch_examines_history_in_bounded_steps() {
+        let histories = Histories::new(1 << 20, || ());
+        let mut history = History::new(0, 0, &histories);
+        for index in 1..=1_000 {
+            history.note(&Change {
+                kind: ChangeKind::Put,
+                key: if index == 150 { b"wanted" } else { b"other" },
+                value: b"",
+                version: Version::new(index, 0),
+                expires_at_ms: 0,
+            });
+        }
+        let watcher = Watcher {
+            sink: Sink::Core { core: 1, number: 1 },
+            wanted: Wanted::Prefix(Bytes::from_static(b"want")),
+            values: false,
+            cost: 1,
+            shards: [0].into(),
+            behind: vec![0],
+            is_ready: false,
+            is_waiting: false,
+            parcels: Vec::new(),
+            helpers: Vec::new(),
+        };
+        let mut follower = Follower {
+            told: Some(end_of(0)),
+            epoch: 1,
+            marked: 0,
+            is_behind: true,
+            is_due: false,
+        };
+        let mut body = BytesMut::new();
+        for step in 1..=10 {
+            let mut telling = Telling {
+                watcher: &watcher,
+                follower: &mut follower,
+                shard: 0,
+                body: &mut body,
+                scan_left: &mut 100,
+                notices: &mut 0,
+                compacted: &mut 0,
+            };
+            let is_done = telling.tell(&history, Reached { epoch: 1, index: 1_000 });
+            assert_eq!((is_done, follower.told.unwrap() >> 16), (step == 10, step * 100));
+        }
+        let told = Notice::decode_all(&body).map(|notice| notice.map(|notice| (notice.kind, notice.version >> 16)));
+        let told: Vec<_> = told.map(Result::unwrap).collect();
+        assert_eq!(told, [(NoticeKind::Put, 150), (NoticeKind::Mark, 1_000)]);
     }
 }

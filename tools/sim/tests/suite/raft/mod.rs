@@ -3,5 +3,6 @@
 
 mod cluster;
 mod group;
+mod resumed_watches;
 mod suites;
 mod sustained;
