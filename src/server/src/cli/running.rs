@@ -1,6 +1,7 @@
 //! Running a node in the foreground: signals, readiness, the end.
 
-use std::sync::mpsc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -35,32 +36,64 @@ impl From<NodeError> for Failure {
     }
 }
 
+/// The signal handlers of a node's process.
+pub(super) struct Handlers {
+    is_serving: Arc<AtomicBool>,
+    tell: mpsc::Sender<Happened>,
+    happened: mpsc::Receiver<Happened>,
+}
+
+impl Handlers {
+    /// Handles signals from now on. Until the node serves, SIGTERM and SIGINT end the process at once with exit code 0, and SIGHUP waits.
+    ///
+    /// A start can take minutes and has nothing to finish: whatever it writes is written so that a crash at any point is safe.
+    pub(super) fn install() -> Result<Self, Failure> {
+        let (tell, happened) = mpsc::channel();
+        let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP])
+            .map_err(|error| Failure::new(Exit::Rejected, format!("cannot install signal handlers: {error}")))?;
+        let handlers = Self {
+            is_serving: Arc::default(),
+            tell: tell.clone(),
+            happened,
+        };
+        let is_serving = Arc::clone(&handlers.is_serving);
+        thread::Builder::new()
+            .name("signals".into())
+            .spawn(move || {
+                for signal in signals.forever() {
+                    if signal != SIGHUP && !is_serving.load(Ordering::Acquire) {
+                        tracing::info!(signal, "stopping during startup");
+                        // Without exit handlers: the other threads are still running.
+                        signal_hook::low_level::exit(0);
+                    }
+                    if tell.send(Happened::Signal(signal)).is_err() {
+                        break;
+                    }
+                }
+            })
+            .map_err(|error| Failure::new(Exit::Rejected, format!("cannot start a thread: {error}")))?;
+        Ok(handlers)
+    }
+}
+
 /// Starts a node, calls `ready` when it serves, and returns when it has stopped. SIGTERM and SIGINT stop it gracefully; a second
 /// one at once. `directory` is the data directory where the caller holds it already. SIGHUP makes it read its certificates again.
 pub(super) fn run(
+    handlers: Handlers,
     config: &Config,
     directory: Option<DataDirectory>,
     ready: impl FnOnce(&Node) -> Result<(), Failure>,
 ) -> Result<Exit, Failure> {
-    let (tell, happened) = mpsc::channel();
-    // Before the node is started: a signal that comes meanwhile must not kill a process that holds a half-made node.
-    let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP])
-        .map_err(|error| Failure::new(Exit::Rejected, format!("cannot install signal handlers: {error}")))?;
-    let tell_signal = tell.clone();
-    thread::Builder::new()
-        .name("signals".into())
-        .spawn(move || {
-            for signal in signals.forever() {
-                if tell_signal.send(Happened::Signal(signal)).is_err() {
-                    break;
-                }
-            }
-        })
-        .map_err(|error| Failure::new(Exit::Rejected, format!("cannot start a thread: {error}")))?;
+    let Handlers {
+        is_serving,
+        tell,
+        happened,
+    } = handlers;
     let node = Node::start(config, directory, move |_| {
         // Nobody listens any more once the end was given up on.
         let _ = tell.send(Happened::CoreEnded);
     })?;
+    is_serving.store(true, Ordering::Release);
     tracing::info!(identity = %node.identity, address = %node.address, "serving");
     ready(&node)?;
     let shared = node.shared();

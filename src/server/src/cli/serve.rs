@@ -2,7 +2,7 @@
 
 use std::io::Write as _;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bytesize::ByteSize;
@@ -64,24 +64,11 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     if args.print_default_config {
         return print(config::DEFAULT);
     }
-    let path = args
-        .config
-        .clone()
-        .ok_or_else(|| Failure::usage("--config is missing"))?;
-    let mut config = Config::load(&path).map_err(|error| Failure::from(NodeError::from(error)))?;
-    override_with(&mut config, args);
     if args.check_config {
-        logging::check(&config.log).map_err(Failure::usage)?;
-        let identity = Prepared::new(&config)?.certificates.identity();
-        return print(&if globals.json {
-            format!(
-                "{}\n",
-                serde_json::json!({ "ok": true, "identity": identity.to_string() })
-            )
-        } else {
-            format!("{}: configuration is valid for {}\n", path.display(), identity)
-        });
+        return check(args, globals);
     }
+    let handlers = running::Handlers::install()?;
+    let (_, config) = load(args)?;
     let directory = args.exit_with_parent.map(|parent| {
         exit_with_parent(parent)?;
         directory_of_a_dead_node(&config)
@@ -89,7 +76,7 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     let directory = directory.transpose()?;
     logging::start(&config.log).map_err(Failure::usage)?;
     let json = globals.json;
-    running::run(&config, directory, |node| {
+    running::run(handlers, &config, directory, |node| {
         if json {
             let (id, address) = (node.id(), node.address.to_string());
             let nodes = [serde_json::json!({ "id": id, "addr": address, "pid": std::process::id() })];
@@ -97,6 +84,34 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
         }
         Ok(())
     })
+}
+
+/// Reads the configuration file and applies the flags.
+fn load(args: &Args) -> Result<(&Path, Config), Failure> {
+    let path = args
+        .config
+        .as_deref()
+        .ok_or_else(|| Failure::usage("--config is missing"))?;
+    let mut config = Config::load(path).map_err(|error| Failure::from(NodeError::from(error)))?;
+    override_with(&mut config, args);
+    Ok((path, config))
+}
+
+/// Runs `generation serve --check-config`.
+fn check(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
+    let (path, config) = load(args)?;
+    logging::check(&config.log).map_err(Failure::usage)?;
+    let prepared = Prepared::new(&config)?;
+    let identity = prepared.certificates.identity();
+    if globals.json {
+        let warnings = prepared.warning.as_slice();
+        let checked = serde_json::json!({ "ok": true, "identity": identity.to_string(), "warnings": warnings });
+        return print(&format!("{checked}\n"));
+    }
+    if let Some(warning) = &prepared.warning {
+        eprintln!("warning: {warning}");
+    }
+    print(&format!("{}: configuration is valid for {identity}\n", path.display()))
 }
 
 /// Has the kernel kill this process when its parent ends.

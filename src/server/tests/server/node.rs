@@ -1,10 +1,11 @@
 //! `generation dev` and `generation serve` as processes: start, end, certificates, and everything that must be refused with a
 //! message that names its remedy.
 
-use std::fs::Permissions;
-use std::io::{BufRead as _, BufReader, Read as _};
+use std::cell::OnceCell;
+use std::fs::{File, Permissions};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::UdpSocket;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Output, Stdio};
 use std::time::{Duration, Instant};
@@ -13,6 +14,7 @@ use generation_node::gossip::{Change, Event, Fact, Gossip as _, Place};
 use generation_server::gossip::{Settings, UdpGossip};
 use generation_server::tls::identity::Role;
 use generation_server::tls::issue::Authority;
+use rustix::fs::{CWD, FileType, Mode, mknodat};
 use rustix::process::{Pid, Signal, getpgid, kill_process};
 use serde_json::Value;
 
@@ -405,6 +407,85 @@ impl Deployment {
             }
         }
     }
+}
+
+/// Replaces a file with a named pipe, so that a start blocks when it reads the file. Returns what the file held.
+fn block_reads_of(path: &Path) -> Vec<u8> {
+    let content = std::fs::read(path).unwrap();
+    std::fs::remove_file(path).unwrap();
+    mknodat(CWD, path, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).unwrap();
+    content
+}
+
+/// Waits until a process reads the named pipe. It stays blocked until the returned end is closed.
+fn wait_for_reader(path: &Path) -> File {
+    let pipe = OnceCell::new();
+    wait_until("the read of the pipe", || {
+        let opened = File::options().write(true).custom_flags(libc::O_NONBLOCK).open(path);
+        opened.is_ok_and(|opened| pipe.set(opened).is_ok())
+    });
+    pipe.into_inner().unwrap()
+}
+
+#[test]
+fn a_signal_to_stop_ends_a_start_that_takes_long() {
+    let deployment = Deployment::new();
+    deployment.start().stop(Signal::TERM);
+    let identity = deployment.path().join("data/identity");
+    let content = block_reads_of(&identity);
+    for signal in [Signal::TERM, Signal::INT] {
+        let server = Server::start(&mut deployment.serve());
+        let _pipe = wait_for_reader(&identity);
+        server.stop(signal);
+    }
+    std::fs::remove_file(&identity).unwrap();
+    std::fs::write(&identity, content).unwrap();
+    deployment.start().stop(Signal::TERM);
+}
+
+#[test]
+fn a_signal_ends_dev_and_its_node_while_that_starts() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut server = dev(directory.path(), &["--port", "0", "--shards", "1"]);
+    server.ready();
+    server.stop(Signal::TERM);
+    let identity = directory.path().join(".generation/node-1/identity");
+    block_reads_of(&identity);
+    let server = dev(directory.path(), &["--port", "0", "--shards", "1"]);
+    let mut pipe = wait_for_reader(&identity);
+    server.stop(Signal::INT);
+    assert!(pipe.write_all(b"0").is_err(), "the node still runs");
+}
+
+#[test]
+fn a_hangup_during_the_start_does_not_end_a_node() {
+    let deployment = Deployment::new();
+    let config = deployment.path().join("node.toml");
+    let content = block_reads_of(&config);
+    let mut server = Server::start(&mut deployment.serve());
+    let mut pipe = wait_for_reader(&config);
+    server.signal(Signal::HUP);
+    pipe.write_all(&content).unwrap();
+    drop(pipe);
+    server.ready();
+    server.stop(Signal::TERM);
+}
+
+#[test]
+fn a_journal_that_is_too_small_for_the_budget_gets_a_warning() {
+    let deployment = Deployment::new();
+    let checked = || {
+        let output = deployment.serve().arg("--check-config").output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        serde_json::from_slice::<Value>(&output.stdout).unwrap()["warnings"].to_string()
+    };
+    assert_eq!(checked(), "[]");
+    deployment.configure("[journal]\nsize = \"128MiB\"");
+    assert!(checked().contains("`journal.size`"));
+    let server = deployment.start();
+    server.signal(Signal::TERM);
+    let (_, log) = server.end();
+    assert!(log.contains("WARN") && log.contains("`journal.size`"), "{log}");
 }
 
 #[test]

@@ -6,9 +6,9 @@ use std::time::Duration;
 use generation_client::{Client, ClientConfig};
 use generation_proto::cluster::Founding;
 
+use super::interrupt::Interrupt;
 use crate::cli::Failure;
 use crate::cli::cluster::{View, describe, found, is_formed, is_settled, join, wait_until};
-use crate::cli::connection::block_on;
 
 /// How long it may take until every shard has its leader and its replicas.
 const SETTLED: Duration = Duration::from_mins(1);
@@ -21,9 +21,14 @@ const REPLACE_AFTER_MS: u64 = 120_000;
 
 /// Has the nodes at `addrs` be one cluster, the first of them founding it if none belongs to one, and waits until each shard has its
 /// leader and its replicas.
-pub(super) fn grow(client_config: &Path, addrs: &[String], replication_factor: u8) -> Result<(), Failure> {
+pub(super) fn grow(
+    client_config: &Path,
+    addrs: &[String],
+    replication_factor: u8,
+    interrupt: &Interrupt,
+) -> Result<(), Failure> {
     let config = ClientConfig::load(client_config).map_err(|error| Failure::usage(error.to_string()))?;
-    block_on(async {
+    interrupt.block_on(async {
         let mut settled = None;
         for addr in addrs {
             let there = connect(of(&config, addr)).await?;
@@ -62,7 +67,7 @@ pub(super) fn grow(client_config: &Path, addrs: &[String], replication_factor: u
 }
 
 /// Takes the node at `addr` into the cluster that the nodes at `others` belong to, if it does not belong to it yet.
-pub(super) fn add(client_config: &Path, addr: &str, others: &[String]) -> Result<(), Failure> {
+pub(super) fn add(client_config: &Path, addr: &str, others: &[String], interrupt: &Interrupt) -> Result<(), Failure> {
     let config = ClientConfig::load(client_config).map_err(|error| Failure::usage(error.to_string()))?;
     let seeds: Vec<String> = others.iter().filter(|other| *other != addr).cloned().collect();
     if seeds.is_empty() {
@@ -72,7 +77,7 @@ pub(super) fn add(client_config: &Path, addr: &str, others: &[String]) -> Result
         seeds,
         ..config.clone()
     };
-    block_on(async {
+    interrupt.block_on(async {
         let client = connect(of_others).await?;
         take_in(&client, &config, addr).await?;
         client.close().await;

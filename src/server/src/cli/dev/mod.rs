@@ -8,6 +8,7 @@ mod control;
 mod files;
 mod founding;
 mod growing;
+mod interrupt;
 mod nodes;
 
 use std::io;
@@ -31,6 +32,7 @@ use crate::preflight;
 use control::{Answer, Asked, Request};
 use files::NodePlan;
 use founding::{Added, Founding};
+use interrupt::Interrupt;
 use nodes::Running;
 
 /// Most nodes that are started on one machine.
@@ -162,39 +164,20 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     let founding = Founding::of(&args.data, args, || ports(args))?;
     let plans = files::write(&args.data, args, &founding, &preflight::cpus())?;
     let (tell, happened) = mpsc::channel();
-    watch_signals(tell.clone())?;
+    let interrupt = Interrupt::default();
+    watch_signals(tell.clone(), interrupt.clone())?;
     let mut supervisor = Supervisor {
         nodes: plans.into_iter().map(|plan| (plan, None)).collect(),
-        tell: tell.clone(),
+        tell,
+        interrupt,
         args,
         founding,
     };
-    let all: Vec<usize> = (0..supervisor.nodes.len()).collect();
-    supervisor.start(&all)?;
-    // From now on somebody may write.
-    supervisor.founding.note_ready(&args.data)?;
-    control::listen(&args.data, move |asked| {
-        // Nobody listens any more while everything is being stopped.
-        let _ = tell.send(Happened::Asked(asked));
-    })
-    .map_err(|error| Failure::usage(format!("{}: {error}", args.data.display())))?;
-    let client_config = args.data.join("client.toml");
-    let running: Vec<&Running> = supervisor.running().collect();
-    let seeds: Vec<String> = running.iter().map(|node| node.addr.to_string()).collect();
-    files::write_client_config(&client_config, &seeds)?;
-    if !args.is_alone() {
-        growing::grow(&client_config, &seeds, supervisor.founding.replication_factor)?;
-    }
-    let running: Vec<&Running> = supervisor.running().collect();
-    let shown = std::path::absolute(&client_config).unwrap_or_else(|_| client_config.clone());
-    serve::print(&announcement(
-        &running,
-        &shown,
-        args,
-        supervisor.founding.shards,
-        globals.json,
-    ))?;
-    let exit = supervisor.watch(&happened);
+    let exit = match supervisor.bring_up(globals) {
+        Ok(()) => supervisor.watch(&happened),
+        Err(_) if supervisor.interrupt.is_set() => Exit::Ok,
+        Err(failure) => return Err(failure),
+    };
     supervisor.stop()?;
     Ok(exit)
 }
@@ -271,7 +254,7 @@ impl Held {
     }
 }
 
-fn watch_signals(tell: mpsc::Sender<Happened>) -> Result<(), Failure> {
+fn watch_signals(tell: mpsc::Sender<Happened>, interrupt: Interrupt) -> Result<(), Failure> {
     // A terminal's hang-up stops it like Ctrl-C.
     let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP])
         .map_err(|error| Failure::new(Exit::Rejected, format!("cannot install signal handlers: {error}")))?;
@@ -279,6 +262,7 @@ fn watch_signals(tell: mpsc::Sender<Happened>) -> Result<(), Failure> {
         .name("signals".into())
         .spawn(move || {
             for _ in signals.forever() {
+                interrupt.set();
                 if tell.send(Happened::Signal).is_err() {
                     break;
                 }
@@ -292,6 +276,7 @@ fn watch_signals(tell: mpsc::Sender<Happened>) -> Result<(), Failure> {
 struct Supervisor<'a> {
     nodes: Vec<(NodePlan, Option<Running>)>,
     tell: mpsc::Sender<Happened>,
+    interrupt: Interrupt,
     args: &'a Args,
     founding: Founding,
 }
@@ -299,6 +284,42 @@ struct Supervisor<'a> {
 impl Supervisor<'_> {
     fn running(&self) -> impl Iterator<Item = &Running> {
         self.nodes.iter().filter_map(|(_, running)| running.as_ref())
+    }
+
+    /// Starts all nodes, makes them one cluster, and announces it.
+    fn bring_up(&mut self, globals: &Globals) -> Result<(), Failure> {
+        let args = self.args;
+        let all: Vec<usize> = (0..self.nodes.len()).collect();
+        self.start(&all)?;
+        // From now on somebody may write.
+        self.founding.note_ready(&args.data)?;
+        let tell = self.tell.clone();
+        control::listen(&args.data, move |asked| {
+            // Nobody listens any more while everything is being stopped.
+            let _ = tell.send(Happened::Asked(asked));
+        })
+        .map_err(|error| Failure::usage(format!("{}: {error}", args.data.display())))?;
+        let client_config = args.data.join("client.toml");
+        let running: Vec<&Running> = self.running().collect();
+        let seeds: Vec<String> = running.iter().map(|node| node.addr.to_string()).collect();
+        files::write_client_config(&client_config, &seeds)?;
+        if !args.is_alone() {
+            growing::grow(
+                &client_config,
+                &seeds,
+                self.founding.replication_factor,
+                &self.interrupt,
+            )?;
+        }
+        let shown = std::path::absolute(&client_config).unwrap_or_else(|_| client_config.clone());
+        serve::print(&announcement(
+            &running,
+            &shown,
+            args,
+            self.founding.shards,
+            globals.json,
+        ))
+        .map(drop)
     }
 
     /// Starts the nodes at these places, all at once, and waits until they serve.
@@ -313,9 +334,9 @@ impl Supervisor<'_> {
             starting.push((place, started));
         }
         for (place, started) in starting {
-            self.nodes[place].1 = Some(started.wait()?);
+            self.nodes[place].1 = Some(started.wait(&self.interrupt)?);
         }
-        Ok(())
+        self.interrupt.check()
     }
 
     /// Serves requests until it is to stop: told so, or no node is left.
@@ -380,7 +401,12 @@ impl Supervisor<'_> {
         match &self.nodes[place].1 {
             Some(running) if !self.args.is_alone() => {
                 let others: Vec<String> = self.running().map(|node| node.addr.to_string()).collect();
-                growing::add(&self.args.data.join("client.toml"), &running.addr.to_string(), &others)
+                growing::add(
+                    &self.args.data.join("client.toml"),
+                    &running.addr.to_string(),
+                    &others,
+                    &self.interrupt,
+                )
             }
             _ => Ok(()),
         }

@@ -5,16 +5,17 @@
 use std::io::{BufRead as _, BufReader};
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
-use std::os::unix::process::CommandExt as _;
+use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde::Deserialize;
 
 use super::files::NodePlan;
+use super::interrupt::{Interrupt, POLL};
 use crate::cli::{Exit, Failure};
 
 /// How long a node may take until it serves. It reads its data back before.
@@ -49,6 +50,7 @@ struct ReadyNode {
 #[derive(Debug)]
 pub(super) struct Starting {
     id: u64,
+    listen: SocketAddr,
     pid: u32,
     process: OwnedFd,
     ready: mpsc::Receiver<Option<SocketAddr>>,
@@ -106,6 +108,7 @@ pub(super) fn start(plan: &NodePlan, on_end: impl FnOnce(u64) + Send + 'static) 
         .map_err(|error| failed(&error))?;
     Ok(Starting {
         id,
+        listen: plan.listen,
         pid,
         process,
         ready,
@@ -137,33 +140,41 @@ fn watch(
 }
 
 impl Starting {
-    /// Waits until the node serves. What was wrong the node itself has printed on standard error.
-    pub(super) fn wait(self) -> Result<Running, Failure> {
-        match self.ready.recv_timeout(START) {
-            Ok(Some(addr)) => Ok(Running {
-                id: self.id,
-                addr,
-                pid: self.pid,
-                process: self.process,
-                ended: self.ended,
-            }),
-            Ok(None) | Err(mpsc::RecvTimeoutError::Timeout) => {
-                signal(&self.process, Signal::KILL);
-                Err(Failure::new(
-                    Exit::Rejected,
-                    format!("node {} was not ready after {} s", self.id, START.as_secs()),
-                ))
+    /// Waits until the node serves. What was wrong the node itself has printed on standard error. After an interrupt the node is returned
+    /// as it is, to be stopped with the others.
+    pub(super) fn wait(self, interrupt: &Interrupt) -> Result<Running, Failure> {
+        let until = Instant::now() + START;
+        let addr = loop {
+            match self.ready.recv_timeout(POLL) {
+                Ok(Some(addr)) => break addr,
+                Err(mpsc::RecvTimeoutError::Timeout) if interrupt.is_set() => break self.listen,
+                Err(mpsc::RecvTimeoutError::Timeout) if Instant::now() < until => {}
+                Ok(None) | Err(mpsc::RecvTimeoutError::Timeout) => {
+                    signal(&self.process, Signal::KILL);
+                    return Err(Failure::new(
+                        Exit::Rejected,
+                        format!("node {} was not ready after {} s", self.id, START.as_secs()),
+                    ));
+                }
+                Err(mpsc::RecvTimeoutError::Disconnected) => {
+                    let exit = self
+                        .ended
+                        .recv_timeout(START)
+                        .ok()
+                        .and_then(|status| Exit::from_code(status.code()?))
+                        .filter(|exit| *exit != Exit::Ok)
+                        .unwrap_or(Exit::Rejected);
+                    return Err(Failure::new(exit, format!("node {} did not start", self.id)));
+                }
             }
-            Err(mpsc::RecvTimeoutError::Disconnected) => {
-                let exit = self
-                    .ended
-                    .recv_timeout(START)
-                    .ok()
-                    .and_then(|status| Exit::from_code(status.code()?))
-                    .unwrap_or(Exit::Rejected);
-                Err(Failure::new(exit, format!("node {} did not start", self.id)))
-            }
-        }
+        };
+        Ok(Running {
+            id: self.id,
+            addr,
+            pid: self.pid,
+            process: self.process,
+            ended: self.ended,
+        })
     }
 }
 
@@ -181,7 +192,8 @@ impl Running {
     /// Waits for its end, at most `patience`; then it is killed. Whether it stopped by itself.
     pub(super) fn wait(self, patience: Duration) -> bool {
         if let Ok(status) = self.ended.recv_timeout(patience) {
-            return status.success();
+            // A process that has only just been started has no signal handlers yet.
+            return status.success() || status.signal() == Some(Signal::TERM.as_raw());
         }
         signal(&self.process, Signal::KILL);
         // A process that was killed ends; its end is waited for so that its directory is free.
