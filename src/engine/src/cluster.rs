@@ -27,6 +27,7 @@ pub mod records;
 mod rendezvous;
 mod shares;
 mod step;
+pub mod survivor;
 mod view;
 
 pub use leaders::leaders;

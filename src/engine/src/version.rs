@@ -23,6 +23,24 @@ impl Version {
         Self(index << 16 | position as u64)
     }
 
+    /// The log index at which a shard's group restarts after a recovery or a restore, so that its versions are above all that the
+    /// lost group can have issued.
+    ///
+    /// The index follows the wall clock: 64 for every millisecond since 2020. It is therefore high enough if the lost group
+    /// averaged fewer than 64,000 log entries a second, and `unix_ms` is not behind the clock that dated its own restart. If the
+    /// clock is wrong, the result is still 262,144 above `known_index`, the highest index that the caller has seen.
+    pub fn recovery_index(unix_ms: u64, known_index: u64) -> u64 {
+        /// 2020-01-01T00:00:00Z.
+        const ORIGIN_MS: u64 = 1_577_836_800_000;
+        const ENTRIES_PER_MS: u64 = 64;
+        /// About four seconds of the clock, which overtakes it before a shard can be declared lost again.
+        const MARGIN: u64 = 1 << 18;
+        let by_clock = unix_ms.saturating_sub(ORIGIN_MS).saturating_mul(ENTRIES_PER_MS);
+        // A clock set beyond 2089 must not use up the index space.
+        let by_clock = by_clock.min(Self::MAX_INDEX / 2);
+        by_clock.max(known_index.saturating_add(MARGIN))
+    }
+
     /// The log index.
     pub const fn index(self) -> u64 {
         self.0 >> 16
@@ -65,5 +83,28 @@ impl fmt::Debug for Version {
 impl fmt::Display for Version {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW_MS: u64 = 1_800_000_000_000;
+
+    #[test]
+    fn a_recovery_starts_above_what_an_earlier_one_can_have_issued() {
+        let first = Version::recovery_index(NOW_MS, 0);
+        let second = Version::recovery_index(NOW_MS + 10_000, 0);
+        assert_eq!(second - first, 640_000);
+        // The margin of one recovery does not carry the next past the clock.
+        assert!(Version::recovery_index(NOW_MS, first) < second);
+    }
+
+    #[test]
+    fn a_wrong_clock_neither_lowers_nor_exhausts_the_index() {
+        let known = Version::recovery_index(NOW_MS, 0);
+        assert_eq!(Version::recovery_index(0, known), known + (1 << 18));
+        assert_eq!(Version::recovery_index(u64::MAX, known), Version::MAX_INDEX / 2);
     }
 }

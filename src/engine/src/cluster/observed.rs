@@ -20,6 +20,7 @@ pub struct Observed {
 
 /// What is seen of a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "each is an independent observation")]
 pub struct NodeSeen {
     /// Whether it answers.
     pub alive: bool,
@@ -35,6 +36,8 @@ pub struct NodeSeen {
     pub limit_bytes: u64,
     /// Version of the newest record that it has said it keeps; 0 where it has said nothing lately.
     pub records: u64,
+    /// Whether it has been behind on the records for seconds without progress, as happens when its disk is full.
+    pub records_stalled: bool,
 }
 
 /// What is seen of a group, as its leader has reported it lately. Replicas are named by their nodes.

@@ -41,6 +41,7 @@ use super::leaders::{eased, homes};
 use super::load::{next_level, rate_of};
 use super::observed::{GroupSeen, Observed};
 use super::placement::controller_size;
+use super::preflight::form_again;
 #[cfg(doc)]
 use super::records::Config;
 use super::records::{Cause, Controller, Node, NodeState, Record, RecordKey, Recovery, Shard};
@@ -138,6 +139,12 @@ pub enum Reason {
         /// The node whose replica it should take.
         of: Option<u64>,
     },
+    /// A node does not store newer records.
+    #[error(
+        "is not storing the cluster metadata, which blocks replica moves and node removals: check its log, and free \
+         space on its disk"
+    )]
+    RecordsStalled,
     /// Removing a replica would leave the others without a majority.
     #[error("cannot remove a replica while too many of nodes {targets:?} are unreachable")]
     Unsafe {
@@ -180,6 +187,11 @@ pub fn plan(cluster: &Cluster, seen: &Observed) -> Plan {
     plan.shards(&mut rules, budget);
     plan.partings(&rules);
     plan.notes(&rules);
+    for node in alive {
+        if seen.nodes.get(&node.id).is_some_and(|seen| seen.records_stalled) {
+            plan.stuck(RecordKey::Node(node.id), Reason::RecordsStalled);
+        }
+    }
     plan
 }
 
@@ -268,11 +280,14 @@ impl Plan {
                 budget.count(&group, seen);
             }
             let Some((leader, report)) = rules.seen.report(seen) else {
+                self.steps.extend(form_again(rules.cluster, rules.seen, shard));
                 let targets = shard.targets.clone();
                 self.stuck(key, Reason::NoLeader { targets });
                 continue;
             };
-            if let Some(recovery) = shard.recovery.filter(|recovery| recovery.founder != 0) {
+            // Writes start once the shard no longer depends on its founder, or when waiting for that is pointless.
+            let is_formed = || group.is_settled(report) || group.joining(report).any(|node| !rules.seen.is_whole(node));
+            if let Some(recovery) = shard.recovery.filter(|recovery| recovery.founder != 0 && is_formed()) {
                 let next = Shard {
                     recovery: Some(Recovery { founder: 0, ..recovery }),
                     ..shard.clone()

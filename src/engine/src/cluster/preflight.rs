@@ -12,6 +12,7 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
+pub(super) use recovery::form_again;
 pub use recovery::{LOST_AFTER_MS, recover};
 pub use settings::{SETTINGS, Setting, set_config};
 

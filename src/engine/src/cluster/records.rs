@@ -329,7 +329,7 @@ impl Node {
     }
 }
 
-/// Why targets are what they are. For people: nothing is decided by it.
+/// Why targets are what they are. It also tells a group's founder how to form it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Cause {
     /// As the cluster was founded.
@@ -348,12 +348,14 @@ pub enum Cause {
     Balance,
     /// A majority of its replicas was lost, and an operator had it created anew.
     Recovered,
+    /// The cluster was recovered from one survivor, whose replica the group restarts from.
+    Restored,
     /// Known to a later release.
     Other(u8),
 }
 
 impl Cause {
-    const NAMED: [Self; 8] = [
+    const NAMED: [Self; 9] = [
         Self::Founded,
         Self::FillUp,
         Self::Dead,
@@ -362,6 +364,7 @@ impl Cause {
         Self::Surplus,
         Self::Balance,
         Self::Recovered,
+        Self::Restored,
     ];
 
     /// The cause as people read it.
@@ -375,6 +378,7 @@ impl Cause {
             Self::Surplus => "surplus",
             Self::Balance => "balance",
             Self::Recovered => "lost majority",
+            Self::Restored => "cluster recovery",
             Self::Other(_) => "of a later release",
         }
     }
@@ -389,6 +393,7 @@ impl Cause {
             Self::Surplus => 5,
             Self::Balance => 6,
             Self::Recovered => 7,
+            Self::Restored => 8,
             Self::Other(code) => code,
         }
     }
@@ -405,7 +410,7 @@ impl fmt::Display for Cause {
     }
 }
 
-/// A shard that had lost a majority of its replicas for good, and was created anew, empty.
+/// A shard that lost a majority of its replicas for good, and was recreated: empty, or from a survivor's replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Recovery {
     /// How often, at least 1.
@@ -448,6 +453,12 @@ impl Shard {
             home: None,
             later: Later::default(),
         }
+    }
+
+    /// Whether it was recreated empty and its group is still being formed. The group accepts no write until the record says
+    /// otherwise, so forming it again loses nothing.
+    pub fn is_forming(&self) -> bool {
+        self.cause == Cause::Recovered && self.recovery.is_some_and(|recovery| recovery.founder != 0)
     }
 
     /// The record as an entry's value.

@@ -94,7 +94,7 @@ impl Change {
             Cause::Zones => "too many replicas were in one zone".to_owned(),
             Cause::Surplus => format!("{} replicas, target is {}", group.targets.len(), rules.size),
             Cause::Balance => "rebalancing".to_owned(),
-            Cause::Founded | Cause::Recovered | Cause::Other(_) => self.cause.to_string(),
+            Cause::Founded | Cause::Recovered | Cause::Restored | Cause::Other(_) => self.cause.to_string(),
         };
         format!("{}: {what}: {why}", group.key)
     }

@@ -12,19 +12,21 @@ use crate::cluster::view::Cluster;
 /// For how long nobody must have led a shard before it can be lost, in milliseconds: many times what an election takes.
 pub const LOST_AFTER_MS: u64 = 10_000;
 
-/// Has shards that have lost a majority of their replicas created anew, empty, in a higher epoch. Without any named, all that have.
+/// Recoveries of a shard beyond which only an operator starts another, so that a founder that keeps failing cannot use them all up.
+const MAX_AUTOMATIC_RECOVERIES: u16 = u16::MAX / 2;
+
+/// Recreates shards that have lost a majority of their replicas: empty, in a higher epoch.
 ///
-/// What is left of such a shard is given up, so this is refused as long as a node that does not answer may bring its majority back.
+/// What is left of such a shard is discarded, so a named shard is refused while it may still elect a leader, or an unreachable node
+/// may bring its majority back. If none is named, all lost shards are recreated and the others are skipped; the request is refused
+/// only if there are shards without a leader and none of them is lost.
 pub fn recover(cluster: &Cluster, seen: &Observed, shards: &[u16]) -> Result<Vec<Step>, Refusal> {
     let count = config(cluster)?.shards;
     if let Some(&shard) = shards.iter().find(|shard| **shard >= count) {
         return Err(Refusal::UnknownShard { shard, count });
     }
-    let fit = seen.fit(cluster);
-    let founders = leaders(cluster, &fit);
-    // Where none of a shard's own nodes can found it, others do in turn.
-    let mut taken: BTreeMap<u64, usize> = fit.iter().map(|node| (*node, 0)).collect();
-    let mut steps = Vec::new();
+    let mut founders = Founders::new(cluster, seen);
+    let (mut steps, mut skipped) = (Vec::new(), None);
     for shard in cluster.shards() {
         let number = shard.number;
         let is_named = shards.contains(&number);
@@ -37,15 +39,62 @@ pub fn recover(cluster: &Cluster, seen: &Observed, shards: &[u16]) -> Result<Vec
             }
             continue;
         }
-        check_lost(cluster, seen, shard)?;
-        let own = founders.get(usize::from(number)).copied().flatten();
-        let founder = own.or_else(|| taken.iter().min_by_key(|(_, taken)| **taken).map(|(node, _)| *node));
+        match check_lost(cluster, seen, shard) {
+            Ok(()) => steps.push(founders.recreate(shard, "a majority of its replicas was lost")?),
+            Err(refusal) if is_named => return Err(refusal),
+            Err(refusal) => skipped = skipped.or(Some(refusal)),
+        }
+    }
+    match skipped {
+        Some(refusal) if steps.is_empty() => Err(refusal),
+        _ => Ok(steps),
+    }
+}
+
+/// Restarts the recovery of a leaderless shard whose founder failed while it [formed the group](Shard::is_forming).
+pub(in crate::cluster) fn form_again(cluster: &Cluster, seen: &Observed, shard: &Shard) -> Option<Step> {
+    let may_retry = shard.is_forming() && shard.recovery?.times < MAX_AUTOMATIC_RECOVERIES;
+    if !may_retry || *seen.leaderless_ms.get(&shard.number)? < LOST_AFTER_MS {
+        return None;
+    }
+    let mut founders = Founders::new(cluster, seen);
+    founders
+        .recreate(shard, "its founder failed before the first write")
+        .ok()
+}
+
+/// Chooses the nodes that form the groups of recreated shards.
+struct Founders<'a> {
+    cluster: &'a Cluster,
+    seen: &'a Observed,
+    /// By shard: its preferred leader among the nodes that are fit.
+    preferred: Vec<Option<u64>>,
+    /// Shards given to each fit node so far. A shard without a fit node of its own goes to the one with the fewest.
+    taken: BTreeMap<u64, usize>,
+}
+
+impl<'a> Founders<'a> {
+    fn new(cluster: &'a Cluster, seen: &'a Observed) -> Self {
+        let fit = seen.fit(cluster);
+        Self {
+            cluster,
+            seen,
+            preferred: leaders(cluster, &fit),
+            taken: fit.iter().map(|node| (*node, 0)).collect(),
+        }
+    }
+
+    fn recreate(&mut self, shard: &Shard, reason: &str) -> Result<Step, Refusal> {
+        let (cluster, number) = (self.cluster, shard.number);
+        let own = self.preferred.get(usize::from(number)).copied().flatten();
+        let least_used = self.taken.iter().min_by_key(|(_, taken)| **taken);
+        let founder = own.or(least_used.map(|(node, _)| *node));
         let Some(founder) = founder.and_then(|founder| cluster.node(founder)) else {
             return Err(Refusal::NobodyFit { shard: number });
         };
-        *taken.entry(founder.id).or_default() += 1;
-        // Others come to it by and by; one that does not would keep all of them from it.
-        let stays = |node: &u64| seen.is_whole(*node) && keeps_replicas(cluster, *node);
+        *self.taken.entry(founder.id).or_default() += 1;
+        // A target that cannot join would keep the group from ever being complete.
+        let stays = |node: &u64| self.seen.is_whole(*node) && keeps_replicas(cluster, *node);
         let mut targets: Vec<u64> = shard.targets.iter().copied().filter(stays).collect();
         if !targets.contains(&founder.id) {
             targets.push(founder.id);
@@ -61,13 +110,9 @@ pub fn recover(cluster: &Cluster, seen: &Observed, shards: &[u16]) -> Result<Vec
             later: shard.later.clone(),
             ..Shard::new(number, shard.epoch.saturating_add(1), targets)
         };
-        let text = format!(
-            "recreating shard {number} empty on node {}: a majority of its replicas was lost",
-            founder.id
-        );
-        steps.push(Step::new(cluster, &Record::Shard(next), text)?);
+        let text = format!("recreating shard {number} empty on node {}: {reason}", founder.id);
+        Ok(Step::new(cluster, &Record::Shard(next), text)?)
     }
-    Ok(steps)
 }
 
 fn keeps_replicas(cluster: &Cluster, node: u64) -> bool {

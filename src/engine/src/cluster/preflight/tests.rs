@@ -461,3 +461,25 @@ fn a_shard_whose_nodes_are_all_lost_is_created_on_another() {
         Err(Refusal::NobodyFit { .. })
     ));
 }
+
+#[test]
+fn recovering_all_shards_skips_those_that_may_still_get_a_leader() {
+    let mut world = settled(3, &[""], 3);
+    let [electing, lost] = [2, 5];
+    for number in [electing, lost] {
+        world.voters.insert(RecordKey::Shard(number), [1, 101, 102].into());
+    }
+    world.leaderless_ms = LOST_AFTER_MS;
+    let mut seen = world.observe();
+    seen.leaderless_ms.insert(electing, 300);
+    assert!(matches!(
+        recover(&world.cluster, &seen, &[electing, lost]),
+        Err(Refusal::LeaderlessLately { shard: 2, .. })
+    ));
+    let steps = recover(&world.cluster, &seen, &[]);
+    let texts = carry_out(&mut world, steps);
+    assert!(
+        texts.len() == 1 && texts[0].starts_with("recreating shard 5 empty"),
+        "{texts:?}"
+    );
+}

@@ -190,6 +190,7 @@ impl World {
                 used_bytes: self.used(*id),
                 limit_bytes: self.limit_bytes,
                 records: self.cluster.version(),
+                records_stalled: false,
             };
             (*id, seen)
         });
