@@ -19,7 +19,8 @@ pub enum Verb {
     Describe = 1,
     /// The cluster's records, as the node that is asked knows them: no body.
     Records = 2,
-    /// Has a node that belongs to no cluster begin one: a [`Founding`].
+    /// Has a node that belongs to no cluster begin one: a [`Founding`]. With a [`Survivor`] instead, has the last node
+    /// of a lost cluster form a new one from its own data.
     Found = 3,
     /// Has a node that belongs to no cluster take part in one: the cluster's records.
     Adopt = 4,
@@ -110,6 +111,15 @@ pub struct Founding {
     pub replication_factor: u8,
     /// Milliseconds after which a dead node's replicas are made elsewhere.
     pub replace_after_ms: u64,
+}
+
+/// The other body of [`Verb::Found`]: recovers a cluster from the node that is asked.
+///
+/// It has the layout of a [`Founding`] with a replication factor of 0, which a node that does not know it refuses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Survivor {
+    /// The id of that node. Any other node refuses the request.
+    pub node: u64,
 }
 
 /// What the controller is at.
@@ -226,6 +236,23 @@ impl Founding {
             replication_factor: wire.replication_factor,
             replace_after_ms: wire.replace_after_ms.get(),
         })
+    }
+}
+
+impl Survivor {
+    /// What follows the id: the replication factor 0, then the byte that marks a recovery.
+    const MARK: [u8; 8] = [0, 1, 0, 0, 0, 0, 0, 0];
+
+    /// Appends it.
+    pub fn encode(&self, out: &mut BytesMut) {
+        out.extend_from_slice(&U64::new(self.node).to_bytes());
+        out.extend_from_slice(&Self::MARK);
+    }
+
+    /// Reads it. `None`: the bytes end early, or are a [`Founding`].
+    pub fn decode(mut bytes: &[u8]) -> Option<Self> {
+        let node: &U64 = take(&mut bytes)?;
+        bytes.starts_with(&Self::MARK).then_some(Self { node: node.get() })
     }
 }
 
@@ -376,6 +403,25 @@ mod tests {
         encode_shards([3, 16_383], &mut out);
         assert_eq!(decode_shards(&out), Some(vec![3, 16_383]));
         assert_eq!((decode_shards(&[]), decode_shards(&out[..3])), (Some(Vec::new()), None));
+    }
+
+    #[test]
+    fn a_recovery_and_a_founding_are_never_taken_for_each_other() {
+        let mut out = BytesMut::new();
+        Survivor { node: 7 }.encode(&mut out);
+        assert_eq!(Survivor::decode(&out), Some(Survivor { node: 7 }));
+        assert!((0..out.len()).all(|len| Survivor::decode(&out[..len]).is_none()));
+        assert_eq!(Founding::decode(&out).unwrap().replication_factor, 0);
+        for replication_factor in [0, 1, 3, 5] {
+            out.clear();
+            let replace_after_ms = 7;
+            Founding {
+                replication_factor,
+                replace_after_ms,
+            }
+            .encode(&mut out);
+            assert_eq!(Survivor::decode(&out), None);
+        }
     }
 
     #[test]

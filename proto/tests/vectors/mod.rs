@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use bytes::BytesMut;
-use generation_proto::cluster::{NodeInfo, Progress, Verb, encode_setting};
+use generation_proto::cluster::{NodeInfo, Progress, Survivor, Verb, encode_setting};
 use generation_proto::leaders::ShardLeader;
 use generation_proto::map::{Map, Node, NodeState, Replica, Shard, SlotRange};
 use generation_proto::options::{Condition, Consistency, Moved, ReplyOptions, RequestOptions, Session};
@@ -127,6 +127,9 @@ pub(crate) fn each_request(mut visit: impl FnMut(&str, &Request<'_>)) {
     let mut setting = BytesMut::new();
     encode_setting("replication-factor", "5", &mut setting);
     request("cluster-configure", plain, cluster(Verb::Configure, &setting));
+    let mut survivor = BytesMut::new();
+    Survivor { node: 7 }.encode(&mut survivor);
+    request("cluster-recover", plain, cluster(Verb::Found, &survivor));
 }
 
 /// The map of the golden vectors.
