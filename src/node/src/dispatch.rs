@@ -654,9 +654,11 @@ impl<D: Disk> Dispatch<D> {
 
     /// Takes in which nodes there are.
     pub(crate) fn set_view(&mut self, view: &View) {
+        // Without a majority, the records cannot follow a change of this node's address.
+        let own = self.controller.as_ref().map(|controller| controller.addr());
         let nodes = view.members.iter().map(|(id, member)| Node {
             id: *id,
-            addr: member.addr,
+            addr: own.filter(|_| *id == self.node).unwrap_or(member.addr),
             cores: member.cores,
             state: if member.may_lead {
                 NodeState::Up
@@ -729,6 +731,9 @@ impl<D: Disk> Dispatch<D> {
     /// Goes on with the expiry sweep: looks at so many entries of all shards together as a turn can bear, since all of them may be due. Says
     /// whether there is more.
     pub(crate) fn sweep(&mut self, now: Instant, now_ms: u64) -> bool {
+        if let Some(common) = &self.common {
+            common.views.set_unix_ms(now_ms);
+        }
         let mut budget = SWEPT_PER_TURN;
         while budget > 0
             && let Some((number, left)) = self.sweeping.pop_first()
@@ -790,6 +795,9 @@ impl<D: Disk> Dispatch<D> {
             });
         }
         self.peers.encode_stats(self.core, out);
+        if let Some(controller) = &self.controller {
+            controller.encode_stats(out);
+        }
         if let Some(gossip) = &self.gossip {
             stats::encode_gossip(&**gossip, out);
         }

@@ -12,6 +12,8 @@
 //!   to another of those that are to have one: its replica cannot leave before, and nothing else changes about the shard until it has.
 //! - Leadership goes only to a replica with a vote that has the log, as good as, while the group's members are not changing; at most
 //!   [`AT_ONCE`] shards of a core are handed over at a time.
+//! - The target must first append a probe entry. A node whose journal has failed is alive and may have the whole log, and a transfer to
+//!   it would leave the shard without a leader until an election.
 //! - **Nothing goes back and forth**: a shard that was handed over, or could not be, is left alone for a time that doubles.
 //! - A node whose clock is wrong does not campaign as long as others may be elected, and hands over to anybody fit where the one that should
 //!   lead cannot.
@@ -23,9 +25,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use openraft_rt::AsyncRuntime as _;
+
 use crate::clocks::Clocks;
 use crate::env::disk::Disk;
 use crate::group::Replica;
+use crate::raft::runtime::Runtime;
 use crate::raft::types::ReplicaId;
 use crate::view::Views;
 
@@ -47,6 +52,18 @@ const REST: Duration = Duration::from_secs(10);
 /// How often that doubles: five minutes and some.
 const MOST_DOUBLINGS: u32 = 5;
 
+/// How long a probe counts. A target that has not appended it by then is probed again.
+const PROBE: Duration = Duration::from_secs(3);
+
+/// An empty entry that a transfer target has to append.
+#[derive(Debug, Clone, Copy)]
+struct Probe {
+    term: u64,
+    /// The last index of the log before it.
+    after: u64,
+    until: Instant,
+}
+
 /// A shard that was handed over, or was to be.
 #[derive(Debug, Clone, Copy)]
 struct Tried {
@@ -66,6 +83,7 @@ pub(crate) struct Leadership {
     /// What the nodes were last looked at for: the count of news of them, and the view.
     looked: Cell<Option<(u64, u64)>>,
     tried: RefCell<BTreeMap<u16, Tried>>,
+    probes: RefCell<BTreeMap<u16, Probe>>,
     /// In which term a shard is led from here, and since when.
     led: RefCell<BTreeMap<u16, (u64, Instant)>>,
     /// Who led a shard before, on another node.
@@ -113,6 +131,7 @@ impl Leadership {
             }),
             looked: Cell::new(None),
             tried: RefCell::default(),
+            probes: RefCell::default(),
             led: RefCell::default(),
             former: RefCell::default(),
             under_way: Rc::default(),
@@ -238,24 +257,43 @@ impl Leadership {
         if tried.get(&shard).is_some_and(|tried| now < tried.not_before) || replica.members().changing {
             return None;
         }
-        let mut heir = replica.heir(|place| match home {
-            Some(home) => place.node == home,
-            None => targets.contains(&place.node),
-        });
-        // Where it should not be here, and whoever should have it cannot take it: its journal may have failed.
-        let is_unfit = !fit.nodes.contains(&self.node);
-        if heir.is_none() && (!self.may_lead.get() || is_unfit && has_passed(SETTLED, fit.since)) {
-            heir = replica.heir(|place| fit.nodes.contains(&place.node));
-        }
-        if heir.is_none() && !stays && has_passed(STUCK, fit.since) && has_passed(STUCK, since.1) {
-            heir = replica.heir(|place| fit.nodes.contains(&place.node) && targets.contains(&place.node));
-        }
-        let heir = heir?;
+        let choose = |responds: &dyn Fn(u64) -> bool| {
+            let among = |is: &dyn Fn(u64) -> bool| replica.heir(|place| is(place.node) && responds(place.node));
+            let mut heir = among(&|node| home.map_or_else(|| targets.contains(&node), |home| node == home));
+            // Where it should not be here, and whoever should have it cannot take it: its journal may have failed.
+            let is_unfit = !fit.nodes.contains(&self.node);
+            if heir.is_none() && (!self.may_lead.get() || is_unfit && has_passed(SETTLED, fit.since)) {
+                heir = among(&|node| fit.nodes.contains(&node));
+            }
+            if heir.is_none() && !stays && has_passed(STUCK, fit.since) && has_passed(STUCK, since.1) {
+                heir = among(&|node| fit.nodes.contains(&node) && targets.contains(&node));
+            }
+            heir
+        };
+        choose(&|_| true)?;
+        let after = self.probe(shard, replica, now);
+        let heir = choose(&|node| replica.has_appended(node, after))?;
         let times = tried.get(&shard).map_or(0, |tried| tried.times);
         let not_before = now + REST * (1 << times.min(MOST_DOUBLINGS));
         let times = times + 1;
         tried.insert(shard, Tried { not_before, times });
         self.under_way.set(self.under_way.get() + 1);
         Some((heir, Ticket(Rc::clone(&self.under_way))))
+    }
+
+    /// The index after which a transfer target must have appended an entry. Starts a probe unless a recent one is under way.
+    fn probe<D: Disk>(&self, shard: u16, replica: &Replica<D>, now: Instant) -> u64 {
+        let (mut probes, term) = (self.probes.borrow_mut(), replica.term());
+        if let Some(probe) = probes
+            .get(&shard)
+            .filter(|probe| probe.term == term && now < probe.until)
+        {
+            return probe.after;
+        }
+        let (after, until) = (replica.last_index(), now + PROBE);
+        probes.insert(shard, Probe { term, after, until });
+        let replica = replica.clone();
+        drop(Runtime::spawn(async move { replica.probe().await }));
+        after
     }
 }

@@ -326,6 +326,10 @@ impl<D: Disk> Relocator<D> {
 
     /// Waits until the replica leads nothing that another could lead, and nothing is under way.
     async fn leave(&self, shard: u16, replica: &Replica<D>) -> Result<(), RelocationError> {
+        if replica.leads() && replica.alone().is_none() {
+            // Leadership goes to the follower with the longest log. After this, that is not one whose journal has failed.
+            replica.probe().await;
+        }
         self.set(shard, Stage::Leaves);
         (self.parts.wake)();
         let end = CoreInstant::now() + LEAVING;

@@ -5,7 +5,7 @@
 //!
 //! Not here: who lives (`peers`), who leads, and how replicas get to where they should be (`raft::joining`).
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -21,6 +21,15 @@ use crate::peers::PeerNode;
 
 /// The number under which the controller's group goes between nodes. It is none of the shards, and lives on every node's core 0.
 pub const CONTROLLER: u16 = u16::MAX;
+
+/// The key of the record that says where a shard, or [the controller](CONTROLLER), is to be.
+pub(crate) const fn record_key(shard: u16) -> RecordKey {
+    if shard == CONTROLLER {
+        RecordKey::Controller
+    } else {
+        RecordKey::Shard(shard)
+    }
+}
 
 /// A node of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,6 +67,8 @@ pub struct View {
     pub moved: BTreeSet<u16>,
     /// The nodes that have come back with another data directory: what they held is lost, and not theirs to begin anew.
     pub renewed: BTreeSet<u64>,
+    /// The shards that were recreated empty and accept no write yet, so that the controller can replace a founder that fails.
+    pub forming: BTreeSet<u16>,
 }
 
 impl View {
@@ -98,6 +109,7 @@ impl View {
             cluster: None,
             moved: BTreeSet::new(),
             renewed: BTreeSet::new(),
+            forming: BTreeSet::new(),
         }
     }
 
@@ -133,8 +145,11 @@ impl View {
                 view.targets.resize(place + 1, Vec::new());
             }
             view.targets[place].clone_from(&shard.targets);
-            if !matches!(shard.cause, Cause::Founded | Cause::Recovered) {
+            if !matches!(shard.cause, Cause::Founded | Cause::Recovered | Cause::Restored) {
                 view.moved.insert(shard.number);
+            }
+            if shard.is_forming() {
+                view.forming.insert(shard.number);
             }
         }
         if let Some(controller) = cluster.controller() {
@@ -156,11 +171,7 @@ impl View {
 
     /// Version of the record that says where a shard, or [the controller](CONTROLLER), is to be; 0 where there is none.
     pub fn version_of(&self, shard: u16) -> u64 {
-        let key = if shard == CONTROLLER {
-            RecordKey::Controller
-        } else {
-            RecordKey::Shard(shard)
-        };
+        let key = record_key(shard);
         self.cluster.as_ref().map_or(0, |cluster| cluster.version_of(key))
     }
 
@@ -191,14 +202,20 @@ impl View {
         self.recovery(shard).map_or(0, |recovery| recovery.times)
     }
 
+    /// Whether `node` restarts a shard's group from the replica that it had before the cluster was recovered.
+    pub fn restores(&self, node: u64, shard: u16) -> bool {
+        let record = self.cluster.as_ref().and_then(|cluster| cluster.shard(shard));
+        record.is_some_and(|record| record.cause == Cause::Restored) && self.founder(shard) == Some(node)
+    }
+
     /// Voters without which a shard's group is still being formed, and acknowledges nothing: a majority of those listed in the
-    /// configuration. Groups of a cluster that grows begin with one.
+    /// configuration. Groups of a cluster that grows begin with one, except that no number is enough while the record says that a
+    /// recreated shard [is forming](Self::forming).
     pub fn least_voters(&self, shard: u16) -> usize {
-        if self.managed {
-            1
-        } else {
-            self.targets(shard).len() / 2 + 1
+        if !self.managed {
+            return self.targets(shard).len() / 2 + 1;
         }
+        if self.forming.contains(&shard) { usize::MAX } else { 1 }
     }
 
     /// The nodes but one, as the transport is told of them.
@@ -262,6 +279,8 @@ struct Known {
     view: RefCell<Arc<View>>,
     /// By node and shard: its core there, where that is not its [home](crate::assignment), or was not.
     cores: RefCell<BTreeMap<(u64, u16), CoreId>>,
+    /// The wall clock at the core's last turn, in Unix milliseconds.
+    unix_ms: Cell<Option<u64>>,
 }
 
 impl Views {
@@ -270,6 +289,7 @@ impl Views {
         Self(Rc::new(Known {
             view: RefCell::new(Arc::new(view)),
             cores: RefCell::default(),
+            unix_ms: Cell::new(None),
         }))
     }
 
@@ -295,6 +315,16 @@ impl Views {
             self.0.view.replace(view);
         }
         newer
+    }
+
+    /// The wall clock at the core's last turn, which dates a recovery. `None` before the first turn.
+    pub(crate) fn unix_ms(&self) -> Option<u64> {
+        self.0.unix_ms.get()
+    }
+
+    /// Notes the wall clock of this turn.
+    pub(crate) fn set_unix_ms(&self, unix_ms: u64) {
+        self.0.unix_ms.set(Some(unix_ms));
     }
 
     /// The core of another node that has a shard, as far as is known here. Where that is wrong, the node says so when it is asked.

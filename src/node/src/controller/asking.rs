@@ -9,10 +9,10 @@
 //!   by it: whoever led then says how new the records are, and is asked once more.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use generation_engine::cluster::records::{Config, Node, REPLICATION_FACTORS};
+use generation_engine::cluster::records::{Config, Node, REPLICATION_FACTORS, Record};
 use generation_engine::cluster::{Cluster, Step, placement};
 use generation_proto::Status;
-use generation_proto::cluster::{Founding, NodeInfo, Verb};
+use generation_proto::cluster::{Founding, NodeInfo, Survivor, Verb};
 use openraft_rt::{AsyncRuntime as _, Instant as _, Mutex as _};
 
 use super::{Controller, Duration, PeerId, Unwritten, kind};
@@ -56,7 +56,10 @@ impl<D: Disk> Controller<D> {
                 Ok(out.freeze())
             }
             Verb::Records => Ok(self.cluster.borrow().encode().into()),
-            Verb::Found => self.found(&body).await,
+            Verb::Found => match Survivor::decode(&body) {
+                Some(survivor) => self.recover(survivor).await,
+                None => self.found(&body).await,
+            },
             Verb::Adopt => self.adopt(&body).await,
             _ => self.ask_controller(verb, body).await,
         }
@@ -138,10 +141,8 @@ impl<D: Disk> Controller<D> {
 
     /// Begins a cluster, on this node.
     async fn found(&self, body: &[u8]) -> Answer {
-        let Founding {
-            replication_factor,
-            replace_after_ms,
-        } = Founding::decode(body).ok_or_else(|| malformed(Verb::Found))?;
+        let founding = Founding::decode(body).ok_or_else(|| malformed(Verb::Found))?;
+        let replication_factor = founding.replication_factor;
         if !REPLICATION_FACTORS.contains(&replication_factor) {
             return Err(refused(format!(
                 "invalid replication factor {replication_factor}: must be 1, 3 or 5"
@@ -153,7 +154,6 @@ impl<D: Disk> Controller<D> {
                 config.name
             )));
         }
-        let info = self.describe();
         self.stand_alone();
         self.shards.review();
         let until = CoreInstant::now() + FORMING;
@@ -166,14 +166,8 @@ impl<D: Disk> Controller<D> {
             }
             Runtime::sleep(PAUSE).await;
         }
-        let config = Config {
-            replace_after_ms,
-            ..Config::new(info.cluster.clone(), info.cluster_id, info.shards, replication_factor)
-        };
-        let node = Node::new(info.node, info.addr, info.zone, info.cores, info.directory);
         // What makes the cluster comes last, so that who died before may do all of it again.
-        let records = placement::found(&config, &[node], self.own.epoch);
-        let records = records.map_err(|error| refused(error.to_string()))?;
+        let records = self.first_records(founding)?;
         let mut changes = Vec::new();
         for record in records {
             let step = Step::new(&self.cluster.borrow(), &record, "cluster bootstrapped");
@@ -182,8 +176,19 @@ impl<D: Disk> Controller<D> {
         self.change(changes).await.map_err(unwritten)?;
         self.read_group();
         self.hand_out().await;
-        tracing::info!(cluster = info.cluster, "cluster bootstrapped");
+        tracing::info!(cluster = self.own.info.cluster, "cluster bootstrapped");
         Ok(Bytes::new())
+    }
+
+    /// The records of a new cluster of this node alone, the configuration last.
+    pub(super) fn first_records(&self, founding: Founding) -> Result<Vec<Record>, (Status, String)> {
+        let info = self.describe();
+        let config = Config {
+            replace_after_ms: founding.replace_after_ms,
+            ..Config::new(info.cluster, info.cluster_id, info.shards, founding.replication_factor)
+        };
+        let node = Node::new(info.node, info.addr, info.zone, info.cores, info.directory);
+        placement::found(&config, &[node], self.own.epoch).map_err(|error| refused(error.to_string()))
     }
 
     /// Takes part in a cluster, as an administrator says.

@@ -9,6 +9,7 @@
 //! - A node's copy only moves forward. What it knows is never less than what it said it knows, before and after a restart.
 //! - A node that belongs to no cluster forms nothing and joins nothing by itself: an administrator has it found a cluster or take part in
 //!   one.
+//! - Only a [recovery] writes records outside the group's log.
 //! - Reports of the others are hints: what must be so is read from records and groups.
 //!
 //! Not here: what to change (`generation_engine::cluster`), how replicas get to where records say (`raft::joining`).
@@ -17,21 +18,24 @@ mod asking;
 mod gossiping;
 pub(crate) mod kept;
 mod planning;
+mod recovery;
 pub(crate) mod report;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use generation_engine::batch::{BatchWriter, Operation};
 use generation_engine::cluster::{Cluster, Step};
 use generation_engine::machine::Reply;
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::{Command, Condition, Cursor, Outcome as Applied, Policy, ShardConfig, Version};
 use generation_proto::cluster::NodeInfo;
+use generation_proto::reply::Stat;
 use openraft_rt::{AsyncRuntime as _, Instant as _, Mutex as _, Oneshot as _, OneshotSender as _};
 
 use crate::clocks::Clocks;
@@ -183,6 +187,8 @@ pub(crate) struct Controller<D: Disk> {
     silent: RefCell<BTreeMap<u64, Instant>>,
     /// While this node leads the controller: since when nobody leads which shard, in its present epoch.
     leaderless: RefCell<BTreeMap<u16, (u32, Instant)>>,
+    /// While this node leads the controller: the outdated version of the records that a node reports, and since when.
+    outdated: RefCell<BTreeMap<u64, (u64, Instant)>>,
     wake: Box<dyn Fn()>,
 }
 
@@ -289,6 +295,7 @@ impl<D: Disk> Controller<D> {
             watched: Cell::new(None),
             silent: RefCell::default(),
             leaderless: RefCell::default(),
+            outdated: RefCell::default(),
             wake,
         });
         if !controller.shards.resident().is_empty() && controller.cluster.borrow().controller().is_none() {
@@ -352,7 +359,32 @@ impl<D: Disk> Controller<D> {
 
     /// Whether this node leads the controller.
     pub(crate) fn leads(&self) -> bool {
-        self.replica().is_some_and(|replica| replica.leads())
+        self.replica().is_some_and(|replica| replica.leads()) && self.pending_restart().is_none()
+    }
+
+    /// Where this node is reached, whatever the records say.
+    pub(crate) const fn addr(&self) -> SocketAddr {
+        self.own.info.addr
+    }
+
+    /// Appends the counters of the replica here, named like those of a shard's. All are 0 on a node that has none.
+    pub(crate) fn encode_stats(&self, out: &mut BytesMut) {
+        const NAMES: [&str; 7] = ["replica", "term", "leads", "votes", "voters", "index", "ended"];
+        let values = self.replica().map_or([0; NAMES.len()], |replica| {
+            [
+                replica.config().id,
+                replica.term(),
+                replica.leads().into(),
+                replica.votes_for_good().into(),
+                replica.voters() as u64,
+                replica.machine().applied().map_or(0, |applied| applied.index),
+                replica.ended().map_or(0, |ended| ended.code()),
+            ]
+        });
+        for (name, value) in NAMES.into_iter().zip(values) {
+            let name = &format!("controller.{name}");
+            Stat { name, value }.encode(out);
+        }
     }
 
     async fn run(self: Rc<Self>) {
@@ -372,6 +404,7 @@ impl<D: Disk> Controller<D> {
             self.pull_if_due(now).await;
         }
         self.hand_out().await;
+        self.restart_group().await;
         self.gossip();
         self.report(now);
         self.quiescer.tend(now);
@@ -381,6 +414,7 @@ impl<D: Disk> Controller<D> {
             self.plan(now).await;
         } else {
             self.leaderless.take();
+            self.outdated.take();
         }
         self.introduce(now);
     }
@@ -395,9 +429,14 @@ impl<D: Disk> Controller<D> {
             return;
         }
         let stays = |place: Place| members.contains(&place.node) && self.peers.is_alive(place.node);
-        if let Some(heir) = replica.heir(stays) {
+        if replica.heir(stays).is_none() {
+            return;
+        }
+        self.quiescer.asked(CONTROLLER, CoreInstant::now().get());
+        let after = replica.last_index();
+        replica.probe().await;
+        if let Some(heir) = replica.heir(|place| stays(place) && replica.has_appended(place.node, after)) {
             tracing::info!(heir, "transferring controller leadership");
-            self.quiescer.asked(CONTROLLER, CoreInstant::now().get());
             // It is tried again for as long as it leads.
             let _ = Runtime::timeout(PATIENCE, replica.hand_over(heir)).await;
         }

@@ -27,12 +27,18 @@ const PLAN: Duration = Duration::from_millis(250);
 /// How old a report may be.
 const STALE: Duration = Duration::from_secs(5);
 
+/// How long a live node may report the same outdated records before that is shown as a problem.
+const STALLED: Duration = Duration::from_secs(5);
+
+/// Lag in log entries that no real log reaches: the group restarted at a high index, and the replica has received nothing yet.
+const EMPTY_LAG: u64 = 1 << 32;
+
 /// How often a node that the records have wrong says so.
 const INTRODUCE: Duration = Duration::from_secs(1);
 
 impl<D: Disk> Controller<D> {
     /// What is seen of the cluster now.
-    fn observe(&self, now: Instant) -> Observed {
+    pub(super) fn observe(&self, now: Instant) -> Observed {
         let cluster = self.cluster.borrow();
         let own = self.own.info.node;
         let heard = self.heard.borrow();
@@ -85,6 +91,18 @@ impl<D: Disk> Controller<D> {
                     holder.used_bytes += group.bytes;
                 }
             }
+        }
+        let mut outdated = self.outdated.borrow_mut();
+        for (id, node) in &mut seen.nodes {
+            if !node.alive || node.records >= cluster.version() {
+                outdated.remove(id);
+                continue;
+            }
+            let (records, since) = outdated.entry(*id).or_insert((node.records, now));
+            if std::mem::replace(records, node.records) != node.records {
+                *since = now;
+            }
+            node.records_stalled = now.saturating_duration_since(*since) >= STALLED;
         }
         let mut leaderless = self.leaderless.borrow_mut();
         for shard in cluster.shards() {
@@ -226,6 +244,7 @@ fn on_its_way(moving: &Moving) -> String {
         let _ = match lag {
             None => write!(text, " adding a replica on node {node};"),
             Some(0) => write!(text, " promoting node {node} to voter;"),
+            Some(EMPTY_LAG..) => write!(text, " node {node} is receiving a snapshot;"),
             Some(lag) => write!(text, " node {node} is catching up (about {lag} entries behind);"),
         };
     }

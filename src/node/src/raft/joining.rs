@@ -26,11 +26,13 @@
 //! - **An id is never used twice.** It is drawn from the shard's log, and a request that may be a repetition draws another.
 //! - A replica that was lost keeps its vote in the group, unused, until the one that comes in its place has caught up.
 //! - `Unknown` is said by a leader that has just been confirmed: a replica is let go for nothing less.
-//! - A shard that has lost its majority for good begins once more, with nothing, when the records say so and on the disk they name, unless
-//!   another node says that it has. Whatever is left of it from before is let go. Its ids say [how often that was](recoveries_of), and nobody takes
-//!   one from another time.
+//! - A shard that has lost its majority for good restarts ([`seeding`]) when the records say so and on the disk they name, unless another
+//!   node says that it already has. Older replicas are discarded, except the one that a recovered cluster restarts from. Replica ids say
+//!   [how often that was](recoveries_of), and no id of another recovery is accepted.
 //!
 //! Not here: where replicas should be (`view`).
+
+mod seeding;
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -126,6 +128,11 @@ impl Placement {
         self.views.with(|view| view.recoveries(shard))
     }
 
+    /// Whether this node restarts the shard's group from its own replica, after a recovery of the cluster.
+    fn restores(&self, shard: u16) -> bool {
+        self.views.with(|view| view.restores(self.node, shard))
+    }
+
     /// Whether this node is the one that forms the shard's group, where there is none.
     fn forms(&self, shard: u16) -> bool {
         self.views.with(|view| view.founder(shard) == Some(self.node))
@@ -144,6 +151,8 @@ pub(super) struct Placed {
     confirmed: Cell<Option<u64>>,
     /// Since when its group has been between two sets of voters, without this node changing it.
     pub(super) between: Cell<Option<CoreInstant>>,
+    /// The last log index of the replica that was discarded because the shard was recreated; 0 if unknown.
+    discarded_index: Cell<u64>,
 }
 
 impl Placed {
@@ -175,8 +184,15 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         let number = machine.shard;
         let shard = number as u16;
         let mut known = self.resident().into_iter().find(|(resident, _)| *resident == number);
+        let mut beginning = Beginning::Resume;
+        if let Some((_, id)) = &mut known
+            && let Some(seeded) = self.seeded(&placement, &machine, *id).await?
+        {
+            (*id, beginning) = (seeded, Beginning::Join);
+        }
         if let Some((_, id)) = known
             && recoveries_of(id) < placement.recoveries(shard)
+            && !placement.restores(shard)
         {
             self.give_up(shard, id).await?;
             // It may have been on its way from another core.
@@ -189,7 +205,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         }
         if let Some((_, id)) = known {
             let machine = machine.recovered(recoveries_of(id));
-            match self.begin(&placement, &machine, id, Beginning::Resume).await {
+            match self.begin(&placement, &machine, id, beginning).await {
                 Ok(()) => {}
                 // The others have what it held: this node joins again, as another replica.
                 Err(ReplicaError::Snapshots { error, .. })
@@ -207,6 +223,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
             busy: Cell::new(false),
             confirmed: Cell::new(None),
             between: Cell::new(None),
+            discarded_index: Cell::new(0),
         };
         self.0.placed.borrow_mut().insert(shard, Rc::new(placed));
         self.0.wanted.take();
@@ -328,7 +345,11 @@ impl<D: Disk, T: Transport> Shards<D, T> {
             let machine = &placed.machine.recovered(placement.recoveries(shard));
             let done = match &replica {
                 _ if placed.is_as_wanted(shard, replica.as_ref()) => return,
+                Some(replica) if placed.is_given_up(shard, replica) && placement.restores(shard) => {
+                    self.restore(placement, machine, replica).await
+                }
                 Some(replica) if placed.is_given_up(shard, replica) => {
+                    placed.discarded_index.set(replica.last_index());
                     let given_up = self.give_up(shard, replica.config().id).await;
                     given_up.map_err(|error| ReplicaError::Snapshots {
                         shard: shard.into(),
@@ -348,7 +369,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
                     }
                 }
                 Some(replica) => self.ask_whether_it_belongs(placed, replica).await,
-                None => self.ask_for_an_id(placement, machine, &mut told).await,
+                None => self.ask_for_an_id(placed, machine, &mut told).await,
             };
             if let Err(error) = done {
                 tracing::error!(shard, %error, "cannot start a replica; retrying");
@@ -359,10 +380,11 @@ impl<D: Disk, T: Transport> Shards<D, T> {
 
     async fn ask_for_an_id(
         &self,
-        placement: &Placement,
+        placed: &Placed,
         machine: &MachineConfig,
         told: &mut bool,
     ) -> Result<(), ReplicaError> {
+        let placement = &placed.placement;
         let shard = machine.shard as u16;
         let failed = |error| ReplicaError::Snapshots {
             shard: machine.shard,
@@ -396,9 +418,19 @@ impl<D: Disk, T: Transport> Shards<D, T> {
                 return Ok(());
             }
         };
-        if placement.durability == Durability::Memory {
+        // A founder that cannot acknowledge writes alone has nothing to lose before it admits another node, and is marked then.
+        let forms = beginning == Beginning::Form;
+        let is_marked_later = forms
+            && placement
+                .views
+                .with(|view| !view.managed && view.least_voters(shard) > 1);
+        if placement.durability == Durability::Memory && !is_marked_later {
             // It is lost with the node's next restart.
             self.mark(shard, id).await.map_err(failed)?;
+        }
+        if forms && recoveries > 0 {
+            self.recreate(placement, machine, placed.discarded_index.get()).await;
+            return Ok(());
         }
         self.begin(placement, machine, id, beginning).await
     }
@@ -541,6 +573,12 @@ impl<D: Disk, T: Transport> Drop for Admission<D, T> {
 impl<D: Disk, T: Transport> Admission<D, T> {
     /// Draws an id and adds a learner of it. `None`: not now.
     async fn add(&self, replica: &Replica<D, T>) -> Option<ReplicaId> {
+        if !self.shards.journal().is_durable()
+            && let Err(error) = self.shards.mark(self.shard, replica.config().id).await
+        {
+            tracing::error!(shard = self.shard, %error, "cannot record on disk that the shard's group exists; retrying");
+            return None;
+        }
         let _change = self.shards.begin_change(self.shard, replica)?;
         let members = replica.members();
         let mut here = members.all.iter().filter(|(_, place)| place.node == self.node);
@@ -590,16 +628,18 @@ impl<D: Disk, T: Transport> Admission<D, T> {
         });
         let mut voters: BTreeSet<ReplicaId> = elsewhere.copied().collect();
         voters.insert(id);
-        // Whoever it comes in the place of goes in the same change, but for this leader. The records may be old: making the group
-        // smaller is left to `trim`, which asks whether they are.
+        // The voter that it replaces goes in the same change, unless that is this leader or the records are old. Making the group
+        // smaller is left to `trim`.
+        let record = self.shards.record_version(self.shard);
         if let Some(rest) = self.shards.trimmed(self.shard, &members, &voters)
             && rest.len() >= members.voters.len()
+            && self.shards.is_up_to_date(self.shard).await
         {
             voters = rest;
             voters.insert(replica.config().id);
         }
         D::point(points::LEARNER_CAUGHT_UP);
-        if !self.shards.is_carried(replica, &voters).await {
+        if !self.shards.is_carried(replica, &voters).await || self.shards.record_version(self.shard) != record {
             return;
         }
         let changed = replica.raft().change_membership(voters, false).await;
@@ -655,6 +695,23 @@ impl<D: Disk, T: Transport> Replica<D, T> {
             Some(Reply::ReplicaId(id)) => Some(*id),
             _ => None,
         }
+    }
+
+    /// Appends an empty entry. A follower that then [matches](Self::has_appended) it has a working journal, which neither its node's
+    /// liveness nor its lag on an idle shard can show.
+    pub(crate) async fn probe(&self) {
+        // A leader that was quiesced accepts no proposal before it has renewed its lease.
+        if self.is_confirmed() || self.renew().await {
+            self.commit(BatchWriter::new(), PATIENCE).await;
+        }
+    }
+
+    /// Whether this leader knows that the voter on `node` has an entry after `index`.
+    pub(crate) fn has_appended(&self, node: u64, index: u64) -> bool {
+        let (members, matched) = (self.members(), self.matched());
+        let is_there = |id: &&ReplicaId| members.all.get(id).is_some_and(|place| place.node == node);
+        let mut voters = members.voters.iter().filter(is_there);
+        voters.any(|id| matched.get(id).is_some_and(|matched| *matched > index))
     }
 
     /// Has an entry committed and applied. `None`: this replica does not lead, or nobody knows.

@@ -3,7 +3,7 @@
 //!
 //! # What holds
 //! - **One change of a group at a time** begins on this node, and only where none is under way.
-//! - A vote is taken only when every node that is to have a replica has one with a vote. A group gets fewer voters only by records of which a
+//! - A vote is taken only when every node that is to have a replica has one with a vote. A vote is taken, even in exchange for another, only by records of which a
 //!   keeper knows no newer: what a node has kept may be of the time when the shard had one replica.
 //! - **Votes are left only to those who carry the group.** Right before voters change, whether one comes or one goes, a majority of the new ones
 //!   must take an entry of this leader's. A node that died a moment ago is not missed yet, and a group that is left to it stands still until
@@ -32,7 +32,7 @@ use super::shards::Shards;
 use super::types::ReplicaId;
 use crate::controller;
 use crate::env::disk::Disk;
-use crate::view::{CONTROLLER, View};
+use crate::view::{CONTROLLER, View, record_key};
 
 /// How long a group may be between two sets of voters before its leader takes it that whoever began the change is gone.
 const BETWEEN: Duration = Duration::from_secs(1);
@@ -75,6 +75,12 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         })
     }
 
+    /// Where a shard of this core is to be.
+    pub(super) fn placement(&self, shard: u16) -> Option<Rc<Placement>> {
+        let placed = self.0.placed.borrow();
+        Some(Rc::clone(&placed.get(&shard)?.placement))
+    }
+
     fn with_view<R>(&self, shard: u16, look: impl FnOnce(&View) -> R) -> Option<R> {
         let placed = self.0.placed.borrow();
         let placed = placed.get(&shard)?;
@@ -109,11 +115,15 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         }
     }
 
-    /// Whether somebody who keeps the cluster's records has none that are newer than those this core goes by.
-    async fn is_up_to_date(&self, placement: &Placement) -> bool {
+    /// Whether somebody who keeps the cluster's records has no newer one of this group than the one this core goes by.
+    pub(super) async fn is_up_to_date(&self, shard: u16) -> bool {
+        let Some(placement) = self.placement(shard) else {
+            return false;
+        };
         let view = placement.views.get();
         let Some(known) = view.cluster.clone() else { return true };
-        let keepers = view.controller.iter().copied().filter(|node| *node != placement.node);
+        let keepers = view.controller.iter().copied();
+        let keepers = keepers.filter(|node| *node != placement.node && self.0.transport.is_alive(*node));
         let deadline = (CoreInstant::now() + CARRIED).get();
         let asked = keepers.map(async |node| {
             let version = Bytes::copy_from_slice(&known.version().to_le_bytes());
@@ -121,13 +131,14 @@ impl<D: Disk, T: Transport> Shards<D, T> {
                 .0
                 .transport
                 .call(node, CONTROLLER, controller::kind::RECORDS, version, deadline);
-            Cluster::clone(&known).apply_delta(&call.await.ok()?).ok()
+            let changed = Cluster::clone(&known).apply_delta(&call.await.ok()?).ok()?;
+            Some(changed.contains(&record_key(shard)))
         });
         let newer: Vec<_> = join_all(asked).await;
         let nobody_else = view.controller == [placement.node];
         nobody_else
             || active(Mutant::StaleMapAccepted)
-            || (newer.iter().any(Option::is_some) && newer.iter().flatten().all(Vec::is_empty))
+            || (newer.iter().any(Option::is_some) && !newer.contains(&Some(true)))
     }
 
     /// Version of the record by which this core changes a shard's members; 0 where there is none.
@@ -231,13 +242,12 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         what: &'static str,
     ) {
         let (shards, replica) = (self.clone(), replica.clone());
+        let record = self.record_version(shard);
         self.spawn(async move {
             let _begun = begun;
             if let ChangeMembers::ReplaceAllVoters(voters) = &change {
-                let placed = shards.0.placed.borrow().get(&shard).cloned();
-                let Some(placed) = placed else { return };
-                let may = shards.is_up_to_date(&placed.placement).await && shards.is_carried(&replica, voters).await;
-                if !may {
+                let may = shards.is_up_to_date(shard).await && shards.is_carried(&replica, voters).await;
+                if !may || shards.record_version(shard) != record {
                     return;
                 }
             }

@@ -1,5 +1,8 @@
 //! A cluster whose nodes come and go: founded by one, joined by others.
 
+mod disks;
+mod recovery;
+
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -758,7 +761,12 @@ fn shards_that_lost_their_majority_begin_anew_when_that_is_asked_for() {
             let answer = ask(sim, lane, Verb::Recover, &[]);
             (status(&answer) == Status::Ok).then(|| answer.body.len())
         };
-        let recovered = eventually(&mut sim, |sim| recover(sim, lanes[survivor]));
+        // Shards do not all count as lost at the same moment.
+        let mut recovered = 0;
+        eventually(&mut sim, |sim| {
+            recovered += recover(sim, lanes[survivor])?;
+            (recovered >= 2 * usize::from(SHARDS)).then_some(())
+        });
         assert_eq!(recovered, 2 * usize::from(SHARDS));
         if let Some(after_ms) = restart_after_ms {
             sim.run_for(Duration::from_millis(after_ms));
