@@ -4,6 +4,8 @@
 use std::future::Future;
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use generation_client::{Client, ClientConfig, ConnectError, Error, NotSent};
 
 use super::client_config::Selection;
@@ -35,8 +37,35 @@ impl Connection {
 
     /// Connects to the cluster that the options select.
     pub async fn connect(&self) -> Result<Client, Failure> {
+        let config = self.config()?;
+        let client = self.connect_with(config.clone()).await?;
+        if is_in_cluster(&client) || config.seeds.len() < 2 {
+            return Ok(client);
+        }
+        // The first seed to answer is new, or has lost its disk. Another may know the cluster.
+        let seeds = config.seeds.iter().map(|seed| {
+            self.connect_with(ClientConfig {
+                seeds: vec![seed.clone()],
+                ..config.clone()
+            })
+        });
+        let mut seeds: FuturesUnordered<_> = seeds.collect();
+        while let Some(other) = seeds.next().await {
+            match other {
+                Ok(other) if is_in_cluster(&other) => {
+                    client.close().await;
+                    return Ok(other);
+                }
+                Ok(other) => other.close().await,
+                Err(_) => {}
+            }
+        }
+        Ok(client)
+    }
+
+    async fn connect_with(&self, config: ClientConfig) -> Result<Client, Failure> {
         let client = Client::builder()
-            .config(self.config()?)
+            .config(config)
             .name(concat!("generation-cli/", env!("CARGO_PKG_VERSION")))
             .timeout(self.timeout)
             .connect_timeout(self.timeout.min(Duration::from_secs(3)))
@@ -44,6 +73,11 @@ impl Connection {
             .await?;
         Ok(client)
     }
+}
+
+/// Whether the node that gave a client its map is in a cluster: one that waits to be joined has epoch 0.
+fn is_in_cluster(client: &Client) -> bool {
+    client.known_map().epoch > 0
 }
 
 /// Runs `work` to its end, on this thread.

@@ -10,6 +10,7 @@ pub mod completions;
 pub mod connection;
 pub mod dev;
 pub mod exit;
+mod health;
 pub mod kv;
 pub mod repair;
 mod running;

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use bytesize::ByteSize;
-use generation_client::NodeStats;
 use generation_proto::map::{Map, Node};
 use serde_json::{Value, json};
 
 use super::connection::{Connection, block_on};
+use super::health::{Group, Health, Survey};
 use super::{Exit, Failure, Globals, serve};
 use crate::config::Durability;
 
@@ -17,9 +17,9 @@ use crate::config::Durability;
 #[command(after_help = "Examples:\n  \
     generation status\n  \
     generation status --json | jq '.shards[] | {id, leader}'\n\n\
-    Lag is the number of entries in the leader's log that a replica has not applied. A learner does not vote yet: wait \
-    until it becomes a voter before you stop another node. A node that does not respond is reported as unreachable; \
-    the exit code is 5 if no node responds.")]
+    Lag is the number of entries in the leader's log that a replica has not applied. A learner does not vote yet; use \
+    `generation cluster can-stop` before you stop a node. One live node is enough for an answer, which names the \
+    nodes that do not respond and the shards without a majority. The exit code is 5 if no node responds.")]
 pub struct Args {
     #[command(flatten)]
     connection: Connection,
@@ -27,30 +27,17 @@ pub struct Args {
 
 /// Runs `generation status`.
 pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
-    let (map, answers) = block_on(async {
+    let (map, survey) = block_on(async {
         let client = args.connection.connect().await?;
         let map = client.map().await?;
-        let mut answers = Vec::new();
-        for (node, answer) in client.stats().await {
-            answers.push((node, answer.map_err(Failure::from)));
-        }
+        let survey = Survey::take(&client, &map).await?;
         client.close().await;
-        Ok((map, answers))
+        Ok((map, survey))
     })?;
-    let mut answered = Vec::new();
-    let mut silence = None;
-    for (node, answer) in answers {
-        match answer {
-            Ok(answer) => answered.push((node, answer)),
-            Err(failure) => silence = Some(failure),
-        }
-    }
-    if let (true, Some(failure)) = (answered.is_empty(), silence) {
-        return Err(failure);
-    }
     let view = Status {
         map: &map,
-        stats: &answered,
+        shards: survey.shards(&map),
+        survey: &survey,
     };
     serve::print(&if globals.json {
         format!("{}\n", view.json())
@@ -61,17 +48,15 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
 
 struct Status<'a> {
     map: &'a Map,
-    stats: &'a [(u64, NodeStats)],
+    survey: &'a Survey,
+    /// By number.
+    shards: Vec<Health>,
 }
 
 impl Status<'_> {
-    fn of(&self, node: u64) -> Option<&NodeStats> {
-        self.stats.iter().find(|(id, _)| *id == node).map(|(_, stats)| stats)
-    }
-
     /// A counter of a shard, as the node says it.
     fn shard(&self, node: u64, shard: usize, counter: &str) -> Option<u64> {
-        self.of(node)?.get(&format!("shard.{shard}.{counter}"))
+        self.survey.of_group(node, Group::Shard(shard), counter)
     }
 
     /// A counter summed over the shards that `node` holds.
@@ -83,7 +68,7 @@ impl Status<'_> {
 
     /// What a node is doing: as the map says, unless it did not answer.
     fn state(&self, node: &Node) -> &'static str {
-        if self.of(node.id).is_some() {
+        if self.survey.responds(node.id) {
             node.state.name()
         } else {
             "unreachable"
@@ -92,10 +77,8 @@ impl Status<'_> {
 
     /// What an acknowledged write has survived, as the nodes that answered say. One that is not replicated does not say it.
     fn durability(&self) -> &'static str {
-        let told = self
-            .stats
-            .iter()
-            .map(|(_, stats)| stats.get("node.durability_sync") == Some(1));
+        let nodes = self.survey.nodes();
+        let told = nodes.map(|node| self.survey.get(node, "node.durability_sync") == Some(1));
         let (sync, memory): (Vec<bool>, Vec<bool>) = told.partition(|sync| *sync);
         match (sync.is_empty(), memory.is_empty()) {
             (false, false) => "mixed",
@@ -106,7 +89,7 @@ impl Status<'_> {
 
     /// What an operator should know of a node, beside numbers.
     fn warnings(&self, node: u64) -> Vec<String> {
-        let get = |counter| self.of(node).and_then(|stats| stats.get(counter));
+        let get = |counter| self.survey.get(node, counter);
         let mut warnings = Vec::new();
         if get("node.journal_failed") == Some(1) {
             warnings.push(
@@ -173,7 +156,6 @@ impl Status<'_> {
                     node: replica.node,
                     core: counter("core").map_or(replica.core, |core| core as u16),
                     term: counter("term"),
-                    leads: counter("leads") == Some(1),
                     votes: counter("votes").map(|votes| votes == 1),
                     applied: counter("index"),
                     last: counter("log_index").max(counter("index")),
@@ -185,18 +167,14 @@ impl Status<'_> {
             })
             .collect();
         replicas.sort_unstable_by_key(|replica| replica.node);
-        // One that was deposed and does not know it yet says that it leads, in an older term.
-        let leader = replicas
-            .iter()
-            .filter(|replica| replica.leads)
-            .max_by_key(|replica| replica.term);
+        let leader = self.shards[id].leader;
+        let leading = replicas.iter().find(|replica| Some(replica.node) == leader);
         let term = replicas.iter().filter_map(|replica| replica.term).max();
-        let known = (shard.leader != 0).then_some(shard.leader);
         let newest = || replicas.iter().filter_map(|replica| replica.applied).max();
         ShardView {
-            leader: leader.map(|leader| leader.node).or(known),
+            leader,
             term: term.unwrap_or(shard.term),
-            last: leader.and_then(|leader| leader.last).or_else(newest),
+            last: leading.and_then(|leader| leader.last).or_else(newest),
             replicas,
         }
     }
@@ -233,6 +211,7 @@ impl Status<'_> {
             "epoch": self.map.epoch,
             "nodes": nodes,
             "shards": shards,
+            "problems": self.survey.problems(&self.shards),
         })
     }
 
@@ -262,6 +241,7 @@ impl Status<'_> {
             "id": id,
             "epoch": shard.epoch,
             "leader": view.leader,
+            "majority": self.shards[id].has_majority(),
             "term": view.term.to_string(),
             "replicas": replicas,
         })
@@ -288,7 +268,7 @@ impl Status<'_> {
             let (id, address, cores, state) = (node.id, node.addr, node.cores, self.state(node));
             let led = views.iter().filter(|view| view.leader == Some(id)).count();
             let _ = writeln!(text, "node {id}  {address}  {state}  {cores} cores, leads {led} shards");
-            if self.of(id).is_some() {
+            if self.survey.responds(id) {
                 let sum = |counter| self.sum(id, counter);
                 let _ = writeln!(
                     text,
@@ -314,6 +294,9 @@ impl Status<'_> {
         for (id, view) in views.iter().enumerate() {
             let _ = writeln!(text, "{id:>5}  {}", view.line());
         }
+        for problem in self.survey.problems(&self.shards) {
+            let _ = writeln!(text, "PROBLEM: {problem}");
+        }
         text
     }
 }
@@ -337,7 +320,6 @@ struct ReplicaView {
     node: u64,
     core: u16,
     term: Option<u64>,
-    leads: bool,
     /// Whether every majority may count on it. One that joins is a learner first.
     votes: Option<bool>,
     /// Index of the last entry applied.

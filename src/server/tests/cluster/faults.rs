@@ -222,6 +222,8 @@ fn in_memory_a_shard_that_lost_its_majority_is_created_anew_when_an_operator_say
         cluster.kill(&[2, 3]);
         cluster.restart_well(2);
         cluster.restart_well(3);
+        // Shards do not all count as lost at the same moment.
+        let mut recovered: Vec<u64> = Vec::new();
         wait_until("recovery to be allowed", || {
             let answer = recover(&cluster, &["--all"]);
             let message = String::from_utf8_lossy(&answer.stderr).into_owned();
@@ -229,8 +231,14 @@ fn in_memory_a_shard_that_lost_its_majority_is_created_anew_when_an_operator_say
                 || message.contains("will recover by itself")
                 || message.contains("no leader: a majority");
             assert!(answer.status.success() || is_early, "{message}");
-            answer.status.success() && answer.stdout == b"{\"recovered\":[0,1,2,3]}\n"
+            if let Ok(printed) = serde_json::from_slice::<Value>(&answer.stdout) {
+                let shards = printed["recovered"].as_array().unwrap();
+                recovered.extend(shards.iter().map(|shard| shard.as_u64().unwrap()));
+            }
+            answer.status.success() && !recovered.is_empty()
         });
+        recovered.sort_unstable();
+        assert_eq!(recovered, [0, 1, 2, 3]);
         for key in keys("lost") {
             assert_eq!(client.get(key.as_str()).await.unwrap().value(), None, "{key}");
         }

@@ -5,10 +5,10 @@ use std::net::{SocketAddr, UdpSocket};
 use std::process::Output;
 
 use generation_server::config::gossip_port;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::load::{Load, assert_all_there};
-use crate::processes::{Cluster, wait_until};
+use crate::processes::{Cluster, Serving, wait_until};
 
 /// What becomes of a command about this cluster.
 fn output(cluster: &Cluster, arguments: &[&str]) -> Output {
@@ -137,4 +137,109 @@ fn a_clusters_settings_are_looked_at_and_changed() {
     assert!(message.contains("join"), "{message}");
     let message = refused(&cluster, &["cluster", "drain", "9"]);
     assert!(message.contains("no node 9"), "{message}");
+}
+
+fn addr_of(cluster: &Cluster, node: usize) -> String {
+    cluster.status()["nodes"][node - 1]["addr"].as_str().unwrap().to_owned()
+}
+
+fn can_stop(cluster: &Cluster, nodes: &[&str]) -> Option<i32> {
+    output(cluster, &[&["cluster", "can-stop"], nodes].concat())
+        .status
+        .code()
+}
+
+#[test]
+fn another_node_can_be_stopped_once_a_wiped_one_has_rejoined() {
+    let cluster = Cluster::start(&["--nodes", "3", "--shards", "2"]);
+    let load = Load::start(cluster.config(), "rejoin");
+    load.wait_for_more(300);
+    let keys = load.finish();
+    let (first, third) = (addr_of(&cluster, 1), addr_of(&cluster, 3));
+    let (joined, _) = said(&cluster, &["cluster", "join", &third]);
+    assert_eq!(joined, format!("node 3 at {third} is already a member\n"));
+    run(&cluster, &["cluster", "can-stop", "3", "--wait", "2m"]);
+    assert_eq!(can_stop(&cluster, &["2", "3"]), Some(4));
+    assert_eq!(can_stop(&cluster, &["9"]), Some(3));
+
+    // It is the first seed, and knows nothing of the cluster.
+    cluster.kill(&[1]);
+    std::fs::remove_dir_all(cluster.node(1)).unwrap();
+    let _wiped = Serving::start_node(&cluster, 1);
+    assert_eq!(can_stop(&cluster, &["3"]), Some(4));
+    wait_until("the cluster to miss the old disk", || {
+        let joined = output(&cluster, &["cluster", "join", &first, "--wait", "2m"]);
+        assert_ne!(joined.status.code(), Some(2), "{joined:?}");
+        joined.status.success()
+    });
+    cluster.kill(&[3]);
+    wait_until("leaders without node 3", || {
+        let status = cluster.status();
+        let mut leaders = status["shards"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|shard| shard["leader"].as_u64());
+        leaders.all(|leader| matches!(leader, Some(1 | 2)))
+    });
+    assert_all_there(&cluster.config(), &keys);
+    wait_until("the controller", || {
+        output(&cluster, &["cluster", "status"]).status.success()
+    });
+    assert_eq!(
+        (can_stop(&cluster, &["2"]), can_stop(&cluster, &["3", "--wait", "2m"])),
+        (Some(4), Some(0))
+    );
+}
+
+#[test]
+fn the_last_node_says_what_is_missing_and_the_cluster_is_recovered_from_it() {
+    let cluster = Cluster::start(&["--nodes", "3", "--shards", "4"]);
+    let load = Load::start(cluster.config(), "survivor");
+    load.wait_for_more(300);
+    let keys = load.finish();
+    cluster.wait_until_alike(3);
+    let survivor = addr_of(&cluster, 2);
+    cluster.kill(&[1, 3]);
+    wait_until("the survivor to miss the others", || {
+        let status = cluster.status();
+        status["shards"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .all(|shard| shard["majority"] == false)
+    });
+    let of_cluster = output(&cluster, &["cluster", "status", "--json"]);
+    assert_eq!(of_cluster.status.code(), Some(5), "{of_cluster:?}");
+    let of_cluster: Value = serde_json::from_slice(&of_cluster.stdout).unwrap();
+    for (status, nobody) in [(cluster.status(), Value::Null), (of_cluster, json!(0))] {
+        let shards = status["shards"].as_array().unwrap();
+        assert!(shards.iter().all(|shard| shard["leader"] == nobody), "{status}");
+        let problems = status["problems"].to_string();
+        for part in ["nodes 1, 3", "shards 0-3: no majority", "cluster recover"] {
+            assert!(problems.contains(part), "{problems}");
+        }
+    }
+
+    let unconfirmed = output(&cluster, &["cluster", "recover", &survivor]);
+    assert_eq!(unconfirmed.status.code(), Some(2), "{unconfirmed:?}");
+    let recover = ["cluster", "recover", &survivor, "--accept-data-loss"];
+    wait_until("the other nodes to count as lost", || {
+        let recovered = output(&cluster, &recover);
+        let text = String::from_utf8([&recovered.stdout[..], &recovered.stderr].concat()).unwrap();
+        let is_done = recovered.status.success();
+        let part = if is_done {
+            "writes before the recovery may be missing"
+        } else {
+            "try again"
+        };
+        assert!(text.contains(part), "{text}");
+        is_done
+    });
+    assert_all_there(&cluster.config(), &keys);
+    assert_eq!(run(&cluster, &recover)["removed"], json!([]));
+    assert_eq!(run(&cluster, &["dev", "add-node"])["id"], 4);
+    run(&cluster, &["cluster", "rebalance", "--wait", "2m"]);
+    cluster.wait_until_alike(2);
+    assert_eq!(cluster.status()["problems"], json!([]));
 }

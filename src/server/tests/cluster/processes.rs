@@ -283,16 +283,21 @@ impl Drop for Cluster {
     }
 }
 
-/// A `generation serve` by the configuration of node 1, in a process of its own.
+/// A `generation serve` by the configuration of a node, in a process of its own.
 pub(crate) struct Serving(Child);
 
 impl Serving {
-    /// Starts it and waits until it serves.
+    /// Starts node 1 and waits until it serves.
     pub(crate) fn start(cluster: &Cluster) -> Self {
+        Self::start_node(cluster, 1)
+    }
+
+    /// The same for any node.
+    pub(crate) fn start_node(cluster: &Cluster, id: usize) -> Self {
         let mut node = cluster
             .command()
             .args(["serve", "--json", "--config"])
-            .arg(cluster.data().join("node-1.toml"))
+            .arg(cluster.data().join(format!("node-{id}.toml")))
             .stdout(Stdio::piped())
             .stderr(cluster.log())
             .spawn()

@@ -3,25 +3,33 @@
 //! Everything here is asked of any node and done by the controller; what it takes is an administrator's certificate. Every command may be
 //! repeated: what is so already is not done again.
 
+mod can_stop;
 mod narrator;
+mod recover;
 mod show;
 
 pub use show::View;
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use generation_client::{Client, ClientConfig};
-use generation_proto::cluster::{Founding, NodeInfo, Verb, decode_shards, encode_setting, encode_shards};
-use generation_proto::map::Map;
+use generation_proto::cluster::{Founding, NodeInfo, Verb, encode_setting};
+use generation_proto::map::{Map, NodeState};
 use serde_json::json;
 
 use super::connection::{Connection, block_on, positive_duration};
 use super::{Exit, Failure, Globals, serve};
+use can_stop::CanStop;
 use narrator::Narrator;
+use recover::{Recover, RecoverShard};
 
 /// How often it is looked how far something is.
 const PAUSE: Duration = Duration::from_millis(100);
+
+/// The same in large clusters, where every poll asks every node.
+const PAUSE_PER_NODE: Duration = Duration::from_millis(5);
 
 /// Options of `generation cluster`.
 #[derive(Debug, clap::Args)]
@@ -29,10 +37,12 @@ const PAUSE: Duration = Duration::from_millis(100);
     generation cluster init                          # bootstrap on the node in client.toml\n  \
     generation cluster join 10.0.0.2:7400 10.0.0.3:7400\n  \
     generation cluster status\n  \
+    generation cluster can-stop 2                    # exit code 0 if no shard would lose its majority\n  \
     generation cluster drain 2 && generation cluster resume 2\n  \
     generation cluster decommission 3 --wait 10m\n  \
     generation cluster move-shard 3 --node 2 --core 1\n  \
     generation cluster recover-shard --all           # after permanent quorum loss; see its help\n  \
+    generation cluster recover 10.0.0.1:7400         # when only one node is left; see its help\n  \
     generation cluster config set replication 5\n\n\
     These commands manage nodes that have `cluster.id` but no `cluster.nodes` in their configuration. A new node \
     belongs to no cluster until you bootstrap one on it (init) or add it to one (join). Every command requires an \
@@ -51,6 +61,8 @@ enum Command {
     Join(Join),
     /// Show nodes, current and target replica placement, and controller progress.
     Status(Status),
+    /// Check whether every shard would keep its majority without a node.
+    CanStop(CanStop),
     /// Transfer all leadership away from a node before maintenance. Its replicas stay.
     Drain(OfNode),
     /// Allow a drained node to lead shards again.
@@ -65,6 +77,8 @@ enum Command {
     MoveShard(MoveShard),
     /// Recreate shards that have permanently lost quorum. Their data is lost.
     RecoverShard(RecoverShard),
+    /// Recover a cluster that has permanently lost its majority from one node's data. The latest writes may be lost.
+    Recover(Recover),
     /// Show or change the cluster configuration.
     Config(Setting),
 }
@@ -88,7 +102,7 @@ struct Join {
     /// Addresses of the nodes to add.
     #[arg(required = true, value_name = "HOST:PORT")]
     nodes: Vec<String>,
-    /// Maximum time to wait until every shard is fully replicated; 0s does not wait.
+    /// Maximum time to wait until every planned replica votes and has caught up; 0s does not wait.
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = humantime::parse_duration)]
     wait: Duration,
 }
@@ -148,29 +162,6 @@ struct MoveShard {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:\n  \
-    generation cluster recover-shard 5 9\n  \
-    generation cluster recover-shard --all --wait 10s\n\n\
-    All data in a recovered shard is lost, including what its surviving replicas still hold. A shard recovers \
-    automatically once a quorum of its nodes is back with their data, so start those nodes first. With \
-    `durability = \"memory\"` nothing is persisted, so a shard is lost when a majority of its nodes restart at \
-    once. The command is rejected for shards that have a leader, had one very recently, or had replicas on nodes that \
-    are unreachable.")]
-struct RecoverShard {
-    #[command(flatten)]
-    connection: Connection,
-    /// The shards to recover.
-    #[arg(required_unless_present = "all", conflicts_with = "all", value_name = "SHARD")]
-    shards: Vec<u16>,
-    /// Recover all shards that have lost quorum.
-    #[arg(long)]
-    all: bool,
-    /// Maximum time to wait until the shards are available; 0s does not wait.
-    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = humantime::parse_duration)]
-    wait: Duration,
-}
-
-#[derive(Debug, clap::Args)]
 struct Setting {
     #[command(flatten)]
     connection: Connection,
@@ -200,6 +191,7 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
         Command::Init(init) => init.run(globals),
         Command::Join(join) => join.run(globals),
         Command::Status(status) => show::status(&status.connection, globals),
+        Command::CanStop(can_stop) => can_stop.run(globals),
         Command::Drain(of) => of.run(Verb::Drain, globals),
         Command::Resume(of) => of.run(Verb::Resume, globals),
         Command::Decommission(of) => of.run(Verb::Decommission, globals),
@@ -207,6 +199,7 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
         Command::Rebalance(rebalance) => rebalance.run(globals),
         Command::MoveShard(moved) => moved.run(globals),
         Command::RecoverShard(recovered) => recovered.run(globals),
+        Command::Recover(recover) => recover.run(globals),
         Command::Config(setting) => match &setting.what {
             What::Get { name } => show::setting(&setting.connection, name.as_deref(), globals),
             What::Set { name, value } => set(&setting.connection, name, value, globals),
@@ -228,10 +221,12 @@ pub async fn ask(client: &Client, verb: Verb, body: &[u8]) -> Result<Bytes, Fail
     Ok(client.ask_cluster(None, verb, body).await?)
 }
 
-/// A node that belongs to `client`'s cluster, and is not `newcomer`, which may be listed there and know nothing of it.
+/// A node that belongs to `client`'s cluster. It is not `newcomer`, which may be listed there and know nothing of it, unless the cluster
+/// has no other.
 pub async fn member(client: &Client, newcomer: u64) -> Result<u64, Failure> {
     let map = client.map().await?;
-    for node in map.nodes.iter().filter(|node| node.id != newcomer) {
+    let is_alone = map.nodes.len() == 1;
+    for node in map.nodes.iter().filter(|node| node.id != newcomer || is_alone) {
         let described = client.ask_cluster(Some(node.id), Verb::Describe, &[]).await;
         let info = described.ok().and_then(|body| NodeInfo::decode(&body));
         if info.is_some_and(|info| info.records > 0) {
@@ -259,9 +254,43 @@ pub async fn is_formed(client: &Client) -> Result<bool, Failure> {
     silent.map_or(Ok(false), |error| Err(error.into()))
 }
 
-/// What the node that `client` is connected to says of itself.
+/// Connects to the node at `addr`, and returns its id. The client's map may list others, so requests for this node must name it.
+async fn connect_to(config: &ClientConfig, addr: &str) -> Result<(Client, u64), Failure> {
+    let there = ClientConfig {
+        seeds: vec![addr.to_owned()],
+        ..config.clone()
+    };
+    let client = Client::builder()
+        .config(there)
+        .name(concat!("generation-cli/", env!("CARGO_PKG_VERSION")))
+        .connect()
+        .await?;
+    let map = client.known_map();
+    if let [only] = &map.nodes[..] {
+        return Ok((client, only.id));
+    }
+    let resolved = tokio::net::lookup_host(addr).await;
+    let resolved = resolved.map_err(|error| Failure::usage(format!("cannot resolve {addr}: {error}")))?;
+    let plain = |addr: SocketAddr| (addr.ip().to_canonical(), addr.port());
+    let resolved: Vec<_> = resolved.map(plain).collect();
+    let there = map.nodes.iter().filter(|node| resolved.contains(&plain(node.addr)));
+    // A dead node may still be listed under an address that another has taken over.
+    match there.min_by_key(|node| node.state == NodeState::Down) {
+        Some(node) => Ok((client, node.id)),
+        None => Err(Failure::usage(format!(
+            "the node at {addr} is in a cluster, which knows it by another address; pass the address that it \
+             advertises, as shown by `generation status`"
+        ))),
+    }
+}
+
+/// What some node of `client`'s map says of itself.
 pub async fn describe(client: &Client) -> Result<NodeInfo, Failure> {
-    let body = ask(client, Verb::Describe, &[]).await?;
+    describe_node(client, None).await
+}
+
+async fn describe_node(client: &Client, node: Option<u64>) -> Result<NodeInfo, Failure> {
+    let body = client.ask_cluster(node, Verb::Describe, &[]).await?;
     let info = NodeInfo::decode(&body);
     info.ok_or_else(|| {
         Failure::new(
@@ -310,7 +339,10 @@ impl Join {
             for addr in &self.nodes {
                 joined.push(join(&client, &config, addr).await?);
             }
-            wait_aloud(globals, &client, self.wait, is_settled, |_| None).await?;
+            let silent = |view: &View| joined.iter().map(|info| info.node).find(|node| !view.responds(*node));
+            let rest = |view: &View| silent(view).map(|node| format!("node {node} does not respond yet"));
+            let is_done = |view: &View| silent(view).is_none() && view.is_settled();
+            wait_aloud(globals, &client, self.wait, is_done, rest).await?;
             client.close().await;
             Ok(joined)
         })?;
@@ -318,7 +350,14 @@ impl Join {
         let json = json!({ "joined": ids });
         let all: Vec<String> = joined
             .iter()
-            .map(|info| format!("node {} at {} has joined", info.node, info.addr))
+            .map(|info| {
+                let what = if info.records > 0 {
+                    "is already a member"
+                } else {
+                    "has joined"
+                };
+                format!("node {} at {} {what}", info.node, info.addr)
+            })
             .collect();
         done(globals, &json, &all.join("\n"))
     }
@@ -326,16 +365,8 @@ impl Join {
 
 /// Takes the node at `addr` into the cluster of `client`, of which `config` is the configuration.
 pub async fn join(client: &Client, config: &ClientConfig, addr: &str) -> Result<NodeInfo, Failure> {
-    let there = ClientConfig {
-        seeds: vec![addr.to_owned()],
-        ..config.clone()
-    };
-    let newcomer = Client::builder()
-        .config(there)
-        .name(concat!("generation-cli/", env!("CARGO_PKG_VERSION")))
-        .connect()
-        .await?;
-    let info = describe(&newcomer).await?;
+    let (newcomer, node) = connect_to(config, addr).await?;
+    let info = describe_node(&newcomer, Some(node)).await?;
     let mut body = BytesMut::new();
     info.encode(&mut body);
     let member = member(client, info.node).await?;
@@ -344,7 +375,7 @@ pub async fn join(client: &Client, config: &ClientConfig, addr: &str) -> Result<
     let mut adopted = Ok(Bytes::new());
     for _ in 0..50 {
         let records = client.ask_cluster(Some(member), Verb::Records, &[]).await?;
-        adopted = ask(&newcomer, Verb::Adopt, &records).await;
+        adopted = newcomer.ask_cluster(Some(node), Verb::Adopt, &records).await;
         if adopted.is_ok() {
             break;
         }
@@ -355,7 +386,7 @@ pub async fn join(client: &Client, config: &ClientConfig, addr: &str) -> Result<
     Ok(info)
 }
 
-/// Whether every shard has a leader and the replicas it is to have.
+/// See [`View::is_settled`].
 pub fn is_settled(view: &View) -> bool {
     view.is_settled()
 }
@@ -403,7 +434,7 @@ async fn look_until(
                 ),
             ));
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(PAUSE.max(PAUSE_PER_NODE * view.node_count() as u32)).await;
     }
 }
 
@@ -416,7 +447,7 @@ impl OfNode {
             let is_done = |view: &View| match verb {
                 Verb::Drain => view.led_by(node) == 0,
                 Verb::Decommission => view.is_gone(node),
-                _ => view.is_settled(),
+                _ => view.is_settled_on(node),
             };
             let rest = |view: &View| match verb {
                 Verb::Drain => Some(format!("node {node} still leads {} shards", view.led_by(node))),
@@ -491,31 +522,6 @@ impl MoveShard {
         })?;
         let text = format!("shard {shard} is on core {core} of node {node}");
         done(globals, &json!({ "shard": shard, "node": node, "core": core }), &text)
-    }
-}
-
-impl RecoverShard {
-    fn run(&self, globals: &Globals) -> Result<Exit, Failure> {
-        let recovered = block_on(async {
-            let client = self.connection.connect().await?;
-            let mut body = BytesMut::new();
-            encode_shards(self.shards.iter().copied(), &mut body);
-            let answer = ask(&client, Verb::Recover, &body).await?;
-            let recovered = decode_shards(&answer);
-            let recovered = recovered.ok_or_else(|| show::unreadable("invalid list of recovered shards"))?;
-            let leaderless = |view: &View| recovered.iter().filter(|shard| !view.is_led(**shard)).count();
-            let rest = |view: &View| Some(format!("{} shards have no leader yet", leaderless(view)));
-            let is_done = |view: &View| leaderless(view) == 0;
-            wait_aloud(globals, &client, self.wait, is_done, rest).await?;
-            client.close().await;
-            Ok(recovered)
-        })?;
-        let text = if recovered.is_empty() {
-            "every shard has a leader; nothing to recover".to_owned()
-        } else {
-            format!("recreated shards {recovered:?} as empty shards; their previous data is lost")
-        };
-        done(globals, &json!({ "recovered": recovered }), &text)
     }
 }
 

@@ -22,10 +22,15 @@ impl Narrator {
 
     /// Tells what is new of the cluster, and of `rest`: how much is left of what is waited for.
     pub(super) fn tell(&mut self, view: &View, rest: Option<String>) {
+        self.say(view.doings().chain(rest));
+    }
+
+    /// Prints those of `lines` that are new.
+    pub(super) fn say(&mut self, lines: impl Iterator<Item = String>) {
         if self.is_silent {
             return;
         }
-        let news = self.news(view.doings().chain(rest));
+        let news = self.news(lines);
         // Standard error may be closed; then there is nobody to tell.
         let _ = std::io::stderr().write_all(news.as_bytes());
     }

@@ -11,30 +11,100 @@ use generation_proto::map::{Map, NodeState as Liveness};
 use serde_json::{Value, json};
 
 use super::{Connection, Exit, Failure, Globals, ask, block_on, held_and_led, serve};
+use crate::cli::health::{self, Group, Health, Member, Survey};
 
 /// A cluster as it is and as it is to be.
 pub struct View {
     map: Map,
     records: Cluster,
+    /// Empty, with leader 0, if the controller does not answer.
     progress: Progress,
+    survey: Survey,
+    /// The shards by number, then the controller.
+    groups: Vec<Health>,
 }
 
 pub(super) fn unreadable(error: impl std::fmt::Display) -> Failure {
     Failure::new(Exit::Rejected, format!("cannot decode the cluster's response: {error}"))
 }
 
+/// The records of the first of `nodes` that is in a cluster, and that node.
+pub(super) async fn records_of(client: &Client, nodes: impl Iterator<Item = u64>) -> Result<(u64, Cluster), Failure> {
+    let mut last = Err(Failure::new(Exit::Unavailable, "no node responds"));
+    for node in nodes {
+        let records = client.ask_cluster(Some(node), Verb::Records, &[]).await;
+        last = match records {
+            Ok(records) => Ok((node, Cluster::decode(&records).map_err(unreadable)?)),
+            Err(error) => Err(error.into()),
+        };
+        if matches!(&last, Ok((_, records)) if records.config().is_some()) {
+            break;
+        }
+    }
+    last
+}
+
+/// The controller's group. `leader` is the node that has answered for it, or 0.
+fn controller(survey: &Survey, records: &Cluster, leader: u64) -> Health {
+    let planned = records.controller().into_iter().flat_map(|group| &group.targets);
+    survey.health(Group::Controller, planned.copied(), leader)
+}
+
 impl View {
-    /// As the cluster of `client` answers.
+    /// As the cluster of `client` answers. It needs one live node, not a majority.
     pub async fn of(client: &Client) -> Result<Self, Failure> {
-        let map = client.map().await?;
-        let records = Cluster::decode(&ask(client, Verb::Records, &[]).await?).map_err(unreadable)?;
-        let progress = ask(client, Verb::Progress, &[]).await?;
-        let progress = Progress::decode(&progress).ok_or_else(|| unreadable("invalid controller progress"))?;
-        Ok(Self { map, records, progress })
+        let mut map = client.map().await?;
+        // In this order, a move that is planned or finished meanwhile shows as unfinished: replicas, then progress, then records.
+        let mut survey = Survey::take(client, &map).await?;
+        survey.let_catch_up(client).await;
+        let (source, mut records) = records_of(client, survey.nodes()).await?;
+        let mut progress = Progress::default();
+        // A node that is in no cluster is asked too: its refusal says what to do.
+        if records.config().is_none() || controller(&survey, &records, 0).has_majority() {
+            let answer = client.ask_cluster(Some(source), Verb::Progress, &[]).await;
+            match answer.map_err(Failure::from) {
+                Ok(body) => {
+                    progress = Progress::decode(&body).ok_or_else(|| unreadable("invalid controller progress"))?;
+                    let newest = [progress.leader, source].into_iter();
+                    (_, records) = records_of(client, newest.filter(|node| survey.responds(*node))).await?;
+                }
+                Err(failure) if failure.exit == Exit::Rejected => return Err(failure),
+                Err(_) => {}
+            }
+        }
+        let mut groups = Vec::new();
+        for (number, shard) in map.shards.iter_mut().enumerate() {
+            let planned = records
+                .shard(number as u16)
+                .into_iter()
+                .flat_map(|shard| &shard.targets);
+            let health = survey.health(Group::Shard(number), planned.copied(), shard.leader);
+            shard.leader = health.leader.unwrap_or(0);
+            groups.push(health);
+        }
+        groups.push(controller(&survey, &records, progress.leader));
+        Ok(Self {
+            map,
+            records,
+            progress,
+            survey,
+            groups,
+        })
     }
 
-    /// Whether every shard has a leader and the replicas it is to have.
+    /// Whether nothing is left to move, every group has a leader, and every planned replica votes and has caught up.
     pub fn is_settled(&self) -> bool {
+        self.is_placed() && self.pending().is_empty()
+    }
+
+    /// The same, except that the replicas of other nodes may be down or behind.
+    pub(super) fn is_settled_on(&self, node: u64) -> bool {
+        let mut replicas = self.groups.iter().filter_map(|health| health.members.get(&node));
+        self.is_placed() && replicas.all(|member| *member == Member::Voter)
+    }
+
+    /// Whether every shard has a leader and lists the planned replicas, and the controller plans no more.
+    fn is_placed(&self) -> bool {
         let Some(config) = self.records.config() else {
             return false;
         };
@@ -47,7 +117,35 @@ impl View {
             shard.leader != 0
                 && wanted.is_some_and(|wanted| wanted.targets == nodes && wanted.targets.len() >= replicas)
         };
-        self.map.shards.iter().enumerate().all(as_wanted) && self.progress.steps.is_empty()
+        self.map.shards.iter().enumerate().all(as_wanted) && self.progress.leader != 0 && self.progress.steps.is_empty()
+    }
+
+    /// What the nodes report as unfinished, one line each.
+    fn pending(&self) -> Vec<String> {
+        let mut pending = health::pending(&self.groups);
+        let leader = self.progress.leader;
+        if self.survey.responds(leader) {
+            // The controller plans nothing for a node that it has not heard from.
+            let unheard = |node: &u64| *node != leader && !self.survey.is_connected(leader, *node);
+            let unheard = self.survey.nodes().filter(unheard).filter(|node| !self.is_gone(*node));
+            pending.extend(unheard.map(|node| {
+                format!("the controller is not connected to node {node} yet; if it lost its disk, join it again")
+            }));
+        }
+        pending
+    }
+
+    /// What is missing and what to do about it, one line each.
+    fn problems(&self) -> Vec<String> {
+        self.survey.problems(&self.groups)
+    }
+
+    pub(super) fn responds(&self, node: u64) -> bool {
+        self.survey.responds(node)
+    }
+
+    pub(super) fn node_count(&self) -> usize {
+        self.map.nodes.len()
     }
 
     /// Whether every shard is led from where it belongs, so that none is handed over soon.
@@ -68,10 +166,19 @@ impl View {
         held_and_led(&self.map, node).0
     }
 
-    /// Whether a shard has a leader.
-    pub fn is_led(&self, shard: u16) -> bool {
-        let shard = self.map.shards.get(usize::from(shard));
-        shard.is_some_and(|shard| shard.leader != 0)
+    /// The shards without a leader.
+    pub(super) fn leaderless(&self) -> impl Iterator<Item = u16> {
+        let shards = (0..).zip(&self.map.shards);
+        shards.filter_map(|(number, shard)| (shard.leader == 0).then_some(number))
+    }
+
+    /// Whether a shard has a leader, and any recovery of it is complete.
+    pub(super) fn is_available(&self, shard: u16) -> bool {
+        let recovery = self.records.shard(shard).and_then(|shard| shard.recovery);
+        let is_led = |shard: &generation_proto::map::Shard| shard.leader != 0;
+        self.progress.leader != 0
+            && recovery.is_none_or(|recovery| recovery.founder == 0)
+            && self.map.shards.get(usize::from(shard)).is_some_and(is_led)
     }
 
     /// Whether a node has left.
@@ -82,18 +189,22 @@ impl View {
     /// What the controller is at, and what it cannot do, a line each.
     pub(super) fn doings(&self) -> impl Iterator<Item = String> {
         let steps = self.progress.steps.iter().map(|step| format!("in progress: {step}"));
+        // Without a controller nothing is in progress, and the problems say why.
+        let pending = self.pending().into_iter().filter(|_| self.progress.leader != 0);
+        let pending = pending.map(|line| format!("in progress: {line}"));
         let stuck = self.progress.stuck.iter().map(|stuck| format!("stuck: {stuck}"));
-        steps.chain(stuck)
+        let problems = self.problems().into_iter().map(|line| format!("PROBLEM: {line}"));
+        steps.chain(pending).chain(stuck).chain(problems)
     }
 
     /// What is not done yet.
     pub fn outstanding(&self) -> String {
         let Progress { steps, stuck, .. } = &self.progress;
-        let all: Vec<&str> = stuck.iter().chain(steps).take(3).map(String::as_str).collect();
+        let all = [self.problems(), stuck.clone(), steps.clone(), self.pending()].concat();
         if all.is_empty() {
             "replicas are catching up".to_owned()
         } else {
-            all.join("; ")
+            all[..all.len().min(3)].join("; ")
         }
     }
 
@@ -108,7 +219,8 @@ impl View {
 
     fn liveness(&self, node: u64) -> &'static str {
         let known = self.map.node(node).map(|node| node.state);
-        known.map_or("unknown", |state| if state == Liveness::Down { "down" } else { "up" })
+        let is_up = |state| state != Liveness::Down && self.survey.is_up(node);
+        known.map_or("unknown", |state| if is_up(state) { "up" } else { "down" })
     }
 
     fn json(&self) -> Value {
@@ -127,6 +239,7 @@ impl View {
                 .unwrap_or_default();
             json!({
                 "id": shard.number, "targets": shard.targets, "nodes": nodes, "cause": shard.cause.name(),
+                "majority": self.groups.get(usize::from(shard.number)).is_some_and(Health::has_majority),
                 "leader": seen.map_or(0, |seen| seen.leader), "home": shard.home, "operations_per_s": rate_of(shard.load),
             })
         });
@@ -138,6 +251,8 @@ impl View {
             "shards": shards.collect::<Vec<_>>(),
             "steps": self.progress.steps,
             "stuck": self.progress.stuck,
+            "pending": self.pending(),
+            "problems": self.problems(),
         })
     }
 
@@ -183,7 +298,7 @@ impl View {
             nodes != shard.targets
         });
         let moving = moving.count();
-        let leaderless = self.map.shards.iter().filter(|shard| shard.leader == 0).count();
+        let leaderless = self.leaderless().count();
         let _ = writeln!(
             out,
             "\n{} shards: {moving} rebalancing, {leaderless} without a leader",
@@ -216,7 +331,12 @@ pub(super) fn status(connection: &Connection, globals: &Globals) -> Result<Exit,
         format!("{}\n", view.json())
     } else {
         view.text()
-    })
+    })?;
+    if view.progress.leader == 0 {
+        let message = "the controller has no leader: a majority of its member nodes must be up";
+        return Err(Failure::new(Exit::Unavailable, message).with_code("no_quorum"));
+    }
+    Ok(Exit::Ok)
 }
 
 /// `generation cluster config get`.

@@ -1,0 +1,242 @@
+//! `generation cluster recover` and `recover-shard`: the ways back after a majority is lost for good.
+
+use std::time::Duration;
+
+use bytes::BytesMut;
+use generation_client::Client;
+use generation_node::records::{Cluster, survivor};
+use generation_proto::cluster::{NodeInfo, Survivor, Verb, decode_shards, encode_shards};
+use serde_json::json;
+
+use super::narrator::Narrator;
+use super::show::unreadable;
+use super::{Connection, Exit, Failure, Globals, View, ask, block_on, connect_to, done, look_until, wait_until};
+use crate::cli::State;
+use crate::cli::health;
+
+/// How long `recover-shard --all` waits for the shards that it skipped to elect a leader.
+const ELECTION: Duration = Duration::from_secs(3);
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    generation cluster recover 10.0.0.1:7400                      # show what would happen\n  \
+    generation cluster recover 10.0.0.1:7400 --accept-data-loss\n  \
+    generation cluster join 10.0.0.4:7400 10.0.0.5:7400 --wait 1h # afterwards, with new node ids\n\n\
+    Use this only if a majority of the nodes has lost its data for good. The survivor must be running, and all other \
+    nodes must have been stopped for 10 s. It becomes the only member, in a higher epoch, and all other nodes are \
+    removed permanently. Writes that the survivor had not received are lost, even if they were acknowledged. New \
+    versions are higher than any that the old cluster issued. The command can be repeated if it is interrupted.\n\n\
+    Never start the removed nodes with their old data: the recovered cluster refuses them, but a majority of them \
+    would serve the old cluster to clients that connect to them.\n\n\
+    With a static node list, first remove `cluster.nodes` from the survivor's configuration, keep `cluster.id`, set \
+    `listen` and `cores` as the list had them, and restart it. The recovered cluster has dynamic membership.")]
+pub(super) struct Recover {
+    #[command(flatten)]
+    connection: Connection,
+    /// Address of the surviving node.
+    #[arg(value_name = "HOST:PORT")]
+    survivor: String,
+    /// Confirm that the latest writes may be lost, and that all other nodes are removed.
+    #[arg(long)]
+    accept_data_loss: bool,
+    /// Also confirm that shards of which the survivor has no complete replica start empty or incomplete.
+    #[arg(long)]
+    allow_empty_shards: bool,
+    /// Maximum time to wait until the shards are available; 0s does not wait.
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = humantime::parse_duration)]
+    wait: Duration,
+}
+
+impl Recover {
+    pub(super) fn run(&self, globals: &Globals) -> Result<Exit, Failure> {
+        let config = self.connection.config()?;
+        let (node, plan) = block_on(async {
+            let (client, node) = connect_to(&config, &self.survivor).await?;
+            let plan = Plan::of(&client, node).await?;
+            self.confirm(node, &plan)?;
+            let mut body = BytesMut::new();
+            Survivor { node }.encode(&mut body);
+            let asked = client.ask_cluster(Some(node), Verb::Found, &body).await;
+            asked.map_err(|error| match Failure::from(error) {
+                // An older node reads the request as a bootstrap.
+                failure if failure.message.contains("replication factor") => {
+                    let message = format!("node {node} runs a release without this command; upgrade it first");
+                    Failure { message, ..failure }
+                }
+                failure => failure,
+            })?;
+            let all: Vec<u16> = (0..plan.shards).collect();
+            wait_for_shards(globals, &client, self.wait, &all).await?;
+            client.close().await;
+            Ok((node, plan))
+        })?;
+        let outcome = if plan.is_done {
+            format!("node {node} is already the only member of the cluster")
+        } else {
+            format!("recovered the cluster from node {node}{}", plan.consequences())
+        };
+        let text = format!(
+            "{outcome}\nWARNING: the latest writes before the recovery may be missing\neach shard has one replica: \
+             start nodes with new ids and empty data directories, and add them with `generation cluster join`"
+        );
+        let json = json!({
+            "recovered_from": node, "removed": plan.removed, "empty_shards": plan.missing, "writes_may_be_missing": true,
+        });
+        done(globals, &json, &text)
+    }
+
+    fn confirm(&self, node: u64, plan: &Plan) -> Result<(), Failure> {
+        if !plan.missing.is_empty() && !self.allow_empty_shards {
+            let message = format!(
+                "node {node} has no complete replica of {}, whose data would be lost; nothing was changed. Recover \
+                 from a node that has more, or add --allow-empty-shards. If another surviving node has these shards, \
+                 recover it afterwards as a separate cluster, and copy the entries with `generation kv export` and \
+                 `generation kv import`",
+                health::shards(plan.missing.iter().copied())
+            );
+            return Err(Failure::new(Exit::Rejected, message));
+        }
+        if self.accept_data_loss || plan.is_done {
+            return Ok(());
+        }
+        Err(Failure::usage(format!(
+            "this would recover the cluster from node {node} alone{}. The latest writes may be missing afterwards, \
+             even acknowledged ones. Nothing was changed; add --accept-data-loss to proceed",
+            plan.consequences()
+        )))
+    }
+}
+
+/// What a recovery from a node would do.
+struct Plan {
+    shards: u16,
+    /// The node is the only member already.
+    is_done: bool,
+    /// The members that are removed. Those of a static cluster are not known.
+    removed: Vec<u64>,
+    /// The shards of which the node has no voting replica.
+    missing: Vec<u64>,
+}
+
+impl Plan {
+    async fn of(client: &Client, node: u64) -> Result<Self, Failure> {
+        let described = client.ask_cluster(Some(node), Verb::Describe, &[]).await;
+        let described = described.map_err(|error| match Failure::from(error) {
+            failure if failure.code == "invalid_argument" => {
+                let message = format!(
+                    "node {node} is standalone or has a static node list; to recover a static cluster, follow \
+                     `generation cluster recover --help`"
+                );
+                Failure { message, ..failure }
+            }
+            failure => failure,
+        })?;
+        let info = NodeInfo::decode(&described).ok_or_else(|| unreadable("invalid node description"))?;
+        let records = client.ask_cluster(Some(node), Verb::Records, &[]).await?;
+        let records = Cluster::decode(&records).map_err(unreadable)?;
+        let removed: Vec<u64> = survivor::others(&records, node).collect();
+        let is_done = records.config().is_some() && removed.is_empty();
+        let stats = client.stats_of(node).await?;
+        let lacks = |shard: &u64| !is_done && stats.get(&format!("shard.{shard}.votes")) != Some(1);
+        let missing: Vec<u64> = (0..info.shards.into()).filter(lacks).collect();
+        let is_empty = |shard: u16| stats.get(&format!("shard.{shard}.replica")).is_none();
+        if records.config().is_none() && (0..info.shards).all(is_empty) {
+            let message = format!("node {node} is not in a cluster and holds no data; recover from a node that does");
+            return Err(Failure::new(Exit::Rejected, message));
+        }
+        Ok(Self {
+            shards: info.shards,
+            is_done,
+            removed,
+            missing,
+        })
+    }
+
+    fn consequences(&self) -> String {
+        let removed = match &self.removed[..] {
+            [] => "all other nodes".to_owned(),
+            nodes => health::nodes(nodes.iter().copied()),
+        };
+        let missing = match &self.missing[..] {
+            [] => String::new(),
+            shards => format!(" and losing the data of {}", health::shards(shards.iter().copied())),
+        };
+        format!(", permanently removing {removed}{missing}")
+    }
+}
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    generation cluster recover-shard 5 9\n  \
+    generation cluster recover-shard --all --wait 10s\n\n\
+    All data in a recovered shard is lost, including what its surviving replicas still hold. A shard recovers \
+    automatically once a quorum of its nodes is back with their data, so start those nodes first. With \
+    `durability = \"memory\"` nothing is persisted, so a shard is lost when a majority of its nodes restart at \
+    once. The command is rejected for shards that have a leader, had one very recently, or had replicas on nodes that \
+    are unreachable. With --all those shards are skipped, and the exit code is 5 if they remain without a leader. New \
+    versions are higher than any that the lost shard issued.\n\n\
+    If the controller has lost its majority too, use `generation cluster recover`.")]
+pub(super) struct RecoverShard {
+    #[command(flatten)]
+    connection: Connection,
+    /// The shards to recover.
+    #[arg(required_unless_present = "all", conflicts_with = "all", value_name = "SHARD")]
+    shards: Vec<u16>,
+    /// Recover all shards that have lost quorum.
+    #[arg(long)]
+    all: bool,
+    /// Maximum time to wait until the shards are available; 0s does not wait.
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = humantime::parse_duration)]
+    wait: Duration,
+}
+
+impl RecoverShard {
+    pub(super) fn run(&self, globals: &Globals) -> Result<Exit, Failure> {
+        let (recovered, skipped) = block_on(async {
+            let client = self.connection.connect().await?;
+            let mut body = BytesMut::new();
+            encode_shards(self.shards.iter().copied(), &mut body);
+            let answer = ask(&client, Verb::Recover, &body).await?;
+            let recovered = decode_shards(&answer).ok_or_else(|| unreadable("invalid list of recovered shards"))?;
+            wait_for_shards(globals, &client, self.wait, &recovered).await?;
+            let mut skipped = Vec::new();
+            if self.all && !recovered.is_empty() {
+                let others = |view: &View| -> Vec<u64> {
+                    let others = view.leaderless().filter(|shard| !recovered.contains(shard));
+                    others.map(u64::from).collect()
+                };
+                if wait_until(&client, ELECTION, |view| others(view).is_empty())
+                    .await
+                    .is_err()
+                {
+                    skipped = others(&View::of(&client).await?);
+                }
+            }
+            client.close().await;
+            Ok((recovered, skipped))
+        })?;
+        let text = if recovered.is_empty() {
+            "every shard has a leader; nothing to recover".to_owned()
+        } else {
+            format!("recreated shards {recovered:?} as empty shards; their previous data is lost")
+        };
+        let exit = done(globals, &json!({ "recovered": recovered }), &text)?;
+        if skipped.is_empty() {
+            return Ok(exit);
+        }
+        let message = format!(
+            "skipped {}, which may still get a leader; try again to recreate what is lost, or to see the reason",
+            health::shards(skipped)
+        );
+        Err(Failure::new(Exit::Unavailable, message).with_state(State::Rejected))
+    }
+}
+
+/// Waits until these shards accept writes again.
+async fn wait_for_shards(globals: &Globals, client: &Client, wait: Duration, shards: &[u16]) -> Result<(), Failure> {
+    let left = |view: &View| shards.iter().filter(|shard| !view.is_available(**shard)).count();
+    // The cluster's own advice, to recover these shards, would only mislead.
+    let mut narrator = Narrator::new(globals);
+    let tell = |view: &View| narrator.say([format!("{} shards are not available yet", left(view))].into_iter());
+    look_until(client, wait, |view| left(view) == 0, tell).await
+}

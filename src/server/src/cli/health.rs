@@ -1,0 +1,438 @@
+//! The state of every Raft group, as the nodes themselves report it.
+//!
+//! The map and the controller's progress describe what one node believes, and are outdated exactly when it matters: a follower keeps
+//! naming a dead leader, and a lost replica keeps its vote. So `status`, `cluster status`, `cluster can-stop` and `--wait` ask each
+//! node for its counters and count only replicas that answer. This needs no majority, and works with nodes of every release.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use generation_client::Client;
+use generation_proto::map::{Map, NodeState};
+
+use super::{Exit, Failure};
+
+/// How long a node that the map shows as down is given to answer.
+const DOWN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a follower may take to apply what its leader had applied, and still count as caught up.
+const CATCH_UP: Duration = Duration::from_secs(1);
+
+/// How often followers are asked meanwhile.
+const CATCH_UP_POLL: Duration = Duration::from_millis(50);
+
+/// A Raft group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Group {
+    Controller,
+    Shard(usize),
+}
+
+/// What a node contributes to a group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Member {
+    /// Its replica votes and has caught up.
+    Voter,
+    /// Its replica votes, but has not applied what the leader has.
+    Behind,
+    /// Its replica does not vote yet.
+    Learner,
+    /// It has no replica.
+    Absent,
+    /// Its replica or its journal has failed.
+    Failed,
+    /// It does not answer this command, but other nodes are connected to it.
+    Hidden,
+    /// Nobody reaches it.
+    Down,
+}
+
+/// One group's leader and members.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Health {
+    pub(super) group: Group,
+    /// The leader's node, unless it is down or has no majority.
+    pub(super) leader: Option<u64>,
+    /// How many replicas vote, lost ones included.
+    pub(super) voters: usize,
+    /// The nodes that have a replica, or should have one.
+    pub(super) members: BTreeMap<u64, Member>,
+}
+
+impl Health {
+    /// Voters that are running.
+    fn available(&self) -> usize {
+        let votes = |member: &&Member| matches!(member, Member::Voter | Member::Behind | Member::Hidden);
+        self.members.values().filter(votes).count()
+    }
+
+    pub(super) fn has_majority(&self) -> bool {
+        2 * self.available() > self.voters
+    }
+
+    /// Voters outside `stopped` that are known to be caught up.
+    pub(super) fn left_without(&self, stopped: &[u64]) -> usize {
+        let left = self.members.iter().filter(|(node, _)| !stopped.contains(node));
+        left.filter(|(_, member)| **member == Member::Voter).count()
+    }
+}
+
+/// The counters of all nodes that answer.
+#[derive(Debug, Default)]
+pub(super) struct Survey {
+    counters: BTreeMap<u64, BTreeMap<String, u64>>,
+    /// The nodes of the map that do not answer.
+    silent: BTreeSet<u64>,
+    /// By group: the index that its leader had applied when it was first asked.
+    applied: BTreeMap<Group, u64>,
+}
+
+impl Survey {
+    /// Asks every node of the map. Fails only if none answers.
+    pub(super) async fn take(client: &Client, map: &Map) -> Result<Self, Failure> {
+        let asked = map.nodes.iter().map(async |node| {
+            let stats = client.stats_of(node.id);
+            let answer = if node.state == NodeState::Down {
+                let late = |_| Failure::new(Exit::Unavailable, format!("node {} does not respond", node.id));
+                tokio::time::timeout(DOWN_TIMEOUT, stats).await.map_err(late)?
+            } else {
+                stats.await
+            };
+            Ok((node.id, answer?.stats.into_iter().collect()))
+        });
+        let (mut survey, mut failure) = (Self::default(), None);
+        for answer in join_all(asked).await {
+            match answer {
+                Ok(counters) => survey.counters.extend([counters]),
+                Err(error) => failure = Some(error),
+            }
+        }
+        if let Some(failure) = failure {
+            if survey.counters.is_empty() {
+                return Err(failure);
+            }
+            // The others have had time to notice a node that died a moment ago.
+            survey.refresh(client, survey.nodes().collect()).await;
+        }
+        survey.complete(map);
+        Ok(survey)
+    }
+
+    /// Notes who is silent, and how far each leader is.
+    fn complete(&mut self, map: &Map) {
+        let nodes = map.nodes.iter().map(|node| node.id);
+        self.silent = nodes.filter(|node| !self.responds(*node)).collect();
+        let groups = (0..map.shards.len()).map(Group::Shard).chain([Group::Controller]);
+        let applied = groups.filter_map(|group| Some((group, self.of_group(self.claimant(group)?, group, "index")?)));
+        self.applied = applied.collect();
+    }
+
+    /// Gives followers a moment to apply what their leaders had, so that those of a busy shard do not count as behind.
+    pub(super) async fn let_catch_up(&mut self, client: &Client) {
+        let until = tokio::time::Instant::now() + CATCH_UP;
+        loop {
+            let is_behind = |node: &u64| {
+                let mut groups = self.applied.keys();
+                groups.any(|group| self.member(*node, *group) == Member::Behind)
+            };
+            let behind: Vec<u64> = self.nodes().filter(is_behind).collect();
+            if behind.is_empty() || tokio::time::Instant::now() >= until {
+                return;
+            }
+            tokio::time::sleep(CATCH_UP_POLL).await;
+            self.refresh(client, behind).await;
+        }
+    }
+
+    async fn refresh(&mut self, client: &Client, nodes: Vec<u64>) {
+        let answers = join_all(nodes.iter().map(|node| client.stats_of(*node))).await;
+        for (node, answer) in nodes.into_iter().zip(answers) {
+            if let Ok(answer) = answer {
+                self.counters.insert(node, answer.stats.into_iter().collect());
+            } else {
+                self.counters.remove(&node);
+                self.silent.insert(node);
+            }
+        }
+    }
+
+    /// The nodes that answer.
+    pub(super) fn nodes(&self) -> impl Iterator<Item = u64> {
+        self.counters.keys().copied()
+    }
+
+    pub(super) fn responds(&self, node: u64) -> bool {
+        self.counters.contains_key(&node)
+    }
+
+    /// A counter of a node.
+    pub(super) fn get(&self, node: u64, counter: &str) -> Option<u64> {
+        self.counters.get(&node)?.get(counter).copied()
+    }
+
+    /// A counter of a node's replica.
+    pub(super) fn of_group(&self, node: u64, group: Group, counter: &str) -> Option<u64> {
+        match group {
+            Group::Controller => self.get(node, &format!("controller.{counter}")),
+            Group::Shard(shard) => self.get(node, &format!("shard.{shard}.{counter}")),
+        }
+    }
+
+    /// Whether node `from` is connected to node `to`.
+    pub(super) fn is_connected(&self, from: u64, to: u64) -> bool {
+        self.get(from, &format!("core.0.peer.{to}.connections")) > Some(0)
+    }
+
+    /// Whether a node answers, or is connected to one that does.
+    pub(super) fn is_up(&self, node: u64) -> bool {
+        self.responds(node) || self.nodes().any(|other| self.is_connected(other, node))
+    }
+
+    pub(super) fn member(&self, node: u64, group: Group) -> Member {
+        if !self.responds(node) {
+            return if self.is_up(node) { Member::Hidden } else { Member::Down };
+        }
+        let counter = |name| self.of_group(node, group, name);
+        match (counter("replica"), counter("index")) {
+            // A standalone node has no group, and the first release does not report its controller replica.
+            (None, Some(_)) => Member::Voter,
+            (None, None) if group == Group::Controller => Member::Voter,
+            (None | Some(0), _) => Member::Absent,
+            _ if counter("ended") > Some(0) => Member::Failed,
+            _ if group != Group::Controller && self.get(node, "node.journal_failed") == Some(1) => Member::Failed,
+            _ if counter("votes") != Some(1) => Member::Learner,
+            (_, index) if index < self.applied.get(&group).copied() => Member::Behind,
+            _ => Member::Voter,
+        }
+    }
+
+    /// The node that claims to lead a group in the highest term. A deposed leader may not know it yet.
+    fn claimant(&self, group: Group) -> Option<u64> {
+        let claims = self
+            .nodes()
+            .filter(|node| self.of_group(*node, group, "leads") == Some(1));
+        claims.max_by_key(|node| self.of_group(*node, group, "term"))
+    }
+
+    /// A group whose replicas should be on `planned`. `hinted` is its leader according to some node, or 0.
+    pub(super) fn health(&self, group: Group, planned: impl IntoIterator<Item = u64>, hinted: u64) -> Health {
+        let holders = self
+            .nodes()
+            .filter(|node| self.of_group(*node, group, "replica") > Some(0));
+        let members = planned.into_iter().chain(holders);
+        let members: BTreeMap<u64, Member> = members.map(|node| (node, self.member(node, group))).collect();
+        let voters_on = |node: u64| self.of_group(node, group, "voters").filter(|voters| *voters > 0);
+        let claimant = self.claimant(group);
+        let voters = claimant
+            .and_then(voters_on)
+            .or_else(|| members.keys().copied().filter_map(voters_on).max());
+        // The hint counts only where the node itself cannot be asked.
+        let is_plausible = |node: &u64| match members.get(node) {
+            Some(Member::Hidden) => true,
+            Some(Member::Voter) => self.of_group(*node, group, "leads").is_none(),
+            _ => false,
+        };
+        let mut health = Health {
+            group,
+            leader: claimant.or(Some(hinted).filter(is_plausible)),
+            voters: voters.map_or(members.len(), |voters| voters as usize),
+            members,
+        };
+        health.leader = health.leader.filter(|_| health.has_majority());
+        health
+    }
+
+    /// Every shard, with the replicas that the map lists.
+    pub(super) fn shards(&self, map: &Map) -> Vec<Health> {
+        let shards = map.shards.iter().enumerate();
+        let health = shards.map(|(number, shard)| {
+            let listed = shard.replicas.iter().map(|replica| replica.node);
+            self.health(Group::Shard(number), listed, shard.leader)
+        });
+        health.collect()
+    }
+
+    /// What is missing and what to do about it, one line each.
+    pub(super) fn problems(&self, groups: &[Health]) -> Vec<String> {
+        let mut problems = Vec::new();
+        if !self.silent.is_empty() {
+            problems.push(format!("no response from {}", nodes(self.silent.iter().copied())));
+        }
+        let lost = summarise(groups.iter().filter(|health| !health.has_majority()).map(|health| {
+            let (available, voters) = (health.available(), health.voters);
+            let text = format!("no majority, with {available} of {voters} voting replicas available");
+            (health.group, text)
+        }));
+        if lost.is_empty() {
+            return problems;
+        }
+        problems.extend(lost);
+        problems.push(
+            "to restore the majority, start the missing nodes with their data directories; if their data is \
+             permanently lost, see `generation cluster recover --help` to continue from one node's data, or \
+             `generation cluster recover-shard --help` to recreate shards empty"
+                .to_owned(),
+        );
+        problems
+    }
+}
+
+/// What keeps groups from being fully replicated, one line each.
+pub(super) fn pending(groups: &[Health]) -> Vec<String> {
+    summarise(groups.iter().flat_map(|health| {
+        let members = health.members.iter().filter_map(|(node, member)| {
+            let what = match member {
+                Member::Voter => return None,
+                Member::Behind => "is catching up",
+                Member::Learner => "does not vote yet",
+                Member::Absent => "has no replica yet",
+                Member::Failed => "has a failed replica and needs a restart",
+                Member::Hidden | Member::Down => "does not respond",
+            };
+            Some(format!("node {node} {what}"))
+        });
+        let electing = (health.leader.is_none() && health.has_majority()).then(|| "electing a leader".to_owned());
+        electing.into_iter().chain(members).map(|text| (health.group, text))
+    }))
+}
+
+/// One line for each distinct text, which names the groups that it applies to.
+pub(super) fn summarise(texts: impl Iterator<Item = (Group, String)>) -> Vec<String> {
+    let mut by_text: BTreeMap<String, BTreeSet<Group>> = BTreeMap::new();
+    for (group, text) in texts {
+        by_text.entry(text).or_default().insert(group);
+    }
+    let lines = by_text.into_iter().map(|(text, groups)| {
+        let numbers = groups.iter().filter_map(|group| match group {
+            Group::Controller => None,
+            Group::Shard(shard) => Some(*shard as u64),
+        });
+        let numbers: Vec<u64> = numbers.collect();
+        let controller = groups.contains(&Group::Controller).then(|| "the controller".to_owned());
+        let shards = (!numbers.is_empty()).then(|| shards(numbers));
+        let names: Vec<String> = controller.into_iter().chain(shards).collect();
+        format!("{}: {text}", names.join(" and "))
+    });
+    lines.collect()
+}
+
+/// `node 2`, or `nodes 1-3, 5`, of ascending ids.
+pub(super) fn nodes(ids: impl IntoIterator<Item = u64>) -> String {
+    list("node", ids)
+}
+
+/// `shard 2`, or `shards 0-3, 5`, of ascending numbers.
+pub(super) fn shards(numbers: impl IntoIterator<Item = u64>) -> String {
+    list("shard", numbers)
+}
+
+fn list(noun: &str, numbers: impl IntoIterator<Item = u64>) -> String {
+    let numbers: Vec<u64> = numbers.into_iter().collect();
+    let runs = numbers.chunk_by(|a, b| a.checked_add(1) == Some(*b));
+    let runs = runs.flat_map(|run| match run {
+        [first, _, .., last] => vec![format!("{first}-{last}")],
+        short => short.iter().map(u64::to_string).collect(),
+    });
+    let plural = if numbers.len() == 1 { "" } else { "s" };
+    format!("{noun}{plural} {}", runs.collect::<Vec<_>>().join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SHARD: Group = Group::Shard(0);
+
+    /// Three nodes with a replica of one shard. Node 1 leads.
+    fn healthy() -> Survey {
+        let mut survey = Survey {
+            applied: [(SHARD, 50)].into(),
+            ..Survey::default()
+        };
+        for node in 1..=3 {
+            let counters = [
+                ("replica", node),
+                ("term", 2),
+                ("leads", u64::from(node == 1)),
+                ("votes", 1),
+                ("voters", 3),
+                ("index", 50),
+                ("ended", 0),
+            ];
+            let counters = counters.map(|(name, value)| (format!("shard.0.{name}"), value));
+            survey.counters.insert(node, counters.into());
+        }
+        survey
+    }
+
+    fn set(survey: &mut Survey, node: u64, counter: &str, value: u64) {
+        let counters = survey.counters.get_mut(&node).unwrap();
+        counters.insert(counter.to_owned(), value);
+    }
+
+    fn silence(survey: &mut Survey, node: u64) {
+        survey.counters.remove(&node);
+        survey.silent.insert(node);
+    }
+
+    #[test]
+    fn only_replicas_that_vote_and_have_caught_up_can_be_relied_on() {
+        let left = |survey: &Survey| survey.health(SHARD, 1..=3, 1).left_without(&[3]);
+        assert_eq!(left(&healthy()), 2);
+        for (counter, value, member) in [
+            ("shard.0.index", 49, Member::Behind),
+            ("shard.0.votes", 0, Member::Learner),
+            ("shard.0.ended", 1, Member::Failed),
+            ("node.journal_failed", 1, Member::Failed),
+        ] {
+            let mut survey = healthy();
+            set(&mut survey, 2, counter, value);
+            assert_eq!((survey.member(2, SHARD), left(&survey)), (member, 1), "{counter}");
+        }
+        let mut wiped = healthy();
+        wiped.counters.insert(2, BTreeMap::new());
+        assert_eq!(left(&wiped), 1);
+        assert_eq!(
+            pending(&[wiped.health(SHARD, 1..=3, 1)]),
+            ["shard 0: node 2 has no replica yet"]
+        );
+    }
+
+    #[test]
+    fn a_leader_that_is_dead_or_has_no_majority_is_not_shown() {
+        let leader = |survey: &Survey| survey.health(SHARD, 1..=3, 1).leader;
+        let mut survey = healthy();
+        assert_eq!((leader(&survey), survey.problems(&[])), (Some(1), Vec::new()));
+        silence(&mut survey, 1);
+        assert_eq!(leader(&survey), None);
+        set(&mut survey, 2, "core.0.peer.1.connections", 1);
+        assert_eq!(leader(&survey), Some(1), "only this command cannot reach it");
+
+        let mut survey = healthy();
+        silence(&mut survey, 2);
+        silence(&mut survey, 3);
+        assert_eq!(leader(&survey), None);
+        let problems = survey.problems(&[survey.health(SHARD, 1..=3, 1)]);
+        assert_eq!(
+            problems[..2],
+            [
+                "no response from nodes 2, 3",
+                "shard 0: no majority, with 1 of 3 voting replicas available"
+            ]
+        );
+        assert!(problems[2].contains("cluster recover"), "{problems:?}");
+    }
+
+    #[test]
+    fn groups_with_the_same_problem_share_a_line() {
+        let groups = [0, 1, 2, 3, 7, 8]
+            .map(Group::Shard)
+            .into_iter()
+            .chain([Group::Controller]);
+        assert_eq!(
+            summarise(groups.map(|group| (group, "lost".to_owned()))),
+            ["the controller and shards 0-3, 7, 8: lost"]
+        );
+    }
+}
