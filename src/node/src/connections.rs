@@ -3,11 +3,11 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
 use generation_proto::{ALPN_CLIENT, FrameError, close_code};
-use generation_quic::{ConnectionKey, Driver, Event, Read, StreamError, StreamId};
+use generation_quic::{ConnectionKey, Driver, Event, Read, StreamError, StreamId, host_of};
 
 use crate::config::{CoreConfig, Identity, Role};
 use crate::dispatch::{Closing, Incoming, Source};
@@ -269,7 +269,7 @@ impl Connections {
         let address = cx
             .driver
             .remote(key)
-            .map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |remote| counted(remote.ip()));
+            .map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |remote| host_of(remote.ip()));
         match verdict {
             Ok(identity) => {
                 let most = self.config.quic_limits.connections;
@@ -694,14 +694,6 @@ fn work_of(incoming: &Incoming) -> usize {
     }
 }
 
-/// The address that a connection counts for. Whoever has one of IPv6 has a network of 64 bits of them.
-fn counted(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
-        address @ IpAddr::V4(_) => address,
-    }
-}
-
 /// Whether every request that may have been executed is answered, and the answer with the transport.
 fn is_settled(stream: &Stream) -> bool {
     stream.in_flight == 0 && stream.output.is_empty()
@@ -710,17 +702,4 @@ fn is_settled(stream: &Stream) -> bool {
 /// Whether, beyond that, no request was put off: those are read and not executed.
 fn is_answered(stream: &Stream) -> bool {
     is_settled(stream) && stream.deferred.is_empty()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_network_of_64_bits_counts_as_one_address() {
-        let of = |text: &str| counted(text.parse().unwrap()).to_string();
-        assert_eq!(of("192.0.2.7"), "192.0.2.7");
-        assert_eq!(of("::ffff:192.0.2.7"), "192.0.2.7");
-        assert_eq!(of("2001:db8:1:2:3:4:5:6"), "2001:db8:1:2::");
-    }
 }

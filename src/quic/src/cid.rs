@@ -20,7 +20,10 @@ pub(crate) const INITIAL_LEN: usize = 16;
 /// Longest connection id of QUIC version 1 (RFC 9000, section 17.2).
 const MAX_LEN: usize = 20;
 
-const _: () = assert!(LEN <= MAX_LEN && INITIAL_LEN <= MAX_LEN);
+/// What follows the initial id of a [wide](crate::Driver::connect_wide) connection.
+const WIDE_SUFFIX: &[u8] = b"peer";
+
+const _: () = assert!(LEN <= MAX_LEN && INITIAL_LEN + WIDE_SUFFIX.len() <= MAX_LEN);
 const _: () = assert!(
     INITIAL_LEN > RANDOM_BYTES,
     "the first byte of an initial id is not random"
@@ -61,6 +64,16 @@ impl ConnectionIdGenerator for CoreCids {
     fn cid_lifetime(&self) -> Option<Duration> {
         None
     }
+}
+
+/// An initial id, marked as that of a wide connection.
+pub(crate) fn wide(initial: &ConnectionId) -> ConnectionId {
+    ConnectionId::new(&[initial, WIDE_SUFFIX].concat())
+}
+
+/// Whether an initial id is so marked.
+pub(crate) fn is_wide(initial: &ConnectionId) -> bool {
+    initial.get(INITIAL_LEN..) == Some(WIDE_SUFFIX)
 }
 
 /// The first destination id of a connection to `core` of the server, or to whichever core chance picks.

@@ -12,6 +12,7 @@ use quinn_proto::{
 use rand::rngs::StdRng;
 
 use crate::cid::CoreCids;
+use crate::congestion::LimitedCubicFactory;
 use crate::tls::ServerCrypto;
 
 /// Smallest UDP payload every path carries (RFC 9000, section 14).
@@ -24,14 +25,42 @@ const RESET_INTERVAL: Duration = Duration::from_millis(1);
 /// Initial congestion window in packets (RFC 9002, section 7.2).
 const INITIAL_WINDOW_PACKETS: u64 = 10;
 
+/// Received bytes not yet read on one stream of a [wide](crate::Driver::connect_wide) connection: 900 Mbit/s at a round trip of 300 ms.
+pub const WIDE_STREAM_WINDOW_BYTES: u32 = 32 << 20;
+/// Both windows of a [widened](crate::Driver::widen) connection. One stream cannot use them up.
+pub(crate) const WIDE_WINDOW_BYTES: u32 = 2 * WIDE_STREAM_WINDOW_BYTES;
+
+/// Which of a driver's transport configurations a connection gets.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Profile {
+    /// The other side is on this machine.
+    pub(crate) loopback: bool,
+    /// See [`crate::Driver::connect_wide`].
+    pub(crate) wide: bool,
+}
+
+impl Profile {
+    /// One value for each profile, by [`Profile::index`].
+    pub(crate) fn each<T>(mut make: impl FnMut(Self) -> T) -> [T; 4] {
+        [(false, false), (true, false), (false, true), (true, true)]
+            .map(|(loopback, wide)| make(Self { loopback, wide }))
+    }
+
+    pub(crate) fn index(self) -> usize {
+        usize::from(self.loopback) + 2 * usize::from(self.wide)
+    }
+}
+
 /// Bounds on what peers can make one core hold or do.
 #[derive(Debug, Clone)]
 pub struct Limits {
     /// Connections of this core, in any state.
     pub connections: usize,
-    /// Accepted connections whose handshake has not ended. From there on new ones are not answered.
+    /// Accepted connections whose handshake has not ended. From there on new ones are not answered. From half as many on, neither are
+    /// those of a host that holds a sixteenth of them.
     pub handshakes: usize,
-    /// Accepted connections whose handshake has not ended, from which on a client must first prove its address (Retry).
+    /// Accepted connections whose handshake has not ended, from which on a client must first prove its address (Retry). At most half of
+    /// `handshakes` counts.
     pub retry_above: usize,
     /// How long a handshake may take.
     pub handshake_timeout: Duration,
@@ -152,8 +181,8 @@ pub(crate) fn server(
     Arc::new(server)
 }
 
-/// The transport's settings for connections to this machine itself, or to others.
-pub(crate) fn transport(limits: &Limits, mtu_discovery: bool, loopback: bool) -> Arc<TransportConfig> {
+/// The transport's settings for connections of a profile.
+pub(crate) fn transport(limits: &Limits, mtu_discovery: bool, profile: Profile) -> Arc<TransportConfig> {
     let mut transport = TransportConfig::default();
     let idle = IdleTimeout::try_from(limits.idle_timeout).expect("an idle timeout of at most 2^62 ms");
     transport
@@ -171,7 +200,7 @@ pub(crate) fn transport(limits: &Limits, mtu_discovery: bool, loopback: bool) ->
     let largest = limits.max_udp_payload.clamp(MIN_MTU, MAX_TRAIN_BYTES as u16);
     let mut mtu = MIN_MTU;
     transport.mtu_discovery_config(None);
-    if loopback {
+    if profile.loopback {
         // There is no path to probe.
         mtu = largest;
         transport.initial_mtu(mtu);
@@ -184,6 +213,11 @@ pub(crate) fn transport(limits: &Limits, mtu_discovery: bool, loopback: bool) ->
     // A window of less than two packets lets nothing out at all.
     let mut congestion = CubicConfig::default();
     congestion.initial_window(INITIAL_WINDOW_PACKETS * u64::from(mtu));
-    transport.congestion_controller_factory(Arc::new(congestion));
+    if profile.wide {
+        transport.stream_receive_window(WIDE_STREAM_WINDOW_BYTES.into());
+        transport.congestion_controller_factory(Arc::new(LimitedCubicFactory(Arc::new(congestion))));
+    } else {
+        transport.congestion_controller_factory(Arc::new(congestion));
+    }
     Arc::new(transport)
 }

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use quinn_proto::crypto::rustls::HandshakeData;
@@ -15,8 +15,9 @@ use rand::rngs::StdRng;
 use rustls::pki_types::CertificateDer;
 
 use crate::cid;
-use crate::config::{self, DriverConfig, Limits, MAX_TRAIN_BYTES, UnixTime};
+use crate::config::{self, DriverConfig, Limits, MAX_TRAIN_BYTES, Profile, UnixTime, WIDE_WINDOW_BYTES};
 use crate::error::{CloseReason, ConnectError, Misrouted, StreamError};
+use crate::handshakes::{Handshake, Handshakes};
 use crate::steer;
 use crate::timers::Timers;
 use crate::tls::{ClientCrypto, ServerCrypto};
@@ -107,6 +108,19 @@ pub struct ConnectTarget {
     pub crypto: ClientCrypto,
 }
 
+/// What a connection has measured of its path.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Path {
+    /// Smoothed round trip (RFC 9002, section 5.3).
+    pub rtt: Duration,
+    /// Shortest round trip.
+    pub min_rtt: Duration,
+    /// Bytes that congestion control allows in flight.
+    pub congestion_window_bytes: u64,
+    /// Frames of stream data received, in order or not.
+    pub stream_frames: u64,
+}
+
 /// Counters since the driver's birth.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DriverStats {
@@ -141,7 +155,8 @@ struct Slot {
     generation: u32,
     /// Set until the handshake ends.
     handshake_deadline: Option<Instant>,
-    accepted: bool,
+    /// The same, if this side accepted the connection.
+    handshake: Option<Handshake>,
     /// In `ready`: may have events.
     ready: bool,
     /// In `dirty`: may have something to send.
@@ -171,13 +186,13 @@ pub struct Driver {
     trains: Trains,
     scratch: Vec<u8>,
     config: DriverConfig,
-    /// For peers on other machines, and on this one.
-    transports: [Arc<TransportConfig>; 2],
-    servers: Option<[Arc<ServerConfig>; 2]>,
+    /// By [`Profile`].
+    transports: [Arc<TransportConfig>; 4],
+    servers: Option<[Arc<ServerConfig>; 4]>,
     clock: Arc<UnixTime>,
     rng: Arc<Mutex<StdRng>>,
     connections: usize,
-    handshakes: usize,
+    handshakes: Handshakes,
     generation: u32,
     refusing: bool,
     stats: DriverStats,
@@ -205,15 +220,14 @@ impl Driver {
             config.cores
         );
         let rng = cid::generator(config.seed);
-        let transport = |loopback| config::transport(&config.limits, config.mtu_discovery, loopback);
-        let transports = [transport(false), transport(true)];
+        let transports = Profile::each(|profile| config::transport(&config.limits, config.mtu_discovery, profile));
         let clock = Arc::new(UnixTime::default());
         let servers = config.server.as_ref().map(|crypto| {
             transports
                 .each_ref()
                 .map(|transport| config::server(crypto, &config, transport, &clock))
         });
-        let first = servers.as_ref().map(|[network, _]| Arc::clone(network));
+        let first = servers.as_ref().map(|[network, ..]| Arc::clone(network));
         let endpoint = Endpoint::new(config::endpoint(&config, &rng), first, config.mtu_discovery, None);
         Self {
             endpoint,
@@ -230,7 +244,7 @@ impl Driver {
             clock,
             rng,
             connections: 0,
-            handshakes: 0,
+            handshakes: Handshakes::default(),
             generation: 0,
             refusing: false,
             stats: DriverStats::default(),
@@ -315,9 +329,7 @@ impl Driver {
             };
             if slot.handshake_deadline.is_some_and(|deadline| deadline <= now) {
                 slot.handshake_deadline = None;
-                if slot.accepted {
-                    self.handshakes -= 1;
-                }
+                self.handshakes.end(&mut slot.handshake);
                 self.stats.handshake_timeouts += 1;
                 slot.connection
                     .close(now, VarInt::from_u32(0), Bytes::from_static(b"the handshake timed out"));
@@ -352,15 +364,47 @@ impl Driver {
 
     /// Starts a connection. [`Event::Connected`] or [`Event::Closed`] follows.
     pub fn connect(&mut self, now: Instant, target: &ConnectTarget) -> Result<ConnectionKey, ConnectError> {
+        self.dial(now, target, false)
+    }
+
+    /// Starts a connection whose streams may each have [`crate::WIDE_STREAM_WINDOW_BYTES`] in flight, in both directions.
+    ///
+    /// A stream's window is fixed before the handshake, so the wish travels in the initial connection id. Anybody can express it, and gains
+    /// nothing by it: the connection's own windows stay those of [`Limits`] until each side calls [`widen`](Self::widen).
+    pub fn connect_wide(&mut self, now: Instant, target: &ConnectTarget) -> Result<ConnectionKey, ConnectError> {
+        self.dial(now, target, true)
+    }
+
+    /// Raises a connection's windows to 64 MiB each way. For authenticated peers only: they can make this side hold as much.
+    pub fn widen(&mut self, key: ConnectionKey) {
+        if let Some(slot) = self.slot(key) {
+            slot.connection.set_receive_window(WIDE_WINDOW_BYTES.into());
+            slot.connection.set_send_window(WIDE_WINDOW_BYTES.into());
+            self.mark_dirty(key.slot);
+        }
+    }
+
+    /// What a connection has measured; `None` before its first acknowledgement.
+    pub fn path(&mut self, key: ConnectionKey) -> Option<Path> {
+        let stats = self.slot(key)?.connection.stats();
+        (stats.frame_rx.acks > 0).then_some(Path {
+            rtt: stats.path.rtt,
+            min_rtt: stats.path.min_rtt,
+            congestion_window_bytes: stats.path.cwnd,
+            stream_frames: stats.frame_rx.stream,
+        })
+    }
+
+    fn dial(&mut self, now: Instant, target: &ConnectTarget, wide: bool) -> Result<ConnectionKey, ConnectError> {
         // What others make must not keep this side from making its own.
         if self.connections >= self.config.limits.connections * 17 / 16 {
             return Err(ConnectError::TooManyConnections(self.connections));
         }
         let mut client = ClientConfig::new(Arc::clone(&target.crypto.0) as _);
-        client.transport_config(Arc::clone(
-            &self.transports[usize::from(target.remote.ip().is_loopback())],
-        ));
+        let loopback = target.remote.ip().is_loopback();
+        client.transport_config(Arc::clone(&self.transports[Profile { loopback, wide }.index()]));
         let initial = cid::initial(target.core, &self.rng);
+        let initial = if wide { cid::wide(&initial) } else { initial };
         client.initial_dst_cid_provider(Arc::new(move || initial));
         // Tokens are not remembered between connections: servers of ours send none.
         client.token_store(Arc::new(quinn_proto::NoneTokenStore));
@@ -372,7 +416,7 @@ impl Driver {
                 quinn_proto::ConnectError::InvalidRemoteAddress(address) => ConnectError::InvalidAddress(address),
                 other => ConnectError::Refused(other.to_string()),
             })?;
-        Ok(self.insert(now, handle, connection, false))
+        Ok(self.insert(now, handle, connection, None))
     }
 
     /// Opens a bidirectional stream, unless the peer allows no more at present ([`Event::Available`] will say when).
@@ -625,9 +669,8 @@ impl Driver {
             let event = match slot.connection.poll()? {
                 quinn_proto::Event::Connected => {
                     slot.connected = true;
-                    if slot.handshake_deadline.take().is_some() && slot.accepted {
-                        self.handshakes -= 1;
-                    }
+                    slot.handshake_deadline = None;
+                    self.handshakes.end(&mut slot.handshake);
                     self.stats.connected += 1;
                     Event::Connected
                 }
@@ -636,9 +679,8 @@ impl Driver {
                         continue;
                     }
                     slot.over = true;
-                    if slot.handshake_deadline.take().is_some() && slot.accepted {
-                        self.handshakes -= 1;
-                    }
+                    slot.handshake_deadline = None;
+                    self.handshakes.end(&mut slot.handshake);
                     self.stats.lost += 1;
                     Event::Closed(reason.into())
                 }
@@ -665,27 +707,34 @@ impl Driver {
     /// Decides about a connection attempt: accept it, ask for proof of the address, refuse or ignore it.
     fn admit(&mut self, now: Instant, incoming: Incoming, buffer: &mut Vec<u8>) {
         let limits: &Limits = &self.config.limits;
+        let (address, is_validated) = (incoming.remote_address().ip(), incoming.remote_address_validated());
         if self.refusing || self.connections >= limits.connections {
             self.stats.refused += 1;
             let transmit = self.endpoint.refuse(incoming, buffer);
             self.respond(&transmit, buffer);
-        } else if !incoming.remote_address_validated() && self.handshakes >= limits.retry_above {
+        } else if !is_validated && self.handshakes.needs_retry(limits) {
             self.stats.retried += 1;
             match self.endpoint.retry(incoming, buffer) {
                 Ok(transmit) => self.respond(&transmit, buffer),
                 Err(error) => self.endpoint.ignore(error.into_incoming()),
             }
-        } else if self.handshakes >= limits.handshakes {
+        } else if !self.handshakes.has_room(address, limits) {
             self.stats.ignored += 1;
             self.endpoint.ignore(incoming);
         } else {
-            let loopback = usize::from(incoming.remote_address().ip().is_loopback());
-            let server = self.servers.as_ref().map(|servers| Arc::clone(&servers[loopback]));
+            let profile = Profile {
+                loopback: address.is_loopback(),
+                wide: cid::is_wide(incoming.orig_dst_cid()),
+            };
+            let server = self
+                .servers
+                .as_ref()
+                .map(|servers| Arc::clone(&servers[profile.index()]));
             match self.endpoint.accept(incoming, now, buffer, server) {
                 Ok((handle, connection)) => {
                     self.stats.accepted += 1;
-                    self.handshakes += 1;
-                    self.insert(now, handle, connection, true);
+                    let handshake = self.handshakes.begin(is_validated.then_some(address));
+                    self.insert(now, handle, connection, Some(handshake));
                 }
                 Err(error) => {
                     self.stats.ignored += 1;
@@ -702,9 +751,9 @@ impl Driver {
         now: Instant,
         handle: ConnectionHandle,
         connection: Connection,
-        accepted: bool,
+        handshake: Option<Handshake>,
     ) -> ConnectionKey {
-        debug_assert_eq!(connection.side() == Side::Server, accepted);
+        debug_assert_eq!(connection.side() == Side::Server, handshake.is_some());
         let index = u32::try_from(handle.0).expect("invariant: fewer connections than 2^32");
         if self.slots.len() <= handle.0 {
             self.slots.resize_with(handle.0 + 1, || None);
@@ -715,7 +764,7 @@ impl Driver {
             connection,
             generation: self.generation,
             handshake_deadline: Some(now + self.config.limits.handshake_timeout),
-            accepted,
+            handshake,
             ready: false,
             dirty: false,
             over: false,
@@ -780,9 +829,7 @@ impl Driver {
         let Some(mut slot) = self.slots[index as usize].take() else {
             return;
         };
-        if slot.handshake_deadline.take().is_some() && slot.accepted {
-            self.handshakes -= 1;
-        }
+        self.handshakes.end(&mut slot.handshake);
         self.connections -= 1;
         self.timers.disarm(index);
         let answer = self

@@ -10,22 +10,25 @@
 //! - A [`ConnectionKey`] names one connection for ever: after that connection is gone, calls with its key do nothing.
 //! - Nothing is sent between turns: a caller feeds what has arrived, reads and writes streams, and then asks
 //!   [`Driver::poll_transmit`] once for all dirty connections, so that one turn costs a connection one train of datagrams.
-//! - All memory a peer can make this crate hold is bounded by [`Limits`].
+//! - All memory a peer can make this crate hold is bounded by [`Limits`], unless the caller has [widened](Driver::widen) its connection.
 //!
 //! Not here: sockets, clocks, tasks, and any knowledge of what flows over the streams. Randomness comes from the seed in
 //! [`DriverConfig`] (TLS key shares come from the TLS provider).
 
 pub mod cid;
 mod config;
+mod congestion;
 mod driver;
 mod error;
+mod handshakes;
 pub mod steer;
 mod timers;
 mod tls;
 mod trains;
 
-pub use config::{DriverConfig, Limits};
-pub use driver::{ConnectTarget, ConnectionKey, Driver, DriverStats, Event, Read, Transmit, Written};
+pub use config::{DriverConfig, Limits, WIDE_STREAM_WINDOW_BYTES};
+pub use driver::{ConnectTarget, ConnectionKey, Driver, DriverStats, Event, Path, Read, Transmit, Written};
 pub use error::{CloseReason, ConnectError, Misrouted, StreamError};
+pub use handshakes::host_of;
 pub use quinn_proto::StreamId;
 pub use tls::{ClientCrypto, ServerCrypto, TlsError};

@@ -166,6 +166,47 @@ fn a_flood_of_handshakes_is_answered_with_retry_and_honest_clients_get_in() {
 }
 
 #[test]
+fn unfinished_handshakes_of_one_host_keep_nobody_else_out() {
+    let authority = Authority::new();
+    let limits = Limits {
+        handshakes: 32,
+        retry_above: 4,
+        ..Limits::default()
+    };
+    let server = Driver::new(config(0, 1, 1, Some(authority.server()), limits.clone()));
+    let client = Driver::new(config(0, 1, 2, None, Limits::default()));
+    let mut net = Net::new(1, vec![server, client]);
+    let (now, crypto) = (net.now, authority.client(Some(authority.issue(false))));
+    // Each of its connections validates its address, and is not heard of again.
+    let mut buffer = Vec::new();
+    for number in 0..40 {
+        let from = std::net::SocketAddr::new(address(5).ip(), 5_000 + number);
+        let mut stalling = Driver::new(config(0, 1, 10 + number as u8, None, Limits::default()));
+        stalling.connect(now, &target(0, None, crypto.clone())).unwrap();
+        for _ in 0..2 {
+            let retried = net.nodes[0].driver.stats().retried;
+            while stalling.poll_transmit(now, &mut buffer).is_some() {
+                net.inject(0, from, &buffer);
+            }
+            while net.nodes[0].driver.poll_transmit(now, &mut buffer).is_some() {
+                if net.nodes[0].driver.stats().retried > retried {
+                    let retry = BytesMut::from(&buffer[..]);
+                    stalling.handle_datagram(now, address(0), None, 0, retry).unwrap();
+                }
+            }
+        }
+    }
+    assert_eq!(net.nodes[0].driver.connections(), limits.handshakes / 2);
+    net.nodes[1].driver.connect(now, &target(0, None, crypto)).unwrap();
+    net.connected(0);
+    assert_eq!(
+        net.nodes[0].driver.stats().handshake_timeouts,
+        0,
+        "it had to wait for a place"
+    );
+}
+
+#[test]
 fn handshakes_that_hang_are_given_up() {
     let authority = Authority::new();
     let limits = Limits {

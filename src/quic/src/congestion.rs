@@ -1,0 +1,107 @@
+//! Congestion control of [wide](crate::Driver::connect_wide) connections: CUBIC, with two limits on how its window grows.
+//!
+//! Flow control keeps an ordinary connection's flight small. A wide one may have tens of megabytes in flight, where unrestrained slow
+//! start does harm:
+//! - **In a short queue** its last doubling loses thousands of packets, and quinn-proto closes a connection whose stream has more than
+//!   1,024 gaps. So the window grows by at most [`MAX_GROWTH_PACKETS`] per round trip (limited slow start, RFC 3742).
+//! - **In a long queue** nothing is lost until the queue holds seconds of data, and heartbeats wait in it too. So a window above
+//!   [`FREE_WINDOW_BYTES`] does not grow while the round trip exceeds its recent minimum by [`MAX_QUEUE_DELAY`].
+//!
+//! The reaction to loss is CUBIC's own.
+
+use std::any::Any;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use quinn_proto::RttEstimator;
+use quinn_proto::congestion::{Controller, ControllerFactory, Cubic, CubicConfig};
+
+/// Most packets by which the window grows in one round trip.
+const MAX_GROWTH_PACKETS: u64 = 512;
+
+/// Up to this size the window grows whatever the delay, so that traffic of others which fills the queue cannot starve the connection.
+const FREE_WINDOW_BYTES: u64 = 256 << 10;
+
+/// Queueing delay at which the window stops growing.
+const MAX_QUEUE_DELAY: Duration = Duration::from_millis(50);
+
+/// The minimum round trip is that of the last one or two such periods, so that a longer route does not count as a queue for ever.
+const BASE_PERIOD: Duration = Duration::from_mins(1);
+
+/// Makes [`LimitedCubic`] controllers.
+#[derive(Debug)]
+pub(crate) struct LimitedCubicFactory(pub(crate) Arc<CubicConfig>);
+
+impl ControllerFactory for LimitedCubicFactory {
+    fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
+        Box::new(LimitedCubic {
+            cubic: Cubic::new(Arc::clone(&self.0), now, current_mtu),
+            mtu: current_mtu,
+            minimums: [Duration::MAX; 2],
+            period_end: now + BASE_PERIOD,
+        })
+    }
+}
+
+#[derive(Debug, Clone)]
+struct LimitedCubic {
+    cubic: Cubic,
+    mtu: u16,
+    /// Shortest smoothed round trip of the current period, and of the one before.
+    minimums: [Duration; 2],
+    period_end: Instant,
+}
+
+impl LimitedCubic {
+    /// By how much `rtt` exceeds the recent minimum.
+    fn queue_delay(&mut self, now: Instant, rtt: Duration) -> Duration {
+        if now >= self.period_end {
+            self.minimums = [Duration::MAX, self.minimums[0]];
+            self.period_end = now + BASE_PERIOD;
+        }
+        self.minimums[0] = self.minimums[0].min(rtt);
+        rtt.saturating_sub(self.minimums[0].min(self.minimums[1]))
+    }
+}
+
+impl Controller for LimitedCubic {
+    fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
+        // The first acknowledgement is reported before its sample has replaced the assumed initial round trip.
+        let sample = rtt.get().max(now.saturating_duration_since(sent));
+        let is_queueing = self.queue_delay(now, sample) > MAX_QUEUE_DELAY;
+        let window = self.cubic.window();
+        if is_queueing && window >= FREE_WINDOW_BYTES {
+            return;
+        }
+        // Slow start adds what is acknowledged, which is one window per round trip.
+        let growth = MAX_GROWTH_PACKETS * u64::from(self.mtu);
+        let counted = bytes * growth / window.max(growth);
+        self.cubic.on_ack(now, sent, counted, app_limited, rtt);
+    }
+
+    fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent_congestion: bool, lost_bytes: u64) {
+        self.cubic
+            .on_congestion_event(now, sent, is_persistent_congestion, lost_bytes);
+    }
+
+    fn on_mtu_update(&mut self, new_mtu: u16) {
+        self.mtu = new_mtu;
+        self.cubic.on_mtu_update(new_mtu);
+    }
+
+    fn window(&self) -> u64 {
+        self.cubic.window()
+    }
+
+    fn clone_box(&self) -> Box<dyn Controller> {
+        Box::new(self.clone())
+    }
+
+    fn initial_window(&self) -> u64 {
+        self.cubic.initial_window()
+    }
+
+    fn into_any(self: Box<Self>) -> Box<dyn Any> {
+        self
+    }
+}

@@ -1,0 +1,81 @@
+//! Accepted connections whose handshake has not ended, counted in total and by host.
+//!
+//! Half of [`Limits::handshakes`] goes to whoever comes first. In the other half a host gets a place only while it holds fewer than a
+//! sixteenth of all, so one host that never finishes its handshakes keeps nobody else out. A handshake counts for a host only when its
+//! address was validated: otherwise forged packets could use up the share of another.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::net::{IpAddr, Ipv6Addr};
+
+use crate::config::Limits;
+
+/// Into how many shares the limit is divided.
+const SHARES: usize = 16;
+
+/// The host that an address counts for in per-host limits. In IPv6 that is its /64 network, all of which one machine usually has.
+pub fn host_of(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+        address @ IpAddr::V4(_) => address,
+    }
+}
+
+/// The place of one handshake, to be given back with [`Handshakes::end`].
+#[derive(Debug)]
+pub(crate) struct Handshake(Option<IpAddr>);
+
+#[derive(Debug, Default)]
+pub(crate) struct Handshakes {
+    total: usize,
+    by_host: BTreeMap<IpAddr, usize>,
+}
+
+impl Handshakes {
+    /// Whether a client must validate its address first.
+    pub(crate) fn needs_retry(&self, limits: &Limits) -> bool {
+        self.total >= limits.retry_above.min(limits.handshakes.div_ceil(2))
+    }
+
+    /// Whether another handshake from `address` may begin.
+    pub(crate) fn has_room(&self, address: IpAddr, limits: &Limits) -> bool {
+        let held = self.by_host.get(&host_of(address)).copied().unwrap_or(0);
+        let has_share = self.total < limits.handshakes / 2 || held < limits.handshakes.div_ceil(SHARES);
+        self.total < limits.handshakes && has_share
+    }
+
+    /// Counts a handshake, for the host of `validated` if its address was.
+    pub(crate) fn begin(&mut self, validated: Option<IpAddr>) -> Handshake {
+        let host = validated.map(host_of);
+        self.total += 1;
+        if let Some(host) = host {
+            *self.by_host.entry(host).or_default() += 1;
+        }
+        Handshake(host)
+    }
+
+    /// Frees the place of a handshake, if the connection still holds one.
+    pub(crate) fn end(&mut self, place: &mut Option<Handshake>) {
+        let Some(Handshake(host)) = place.take() else { return };
+        self.total -= 1;
+        if let Some(Entry::Occupied(mut held)) = host.map(|host| self.by_host.entry(host)) {
+            *held.get_mut() -= 1;
+            if *held.get() == 0 {
+                held.remove();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_network_of_64_bits_counts_as_one_address() {
+        let of = |text: &str| host_of(text.parse().unwrap()).to_string();
+        assert_eq!(of("192.0.2.7"), "192.0.2.7");
+        assert_eq!(of("::ffff:192.0.2.7"), "192.0.2.7");
+        assert_eq!(of("2001:db8:1:2:3:4:5:6"), "2001:db8:1:2::");
+    }
+}
