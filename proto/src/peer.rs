@@ -24,8 +24,14 @@ pub const HEADER_LEN: usize = size_of::<Header>();
 /// Longest payload of one message, in bytes. Whoever has more to say says it in several messages.
 pub const MAX_PAYLOAD_LEN: usize = 64 << 20;
 
-/// Longest payload that travels on the first lane, in bytes. A longer one takes the second, so that nothing short waits behind it.
+/// Longest payload that may travel on the first lane, in bytes. A longer one takes the second, so that nothing short waits behind it.
 pub const MAX_PROMPT_LEN: usize = 64 << 10;
+
+/// Longest payload of a [`control::FRAGMENT`], in bytes.
+pub const MAX_FRAGMENT_LEN: usize = 128 << 10;
+
+/// Bytes of the second lane after which its reader sends another [`control::RECEIVED`].
+pub const RECEIPT_INTERVAL: u64 = 32 << 10;
 
 const _: () = assert!(HEADER_LEN == 16, "the header is drawn as 16 bytes in PROTOCOL.md");
 const _: () = assert!(
@@ -84,6 +90,10 @@ pub mod control {
     pub const PING: u8 = 2;
     /// Answers a ping, [`super::Ping`] with the same `echo`.
     pub const PONG: u8 = 3;
+    /// How many bytes of the second lane the sender has read, as u64. Whoever sends it also reassembles fragments.
+    pub const RECEIVED: u8 = 20;
+    /// The next bytes of a message of the header's shard, that message's header included. An empty one discards what has arrived of it.
+    pub const FRAGMENT: u8 = 21;
 }
 
 /// Why a request gets no reply. The numbers are stable.
@@ -290,6 +300,8 @@ fn check(limit: u32, header: &Header) -> Result<u32, MessageError> {
         (Class::Refusal, _) => len == 1,
         (Class::Control, control::HELLO) => (PeerHello::FIXED_LEN..=PeerHello::MAX_LEN).contains(&(len as usize)),
         (Class::Control, control::PING | control::PONG) => len as usize == Ping::LEN,
+        (Class::Control, control::RECEIVED) => len as usize == size_of::<u64>(),
+        (Class::Control, control::FRAGMENT) => len as usize <= MAX_FRAGMENT_LEN,
         // Of one this version does not know, no more than a hello's worth is worth keeping.
         (Class::Control, _) => len as usize <= PeerHello::MAX_LEN,
         (Class::Request | Class::Reply | Class::OneWay, _) => true,

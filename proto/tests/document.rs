@@ -102,6 +102,8 @@ fn peer_messages_are_listed() {
         (peer::control::HELLO, "hello"),
         (peer::control::PING, "ping"),
         (peer::control::PONG, "pong"),
+        (peer::control::RECEIVED, "received"),
+        (peer::control::FRAGMENT, "fragment"),
     ];
     let controls = controls.map(|(kind, name)| (kind, name.to_owned()));
     assert_eq!(names("### Control"), named(&controls));
@@ -339,6 +341,7 @@ fn limits_are_listed() {
         ("SESSION_WINDOW", limits::SESSION_WINDOW as usize),
         ("peer::MAX_PAYLOAD_LEN", peer::MAX_PAYLOAD_LEN),
         ("peer::MAX_PROMPT_LEN", peer::MAX_PROMPT_LEN),
+        ("peer::MAX_FRAGMENT_LEN", peer::MAX_FRAGMENT_LEN),
     ];
     assert_eq!(listed, known.map(|(name, limit)| (name.to_owned(), limit)).into());
 }

@@ -157,7 +157,7 @@ fn a_message() -> impl Strategy<Value = Message> {
             match class {
                 Class::Refusal => payload = vec![Refusal::Busy.code()],
                 Class::Control => {
-                    kind |= 0x10;
+                    kind |= 0x20;
                     id = 0;
                 }
                 Class::OneWay => id = 0,

@@ -9,6 +9,8 @@
 //!
 //! - A node that may not lead does not campaign before no leader was heard for [`RELUCTANCE`] election time-outs: the others may have elected
 //!   nobody because it alone has all entries.
+//! - A core that has not run for a while grants no pre-vote until it has had time to hear from its leaders. Otherwise a stall of a machine that
+//!   several nodes share would depose healthy leaders, and leave their writes in doubt.
 //! - Where a replica has ended on a node that lives, the others are told to start their clocks: nobody else would have them elect.
 //!
 //! Not here: who is alive, and what is agreed.
@@ -72,6 +74,9 @@ pub(crate) struct Quiescer<D: Disk> {
     may_lead: Rc<Cell<bool>>,
     /// What the replicas were last told of that.
     told: Cell<bool>,
+    /// When this core was last seen to run, and until when it recovers from a stall.
+    ran: Cell<Option<Instant>>,
+    recovers_until: Cell<Option<Instant>>,
     /// By shard.
     stills: RefCell<BTreeMap<u16, Still>>,
 }
@@ -93,6 +98,8 @@ impl<D: Disk> Quiescer<D> {
             election_max,
             may_lead,
             told: Cell::new(true),
+            ran: Cell::new(None),
+            recovers_until: Cell::new(None),
             stills: RefCell::default(),
         })
     }
@@ -159,6 +166,7 @@ impl<D: Disk> Quiescer<D> {
 
     /// Proposes to keep still where nothing has been asked for a while. To be called now and then.
     pub(crate) fn tend(&self, now: Instant) {
+        self.note_running(now);
         let may_lead = self.may_lead.get();
         let changed = self.told.replace(may_lead) != may_lead;
         for (shard, replica) in self.shards.replicas() {
@@ -190,6 +198,20 @@ impl<D: Disk> Quiescer<D> {
                 still.quiescence.on_idle(now, &local, &followers, act);
             });
             self.act(shard, actions);
+        }
+    }
+
+    /// Whether this core has just come out of a stall, so that the silence of its leaders says nothing about them.
+    pub(crate) fn is_recovering(&self, now: Instant) -> bool {
+        self.note_running(now);
+        self.recovers_until.get().is_some_and(|until| now < until)
+    }
+
+    /// Notices a gap that takes up most of a leader's lease, which is the longest election time-out.
+    fn note_running(&self, now: Instant) {
+        let ran = self.ran.replace(Some(now));
+        if ran.is_some_and(|ran| now.saturating_duration_since(ran) > self.election_max * 2 / 3) {
+            self.recovers_until.set(Some(now + self.election_max / 2));
         }
     }
 

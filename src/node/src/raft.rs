@@ -6,6 +6,7 @@
 //! Not here: what log entries mean (the engine), connections between nodes, which node holds which shard.
 
 pub mod company;
+mod followers;
 pub(crate) mod handover;
 pub mod joining;
 pub mod journal;

@@ -402,6 +402,10 @@ impl<E: Env> Handler for Answering<E> {
     fn request(&self, request: Request) {
         let (from, shard, kind) = (request.from, request.shard, request.kind);
         let (payload, answer) = request.into_answer();
+        if kind == wire::kind::PRE_VOTE && self.quiescer.is_recovering(self.env.now()) {
+            // Dropping the answer grants nothing, and the candidate asks again.
+            return;
+        }
         if shard == CONTROLLER {
             return self.request_to_controller(kind, payload, answer);
         }

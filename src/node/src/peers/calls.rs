@@ -15,6 +15,7 @@ pub(super) struct Placed {
     pub(super) connection: ConnectionKey,
     pub(super) lane: usize,
     /// Bytes of the lane's output up to the end of the message: when fewer have been taken, it cannot have arrived whole.
+    /// `u64::MAX` while some of it is in the backlog.
     pub(super) end: u64,
 }
 

@@ -38,7 +38,7 @@ pub struct PeerLimits {
     pub read_bytes: usize,
     /// Longest payload of a message, at most [`MAX_PAYLOAD_LEN`].
     pub message_bytes: usize,
-    /// How long a dial may take, and a peer that dialled to say who it is.
+    /// How long a dial may take, and a peer that dialled to say who it is. On a long path it grows with the round trip.
     pub dial_timeout: Duration,
     /// Pause after a dial that failed. It doubles each time, up to `backoff_most`, and is shortened by chance down to its half.
     pub backoff_least: Duration,
@@ -46,7 +46,8 @@ pub struct PeerLimits {
     pub backoff_most: Duration,
     /// How often a node that is silent otherwise is asked for a sign of life.
     pub ping_interval: Duration,
-    /// Silence, as far as this core was running to hear it, after which a node is taken for dead. At least three intervals.
+    /// Silence, as far as this core was running to hear it, after which a node is taken for dead. At least three intervals. On a long
+    /// path it grows with the round trip.
     pub suspect_after: Duration,
     /// Most nodes of a cluster in which each keeps an eye on every other. In a larger one that gossips it does so on its neighbours alone.
     pub mesh_nodes: usize,

@@ -9,6 +9,8 @@
 //! answers. So an idle pair costs one exchange an interval. Where the other one keeps silent, who watches it pings whatever its id: it may
 //! not know that it is watched.
 //!
+//! A lost packet silences a connection for a round trip or two, so the silence that is tolerated grows with the measured round trip.
+//!
 //! Pure: time is an argument, and what is to be done is the result.
 
 use std::time::{Duration, Instant};
@@ -18,6 +20,12 @@ const MOST_COUNTED: u32 = 2;
 
 /// Intervals of silence after which a node is pinged by the one that it should have pinged.
 const OWED: u32 = 2;
+
+/// Round trips of silence that are tolerated beyond the [`OWED`] intervals: a ping, and two retransmissions.
+const SILENT_ROUND_TRIPS: u32 = 3;
+
+/// The tolerated silence grows to at most this multiple of the configured one.
+const MAX_FACTOR: u32 = 10;
 
 /// What is known of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,6 +42,8 @@ struct Watched {
     state: State,
     /// When it was last heard of, in time listened.
     heard: Duration,
+    /// Its round trip.
+    rtt: Duration,
     /// Whether it was heard of, and spoken to, since the last step.
     heard_lately: bool,
     spoken_lately: bool,
@@ -77,6 +87,7 @@ impl Detector {
         self.nodes.push(Watched {
             state: State::Unknown,
             heard: Duration::ZERO,
+            rtt: Duration::ZERO,
             heard_lately: false,
             spoken_lately: false,
             pings,
@@ -111,6 +122,16 @@ impl Detector {
         std::mem::replace(&mut watched.state, State::Alive) != State::Alive
     }
 
+    /// Data arrived from a node, perhaps not a whole message. That keeps a node alive, and does not make it so.
+    pub(super) fn still_heard(&mut self, node: usize) {
+        self.nodes[node].heard = self.listened;
+    }
+
+    /// The round trip to a node was measured.
+    pub(super) fn set_rtt(&mut self, node: usize, rtt: Duration) {
+        self.nodes[node].rtt = rtt;
+    }
+
     /// Something other than a sign of life was sent to a node.
     pub(super) fn spoken(&mut self, node: usize) {
         self.nodes[node].spoken_lately = true;
@@ -143,7 +164,9 @@ impl Detector {
         for (node, watched) in near {
             let silence = self.listened.saturating_sub(watched.heard);
             let is_owed = watched.state == State::Alive && silence >= self.interval * OWED;
-            if watched.state == State::Alive && silence > self.suspect_after {
+            let tolerated = self.interval * OWED + watched.rtt * SILENT_ROUND_TRIPS;
+            let tolerated = tolerated.clamp(self.suspect_after, self.suspect_after * MAX_FACTOR);
+            if watched.state == State::Alive && silence > tolerated {
                 watched.state = State::Unknown;
                 found(Finding::Suspected(node));
             }
@@ -195,6 +218,19 @@ mod tests {
         assert_eq!(found, [Finding::Suspected(0), Finding::Ping(0)]);
         assert!(!step(&mut detector, start + INTERVAL * 7).contains(&Finding::Suspected(0)));
         assert!(detector.heard(0, false), "it is back");
+    }
+
+    #[test]
+    fn a_distant_node_may_be_silent_for_longer_and_a_near_one_may_not() {
+        for (rtt_ms, expected) in [(0, 6), (100, 6), (300, 12), (60_000, 51)] {
+            let start = origin();
+            let mut detector = detector(start);
+            detector.heard(0, false);
+            detector.set_rtt(0, Duration::from_millis(rtt_ms));
+            let is_suspected =
+                |tick: &u32| step(&mut detector, start + INTERVAL * *tick).contains(&Finding::Suspected(0));
+            assert_eq!((1..100).find(is_suspected), Some(expected), "{rtt_ms} ms");
+        }
     }
 
     #[test]

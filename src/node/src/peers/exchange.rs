@@ -4,6 +4,7 @@
 //! their wakers in [`Calls::wakers`].
 
 mod connecting;
+mod measuring;
 mod reading;
 mod writing;
 
@@ -16,18 +17,21 @@ use bytes::{Bytes, BytesMut};
 use generation_proto::close_code;
 use generation_proto::peer::{ALPN_PEER, Class, Message, PEER_VERSION, PeerHello, Ping, Refusal, control};
 use generation_proto::reply::Stat;
-use generation_quic::{ConnectionKey, Driver, Event, StreamId};
+use generation_quic::{ConnectionKey, Driver, Event, Path, StreamId};
 use slab::Slab;
 
+use self::measuring::Distance;
+use super::bulk::{Backlog, Reassembly};
 use super::calls::{Calls, Placed};
 use super::config::{PeerNode, PeersConfig};
 use super::detector::{Detector, Finding};
-use super::lane::{LANES, Lane};
+use super::lane::{BULK, LANES, Lane, PROMPT};
 use super::link::{Link, Pending};
 use super::{Liveness, PeerError, PeerId, PeerStats, Routed};
 use crate::config::{Authorize, CoreConfig};
 use crate::env::CoreId;
 use crate::mesh::PeerLiveness;
+use crate::raft::replica::Timing;
 
 /// Connections of one node that have not said which core they are of, beyond one for each of its cores.
 const STRANGERS: usize = 16;
@@ -84,6 +88,7 @@ struct Node {
     expected: Option<u128>,
     /// How far its clock was ahead, in milliseconds, and when.
     clock_offset: Option<(i64, Instant)>,
+    distance: Distance,
     stats: PeerStats,
 }
 
@@ -104,9 +109,14 @@ struct Connection {
     /// Every lane was greeted.
     greeted: bool,
     incarnation: u64,
-    /// By when it must have been greeted.
-    until: Instant,
+    began: Instant,
+    /// As it was last measured.
+    path: Path,
+    /// Frames of stream data that were counted as signs of life.
+    stream_frames: u64,
     lanes: [Option<Lane>; LANES],
+    backlog: Backlog,
+    reassembly: Reassembly,
     /// In the list of connections to be written.
     dirty: bool,
     /// Too much is left unread by the other side.
@@ -117,12 +127,22 @@ struct Connection {
     last_used: Instant,
 }
 
+impl Connection {
+    /// Bytes for a lane that the transport has not taken.
+    fn waiting(&self, lane: usize) -> usize {
+        let output = self.lanes[lane].as_ref().map_or(0, |lane| lane.output.waiting());
+        output + if lane == BULK { self.backlog.bytes() } else { 0 }
+    }
+}
+
 /// See the module's documentation.
 pub(super) struct Exchange {
     own: PeerId,
     config: PeersConfig,
     authorize: Authorize,
     cluster: String,
+    /// Of the node's replicas, if it has any.
+    timing: Option<Timing>,
     /// What each lane begins with.
     hello: Bytes,
     nodes: Vec<Node>,
@@ -156,6 +176,8 @@ pub(super) struct Exchange {
     now: Instant,
     /// When the other nodes are asked for the time again.
     next_clock: Instant,
+    /// When the connections' paths are read again, at the latest.
+    next_measurement: Instant,
     random: u64,
     /// When connections, links and the detector are to be looked at.
     timer: Option<Instant>,
@@ -189,6 +211,7 @@ impl Exchange {
             own,
             authorize: config.authorize.clone(),
             cluster: config.cluster.clone(),
+            timing: config.replication.as_ref().map(|replication| replication.timing),
             hello: hello.freeze(),
             nodes: Vec::new(),
             places: BTreeMap::new(),
@@ -211,6 +234,7 @@ impl Exchange {
             start: now,
             now,
             next_clock: now,
+            next_measurement: now,
             random,
             timer: None,
             awake: true,
@@ -327,6 +351,7 @@ impl Exchange {
             directory: None,
             expected: node.directory,
             clock_offset: None,
+            distance: Distance::default(),
             stats: PeerStats::default(),
         });
         for link in first_link..self.links.len() {
@@ -470,9 +495,12 @@ impl Exchange {
         for (_, connection) in self.connections.iter().filter(|(_, other)| other.node == place) {
             stats.connections += u64::from(connection.greeted);
             stats.connecting += u64::from(!connection.greeted);
-            let lanes = connection.lanes.iter().flatten();
-            stats.queued_bytes += lanes.map(|lane| lane.output.waiting() as u64).sum::<u64>();
+            stats.queued_bytes += (connection.waiting(PROMPT) + connection.waiting(BULK)) as u64;
         }
+        stats.rtt_us = self.rtt(place).as_micros() as u64;
+        stats.rtt_limit_us = self
+            .timing
+            .map_or(0, |timing| timing.max_round_trip().as_micros() as u64);
         Some(stats)
     }
 
@@ -570,6 +598,8 @@ impl Exchange {
         }
         if self.timer.is_some_and(|timer| timer <= now) {
             self.tend(now_ms, driver);
+        } else if self.next_measurement <= now {
+            self.measure(driver);
         }
         for link in std::mem::take(&mut self.wanted) {
             self.links[link].wanted = false;
@@ -618,10 +648,11 @@ impl Exchange {
     fn tend(&mut self, now_ms: u64, driver: &mut Driver) {
         let now = self.now;
         self.timer = None;
+        self.measure(driver);
         let late: Vec<ConnectionKey> = self
             .connections
             .iter()
-            .filter(|(_, connection)| !connection.greeted && connection.until <= now)
+            .filter(|(place, connection)| !connection.greeted && self.hello_deadline(*place) <= now)
             .map(|(_, connection)| connection.key)
             .collect();
         for key in late {
@@ -632,7 +663,7 @@ impl Exchange {
             self.tend_link(driver, index);
         }
         let waiting = self.connections.iter().filter(|(_, connection)| !connection.greeted);
-        let next = waiting.map(|(_, connection)| connection.until).min();
+        let next = waiting.map(|(place, _)| self.hello_deadline(place)).min();
         let detector = self.detector.as_ref().map(Detector::next);
         self.timer = [self.timer, next, detector].into_iter().flatten().min();
     }
@@ -656,11 +687,10 @@ impl Exchange {
                 // Both sides send on the other one by now.
                 let unused = self.place(key).is_some_and(|place| {
                     let connection = &self.connections[place];
-                    let mut lanes = connection.lanes.iter().flatten();
                     connection.greeted
                         && connection.last_used + patience <= self.now
                         && connection.incoming == 0
-                        && lanes.all(|lane| lane.output.waiting() == 0)
+                        && connection.waiting(PROMPT) + connection.waiting(BULK) == 0
                 });
                 if unused && !self.calls.any_on(key) {
                     self.close(

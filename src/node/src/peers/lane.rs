@@ -1,7 +1,7 @@
 //! One lane: what waits to be written to its stream, and what of its stream was read and not yet understood.
 
 use bytes::{Bytes, BytesMut};
-use generation_proto::peer::{HEADER_LEN, MAX_PROMPT_LEN, PeerDecoder};
+use generation_proto::peer::{MAX_PROMPT_LEN, PeerDecoder};
 use generation_quic::{ConnectionKey, Driver, StreamError, StreamId};
 
 /// The lane of short messages.
@@ -15,9 +15,13 @@ pub(super) const LANES: usize = 2;
 /// are handed over as they are.
 const COPIED_BELOW: usize = 1024;
 
-/// The lane a payload of `len` bytes takes.
-pub(super) fn of(len: usize) -> usize {
-    if len <= MAX_PROMPT_LEN { PROMPT } else { BULK }
+/// Longest payload on the first lane where the second interleaves its messages. Every shard may have one in front of a heartbeat.
+const SHORT_LEN: usize = 4 << 10;
+
+/// The lane a payload of `len` bytes takes. Unless the second lane `interleaves`, a message there may wait for a whole large value.
+pub(super) fn of(len: usize, interleaves: bool) -> usize {
+    let longest = if interleaves { SHORT_LEN } else { MAX_PROMPT_LEN };
+    if len <= longest { PROMPT } else { BULK }
 }
 
 /// Messages not yet taken by the transport, in order.
@@ -34,7 +38,7 @@ pub(super) struct Output {
 
 impl Output {
     /// Appends a message. Gives the bytes ever appended, this message included.
-    pub(super) fn push(&mut self, header: &[u8; HEADER_LEN], payload: Bytes) -> u64 {
+    pub(super) fn push(&mut self, header: &[u8], payload: Bytes) -> u64 {
         self.append(header);
         if payload.len() < COPIED_BELOW {
             self.append(&payload);
@@ -55,6 +59,11 @@ impl Output {
     /// Bytes that wait.
     pub(super) fn waiting(&self) -> usize {
         (self.appended - self.taken) as usize
+    }
+
+    /// Bytes ever appended.
+    pub(super) fn appended(&self) -> u64 {
+        self.appended
     }
 
     /// Bytes ever taken.

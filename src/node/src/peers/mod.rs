@@ -29,7 +29,7 @@
 //! speaks, whatever its id.
 //!
 //! A connection has two lanes (streams): short messages never wait behind long ones, neither here nor, since the first lane
-//! has priority, in the transport.
+//! has priority, in the transport. On the second lane shards take turns (`bulk`).
 //!
 //! In a large cluster not every pair of nodes keeps a connection: each does so with its neighbours ([`Peers::set_near`]), by which it finds out
 //! whether they live. With the others it has one while there is something to say.
@@ -45,6 +45,7 @@
 //!
 //! Not here: what messages mean, retries (the replica layer knows what may be repeated), membership (the configuration's).
 
+mod bulk;
 mod calls;
 mod config;
 mod detector;
@@ -61,7 +62,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use generation_proto::peer::Refusal;
@@ -149,6 +150,19 @@ pub enum Liveness {
     Down,
     /// It has restarted: what it had in memory is lost, its clocks and roles with it. It is up.
     Restarted,
+}
+
+/// The state of the connection to a core of another node, as one shard sees it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct LinkState {
+    /// Shortest round trip measured; zero before the first.
+    pub min_rtt: Duration,
+    /// Bytes of long messages that may be in flight: about twice the bandwidth-delay product.
+    pub window_bytes: u64,
+    /// Bytes of long messages of all shards that wait to be sent.
+    pub queued_bytes: u64,
+    /// While a long message of the shard is not delivered: a number that changes whenever it has come closer to that.
+    pub progress: Option<u64>,
 }
 
 /// Who answers a core's peers. Methods are called within the reactor's turn, one at a time.
@@ -292,9 +306,9 @@ impl Peers {
         drop(handler);
     }
 
-    /// Sends a request; the future is the wait for its answer. It is queued when this returns, behind everything queued for that
-    /// core before (of the same lane: payloads over [`generation_proto::peer::MAX_PROMPT_LEN`] have their own), and ends by
-    /// `deadline`. Dropping the future gives the answer up, not the request.
+    /// Sends a request; the future is the wait for its answer, and ends by `deadline`. The request is queued when this returns. Payloads of
+    /// up to 4 KiB stay in order; longer ones may overtake each other, and be overtaken. Dropping the future gives the answer up, and of a
+    /// long request also the part that has not been sent.
     pub fn call(&self, to: PeerId, shard: u16, kind: u8, payload: Bytes, deadline: Instant) -> Call {
         let now = (self.shared.clock)();
         let mut exchange = self.shared.exchange.borrow_mut();
@@ -326,6 +340,11 @@ impl Peers {
         let now = (self.shared.clock)();
         let mut exchange = self.shared.exchange.borrow_mut();
         exchange.send(to, shard, kind, payload, true, now)
+    }
+
+    /// The state of the connection to a core, if there is one.
+    pub fn link_state(&self, to: PeerId, shard: u16) -> Option<LinkState> {
+        self.shared.exchange.borrow().link_state(to, shard)
     }
 
     /// Has these be the other nodes from now on: connections to those that were and are not listed are closed in the reactor's next turn,

@@ -15,6 +15,10 @@ counters! {
         queued_bytes,
         /// Gauge: the last round trip measured, on core 0, in microseconds.
         round_trip_us,
+        /// Gauge: the smoothed round trip of this core's connections, in microseconds; 0 without one.
+        rtt_us,
+        /// Gauge: the longest round trip that the node's heartbeat interval supports, in microseconds; 0 without replication.
+        rtt_limit_us,
         /// Calls begun.
         calls,
         /// Calls that ended at their deadline.

@@ -7,6 +7,9 @@
 //! says next. One that is lost is made good by the next append or heartbeat, which name the commit too. openraft hears nothing of it:
 //! what it has not seen answered counts for no lease.
 
+mod appending;
+mod heartbeats;
+
 use std::cell::Cell;
 use std::fmt;
 use std::future::Future;
@@ -14,7 +17,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt as _, stream};
+use futures_util::{Stream, stream};
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
@@ -25,18 +28,39 @@ use openraft::raft::{
 use openraft::{AnyError, OptionalSend};
 use openraft_rt::{AsyncRuntime as _, Instant as _, Select2};
 
+use self::appending::Appending;
+use self::heartbeats::Heartbeats;
+use super::followers::{Follower, Followers};
 use super::machine::Hurry;
-use super::runtime::{CoreInstant, Runtime};
+use super::runtime::{CoreInstant, Runtime, uncancelled};
 use super::snapshot::{Outgoing, Pace, SnapshotFile};
-use super::types::{LeaderId, LogId, Place, ReplicaId, Types, Vote};
+use super::types::{LeaderId, Place, ReplicaId, Types, Vote};
 use super::wire::{self, Chunks, ChunksReply, Wire, kind};
 use crate::env::disk::Disk;
+use crate::peers::LinkState;
 use crate::points;
 
-/// Bytes of a snapshot sent in one message; a single chunk may be longer.
-const SNAPSHOT_BYTES: usize = 256 << 10;
+/// Bounds of [`flight_bytes`]. A single entry or snapshot chunk may be longer.
+pub(super) const MIN_FLIGHT_BYTES: usize = 256 << 10;
+const MAX_FLIGHT_BYTES: usize = 8 << 20;
 
-/// How long one message of a snapshot may take.
+/// The rate that [`flight_bytes`] allows one shard, in bytes per microsecond. It keeps messages short on a fast local network, where a
+/// follower takes one in between two turns of everybody else.
+const MAX_BYTES_PER_MICROSECOND: u128 = 256;
+
+/// openraft's timeouts for which a vote or a leader transfer is waited for. Its timers start the next attempt independently.
+const ELECTION_CALL_TIMEOUTS: u32 = 4;
+
+/// How long an append or a part of a snapshot may go without progress: none of it is delivered, or all of it is and no reply comes.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How often an unanswered one is checked for progress.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Deadline of one that keeps making progress.
+const MAX_DURATION: Duration = Duration::from_hours(1);
+
+/// How long one message of a snapshot may take on a transport that loses calls silently.
 const SNAPSHOT_PATIENCE: Duration = Duration::from_secs(3);
 
 /// How often to ask whether a complete snapshot has been installed.
@@ -73,6 +97,23 @@ pub trait Transport: Clone + 'static {
 
     /// Whether a node was heard of lately. A hint: it may be wrong either way.
     fn is_alive(&self, node: u64) -> bool;
+
+    /// Whether a call that is lost always ends with an error. If not, only a short deadline reveals the loss of an append.
+    fn reports_loss(&self) -> bool {
+        false
+    }
+
+    /// The state of the link that carries `shard`'s calls to `node`; the default where nothing is known.
+    fn link(&self, _node: u64, _shard: u16) -> LinkState {
+        LinkState::default()
+    }
+}
+
+/// Bytes that a shard sends a follower per round trip: as many as keep the link busy, less what other shards have queued on it.
+pub(super) fn flight_bytes(link: &LinkState) -> usize {
+    let wanted = u128::from(2 * link.window_bytes).min(link.min_rtt.as_micros() * MAX_BYTES_PER_MICROSECOND);
+    let wanted = wanted.min(MAX_FLIGHT_BYTES as u128) as u64;
+    (wanted.saturating_sub(link.queued_bytes) as usize).max(MIN_FLIGHT_BYTES)
 }
 
 /// Makes connections to the other replicas of one shard.
@@ -83,6 +124,7 @@ pub(crate) struct Network<T, D> {
     id: ReplicaId,
     committed: Rc<Cell<u64>>,
     hurries: Hurry,
+    followers: Rc<Followers>,
     disk: std::marker::PhantomData<fn() -> D>,
 }
 
@@ -96,26 +138,42 @@ impl<T, D> Network<T, D> {
             id,
             committed,
             hurries,
+            followers: Rc::default(),
             disk: std::marker::PhantomData,
         }
+    }
+
+    /// What its connections find out about the followers.
+    pub(super) fn followers(&self) -> Rc<Followers> {
+        Rc::clone(&self.followers)
     }
 }
 
 /// The way to one replica.
-pub(crate) struct Target<T, D> {
+struct Route<T> {
     transport: T,
     shard: u16,
     id: ReplicaId,
     to: ReplicaId,
-    place: Place,
     committed: Rc<Cell<u64>>,
+    followers: Rc<Followers>,
+    follower: Rc<Follower>,
+}
+
+/// A connection of openraft's to one replica.
+pub(crate) struct Target<T, D> {
+    route: Rc<Route<T>>,
+    /// `Some` if it is the one for heartbeats.
+    heartbeats: Option<Heartbeats>,
     hurries: Hurry,
     disk: std::marker::PhantomData<fn() -> D>,
 }
 
 impl<T, D> fmt::Debug for Target<T, D> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Target").field("to", &self.to).finish_non_exhaustive()
+        f.debug_struct("Target")
+            .field("to", &self.route.to)
+            .finish_non_exhaustive()
     }
 }
 
@@ -123,20 +181,40 @@ impl<T: Transport, D: Disk> RaftNetworkFactory<Types> for Network<T, D> {
     type Network = Target<T, D>;
 
     async fn new_client(&mut self, target: ReplicaId, node: &Place) -> Target<T, D> {
-        Target {
+        let route = Route {
             transport: self.transport.clone(),
             shard: self.shard,
             id: self.id,
             to: target,
-            place: *node,
             committed: Rc::clone(&self.committed),
+            followers: Rc::clone(&self.followers),
+            follower: self.followers.get(target, *node),
+        };
+        Target {
+            route: Rc::new(route),
+            heartbeats: None,
             hurries: Rc::clone(&self.hurries),
             disk: std::marker::PhantomData,
         }
     }
+
+    async fn new_heartbeat_client(&mut self, target: ReplicaId, node: &Place) -> Target<T, D> {
+        Target {
+            heartbeats: Some(Heartbeats::default()),
+            ..self.new_client(target, node).await
+        }
+    }
 }
 
-impl<T: Transport, D: Disk> Target<T, D> {
+impl<T: Transport> Route<T> {
+    fn link(&self) -> LinkState {
+        self.transport.link(self.follower.place.node, self.shard)
+    }
+
+    fn flight_bytes(&self) -> usize {
+        flight_bytes(&self.link())
+    }
+
     /// A follower is about to hear of a commit.
     fn note(&self, rpc: &AppendEntriesRequest<Types>) {
         let committed = rpc.leader_commit.map_or(0, |committed| committed.index);
@@ -146,8 +224,35 @@ impl<T: Transport, D: Disk> Target<T, D> {
     /// Tells the replica of a commit.
     fn tell_commit(&self, rpc: &AppendEntriesRequest<Types>) {
         self.note(rpc);
+        let message = wire::request(self.to, rpc);
         self.transport
-            .tell(self.place.node, self.shard, kind::COMMIT, wire::request(self.to, rpc));
+            .tell(self.follower.place.node, self.shard, kind::COMMIT, message);
+    }
+
+    /// Sends an append or a heartbeat, and records the follower's acknowledgement.
+    async fn append(
+        &self,
+        rpc: &AppendEntriesRequest<Types>,
+        patience: Duration,
+    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+        self.note(rpc);
+        let sent = CoreInstant::now();
+        let response = self.ask(RPCTypes::AppendEntries, kind::APPEND, rpc, patience).await?;
+        if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+            self.follower.acknowledge(rpc.vote, sent);
+        }
+        Ok(response)
+    }
+
+    /// Sends a vote request or a leader transfer. openraft would cancel it after the shortest election timeout, which a round trip may exceed.
+    async fn ask_in_election<Q: Wire, A: Wire>(
+        &self,
+        action: RPCTypes,
+        kind: u8,
+        message: &Q,
+        option: &RPCOption,
+    ) -> Result<A, RPCError<Types>> {
+        uncancelled(self.ask(action, kind, message, option.hard_ttl() * ELECTION_CALL_TIMEOUTS)).await
     }
 
     async fn ask<Q: Wire, A: Wire>(
@@ -161,7 +266,7 @@ impl<T: Transport, D: Disk> Target<T, D> {
         let request = wire::request(self.to, message);
         let call = self
             .transport
-            .call(self.place.node, self.shard, kind, request, deadline.get());
+            .call(self.follower.place.node, self.shard, kind, request, deadline.get());
         match call.await {
             Ok(bytes) => match wire::read_reply(bytes) {
                 Ok(Some(reply)) => Ok(reply),
@@ -170,14 +275,56 @@ impl<T: Transport, D: Disk> Target<T, D> {
                 Err(error) => Err(RPCError::Network(NetworkError::new(&error))),
             },
             Err(CallError::Unreachable(node)) => Err(unreachable(&CallError::Unreachable(node).to_string())),
-            Err(CallError::Timeout) => Err(RPCError::Timeout(Timeout {
-                action,
-                id: self.id,
-                target: self.to,
-                timeout: patience,
-            })),
+            Err(CallError::Timeout) => Err(self.timed_out(action, patience)),
             Err(error @ CallError::Failed(_)) => Err(RPCError::Network(NetworkError::new(&error))),
         }
+    }
+
+    fn timed_out(&self, action: RPCTypes, timeout: Duration) -> RPCError<Types> {
+        RPCError::Timeout(Timeout {
+            action,
+            id: self.id,
+            target: self.to,
+            timeout,
+        })
+    }
+
+    /// Waits for a call that was made with [`MAX_DURATION`], until it has gone for [`STALL_TIMEOUT`] without progress. `check` is told
+    /// regularly whether there was any, and may end the wait with an error.
+    async fn while_progressing<A>(
+        &self,
+        action: RPCTypes,
+        call: impl Future<Output = Result<A, RPCError<Types>>>,
+        check: impl Fn(bool) -> Result<(), NetworkError<Types>>,
+    ) -> Result<A, RPCError<Types>> {
+        let mut call = std::pin::pin!(call);
+        let (mut progress, mut stalled) = (None, Duration::ZERO);
+        while stalled < STALL_TIMEOUT {
+            if let Ok(reply) = Runtime::timeout(CHECK_INTERVAL, &mut call).await {
+                return reply;
+            }
+            let latest = self.link().progress;
+            let has_moved = std::mem::replace(&mut progress, latest) != latest;
+            check(has_moved)?;
+            stalled = if has_moved {
+                Duration::ZERO
+            } else {
+                stalled + CHECK_INTERVAL
+            };
+        }
+        Err(self.timed_out(action, STALL_TIMEOUT))
+    }
+}
+
+impl<T: Transport, D: Disk> Target<T, D> {
+    /// Sends a part of a snapshot.
+    async fn send_chunks(&self, chunks: &Chunks) -> Result<ChunksReply, RPCError<Types>> {
+        let (route, action) = (&self.route, RPCTypes::InstallSnapshot);
+        if !route.transport.reports_loss() {
+            return route.ask(action, kind::SNAPSHOT, chunks, SNAPSHOT_PATIENCE).await;
+        }
+        let call = route.ask(action, kind::SNAPSHOT, chunks, MAX_DURATION);
+        route.while_progressing(action, call, |_| Ok(())).await
     }
 
     /// Sends a snapshot from where the receiver is.
@@ -199,7 +346,7 @@ impl<T: Transport, D: Disk> Target<T, D> {
             let offset = next.unwrap_or(0);
             let mut bytes = Bytes::new();
             if next.is_some() {
-                bytes = file.read(offset, SNAPSHOT_BYTES).await.map_err(failed)?;
+                bytes = file.read(offset, self.route.flight_bytes()).await.map_err(failed)?;
             }
             if next.is_some() && bytes.is_empty() {
                 Runtime::sleep(INSTALL_POLL).await;
@@ -210,8 +357,7 @@ impl<T: Transport, D: Disk> Target<T, D> {
                 offset,
                 bytes,
             };
-            let reply = self.ask(RPCTypes::InstallSnapshot, kind::SNAPSHOT, &chunks, SNAPSHOT_PATIENCE);
-            match reply.await? {
+            match self.send_chunks(&chunks).await? {
                 ChunksReply::GoOn(offset) => next = Some(offset),
                 ChunksReply::Installed(vote) => return Ok(SnapshotResponse::new(vote)),
             }
@@ -222,43 +368,6 @@ impl<T: Transport, D: Disk> Target<T, D> {
 
 /// What came of the appends of a stream, in order.
 type AppendResults<'s> = BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>;
-
-/// A stream of appends to one replica, one after the other.
-struct Appending<'s, T, D, S> {
-    target: &'s mut Target<T, D>,
-    input: S,
-    option: RPCOption,
-    /// Up to where the replica has confirmed its log in this stream.
-    matched: Option<LogId>,
-}
-
-impl<T: Transport, D: Disk, S> Appending<'_, T, D, S>
-where
-    S: Stream<Item = AppendEntriesRequest<Types>> + Unpin,
-{
-    /// Sends what needs an answer next, and waits for that. The stream ends where a part at most was accepted.
-    async fn next(mut self) -> Option<(Result<StreamAppendResult<Types>, RPCError<Types>>, Option<Self>)> {
-        loop {
-            let rpc = self.input.next().await?;
-            if rpc.entries.is_empty() && self.matched.is_some() && self.matched >= rpc.prev_log_id {
-                self.target.tell_commit(&rpc);
-                continue;
-            }
-            let (before, last) = (
-                rpc.prev_log_id,
-                rpc.entries.last().map_or(rpc.prev_log_id, |entry| Some(entry.log_id)),
-            );
-            let response = match self.target.append_entries(rpc, self.option.clone()).await {
-                Ok(response) => response,
-                Err(error) => return Some((Err(error), None)),
-            };
-            let result = response.into_stream_result(before, last);
-            let whole = result.as_ref().is_ok_and(|matched| *matched == last);
-            self.matched = last;
-            return Some((Ok(result), whole.then_some(self)));
-        }
-    }
-}
 
 fn unreachable(what: &str) -> RPCError<Types> {
     RPCError::Unreachable(Unreachable::new(&AnyError::error(what)))
@@ -272,9 +381,7 @@ impl<T: Transport, D: Disk> RaftNetworkV2<Types> for Target<T, D> {
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        self.note(&rpc);
-        self.ask(RPCTypes::AppendEntries, kind::APPEND, &rpc, option.soft_ttl())
-            .await
+        appending::append(&self.route, &rpc, &option).await
     }
 
     fn stream_append<'s, S>(
@@ -285,12 +392,7 @@ impl<T: Transport, D: Disk> RaftNetworkV2<Types> for Target<T, D> {
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
-        let state = Some(Appending {
-            target: self,
-            input,
-            option,
-            matched: None,
-        });
+        let state = Some(Appending::new(self, input, option));
         let results: AppendResults<'s> = Box::pin(stream::unfold(state, async |state| state?.next().await));
         Box::pin(std::future::ready(Ok(results)))
     }
@@ -300,7 +402,10 @@ impl<T: Transport, D: Disk> RaftNetworkV2<Types> for Target<T, D> {
         rpc: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let answer = self.ask(RPCTypes::Vote, kind::VOTE, &rpc, option.soft_ttl()).await;
+        let answer = self
+            .route
+            .ask_in_election(RPCTypes::Vote, kind::VOTE, &rpc, &option)
+            .await;
         D::point(points::VOTE_ANSWERED);
         answer
     }
@@ -310,7 +415,9 @@ impl<T: Transport, D: Disk> RaftNetworkV2<Types> for Target<T, D> {
         rpc: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.ask(RPCTypes::Vote, kind::PRE_VOTE, &rpc, option.soft_ttl()).await
+        self.route
+            .ask_in_election(RPCTypes::Vote, kind::PRE_VOTE, &rpc, &option)
+            .await
     }
 
     async fn full_snapshot(
@@ -331,7 +438,8 @@ impl<T: Transport, D: Disk> RaftNetworkV2<Types> for Target<T, D> {
         req: TransferLeaderRequest<Types>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
-        self.ask(RPCTypes::TransferLeader, kind::TRANSFER, &req, option.soft_ttl())
+        self.route
+            .ask_in_election(RPCTypes::TransferLeader, kind::TRANSFER, &req, &option)
             .await
     }
 }
@@ -340,9 +448,11 @@ impl<T: Transport, D: Disk> RaftNetworkV2<Types> for Target<T, D> {
 mod tests {
     use std::cell::RefCell;
 
+    use futures_util::StreamExt as _;
+
     use super::*;
     use crate::raft::testing::{Bench, MemoryDisk};
-    use crate::raft::types::{Entry, Payload};
+    use crate::raft::types::{Entry, LogId, Payload};
 
     /// Notes what is said, and answers every call with the same.
     #[derive(Clone, Default)]

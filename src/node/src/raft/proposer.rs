@@ -4,9 +4,9 @@
 //! - All writes of one call are one log entry (more than fits one, or half a megabyte, goes on in the next), stamped with the clock or shard time, whichever is
 //!   ahead; victims that make room for them stand before them in the same entry.
 //! - **Every token comes back exactly once**: with its reply, or that nothing was proposed, or in doubt, at the latest when the
-//!   patience of its entry is over.
+//!   patience of its entry is over. That counts from when it began to gather, or from when a long append to a voter last made progress.
 //! - What was proposed and not applied yet counts as there when room is made.
-//! - At most [`PIPELINE`] entries are on their way. What comes meanwhile gathers in the next ones, so that entries grow with the load: an
+//! - At most [`PIPELINE`] entries are on their way, and on a long path as many full ones as it holds. What comes meanwhile gathers in the next ones, so that entries grow with the load: an
 //!   entry costs the same with one operation or with hundreds. What gathers and does not get to be proposed has not been.
 //! - An entry waits for [company](super::company) where that is likely to come.
 //! - What the journal would not take is refused before anything of it is proposed.
@@ -81,6 +81,8 @@ struct Flight<K> {
     tokens: Vec<(K, u32)>,
     bytes: u64,
     records: u64,
+    /// Length of the entry, once it is proposed.
+    len_bytes: usize,
     deadline: Instant,
     proposed: Instant,
 }
@@ -321,6 +323,7 @@ impl<K> Proposer<K> {
         mut each: impl FnMut(K, Answer),
     ) {
         self.take_outcomes(now, &mut each);
+        self.follow_progress(replica, now);
         while let Some((&number, flight)) = self.flights.first_key_value()
             && flight.deadline <= now
         {
@@ -378,6 +381,29 @@ impl<K> Proposer<K> {
         self.led = false;
     }
 
+    /// Moves deadlines on while a long append makes progress. Entries that gather keep theirs, which sheds load, unless they hold a large
+    /// value: refused, it would cross the client's link again.
+    fn follow_progress<D: Disk, T: Transport>(&mut self, replica: &Replica<D, T>, now: Instant) {
+        if self.next_deadline().is_none_or(|deadline| now < deadline) {
+            return;
+        }
+        let Some(progressed) = replica.progressed() else { return };
+        let large = self
+            .gathering
+            .iter_mut()
+            .filter(|entry| entry.batch.len_bytes() > 2 * ENTRY_BYTES);
+        for flight in self.flights.values_mut().chain(large.map(|entry| &mut entry.flight)) {
+            flight.deadline = flight.deadline.max(progressed + self.patience);
+        }
+    }
+
+    /// Whether another entry may be on its way.
+    fn has_room_in_flight<D: Disk, T: Transport>(&self, replica: &Replica<D, T>) -> bool {
+        let flying_bytes = || self.flights.values().map(|flight| flight.len_bytes).sum::<usize>();
+        // An entry with another behind it is full, and gains nothing by waiting.
+        self.flights.len() < PIPELINE || (self.gathering.len() > 1 && flying_bytes() < replica.window_bytes())
+    }
+
     /// Gives back the tokens whose answer has come.
     fn take_outcomes(&mut self, now: Instant, each: &mut impl FnMut(K, Answer)) {
         for (token, answer) in self.answers.drain(..) {
@@ -429,6 +455,7 @@ impl<K> Proposer<K> {
             tokens: Vec::new(),
             bytes: 0,
             records: 0,
+            len_bytes: 0,
             deadline: now + self.patience,
             proposed: now,
         }
@@ -478,10 +505,11 @@ impl<K> Proposer<K> {
             }));
             return;
         }
-        while self.flights.len() < PIPELINE
+        while self.has_room_in_flight(replica)
             && let Some(Gathering { batch, mut flight }) = self.take_gathered()
         {
             flight.proposed = now;
+            flight.len_bytes = batch.len_bytes();
             let number = self.next;
             self.next += 1;
             self.flights.insert(number, flight);

@@ -26,7 +26,7 @@ use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Waker};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
@@ -37,9 +37,10 @@ use openraft::raft::{ClientWriteResult, VoteRequest, VoteResponse};
 use openraft::{Config, Raft, RaftState, ReadPolicy, ServerState, SnapshotPolicy};
 use openraft_rt::{AsyncRuntime as _, Instant as _, Oneshot as _, OneshotSender as _};
 
+use super::followers::Followers;
 use super::journal::{Journal, LogStore};
 use super::machine::{Carried, Hurry, MachineConfig, StateMachine};
-use super::network::{Network, Transport};
+use super::network::{MIN_FLIGHT_BYTES, Network, Transport, flight_bytes};
 use super::runtime::{
     Ambient, CoreInstant, LocalOneshot, OneshotReceiver, OneshotSender, Runtime, WatchReceiver, current, yield_now,
 };
@@ -52,6 +53,12 @@ use generation_engine::mutants::{Mutant, active};
 
 /// Entries that whom leadership is handed to may lack: it gets them with the request.
 const HEIR_LAG: u64 = 64;
+
+/// For how long after a long append to it has made progress a follower is not handed leadership: one entry may take it seconds.
+const HEIR_RECEIVING: Duration = Duration::from_millis(500);
+
+/// A journal in memory is never short of room. It keeps its log for a follower up to this size, or three times that of the shard.
+const KEPT_IN_MEMORY_BYTES: u64 = 512 << 20;
 
 /// How long openraft is given to begin with a snapshot before it is asked again: it takes no request while it is still busy with the end
 /// of the last one.
@@ -78,7 +85,7 @@ pub struct Timing {
 }
 
 impl Timing {
-    /// With this heartbeat, and elections after three to six times as long. A follower has to answer within three quarters of it.
+    /// With this heartbeat, and elections after three to six times as long.
     pub const fn of(heartbeat: Duration) -> Self {
         Self {
             heartbeat,
@@ -86,6 +93,16 @@ impl Timing {
             election_max: heartbeat.saturating_mul(6),
             lease_reads: false,
         }
+    }
+
+    /// The longest round trip between nodes at which elections and reads are reliable: four heartbeat intervals.
+    pub const fn max_round_trip(&self) -> Duration {
+        self.heartbeat.saturating_mul(4)
+    }
+
+    /// The heartbeat interval to recommend for a round trip: a third of it, rounded up to 10 ms.
+    pub const fn heartbeat_for(round_trip: Duration) -> Duration {
+        Duration::from_millis(round_trip.as_millis().div_ceil(30) as u64 * 10)
     }
 }
 
@@ -306,6 +323,7 @@ struct Inner<D: Disk, T> {
     log: LogStore<D>,
     /// The highest index that a follower was told to be committed.
     told: Rc<Cell<u64>>,
+    followers: Rc<Followers>,
     entry_bytes: usize,
     /// Its journal has failed. openraft may wait for that for ever, and then never ends by itself.
     given_up: Cell<bool>,
@@ -377,6 +395,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
         let raft_config = raft_config(&config).validate().map_err(|error| failed(&error))?;
         let told = Rc::new(Cell::new(0));
         let network = Network::new(transport.clone(), shard as u16, config.id, Rc::clone(&told), hurries);
+        let followers = network.followers();
         let log = journal.shard(shard, config.id);
         if let Some(snapshot) = machine.snapshot_id() {
             let behind = journal.begin_behind(shard, &snapshot).await;
@@ -391,6 +410,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
             None => failed(&error),
         })?;
         machine.started();
+        followers.purge_urgently_when(urgent_purge(&raft, journal.clone(), machine.clone(), shard));
         let replica = Self(Rc::new(Inner {
             metrics: raft.server_metrics(),
             raft,
@@ -399,6 +419,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
             config,
             log,
             told,
+            followers,
             entry_bytes: journal.entry_bytes(),
             given_up: Cell::new(false),
             awake: Cell::new(None),
@@ -602,7 +623,9 @@ impl<D: Disk, T: Transport> Replica<D, T> {
         let fit = membership.voter_ids().filter_map(|id| {
             let matched = metrics.replication.as_ref()?.get(&id)?.as_ref()?.index;
             let place = *membership.get_node(&id)?;
-            (id != own && matched + HEIR_LAG >= last && is_fit(place)).then_some((matched, id))
+            let progressed = self.0.followers.progressed(id);
+            let is_receiving = progressed.is_some_and(|at| CoreInstant::now() < at + HEIR_RECEIVING);
+            (id != own && matched + HEIR_LAG >= last && !is_receiving && is_fit(place)).then_some((matched, id))
         });
         fit.max().map(|(_, id)| id)
     }
@@ -643,6 +666,26 @@ impl<D: Disk, T: Transport> Replica<D, T> {
         known
             .filter_map(|(id, matched)| Some((*id, matched.as_ref()?.index)))
             .collect()
+    }
+
+    /// When a long append to a voter last made progress.
+    pub(super) fn progressed(&self) -> Option<Instant> {
+        let metrics = self.0.metrics.borrow_watched();
+        let voters = metrics.membership_config.voter_ids();
+        voters
+            .filter_map(|id| self.0.followers.progressed(id))
+            .max()
+            .map(CoreInstant::get)
+    }
+
+    /// Bytes of entries that keep the links to the followers busy: one append in flight, and the next. 0 on a local network.
+    pub(super) fn window_bytes(&self) -> usize {
+        let shard = self.0.config.machine.shard as u16;
+        let of_link = |place: Place| flight_bytes(&self.0.transport.link(place.node, shard));
+        let longest = self.0.followers.max_of(of_link);
+        longest
+            .filter(|bytes| *bytes > MIN_FLIGHT_BYTES)
+            .map_or(0, |bytes| 2 * bytes)
     }
 
     /// How many entries of its log this leader does not know to be in another member's: all, where it knows nothing of it yet.
@@ -709,8 +752,8 @@ impl<D: Disk, T: Transport> Replica<D, T> {
         self.0.entry_bytes
     }
 
-    /// Whether a majority has confirmed this leader so lately that it takes proposals: openraft refuses those of a leader that may have
-    /// been replaced, which one that has kept still looks like.
+    /// Whether a majority has replied to this leader so lately that it takes proposals: openraft refuses those of a leader that may have
+    /// been replaced, which one that has kept still looks like. A hint, and no proof that it leads.
     pub fn is_confirmed(&self) -> bool {
         let metrics = self.0.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -904,11 +947,19 @@ impl<D: Disk, T: Transport> Replica<D, T> {
         if active(Mutant::LeaseRead) {
             return self.confirm_by_openraft(ReadPolicy::LeaseRead).await;
         }
-        let Some((vote, index)) = self.standing() else {
-            // It has just been elected, or is not any more.
-            return self.confirm_by_openraft(ReadPolicy::ReadIndex).await;
+        let deadline = (CoreInstant::now() + self.patience()).get();
+        let (vote, index) = if let Some(standing) = self.standing() {
+            standing
+        } else {
+            // It has just been elected, or is not any more. openraft knows the index, and may have counted replies to older heartbeats.
+            let read = self.confirm_by_openraft(ReadPolicy::ReadIndex).await?;
+            let vote = Vote::new_committed(read.leader_id.term, self.0.config.id);
+            if read.leader_id != vote.leader_id || !self.follows(vote) {
+                return Err(ReadError::NotLeader(self.leader()));
+            }
+            (vote, read.index)
         };
-        if self.has_lease(vote.leader_id.term) {
+        if self.has_lease(vote) {
             return Ok(LogId::new(vote.leader_id, index));
         }
         let (sides, others) = {
@@ -920,7 +971,6 @@ impl<D: Disk, T: Transport> Replica<D, T> {
                 .collect();
             (membership.get_joint_config().clone(), others)
         };
-        let deadline = (CoreInstant::now() + self.patience()).get();
         let (shard, transport) = (self.0.config.machine.shard as u16, &self.0.transport);
         let asked = others.into_iter().map(async |(id, node)| {
             let request = wire::request(id, &vote);
@@ -974,9 +1024,9 @@ impl<D: Disk, T: Transport> Replica<D, T> {
 
     /// Whether a majority has heard of this leader so lately that it elects nobody else yet. Two thirds of what openraft has followers
     /// wait are counted on, so that clocks may run apart by as much.
-    fn has_lease(&self, term: u64) -> bool {
+    fn has_lease(&self, vote: Vote) -> bool {
         let timing = &self.0.config.timing;
-        if !timing.lease_reads || self.0.handed_over.get() == Some(term) {
+        if !timing.lease_reads || self.0.handed_over.get() == Some(vote.leader_id.term) {
             return false;
         }
         let now = CoreInstant::now();
@@ -987,12 +1037,9 @@ impl<D: Disk, T: Transport> Replica<D, T> {
             _ => Awake { suspended, since: now },
         };
         self.0.awake.set(Some(awake));
-        let metrics = self.0.raft.metrics();
-        let acked = {
-            let metrics = metrics.borrow_watched();
-            let acked = metrics.last_quorum_acked.as_ref().map(|acked| **acked);
-            acked.filter(|_| metrics.vote.leader_id.term == term)
-        };
+        let metrics = self.0.metrics.borrow_watched();
+        let voter_sets = metrics.membership_config.get_joint_config();
+        let acked = self.0.followers.quorum_acknowledged(vote, voter_sets, now);
         if active(Mutant::LeaseWithoutMargin) {
             return acked.is_some_and(|acked| now < acked + timing.election_max);
         }
@@ -1001,7 +1048,16 @@ impl<D: Disk, T: Transport> Replica<D, T> {
 
     /// Has openraft ask a majority whether this replica still leads, which renews its lease: without one it refuses proposals.
     pub async fn renew(&self) -> bool {
-        self.alone().is_some() || self.confirm_by_openraft(ReadPolicy::ReadIndex).await.is_ok()
+        // openraft gives up after one election timeout, which a stall of this machine may use up.
+        let asking = async {
+            loop {
+                match self.confirm_by_openraft(ReadPolicy::ReadIndex).await {
+                    Err(ReadError::NoQuorum) => {}
+                    confirmed => return confirmed.is_ok(),
+                }
+            }
+        };
+        self.alone().is_some() || Runtime::timeout(self.patience(), asking).await == Ok(true)
     }
 
     async fn confirm_by_openraft(&self, policy: ReadPolicy) -> Confirmed {
@@ -1160,6 +1216,27 @@ impl Drop for Proposal {
                 Outcome::NotProposed(None)
             });
         }
+    }
+}
+
+/// What gives the last index of the newest snapshot while the log up to there must not be kept for a follower any longer.
+fn urgent_purge<D: Disk>(
+    raft: &Raft<Types, StateMachine<D>>,
+    journal: Journal<D>,
+    machine: StateMachine<D>,
+    shard: u32,
+) -> impl Fn() -> Option<u64> + 'static {
+    // Not the state machine's index: only a snapshot that openraft knows of has a purge waiting.
+    let metrics = raft.metrics();
+    move || {
+        let is_urgent = if journal.is_durable() {
+            journal.is_short()
+        } else {
+            let image_bytes = machine.with(|machine| machine.shard().stats().used_bytes);
+            journal.grown_bytes(shard) > KEPT_IN_MEMORY_BYTES.max(3 * image_bytes)
+        };
+        let snapshot = metrics.borrow_watched().snapshot;
+        snapshot.filter(|_| is_urgent).map(|snapshot| snapshot.index)
     }
 }
 

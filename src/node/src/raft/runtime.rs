@@ -28,6 +28,7 @@ pub use join::{JoinHandle, TaskLost};
 pub use mpsc::{LocalMpsc, MpscReceiver, MpscSender, MpscWeakSender};
 pub use mutex::{LocalMutex, MutexGuard};
 pub use oneshot::{LocalOneshot, OneshotReceiver, OneshotSender, SenderLost};
+pub(crate) use timeout::uncancelled;
 pub use timeout::{Elapsed, Sleep, Timeout};
 pub use watch::{LocalWatch, WatchReceiver, WatchSender};
 

@@ -5,7 +5,7 @@ use std::time::Instant;
 use bytes::Bytes;
 
 use super::network::{CallError, Transport};
-use crate::peers::{PeerError, PeerId, Peers};
+use crate::peers::{LinkState, PeerError, PeerId, Peers};
 use crate::view::Views;
 
 /// Calls from one core to the other nodes.
@@ -57,5 +57,14 @@ impl Transport for PeerTransport {
 
     fn is_alive(&self, node: u64) -> bool {
         self.peers.is_alive(node)
+    }
+
+    fn reports_loss(&self) -> bool {
+        true
+    }
+
+    fn link(&self, node: u64, shard: u16) -> LinkState {
+        let state = self.at(node, shard).and_then(|to| self.peers.link_state(to, shard));
+        state.unwrap_or_default()
     }
 }

@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use generation_proto::close_code;
 use generation_proto::peer::{PEER_VERSION, PeerHello};
-use generation_quic::{CloseReason, ConnectTarget, ConnectionKey, Driver, StreamId};
+use generation_quic::{CloseReason, ConnectTarget, ConnectionKey, Driver, Path, StreamId};
 
 use super::{Connection, Delivery, Exchange, STRANGERS, was_taken};
 use crate::config::Role;
 use crate::mesh::PeerLiveness;
+use crate::peers::bulk::{Backlog, Reassembly};
 use crate::peers::lane::{LANES, Lane, PROMPT};
 use crate::peers::{Liveness, PeerError, Routed, SERVER_NAME};
 
@@ -36,7 +37,7 @@ impl Exchange {
             core: Some(link.peer.core as u8),
             crypto,
         };
-        match driver.connect(self.now, &target) {
+        match driver.connect_wide(self.now, &target) {
             Ok(key) => {
                 let node = link.node;
                 self.links[index].dialled = Some(key);
@@ -116,8 +117,12 @@ impl Exchange {
             open: link.is_none(),
             greeted: false,
             incarnation: 0,
-            until,
+            began: self.now,
+            path: Path::default(),
+            stream_frames: 0,
             lanes: [None, None],
+            backlog: Backlog::default(),
+            reassembly: Reassembly::default(),
             dirty: false,
             flooded: false,
             incoming: 0,
@@ -182,6 +187,10 @@ impl Exchange {
         let mut opened = Lane::new(stream, self.config.limits.message_bytes);
         opened.output.append(&self.hello);
         self.connections[place].lanes[lane] = Some(opened);
+        if lane == PROMPT {
+            // Shows that this side reassembles fragments.
+            self.send_receipt(place, 0);
+        }
         self.mark_dirty(place);
     }
 
@@ -263,6 +272,7 @@ impl Exchange {
         }
         connection.greeted = true;
         let dialled = connection.dialled;
+        self.mark_dirty(place);
         self.nodes[node].stats.connects += 1;
         if self.detector.is_some() {
             self.nodes[node].answers_at = remote;
@@ -397,7 +407,7 @@ impl Exchange {
         let id = self.nodes[node].id;
         match code {
             Some(close_code::WRONG_NODE) => {
-                tracing::warn!(node = id, %reason, "a peer reports an identity mismatch with this node")
+                tracing::warn!(node = id, %reason, "a peer reports an identity mismatch with this node");
             }
             // So it is for a moment where this node has just joined.
             Some(close_code::UNAUTHORIZED) => tracing::info!(node = id, %reason, "a peer refused this node"),

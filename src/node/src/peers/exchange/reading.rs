@@ -1,12 +1,13 @@
 //! What is read off the lanes, and what it is.
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use generation_proto::close_code;
 use generation_proto::peer::{Class, HEADER_LEN, Message, PeerHello, Ping, Refusal, control};
 use generation_quic::{ConnectionKey, Driver, Read, StreamError};
 
 use super::{Asked, Delivery, Exchange, RequestHead};
 use crate::peers::PeerError;
+use crate::peers::lane::BULK;
 
 /// Milliseconds beyond which an answer says too little of another node's clock.
 const MOST_ROUND_TRIP_MS: u64 = 500;
@@ -55,9 +56,20 @@ impl Exchange {
             }
             Err(StreamError::ConnectionClosed) => messages.clear(),
         }
+        if lane == BULK
+            && let Some(offset) = self.connections[place].reassembly.count(received)
+        {
+            self.send_receipt(place, offset);
+        }
         let stats = &mut self.nodes[node].stats;
         stats.received_bytes += received;
-        stats.messages_received += messages.len() as u64;
+        let is_counted = |message: &&Message| {
+            !matches!(
+                (message.class, message.kind),
+                (Class::Control, control::RECEIVED | control::FRAGMENT)
+            )
+        };
+        stats.messages_received += messages.iter().filter(is_counted).count() as u64;
         for message in messages.drain(..) {
             // A message may have closed the connection.
             if self.place(key) != Some(place) {
@@ -140,10 +152,33 @@ impl Exchange {
                 self.deliveries
                     .push(Delivery::Message(from, message.shard, message.kind, message.payload));
             }
+            Class::Control if message.kind == control::FRAGMENT => {
+                let whole = connection
+                    .reassembly
+                    .add(message.shard, message.payload, limits.message_bytes);
+                if let Some(whole) = whole.map_err(|reason| (close_code::PROTOCOL, reason))? {
+                    self.nodes[node].stats.messages_received += 1;
+                    return self.message(now_ms, driver, place, lane, whole);
+                }
+            }
+            Class::Control if message.kind == control::RECEIVED => self.receipt(driver, place, message.payload),
             Class::Control => self.control(now_ms, key, node, message.kind, &message.payload),
         }
         self.heard(driver, node, !is_control);
         Ok(())
+    }
+
+    /// The peer reports how much of the second lane it has read.
+    fn receipt(&mut self, driver: &mut Driver, place: usize, mut payload: Bytes) {
+        let connection = &mut self.connections[place];
+        if !connection.backlog.interleaves() {
+            driver.widen(connection.key);
+        }
+        connection.backlog.acknowledge(payload.get_u64_le());
+        connection.path = driver.path(connection.key).unwrap_or(connection.path);
+        if connection.backlog.bytes() > 0 {
+            self.mark_dirty(place);
+        }
     }
 
     pub(super) fn control(&mut self, now_ms: u64, key: ConnectionKey, node: usize, kind: u8, payload: &[u8]) {

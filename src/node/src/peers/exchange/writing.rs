@@ -4,14 +4,14 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use generation_proto::close_code;
-use generation_proto::peer::{Class, HEADER_LEN, Message, Ping};
+use generation_proto::peer::{Class, HEADER_LEN, Message, Ping, control};
 use generation_quic::{ConnectionKey, Driver};
 
 use super::Exchange;
-use crate::peers::PeerError;
 use crate::peers::calls::Placed;
 use crate::peers::lane::{self, BULK, PROMPT};
 use crate::peers::link::Pending;
+use crate::peers::{PeerError, bulk};
 
 /// How long what is in no hurry waits for company.
 const ALONG: Duration = Duration::from_millis(5);
@@ -26,16 +26,19 @@ impl Exchange {
         if len > self.config.limits.message_bytes {
             return Err(PeerError::TooLarge(len));
         }
-        let lane = lane::of(len);
         let preferred = self.preferred(index);
-        let link = &self.links[index];
-        let waiting = match preferred {
-            Some(key) => self
-                .place(key)
-                .and_then(|place| self.connections[place].lanes[lane].as_ref()),
-            None => None,
+        let waiting = match preferred.and_then(|key| self.place(key)) {
+            Some(place) => {
+                let lane = lane::of(len, self.connections[place].backlog.interleaves());
+                if lane == BULK {
+                    // A request that is repeated takes the place of the copy that was given up.
+                    self.drop_abandoned(place);
+                }
+                self.connections[place].waiting(lane)
+            }
+            None => self.links[index].pending_bytes[lane::of(len, false)],
         };
-        let waiting = waiting.map_or(0, |lane| lane.output.waiting()) + link.pending_bytes[lane];
+        let link = &self.links[index];
         if let Err(busy) = link.check_room(len, waiting, &self.config.limits) {
             self.nodes[link.node].stats.busy += 1;
             return Err(busy);
@@ -132,14 +135,19 @@ impl Exchange {
         let unread = self.config.limits.unread_bytes;
         let len = payload.len();
         let connection = &mut self.connections[place];
-        let mut lane = lane::of(len);
+        let mut lane = lane::of(len, connection.backlog.interleaves());
         if connection.lanes[lane].is_none() {
             // The other side has opened the first lane, asked, and not opened the second.
             lane = PROMPT;
         }
-        let output = &mut connection.lanes[lane].as_mut()?.output;
-        let end = output.push(&Message::header(class, kind, shard, id, len), payload);
-        connection.flooded |= output.waiting() > unread;
+        let end = if lane == BULK {
+            connection.backlog.push(class, kind, shard, id, payload);
+            u64::MAX
+        } else {
+            let output = &mut connection.lanes[lane].as_mut()?.output;
+            output.push(&Message::header(class, kind, shard, id, len), payload)
+        };
+        connection.flooded |= connection.waiting(lane) > unread;
         connection.last_used = self.now;
         let node = connection.node;
         let stats = &mut self.nodes[node].stats;
@@ -175,21 +183,59 @@ impl Exchange {
         self.enqueue(key, Class::Control, kind, 0, 0, payload);
     }
 
+    /// Tells the peer how much of the second lane has been read.
+    pub(super) fn send_receipt(&mut self, place: usize, offset: u64) {
+        let connection = &mut self.connections[place];
+        let Some(lane) = &mut connection.lanes[PROMPT] else {
+            return;
+        };
+        let payload = offset.to_le_bytes();
+        let header = Message::header(Class::Control, control::RECEIVED, 0, 0, payload.len());
+        lane.output.append(&header);
+        lane.output.append(&payload);
+        connection.flooded |= lane.output.waiting() > self.config.limits.unread_bytes;
+        self.mark_dirty(place);
+    }
+
+    /// Drops the long requests whose calls have ended or were given up.
+    fn drop_abandoned(&mut self, place: usize) {
+        let connection = &mut self.connections[place];
+        if let Some(lane) = &mut connection.lanes[BULK] {
+            let is_waiting = |call| self.calls.is_waiting(call);
+            connection.backlog.drop_abandoned(&mut lane.output, is_waiting);
+        }
+    }
+
     pub(super) fn write(&mut self, driver: &mut Driver, key: ConnectionKey) {
         let Some(place) = self.place(key) else { return };
+        self.drop_abandoned(place);
         let connection = &mut self.connections[place];
         connection.dirty = false;
         let mut failed = false;
-        for lane in [PROMPT, BULK] {
-            if let Some(lane) = &mut connection.lanes[lane] {
-                failed |= lane.write(driver, key).is_err();
+        if let Some(lane) = &mut connection.lanes[PROMPT] {
+            failed |= lane.write(driver, key).is_err();
+        }
+        if let Some(lane) = &mut connection.lanes[BULK] {
+            let window = bulk::window(connection.path.congestion_window_bytes);
+            let mut place_call = |call, end| {
+                let placed = Placed {
+                    connection: key,
+                    lane: BULK,
+                    end,
+                };
+                self.calls.place(call, placed);
+            };
+            failed |= lane.write(driver, key).is_err();
+            // Before the peer's hello it is not known whether it reassembles fragments.
+            while !failed && connection.greeted && connection.backlog.advance(&mut lane.output, window, &mut place_call)
+            {
+                failed = lane.write(driver, key).is_err();
             }
         }
         if failed {
             self.violation(driver, key, close_code::PROTOCOL, "a lane was closed");
         } else if connection.flooded {
-            let waiting = connection.lanes.iter().flatten().map(|lane| lane.output.waiting());
-            if waiting.max().unwrap_or(0) > self.config.limits.unread_bytes {
+            if connection.waiting(PROMPT).max(connection.waiting(BULK)) > self.config.limits.unread_bytes {
                 self.violation(driver, key, close_code::UNREAD, "too many bytes of unread replies");
             } else {
                 connection.flooded = false;

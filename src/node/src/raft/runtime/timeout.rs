@@ -1,8 +1,9 @@
 //! Sleeping, and giving up.
 
+use std::cell::Cell;
 use std::fmt;
-use std::future::Future;
-use std::pin::Pin;
+use std::future::{Future, poll_fn};
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -55,6 +56,23 @@ impl fmt::Debug for Sleep {
 #[error("the deadline has passed")]
 pub struct Elapsed;
 
+thread_local! {
+    /// An [`uncancelled`] future is pending inside the [`Timeout`] that is being polled.
+    static IS_UNCANCELLED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs `future` to its end although the innermost [`Timeout`] around it elapses. For calls on which openraft puts a fixed timeout that is
+/// shorter than a long round trip; they must have a deadline of their own.
+pub(crate) async fn uncancelled<F: Future>(future: F) -> F::Output {
+    let mut future = pin!(future);
+    poll_fn(|context| {
+        let poll = future.as_mut().poll(context);
+        IS_UNCANCELLED.set(poll.is_pending());
+        poll
+    })
+    .await
+}
+
 pin_project! {
     /// A future with a deadline. Where both are ready, the future wins.
     #[derive(Debug)]
@@ -76,10 +94,12 @@ impl<F: Future> Future for Timeout<F> {
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.project();
-        if let Poll::Ready(output) = this.future.poll(context) {
-            return Poll::Ready(Ok(output));
+        IS_UNCANCELLED.set(false);
+        match (this.future.poll(context), IS_UNCANCELLED.take()) {
+            (Poll::Ready(output), _) => Poll::Ready(Ok(output)),
+            (Poll::Pending, true) => Poll::Pending,
+            (Poll::Pending, false) => Pin::new(this.sleep).poll(context).map(|()| Err(Elapsed)),
         }
-        Pin::new(this.sleep).poll(context).map(|()| Err(Elapsed))
     }
 }
 

@@ -1,0 +1,165 @@
+//! What a leader knows of its followers beyond openraft's metrics: when each last acknowledged it, and whether a long append to it is
+//! making progress. The network layer writes it; the replica reads it.
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use super::runtime::CoreInstant;
+use super::types::{Place, ReplicaId, Vote};
+
+/// Appends that may fail in a row before their progress stops counting: sending the same entry again and again commits nothing.
+const MAX_FAILURES: u32 = 2;
+
+/// One follower.
+#[derive(Debug)]
+pub(super) struct Follower {
+    pub(super) place: Place,
+    /// The newest message that it has acknowledged: the leader's vote, and when the message was sent.
+    acknowledged: Cell<Option<(Vote, CoreInstant)>>,
+    progressed: Cell<Option<CoreInstant>>,
+    failures: Cell<u32>,
+    /// The snapshot for whose purge its stream was last ended.
+    released: Cell<Option<u64>>,
+}
+
+impl Follower {
+    /// It has accepted a message of the leader of `vote` that was sent at `sent`.
+    pub(super) fn acknowledge(&self, vote: Vote, sent: CoreInstant) {
+        let known = self.acknowledged.get();
+        if known.is_none_or(|known| known < (vote, sent)) {
+            self.acknowledged.set(Some((vote, sent)));
+        }
+    }
+
+    /// More of a long append has reached it.
+    pub(super) fn progress(&self, now: CoreInstant) {
+        if self.failures.get() < MAX_FAILURES {
+            self.progressed.set(Some(now));
+        }
+    }
+
+    /// An append to it has ended.
+    pub(super) fn append_ended(&self, succeeded: bool) {
+        self.failures
+            .update(|failures| if succeeded { 0 } else { failures.saturating_add(1) });
+    }
+}
+
+/// Gives the last index of the newest snapshot while the log up to there must be purged soon.
+type UrgentPurge = Box<dyn Fn() -> Option<u64>>;
+
+/// The followers of one replica.
+#[derive(Default)]
+pub(super) struct Followers {
+    all: RefCell<BTreeMap<ReplicaId, Rc<Follower>>>,
+    urgent_purge: OnceCell<UrgentPurge>,
+}
+
+impl Followers {
+    /// The record of a follower. Those that no connection uses any more are dropped.
+    pub(super) fn get(&self, id: ReplicaId, place: Place) -> Rc<Follower> {
+        let mut all = self.all.borrow_mut();
+        all.retain(|other, follower| *other == id || Rc::strong_count(follower) > 1);
+        let new = || Follower {
+            place,
+            acknowledged: Cell::new(None),
+            progressed: Cell::new(None),
+            failures: Cell::new(0),
+            released: Cell::new(None),
+        };
+        Rc::clone(all.entry(id).or_insert_with(|| Rc::new(new())))
+    }
+
+    /// The greatest value of `of` over the followers' places.
+    pub(super) fn max_of(&self, of: impl Fn(Place) -> usize) -> Option<usize> {
+        self.all.borrow().values().map(|follower| of(follower.place)).max()
+    }
+
+    /// When a long append to a follower last made progress.
+    pub(super) fn progressed(&self, id: ReplicaId) -> Option<CoreInstant> {
+        self.all.borrow().get(&id)?.progressed.get()
+    }
+
+    /// The latest time such that a majority of every voter set has acknowledged a message sent then or later under `vote`. The leader
+    /// itself counts with `now`.
+    pub(super) fn quorum_acknowledged(
+        &self,
+        vote: Vote,
+        voter_sets: &[BTreeSet<ReplicaId>],
+        now: CoreInstant,
+    ) -> Option<CoreInstant> {
+        let all = self.all.borrow();
+        let acknowledged = |id: &ReplicaId| {
+            if *id == vote.leader_id.node_id {
+                return Some(now);
+            }
+            let (of, sent) = all.get(id)?.acknowledged.get()?;
+            (of == vote).then_some(sent)
+        };
+        let of_majority = |voters: &BTreeSet<ReplicaId>| {
+            let times = || voters.iter().filter_map(acknowledged);
+            let is_reached = |time: &CoreInstant| times().filter(|other| other >= time).count() * 2 > voters.len();
+            times().filter(is_reached).max()
+        };
+        voter_sets.iter().map(of_majority).min().flatten()
+    }
+
+    /// Sets what says when a purge must not wait for followers. Only the first call counts.
+    pub(super) fn purge_urgently_when(&self, urgent: impl Fn() -> Option<u64> + 'static) {
+        self.urgent_purge.get_or_init(|| Box::new(urgent));
+    }
+
+    /// Whether the stream to a follower that needs the log from `next_index` on must end, because it holds up an urgent purge.
+    ///
+    /// It says so once for each snapshot. If openraft streams from below it again, no purge was waiting, and the follower may be needed.
+    pub(super) fn must_release(&self, follower: &Follower, next_index: u64) -> bool {
+        let snapshot = self.urgent_purge.get().and_then(|urgent| urgent());
+        snapshot.is_some_and(|index| next_index <= index) && follower.released.replace(snapshot) != snapshot
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::raft::testing::Bench;
+
+    #[test]
+    fn a_quorum_is_as_recent_as_the_slowest_majority_under_this_vote() {
+        let origin = CoreInstant::from(Bench::new().ambient().now());
+        let at = |ms| origin + Duration::from_millis(ms);
+        let (old, vote) = (Vote::new_committed(1, 1), Vote::new_committed(2, 1));
+        let followers = Followers::default();
+        let [two, three, four] = [2, 3, 4].map(|id| followers.get(id, Place { node: id }));
+        let quorum = |sets: &[&[ReplicaId]]| {
+            let sets: Vec<_> = sets.iter().map(|set| set.iter().copied().collect()).collect();
+            followers.quorum_acknowledged(vote, &sets, at(100))
+        };
+        two.acknowledge(old, at(90));
+        assert_eq!(quorum(&[&[1, 2, 3]]), None);
+        three.acknowledge(vote, at(30));
+        three.acknowledge(vote, at(20));
+        four.acknowledge(vote, at(50));
+        assert_eq!(quorum(&[&[1, 2, 3]]), Some(at(30)));
+        assert_eq!(quorum(&[&[1, 3, 4]]), Some(at(50)));
+        assert_eq!(quorum(&[&[1, 3, 4], &[2, 3, 4]]), Some(at(30)));
+        assert_eq!(quorum(&[&[1, 3, 4], &[1, 2]]), None);
+    }
+
+    #[test]
+    fn a_stream_is_ended_once_for_each_snapshot_that_it_holds_up() {
+        let (followers, snapshot) = (Followers::default(), Rc::new(Cell::new(None)));
+        let urgent = Rc::clone(&snapshot);
+        followers.purge_urgently_when(move || urgent.get());
+        let follower = followers.get(2, Place { node: 2 });
+        assert!(!followers.must_release(&follower, 5));
+        snapshot.set(Some(9));
+        assert!(!followers.must_release(&follower, 10));
+        assert!(followers.must_release(&follower, 9));
+        assert!(!followers.must_release(&follower, 9));
+        snapshot.set(Some(20));
+        assert!(followers.must_release(&follower, 9));
+    }
+}

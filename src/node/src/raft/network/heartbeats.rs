@@ -1,0 +1,80 @@
+//! Heartbeats whose replies take longer than the heartbeat interval.
+//!
+//! openraft sends one heartbeat at a time and cancels it after one interval. On a long path, or to a busy follower, it would never see a
+//! reply, and would refuse writes for want of a lease. Here a cancelled heartbeat stays in flight, and its reply answers a later one.
+//!
+//! So openraft's record of acknowledgements only says that a follower is in contact, and **nothing may rest on it for safety**: reads are
+//! confirmed by a round of their own, and leases are counted from the true send times in [`Followers`](crate::raft::followers::Followers).
+
+use std::future::{Future, poll_fn};
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use openraft::errors::RPCError;
+use openraft::network::RPCOption;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft_rt::{AsyncRuntime as _, Instant as _};
+
+use super::{Route, Transport};
+use crate::raft::runtime::{CoreInstant, Runtime};
+use crate::raft::types::Types;
+
+/// Intervals for which a heartbeat stays in flight and its reply counts: two of the longest election timeouts.
+const LIFETIME_INTERVALS: u32 = 12;
+
+type Reply = Result<AppendEntriesResponse<Types>, RPCError<Types>>;
+
+struct InFlight {
+    expires: CoreInstant,
+    reply: Pin<Box<dyn Future<Output = Reply>>>,
+}
+
+/// The unanswered heartbeats to one follower, oldest first.
+#[derive(Default)]
+pub(super) struct Heartbeats(Vec<InFlight>);
+
+impl Heartbeats {
+    /// Sends a heartbeat, and gives the next reply to it or to an earlier one. If none comes in time, one that came since the last call
+    /// will do.
+    pub(super) async fn beat<T: Transport>(
+        &mut self,
+        route: &Rc<Route<T>>,
+        rpc: AppendEntriesRequest<Types>,
+        option: &RPCOption,
+    ) -> Reply {
+        let now = CoreInstant::now();
+        self.0.retain(|heartbeat| now < heartbeat.expires);
+        let late = poll_fn(|context| Poll::Ready(self.poll_replies(context))).await;
+        let lifetime: Duration = option.hard_ttl() * LIFETIME_INTERVALS;
+        let route = Rc::clone(route);
+        self.0.push(InFlight {
+            expires: now + lifetime,
+            reply: Box::pin(async move { route.append(&rpc, lifetime).await }),
+        });
+        let next = poll_fn(|context| self.poll_replies(context).map_or(Poll::Pending, Poll::Ready));
+        match late {
+            Some(Ok(late)) => match Runtime::timeout(option.soft_ttl(), next).await {
+                Ok(Ok(reply)) => Ok(reply),
+                Ok(Err(_)) | Err(_) => Ok(late),
+            },
+            Some(Err(_)) | None => next.await,
+        }
+    }
+
+    /// Removes the heartbeats that have ended. Gives the newest reply among them, or else an error.
+    fn poll_replies(&mut self, context: &mut Context<'_>) -> Option<Reply> {
+        let mut newest: Option<Reply> = None;
+        self.0.retain_mut(|heartbeat| {
+            let Poll::Ready(reply) = heartbeat.reply.as_mut().poll(context) else {
+                return true;
+            };
+            if reply.is_ok() || newest.is_none() {
+                newest = Some(reply);
+            }
+            false
+        });
+        newest
+    }
+}
