@@ -447,6 +447,18 @@ impl ConnectError {
         }
     }
 
+    /// Whether the node and this client do not accept each other, which may be due to that one node's configuration.
+    pub(crate) const fn is_mismatch(&self) -> bool {
+        match self {
+            Self::Down { last, .. } => last.is_mismatch(),
+            Self::ServerCertificate { .. }
+            | Self::ClientCertificate { .. }
+            | Self::WrongCluster { .. }
+            | Self::Version { .. } => true,
+            _ => false,
+        }
+    }
+
     /// Whether a later attempt can succeed with nothing changed in the configuration.
     pub const fn is_transient(&self) -> bool {
         match self {

@@ -123,7 +123,13 @@ pub struct Attempts {
     paced: u32,
     /// Those that followed a redirect, as far as they count.
     redirects: u32,
+    /// How many more attempts may meet a misconfigured node.
+    mismatches: u32,
 }
+
+/// Attempts of one request that may meet a misconfigured node where there are other replicas. The limit ends, within a tenth of a second, a
+/// request that only such a node can serve, or that all nodes refuse.
+pub const MAX_MISMATCHES: u32 = 4;
 
 /// Redirects that are followed at once. A chain longer than this means that leadership is moving about: wait.
 const FREE_REDIRECTS: u32 = 4;
@@ -138,6 +144,7 @@ impl Attempts {
             made: 0,
             paced: 0,
             redirects: 0,
+            mismatches: 0,
         }
     }
 
@@ -145,6 +152,16 @@ impl Attempts {
     #[must_use]
     pub const fn of_read(self) -> Self {
         Self { is_read: true, ..self }
+    }
+
+    /// The same, where other nodes may serve the request: `count` more attempts may end at a node that refuses this client's certificate,
+    /// has a wrong one itself, or is of another cluster or protocol version.
+    #[must_use]
+    pub const fn tolerating_mismatches(self, count: u32) -> Self {
+        Self {
+            mismatches: count,
+            ..self
+        }
     }
 
     /// When the request must be done.
@@ -184,7 +201,8 @@ impl Attempts {
         if now + delay >= self.deadline {
             return None;
         }
-        if matches!(error, Error::NotSent(NotSent::Connect(_))) {
+        if let Error::NotSent(NotSent::Connect(cause)) = error {
+            self.mismatches -= u32::from(cause.is_mismatch());
             // A redirect that could not be followed has closed no circle.
             self.redirects = self.redirects.saturating_sub(1);
         } else if !budget.withdraw() && !self.gave_up(error) {
@@ -213,7 +231,7 @@ impl Attempts {
                 }
                 // Unless another is asked.
                 NotSent::TooStale { .. } => redirected,
-                NotSent::Connect(error) => error.is_transient(),
+                NotSent::Connect(error) => error.is_transient() || (error.is_mismatch() && self.mismatches > 0),
                 NotSent::ConnectionLost { .. }
                 | NotSent::Busy { .. }
                 | NotSent::NoQuorum { .. }

@@ -53,6 +53,11 @@ pub struct Silence {
 impl Silence {
     /// The node owes an answer. `heard` grows with whatever arrives from it. To be asked every [`LOOK`].
     pub fn look(&mut self, heard: u64, now: Duration) -> Hearing {
+        self.look_with_rtt(heard, now, Duration::ZERO)
+    }
+
+    /// As [`look`](Self::look), on a path with this round trip. Two of them are not counted as silence, as far as they exceed one look.
+    pub fn look_with_rtt(&mut self, heard: u64, now: Duration, rtt: Duration) -> Hearing {
         let looked = self.looked.replace(now);
         let passed = looked.map_or(Duration::ZERO, |looked| now.saturating_sub(looked));
         if heard == self.heard {
@@ -61,7 +66,7 @@ impl Silence {
             self.heard = heard;
             self.lasted = Duration::ZERO;
         }
-        Hearing::after(self.lasted)
+        Hearing::after(self.lasted.saturating_sub((rtt * 2).saturating_sub(LOOK)))
     }
 
     /// The node owes nothing any more.
@@ -112,6 +117,16 @@ mod tests {
             Hearing::Heard,
             "it owed nothing meanwhile"
         );
+    }
+
+    #[test]
+    fn a_distant_node_is_not_silent_while_its_answer_may_be_on_the_way() {
+        let looks_until_silent = |rtt| {
+            let mut silence = Silence::default();
+            (0..100).find(|&look| silence.look_with_rtt(0, LOOK * look, rtt) == Hearing::Silent)
+        };
+        assert_eq!(looks_until_silent(20 * MS), Some(5));
+        assert_eq!(looks_until_silent(300 * MS), Some(16));
     }
 
     #[test]

@@ -7,6 +7,8 @@
 //!
 //! Invariants:
 //! - What is unanswered is bounded by `IN_FLIGHT` permits of `PERMIT_BYTES` each; beyond that callers wait.
+//! - A request has a deadline, and an earlier time at which its attempt is given up for another. The latter moves on by the path's round trips,
+//!   and while a large reply is arriving: another attempt would have to transfer as much.
 //! - A future that is dropped leaves no entry behind. Where its request is still in the buffer its permits follow it out.
 //! - When the connection ends, each request learns whether it can have been executed: if it was handed to QUIC, unless the node
 //!   stopped in good order, which it does only after it has answered what it took (close code `shutting down`).
@@ -44,6 +46,12 @@ const BUFFER_BYTES: usize = 16 << 10;
 const READ_CHUNKS: usize = 32;
 /// Requests of this many bytes and more get a stream of their own, so that the small ones do not wait behind them.
 pub(crate) const LARGE_REQUEST_BYTES: usize = 64 << 10;
+/// Bytes of an incomplete reply from which on it counts as a large one that is arriving.
+const ARRIVING_BYTES: usize = 8 << 10;
+/// How long after the last piece of such a reply an attempt is given up, at the earliest.
+const ARRIVING_GRACE: Duration = Duration::from_secs(1);
+/// Round trips that an attempt gets on top of its time: the request's own, and those between the nodes, which may be as long.
+const ATTEMPT_ROUND_TRIPS: u32 = 3;
 /// Code with which a stream is given up whose request nobody waits for any more.
 const CANCELLED: VarInt = VarInt::from_u32(1);
 /// Codes a connection is closed with.
@@ -129,6 +137,8 @@ struct State {
     probed: bool,
     /// Some requests were sent to a leader that was replaced since.
     outlived: bool,
+    /// When a piece of a large reply last arrived on the lane.
+    arriving: Option<Instant>,
     /// No request's deadline is before this; `None`: nobody has asked to be woken.
     earliest: Option<Instant>,
     /// Why nothing more can be sent. What was sent may still be answered.
@@ -140,6 +150,8 @@ struct State {
 struct Waiting {
     batch: u64,
     deadline: Instant,
+    /// When the attempt is given up, unless there is a reason to wait longer.
+    until: Instant,
     /// The shard it is about, if it goes to whoever leads that.
     shard: Option<u16>,
     /// Since when another node is known to lead it, as the core counts time.
@@ -197,6 +209,7 @@ impl Connection {
                 silence: Silence::default(),
                 probed: false,
                 outlived: false,
+                arriving: None,
                 earliest: None,
                 closed: None,
                 ended: false,
@@ -261,31 +274,34 @@ impl Connection {
         &self,
         shard: Option<u16>,
         len: usize,
-        deadline: Instant,
+        (deadline, until): (Instant, Instant),
         encode: impl FnOnce(u64, &mut BytesMut),
     ) -> Result<Frame, Loss> {
-        let permit = self.permit(len, deadline).await?;
-        self.enqueue(shard, permit, deadline, encode)?.await
+        let permit = self.permit(len, until).await?;
+        self.enqueue(shard, permit, (deadline, until), encode)?.await
     }
 
-    /// Sends a request on a stream of its own and waits for its reply.
+    /// Sends a request on a stream of its own and waits for its reply: past `until` while that is arriving, or `is_worth_waiting` holds.
     pub(crate) async fn request_alone(
         &self,
         len: usize,
-        deadline: Instant,
+        (deadline, until): (Instant, Instant),
+        is_worth_waiting: impl Fn() -> bool,
         encode: impl FnOnce(u64, &mut BytesMut),
     ) -> Result<Frame, Loss> {
-        let _permit = self.permit(len, deadline).await?;
-        let _upload = self.upload(len, deadline).await?;
+        let _permit = self.permit(len, until).await?;
+        let _upload = self.upload(len, until).await?;
         let mut request = BytesMut::with_capacity(len);
         encode(0, &mut request);
-        let opened = timeout_at(deadline, self.quic.open_bi()).await;
+        let opened = timeout_at(until, self.quic.open_bi()).await;
         let (send, mut recv) = match opened {
             Ok(Ok(streams)) => streams,
             Ok(Err(error)) => return Err(Loss::NotExecuted(self.reason(&error))),
             Err(_) => return Err(Loss::TimedOut { queued: false }),
         };
         let mut send = CancelOnDrop(Some(send));
+        let arriving = Mutex::new(None);
+        let arriving = || arriving.lock().unwrap_or_else(PoisonError::into_inner);
         let exchange = async {
             if let Err(error) = send.write(request.freeze()).await {
                 // A node that is stopping says so on every stream; what it had not read whole it has not executed.
@@ -298,9 +314,25 @@ impl Connection {
                 });
             }
             let mut decoder = Decoder::new(Side::Client, self.peer.longest_reply());
-            next_frame(&mut recv, &mut decoder).await
+            read_frame(&mut recv, &mut decoder, || *arriving() = Some(Instant::now())).await
         };
-        let reply = timeout_at(deadline, exchange).await;
+        let reply = {
+            let (mut exchange, mut next) = (std::pin::pin!(exchange), until);
+            loop {
+                let reply = timeout_at(next, &mut exchange).await;
+                if reply.is_ok() {
+                    break reply;
+                }
+                let now = Instant::now();
+                next = attempt_end((deadline, until), self.quic.rtt(), *arriving());
+                if next <= now && is_worth_waiting() {
+                    next = deadline.min(now + LOOK);
+                }
+                if next <= now {
+                    break reply;
+                }
+            }
+        };
         if reply.is_ok() {
             send.disarm();
         }
@@ -415,7 +447,7 @@ impl Connection {
         &'c self,
         shard: Option<u16>,
         permit: SemaphorePermit<'c>,
-        deadline: Instant,
+        (deadline, until): (Instant, Instant),
         encode: impl FnOnce(u64, &mut BytesMut),
     ) -> Result<InFlight<'c>, Loss> {
         let mut guard = self.lock();
@@ -432,14 +464,15 @@ impl Connection {
         state.pending.insert(Waiting {
             batch,
             deadline,
+            until,
             shard,
             replaced: None,
             progress: Progress::Unanswered(None),
         });
         let writer = state.writer.take();
-        let sooner = state.earliest.is_none_or(|earliest| deadline < earliest);
+        let sooner = state.earliest.is_none_or(|earliest| until < earliest);
         if sooner {
-            state.earliest = Some(deadline);
+            state.earliest = Some(until);
         }
         drop(guard);
         if let Some(writer) = writer {
@@ -554,7 +587,8 @@ impl Connection {
     /// Gives up what is past its deadline, or was sent to a leader that is gone; says when to look again.
     fn sweep(&self, now: Instant) -> Next {
         // Before the lock: QUIC has one of its own.
-        let (heard, time) = (self.quic.stats().udp_rx.datagrams, self.health.now());
+        let (quic, time) = (self.quic.stats(), self.health.now());
+        let (heard, rtt) = (quic.udp_rx.datagrams, quic.path.rtt);
         let mut guard = self.lock();
         let state = &mut *guard;
         if state.ended {
@@ -567,7 +601,7 @@ impl Connection {
             self.set_hearing(Hearing::Heard);
             return Next::WhenWoken;
         }
-        let hearing = state.silence.look(heard, time);
+        let hearing = state.silence.look_with_rtt(heard, time, rtt);
         let mut wakers = Vec::new();
         let was_probed = std::mem::replace(&mut state.probed, hearing != Hearing::Heard);
         if state.probed && !was_probed && state.closed.is_none() {
@@ -586,7 +620,8 @@ impl Connection {
                 if matches!(waiting.progress, Progress::Done(_)) {
                     continue;
                 }
-                if waiting.deadline <= now {
+                let end = attempt_end((waiting.deadline, waiting.until), rtt, state.arriving);
+                if end <= now {
                     wakers.extend(waiting.finish(Err(Loss::TimedOut { queued: true })));
                 } else if waiting
                     .replaced
@@ -595,8 +630,7 @@ impl Connection {
                     wakers.extend(waiting.finish(Err(Loss::Replaced { sent: true })));
                 } else {
                     outlived |= waiting.replaced.is_some();
-                    earliest =
-                        Some(earliest.map_or(waiting.deadline, |earliest: Instant| earliest.min(waiting.deadline)));
+                    earliest = Some(earliest.map_or(end, |earliest: Instant| earliest.min(end)));
                 }
             }
             (state.earliest, state.outlived) = (earliest, outlived);
@@ -621,6 +655,12 @@ impl Connection {
             self.mailbox.silent(self.peer.node);
         }
     }
+}
+
+/// When an attempt is given up, on a path with this round trip, where a piece of a large reply was last `arriving` then.
+fn attempt_end((deadline, until): (Instant, Instant), rtt: Duration, arriving: Option<Instant>) -> Instant {
+    let end = until + rtt * ATTEMPT_ROUND_TRIPS;
+    deadline.min(arriving.map_or(end, |arriving| end.max(arriving + ARRIVING_GRACE)))
 }
 
 /// An answer that is owed on a stream of its own.
@@ -817,6 +857,9 @@ async fn read_frames(connection: &Connection, recv: &mut RecvStream, decoder: &m
                 }
             }
         }
+        if decoder.buffered_len() >= ARRIVING_BYTES {
+            connection.lock().arriving = Some(Instant::now());
+        }
         connection.complete(&mut frames, &mut wakers);
     }
 }
@@ -843,6 +886,11 @@ pub(crate) enum NoFrame {
 
 /// The next frame of a stream that is read by one request alone.
 pub(crate) async fn next_frame(recv: &mut RecvStream, decoder: &mut Decoder) -> Result<Frame, NoFrame> {
+    read_frame(recv, decoder, || ()).await
+}
+
+/// The same; `arrived` is called for each piece.
+async fn read_frame(recv: &mut RecvStream, decoder: &mut Decoder, arrived: impl Fn()) -> Result<Frame, NoFrame> {
     loop {
         match decoder.next_frame() {
             Ok(Some(frame)) => return Ok(frame),
@@ -856,6 +904,7 @@ pub(crate) async fn next_frame(recv: &mut RecvStream, decoder: &mut Decoder) -> 
             Ok(None) => return Err(NoFrame::Ended),
             Err(error) => return Err(NoFrame::Broken(error.to_string())),
         }
+        arrived();
     }
 }
 

@@ -26,7 +26,7 @@ use crate::core::hedge::{HedgePolicy, Latencies};
 use crate::core::metrics::Metrics;
 use crate::core::refresh::{Reason, Refresh};
 use crate::core::reply::Meta;
-use crate::core::retry::{Attempts, Budget, RetryPolicy};
+use crate::core::retry::{Attempts, Budget, MAX_MISMATCHES, RetryPolicy};
 use crate::core::routing::{Routes, Target};
 use crate::core::session::SessionToken;
 use crate::core::silence::Hearing;
@@ -381,7 +381,7 @@ impl Inner {
         let allowed = self.allowed(allowed);
         let start = Instant::now();
         let deadline = start + allowed;
-        let mut attempts = Attempts::new(allowed, false);
+        let mut attempts = Attempts::new(allowed, false).tolerating_mismatches(self.mismatches(to));
         let is_read = matches!(
             operation,
             Operation::Get { .. } | Operation::Keys(_) | Operation::Entries(_)
@@ -462,6 +462,12 @@ impl Inner {
         }
     }
 
+    /// How many attempts of a request may meet a misconfigured node: none where no other node can serve it.
+    pub(super) fn mismatches(&self, to: To) -> u32 {
+        let has_others = !matches!(to, To::Node(_)) && self.is_replicated.load(Ordering::Relaxed);
+        if has_others { MAX_MISMATCHES } else { 0 }
+    }
+
     /// Until when the reply to an attempt is waited for that begins now: a read that another replica can be asked for, while there is budget
     /// to ask it, does not spend all its time on one that keeps silent.
     pub(super) fn until(&self, operation: &Operation<'_>, begun: Instant, deadline: Instant) -> Instant {
@@ -478,8 +484,8 @@ impl Inner {
         }
     }
 
-    /// One attempt at a request of about `len` bytes that must be done by `deadline`; its reply is waited for until `until`. Whatever it
-    /// teaches about the cluster is noted on the way.
+    /// One attempt at a request of about `len` bytes that must be done by `deadline`; its reply is waited for until `until`, or for as
+    /// long as a large request or reply is still in transit. Whatever it teaches about the cluster is noted on the way.
     #[allow(clippy::too_many_arguments, reason = "the parts of one attempt, used in two places")]
     pub(crate) async fn attempt(
         self: &Arc<Self>,
@@ -534,17 +540,19 @@ impl Inner {
         };
         let alone = len >= LARGE_REQUEST_BYTES || matches!(operation, Operation::Keys(_) | Operation::Entries(_));
         let underway = connection.health.load().begin();
+        let is_write = operation.opcode().is_write();
         let frame = if alone {
-            let answer = connection.request_alone(len, until, encode);
+            // Sending a large write to the same leader again would only compete with the first copy for the link.
+            let is_worth_waiting = || is_write && shard.is_some_and(|shard| !self.is_replaced(shard, target));
+            let answer = connection.request_alone(len, (deadline, until), is_worth_waiting, encode);
             match shard {
                 Some(shard) => Box::pin(self.unless_replaced(shard, target, &connection, answer)).await,
                 None => Box::pin(answer).await,
             }
         } else {
-            connection.request(shard, len, until, encode).await
+            connection.request(shard, len, (deadline, until), encode).await
         };
         drop(underway);
-        let is_write = operation.opcode().is_write();
         match frame {
             Ok(frame) => {
                 // A write also takes the time of a majority, and a page that of what is in it.

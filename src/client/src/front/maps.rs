@@ -188,7 +188,7 @@ pub(super) async fn fetch_map(connection: &Arc<Connection>, wait: Duration) -> R
         .encode(out);
     };
     let frame = connection
-        .request(None, 64, Instant::now() + wait, request)
+        .request(None, 64, [Instant::now() + wait; 2].into(), request)
         .await
         .map_err(|loss| lost(loss, peer, false, wait))?;
     let reply = Reply::decode(&frame).map_err(|error| protocol_error(peer, false, &error.to_string()))?;

@@ -546,8 +546,12 @@ impl<'s> Scatter<'s> {
         }
         // Who did not answer in the last round.
         let mut silent = None;
+        // Counted by rounds: all batches of one round may go to the same misconfigured node.
+        let mut mismatches = self.inner.mismatches(To::Any);
         self.inner.budget.deposit();
         for round in 0.. {
+            attempts = attempts.tolerating_mismatches(if mismatches > 0 { u32::MAX } else { 0 });
+            let mut has_mismatch = false;
             let batches = self.batches(&left, round, silent.take(), &mut results);
             left.clear();
             let (mut delay, mut failure) = (None, None);
@@ -571,11 +575,13 @@ impl<'s> Scatter<'s> {
                     {
                         delay = delay.max(Some(again));
                         failure.get_or_insert_with(|| error.clone());
+                        has_mismatch |= matches!(error, Error::NotSent(NotSent::Connect(cause)) if cause.is_mismatch());
                         left.push(n);
                     }
                     results[n] = Some(result);
                 }
             }
+            mismatches -= u32::from(has_mismatch);
             match delay {
                 Some(delay) if !left.is_empty() => {
                     self.inner.counters.note_attempt(delay);

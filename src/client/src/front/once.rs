@@ -170,7 +170,7 @@ impl Inner {
         let start = Instant::now();
         let deadline = start + allowed;
         let in_time = || NotSent::Timeout { after: allowed };
-        let mut attempts = Attempts::new(allowed, true);
+        let mut attempts = Attempts::new(allowed, true).tolerating_mismatches(self.mismatches(to));
         let (mut doubt, mut partial, mut reopened) = (Doubt::default(), None, false);
         let mut unreachable = None;
         let mut number: Option<Number> = None;

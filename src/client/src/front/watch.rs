@@ -750,7 +750,7 @@ async fn tell(
             let options = RequestOptions::default();
             Request { id, options, operation }.encode(out);
         };
-        connection.request(None, 64, until, ping).await.map_err(lost)?;
+        connection.request(None, 64, (until, until), ping).await.map_err(lost)?;
     }
 }
 

@@ -10,6 +10,7 @@ mod fake;
 mod faults;
 mod hedges;
 mod leaders;
+mod links;
 mod once;
 mod replicas;
 mod routing;

@@ -140,6 +140,8 @@ pub(crate) enum Act {
     Serve,
     /// Executes it and answers so much later; others overtake it.
     Delay(Duration),
+    /// Executes it and sends the answer in ten pieces, so long apart.
+    Trickle(Duration),
     /// Executes it and never answers.
     Never,
     /// Refuses it.
@@ -615,6 +617,13 @@ async fn serve(
                     send.finish().unwrap();
                     let _ = recv.stop(number.into());
                     return;
+                }
+                Act::Trickle(pause) => {
+                    let mut send = send.lock().await;
+                    for piece in out.chunks(out.len().div_ceil(10)) {
+                        let _ = send.write_all(piece).await;
+                        tokio::time::sleep(pause).await;
+                    }
                 }
                 Act::Delay(delay) => {
                     let send = send.clone();
