@@ -1,7 +1,7 @@
 //! The network between hosts: how long a datagram takes, whether it arrives, how often, and who is cut off from whom.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::dice::Dice;
 
@@ -14,6 +14,40 @@ pub enum Host {
     Client(usize),
 }
 
+/// The capacity of a link, and the queue in front of it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Bandwidth {
+    /// Rate of UDP payload.
+    pub bits_per_second: u64,
+    /// Bytes that may wait; a datagram beyond them is dropped.
+    pub queue_bytes: u64,
+}
+
+impl Bandwidth {
+    /// So many Mbit/s, with a queue that takes `queue` to drain.
+    pub fn mbit(rate: u64, queue: Duration) -> Self {
+        Self {
+            bits_per_second: rate * 1_000_000,
+            queue_bytes: rate * queue.as_micros() as u64 / 8,
+        }
+    }
+
+    fn time_of(&self, bytes: u64) -> Duration {
+        Duration::from_nanos(bytes * 8_000_000_000 / self.bits_per_second)
+    }
+}
+
+/// A link of limited bandwidth, shared by all datagrams from any of some hosts to any of some others.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Bottleneck {
+    /// Senders.
+    pub from: Vec<Host>,
+    /// Receivers.
+    pub to: Vec<Host>,
+    /// Its capacity.
+    pub bandwidth: Bandwidth,
+}
+
 /// How the network and the mesh behave everywhere.
 #[derive(Debug, Clone)]
 pub struct Weather {
@@ -23,6 +57,10 @@ pub struct Weather {
     pub duplicate_per_mille: u64,
     /// Shortest time a datagram takes.
     pub delay: Duration,
+    /// How much longer a datagram between two nodes takes than one of a client.
+    pub distance: Duration,
+    /// Links of limited bandwidth.
+    pub bottlenecks: Vec<Bottleneck>,
     /// At most this much longer; a long one reorders.
     pub jitter: Duration,
     /// Datagrams that are held up, of 1,000.
@@ -44,6 +82,8 @@ impl Default for Weather {
             loss_per_mille: 0,
             duplicate_per_mille: 0,
             delay: Duration::from_micros(50),
+            distance: Duration::ZERO,
+            bottlenecks: Vec::new(),
             jitter: Duration::ZERO,
             tail_per_mille: 0,
             tail: Duration::ZERO,
@@ -59,6 +99,8 @@ impl Default for Weather {
 pub(crate) struct Links {
     cut: BTreeSet<(Host, Host)>,
     slow: BTreeMap<(Host, Host), Duration>,
+    /// When the queue of each bottleneck that was used is empty.
+    busy_until: Vec<(Bottleneck, Instant)>,
     /// No client reaches a node, and none is reached.
     pub(crate) clients_cut: bool,
 }
@@ -93,6 +135,32 @@ impl Links {
         self.clients_cut = false;
     }
 
+    /// Passes a datagram of `len` bytes through the bottlenecks on its way. Gives how long that takes; `None`: a queue is full.
+    pub(crate) fn queue(
+        &mut self,
+        weather: &Weather,
+        now: Instant,
+        (from, to): (Host, Host),
+        len: u64,
+    ) -> Option<Duration> {
+        let mut at = now;
+        let is_on_way = |link: &&Bottleneck| link.from.contains(&from) && link.to.contains(&to);
+        for link in weather.bottlenecks.iter().filter(is_on_way) {
+            let place = self.busy_until.iter().position(|(known, _)| known == link);
+            let place = place.unwrap_or_else(|| {
+                self.busy_until.push((link.clone(), now));
+                self.busy_until.len() - 1
+            });
+            let (busy_until, bandwidth) = (&mut self.busy_until[place].1, link.bandwidth);
+            if busy_until.saturating_duration_since(at) > bandwidth.time_of(bandwidth.queue_bytes) {
+                return None;
+            }
+            at = at.max(*busy_until) + bandwidth.time_of(len);
+            *busy_until = at;
+        }
+        Some(at - now)
+    }
+
     /// How long each copy of a datagram takes; none arrives when there is none.
     pub(crate) fn fate(
         &self,
@@ -110,6 +178,7 @@ impl Links {
             return [None, None];
         }
         let slow = link.and_then(|link| self.slow.get(&link).copied()).unwrap_or_default();
+        let distance = if is_of_client { Duration::ZERO } else { weather.distance };
         let mut time = || {
             let jitter = dice.below(weather.jitter.as_nanos() as u64);
             let tail = if dice.chance(weather.tail_per_mille) {
@@ -117,7 +186,7 @@ impl Links {
             } else {
                 0
             };
-            weather.delay + slow + Duration::from_nanos(jitter + tail)
+            weather.delay + distance + slow + Duration::from_nanos(jitter + tail)
         };
         let first = time();
         let second = time();
@@ -189,6 +258,28 @@ mod tests {
         let slow = times.iter().filter(|time| **time > Duration::from_millis(2)).count();
         assert!((50..150).contains(&slow), "{slow}");
         assert!(times.iter().all(|time| *time >= tailed.delay));
+    }
+
+    #[test]
+    fn a_bottleneck_spaces_datagrams_and_drops_those_beyond_its_queue() {
+        let bottleneck = Bottleneck {
+            from: vec![A, C],
+            to: vec![B],
+            bandwidth: Bandwidth::mbit(8, Duration::from_millis(2)),
+        };
+        let weather = Weather {
+            bottlenecks: vec![bottleneck],
+            ..Weather::default()
+        };
+        let (mut links, start) = (Links::default(), Instant::now());
+        let mut send = |at_ms, link| {
+            let took = links.queue(&weather, start + Duration::from_millis(at_ms), link, 1_000);
+            took.map(|took| took.as_millis())
+        };
+        let burst = [(A, B), (C, B), (A, B), (A, B), (B, A)].map(|link| send(0, link));
+        assert_eq!(burst, [Some(1), Some(2), Some(3), None, Some(0)]);
+        assert_eq!(send(2, (A, B)), Some(2));
+        assert_eq!(send(9, (A, B)), Some(1));
     }
 
     #[test]

@@ -13,7 +13,7 @@ use crate::check::{Violation, judge};
 use crate::dice::Dice;
 use crate::disk::DiskImage;
 use crate::group::Group;
-use crate::history::{Event, Header, History};
+use crate::history::{Event, Header, History, Outcome};
 use crate::observer::{self, Observer};
 use crate::points::{Ambush, Kill};
 use crate::removals;
@@ -124,6 +124,7 @@ pub fn run(scenario: &Scenario, seed: u64, omission: &Omission) -> Run {
         what,
     }));
     violations.extend(formed_twice(&sim, &plan));
+    violations.extend(unavailable(&history, &plan));
     let orders = course
         .administrator
         .take()
@@ -164,6 +165,22 @@ fn formed_twice(sim: &Sim, plan: &Plan) -> Option<Violation> {
     (plan.group.is_none() && formed > groups + begun_in_vain).then(|| Violation {
         property: "formation",
         what: format!("groups were formed {formed} times, and there are {groups}"),
+    })
+}
+
+/// Where a healthy majority is there throughout, every operation is served.
+fn unavailable(history: &History, plan: &Plan) -> Option<Violation> {
+    let from = plan.workload.served_from?.as_nanos() as u64;
+    let operations = history.operations();
+    let mut failed = operations
+        .iter()
+        .filter(|operation| operation.called >= from && !matches!(operation.returned, Some((_, Outcome::Done(_)))));
+    failed.next().map(|operation| Violation {
+        property: "availability",
+        what: format!(
+            "operation {} of client {} ended as {:?}",
+            operation.id, operation.client, operation.returned
+        ),
     })
 }
 
@@ -495,6 +512,7 @@ impl<'a> Course<'a> {
             IncidentKind::Partition(one, other) => sim.partition(one, other),
             IncidentKind::OneWay(from, to) => sim.cut(from, to),
             IncidentKind::SlowLink(from, to, extra) => sim.slow_link(from, to, *extra),
+            IncidentKind::Congestion(link) => sim.set_weather(|weather| weather.bottlenecks.push(link.clone())),
             IncidentKind::Storm {
                 loss_per_mille,
                 duplicate_per_mille,
@@ -548,6 +566,9 @@ impl<'a> Course<'a> {
                 sim.mend(other, one);
             }
             IncidentKind::OneWay(from, to) | IncidentKind::SlowLink(from, to, _) => sim.mend(from, to),
+            IncidentKind::Congestion(link) => {
+                sim.set_weather(|weather| weather.bottlenecks.retain(|other| other != link));
+            }
             IncidentKind::Storm {
                 loss_per_mille,
                 duplicate_per_mille,

@@ -3,6 +3,7 @@
 mod cluster;
 mod group;
 mod incidents;
+mod links;
 mod managed;
 mod single;
 mod storage;
@@ -15,7 +16,7 @@ use crate::dice::Dice;
 use crate::disk::DiskWeather;
 use crate::gossip::GossipSetup;
 use crate::group::GroupSetup;
-use crate::network::{Host, Weather};
+use crate::network::{Bottleneck, Host, Weather};
 use crate::points::{Kill, Strike};
 use crate::sim::NodeSetup;
 use crate::workload::WorkloadSetup;
@@ -72,6 +73,9 @@ pub const SCENARIOS: &[Scenario] = &[
     group::LAGGING,
     managed::WAVERING,
     storage::OUTRUN,
+    links::NARROW,
+    links::DISTANT,
+    links::SLOW_FOLLOWER,
 ];
 
 impl Scenario {
@@ -167,6 +171,8 @@ pub enum IncidentKind {
     OneWay(Vec<Host>, Vec<Host>),
     /// What goes from one group to the other takes longer.
     SlowLink(Vec<Host>, Vec<Host>, Duration),
+    /// What goes from one group to the other shares a link of limited bandwidth.
+    Congestion(Bottleneck),
     /// Datagrams are lost and doubled, of 1,000 each.
     Storm {
         /// Lost.
@@ -246,6 +252,7 @@ impl IncidentKind {
             Self::Partition(..) => "partition",
             Self::OneWay(..) => "one-way partition",
             Self::SlowLink(..) => "slow link",
+            Self::Congestion(_) => "congestion",
             Self::Storm { .. } => "storm",
             Self::Clock { .. } => "clock jump",
             Self::Drift { .. } => "clock drift",

@@ -237,7 +237,13 @@ impl World {
             Host::Client(client) => (1_000_000 + client as u64, client_addr(client)),
         };
         self.note(&[number, u64::from(to.port()), payload.len() as u64]);
-        let fate = self.links.fate(&self.weather, &mut self.dice, sender, host_of(to));
+        let mut fate = self.links.fate(&self.weather, &mut self.dice, sender, host_of(to));
+        if let (Some(_), Some(receiver)) = (fate[0], host_of(to)) {
+            let queued = self
+                .links
+                .queue(&self.weather, self.now, (sender, receiver), payload.len() as u64);
+            fate = fate.map(|time| Some(time? + queued?));
+        }
         match fate {
             [None, _] => self.counters.lost += 1,
             [Some(_), Some(_)] => self.counters.duplicated += 1,

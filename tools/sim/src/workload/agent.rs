@@ -22,9 +22,6 @@ use crate::dice::Dice;
 use crate::history::{Freshness, Op, Outcome, Reply};
 use crate::sim::Sim;
 
-/// How long a read, or a write in a session, waits for one node before it asks another.
-const PATIENCE: Duration = Duration::from_millis(400);
-
 /// After the first attempt and each so many more another node is asked for a map.
 const TRIES_PER_MAP: u32 = 3;
 
@@ -163,7 +160,7 @@ impl Agent {
         let Some(mut current) = self.current.take() else { return };
         let attempt = match &mut current.stage {
             Stage::Ready(at) if now < *at => None,
-            Stage::Ready(_) => self.send(sim, endpoint, &mut current),
+            Stage::Ready(_) => self.send(sim, endpoint, setup, &mut current),
             &mut Stage::Sent {
                 node,
                 core,
@@ -348,7 +345,13 @@ impl Agent {
     }
 
     /// Sends the current operation, as far as a connection is there.
-    fn send(&mut self, sim: &mut Sim, endpoint: &mut Endpoint, current: &mut Current) -> Option<Attempt> {
+    fn send(
+        &mut self,
+        sim: &mut Sim,
+        endpoint: &mut Endpoint,
+        setup: &WorkloadSetup,
+        current: &mut Current,
+    ) -> Option<Attempt> {
         let routes = endpoint.routes.as_ref()?;
         let shard = shard_of(routes, &current.op);
         let any = self.replica(endpoint, sim.now(), shard, current);
@@ -369,7 +372,7 @@ impl Agent {
         let patience = if current.op.is_write() && !current.in_session {
             left
         } else {
-            left.min(PATIENCE)
+            left.min(setup.attempt_timeout)
         };
         let mut options = RequestOptions {
             deadline_ms: Some((left.as_millis() as u32).max(1)),

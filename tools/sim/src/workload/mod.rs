@@ -35,6 +35,10 @@ pub struct WorkloadSetup {
     pub spread: Duration,
     /// How long an operation may take.
     pub timeout: Duration,
+    /// How long one attempt may take, where it can be repeated without harm.
+    pub attempt_timeout: Duration,
+    /// From when on no operation may fail, whatever goes on.
+    pub served_from: Option<Duration>,
     /// Reads that need not be linearizable, of 1,000.
     pub relaxed_per_mille: u64,
     /// Writes that give their entry a time to live, of 1,000.
@@ -63,6 +67,8 @@ impl Default for WorkloadSetup {
             operations: 600,
             spread: Duration::from_secs(10),
             timeout: Duration::from_secs(2),
+            attempt_timeout: Duration::from_millis(400),
+            served_from: None,
             relaxed_per_mille: 200,
             perishable_per_mille: 0,
             sessions: false,

@@ -284,6 +284,7 @@ fn malformed_input_ends_the_connection_and_nothing_else() {
         bytes[5] = 9;
         bytes
     };
+    let fragment = |bytes: &[u8]| message(Class::Control, control::FRAGMENT, 0, bytes);
     let unreadable_hello = {
         let mut bytes = hello(&good_hello()).to_vec();
         bytes[16 + 2..16 + 4].copy_from_slice(&999_u16.to_le_bytes());
@@ -307,6 +308,18 @@ fn malformed_input_ends_the_connection_and_nothing_else() {
             "a ping of three bytes",
             true,
             &message(Class::Control, control::PING, 0, b"abc")[..],
+        ),
+        (
+            "a report of three bytes",
+            true,
+            &message(Class::Control, control::RECEIVED, 0, b"abc")[..],
+        ),
+        ("a fragment of an oversized message", true, &fragment(&long)[..]),
+        ("a fragment in a fragment", true, &fragment(&fragment(b"x"))[..]),
+        (
+            "a fragment that goes on after its message",
+            true,
+            &fragment(&[&message(Class::OneWay, 1, 0, b"")[..], b"x"].concat())[..],
         ),
         (
             "a long message before hello",

@@ -9,6 +9,7 @@ mod gossip;
 mod histories;
 mod large;
 mod leaders;
+mod links;
 mod managed;
 mod peers;
 mod raft;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use generation_node::env::CoreId;
 use generation_node::peers::{Call, Handler, Liveness, PeerError, PeerId, PeerLimits, PeerStats, Peers, Request};
 use generation_proto::peer::Refusal;
-use generation_sim::{Kill, NodeSetup, Sim, Weather};
+use generation_sim::{Bandwidth, Bottleneck, Host, Kill, NodeSetup, Sim, Weather};
 
 /// What a handler was told, in order.
 #[derive(Debug, Default)]
@@ -315,6 +315,69 @@ fn large_payloads_travel_and_do_not_hold_up_small_ones() {
         slowest * 10 < whole && slowest < Duration::from_millis(20),
         "a beat took {slowest:?} beside a transfer of {whole:?}"
     );
+}
+
+/// Two nodes, with 10 Mbit/s from the first to the second.
+fn narrow() -> Cluster {
+    let bottleneck = Bottleneck {
+        from: vec![Host::Node(0)],
+        to: vec![Host::Node(1)],
+        bandwidth: Bandwidth::mbit(10, Duration::from_millis(20)),
+    };
+    let weather = Weather {
+        bottlenecks: vec![bottleneck],
+        ..Weather::default()
+    };
+    let mut cluster = Cluster::with(5, &vec![setup(2, 1); 2], weather);
+    cluster.settle();
+    cluster
+}
+
+#[test]
+fn long_messages_of_different_shards_take_turns_and_arrive_whole() {
+    let mut cluster = narrow();
+    let payload = |len: usize| Bytes::from((0..len).map(|at| (at % 251) as u8).collect::<Vec<_>>());
+    let deadline = cluster.sim.now() + Duration::from_mins(1);
+    let sent = [(1, 2 << 20), (1, 5_000), (2, 300_000), (3, (128 << 10) - 15)];
+    let calls = sent.map(|(shard, len)| cluster.peers(0, 0).call(id(1, 0), shard, ECHO, payload(len), deadline));
+    for (call, (_, len)) in calls.into_iter().zip(sent) {
+        assert_eq!(cluster.end(0, call), Ok(payload(len)));
+    }
+    let log = cluster.echoes[1][0].log.borrow();
+    let arrived: Vec<_> = log
+        .requests
+        .iter()
+        .map(|(_, shard, _, payload)| (*shard, payload.len()))
+        .collect();
+    assert_eq!(arrived, [sent[3], sent[2], sent[0], sent[1]]);
+}
+
+#[test]
+fn a_long_request_that_is_given_up_is_not_sent_on_and_its_repetition_does_not_wait_for_it() {
+    let mut cluster = narrow();
+    let large = Bytes::from(vec![3; 2 << 20]);
+    for _ in 0..3 {
+        let call = cluster.begin(0, 1, ECHO, large.clone(), Duration::from_millis(100));
+        assert!(cluster.stats(0, 1).queued_bytes < 3 << 20);
+        assert_eq!(cluster.end(0, call), Err(PeerError::Timeout { maybe_received: false }));
+    }
+    let call = cluster.begin(0, 1, ECHO, large.clone(), Duration::from_secs(3));
+    assert_eq!(cluster.end(0, call), Ok(large));
+    assert_eq!(cluster.echoes[1][0].log.borrow().requests.len(), 1);
+}
+
+#[test]
+fn nodes_connect_and_stay_connected_over_a_long_lossy_path() {
+    let weather = Weather {
+        distance: Duration::from_millis(300),
+        ..Weather::default()
+    };
+    let mut cluster = Cluster::with(5, &vec![setup(2, 1); 2], weather);
+    cluster.sim.run_for(Duration::from_secs(5));
+    cluster.sim.set_weather(|weather| weather.loss_per_mille = 50);
+    cluster.sim.run_for(Duration::from_mins(1));
+    assert!(cluster.peers(0, 0).is_alive(2));
+    assert_eq!(cluster.stats(0, 1).suspicions, 0);
 }
 
 #[test]

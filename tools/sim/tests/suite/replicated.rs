@@ -7,7 +7,7 @@ use generation_node::{Durability, Replication, Timing, points};
 use generation_proto::reply::Page;
 use generation_proto::request::Scan;
 use generation_proto::{Consistency, Operation, RequestOptions, Session, ShardSession, SlotTable, Status};
-use generation_sim::{ClientIdentity, DiskImage, Host, Kill, NodeSetup, Sim, Weather};
+use generation_sim::{Bandwidth, Bottleneck, ClientIdentity, DiskImage, Host, Kill, NodeSetup, Sim, Weather};
 
 const SHARDS: u16 = 3;
 
@@ -805,11 +805,26 @@ fn a_node_that_loses_its_disk_while_it_catches_up_is_let_in_again_soon() {
         sim.replace_disk(2, DiskImage::default());
         sim.start(2);
     };
+    for shard in 0..SHARDS {
+        let node = leader(&mut sim, lane, shard).unwrap();
+        let led = lane_of(&mut sim, lane.client, node);
+        for key in keys_of(shard).take(80) {
+            put(&mut sim, led, &key, &[0; 3_000]);
+            sim.run_for(Duration::from_millis(10));
+        }
+    }
     sim.kill(2, Kill::Power);
     sim.run_for(Duration::from_secs(2));
-    // Its questions are answered, and no append in time: its learners never catch up.
-    let (others, slow) = ([Host::Node(0), Host::Node(1)], [Host::Node(2)]);
-    sim.slow_link(&others, &slow, Duration::from_millis(150));
+    // Its questions are answered, and the shards take half a minute to reach it: its learners do not catch up.
+    let bottleneck = Bottleneck {
+        from: vec![Host::Node(0), Host::Node(1)],
+        to: vec![Host::Node(2)],
+        bandwidth: Bandwidth {
+            bits_per_second: 200_000,
+            queue_bytes: 3_000,
+        },
+    };
+    sim.set_weather(|weather| weather.bottlenecks.push(bottleneck));
     lose_disk(&mut sim);
     sim.run_for(Duration::from_secs(5));
     let votes = |sim: &mut Sim| -> Vec<u64> {
@@ -820,7 +835,7 @@ fn a_node_that_loses_its_disk_while_it_catches_up_is_let_in_again_soon() {
     };
     assert_eq!(votes(&mut sim), [0; 3]);
     lose_disk(&mut sim);
-    sim.mend(&others, &slow);
+    sim.set_weather(|weather| weather.bottlenecks.clear());
     sim.run_for(Duration::from_secs(5));
     assert_eq!(votes(&mut sim), [1; 3]);
 }
