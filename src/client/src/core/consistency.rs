@@ -10,7 +10,8 @@ use super::session::SessionToken;
 
 /// How fresh a read must be, and so who may answer it.
 ///
-/// As text, for command lines and configuration: `linearizable`, `session`, `stale:500ms`.
+/// As text, for command lines and configuration: `linearizable`, `session`, `stale:500ms`. The units of an age are `ms`, `s`,
+/// `m` and `h`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Consistency {
     /// The read sees every write acknowledged before it began, whoever made it.
@@ -52,7 +53,8 @@ impl Consistency {
 /// A text is not a consistency.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "`{0}` is not a consistency level: expected linearizable, session, or stale:AGE such as stale:500ms or stale:2s"
+    "`{0}` is not a consistency level: expected linearizable, session, or stale:AGE such as stale:500ms, stale:2s, \
+     stale:10m or stale:1h"
 )]
 pub struct ParseConsistencyError(String);
 
@@ -71,6 +73,8 @@ impl FromStr for Consistency {
                 match unit {
                     "ms" => Ok(Self::Stale(Duration::from_millis(u64::from(number)))),
                     "s" => Ok(Self::Stale(Duration::from_secs(u64::from(number)))),
+                    "m" => Ok(Self::Stale(Duration::from_mins(u64::from(number)))),
+                    "h" => Ok(Self::Stale(Duration::from_hours(u64::from(number)))),
                     _ => Err(error()),
                 }
             }
@@ -98,6 +102,8 @@ mod tests {
             assert_eq!(text.parse::<Consistency>().unwrap().to_string(), text);
         }
         assert_eq!("stale:2s".parse(), Ok(Consistency::Stale(Duration::from_secs(2))));
+        assert_eq!("stale:10m".parse(), Ok(Consistency::Stale(Duration::from_mins(10))));
+        assert_eq!("stale:1h".parse(), Ok(Consistency::Stale(Duration::from_hours(1))));
         for wrong in [
             "",
             "Linearizable",
@@ -106,7 +112,7 @@ mod tests {
             "stale:5",
             "stale:ms",
             "stale:-5ms",
-            "stale:5m",
+            "stale:5x",
             "stale:99999999999s",
         ] {
             assert!(wrong.parse::<Consistency>().is_err(), "{wrong}");

@@ -250,8 +250,10 @@ fn a_session_token_carries_over_to_another_process() {
         node.json(&["get", "session", "--session-token", token])["value"],
         "seen"
     );
-    let read = node.json(&["get", "session", "--consistency", "stale:500ms"]);
-    assert!(read["value"] == "seen" && stronger(&read, "stale"), "{read}");
+    for level in ["stale:500ms", "stale:10m", "stale:1h"] {
+        let read = node.json(&["get", "session", "--consistency", level]);
+        assert!(read["value"] == "seen" && stronger(&read, "stale"), "{read}");
+    }
     for wrong in [
         &["--consistency", "session"][..],
         &["--consistency", "eventual"],
