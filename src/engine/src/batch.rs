@@ -4,10 +4,10 @@
 //! into the entry. A [`Batch`] is parsed whole before anything of it is applied, and then hands out operations that borrow from
 //! the entry's bytes, so that applying copies nothing but what the store keeps.
 //!
-//! # Format, version 1
-//! All numbers are little-endian. Nothing is aligned.
+//! # Format
+//! All numbers are little-endian. Nothing is aligned. An entry has version 2 if it holds an operation with a code from 50 on, else 1.
 //! ```text
-//! entry      0  u8   format version, 1
+//! entry      0  u8   format version
 //!            1  u8   reserved, 0
 //!            2  u16  reserved, 0
 //!            4  u32  number of operations, at most 65,536
@@ -30,6 +30,8 @@
 //!   48 Configure      u8 policy (0 lru, 1 s3-fifo, 2 no-evict), u8 1 if records are limited, u64 budget_bytes, u64 max_records,
 //!                     u64 session idle_ms, u32 max_sessions, u64 session max_bytes
 //!   49 AllocateReplicaId
+//!   50 Reconfigure    as Configure
+//!   51 SetClockOffset u64 milliseconds
 //! ```
 //!
 //! # Invariants
@@ -51,10 +53,11 @@ pub use decode::{Batch, BatchError, Operations};
 use crate::codec::put_at;
 use crate::command::{Command, Condition};
 use crate::config::{MAX_KEY_BYTES, MAX_VALUE_BYTES, Policy};
+use crate::format;
 use crate::session::{SESSION_WINDOW, SessionLimits, SessionWrite};
 
-/// The format version written.
-pub const BATCH_VERSION: u8 = 1;
+/// The format version of entries that the first release can read.
+pub const BATCH_VERSION: u8 = format::FIRST;
 
 /// Most operations in one log entry.
 pub const MAX_OPERATIONS: usize = 1 << 16;
@@ -89,6 +92,8 @@ pub(crate) mod code {
     pub(crate) const SESSION_CLOSE: u8 = 34;
     pub(crate) const CONFIGURE: u8 = 48;
     pub(crate) const ALLOCATE_REPLICA_ID: u8 = 49;
+    pub(crate) const RECONFIGURE: u8 = 50;
+    pub(crate) const SET_CLOCK_OFFSET: u8 = 51;
 }
 
 pub(crate) mod flag {
@@ -138,10 +143,14 @@ pub enum Operation<'a> {
         /// The session.
         session: u128,
     },
-    /// Replaces the configuration.
+    /// Replaces the configuration, unless that would change the policy of a shard that holds entries.
     Configure(Configuration),
     /// Draws the next replica id of the shard.
     AllocateReplicaId,
+    /// Replaces the configuration, including the policy. Needs [`format::SETTINGS`].
+    Reconfigure(Configuration),
+    /// Records by how many milliseconds shard time is ahead of the wall clock. Needs [`format::SETTINGS`].
+    SetClockOffset(u64),
 }
 
 impl<'a> Operation<'a> {
@@ -208,6 +217,7 @@ pub struct BatchWriter {
     buffer: Vec<u8>,
     operations: u32,
     max_bytes: usize,
+    version: u8,
 }
 
 impl Default for BatchWriter {
@@ -228,6 +238,7 @@ impl BatchWriter {
             buffer: Vec::new(),
             operations: 0,
             max_bytes: max_bytes.min(MAX_BATCH_BYTES),
+            version: BATCH_VERSION,
         }
     }
 
@@ -272,6 +283,16 @@ impl BatchWriter {
                 configuration.encode(&mut self.buffer);
             }
             Operation::AllocateReplicaId => self.buffer.extend([code::ALLOCATE_REPLICA_ID, 0]),
+            Operation::Reconfigure(configuration) => {
+                self.version = format::SETTINGS;
+                self.buffer.extend([code::RECONFIGURE, 0]);
+                configuration.encode(&mut self.buffer);
+            }
+            Operation::SetClockOffset(offset_ms) => {
+                self.version = format::SETTINGS;
+                self.buffer.extend([code::SET_CLOCK_OFFSET, 0]);
+                self.buffer.extend(offset_ms.to_le_bytes());
+            }
         }
         self.operations += 1;
         Ok(self.operations - 1)
@@ -280,7 +301,7 @@ impl BatchWriter {
     /// Stamps the entry with the leader's time and returns its bytes. An entry without operations advances shard time alone.
     pub fn finish(mut self, time_ms: u64) -> Vec<u8> {
         self.buffer.resize(self.len_bytes(), 0);
-        self.buffer[0] = BATCH_VERSION;
+        self.buffer[0] = self.version;
         put_at(&mut self.buffer, 4, self.operations.to_le_bytes());
         put_at(&mut self.buffer, 8, time_ms.to_le_bytes());
         self.buffer

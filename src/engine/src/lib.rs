@@ -26,6 +26,7 @@ mod cpu;
 mod digest;
 mod entries;
 mod entry;
+pub mod format;
 mod ghost;
 mod hash;
 mod index;
@@ -46,6 +47,7 @@ pub mod journal;
 pub mod machine;
 pub mod mutants;
 pub mod session;
+pub mod settings;
 pub mod snapshot_file;
 
 pub use command::{Command, Condition, Outcome, Victim};

@@ -7,14 +7,15 @@
 //!   none;
 //! - replies come in the order of operations, one each.
 //!
-//! # State format, version 1
+//! # State format
 //! What a snapshot needs beside entries and sessions ([`Machine::head`]), little-endian:
 //! ```text
-//!  0  u8   format version, 1
+//!  0  u8   format version: 2, or 3 with a clock offset
 //!  1  u64  index of the last log entry applied
 //!  9  u64  shard time, Unix milliseconds
 //! 17  u64  next replica id
 //! 25  the configuration, 38 bytes, as in the log (`crate::batch`)
+//! 63  u64  version 3 only: the clock offset in milliseconds, not 0
 //! ```
 //!
 //! Not here: where entries come from, when to take a snapshot, the format of entries in one.
@@ -32,6 +33,9 @@ use crate::shard::{Change, Shard};
 
 /// The version byte of [`Machine::head`].
 const HEAD_VERSION: u8 = 2;
+
+/// The version byte of a head with a clock offset.
+const OFFSET_HEAD_VERSION: u8 = 3;
 
 /// What an operation of a log entry answers. A function of the log alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,7 +64,7 @@ pub enum Reply {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum HeadError {
     /// Written by a newer release.
-    #[error("snapshot state of format version {found}, this release reads {HEAD_VERSION}")]
+    #[error("snapshot state of format version {found}, this release reads up to {OFFSET_HEAD_VERSION}")]
     UnsupportedVersion {
         /// The version byte.
         found: u8,
@@ -81,35 +85,47 @@ pub struct Head {
     pub next_replica_id: u64,
     /// The configuration in force.
     pub configuration: Configuration,
+    /// By how many milliseconds shard time is ahead of the wall clock.
+    pub clock_offset_ms: u64,
 }
 
 impl Head {
     /// Appends the format drawn at the head of this module.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        out.push(HEAD_VERSION);
+        let has_offset = self.clock_offset_ms != 0;
+        out.push(if has_offset { OFFSET_HEAD_VERSION } else { HEAD_VERSION });
         out.extend(self.index.to_le_bytes());
         out.extend(self.time_ms.to_le_bytes());
         out.extend(self.next_replica_id.to_le_bytes());
         self.configuration.encode(out);
+        if has_offset {
+            out.extend(self.clock_offset_ms.to_le_bytes());
+        }
     }
 
     /// Reads what [`Head::encode`] wrote.
     pub fn decode(bytes: &[u8]) -> Result<Self, HeadError> {
         let mut reader = Reader::new(bytes);
-        match reader.u8().ok_or(HeadError::Malformed)? {
-            HEAD_VERSION => {}
+        let has_offset = match reader.u8().ok_or(HeadError::Malformed)? {
+            HEAD_VERSION => false,
+            OFFSET_HEAD_VERSION => true,
             found => return Err(HeadError::UnsupportedVersion { found }),
-        }
+        };
         let index = reader.u64().ok_or(HeadError::Malformed)?;
         let time_ms = reader.u64().ok_or(HeadError::Malformed)?;
         let next_replica_id = reader.u64().ok_or(HeadError::Malformed)?;
-        let rest = reader.take(reader.remaining()).ok_or(HeadError::Malformed)?;
-        let configuration = Configuration::decode(rest).ok_or(HeadError::Malformed)?;
+        let configuration = reader.take(Configuration::BYTES).and_then(Configuration::decode);
+        let configuration = configuration.ok_or(HeadError::Malformed)?;
+        let clock_offset_ms = if has_offset { reader.u64().unwrap_or(0) } else { 0 };
+        if reader.remaining() > 0 || (has_offset && clock_offset_ms == 0) {
+            return Err(HeadError::Malformed);
+        }
         Ok(Self {
             index,
             time_ms,
             next_replica_id,
             configuration,
+            clock_offset_ms,
         })
     }
 }
@@ -120,6 +136,7 @@ pub struct Machine {
     shard: Shard,
     sessions: SessionTable,
     next_replica_id: u64,
+    clock_offset_ms: u64,
 }
 
 impl Machine {
@@ -129,6 +146,7 @@ impl Machine {
             shard: Shard::new(config),
             sessions: SessionTable::new(sessions),
             next_replica_id,
+            clock_offset_ms: 0,
         }
     }
 
@@ -138,6 +156,16 @@ impl Machine {
             shard,
             sessions,
             next_replica_id,
+            clock_offset_ms: 0,
+        }
+    }
+
+    /// The same state with a snapshot's [`Head::clock_offset_ms`].
+    #[must_use]
+    pub fn with_clock_offset(self, clock_offset_ms: u64) -> Self {
+        Self {
+            clock_offset_ms,
+            ..self
         }
     }
 
@@ -217,6 +245,14 @@ impl Machine {
             Operation::CloseSession { session } if self.sessions.close(*session) => Reply::SessionEnded,
             Operation::ExpireSession { .. } | Operation::CloseSession { .. } => Reply::SessionExpired,
             Operation::Configure(configuration) => self.configure(configuration),
+            Operation::Reconfigure(configuration) => {
+                self.shard.change_policy(configuration.policy);
+                self.configure(configuration)
+            }
+            Operation::SetClockOffset(offset_ms) => {
+                self.clock_offset_ms = *offset_ms;
+                Reply::Configured
+            }
             Operation::AllocateReplicaId => {
                 let id = self.next_replica_id;
                 self.next_replica_id += 1;
@@ -270,13 +306,14 @@ impl Machine {
                 max_records: config.max_records,
                 sessions: self.sessions.limits(),
             },
+            clock_offset_ms: self.clock_offset_ms,
         }
     }
 
     /// A digest of everything replicas must agree on: entries, sessions, shard time, configuration, replica ids. Not recency, not
     /// layout, not the index itself: compare at equal index. Before the first write the configuration is each replica's own.
     pub fn state_hash(&self) -> u128 {
-        let mut head = Vec::with_capacity(64);
+        let mut head = Vec::with_capacity(96);
         if self.shard.shard_time_ms() == 0 {
             head.extend(self.next_replica_id.to_le_bytes());
         } else {

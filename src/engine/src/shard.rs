@@ -669,14 +669,20 @@ impl Shard {
     /// Changes the policy, on every replica at the same place in the log. `false`, and nothing has changed, where entries are held
     /// under another: their order means something else there.
     pub fn set_policy(&mut self, policy: Policy) -> bool {
+        if policy != self.config.policy && self.store.len() > 0 {
+            return false;
+        }
+        self.change_policy(policy);
+        true
+    }
+
+    /// Changes the policy and keeps every entry, in about the order of eviction that it had. Offers for removal are withdrawn. A change to
+    /// [`Policy::S3Fifo`] visits every entry once; the others take constant time.
+    pub fn change_policy(&mut self, policy: Policy) {
         if policy != self.config.policy {
-            if self.store.len() > 0 {
-                return false;
-            }
             self.config.policy = policy;
             self.store.set_policy(policy);
         }
-        true
     }
 
     /// The configuration in force.

@@ -126,12 +126,27 @@ impl Store {
         }
     }
 
-    /// Has what comes from now on kept by another policy.
-    ///
-    /// # Panics
-    /// If there are entries.
+    /// Changes the policy. All entries move to the first list, those of S3-FIFO's small queue at its old end.
     pub(crate) fn set_policy(&mut self, policy: Policy) {
-        assert_eq!(self.len(), 0, "entries are held under another policy");
+        self.forget_offers();
+        let [small, mut all] = self.lists;
+        all.append_older(&mut self.entries, small);
+        self.lists = [all, List::EMPTY];
+        self.kept = [all.oldest, NIL];
+        self.bytes = [self.bytes.iter().sum(), 0, 0];
+        self.records = [self.records.iter().sum(), 0, 0];
+        if policy == Policy::S3Fifo {
+            // LRU keeps its stamp in the bits that name S3-FIFO's queue and count uses. Pages are walked, not the list, to read memory in order.
+            let mut next = 0;
+            while let Some(Slots { page, used, .. }) = self.entries.arena.page_from(next) {
+                next = page + 1;
+                for entry in used {
+                    if entry::is_live(self.entries.arena.slot(entry)) {
+                        self.entries.header_mut(entry).set_stamp(0);
+                    }
+                }
+            }
+        }
         self.policy = policy;
         self.ghost = Ghost::default();
         self.readmits = false;

@@ -9,6 +9,8 @@
 //!
 //! Pure: offsets come in, a verdict comes out.
 
+use crate::time::Verdict;
+
 /// Milliseconds by which a clock may differ from the median.
 pub(crate) const TOLERATED_MS: u64 = 1_000;
 
@@ -22,6 +24,8 @@ pub struct Clocks {
     pub skew_ms: i64,
     /// The nodes whose clocks are wrong, this one's own among them if it is.
     pub wrong: Vec<u64>,
+    /// Whether a majority of the nodes, this one included, has this node's time.
+    pub is_agreed: bool,
 }
 
 impl Clocks {
@@ -43,6 +47,23 @@ impl Clocks {
         self.wrong = wrong.map(|(node, _)| *node).collect();
         self.wrong.sort_unstable();
     }
+
+    /// Notes whether a majority of `nodes` has this node's time, by the same offsets.
+    pub(crate) fn count(&mut self, nodes: usize, offsets: &[(u64, i64)]) {
+        let close = offsets
+            .iter()
+            .filter(|(_, offset)| offset.unsigned_abs() <= TOLERATED_MS);
+        self.is_agreed = nodes > 0 && (close.count() + 1) * 2 > nodes;
+    }
+
+    /// What they say about the clock of node `own`.
+    pub(crate) fn verdict(&self, own: u64) -> Verdict {
+        match (self.is_agreed, self.wrong.contains(&own)) {
+            (_, true) => Verdict::Wrong,
+            (true, false) => Verdict::Agreed,
+            (false, false) => Verdict::Unknown,
+        }
+    }
 }
 
 #[cfg(test)]
@@ -57,7 +78,11 @@ mod tests {
 
     fn clocks(skew_ms: i64, wrong: &[u64]) -> Clocks {
         let wrong = wrong.to_vec();
-        Clocks { skew_ms, wrong }
+        Clocks {
+            skew_ms,
+            wrong,
+            is_agreed: false,
+        }
     }
 
     #[test]

@@ -225,6 +225,12 @@ impl Connections {
         leaving.chain(watch).chain(unread).min()
     }
 
+    /// Lets streams carry values of this length. The limit is never lowered: a client may still go by the one it was told.
+    pub(crate) fn allow_values(&mut self, max_value_len: usize) {
+        let limit = &mut self.config.limits.max_value_len;
+        *limit = max_value_len.max(*limit);
+    }
+
     /// Connections not yet closed.
     pub(crate) fn len(&self) -> usize {
         self.slots.iter().flatten().count()

@@ -45,6 +45,7 @@ use crate::replica::Replica;
 use crate::replies::{Origin, Replies};
 use crate::stats::{self, NodeStats};
 use crate::streams::{HEAVY, StreamRef, Streams, is_heavy};
+use crate::time::{Reading, ShardTime};
 use crate::view::View;
 use crate::watches::{Reached, Sink, Visit, Watches};
 
@@ -83,8 +84,8 @@ pub(crate) struct Incoming {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Moment {
     pub(crate) now: Instant,
-    /// The wall clock.
-    pub(crate) now_ms: u64,
+    /// The wall clock, and the clock that expiry goes by.
+    pub(crate) clock: Reading,
     /// Whether new requests are refused because the node is stopping.
     pub(crate) stopping: bool,
 }
@@ -187,6 +188,15 @@ impl<D: Disk> Member<D> {
         }
     }
 
+    /// The shard's time, where it is this core's.
+    pub(crate) fn time(&mut self, reading: &Reading) -> ShardTime {
+        match self {
+            Self::Elsewhere => ShardTime::default(),
+            Self::Alone(replica) => replica.time(reading),
+            Self::Group(group) => group.time(reading),
+        }
+    }
+
     /// Works with the state, where there is one.
     fn with<T>(&mut self, work: impl FnOnce(&mut Shard) -> T) -> Option<T> {
         match self {
@@ -204,12 +214,15 @@ impl<D: Disk> Member<D> {
     fn with_history(&mut self, epoch: u32, mut work: impl FnMut(&mut Option<History>, Reached)) -> bool {
         match self {
             Self::Elsewhere => return false,
-            Self::Alone(replica) => replica.with_history(|history, index| work(history, Reached { epoch, index })),
+            Self::Alone(replica) => {
+                let time = replica.clock.last();
+                replica.with_history(|history, index| work(history, Reached { epoch, index, time }));
+            }
             Self::Group(group) => match group.replica().filter(|replica| !replica.has_ended()) {
                 Some(replica) => {
                     let epoch = replica.config().machine.epoch;
-                    let machine = replica.machine();
-                    machine.with_history(|history, index| work(history, Reached { epoch, index }));
+                    let (machine, time) = (replica.machine(), group.clock.last());
+                    machine.with_history(|history, index| work(history, Reached { epoch, index, time }));
                 }
                 None => return false,
             },
@@ -278,6 +291,8 @@ pub(crate) struct Dispatch<D: Disk> {
     /// How many entries of which shards the sweep has yet to look at.
     sweeping: BTreeMap<u16, u64>,
     pub(crate) stats: NodeStats,
+    /// The size of the step of the wall clock that is being held back, or 0.
+    pub(crate) clock_step_ms: u64,
     peers: Peers,
     /// The node's gossip, where it is this core's to say what that counts.
     gossip: Option<Arc<dyn Gossip>>,
@@ -350,6 +365,7 @@ impl<D: Disk> Dispatch<D> {
             requests_swept: 0,
             sweeping: BTreeMap::new(),
             stats: NodeStats::default(),
+            clock_step_ms: 0,
             peers,
             gossip: config.gossip.clone().filter(|_| core == 0),
             common,
@@ -393,7 +409,7 @@ impl<D: Disk> Dispatch<D> {
         replies: &mut Replies,
         closing: &mut Vec<Closing>,
     ) {
-        replies.server_time_ms = moment.now_ms;
+        replies.server_time_ms = moment.clock.wall_ms;
         let mut turn = Turn {
             dispatch: self,
             moment,
@@ -404,6 +420,7 @@ impl<D: Disk> Dispatch<D> {
             replies,
             closing,
             work: 0,
+            time: ShardTime::default(),
         };
         let batches = std::mem::take(&mut turn.dispatch.batches);
         turn.batches = batches;
@@ -428,7 +445,7 @@ impl<D: Disk> Dispatch<D> {
         // Writes to one shard may have ended the wait of others.
         for &shard in &dispatch.occupied {
             if let Member::Group(group) = &mut dispatch.members[usize::from(shard)] {
-                group.propose_gathered(moment.now, moment.now_ms);
+                group.propose_gathered(moment.now, &moment.clock);
             }
         }
         dispatch.batches = batches.into_iter().map(Batch::recycle).collect();
@@ -700,7 +717,7 @@ impl<D: Disk> Dispatch<D> {
 
     /// Begins another step of the expiry sweep over this core's shards, if the last one is over. [`Dispatch::sweep`] does it.
     /// A core that nobody asks for anything does now what its engine has to do when it is idle.
-    pub(crate) fn begin_sweep(&mut self, now: Instant) {
+    pub(crate) fn begin_sweep(&mut self, now: Instant, reading: &Reading) {
         self.vacate();
         let steps = self.node_limits.sweep_steps.max(1);
         let active = self.active();
@@ -710,8 +727,10 @@ impl<D: Disk> Dispatch<D> {
             let Some(records) = member.with(|shard| shard.stats().records) else {
                 continue;
             };
+            member.time(reading);
             if let Member::Group(group) = member {
                 group.measure(now);
+                group.adjust(now, reading);
                 self.occupy(number);
             }
             if is_over {
@@ -730,15 +749,16 @@ impl<D: Disk> Dispatch<D> {
 
     /// Goes on with the expiry sweep: looks at so many entries of all shards together as a turn can bear, since all of them may be due. Says
     /// whether there is more.
-    pub(crate) fn sweep(&mut self, now: Instant, now_ms: u64) -> bool {
+    pub(crate) fn sweep(&mut self, now: Instant, reading: &Reading) -> bool {
         if let Some(common) = &self.common {
-            common.views.set_unix_ms(now_ms);
+            common.views.set_unix_ms(reading.wall_ms);
         }
         let mut budget = SWEPT_PER_TURN;
         while budget > 0
             && let Some((number, left)) = self.sweeping.pop_first()
         {
             let step = left.min(budget);
+            let now_ms = self.members[usize::from(number)].time(reading).now_ms;
             match &mut self.members[usize::from(number)] {
                 Member::Elsewhere => continue,
                 Member::Alone(replica) => replica.sweep(now_ms, step as usize),
@@ -778,6 +798,26 @@ impl<D: Disk> Dispatch<D> {
             let (flags, journal_bytes) = (group.flags(), group.journal_bytes());
             stats::encode_flags(self.core, flags, out);
             stats::encode_of_core(self.core, "journal_bytes", journal_bytes, out);
+        }
+        if let Some(common) = &self.common {
+            let of_controller = self
+                .controller
+                .as_ref()
+                .map_or(0, |controller| controller.shards.rebuilt());
+            stats::encode_of_core(
+                self.core,
+                "replicas_rebuilt",
+                common.shards.rebuilt() + of_controller,
+                out,
+            );
+        }
+        if self.core == 0 {
+            stats::encode_of_node("clock_step_ms", self.clock_step_ms, out);
+            if let Some(common) = &self.common {
+                stats::encode_of_node("format", common.agreement.get().format.into(), out);
+                stats::encode_of_node("newest_format", generation_engine::format::NEWEST.into(), out);
+                stats::encode_of_node("differing_settings", common.agreement.differing(), out);
+            }
         }
         for (number, member) in self.members.iter_mut().enumerate() {
             let number = number as u16;
@@ -875,6 +915,8 @@ pub(crate) struct Turn<'d, 't, D: Disk> {
     closing: &'d mut Vec<Closing>,
     /// What the reads of earlier turns that are served in this one count for.
     pub(crate) work: usize,
+    /// The time of the shard that is being worked on.
+    pub(crate) time: ShardTime,
 }
 
 impl<'t, D: Disk> Turn<'_, 't, D> {
@@ -1600,11 +1642,11 @@ impl<'t, D: Disk> Turn<'_, 't, D> {
         batch
     }
 
-    /// The time a write of this turn is stamped with: the clock, or shard time where that is ahead. For a shard of another core
-    /// the clock; that core stamps anew.
+    /// The time a write of this turn is stamped with. For a shard of another core it means nothing; that core stamps anew.
     fn shard_clock(&mut self, shard: u16) -> u64 {
-        let shard_time = self.dispatch.members[usize::from(shard)].with(|shard| shard.shard_time_ms());
-        self.moment.now_ms.max(shard_time.unwrap_or(0))
+        self.dispatch.members[usize::from(shard)]
+            .time(&self.moment.clock)
+            .now_ms
     }
 
     fn expires_at(&mut self, shard: u16, ttl_ms: Option<u64>) -> u64 {

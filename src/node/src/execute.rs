@@ -37,6 +37,8 @@ enum Freshness {
     Newest,
     /// Readers get what they asked for, of at most this age in milliseconds.
     AsAsked(u32),
+    /// Like `AsAsked`, after no leader could be reached.
+    Unconfirmed(u32),
 }
 
 impl Freshness {
@@ -44,7 +46,7 @@ impl Freshness {
     fn age_ms(self) -> u32 {
         match self {
             Self::Newest => 0,
-            Self::AsAsked(age_ms) => age_ms,
+            Self::AsAsked(age_ms) | Self::Unconfirmed(age_ms) => age_ms,
         }
     }
 
@@ -86,6 +88,7 @@ impl<D: Disk> Turn<'_, '_, D> {
         let mut batch = std::mem::take(&mut self.batches[usize::from(shard)]);
         let place = &mut self.dispatch.members[usize::from(shard)];
         let mut member = std::mem::replace(place, Member::Elsewhere);
+        self.time = member.time(&self.moment.clock);
         match &mut member {
             Member::Elsewhere => {}
             Member::Alone(replica) => self.execute_alone(shard, replica, &mut batch),
@@ -106,12 +109,12 @@ impl<D: Disk> Turn<'_, '_, D> {
     fn execute_alone(&mut self, shard: u16, replica: &mut Replica<Origin>, batch: &mut Batch<'_>) {
         if !batch.writes.is_empty() {
             self.dispatch.stats.writes += batch.writes.len() as u64;
-            replica.propose(self.moment.now_ms, &mut batch.writes, &batch.write_hashes);
+            replica.propose(self.time.now_ms, &mut batch.writes, &batch.write_hashes);
             replica.drain(|state, origin, reply| self.applied(shard, state.applied_index(), origin, reply));
         }
         if !batch.in_sessions.is_empty() {
             self.dispatch.stats.writes += batch.in_sessions.len() as u64;
-            replica.propose_in_sessions(self.moment.now_ms, &mut batch.in_sessions);
+            replica.propose_in_sessions(self.time.now_ms, &mut batch.in_sessions);
             replica.drain(|state, origin, reply| self.applied(shard, state.applied_index(), origin, reply));
         }
         if !batch.keys.is_empty() {
@@ -128,7 +131,7 @@ impl<D: Disk> Turn<'_, '_, D> {
         }
         for (reader, values, scan) in batch.pages.drain(..) {
             if self.read_page(replica.shard(), (true, Freshness::Newest), &reader, values, &scan) {
-                replica.propose_expiry(self.moment.now_ms, &[]);
+                replica.propose_expiry(self.time.now_ms, &[]);
             }
         }
     }
@@ -159,7 +162,7 @@ impl<D: Disk> Turn<'_, '_, D> {
                         Token::Expired(Box::new(read))
                     });
                     let wake = group.wake();
-                    let (proposer, now_ms) = (&mut group.proposer, self.moment.now_ms);
+                    let (proposer, now_ms) = (&mut group.proposer, self.time.now_ms);
                     proposer.propose_expiry(&replica, now, now_ms, tokens.zip(expired), &wake);
                 }
             }
@@ -233,13 +236,10 @@ impl<D: Disk> Turn<'_, '_, D> {
             token: Token::Write(origin),
             operation,
         });
-        let configuration = group.configuration(&replica).map(|configuration| Write {
-            token: Token::Configured,
-            operation: Operation::Configure(configuration),
-        });
-        let mut writes: Vec<Write<'_, Token>> = configuration.into_iter().chain(writes).collect();
+        let adjustment = group.adjustment(&replica, &self.moment.clock);
+        let mut writes: Vec<Write<'_, Token>> = adjustment.into_iter().chain(writes).collect();
         let wake = group.wake();
-        let (now, now_ms) = (self.moment.now, self.moment.now_ms);
+        let (now, now_ms) = (self.moment.now, self.time.now_ms);
         group.proposer.propose(&replica, now, now_ms, &mut writes, &wake);
     }
 
@@ -249,7 +249,7 @@ impl<D: Disk> Turn<'_, '_, D> {
             return;
         };
         let wake = group.wake();
-        let (now, now_ms) = (self.moment.now, self.moment.now_ms);
+        let (now, now_ms) = (self.moment.now, self.time.now_ms);
         let nothing = std::iter::empty();
         group.proposer.propose_expiry(&replica, now, now_ms, nothing, &wake);
     }
@@ -268,6 +268,7 @@ impl<D: Disk> Turn<'_, '_, D> {
             let place = &mut self.dispatch.members[usize::from(shard)];
             let mut member = std::mem::replace(place, Member::Elsewhere);
             if let Member::Group(group) = &mut member {
+                self.time = group.time(&self.moment.clock);
                 let before = self.dispatch.stats.operations();
                 self.hear(shard, group);
                 group.meter.count(self.dispatch.stats.operations() - before);
@@ -302,7 +303,7 @@ impl<D: Disk> Turn<'_, '_, D> {
             Some(group::Outcome::Fresh(reads)) => self.serve(shard, group, reads, Freshness::AsAsked(0)),
             Some(group::Outcome::Failed(error, reads)) => {
                 for read in reads {
-                    self.not_confirmed(shard, group, &read, error);
+                    self.not_confirmed(shard, group, read, error);
                 }
             }
         }
@@ -352,13 +353,22 @@ impl<D: Disk> Turn<'_, '_, D> {
         }
     }
 
-    fn not_confirmed(&mut self, shard: u16, group: &mut Group<D>, read: &Read, error: ReadError) {
+    fn not_confirmed(&mut self, shard: u16, group: &mut Group<D>, read: Read, error: ReadError) {
         let now = self.moment.now;
         let replica = group.replica();
-        if matches!(read.consistency, Consistency::Stale { .. }) {
-            let applied = replica.and_then(|replica| replica.machine().applied());
+        if let Consistency::Stale { max_age_ms } = read.consistency {
+            let applied = replica.as_ref().and_then(|replica| replica.machine().applied());
             let age = group.age(current().since_boot(), applied.map_or(0, |applied| applied.index));
-            return self.too_stale(shard, read.origin, age);
+            let serves = replica.is_some_and(|replica| replica.is_sound() && !replica.has_ended());
+            return match age.filter(|age| serves && age.as_millis() < max_age_ms.into()) {
+                Some(age) => self.serve(
+                    shard,
+                    group,
+                    vec![read],
+                    Freshness::Unconfirmed(age.as_millis() as u32 + 1),
+                ),
+                None => self.too_stale(shard, read.origin, age),
+            };
         }
         let refused = match (error, replica) {
             (_, Some(replica)) if replica.has_ended() => group.not_leading(now, &replica),
@@ -372,7 +382,7 @@ impl<D: Disk> Turn<'_, '_, D> {
     /// Answers everything whose entry of the log has come to an end.
     fn settle(&mut self, shard: u16, group: &mut Group<D>) {
         let mut answers = Vec::new();
-        let (wake, now, now_ms) = (group.wake(), self.moment.now, self.moment.now_ms);
+        let (wake, now, now_ms) = (group.wake(), self.moment.now, self.time.now_ms);
         group.throttle(now);
         let note = |token, answer| answers.push((token, answer));
         if let Some(replica) = group.replica() {
@@ -392,12 +402,7 @@ impl<D: Disk> Turn<'_, '_, D> {
 
     fn settled(&mut self, shard: u16, group: &mut Group<D>, token: Token, answer: Answer) {
         let (origin, is_write) = match token {
-            Token::Configured => {
-                if let Answer::NotProposed(_) | Answer::NoQuorum = answer {
-                    group.not_configured();
-                }
-                return;
-            }
+            Token::Configured => return group.adjusted(),
             Token::Write(origin) => (origin, true),
             Token::Expired(read) => {
                 if let Answer::Applied { .. } = answer {
@@ -538,7 +543,7 @@ impl<D: Disk> Turn<'_, '_, D> {
     }
 
     /// Serves reads that may be served.
-    fn serve(&mut self, shard: u16, group: &mut Group<D>, reads: Vec<Read>, freshness: Freshness) {
+    fn serve(&mut self, shard: u16, group: &mut Group<D>, mut reads: Vec<Read>, freshness: Freshness) {
         let Some(replica) = group.replica() else {
             for read in reads {
                 let refused = group.not_here(self.moment.now);
@@ -546,22 +551,18 @@ impl<D: Disk> Turn<'_, '_, D> {
             }
             return;
         };
-        let mut reads: Vec<Read> = reads
-            .into_iter()
-            .filter(|read| {
-                let late = self.is_late(read.deadline);
-                if late {
-                    self.late(read.origin);
-                }
-                !late
-            })
-            .collect();
+        self.drop_late(&mut reads);
         self.leave_excess(group, &mut reads, freshness);
         let put_off = std::mem::take(&mut self.dispatch.put_off);
         let mut expired = Vec::new();
         let mut page_is_late = false;
         let mut undecided = Vec::new();
         let leads = replica.leads();
+        // Where no leader can be asked, a read that accepts an old state goes by this node's clock.
+        let is_stale = |read: &Read| matches!(read.consistency, Consistency::Stale { .. });
+        let is_cut_off = matches!(freshness, Freshness::Unconfirmed(_))
+            || (reads.iter().any(is_stale) && group.is_cut_off(&replica));
+        let decides_alone = |read: &Read| is_cut_off && is_stale(read);
         replica.machine().with(|machine| {
             let state = machine.shard_mut();
             let (mut keys, mut readers): (Vec<&[u8]>, Vec<Reader>) = Default::default();
@@ -588,9 +589,10 @@ impl<D: Disk> Turn<'_, '_, D> {
                             cursor: *cursor,
                             prefix,
                         };
-                        let is_late = self.read_page(state, (leads, freshness), &reader, *values, &scan);
-                        page_is_late |= is_late;
-                        undecided.extend((is_late && !leads).then_some(read.origin));
+                        let decides = leads || decides_alone(read);
+                        let is_late = self.read_page(state, (decides, freshness), &reader, *values, &scan);
+                        page_is_late |= is_late && !decides_alone(read);
+                        undecided.extend((is_late && !decides).then_some(read.origin));
                     }
                 }
             }
@@ -617,7 +619,11 @@ impl<D: Disk> Turn<'_, '_, D> {
         for (place, what) in taken {
             let read = reads.swap_remove(place as usize);
             if let Some(what) = what {
-                expired.push((read, what));
+                if decides_alone(&read) {
+                    self.expired_here(shard, &replica, &read, freshness);
+                } else {
+                    expired.push((read, what));
+                }
                 continue;
             }
             if let (What::Page { .. }, Origin::Stream { stream, .. }) = (&read.what, read.origin)
@@ -640,6 +646,30 @@ impl<D: Disk> Turn<'_, '_, D> {
         }
     }
 
+    /// Answers the reads whose deadline has passed, and removes them.
+    fn drop_late(&mut self, reads: &mut Vec<Read>) {
+        reads.retain(|read| {
+            let late = self.is_late(read.deadline);
+            if late {
+                self.late(read.origin);
+            }
+            !late
+        });
+    }
+
+    /// Answers a stale read whose entry has expired by this node's clock.
+    fn expired_here(&mut self, shard: u16, replica: &group::Replica<D>, read: &Read, freshness: Freshness) {
+        let mut meta = self.replies.meta(Status::NotFound);
+        meta.shard = shard;
+        meta.index = replica.machine().applied().map_or(0, |applied| applied.index);
+        meta.consistency = read.consistency.code();
+        let options = ReplyOptions {
+            age_ms: Some(freshness.age_ms()),
+            ..ReplyOptions::default()
+        };
+        self.replies.reply(self.streams, read.origin, &meta, &options, &[]);
+    }
+
     /// Has the expiry of entries committed whose time has come by the clock, and the reads that met them wait for that.
     fn expire_for(
         &mut self,
@@ -653,7 +683,7 @@ impl<D: Disk> Turn<'_, '_, D> {
             let expired = expired
                 .into_iter()
                 .map(|(read, what)| (Token::Expired(Box::new(read)), what));
-            let (now, now_ms) = (self.moment.now, self.moment.now_ms);
+            let (now, now_ms) = (self.moment.now, self.time.now_ms);
             group.proposer.propose_expiry(replica, now, now_ms, expired, &wake);
         } else {
             // The leader's clock decides whether it is over.
@@ -676,7 +706,7 @@ impl<D: Disk> Turn<'_, '_, D> {
         let mut meta = self.replies.meta(Status::Ok);
         meta.shard = shard;
         meta.index = state.applied_index();
-        let now_ms = self.moment.now_ms;
+        let time = self.time;
         let (replies, streams, late, put_off, reads) = (
             &mut *self.replies,
             &mut *self.streams,
@@ -692,7 +722,7 @@ impl<D: Disk> Turn<'_, '_, D> {
                 Some(entry) => (Status::Ok, entry.version, entry.expires_at_ms, entry.value),
                 None => (Status::NotFound, Version::ABSENT, 0, &[][..]),
             };
-            if expires_at_ms != 0 && expires_at_ms <= now_ms && !active(Mutant::ExpiredServed) {
+            if expires_at_ms != 0 && expires_at_ms <= time.now_ms && !active(Mutant::ExpiredServed) {
                 return late.push((place, version));
             }
             let done = match reader.origin {
@@ -703,7 +733,7 @@ impl<D: Disk> Turn<'_, '_, D> {
                 origin => {
                     let options = ReplyOptions {
                         age_ms: freshness.told(reader.consistency),
-                        expires_at_ms: (expires_at_ms != 0).then_some(expires_at_ms),
+                        expires_at_ms: (expires_at_ms != 0).then(|| time.to_wall(expires_at_ms)),
                         ..ReplyOptions::default()
                     };
                     let mut meta = meta;
@@ -732,7 +762,7 @@ impl<D: Disk> Turn<'_, '_, D> {
         let mut late = std::mem::take(&mut self.dispatch.late);
         let hash = |&(place, version): &(usize, Version)| (batch.hashes[place], version);
         let expired: Vec<_> = late.iter().map(hash).collect();
-        replica.propose_expiry(self.moment.now_ms, &expired);
+        replica.propose_expiry(self.time.now_ms, &expired);
         let mut meta = self.replies.meta(Status::NotFound);
         meta.shard = shard;
         meta.index = replica.shard().applied_index();
@@ -764,7 +794,7 @@ impl<D: Disk> Turn<'_, '_, D> {
         let page = &mut self.dispatch.page;
         page.clear();
         page.resize(Page::LEN, 0);
-        let now_ms = self.moment.now_ms;
+        let time = self.time;
         let (mut count, mut late) = (0, false);
         let mut resume = None;
         let next = state.scan(
@@ -774,7 +804,7 @@ impl<D: Disk> Turn<'_, '_, D> {
             limits.page_bytes,
             limits.page_work,
             |key, entry| {
-                if entry.expires_at_ms != 0 && entry.expires_at_ms <= now_ms {
+                if entry.expires_at_ms != 0 && entry.expires_at_ms <= time.now_ms {
                     late = true;
                     return;
                 }
@@ -783,7 +813,7 @@ impl<D: Disk> Turn<'_, '_, D> {
                     key,
                     value,
                     version: entry.version.get(),
-                    expires_at_ms: entry.expires_at_ms,
+                    expires_at_ms: time.to_wall(entry.expires_at_ms),
                 };
                 // One at least: it may have been written when longer values were let in.
                 let is_full = count > 0 && page.len() + PageEntry::OVERHEAD + key.len() + value.len() > most;
@@ -808,7 +838,7 @@ impl<D: Disk> Turn<'_, '_, D> {
         let mut meta = self.replies.meta(Status::Ok);
         meta.shard = scan.shard;
         meta.index = state.applied_index();
-        if matches!(freshness, Freshness::AsAsked(_)) {
+        if !matches!(freshness, Freshness::Newest) {
             meta.consistency = reader.consistency;
         }
         let options = ReplyOptions {

@@ -18,19 +18,21 @@
 //!
 //! Not here: how replies are encoded, and which requests there are.
 
+mod settings;
+
 use std::cell::{Cell, LazyCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use generation_engine::batch::Configuration;
 use generation_proto::Consistency;
 use generation_proto::map::{Replica as MapReplica, Shard as MapShard};
 use generation_proto::options::Moved;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft_rt::AsyncRuntime as _;
 
+use crate::agreement::Agreement;
 use crate::assignment::Assignment;
 use crate::controller::report::Led;
 use crate::controller::{Controller, led_by};
@@ -52,6 +54,7 @@ use crate::raft::wire::{self, kind};
 use crate::relocator::Relocator;
 use crate::replies::Origin;
 use crate::stats;
+use crate::time::{Reading, ShardClock};
 use crate::uses::Uses;
 use crate::view::Views;
 use crate::watches;
@@ -199,6 +202,15 @@ pub(crate) enum Refused {
     TooStale,
 }
 
+/// The age at `since_boot` of a state that was the newest at `fresh_at`.
+fn age_at(since_boot: Duration, fresh_at: Duration) -> Duration {
+    if active(Mutant::AgeForgotten) {
+        Duration::ZERO
+    } else {
+        since_boot.saturating_sub(fresh_at)
+    }
+}
+
 /// Whether a read may be served.
 pub(crate) enum Readiness {
     /// It may; what it reads may be this old, in milliseconds.
@@ -242,8 +254,10 @@ pub(crate) struct Group<D: Disk> {
     hints: Hints,
     /// The replica whose leaders the reactor is told of.
     watched: Option<ReplicaId>,
-    /// The replica, and the term, in which this leader has said by what limits the shard works.
-    configured_in: (ReplicaId, u64),
+    agreement: Rc<Agreement>,
+    /// The replica and the term in which an adjustment is under way.
+    adjusting: Option<(ReplicaId, u64)>,
+    pub(crate) clock: ShardClock,
     /// Since when nobody has led, as far as it is known here.
     leaderless_since: Option<Instant>,
     /// Since when no majority has followed this leader, and for how long that was when it was last looked at.
@@ -296,6 +310,7 @@ pub(crate) struct Common<D: Disk> {
     pub(crate) lease_reads: bool,
     pub(crate) views: Views,
     pub(crate) hints: Hints,
+    pub(crate) agreement: Rc<Agreement>,
     pub(crate) controller: Option<Rc<Controller<D>>>,
     pub(crate) histories: Rc<Histories>,
     /// Which core has which shard.
@@ -331,7 +346,9 @@ impl<D: Disk> Group<D> {
             views: common.views.clone(),
             hints: Rc::clone(&common.hints),
             watched: None,
-            configured_in: (0, 0),
+            agreement: Rc::clone(&common.agreement),
+            adjusting: None,
+            clock: ShardClock::default(),
             leaderless_since: None,
             unfollowed_since: None,
             unfollowed_for: Duration::ZERO,
@@ -397,10 +414,11 @@ impl<D: Disk> Group<D> {
     }
 
     /// Proposes what has gathered, if its wait for company has ended.
-    pub(crate) fn propose_gathered(&mut self, now: Instant, now_ms: u64) {
+    pub(crate) fn propose_gathered(&mut self, now: Instant, reading: &Reading) {
         if self.proposer.next_deadline().is_some_and(|deadline| deadline <= now)
             && let Some(replica) = self.replica()
         {
+            let now_ms = self.time(reading).now_ms;
             self.proposer.send(&replica, now, now_ms, &self.wake);
         }
     }
@@ -452,7 +470,7 @@ impl<D: Disk> Group<D> {
             return Err(self.leaderless(now));
         }
         self.leaderless_since = None;
-        if self.shards.failure().is_some() {
+        if self.shards.failure().is_some() || !replica.is_sound() {
             return Err(self.sent_on(&replica));
         }
         if !replica.has_quorum(|node| self.transport.is_alive(node)) {
@@ -489,27 +507,6 @@ impl<D: Disk> Group<D> {
         let is_throttled = self.gate.next_check().is_some();
         self.proposer
             .hold(self.leaving.is_some() || self.departing || is_throttled);
-    }
-
-    /// What stands in front of the first writes of each term: the limits that this leader's node is configured to, which every replica
-    /// takes from the log. So they are the same on all of them whatever their own nodes' files say.
-    pub(crate) fn configuration(&mut self, replica: &Replica<D>) -> Option<Configuration> {
-        let now = (replica.config().id, replica.term());
-        if std::mem::replace(&mut self.configured_in, now) == now {
-            return None;
-        }
-        let machine = &replica.config().machine;
-        Some(Configuration {
-            policy: machine.shard_config.policy,
-            budget_bytes: machine.shard_config.budget_bytes,
-            max_records: machine.shard_config.max_records,
-            sessions: machine.sessions,
-        })
-    }
-
-    /// What stood in front was not proposed.
-    pub(crate) fn not_configured(&mut self) {
-        self.configured_in = (0, 0);
     }
 
     /// What to say when this replica does not lead.
@@ -582,6 +579,9 @@ impl<D: Disk> Group<D> {
         let Some(replica) = self.replica() else {
             return Readiness::Never(read.origin, self.not_here(now));
         };
+        if !replica.is_sound() {
+            return Readiness::Never(read.origin, self.sent_on(&replica));
+        }
         if self.waiting.len() + self.behind.len() >= READS_WAITING {
             return Readiness::Never(read.origin, Refused::Busy);
         }
@@ -602,7 +602,13 @@ impl<D: Disk> Group<D> {
                 if replica.alone().is_some() {
                     return Readiness::Now(read, 0);
                 }
-                if let Some(age) = self.age(**since_boot, applied)
+                // While a leader can be asked, its answer is worth a round trip: it is newer than the last comparison of replicas.
+                let age = if self.is_cut_off(&replica) {
+                    self.age(**since_boot, applied)
+                } else {
+                    self.confirmed_at(applied).map(|at| age_at(**since_boot, at))
+                };
+                if let Some(age) = age
                     && age <= Duration::from_millis(max_age_ms.into())
                 {
                     // Rounded up: never younger than it is.
@@ -616,15 +622,21 @@ impl<D: Disk> Group<D> {
         Readiness::Later
     }
 
+    /// Whether a majority of the replicas is out of this node's reach, so that no leader can be asked.
+    pub(crate) fn is_cut_off(&self, replica: &Replica<D>) -> bool {
+        !replica.has_quorum(|node| self.transport.is_alive(node))
+    }
+
     /// For how long what has been applied here may not have been the newest.
     pub(crate) fn age(&self, since_boot: Duration, applied: u64) -> Option<Duration> {
-        let (at, index) = self.fresh?;
-        let age = since_boot.saturating_sub(at);
-        (applied >= index).then_some(if active(Mutant::AgeForgotten) {
-            Duration::ZERO
-        } else {
-            age
-        })
+        let compared_at = self.replica().and_then(|replica| replica.fresh_at());
+        let at = self.confirmed_at(applied).max(compared_at)?;
+        Some(age_at(since_boot, at))
+    }
+
+    /// When a leader was last asked for its commit index, if that has been applied here.
+    fn confirmed_at(&self, applied: u64) -> Option<Duration> {
+        self.fresh.filter(|(_, index)| applied >= *index).map(|(at, _)| at)
     }
 
     fn wait_for(&mut self, replica: &Replica<D>, now: Instant, index: u64, read: Read) {
@@ -937,6 +949,11 @@ impl<D: Disk> Group<D> {
             ("quiesced", u64::from(self.quiescer.is_still(self.shard))),
             ("snapshotting", u64::from(replica.machine().is_building())),
             ("damaged_snapshots", replica.machine().damaged_snapshots()),
+            ("diverged", u64::from(!replica.is_sound())),
+            (
+                "clock_offset_ms",
+                replica.machine().with(|machine| machine.head().clock_offset_ms),
+            ),
             ("ended", replica.ended().map_or(0, |ended| ended.code())),
         ];
         stats::encode_of_shard(self.shard, &counters, out);

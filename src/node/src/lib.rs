@@ -17,6 +17,7 @@
 //!
 //! Not here: sockets, threads, clocks, files ([`env::Env`] has them); TLS files and certificates' meaning (the caller's).
 
+mod agreement;
 mod announcer;
 mod assignment;
 mod clocks;
@@ -42,10 +43,13 @@ mod replica;
 mod replies;
 pub mod stats;
 mod streams;
+mod time;
+mod upkeep;
 mod uses;
 pub mod view;
 mod watches;
 
+pub use agreement::Agreed;
 pub use assignment::Ambiguous;
 pub use clocks::Clocks;
 pub use config::{Authorize, CoreConfig, Identity, Membership, NodeLimits, Replication, Role};
@@ -54,6 +58,7 @@ pub use controller::kept::RECORDS_FILE;
 pub use controller::report::Led;
 pub use generation_engine::cluster as records;
 pub use generation_engine::{MAX_VALUE_BYTES, Policy, ShardConfig};
+pub use generation_engine::{format, settings};
 pub use generation_proto::close_code;
 pub use raft::replica::Timing;
 pub use raft::shards::Durability;

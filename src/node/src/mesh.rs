@@ -13,6 +13,7 @@ use generation_engine::cluster::Cluster;
 use generation_proto::Frame;
 use generation_proto::map::Shard;
 
+use crate::agreement::Agreed;
 use crate::clocks::Clocks;
 use crate::controller::report::Led;
 use crate::env::{CoreId, Datagram};
@@ -38,6 +39,8 @@ pub enum MeshMessage {
     Shards(Vec<ShardView>),
     /// What core 0 has found out about the clocks of the cluster.
     Clocks(Clocks),
+    /// From core 0: the format and the settings that are in force.
+    Agreed(Box<Agreed>),
     /// The sender's journal has failed.
     Failed,
     /// Newer records of the cluster.

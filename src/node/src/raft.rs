@@ -5,15 +5,18 @@
 //!
 //! Not here: what log entries mean (the engine), connections between nodes, which node holds which shard.
 
+pub(crate) mod audit;
 pub mod company;
 mod followers;
 pub(crate) mod handover;
+pub(crate) mod integrity;
 pub mod joining;
 pub mod journal;
 pub mod machine;
 mod membership;
 pub mod network;
 pub mod proposer;
+mod quarantine;
 pub mod replica;
 pub mod runtime;
 pub mod shards;

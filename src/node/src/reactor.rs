@@ -10,10 +10,12 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use generation_engine::ShardConfig;
 use generation_engine::cluster::Cluster;
+use generation_engine::settings::Key;
 use generation_proto::close_code;
 use generation_quic::{Driver, DriverConfig};
 use openraft_rt::AsyncRuntime as _;
 
+use crate::agreement::{self, Agreed, Agreement};
 use crate::assignment::{self, Assignment, exchange};
 use crate::config::{CoreConfig, Membership, Replication};
 use crate::connections::{self, Connections, Context};
@@ -30,6 +32,7 @@ use crate::mesh::MeshMessage;
 use crate::peers::{Answer, Handler, Liveness, PeerId, Peers, Request, Routed};
 use crate::points;
 use crate::quiescer::{self, Quiescer};
+use crate::raft::audit;
 use crate::raft::company::Company;
 use crate::raft::handover::Held;
 use crate::raft::joining::Placement;
@@ -42,6 +45,8 @@ use crate::raft::wire;
 use crate::relocator::{self, Relocator};
 use crate::replies::Replies;
 use crate::streams::Streams;
+use crate::time::{NodeClock, Reading, Verdict};
+use crate::upkeep::Upkeep;
 use crate::view::{CONTROLLER, View, Views};
 use crate::watches;
 
@@ -79,14 +84,16 @@ pub type StartError = ShardsError;
 pub async fn open<E: Env>(env: E, config: CoreConfig, peers: Peers) -> Result<Core<E>, StartError> {
     let ambient = ambient(env.clone());
     let mut early = Vec::new();
-    let groups = match &config.replication {
+    let opened = match &config.replication {
         None => None,
         Some(replication) => {
             let opening = open_groups(&env, &config, replication, &peers, &ambient, &mut early);
             Some(within(Rc::clone(&ambient), opening).await?)
         }
     };
+    let (groups, upkeep) = opened.unzip();
     let mut core = Core::new(env, config, peers, ambient, groups);
+    core.upkeep = upkeep;
     core.messages = early;
     Ok(core)
 }
@@ -140,6 +147,7 @@ fn shards_config(
 }
 
 /// Opens the journal and starts what it has replicas of.
+#[expect(clippy::too_many_lines, reason = "it only wires the parts together")]
 async fn open_groups<E: Env>(
     env: &E,
     config: &CoreConfig,
@@ -147,7 +155,7 @@ async fn open_groups<E: Env>(
     peers: &Peers,
     ambient: &Rc<dyn Ambient>,
     early: &mut Vec<(CoreId, MeshMessage)>,
-) -> Result<Common<E::Disk>, StartError> {
+) -> Result<(Common<E::Disk>, Upkeep), StartError> {
     let (core, cores) = (env.core(), env.cores());
     let mut id = [0; 16];
     env.fill_random(&mut id);
@@ -156,6 +164,9 @@ async fn open_groups<E: Env>(
     let transport = PeerTransport::new(peers.clone(), views.clone());
     let shards_config = shards_config(config, replication, u128::from_le_bytes(id), (core, cores));
     let shards = Shards::open(Rc::clone(ambient), env.disk(), transport.clone(), shards_config).await?;
+    let marked = shards.journal().format().await?;
+    let agreement = Agreement::new(config, shards.journal().entry_bytes(), marked);
+    agreement.update(&views.get(), peers);
     let placement = Rc::new(Placement {
         node: config.node,
         views: views.clone(),
@@ -194,6 +205,7 @@ async fn open_groups<E: Env>(
             let opening = Opening {
                 config,
                 replication,
+                agreement: Rc::clone(&agreement),
                 zone,
                 cores,
                 journal: u128::from_le_bytes(id).rotate_left(64),
@@ -224,9 +236,10 @@ async fn open_groups<E: Env>(
         shards: shards.clone(),
         quiescer: Rc::clone(&quiescer),
         controller: controller.clone(),
+        agreement: Rc::clone(&agreement),
     }));
     let bell = env.clone();
-    Ok(Common {
+    let common = Common {
         node: config.node,
         core,
         epoch: config.epoch,
@@ -244,7 +257,9 @@ async fn open_groups<E: Env>(
         histories,
         assignment,
         relocator,
-    })
+        agreement,
+    };
+    Ok((common, Upkeep::new(env.now(), marked)))
 }
 
 /// What the node knows of its cluster when it starts.
@@ -320,6 +335,7 @@ struct Answering<E: Env> {
     controller: Option<Rc<Controller<E::Disk>>>,
     histories: Rc<Histories>,
     relocator: Rc<Relocator<E::Disk>>,
+    agreement: Rc<Agreement>,
 }
 
 impl<E: Env> Answering<E> {
@@ -363,6 +379,7 @@ impl<E: Env> Answering<E> {
         };
         match kind {
             wire::kind::CONFIRM => answer.reply(controller.shards.confirm(CONTROLLER, payload)),
+            audit::AUDIT => answer.reply(controller.shards.report(CONTROLLER, payload)),
             controller::kind::RECORDS => answer.reply(controller.records_above(&payload)),
             controller::kind::ASK => {
                 let asked = Rc::clone(&controller);
@@ -385,6 +402,7 @@ impl<E: Env> Answering<E> {
         let now = self.env.now();
         match kind {
             quiescer::KIND => controller.quiescer.message(from, CONTROLLER, &payload, now),
+            audit::ROLLED_BACK => controller.shards.rolled_back(CONTROLLER, payload),
             controller::kind::REPORT => controller.heard(from.node, payload, now),
             wire::kind::COMMIT => {
                 let shards = controller.shards.clone();
@@ -402,6 +420,9 @@ impl<E: Env> Handler for Answering<E> {
     fn request(&self, request: Request) {
         let (from, shard, kind) = (request.from, request.shard, request.kind);
         let (payload, answer) = request.into_answer();
+        if (shard, kind) == (CONTROLLER, agreement::KIND) {
+            return answer.reply(self.agreement.answer(from.node, &payload));
+        }
         if kind == wire::kind::PRE_VOTE && self.quiescer.is_recovering(self.env.now()) {
             // Dropping the answer grants nothing, and the candidate asks again.
             return;
@@ -416,6 +437,9 @@ impl<E: Env> Handler for Answering<E> {
         if kind == wire::kind::CONFIRM {
             answer.reply(self.shards.confirm(shard, payload));
             return;
+        }
+        if kind == audit::AUDIT {
+            return answer.reply(self.shards.report(shard, payload));
         }
         self.quiescer.active(shard, self.env.now());
         let shards = self.shards.clone();
@@ -445,6 +469,7 @@ impl<E: Env> Handler for Answering<E> {
                     let _ = shards.handle(shard, kind, payload).await;
                 });
             }
+            audit::ROLLED_BACK => self.shards.rolled_back(shard, payload),
             wire::kind::USES => self.shards.used(shard, payload),
             _ => {}
         }
@@ -453,6 +478,7 @@ impl<E: Env> Handler for Answering<E> {
     fn liveness(&self, node: u64, change: Liveness) {
         if change != Liveness::Down {
             self.relocator.tell(node);
+            self.agreement.forget(node);
         }
         self.quiescer.liveness(node, change, self.env.now());
         if let Some(controller) = &self.controller {
@@ -535,6 +561,8 @@ pub struct Core<E: Env> {
     /// Core 0 knows that this core's journal has failed.
     told_of_failure: bool,
     next_sweep: Instant,
+    clock: NodeClock,
+    upkeep: Option<Upkeep>,
     /// A train the socket had no room for.
     unsent: Option<Transmit>,
     buffer: Vec<u8>,
@@ -642,6 +670,8 @@ impl<E: Env> Core<E> {
             early_drained: 0,
             told_of_failure: false,
             next_sweep: env.now() + config.node_limits.sweep_interval,
+            clock: NodeClock::new(env.core() == 0),
+            upkeep: None,
             unsent: None,
             buffer: Vec::new(),
             datagrams: Vec::new(),
@@ -653,6 +683,9 @@ impl<E: Env> Core<E> {
         if let Some(view) = view {
             core.show(&view);
         }
+        if let Some(agreed) = core.dispatch.common.as_ref().map(|common| common.agreement.get()) {
+            core.set_agreed(&agreed);
+        }
         core
     }
 
@@ -660,6 +693,7 @@ impl<E: Env> Core<E> {
     fn turn(&mut self) -> bool {
         let now = self.env.now();
         let now_ms = self.env.unix_ms();
+        let clock = self.clock.read(now_ms, self.env.since_boot().as_millis() as u64);
         self.driver.set_unix_ms(now_ms);
         let mut more = self.receive(now);
         more |= self.receive_mesh(now);
@@ -676,7 +710,7 @@ impl<E: Env> Core<E> {
         more |= self.peers.receive(now, now_ms, &mut self.driver);
         self.hear_controller();
         self.stop_if_asked(now);
-        more |= self.execute(now, now_ms);
+        more |= self.execute(now, clock);
         if self.dispatch.has_other_leaders() {
             self.tell_of_shards();
         }
@@ -688,7 +722,8 @@ impl<E: Env> Core<E> {
         self.connections.tend(context!(self, now));
         if self.next_sweep <= now {
             self.next_sweep = now + self.config.node_limits.sweep_interval;
-            self.dispatch.begin_sweep(now);
+            self.tend_agreement(now);
+            self.dispatch.begin_sweep(now, &clock);
             self.tell_of_shards();
             if let Some(views) = &self.views {
                 self.look_around(&views.get());
@@ -696,12 +731,13 @@ impl<E: Env> Core<E> {
             self.tell_of_failure();
             self.tell_controller();
             self.tend_leaderships(now);
+            self.judge_clock(&clock);
             more |= self.dispatch.tend_watches(now, &self.streams);
             if let Some(quiescer) = &self.quiescer {
                 quiescer.tend(now);
             }
         }
-        more |= self.dispatch.sweep(now, now_ms);
+        more |= self.dispatch.sweep(now, &clock);
         // After this turn's replies: whoever has taken those can be told.
         if self.dispatch.announce(now_ms, &mut self.streams, &mut self.replies) {
             self.connections.write(context!(self, now));
@@ -846,7 +882,13 @@ impl<E: Env> Core<E> {
         let own = self.env.core();
         if own == 0 {
             let mut clocks = leadership.clocks();
-            clocks.judge(self.config.node, &self.peers.clock_offsets(now));
+            let offsets = self.peers.clock_offsets(now);
+            clocks.judge(self.config.node, &offsets);
+            if let Some(view) = self.views.as_ref().map(Views::get) {
+                // In a large cluster a node compares its clock with its neighbours' only.
+                let near = neighbours(&self.config, &view, std::iter::empty());
+                clocks.count(near.map_or(view.members.len(), |near| near.len() + 1), &offsets);
+            }
             if clocks != leadership.clocks() {
                 for core in 1..self.env.cores() {
                     self.replies.post(core, MeshMessage::Clocks(clocks.clone()));
@@ -860,6 +902,41 @@ impl<E: Env> Core<E> {
         leadership.look(now, self.peers.news(), |node| self.peers.is_alive(node));
         if self.stopping.is_none() {
             self.dispatch.tend_leaderships(now);
+        }
+    }
+
+    /// Passes on what the other nodes' clocks say about this one's. A node that is alone is its own majority.
+    fn judge_clock(&mut self, reading: &Reading) {
+        let clocks = self.leadership.as_ref().map(|leadership| leadership.clocks());
+        let verdict = clocks.map_or(Verdict::Agreed, |clocks| clocks.verdict(self.config.node));
+        self.clock.judge(verdict, reading);
+        self.dispatch.clock_step_ms = self.clock.held_ms();
+    }
+
+    /// Keeps up with the cluster's format and settings, and has the replicas compared.
+    fn tend_agreement(&mut self, now: Instant) {
+        let (Some(upkeep), Some(common)) = (&mut self.upkeep, &self.dispatch.common) else {
+            return;
+        };
+        if let Some(agreed) = upkeep.tend(common, &self.peers, now) {
+            for core in 1..self.env.cores() {
+                self.replies.post(core, MeshMessage::Agreed(Box::new(agreed)));
+            }
+            self.set_agreed(&agreed);
+        }
+    }
+
+    fn set_agreed(&mut self, agreed: &Agreed) {
+        if let Some(common) = &self.dispatch.common {
+            common.agreement.set(*agreed);
+        }
+        if let Some(window) = agreed.effective.get(Key::SessionWindow) {
+            self.dispatch.node_limits.session_window = window;
+        }
+        if let Some(max_value) = agreed.effective.get(Key::MaxValue) {
+            self.dispatch.limits.max_value_len = max_value as usize;
+            self.connections.allow_values(max_value as usize);
+            self.replies.set_limits(self.dispatch.limits);
         }
     }
 
@@ -896,7 +973,7 @@ impl<E: Env> Core<E> {
 
     fn receive_mesh(&mut self, now: Instant) -> bool {
         let count = self.env.mesh_receive(MESSAGES_PER_TURN, &mut self.messages);
-        let mut newer = None;
+        let (mut newer, mut agreed) = (None, None);
         for (core, message) in self.messages.drain(..) {
             match message {
                 MeshMessage::Datagram(Datagram {
@@ -939,6 +1016,7 @@ impl<E: Env> Core<E> {
                         controller.note_failure();
                     }
                 }
+                MeshMessage::Agreed(newest) => agreed = Some(newest),
                 MeshMessage::Cluster(cluster) => newer = Some(cluster),
                 MeshMessage::Hints(hints) => self.dispatch.set_hints(&hints),
                 MeshMessage::Watch(request) => self.dispatch.watch_for(core, &request, now),
@@ -975,12 +1053,15 @@ impl<E: Env> Core<E> {
             self.set_cluster(&cluster);
             self.keep(cluster);
         }
+        if let Some(agreed) = agreed {
+            self.set_agreed(&agreed);
+        }
         self.dispatch.reassign();
         count == MESSAGES_PER_TURN
     }
 
     /// Reads and executes this turn's requests. Says whether some are left for the next.
-    fn execute(&mut self, now: Instant, now_ms: u64) -> bool {
+    fn execute(&mut self, now: Instant, clock: Reading) -> bool {
         let left = connections::excess(&mut self.incoming);
         let limit = self.config.node_limits.requests_per_turn;
         self.connections.read(context!(self, now), &mut self.incoming, limit);
@@ -994,7 +1075,7 @@ impl<E: Env> Core<E> {
         self.dispatch.stats.streams = self.streams.len() as u64;
         let moment = Moment {
             now,
-            now_ms,
+            clock,
             stopping: self.stopping.is_some(),
         };
         let closing = &mut self.connections.closing;

@@ -17,6 +17,7 @@ use generation_engine::session::SessionLimits;
 use generation_engine::{Command, Policy, Shard, ShardConfig, Version, Victim};
 
 use crate::history::History;
+use crate::time::{Reading, ShardClock, ShardTime};
 
 /// Most commands in one log entry: a position has 16 bits.
 const MAX_ENTRY_COMMANDS: usize = 1 << 16;
@@ -38,6 +39,7 @@ pub(crate) struct Replica<T> {
     entries: u64,
     /// What has happened lately, while somebody may want to be told.
     history: Option<History>,
+    pub(crate) clock: ShardClock,
 }
 
 impl<T> Replica<T> {
@@ -54,7 +56,13 @@ impl<T> Replica<T> {
             victims: Vec::new(),
             entries: 0,
             history: None,
+            clock: ShardClock::default(),
         }
+    }
+
+    /// The shard's time.
+    pub(crate) fn time(&mut self, reading: &Reading) -> ShardTime {
+        self.clock.read(reading, self.machine.shard().shard_time_ms(), 0)
     }
 
     /// The shard, for reading.

@@ -104,6 +104,11 @@ pub(crate) struct Replies {
 }
 
 impl Replies {
+    /// Takes in other limits of keys and values.
+    pub(crate) fn set_limits(&mut self, limits: generation_proto::Limits) {
+        self.reply_bytes = limits.max_frame_len() - FRAME_OVERHEAD;
+    }
+
     pub(crate) fn new(cores: CoreId, config: &CoreConfig) -> Self {
         let limits = &config.node_limits;
         Self {

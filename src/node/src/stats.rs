@@ -216,6 +216,12 @@ pub(crate) fn encode_of_core(core: u16, name: &str, value: u64, out: &mut BytesM
     Stat { name, value }.encode(out);
 }
 
+/// Appends a counter of the whole node.
+pub(crate) fn encode_of_node(name: &str, value: u64, out: &mut BytesMut) {
+    let name = &format!("node.{name}");
+    Stat { name, value }.encode(out);
+}
+
 /// Appends what the node's gossip counts.
 pub(crate) fn encode_gossip(gossip: &dyn Gossip, out: &mut BytesMut) {
     gossip.count(&mut |name, value| {

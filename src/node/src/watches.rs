@@ -32,6 +32,7 @@ use crate::history::{Histories, History, Remembered, end_of};
 use crate::mesh::MeshMessage;
 use crate::replies::Replies;
 use crate::streams::{Room, StreamRef, Streams};
+use crate::time::ShardTime;
 
 /// The kind of the message by which a replica says that it is watched.
 pub(crate) const KIND: u8 = 65;
@@ -55,6 +56,8 @@ pub(crate) struct Reached {
     pub(crate) epoch: u32,
     /// Index of the last entry applied.
     pub(crate) index: u64,
+    /// Its clock.
+    pub(crate) time: ShardTime,
 }
 
 /// Works with the history of a shard, which is that far.
@@ -595,7 +598,7 @@ impl Telling<'_> {
                     shard: self.shard,
                     epoch: reached.epoch,
                     version: change.version,
-                    expires_at_ms: change.expires_at_ms,
+                    expires_at_ms: reached.time.to_wall(change.expires_at_ms),
                     key: change.key(),
                     value,
                 }
@@ -683,7 +686,14 @@ mod tests {
                 notices: &mut 0,
                 compacted: &mut 0,
             };
-            let is_done = telling.tell(&history, Reached { epoch: 1, index: 1_000 });
+            let is_done = telling.tell(
+                &history,
+                Reached {
+                    epoch: 1,
+                    index: 1_000,
+                    time: ShardTime::default(),
+                },
+            );
             assert_eq!((is_done, follower.told.unwrap() >> 16), (step == 10, step * 100));
         }
         let told = Notice::decode_all(&body).map(|notice| notice.map(|notice| (notice.kind, notice.version >> 16)));

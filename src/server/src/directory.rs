@@ -352,7 +352,7 @@ mod tests {
         held.made_for(Durability::Sync).unwrap();
         held.made_for(Durability::Sync).unwrap();
         let error = held.made_for(Durability::Memory).unwrap_err().to_string();
-        assert!(error.contains("durability = \"sync\", and \"memory\""), "{error}");
+        assert!(error.contains("durability = \"sync\", but \"memory\""), "{error}");
         fs::write(directory.path().join("durability"), "tape").unwrap();
         let error = held.made_for(Durability::Sync).unwrap_err().to_string();
         assert!(error.contains("`tape`"), "{error}");

@@ -13,10 +13,9 @@ use crate::program::Program;
 /// Name of the cluster.
 const CLUSTER: &str = "load";
 
-/// Longest value, a segment that it fits, and a node's journals: small, for there are many.
+/// Longest value, and a journal segment that it fits: small, for there are many nodes.
 const MAX_VALUE: &str = "64KiB";
 const SEGMENT: &str = "4MiB";
-const JOURNALS: &str = "64MiB";
 
 /// Where a node is to be.
 #[derive(Debug, Clone)]
@@ -98,7 +97,7 @@ pub fn write(program: &Program, layout: &Layout) -> Result<Plan, LoadError> {
              [cluster]\nid = \"{identity}\"\nzone = \"{zone_name}\"\n\n\
              [gossip]\nkey_file = \"certs/gossip.keys\"\nlisten = \"{gossip}\"\nseeds = {seeds:?}\n\n\
              [tls]\nca = \"certs/ca.pem\"\ncertificate = \"certs/node-{id}.pem\"\nkey = \"certs/node-{id}.key\"\n\n\
-             [memory]\nbudget = \"{memory}\"\npolicy = \"{policy}\"\n\n[journal]\nsize = \"{JOURNALS}\"\nsegment = \"{SEGMENT}\"\n\n\
+             [memory]\nbudget = \"{memory}\"\npolicy = \"{policy}\"\n\n[journal]\nsegment = \"{SEGMENT}\"\n\n\
              [limits]\nmax_value = \"{MAX_VALUE}\"\n",
             addr = place.listen,
             data_dir = place.data_dir,

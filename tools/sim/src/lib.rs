@@ -10,6 +10,7 @@ mod administrator;
 pub mod check;
 mod client;
 mod clock;
+mod convergence;
 mod dice;
 mod disk;
 mod env;

@@ -4,12 +4,14 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Once;
 use std::time::Duration;
 
 use generation_node::{Durability, points};
 
 use crate::administrator::Administrator;
 use crate::check::{Violation, judge};
+use crate::convergence;
 use crate::dice::Dice;
 use crate::disk::DiskImage;
 use crate::group::Group;
@@ -76,8 +78,26 @@ pub struct Run {
 }
 
 thread_local! {
-    /// What a panic said, for the run that caught it.
-    static PANIC: RefCell<String> = const { RefCell::new(String::new()) };
+    /// While this thread catches panics: what the last one said.
+    static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
+}
+
+/// Runs `work`, and returns the message of its panic instead of printing it. Panics of other threads are printed as usual.
+fn catch_panic(work: impl FnOnce()) -> Result<(), String> {
+    static HOOK: Once = Once::new();
+    HOOK.call_once(|| {
+        let previous = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |info| {
+            PANIC.with_borrow_mut(|said| match said {
+                Some(said) => *said = info.to_string(),
+                None => previous(info),
+            });
+        }));
+    });
+    PANIC.set(Some(String::new()));
+    let outcome = catch_unwind(AssertUnwindSafe(work));
+    let said = PANIC.take();
+    outcome.map_err(|_| said.unwrap_or_default())
 }
 
 /// Runs a seed.
@@ -94,10 +114,6 @@ pub fn run(scenario: &Scenario, seed: u64, omission: &Omission) -> Run {
     let mut header = Header::new(scenario.name, seed);
     header.pressure = plan.removals == Removals::Untold;
     let workload_seed = dice.roll();
-    let previous = std::panic::take_hook();
-    std::panic::set_hook(Box::new(|info| {
-        PANIC.with(|said| *said.borrow_mut() = info.to_string());
-    }));
     let mut course = Course::new(&plan, omission);
     let work = plan.workload.clone();
     let mut workload: Box<dyn Clients> = match plan.group {
@@ -107,17 +123,22 @@ pub fn run(scenario: &Scenario, seed: u64, omission: &Omission) -> Run {
     if !plan.orders.is_empty() {
         course.administrator = Some(Administrator::new(&mut sim, &plan.orders, plan.nodes));
     }
-    let outcome = catch_unwind(AssertUnwindSafe(|| course.drive(&mut sim, &mut *workload)));
-    std::panic::set_hook(previous);
+    let outcome = catch_panic(|| course.drive(&mut sim, &mut *workload));
     let (operations, counters) = (workload.counts(), sim.counters());
     let history = workload.take_history();
     let (mut violations, mut judged) = (Vec::new(), BTreeMap::new());
     match outcome {
         Ok(()) => (violations, judged) = judge(&history),
-        Err(_) => violations.push(Violation {
+        Err(what) => violations.push(Violation {
             property: "panic",
-            what: PANIC.with(RefCell::take),
+            what,
         }),
+    }
+    violations.extend(course.unconverged.take());
+    if convergence::rolls_back(&plan) {
+        let applies = |property: &str| property == "panic" || convergence::DESPITE_ROLLBACK.contains(&property);
+        violations.retain(|violation| applies(violation.property));
+        judged.retain(|property, _| applies(property));
     }
     violations.extend(course.unsettled.take().map(|what| Violation {
         property: "settling",
@@ -270,6 +291,9 @@ struct Course<'a> {
     /// Everything was looked at again once nothing moved any more, or should not have.
     audited_again: bool,
     unsettled: Option<String>,
+    unconverged: Option<Violation>,
+    /// Copies of disks that will be restored, by node.
+    copies: BTreeMap<usize, DiskImage>,
 }
 
 impl<'a> Course<'a> {
@@ -301,6 +325,8 @@ impl<'a> Course<'a> {
             administrator: None,
             audited_again: false,
             unsettled: None,
+            unconverged: None,
+            copies: BTreeMap::new(),
         }
     }
 
@@ -328,6 +354,7 @@ impl<'a> Course<'a> {
             workload.turn(sim);
             (self.audited && workload.is_done() && self.has_settled(sim, workload)).then_some(())
         });
+        self.unconverged = convergence::check(sim, self.plan);
         if self.plan.removals == Removals::Logged {
             // What is under way reaches the journals.
             sim.run_for(WRITTEN);
@@ -498,6 +525,9 @@ impl<'a> Course<'a> {
                     sim.replace_disk(*node, DiskImage::default());
                 }
             }
+            IncidentKind::Rollback { node } => {
+                self.copies.insert(*node, sim.disk_image(*node));
+            }
             IncidentKind::Rot { node, places } => {
                 self.down[*node] += 1;
                 sim.kill(*node, Kill::Power);
@@ -555,6 +585,13 @@ impl<'a> Course<'a> {
                     self.start(sim, workload, *node);
                 }
             }
+            IncidentKind::Rollback { node } => {
+                sim.kill(*node, Kill::Process);
+                sim.replace_disk(*node, self.copies.remove(node).unwrap_or_default());
+                if self.down[*node] == 0 {
+                    self.start(sim, workload, *node);
+                }
+            }
             IncidentKind::Freeze { node, .. } => {
                 self.frozen[*node] -= 1;
                 if self.frozen[*node] == 0 {
@@ -601,53 +638,4 @@ fn note(sim: &Sim, workload: &mut dyn Clients, incident: &Incident, begins: bool
     let what = format!("{} {:?}", if begins { "begin" } else { "end" }, incident.kind);
     let at = sim.elapsed().as_nanos() as u64;
     workload.note(Event::Fault { at, what });
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// A node that loses what it holds when it is killed, and nobody has permitted that.
-    const FORGETS: Scenario = Scenario {
-        name: "single-restarts",
-        about: "one node that must not come back empty, and does",
-        plan: |dice| {
-            let restarts = Scenario::of_name("single-restarts").expect("there is one");
-            Plan {
-                forgetful: false,
-                ..(restarts.plan)(dice)
-            }
-        },
-    };
-
-    #[test]
-    fn a_failing_run_is_made_smaller_and_fails_still() {
-        let whole = run(&FORGETS, 1, &Omission::default());
-        let (omission, smaller) = shrink(&FORGETS, 1, |_| {}).expect("it fails");
-        assert_eq!(smaller.violations[0].property, whole.violations[0].property);
-        assert!(smaller.history.events.len() < whole.history.events.len() / 2);
-        let incidents = smaller.plan.incidents.iter().enumerate();
-        let left: Vec<_> = incidents
-            .filter(|(number, _)| !omission.incidents.contains(number))
-            .collect();
-        assert!(
-            matches!(
-                left[..],
-                [(
-                    _,
-                    Incident {
-                        kind: IncidentKind::Kill(..),
-                        ..
-                    }
-                )]
-            ),
-            "{left:?}"
-        );
-    }
-
-    #[test]
-    fn a_run_that_holds_is_not_made_smaller() {
-        let calm = Scenario::of_name("single-calm").expect("there is one");
-        assert!(shrink(calm, 1, |_| {}).is_none());
-    }
 }

@@ -5,6 +5,7 @@ mod group;
 mod incidents;
 mod links;
 mod managed;
+mod mistakes;
 mod single;
 mod storage;
 
@@ -29,7 +30,7 @@ pub struct Scenario {
     /// What it is about, in one line.
     pub about: &'static str,
     /// Draws a run.
-    pub(crate) plan: fn(&mut Dice) -> Plan,
+    pub plan: fn(&mut Dice) -> Plan,
 }
 
 /// All scenarios.
@@ -76,6 +77,8 @@ pub const SCENARIOS: &[Scenario] = &[
     links::NARROW,
     links::DISTANT,
     links::SLOW_FOLLOWER,
+    mistakes::ROLLBACK,
+    mistakes::MISTYPED,
 ];
 
 impl Scenario {
@@ -155,6 +158,11 @@ pub enum IncidentKind {
         node: usize,
         /// In how many places.
         places: u64,
+    },
+    /// A node's disk is copied. In the end the node dies and is started with the copy.
+    Rollback {
+        /// The node.
+        node: usize,
     },
     /// A node dies and is not started again, if the cluster can spare it at that moment.
     Bury(usize, Kill),
@@ -246,6 +254,7 @@ impl IncidentKind {
             Self::Kill(_, Kill::Process) => "process kill",
             Self::Lose(..) => "lost node",
             Self::Rot { .. } => "rotten disk",
+            Self::Rollback { .. } => "rolled-back disk",
             Self::Bury(..) => "node that stays dead",
             Self::Freeze { clock_stops: true, .. } => "frozen machine",
             Self::Freeze { .. } => "paused process",

@@ -63,6 +63,8 @@ pub struct NodeSetup {
     pub limits: generation_proto::Limits,
     /// Whether nodes are configured differently, and otherwise with every start: how they evict, and how long values may be.
     pub differs: bool,
+    /// A node whose configuration file, from its second start on, has an evicting policy and room for next to nothing.
+    pub mistyped: Option<usize>,
     /// Bounds of queues and patience.
     pub node_limits: NodeLimits,
     /// Bounds of the transport.
@@ -89,6 +91,7 @@ impl Default for NodeSetup {
             },
             limits: generation_proto::Limits::default(),
             differs: false,
+            mistyped: None,
             node_limits: NodeLimits::default(),
             quic_limits: generation_quic::Limits::default(),
             nodes: 0,
@@ -324,6 +327,9 @@ impl Sim {
             let kind = node as u64 + u64::from(incarnation);
             shard.policy = [Policy::Lru, Policy::S3Fifo][(kind % 2) as usize];
             limits.max_value_len = [limits.max_value_len, 500][usize::from(kind.is_multiple_of(3))];
+        }
+        if setup.mistyped == Some(node) && incarnation > 1 {
+            (shard.policy, shard.budget_bytes) = (Policy::Lru, 200);
         }
         CoreConfig {
             cluster: "sim".to_owned(),
@@ -729,6 +735,26 @@ impl Sim {
         self.world.borrow().ambushes.struck().clone()
     }
 
+    /// Returns a function that says whether the simulated world has been freed, for tests of leaks.
+    pub fn is_freed(&self) -> impl Fn() -> bool + use<> {
+        let world = Rc::downgrade(&self.world);
+        move || world.strong_count() == 0
+    }
+
+    /// Changes a node's configuration file, for its next start.
+    pub fn set_setup(&mut self, node: usize, setup: NodeSetup) {
+        self.setups[node] = Some(setup);
+    }
+
+    /// Deletes a key from one replica's state, past its log.
+    pub fn corrupt_state(&mut self, node: usize, shard: u16, key: &[u8]) {
+        let condition = generation_engine::Condition::None;
+        let delete = generation_engine::Command::Delete { key, condition };
+        for replica in self.replicas(node).iter().filter_map(|core| core.replica(shard)) {
+            replica.machine().with(|machine| machine.shard_mut().apply(&delete));
+        }
+    }
+
     /// A copy of a node's disk as it is.
     pub fn disk_image(&self, node: usize) -> DiskImage {
         DiskImage(self.world.borrow().nodes[node].storage.clone())
@@ -893,48 +919,5 @@ fn is_damage(error: &StartError) -> bool {
         StartError::Journal(OpenError::Identity(IdentityError::Damaged)) => true,
         StartError::Replica(ReplicaError::Snapshots { error, .. }) => error.kind() == ErrorKind::InvalidData,
         _ => false,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use generation_node::{Durability, Membership, Replication, Timing};
-
-    use super::*;
-
-    /// Otherwise thousands of seeds take all the memory there is.
-    #[test]
-    fn nothing_is_left_of_a_simulation() {
-        let replication = |membership| Replication {
-            cluster: 1,
-            durability: Durability::Sync,
-            segment_bytes: 1 << 17,
-            segments: 5,
-            snapshot_bytes: 1 << 16,
-            timing: Timing::default(),
-            membership,
-        };
-        let memberships = [
-            None,
-            Some(replication(Membership::Fixed)),
-            Some(replication(Membership::Managed { zone: String::new() })),
-        ];
-        for replication in memberships {
-            let what = format!("{:?}", replication.as_ref().map(|replication| &replication.membership));
-            let setup = NodeSetup {
-                nodes: 3,
-                replication,
-                ..NodeSetup::default()
-            };
-            let mut sim = Sim::new(1, Weather::default());
-            for _ in 0..3 {
-                sim.node(&setup);
-            }
-            sim.client(generation_quic::Limits::default());
-            sim.run_for(std::time::Duration::from_secs(3));
-            let world = Rc::downgrade(&sim.world);
-            drop(sim);
-            assert_eq!(world.strong_count(), 0, "{what}");
-        }
     }
 }

@@ -277,6 +277,7 @@ impl World {
             MeshMessage::AssignedElsewhere(_, shard, _) => (16, usize::from(*shard)),
             MeshMessage::Relocation(_) => (17, 0),
             MeshMessage::Failed => (18, 0),
+            MeshMessage::Agreed(_) => (19, 0),
         };
         self.note(&[u64::from(from), u64::from(to), kind, size as u64]);
     }

@@ -161,7 +161,9 @@ pub enum Rejected {
     #[error("the sum overflows a 64-bit signed number; the entry is unchanged")]
     Overflow,
     /// The shard's budget is used up and nothing may be evicted.
-    #[error("the shard is out of memory and its policy is no-evict: delete entries or raise `memory.budget`")]
+    #[error(
+        "the shard is out of memory or entries and its policy is no-evict: delete entries, or raise the cluster's `memory.budget` or `memory.max_records`"
+    )]
     OutOfMemory,
     /// The key is empty.
     #[error("the key is empty; keys have 1 to 65535 bytes")]

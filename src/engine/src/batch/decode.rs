@@ -1,9 +1,10 @@
 //! Reading a log entry.
 
-use super::{BATCH_VERSION, Configuration, HEADER_BYTES, MAX_BATCH_BYTES, MAX_OPERATIONS, Operation, code, flag};
+use super::{Configuration, HEADER_BYTES, MAX_BATCH_BYTES, MAX_OPERATIONS, Operation, code, flag};
 use crate::codec::Reader;
 use crate::command::{Command, Condition};
 use crate::config::{MAX_VALUE_BYTES, Policy};
+use crate::format;
 use crate::session::{SESSION_WINDOW, SessionLimits, SessionWrite};
 
 /// What makes bytes no log entry. Offsets count from the start of the entry and name the operation at fault. Nothing has been
@@ -11,7 +12,7 @@ use crate::session::{SESSION_WINDOW, SessionLimits, SessionWrite};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BatchError {
     /// Written by a newer release: upgrade this node before it can follow.
-    #[error("log entry of format version {found}, this release reads {BATCH_VERSION}")]
+    #[error("log entry of format version {found}, this release reads up to {}", format::NEWEST)]
     UnsupportedVersion {
         /// The version byte.
         found: u8,
@@ -83,7 +84,7 @@ impl<'a> Batch<'a> {
         let truncated = BatchError::Truncated { offset: 0 };
         let mut reader = Reader::new(bytes);
         match reader.u8().ok_or(truncated)? {
-            BATCH_VERSION => {}
+            format::FIRST..=format::NEWEST => {}
             found => return Err(BatchError::UnsupportedVersion { found }),
         }
         let reserved = reader.take(3).ok_or(truncated)?;
@@ -248,11 +249,15 @@ fn next<'a>(reader: &mut Reader<'a>, total: usize) -> Result<Operation<'a>, Batc
                 session: fields.need(Reader::u128)?,
             });
         }
-        code::CONFIGURE => {
+        code::CONFIGURE | code::RECONFIGURE => {
             let bytes = fields.bytes(Configuration::BYTES)?;
             let configuration = Configuration::decode(bytes).ok_or(fields.invalid("configuration"))?;
-            return Ok(Operation::Configure(configuration));
+            return Ok(match code {
+                code::CONFIGURE => Operation::Configure(configuration),
+                _ => Operation::Reconfigure(configuration),
+            });
         }
+        code::SET_CLOCK_OFFSET => return Ok(Operation::SetClockOffset(fields.need(Reader::u64)?)),
         _ => return Ok(Operation::AllocateReplicaId),
     };
     Ok(Operation::Command { command, session })
@@ -270,6 +275,8 @@ fn allowed_flags(code: u8) -> Option<u8> {
         | code::SESSION_EXPIRE
         | code::SESSION_CLOSE
         | code::CONFIGURE
+        | code::RECONFIGURE
+        | code::SET_CLOCK_OFFSET
         | code::ALLOCATE_REPLICA_ID => Some(0),
         _ => None,
     }

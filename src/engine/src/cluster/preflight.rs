@@ -190,6 +190,14 @@ pub enum Refusal {
         /// The setting.
         key: &'static str,
     },
+    /// The setting needs a format that not all nodes support.
+    #[error(
+        "{key} can be set once every node runs this release: upgrade or remove the others, and check that `format` is 2"
+    )]
+    Upgrading {
+        /// The setting.
+        key: &'static str,
+    },
     /// The value is none of the setting.
     #[error("invalid value {value:?} for {key}: expected {expected}")]
     Value {

@@ -11,7 +11,8 @@
 //! ascending.
 //! ```text
 //! config       u8 version, text name, u128 id, u16 shards, u8 replication, u64 replace_after_ms, u16 moves_per_node,
-//!              u16 moves_total
+//!              u16 moves_total,
+//!              u8 format, settings (`crate::settings`): left out at the end of a record of format 1 without settings
 //! controller   u8 version, u8 cause, ids targets
 //! node/ID      u8 version, u8 state, u8 4 | 6, IPv4 (4 bytes) | IPv6 (16 bytes), u16 port, text zone, u16 cores,
 //!              u128 directory, u64 generation
@@ -37,6 +38,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
 use crate::codec::Reader;
+use crate::format;
+use crate::settings::Settings;
 
 /// The format version that is written, and the only one that is read.
 pub const RECORD_VERSION: u8 = 1;
@@ -107,6 +110,10 @@ pub struct Config {
     pub moves_per_node: u16,
     /// Most replicas on their way in the whole cluster at a time, at least 1.
     pub moves_total: u16,
+    /// The [`format`] that all nodes support and may use.
+    pub format: u8,
+    /// Settings of all nodes and shards. For a key that is not set, each shard keeps the value that it has.
+    pub settings: Settings,
     /// Additions of later releases.
     pub later: Later,
 }
@@ -122,6 +129,8 @@ impl Config {
             replace_after_ms: 120_000,
             moves_per_node: 2,
             moves_total: 16,
+            format: format::FIRST,
+            settings: Settings::default(),
             later: Later::default(),
         }
     }
@@ -137,6 +146,10 @@ impl Config {
         out.extend(self.replace_after_ms.to_le_bytes());
         out.extend(self.moves_per_node.to_le_bytes());
         out.extend(self.moves_total.to_le_bytes());
+        if self.is_extended() {
+            out.push(self.format);
+            self.settings.encode(&mut out);
+        }
         put_later(&mut out, &self.later)?;
         Ok(out)
     }
@@ -144,7 +157,7 @@ impl Config {
     /// Reads an entry's value.
     pub fn decode(value: &[u8]) -> Result<Self, RecordError> {
         let mut fields = Fields::begin(value)?;
-        let config = Self {
+        let mut config = Self {
             name: fields.text("name")?,
             id: fields.need("id", Reader::u128)?,
             shards: fields.need("shards", Reader::u16)?,
@@ -152,10 +165,24 @@ impl Config {
             replace_after_ms: fields.need("replace_after_ms", Reader::u64)?,
             moves_per_node: fields.need("moves_per_node", Reader::u16)?,
             moves_total: fields.need("moves_total", Reader::u16)?,
-            later: fields.later()?,
+            ..Self::new("", 0, 0, 0)
         };
+        if fields.rest.remaining() > 0 {
+            config.format = fields.need("format", Reader::u8)?;
+            let settings = fields.need("settings", |rest| rest.take(Settings::BYTES)?.first_chunk())?;
+            config.settings = Settings::decode(settings);
+            config.later = fields.later()?;
+            if !config.is_extended() {
+                return wrong("settings", "are present but empty");
+            }
+        }
         config.check()?;
         Ok(config)
+    }
+
+    /// Whether the record holds more than the first release wrote.
+    fn is_extended(&self) -> bool {
+        self.format != format::FIRST || self.settings != Settings::default() || !self.later.0.is_empty()
     }
 
     fn check(&self) -> Result<(), RecordError> {

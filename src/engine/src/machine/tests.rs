@@ -132,7 +132,8 @@ fn configuration_and_replica_ids_are_replicated_state() {
             index: 2,
             time_ms: 5,
             next_replica_id: 5,
-            configuration
+            configuration,
+            clock_offset_ms: 0,
         }
     );
 }
@@ -209,4 +210,83 @@ fn the_state_hash_sees_every_part() {
     assert_eq!(a.state_hash(), b.state_hash());
     apply(&mut a, 7, 0, &[Operation::AllocateReplicaId]);
     assert_ne!(a.state_hash(), b.state_hash());
+}
+
+#[test]
+fn every_change_of_policy_keeps_the_entries_and_the_new_policy_decides_evictions() {
+    let policies = [Policy::Lru, Policy::S3Fifo, Policy::NoEvict];
+    let keys: Vec<[u8; 2]> = (0..300_u16).map(u16::to_le_bytes).collect();
+    for (from, to) in policies.into_iter().flat_map(|from| policies.map(|to| (from, to))) {
+        let mut machine = machine();
+        let with = |policy| Configuration {
+            policy,
+            ..self::machine().head().configuration
+        };
+        let puts = keys.iter().map(|key| Command::Put {
+            key,
+            value: b"v",
+            expires_at_ms: 0,
+            condition: Condition::None,
+        });
+        let first: Vec<_> = [Operation::Configure(with(from))]
+            .into_iter()
+            .chain(puts.map(Operation::from))
+            .collect();
+        apply(&mut machine, 1, 5, &first);
+        let budget = machine.shard().config().budget_bytes;
+        let mut victims = Vec::new();
+        machine.shard_mut().propose_victims(budget - 2_000, 0, &mut victims);
+        machine.shard_mut().forget_proposals();
+        machine.shard_mut().propose_victims(budget - 8_000, 0, &mut victims);
+
+        assert_eq!(
+            apply(&mut machine, 2, 6, &[Operation::Reconfigure(with(to))]),
+            [Reply::Configured]
+        );
+        assert_eq!(
+            (machine.shard().config().policy, machine.shard().stats().records),
+            (to, 300)
+        );
+        machine.shard_mut().forget_proposals();
+        victims.clear();
+        machine.shard_mut().propose_victims(budget, 0, &mut victims);
+        assert_eq!(
+            victims.len(),
+            if to == Policy::NoEvict { 0 } else { 300 },
+            "{from:?} to {to:?}"
+        );
+        machine.check();
+    }
+}
+
+#[test]
+fn a_clock_offset_is_replicated_state_and_only_then_changes_the_formats() {
+    let mut machine = machine();
+    apply(&mut machine, 1, 5, &[]);
+    let encoded = |machine: &Machine| {
+        let mut bytes = Vec::new();
+        machine.head().encode(&mut bytes);
+        assert_eq!(Head::decode(&bytes), Ok(machine.head()));
+        (bytes[0], machine.state_hash())
+    };
+    let before = encoded(&machine);
+    apply(&mut machine, 2, 5, &[Operation::SetClockOffset(9_000)]);
+    let with_offset = encoded(&machine);
+    assert_eq!((before.0, with_offset.0, machine.head().clock_offset_ms), (2, 3, 9_000));
+    assert_ne!(before.1, with_offset.1);
+    apply(&mut machine, 3, 5, &[Operation::SetClockOffset(0)]);
+    assert_eq!(encoded(&machine), before);
+
+    let version = |operation| {
+        let mut writer = BatchWriter::new();
+        writer.push(&operation).unwrap();
+        writer.finish(0)[0]
+    };
+    let configuration = machine.head().configuration;
+    let operations = [
+        Operation::Configure(configuration),
+        Operation::Reconfigure(configuration),
+        Operation::SetClockOffset(1),
+    ];
+    assert_eq!(operations.map(version), [1, 2, 2]);
 }

@@ -11,6 +11,7 @@
 use bytes::{BufMut as _, Bytes, BytesMut};
 use generation_engine::cluster::records::{Config, Node, REPLICATION_FACTORS, Record};
 use generation_engine::cluster::{Cluster, Step, placement};
+use generation_engine::settings::Settings;
 use generation_proto::Status;
 use generation_proto::cluster::{Founding, NodeInfo, Survivor, Verb};
 use openraft_rt::{AsyncRuntime as _, Instant as _, Mutex as _};
@@ -167,7 +168,7 @@ impl<D: Disk> Controller<D> {
             Runtime::sleep(PAUSE).await;
         }
         // What makes the cluster comes last, so that who died before may do all of it again.
-        let records = self.first_records(founding)?;
+        let records = self.first_records(founding, self.agreement.file())?;
         let mut changes = Vec::new();
         for record in records {
             let step = Step::new(&self.cluster.borrow(), &record, "cluster bootstrapped");
@@ -181,10 +182,16 @@ impl<D: Disk> Controller<D> {
     }
 
     /// The records of a new cluster of this node alone, the configuration last.
-    pub(super) fn first_records(&self, founding: Founding) -> Result<Vec<Record>, (Status, String)> {
+    pub(super) fn first_records(
+        &self,
+        founding: Founding,
+        settings: Settings,
+    ) -> Result<Vec<Record>, (Status, String)> {
         let info = self.describe();
         let config = Config {
             replace_after_ms: founding.replace_after_ms,
+            format: generation_engine::format::NEWEST,
+            settings,
             ..Config::new(info.cluster, info.cluster_id, info.shards, founding.replication_factor)
         };
         let node = Node::new(info.node, info.addr, info.zone, info.cores, info.directory);

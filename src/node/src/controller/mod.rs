@@ -20,6 +20,7 @@ pub(crate) mod kept;
 mod planning;
 mod recovery;
 pub(crate) mod report;
+mod settings;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,6 +39,7 @@ use generation_proto::cluster::NodeInfo;
 use generation_proto::reply::Stat;
 use openraft_rt::{AsyncRuntime as _, Instant as _, Mutex as _, Oneshot as _, OneshotSender as _};
 
+use crate::agreement::Agreement;
 use crate::clocks::Clocks;
 use crate::config::{CoreConfig, Replication};
 use crate::env::CoreId;
@@ -149,6 +151,7 @@ struct Heard {
 /// See the module's documentation. It lives on core 0.
 pub(crate) struct Controller<D: Disk> {
     own: Own,
+    agreement: Rc<Agreement>,
     peers: Peers,
     views: Views,
     disk: D,
@@ -204,6 +207,7 @@ impl<D: Disk> std::fmt::Debug for Controller<D> {
 pub(crate) struct Opening<'a, D: Disk> {
     pub(crate) config: &'a CoreConfig,
     pub(crate) replication: &'a Replication,
+    pub(crate) agreement: Rc<Agreement>,
     pub(crate) zone: &'a str,
     pub(crate) cores: CoreId,
     /// Drawn for the journal, if it begins now.
@@ -226,6 +230,7 @@ impl<D: Disk> Controller<D> {
         let Opening {
             config,
             replication,
+            agreement,
             zone,
             cores,
             journal,
@@ -269,6 +274,7 @@ impl<D: Disk> Controller<D> {
         );
         let controller = Rc::new(Self {
             own: Own::new(config, replication, zone, cores),
+            agreement,
             peers,
             views: views.clone(),
             disk,
@@ -529,7 +535,7 @@ impl<D: Disk> Controller<D> {
             records: self.told.get(),
             silent: voters.filter(|node| silent.contains_key(node)).copied().collect(),
             has_failed: self.has_failed.get(),
-            limit_bytes: self.own.limit_bytes,
+            limit_bytes: self.agreement.memory_limit(self.own.limit_bytes),
             led,
         }
     }

@@ -129,7 +129,7 @@ impl<D: Disk> Controller<D> {
         }
         self.planned.set(now);
         let planned = plan(&self.cluster.borrow(), &self.observe(now));
-        for step in planned.steps {
+        for step in planned.steps.into_iter().chain(self.upgrade()) {
             tracing::info!(step = step.text, "controller is updating a record");
             // What was not changed is planned again.
             if self.change(vec![step]).await.is_err() {
@@ -213,6 +213,7 @@ impl<D: Disk> Controller<D> {
             }
             Verb::Configure => {
                 let (name, value) = decode_setting(body).ok_or_else(|| malformed(verb))?;
+                self.check_capacity(name, value)?;
                 preflight::set_config(&cluster, name, value)
             }
             Verb::Progress => {

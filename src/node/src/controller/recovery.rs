@@ -11,6 +11,7 @@ use generation_engine::batch::Operation;
 use generation_engine::cluster::records::key_of;
 use generation_engine::cluster::{Cluster, survivor};
 use generation_engine::machine::Machine;
+use generation_engine::settings::Settings;
 use generation_engine::{Command, Condition, Version};
 use generation_proto::Status;
 use generation_proto::cluster::{Founding, Survivor};
@@ -64,7 +65,9 @@ impl<D: Disk> Controller<D> {
         let mut known_index = self.replica().map_or(0, |replica| replica.last_index());
         if cluster.config().is_none() {
             cluster = Cluster::new();
-            for (record, version) in self.first_records(FORMERLY_STATIC)?.iter().zip(1..) {
+            // Shards keep the settings that they have: this node's file may be the odd one.
+            let records = self.first_records(FORMERLY_STATIC, Settings::default())?;
+            for (record, version) in records.iter().zip(1..) {
                 let value = record.encode().map_err(|error| refuse(&error))?;
                 let applied = cluster.apply(&key_of(record.key()), &value, version);
                 applied.map_err(|error| refuse(&error))?;

@@ -49,8 +49,10 @@ use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft_rt::{AsyncRuntime as _, Instant as _, Oneshot as _, OneshotSender as _};
 
+use super::integrity::Health;
 use super::machine::MachineConfig;
 use super::network::Transport;
+use super::quarantine;
 use super::replica::{Beginning, Outcome, Replica, ReplicaConfig, ReplicaError, Timing};
 use super::runtime::{CoreInstant, LocalOneshot, Runtime};
 use super::shards::{Durability, Shards, ShardsError};
@@ -112,10 +114,6 @@ impl Placement {
             others
         };
         self.views.with(others)
-    }
-
-    fn is_managed(&self) -> bool {
-        self.views.with(|view| view.managed)
     }
 
     /// Version of the record that says where a shard is to be; 0 where there is none.
@@ -200,6 +198,17 @@ impl<D: Disk, T: Transport> Shards<D, T> {
             known = None;
         }
         if known.is_none() {
+            if !self.is_marked(shard, 0)
+                && let Some(file) = quarantine::snapshots(&self.0.disk, Some(number))
+                    .await?
+                    .into_iter()
+                    .next()
+            {
+                if placement.others(shard).is_empty() {
+                    return Err(ShardsError::Unaccounted { file });
+                }
+                quarantine::keep(&self.0.disk, number).await?;
+            }
             // A replica that was let go of may have left them behind, and what comes in its place begins with nothing.
             snapshot::remove_of(&self.0.disk, number).await?;
         }
@@ -285,6 +294,22 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         snapshot::remove_of(&self.0.disk, shard.into()).await
     }
 
+    /// Lets go of a replica that has diverged or was rolled back. A diverged one may hold writes that no other has: its state is kept.
+    async fn discard(&self, shard: u16, replica: &Replica<D, T>) -> std::io::Result<()> {
+        let id = replica.config().id;
+        if replica.integrity().health() == Health::Diverged {
+            quarantine::check_room(&self.0.disk, shard.into()).await?;
+            replica.take_snapshot().await.map_err(std::io::Error::other)?;
+            self.mark(shard, id).await?;
+            self.retire(shard).await?;
+            quarantine::keep(&self.0.disk, shard.into()).await?;
+        } else {
+            self.let_go(shard, id).await?;
+        }
+        self.0.rebuilt.set(self.0.rebuilt.get() + 1);
+        Ok(())
+    }
+
     /// Lets go of what is left of a shard that had to be created anew since.
     async fn give_up(&self, shard: u16, id: ReplicaId) -> std::io::Result<()> {
         tracing::warn!(
@@ -356,6 +381,14 @@ impl<D: Disk, T: Transport> Shards<D, T> {
                         error,
                     })
                 }
+                Some(replica) if replica.integrity().health().is_condemned() => {
+                    let discarded = self.discard(shard, replica).await;
+                    if let Err(error) = discarded {
+                        tracing::error!(shard, %error, "cannot discard a replica that must be rebuilt; retrying");
+                        Runtime::sleep(PATIENCE).await;
+                    }
+                    Ok(())
+                }
                 // A founder that died between making its replica and forming the group had asked everybody, and nobody else can form it.
                 Some(replica)
                     if replica.config().id == machine.next_replica_id - 1
@@ -373,6 +406,9 @@ impl<D: Disk, T: Transport> Shards<D, T> {
             };
             if let Err(error) = done {
                 tracing::error!(shard, %error, "cannot start a replica; retrying");
+            }
+            if placed.is_as_wanted(shard, self.replica(shard).as_ref()) {
+                return;
             }
             Runtime::sleep(if wanted { PAUSE } else { LEAVING_PAUSE }).await;
         }
@@ -450,7 +486,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
             placed.confirmed.set(Some(version));
             return Ok(());
         }
-        if !says(JoinReply::Unknown) || (!placement.is_managed() && replica.votes()) {
+        if !says(JoinReply::Unknown) {
             return Ok(());
         }
         let gone = self.let_go(shard, replica.config().id).await;
@@ -675,12 +711,10 @@ impl Placed {
         let placement = &self.placement;
         let wanted = placement.is_wanted(shard);
         let Some(replica) = replica else { return !wanted };
-        if self.is_given_up(shard, replica) {
+        if self.is_given_up(shard, replica) || replica.integrity().health().is_condemned() {
             return false;
         }
-        if !placement.is_managed() {
-            return replica.votes();
-        }
+        // With a fixed node list too: a disk that was rolled back may bring a replica that has been replaced since.
         wanted && replica.votes() && self.confirmed.get() == Some(placement.version(shard))
     }
 }

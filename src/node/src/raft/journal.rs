@@ -24,6 +24,7 @@
 mod capacity;
 mod copy;
 mod flush;
+mod format;
 mod identity;
 mod log;
 mod open;
@@ -37,7 +38,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::rc::Rc;
 use std::task::Waker;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use generation_engine::journal::{EntryKind, ForcedSnapshot, Record, Writer};
@@ -52,6 +53,7 @@ use crate::env::disk::Disk;
 pub(crate) use copy::LogCopy;
 pub use generation_engine::journal::RecoveryError;
 pub use identity::{Identity, IdentityError};
+pub(super) use open::has_segments;
 pub use store::LogStore;
 
 use generation_engine::journal::{LogId as DiskLogId, Vote as DiskVote};
@@ -208,6 +210,8 @@ struct State<D: Disk> {
     written_bytes: u64,
     /// The longest time that a frame took to become durable.
     slowest_write: Duration,
+    /// When a segment file was last created.
+    grown_at: Option<Instant>,
     /// Whether another file could not be allocated; tried again when the flusher next looks.
     full: bool,
     growing: bool,
@@ -481,6 +485,11 @@ impl<D: Disk> Journal<D> {
         state.logs.get(&shard).map_or(0, ShardLog::grown_bytes)
     }
 
+    /// When the disk last had room for a new segment file.
+    pub(crate) fn grown_at(&self) -> Option<Instant> {
+        self.0.state.borrow().grown_at
+    }
+
     /// The longest time that the disk has taken for a frame since the start.
     pub(crate) fn slowest_write(&self) -> Duration {
         self.0.state.borrow().slowest_write
@@ -573,6 +582,7 @@ impl<D: Disk> State<D> {
             shrinking: false,
             written_bytes: 0,
             slowest_write: Duration::ZERO,
+            grown_at: None,
             logs: BTreeMap::new(),
             queue: VecDeque::new(),
             committed: BTreeMap::new(),

@@ -16,7 +16,7 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::{Stream, StreamExt as _};
 use generation_engine::batch::Batch;
@@ -27,6 +27,7 @@ use openraft::OptionalSend;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft_rt::{AsyncRuntime as _, Oneshot as _, OneshotSender as _};
 
+use super::integrity::{Sample, Samples};
 use super::runtime::{Ambient, LocalOneshot, OneshotReceiver, OneshotSender, Runtime, yield_now};
 use super::snapshot::{self, Image, Pacing, SnapshotFile};
 use super::types::{
@@ -129,8 +130,8 @@ struct State<D: Disk> {
     /// Counts how often the machine was replaced.
     generation: u64,
     building: bool,
-    /// The last attempt to write an image has failed.
-    unwritten: bool,
+    /// When the last attempt to write an image failed, if it did.
+    failed_at: Option<Instant>,
     /// What the image under way begins with.
     heads: Option<(SnapshotHead, Head, u128)>,
     /// See [`Sizes`].
@@ -150,6 +151,7 @@ struct State<D: Disk> {
     life: Life,
     /// What has happened lately, while somebody may want to be told.
     history: Option<History>,
+    samples: Samples,
 }
 
 impl<D: Disk> Clone for StateMachine<D> {
@@ -205,7 +207,7 @@ impl<D: Disk> StateMachine<D> {
             snapshot,
             generation: 0,
             building: false,
-            unwritten: false,
+            failed_at: None,
             heads: None,
             saved_bytes: 0,
             written_bytes: 0,
@@ -217,6 +219,7 @@ impl<D: Disk> StateMachine<D> {
             starting: true,
             life: Life::Applies,
             history: None,
+            samples: Samples::default(),
         };
         Ok(Self(Rc::new(Shared {
             ambient,
@@ -291,6 +294,26 @@ impl<D: Disk> StateMachine<D> {
         self.0.state.borrow().applied
     }
 
+    /// The applied state, for comparison with other replicas.
+    pub(crate) fn sample(&self) -> Option<Sample> {
+        let state = self.0.state.borrow();
+        Some(Sample {
+            log_id: state.applied?,
+            hash: state.machine.state_hash(),
+        })
+    }
+
+    /// The state after the entry at `index`, if that was applied lately.
+    pub(crate) fn sample_at(&self, index: u64) -> Option<Sample> {
+        let applied = self.sample().filter(|sample| sample.log_id.index == index);
+        applied.or_else(|| self.0.state.borrow().samples.at(index))
+    }
+
+    /// The last entry applied that changed the group's membership.
+    pub(crate) fn membership_id(&self) -> Option<LogId> {
+        *self.0.state.borrow().membership.log_id()
+    }
+
     /// Entries applied since the start.
     pub fn entries(&self) -> u64 {
         self.0.state.borrow().entries
@@ -313,7 +336,12 @@ impl<D: Disk> StateMachine<D> {
 
     /// Whether snapshots cannot be written at present, as where the disk is full.
     pub(crate) fn is_unwritten(&self) -> bool {
-        self.0.state.borrow().unwritten
+        self.failed_at().is_some()
+    }
+
+    /// When the last attempt to write a snapshot failed, if it did.
+    pub(crate) fn failed_at(&self) -> Option<Instant> {
+        self.0.state.borrow().failed_at
     }
 
     /// Whether the newest snapshot was found damaged when it was read, so that another has to be taken.
@@ -443,6 +471,10 @@ impl<D: Disk> StateMachine<D> {
             history.applied();
         }
         state.entries += 1;
+        state.samples.push(Sample {
+            log_id: entry.log_id,
+            hash: state.machine.state_hash(),
+        });
         state.advance(entry.log_id);
         Ok(Replies { replies })
     }
@@ -660,14 +692,14 @@ impl<D: Disk> RaftSnapshotBuilder<Types> for SnapshotBuilder<D> {
                 }
                 Err(error) => {
                     tracing::error!(shard = shared.config.shard, %error, "cannot write a snapshot; retrying");
-                    shared.state.borrow_mut().unwritten = true;
+                    shared.state.borrow_mut().failed_at = Some(super::runtime::current().now());
                     shared.state.borrow_mut().tell_of_snapshot(&Err(error.to_string()));
                     Runtime::sleep(RETRY).await;
                 }
             }
         };
         let mut state = shared.state.borrow_mut();
-        (state.building, state.unwritten, state.written_bytes) = (false, false, 0);
+        (state.building, state.failed_at, state.written_bytes) = (false, None, 0);
         shared.count(Pacing::FIXED_COST_BYTES);
         state.tell_of_snapshot(&Ok(built.index().unwrap_or(0)));
         Ok(as_snapshot(built))
@@ -741,6 +773,7 @@ impl<D: Disk> RaftStateMachine<Types> for StateMachine<D> {
             state.heads = None;
             let held = state.machine.shard().stats();
             state.saved_bytes = snapshot::image_bytes(state.machine.shard(), held.records, held.used_bytes);
+            state.samples = Samples::default();
             let applied = state.machine.shard().applied_index();
             if let Some(history) = &mut state.history {
                 history.replaced(applied);

@@ -31,6 +31,7 @@ use openraft_rt::{AsyncRuntime as _, Instant as _, Select2};
 use self::appending::Appending;
 use self::heartbeats::Heartbeats;
 use super::followers::{Follower, Followers};
+use super::integrity::Integrity;
 use super::machine::Hurry;
 use super::runtime::{CoreInstant, Runtime, uncancelled};
 use super::snapshot::{Outgoing, Pace, SnapshotFile};
@@ -125,6 +126,7 @@ pub(crate) struct Network<T, D> {
     committed: Rc<Cell<u64>>,
     hurries: Hurry,
     followers: Rc<Followers>,
+    integrity: Rc<Integrity>,
     disk: std::marker::PhantomData<fn() -> D>,
 }
 
@@ -139,8 +141,14 @@ impl<T, D> Network<T, D> {
             committed,
             hurries,
             followers: Rc::default(),
+            integrity: Rc::default(),
             disk: std::marker::PhantomData,
         }
+    }
+
+    /// Where it records how far followers have acknowledged the log.
+    pub(super) fn integrity(&self) -> Rc<Integrity> {
+        Rc::clone(&self.integrity)
     }
 
     /// What its connections find out about the followers.
@@ -157,6 +165,7 @@ struct Route<T> {
     to: ReplicaId,
     committed: Rc<Cell<u64>>,
     followers: Rc<Followers>,
+    integrity: Rc<Integrity>,
     follower: Rc<Follower>,
 }
 
@@ -188,6 +197,7 @@ impl<T: Transport, D: Disk> RaftNetworkFactory<Types> for Network<T, D> {
             to: target,
             committed: Rc::clone(&self.committed),
             followers: Rc::clone(&self.followers),
+            integrity: Rc::clone(&self.integrity),
             follower: self.followers.get(target, *node),
         };
         Target {
@@ -237,7 +247,8 @@ impl<T: Transport> Route<T> {
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
         self.note(rpc);
         let sent = CoreInstant::now();
-        let response = self.ask(RPCTypes::AppendEntries, kind::APPEND, rpc, patience).await?;
+        let call = self.ask(RPCTypes::AppendEntries, kind::APPEND, rpc, patience);
+        let response = self.integrity.watch(self.shard, self.to, rpc, call).await?;
         if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
             self.follower.acknowledge(rpc.vote, sent);
         }
@@ -359,7 +370,12 @@ impl<T: Transport, D: Disk> Target<T, D> {
             };
             match self.send_chunks(&chunks).await? {
                 ChunksReply::GoOn(offset) => next = Some(offset),
-                ChunksReply::Installed(vote) => return Ok(SnapshotResponse::new(vote)),
+                ChunksReply::Installed(theirs) => {
+                    if let Some(index) = snapshot.index().filter(|_| theirs == vote) {
+                        self.route.integrity.note_acknowledged(vote, self.route.to, index);
+                    }
+                    return Ok(SnapshotResponse::new(theirs));
+                }
             }
             pace.rest().await;
         }

@@ -108,6 +108,7 @@ type Outcomes = Rc<RefCell<Vec<(u64, Outcome)>>>;
 
 /// The proposing end of one shard's replica.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub struct Proposer<K> {
     flights: BTreeMap<u64, Flight<K>>,
     next: u64,
@@ -130,6 +131,8 @@ pub struct Proposer<K> {
     entry_bytes: usize,
     /// Nothing is proposed for the moment.
     held: bool,
+    /// No victims are chosen.
+    spares_all: bool,
     led: bool,
     /// Something was given up that may have removed entries. They would stay offered, and never go.
     gave_up: bool,
@@ -154,6 +157,7 @@ impl<K> Proposer<K> {
             patience,
             entry_bytes: usize::MAX,
             held: false,
+            spares_all: false,
             led: false,
             gave_up: false,
         }
@@ -172,6 +176,11 @@ impl<K> Proposer<K> {
     /// Has what comes gather and nothing be proposed, or goes on: so that nothing is in doubt when leadership is handed over.
     pub fn hold(&mut self, held: bool) {
         self.held = held;
+    }
+
+    /// Stops or resumes choosing victims, whatever the applied policy says.
+    pub(crate) fn suspend_eviction(&mut self, is_suspended: bool) {
+        self.spares_all = is_suspended;
     }
 
     /// Whether so much gathers that nothing more is taken.
@@ -556,6 +565,9 @@ impl<K> Proposer<K> {
         replica: &Replica<D, T>,
         writes: &mut Vec<Write<'_, K>>,
     ) -> (u64, u64) {
+        if self.spares_all {
+            return (0, 0);
+        }
         let inherited = replica.inherited();
         replica.machine().with(|machine| {
             let shard = machine.shard_mut();

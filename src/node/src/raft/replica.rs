@@ -33,11 +33,13 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, Fatal, InitializeError, LinearizableReadError, RaftError};
-use openraft::raft::{ClientWriteResult, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, ClientWriteResult, VoteRequest, VoteResponse};
 use openraft::{Config, Raft, RaftState, ReadPolicy, ServerState, SnapshotPolicy};
 use openraft_rt::{AsyncRuntime as _, Instant as _, Oneshot as _, OneshotSender as _};
 
+use super::audit::Audited;
 use super::followers::Followers;
+use super::integrity::{Health, Integrity};
 use super::journal::{Journal, LogStore};
 use super::machine::{Carried, Hurry, MachineConfig, StateMachine};
 use super::network::{MIN_FLIGHT_BYTES, Network, Transport, flight_bytes};
@@ -333,6 +335,8 @@ struct Inner<D: Disk, T> {
     /// The term in which leadership was handed over, to whom is elected whatever others were promised.
     handed_over: Cell<Option<u64>>,
     gate: Gate,
+    integrity: Rc<Integrity>,
+    audited: Audited,
     receiving: RefCell<Receiving<D>>,
 }
 
@@ -395,6 +399,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
         let raft_config = raft_config(&config).validate().map_err(|error| failed(&error))?;
         let told = Rc::new(Cell::new(0));
         let network = Network::new(transport.clone(), shard as u16, config.id, Rc::clone(&told), hurries);
+        let integrity = network.integrity();
         let followers = network.followers();
         let log = journal.shard(shard, config.id);
         if let Some(snapshot) = machine.snapshot_id() {
@@ -426,6 +431,8 @@ impl<D: Disk, T: Transport> Replica<D, T> {
             heard: Cell::new(CoreInstant::now()),
             handed_over: Cell::new(None),
             gate: Gate::default(),
+            integrity,
+            audited: Audited::default(),
             receiving: RefCell::new(Receiving::Idle),
         }));
         if replica.0.config.beginning == Beginning::Form {
@@ -463,6 +470,27 @@ impl<D: Disk, T: Transport> Replica<D, T> {
     /// Its state.
     pub fn machine(&self) -> &StateMachine<D> {
         &self.0.machine
+    }
+
+    /// Whether it may serve clients: it is not known to differ from the other replicas.
+    pub fn is_sound(&self) -> bool {
+        self.0.integrity.health() == Health::Sound
+    }
+
+    pub(super) fn integrity(&self) -> &Integrity {
+        &self.0.integrity
+    }
+
+    pub(super) fn audited(&self) -> &Audited {
+        &self.0.audited
+    }
+
+    pub(super) fn log(&self) -> &LogStore<D> {
+        &self.0.log
+    }
+
+    pub(super) fn transport(&self) -> &T {
+        &self.0.transport
     }
 
     /// openraft's handle, for changes of membership and transfers of leadership.
@@ -809,7 +837,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
     pub async fn handle(&self, kind: u8, mut payload: Bytes) -> Bytes {
         match wire::addressee(&mut payload) {
             // Nobody is there to ask where it has ended, and openraft would log each attempt as an error.
-            Ok(to) if to == self.0.config.id && !self.has_ended() => {}
+            Ok(to) if to == self.0.config.id && !self.has_ended() && !self.0.integrity.health().is_condemned() => {}
             _ => return wire::reply(None::<&()>),
         }
         if let kind::APPEND | kind::COMMIT | kind::SNAPSHOT = kind {
@@ -823,7 +851,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
                     let _ = raft.append_entries(request).await;
                 }
             }));
-            return wire::reply(Some(&openraft::raft::AppendEntriesResponse::<Types>::Success));
+            return wire::reply(Some(&AppendEntriesResponse::<Types>::Success));
         }
         match kind {
             kind::VOTE => match wire::read(payload) {
@@ -843,7 +871,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
                 // No write waits for one that has no vote yet, and whoever this node leads shall not wait for it.
                 let pace = (payload.len() > CATCHING_UP_BYTES && !self.votes()).then(|| Pace::new(&hurries));
                 let reply = match wire::read(payload) {
-                    Ok(request) => wire::reply(raft.append_entries(request).await.ok().as_ref()),
+                    Ok(request) => wire::reply(self.append(request).await.as_ref()),
                     Err(_) => wire::reply(None::<&()>),
                 };
                 if let Some(mut pace) = pace {
@@ -862,6 +890,18 @@ impl<D: Disk, T: Transport> Replica<D, T> {
             kind::READ_INDEX => wire::reply(Some(&self.read_index().await)),
             _ => wire::reply(None::<&()>),
         }
+    }
+
+    /// Takes entries from a leader, unless they contradict what this replica has committed.
+    async fn append(&self, request: AppendEntriesRequest<Types>) -> Option<AppendEntriesResponse<Types>> {
+        let entries = request.entries.iter().map(|entry| entry.log_id);
+        if self.is_contradicted(
+            request.vote,
+            entries.chain(request.prev_log_id).chain(request.leader_commit),
+        ) {
+            return None;
+        }
+        self.0.raft.append_entries(request).await.ok()
     }
 
     /// Answers a candidate. openraft orders votes by term and candidate, and grants a greater one in a term that it has granted another
@@ -1164,6 +1204,9 @@ impl<D: Disk, T: Transport> Replica<D, T> {
                 return None;
             }
         };
+        if self.is_contradicted(vote, file.meta.last_log_id) {
+            return None;
+        }
         let snapshot = openraft::storage::Snapshot {
             meta: file.meta.clone(),
             snapshot: file,

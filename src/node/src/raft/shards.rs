@@ -30,9 +30,10 @@ use self::compaction::Compaction;
 use self::throttle::{Gate, Throttle};
 use super::joining::{Placed, marks};
 pub use super::journal::Space;
-use super::journal::{Journal, JournalConfig, OpenError};
+use super::journal::{Journal, JournalConfig, OpenError, has_segments};
 use super::machine::Carried;
 use super::network::Transport;
+use super::quarantine;
 use super::replica::{Ended, Replica, ReplicaConfig, ReplicaError};
 use super::runtime::{Ambient, CoreInstant, Runtime, within};
 use super::snapshot::{self, Pacing};
@@ -88,6 +89,16 @@ pub enum ShardsError {
     /// The directory.
     #[error("cannot list the core's directory: {0}")]
     Directory(#[from] io::Error),
+    /// There is a snapshot, and no log or vote of the replica that wrote it. Nothing was changed.
+    #[error(
+        "found snapshots/{file}, but no journal that accounts for it; nothing was changed. Snapshots alone cannot be \
+         served: restore the whole data directory from one copy. To start without this data (a node of a cluster then \
+         resyncs from its peers), move the `snapshots` directory elsewhere"
+    )]
+    Unaccounted {
+        /// The first such file.
+        file: String,
+    },
     /// The cores of the node contradict each other.
     #[error(transparent)]
     Ambiguous(#[from] Ambiguous),
@@ -122,6 +133,8 @@ pub(super) struct Inner<D: Disk, T> {
     pub(super) carried: RefCell<BTreeMap<u16, Carried>>,
     /// Which nodes should lead, as far as that is known.
     fit: RefCell<Option<IsFit>>,
+    /// Replicas that were discarded since the start because they had diverged or were rolled back.
+    pub(super) rebuilt: Cell<u64>,
     snapshot_bytes: u64,
     /// The cores that share the disk.
     cores: u16,
@@ -157,6 +170,15 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         config: ShardsConfig,
     ) -> Result<Self, ShardsError> {
         let cores = config.journal.identity.cores;
+        let marks = marks(&disk).await?;
+        // A replica that keeps nothing leaves a mark before it writes a snapshot.
+        let has_run = match config.durability {
+            Durability::Sync => has_segments(&disk).await?,
+            Durability::Memory => !marks.is_empty(),
+        };
+        if !has_run && let Some(file) = quarantine::snapshots(&disk, None).await?.into_iter().next() {
+            return Err(ShardsError::Unaccounted { file });
+        }
         let journal = match config.durability {
             Durability::Sync => Journal::open(Rc::clone(&ambient), disk.clone(), config.journal).await?,
             Durability::Memory => {
@@ -164,7 +186,6 @@ impl<D: Disk, T: Transport> Shards<D, T> {
                 Journal::memory(Rc::clone(&ambient), config.journal)
             }
         };
-        let marks = marks(&disk).await?;
         let shards = Self(Rc::new(Inner {
             ambient: Rc::clone(&ambient),
             disk,
@@ -183,6 +204,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
             pacing: Rc::default(),
             throttle: RefCell::default(),
             deferring: Cell::new(false),
+            rebuilt: Cell::new(0),
         }));
         let tending = shards.clone();
         shards.spawn(async move { tending.tend().await });
@@ -271,15 +293,24 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         self.0.throttle.borrow().total()
     }
 
-    /// Whether no snapshot can be written that would give the journal room again.
+    /// Whether no snapshot can be written that would give the journal room again. A failure counts only until the disk has had room for
+    /// a segment: the next attempt is up to a second away, and writers wait for it.
     pub(crate) fn is_full(&self) -> bool {
         let replicas = self.0.replicas.borrow();
-        replicas.values().any(|replica| replica.machine().is_unwritten())
+        let grown_at = self.0.journal.grown_at();
+        replicas
+            .values()
+            .any(|replica| replica.machine().failed_at() > grown_at)
     }
 
     /// What has failed, if anything did: nothing is acknowledged any more.
     pub fn failure(&self) -> Option<Rc<str>> {
         self.0.journal.failure()
+    }
+
+    /// How many replicas were discarded since the start because they had diverged or were rolled back.
+    pub fn rebuilt(&self) -> u64 {
+        self.0.rebuilt.get()
     }
 
     /// The journal.

@@ -171,6 +171,22 @@ impl Survey {
         self.counters.get(&node)?.get(counter).copied()
     }
 
+    /// All counters of a node.
+    pub(super) fn counters(&self, node: u64) -> impl Iterator<Item = (&str, u64)> {
+        let counters = self.counters.get(&node).into_iter().flatten();
+        counters.map(|(name, value)| (name.as_str(), *value))
+    }
+
+    /// A survey in which one node answers.
+    #[cfg(test)]
+    pub(super) fn of_counters<'a>(node: u64, counters: impl IntoIterator<Item = (&'a str, u64)>) -> Self {
+        let counters = counters.into_iter().map(|(name, value)| (name.to_owned(), value));
+        Self {
+            counters: [(node, counters.collect())].into(),
+            ..Self::default()
+        }
+    }
+
     /// A counter of a node's replica.
     pub(super) fn of_group(&self, node: u64, group: Group, counter: &str) -> Option<u64> {
         match group {
@@ -202,6 +218,7 @@ impl Survey {
             _ if counter("ended") > Some(0) => Member::Failed,
             _ if group != Group::Controller && self.get(node, "node.journal_failed") == Some(1) => Member::Failed,
             _ if counter("votes") != Some(1) => Member::Learner,
+            _ if counter("diverged") == Some(1) => Member::Behind,
             (_, index) if index < self.applied.get(&group).copied() => Member::Behind,
             _ => Member::Voter,
         }

@@ -18,6 +18,7 @@ pub mod serve;
 pub mod snapshot;
 pub mod stats;
 pub mod status;
+mod warnings;
 
 use std::process::ExitCode;
 

@@ -1,6 +1,5 @@
 //! `generation status`: the cluster's map and what its nodes say of their shards.
 
-use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use bytesize::ByteSize;
@@ -9,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::connection::{Connection, block_on};
 use super::health::{Group, Health, Survey};
-use super::{Exit, Failure, Globals, serve};
+use super::{Exit, Failure, Globals, serve, warnings};
 use crate::config::Durability;
 
 /// Options of `generation status`.
@@ -87,60 +86,8 @@ impl Status<'_> {
         }
     }
 
-    /// What an operator should know of a node, beside numbers.
     fn warnings(&self, node: u64) -> Vec<String> {
-        let get = |counter| self.survey.get(node, counter);
-        let mut warnings = Vec::new();
-        if get("node.journal_failed") == Some(1) {
-            warnings.push(
-                "journal has failed, so writes are not acknowledged; check the node's log, then restart it".to_owned(),
-            );
-        }
-        if let Some(skew_ms) = get("node.clock_skew_ms").filter(|skew_ms| *skew_ms > TOLERATED_SKEW_MS) {
-            warnings.push(format!(
-                "clock is {skew_ms} ms off from the other nodes; check time synchronisation"
-            ));
-        }
-        if get("node.lease_reads") == Some(1) {
-            warnings.push(
-                "lease reads are enabled (cluster.lease_reads); reads can be stale after an undetected machine pause"
-                    .to_owned(),
-            );
-        }
-        let shards = |counter: &str, fits: fn(u64) -> bool| -> Vec<String> {
-            let numbers = 0..self.map.shards.len();
-            let fit = numbers.filter(|shard| self.shard(node, *shard, counter).is_some_and(fits));
-            fit.map(|shard| shard.to_string()).collect()
-        };
-        let ended = shards("ended", |code| code != 0);
-        if !ended.is_empty() && get("node.journal_failed") != Some(1) {
-            let reasons = (0..self.map.shards.len()).filter_map(|shard| self.ended(node, shard));
-            let reasons: BTreeSet<&str> = reasons.collect();
-            let reasons: Vec<&str> = reasons.into_iter().collect();
-            warnings.push(format!(
-                "replicas of shards {} have stopped ({}); check the node's log and disk, then restart it",
-                ended.join(", "),
-                reasons.join(", ")
-            ));
-        }
-        let damaged = shards("damaged_snapshots", |count| count != 0);
-        if !damaged.is_empty() {
-            warnings.push(format!(
-                "corrupt snapshots of shards {} were found and replaced since the node started; check its disk",
-                damaged.join(", ")
-            ));
-        }
-        warnings
-    }
-
-    /// Why a node's replica of a shard has ended, if it has.
-    fn ended(&self, node: u64, shard: usize) -> Option<&'static str> {
-        match self.shard(node, shard, "ended")? {
-            0 => None,
-            1 => Some("storage failed"),
-            3 => Some("stopped"),
-            _ => Some("defect"),
-        }
+        warnings::of_node(self.survey, node, self.map.shards.len())
     }
 
     /// A shard's state as its replicas' nodes tell it, or as the map does where they do not.
@@ -233,7 +180,7 @@ impl Status<'_> {
                     "records": text(replica.records),
                     "journal_bytes": text(replica.journal_bytes),
                     "snapshot": text(replica.snapshot),
-                    "ended": self.ended(replica.node, id),
+                    "ended": warnings::ended(self.survey, replica.node, id),
                 })
             })
             .collect();
@@ -300,9 +247,6 @@ impl Status<'_> {
         text
     }
 }
-
-/// A clock that is off the others' by more is worth a warning, in milliseconds.
-const TOLERATED_SKEW_MS: u64 = 1_000;
 
 /// A shard with its replicas.
 struct ShardView {

@@ -410,13 +410,13 @@ impl Config {
 }
 
 /// Least window of a session: clients send as many keys in one request.
-const MIN_SESSION_WINDOW: u64 = 256;
+const MIN_SESSION_WINDOW: u64 = *generation_node::settings::SESSION_WINDOWS.start();
 
 /// Least budget of one shard: below, fixed costs outweigh the entries.
-const MIN_SHARD_BYTES: u64 = 64 << 10;
+const MIN_SHARD_BYTES: u64 = *generation_node::settings::SHARD_BYTES.start();
 
 /// Most memory for a shard, in bytes: it addresses 32 GiB, and takes up to a fifth more than what it is said to hold while sizes drift.
-const MAX_SHARD_BYTES: u64 = 26 << 30;
+const MAX_SHARD_BYTES: u64 = *generation_node::settings::SHARD_BYTES.end();
 
 #[cfg(test)]
 mod tests {

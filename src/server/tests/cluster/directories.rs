@@ -93,15 +93,15 @@ fn a_directory_of_another_cluster_durability_or_release_is_refused() {
     let identity = cluster.node(1).join("core-0/journal/identity");
     let kept = fs::read(&identity).unwrap();
     let mut newer = kept.clone();
-    newer[VERSION_AT] += 1;
+    newer[VERSION_AT] = generation_node::format::NEWEST + 1;
     newer[CHECKSUM_AT..][..4].fill(0);
     let checksum = crc32c(&newer);
     newer[CHECKSUM_AT..][..4].copy_from_slice(&checksum.to_le_bytes());
-    fs::write(&identity, newer).unwrap();
+    fs::write(&identity, &newer).unwrap();
     let (code, errors) = serve(&cluster, "node-1.toml");
     assert_eq!(code, 2, "{errors}");
     assert!(
-        errors.contains("format version 2") && errors.contains("newer release"),
+        errors.contains(&format!("format version {}", newer[VERSION_AT])) && errors.contains("newer release"),
         "{errors}"
     );
 

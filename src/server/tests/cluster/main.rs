@@ -9,4 +9,6 @@ mod faults;
 mod load;
 mod membership;
 mod processes;
+mod settings;
 mod snapshots;
+mod upgrades;

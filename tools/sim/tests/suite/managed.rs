@@ -407,9 +407,8 @@ fn a_decommissioned_node_leaves_once_everything_is_elsewhere() {
     );
 }
 
-#[test]
-fn a_node_does_not_leave_where_the_others_have_no_room_for_what_it_holds() {
-    // The first three have far less memory than the fourth, which lets in more than they can take together.
+/// Four nodes whose budget was raised far above that in the first three's files. The fourth holds more than those files allow together.
+fn cluster_with_a_raised_budget() -> (Sim, Vec<Lane>) {
     let mut setups = vec![setup(1); 4];
     for setup in &mut setups {
         let replication = setup.replication.as_mut().unwrap();
@@ -420,6 +419,10 @@ fn a_node_does_not_leave_where_the_others_have_no_room_for_what_it_holds() {
         small.shard.budget_bytes = 64 << 10;
     }
     let (mut sim, lanes) = cluster_with(&setups, 17, 3);
+    let mut body = BytesMut::new();
+    generation_proto::cluster::encode_setting("memory_budget", "96MiB", &mut body);
+    order(&mut sim, lanes[0], Verb::Configure, &body);
+    sim.run_for(Duration::from_secs(3));
     let map = until(&mut sim, lanes[0], |map| shares(map).values().all(|(_, led)| *led > 0));
     let shard = map.shards.iter().position(|shard| shard.leader == 4).unwrap() as u16;
     let tag = String::from_utf8(key_of(&map, shard)).unwrap();
@@ -429,6 +432,26 @@ fn a_node_does_not_leave_where_the_others_have_no_room_for_what_it_holds() {
     }
     let held = stat(&mut sim, lanes[3], &format!("shard.{shard}.used_bytes"));
     assert!(held > 3 << 20, "{held}");
+    (sim, lanes)
+}
+
+#[test]
+fn a_raised_budget_makes_room_without_a_restart() {
+    let (mut sim, lanes) = cluster_with_a_raised_budget();
+    sim.run_for(Duration::from_secs(10));
+    order(&mut sim, lanes[1], Verb::Decommission, &node_body(4));
+    until(&mut sim, lanes[0], |map| !shares(map).contains_key(&4));
+}
+
+#[test]
+fn a_node_does_not_leave_where_the_others_have_no_room_for_what_it_holds() {
+    let (mut sim, mut lanes) = cluster_with_a_raised_budget();
+    for (node, lane) in lanes.iter_mut().enumerate().take(3) {
+        sim.kill(node, Kill::Process);
+        sim.start(node);
+        sim.run_for(Duration::from_secs(5));
+        *lane = admin(&mut sim, node);
+    }
     let message = eventually(&mut sim, |sim| {
         let asked = ask(sim, lanes[1], Verb::Decommission, &node_body(4));
         if status(&asked) == Status::Ok {

@@ -541,17 +541,18 @@ fn a_replica_that_has_ended_gives_its_shard_to_the_others_and_says_so() {
 
 /// A node's file may differ from the others': what the log says is in force everywhere.
 #[test]
-fn the_limits_of_the_node_that_leads_are_those_of_every_replica() {
+fn the_limits_of_the_majority_are_those_of_every_replica_whoever_leads() {
     let mut sim = Sim::new(8, Weather::default());
     let mut strict = setup();
     strict.node_limits.session_idle = Duration::from_secs(3);
     strict.node_limits.session_window = 256;
-    for setup in [&strict, &setup(), &setup()] {
+    for setup in [&setup(), &strict, &strict] {
         sim.node(setup);
     }
     let client = sim.client(generation_quic::Limits::default());
     let lane = lane(&mut sim, client, 0);
     wait_for_all(&mut sim, lane);
+    sim.run_for(Duration::from_secs(1));
     let shard = (0..SHARDS)
         .find(|shard| leader(&mut sim, lane, *shard) == Some(0))
         .unwrap();

@@ -4,6 +4,8 @@ use super::{Refusal, config};
 use crate::cluster::records::{Config, REPLICATION_FACTORS, Record};
 use crate::cluster::step::Step;
 use crate::cluster::view::Cluster;
+use crate::format;
+use crate::settings::{Key, milliseconds};
 
 /// A setting of a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,17 +24,28 @@ pub enum Setting {
     MovesPerNode,
     /// [`Config::moves_total`].
     MovesTotal,
+    /// [`Config::format`].
+    Format,
+    /// One of [`Config::settings`].
+    Shared(Key),
 }
 
 /// All settings, those that can be changed first.
-pub const SETTINGS: [Setting; 7] = [
+pub const SETTINGS: [Setting; 14] = [
     Setting::Replication,
     Setting::ReplaceAfter,
     Setting::MovesPerNode,
     Setting::MovesTotal,
+    Setting::Shared(Key::Policy),
+    Setting::Shared(Key::Budget),
+    Setting::Shared(Key::MaxRecords),
+    Setting::Shared(Key::MaxValue),
+    Setting::Shared(Key::SessionIdle),
+    Setting::Shared(Key::SessionWindow),
     Setting::Name,
     Setting::Id,
     Setting::Shards,
+    Setting::Format,
 ];
 
 impl Setting {
@@ -46,6 +59,8 @@ impl Setting {
             Self::ReplaceAfter => "replace_after",
             Self::MovesPerNode => "moves_per_node",
             Self::MovesTotal => "moves_total",
+            Self::Format => "format",
+            Self::Shared(key) => key.name(),
         }
     }
 
@@ -59,12 +74,20 @@ impl Setting {
             Self::ReplaceAfter => format!("{}ms", config.replace_after_ms),
             Self::MovesPerNode => config.moves_per_node.to_string(),
             Self::MovesTotal => config.moves_total.to_string(),
+            Self::Format => config.format.to_string(),
+            Self::Shared(key) => match config.settings.get(key) {
+                Some(value) => key.display(value, config.shards),
+                None => "unset".to_owned(),
+            },
         }
     }
 
-    fn find(key: &str) -> Result<Self, Refusal> {
+    /// The setting with this name, or with this name in a node's configuration file.
+    pub fn find(key: &str) -> Result<Self, Refusal> {
         let key = key.to_lowercase().replace('-', "_");
+        let in_file = Key::ALL.into_iter().find(|shared| shared.file_name() == key);
         let found = SETTINGS.into_iter().find(|setting| setting.name() == key);
+        let found = found.or(in_file.map(Self::Shared));
         found.ok_or_else(|| {
             let names = SETTINGS
                 .into_iter()
@@ -108,6 +131,14 @@ pub fn set_config(cluster: &Cluster, key: &str, value: &str) -> Result<Vec<Step>
         }
         Setting::MovesPerNode => next.moves_per_node = number()?,
         Setting::MovesTotal => next.moves_total = number()?,
+        Setting::Format => {
+            return Err(refuse(
+                "no value: the format is raised automatically once every node supports it",
+            ));
+        }
+        // A leader of the first release would override it with its own file.
+        Setting::Shared(key) if now.format < format::SETTINGS => return Err(Refusal::Upgrading { key: key.name() }),
+        Setting::Shared(key) => next.settings = now.settings.with(key, key.parse(value, now.shards).map_err(refuse)?),
     }
     if next == *now {
         return Ok(Vec::new());
@@ -134,19 +165,6 @@ fn check_replication(cluster: &Cluster, next: &Config, now: u8) -> Result<(), Re
         });
     }
     Ok(())
-}
-
-fn milliseconds(text: &str) -> Option<u64> {
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, unit) = text.split_at(digits);
-    let unit_ms: u64 = match unit {
-        "ms" => 1,
-        "s" => 1000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        _ => return None,
-    };
-    number.parse::<u64>().ok()?.checked_mul(unit_ms)
 }
 
 /// Insertions, deletions and replacements of bytes from one text to the other (Levenshtein).

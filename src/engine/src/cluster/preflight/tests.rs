@@ -331,13 +331,39 @@ fn settings_are_changed_by_name() {
         assert_eq!(set_config(&world.cluster, key, value), Ok(Vec::new()), "twice is once");
     }
     assert_eq!(world.cluster.version_of(RecordKey::Config), world.cluster.version());
-    for setting in SETTINGS {
+    // Those of format 2 have a test of their own.
+    for setting in SETTINGS
+        .into_iter()
+        .filter(|setting| !matches!(setting, Setting::Format | Setting::Shared(_)))
+    {
         let value = setting.value(world.config());
         match set_config(&world.cluster, setting.name(), &value) {
             Ok(steps) => assert_eq!(steps, [], "{value} is what it is"),
             Err(refusal) => assert_eq!(refusal, Refusal::Fixed { key: setting.name() }),
         }
     }
+}
+
+#[test]
+fn shared_settings_can_be_set_once_the_format_allows_it() {
+    let mut world = settled(3, &[""], 3);
+    assert!(refused(set_config(&world.cluster, "policy", "lru")).contains("once every node runs this release"));
+    let raised = crate::cluster::records::Config {
+        format: crate::format::SETTINGS,
+        ..world.config().clone()
+    };
+    let step = Step::new(&world.cluster, &Record::Config(raised), "raised").unwrap();
+    carry_out(&mut world, Ok(vec![step]));
+    for (key, value, text) in [
+        ("policy", "no-evict", "policy set to no-evict (was unset)"),
+        ("memory.policy", "lru", "policy set to lru (was no-evict)"),
+        ("max-value", "1MiB", "max_value set to 1MiB (was unset)"),
+    ] {
+        let steps = set_config(&world.cluster, key, value);
+        assert_eq!(carry_out(&mut world, steps), [text]);
+    }
+    assert!(refused(set_config(&world.cluster, "policy", "random")).contains("lru, s3-fifo or no-evict"));
+    assert!(refused(set_config(&world.cluster, "format", "1")).contains("raised automatically"));
 }
 
 #[test]

@@ -33,9 +33,13 @@ pub(in crate::cluster) fn record() -> impl Strategy<Value = Record> {
             prop::sample::select(&REPLICATION_FACTORS[..]),
         ),
         (any::<u64>(), 1..u16::MAX, 1..u16::MAX, later()),
+        (
+            1..3_u8,
+            prop_oneof![Just([0; Settings::BYTES]), any::<[u8; Settings::BYTES]>()],
+        ),
     );
     let config = config.prop_map(
-        |((name, id, shards, replication), (after, per_node, total, later))| Config {
+        |((name, id, shards, replication), (after, per_node, total, later), (format, settings))| Config {
             name,
             id,
             shards,
@@ -43,6 +47,8 @@ pub(in crate::cluster) fn record() -> impl Strategy<Value = Record> {
             replace_after_ms: after,
             moves_per_node: per_node,
             moves_total: total,
+            format,
+            settings: Settings::decode(&settings),
             later,
         },
     );
@@ -124,6 +130,8 @@ proptest! {
         let earlier = match &record {
             // Here ends what a release wrote that could not recover shards.
             Record::Shard(shard) => 1 + 4 + 1 + 1 + 8 + 1 + 8 * shard.targets.len(),
+            // Here ends what the first release wrote.
+            Record::Config(config) => 1 + 1 + config.name.len() + 16 + 2 + 1 + 8 + 2 + 2,
             _ => value.len(),
         };
         for len in (0..own_len(&record)).filter(|len| *len != earlier) {

@@ -148,6 +148,8 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     /// Writes `state` as a seed at `index`, and starts its replica. Gives up only when the journal has stopped.
     async fn seed(&self, placement: &Placement, config: &MachineConfig, mut state: Box<Machine>, index: u64) {
         let (shard, id) = (config.shard, first_id(config));
+        // The lost group did exist. With its mark, a seed that a crash leaves without a replica is not taken for restored data.
+        self.retry(shard, async || self.mark(shard as u16, 1).await).await;
         renumber(&mut state, config);
         let Some(staging) = self.retry(shard, async || self.open_staging(config).await).await else {
             return;
@@ -232,10 +234,11 @@ fn renumber(state: &mut Machine, config: &MachineConfig) {
         time_ms: _,
         next_replica_id: _,
         configuration,
+        clock_offset_ms,
     } = state.head();
     let shard = std::mem::replace(state.shard_mut(), Shard::new(config.shard_config));
     let sessions = std::mem::replace(state.sessions_mut(), SessionTable::new(configuration.sessions));
-    *state = Machine::from_parts(shard, sessions, config.next_replica_id);
+    *state = Machine::from_parts(shard, sessions, config.next_replica_id).with_clock_offset(clock_offset_ms);
 }
 
 /// Applies the new group's membership at `index`, writes the snapshot, and returns the state. The snapshot builder retries by itself.

@@ -473,6 +473,7 @@ async fn allocate<D: Disk>(journal: &Journal<D>, name: String) -> io::Result<()>
     state.full = made.is_err();
     state.wake();
     let file = Rc::new(made?);
+    state.grown_at = Some(journal.0.ambient.now());
     state.free.insert(0, Segment { name, file });
     Ok(())
 }

@@ -1,10 +1,10 @@
-//! Whose journal lies in a directory: a file of one block, written once.
+//! Whose journal lies in a directory: a file of one block, replaced only to raise its format.
 //!
-//! # Format, version 1
+//! # Format
 //! All numbers are little-endian.
 //! ```text
 //!    0  u8×8  magic "GNJOURNL"
-//!    8  u8    format version, 1
+//!    8  u8    format that the cluster uses (`generation_engine::format`)
 //!    9  u8×3  reserved, 0
 //!   12  u32   checksum (CRC-32C) of the block with this field as 0
 //!   16  u128  cluster
@@ -16,10 +16,11 @@
 //!   62  zeros to 4096
 //! ```
 
+use generation_engine::format;
+
 use crate::env::disk::BLOCK_BYTES;
 
 const MAGIC: &[u8; 8] = b"GNJOURNL";
-const VERSION: u8 = 1;
 const FIELDS_END: usize = 62;
 
 /// Whose journal it is.
@@ -46,7 +47,7 @@ pub enum IdentityError {
     #[error("the journal's identity file is corrupt: restore it, or rejoin this node with an empty directory")]
     Damaged,
     /// Written by a newer release.
-    #[error("the journal has format version {0}, this release reads {VERSION}: start the newer release")]
+    #[error("the journal has format version {0}, this release reads up to {newest}: start the newer release", newest = format::NEWEST)]
     UnsupportedVersion(u8),
     /// Another cluster, node or core, or other numbers of cores or shards.
     #[error("the journal belongs to {found}, not to {expected}: give this node its own directory")]
@@ -75,12 +76,22 @@ impl std::fmt::Display for Identity {
     }
 }
 
+/// The format that a file is marked with, once [`Identity::check`] has accepted it.
+pub(super) fn format_of(bytes: &[u8]) -> u8 {
+    bytes.get(8).copied().unwrap_or(format::FIRST)
+}
+
 impl Identity {
-    /// The file's bytes.
+    /// The bytes of a new journal's file.
     pub(super) fn encode(&self) -> Vec<u8> {
+        self.encode_as(format::FIRST)
+    }
+
+    /// The file's bytes, marked with `format`.
+    pub(super) fn encode_as(&self, format: u8) -> Vec<u8> {
         let mut block = Vec::with_capacity(BLOCK_BYTES);
         block.extend(MAGIC);
-        block.extend([VERSION, 0, 0, 0, 0, 0, 0, 0]);
+        block.extend([format, 0, 0, 0, 0, 0, 0, 0]);
         block.extend(self.cluster.to_le_bytes());
         block.extend(self.journal.to_le_bytes());
         block.extend(self.node.to_le_bytes());
@@ -100,7 +111,7 @@ impl Identity {
         if block[..8] != *MAGIC || crc32c::crc32c(&block) != u32::from_le_bytes(checksum) {
             return Err(IdentityError::Damaged);
         }
-        if block[8] != VERSION || block[FIELDS_END..].iter().any(|byte| *byte != 0) {
+        if !(format::FIRST..=format::NEWEST).contains(&block[8]) || block[FIELDS_END..].iter().any(|byte| *byte != 0) {
             return Err(IdentityError::UnsupportedVersion(block[8]));
         }
         let word = |at: usize, len: usize| {

@@ -19,7 +19,7 @@ use generation_engine::mutants::{Mutant, active};
 
 /// Where everything lies.
 const DIRECTORY: &str = "journal";
-const IDENTITY: &str = "journal/identity";
+pub(super) const IDENTITY: &str = "journal/identity";
 const NEW_IDENTITY: &str = "journal/identity.new";
 const SEGMENT_PREFIX: &str = "segment-";
 
@@ -145,19 +145,28 @@ async fn identify<D: Disk>(ambient: &dyn Ambient, disk: &D, config: &JournalConf
     ambient.fill_random(&mut id);
     let mut identity = config.identity;
     identity.journal = u128::from_le_bytes(id);
-    let write = async {
-        if names.iter().any(|name| name == "identity.new") {
-            disk.remove(NEW_IDENTITY).await?;
-        }
-        let file = disk.open(NEW_IDENTITY, Open::CreateNew).await?;
-        file.write_at(0, &identity.encode()).await?;
-        file.sync_data().await?;
-        file.close().await?;
-        disk.rename(NEW_IDENTITY, IDENTITY).await?;
-        disk.sync_directory(DIRECTORY).await
-    };
-    write.await.map_err(io_error("write", IDENTITY))?;
+    let written = write_identity(disk, &identity.encode()).await;
+    written.map_err(io_error("write", IDENTITY))?;
     Ok(identity.journal)
+}
+
+/// Replaces the identity file, atomically and durably.
+pub(super) async fn write_identity<D: Disk>(disk: &D, block: &[u8]) -> io::Result<()> {
+    if disk.list(DIRECTORY).await?.iter().any(|name| name == "identity.new") {
+        disk.remove(NEW_IDENTITY).await?;
+    }
+    let file = disk.open(NEW_IDENTITY, Open::CreateNew).await?;
+    file.write_at(0, block).await?;
+    file.sync_data().await?;
+    file.close().await?;
+    disk.rename(NEW_IDENTITY, IDENTITY).await?;
+    disk.sync_directory(DIRECTORY).await
+}
+
+/// Whether the directory holds any segment of a journal.
+pub(crate) async fn has_segments<D: Disk>(disk: &D) -> io::Result<bool> {
+    let names = disk.list(DIRECTORY).await?;
+    Ok(names.iter().any(|name| name.starts_with(SEGMENT_PREFIX)))
 }
 
 /// Reads the segments back.

@@ -60,6 +60,19 @@ impl<D: Disk> LogStore<D> {
         Some(state.logs.get(&self.shard)?.committed?.index)
     }
 
+    /// The last entry that is marked as committed.
+    pub(crate) fn committed(&self) -> Option<LogId> {
+        let state = self.journal.0.state.borrow();
+        state.logs.get(&self.shard)?.committed.map(from_journal)
+    }
+
+    /// Index of the last entry, durable or not.
+    pub(crate) fn last_index(&self) -> u64 {
+        let state = self.journal.0.state.borrow();
+        let last = state.logs.get(&self.shard).and_then(|log| log.last.or(log.purged));
+        last.map_or(0, |last| last.index)
+    }
+
     /// Whether the first this replica promised in the vote's term was to follow the vote's candidate.
     pub(crate) fn promised_first(&self, vote: Vote) -> bool {
         let state = self.journal.0.state.borrow();

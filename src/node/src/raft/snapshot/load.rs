@@ -64,7 +64,7 @@ pub(crate) async fn load<D: Disk>(
     } else {
         head.next_replica_id
     };
-    let machine = Machine::from_parts(shard, sessions, next_replica_id);
+    let machine = Machine::from_parts(shard, sessions, next_replica_id).with_clock_offset(head.clock_offset_ms);
     if machine.state_hash() != summary.state_hash && !spoils_snapshots() {
         return Err(damaged("its state does not match its footer"));
     }

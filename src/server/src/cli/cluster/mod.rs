@@ -15,6 +15,8 @@ use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use generation_client::{Client, ClientConfig};
+use generation_node::format;
+use generation_node::settings::Key;
 use generation_proto::cluster::{Founding, NodeInfo, Verb, encode_setting};
 use generation_proto::map::{Map, NodeState};
 use serde_json::json;
@@ -176,7 +178,12 @@ enum What {
         /// Name of the setting.
         name: Option<String>,
     },
-    /// Change a setting.
+    /// Change a setting. It takes effect on all nodes within seconds.
+    #[command(after_help = "Examples:\n  \
+        generation cluster config set replication 5\n  \
+        generation cluster config set policy no-evict\n  \
+        generation cluster config set memory_budget 4GiB\n\n\
+        `generation cluster config get` lists all settings.")]
     Set {
         /// Name of the setting.
         name: String,
@@ -343,6 +350,10 @@ impl Join {
             let rest = |view: &View| silent(view).map(|node| format!("node {node} does not respond yet"));
             let is_done = |view: &View| silent(view).is_none() && view.is_settled();
             wait_aloud(globals, &client, self.wait, is_done, rest).await?;
+            // The nodes have joined, whether or not this look succeeds.
+            for line in View::of(&client).await.iter().flat_map(View::distances) {
+                eprintln!("warning: {line}");
+            }
             client.close().await;
             Ok(joined)
         })?;
@@ -370,6 +381,7 @@ pub async fn join(client: &Client, config: &ClientConfig, addr: &str) -> Result<
     let mut body = BytesMut::new();
     info.encode(&mut body);
     let member = member(client, info.node).await?;
+    check_format(client, member, &newcomer, node).await?;
     client.ask_cluster(Some(member), Verb::Join, &body).await?;
     // Whoever is asked may not have heard of it yet.
     let mut adopted = Ok(Bytes::new());
@@ -384,6 +396,22 @@ pub async fn join(client: &Client, config: &ClientConfig, addr: &str) -> Result<
     adopted?;
     newcomer.close().await;
     Ok(info)
+}
+
+/// Refuses a node whose release does not support the format that `member`'s cluster uses.
+async fn check_format(client: &Client, member: u64, newcomer: &Client, node: u64) -> Result<(), Failure> {
+    let (_, records) = show::records_of(client, [member].into_iter()).await?;
+    let in_use = records.config().map_or(format::FIRST, |config| config.format);
+    let counters = newcomer.stats_of(node).await?.stats;
+    let newest = counters.iter().find(|(name, _)| name == "node.newest_format");
+    let supported = newest.map_or(format::FIRST.into(), |(_, format)| *format);
+    if supported >= in_use.into() {
+        return Ok(());
+    }
+    let message = format!(
+        "node {node} supports format {supported}, but the cluster uses format {in_use}; upgrade the node first"
+    );
+    Err(Failure::new(Exit::Rejected, message))
 }
 
 /// See [`View::is_settled`].
@@ -525,15 +553,41 @@ impl MoveShard {
     }
 }
 
+/// Changes a setting of the cluster.
+pub async fn configure(client: &Client, name: &str, value: &str) -> Result<(), Failure> {
+    if name.len() > generation_proto::limits::MAX_NAME_LEN {
+        return Err(Failure::usage("the setting's name is too long"));
+    }
+    let mut body = BytesMut::new();
+    encode_setting(name, value, &mut body);
+    ask(client, Verb::Configure, &body).await?;
+    Ok(())
+}
+
+/// Refuses a setting that the cluster's format lacks. A controller of the first release would answer that there is no such setting.
+async fn check_upgraded(client: &Client, name: &str) -> Result<(), Failure> {
+    if !Key::ALL
+        .into_iter()
+        .any(|key| key.name() == name || key.file_name() == name)
+    {
+        return Ok(());
+    }
+    let records = client.ask_cluster(None, Verb::Records, &[]).await.ok();
+    let cluster = records.and_then(|records| generation_node::records::Cluster::decode(&records).ok());
+    if cluster.is_some_and(|cluster| cluster.config().is_some_and(|config| config.format < format::SETTINGS)) {
+        let message = format!(
+            "{name} can be set once every node is up and upgraded; `generation status` names those that are not"
+        );
+        return Err(Failure::new(Exit::Rejected, message));
+    }
+    Ok(())
+}
+
 fn set(connection: &Connection, name: &str, value: &str, globals: &Globals) -> Result<Exit, Failure> {
     block_on(async {
         let client = connection.connect().await?;
-        let mut body = BytesMut::new();
-        if name.len() > generation_proto::limits::MAX_NAME_LEN {
-            return Err(Failure::usage("the setting's name is too long"));
-        }
-        encode_setting(name, value, &mut body);
-        ask(&client, Verb::Configure, &body).await?;
+        check_upgraded(&client, name).await?;
+        configure(&client, name, value).await?;
         client.close().await;
         Ok(())
     })?;

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 
 use super::{Connection, Exit, Failure, Globals, ask, block_on, held_and_led, serve};
 use crate::cli::health::{self, Group, Health, Member, Survey};
+use crate::cli::warnings;
 
 /// A cluster as it is and as it is to be.
 pub struct View {
@@ -140,6 +141,16 @@ impl View {
         self.survey.problems(&self.groups)
     }
 
+    fn warnings(&self, node: u64) -> Vec<String> {
+        warnings::of_node(&self.survey, node, self.map.shards.len())
+    }
+
+    /// Round trips that are too long for the heartbeat interval, one line per node.
+    pub(super) fn distances(&self) -> Vec<String> {
+        let of_node = |node| Some(format!("node {node}: {}", warnings::of_distance(&self.survey, node)?));
+        self.survey.nodes().filter_map(of_node).collect()
+    }
+
     pub(super) fn responds(&self, node: u64) -> bool {
         self.survey.responds(node)
     }
@@ -200,7 +211,14 @@ impl View {
     /// What is not done yet.
     pub fn outstanding(&self) -> String {
         let Progress { steps, stuck, .. } = &self.progress;
-        let all = [self.problems(), stuck.clone(), steps.clone(), self.pending()].concat();
+        let all = [
+            self.distances(),
+            self.problems(),
+            stuck.clone(),
+            steps.clone(),
+            self.pending(),
+        ]
+        .concat();
         if all.is_empty() {
             "replicas are catching up".to_owned()
         } else {
@@ -230,6 +248,7 @@ impl View {
             json!({
                 "id": node.id, "addr": node.addr.to_string(), "zone": node.zone, "cores": node.cores, "state": node.state.name(),
                 "liveness": self.liveness(node.id), "replicas": replicas, "leads": leads, "operations_per_s": self.load_of(node.id),
+                "warnings": self.warnings(node.id),
             })
         });
         let shards = self.records.shards().map(|shard| {
@@ -288,6 +307,11 @@ impl View {
                 self.liveness(node.id),
                 self.load_of(node.id),
             );
+        }
+        for node in self.survey.nodes() {
+            for warning in self.warnings(node) {
+                let _ = writeln!(out, "WARNING: node {node}: {warning}");
+            }
         }
         let moving = self.records.shards().filter(|shard| {
             let seen = self.map.shards.get(usize::from(shard.number));

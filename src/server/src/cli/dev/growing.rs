@@ -4,11 +4,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use generation_client::{Client, ClientConfig};
+use generation_node::settings::Key;
 use generation_proto::cluster::Founding;
 
 use super::interrupt::Interrupt;
 use crate::cli::Failure;
-use crate::cli::cluster::{View, describe, found, is_formed, is_settled, join, wait_until};
+use crate::cli::cluster::{View, configure, describe, found, is_formed, is_settled, join, wait_until};
 
 /// How long it may take until every shard has its leader and its replicas.
 const SETTLED: Duration = Duration::from_mins(1);
@@ -16,15 +17,19 @@ const SETTLED: Duration = Duration::from_mins(1);
 /// How long it may take then until leaders are where they belong.
 const SPREAD: Duration = Duration::from_secs(10);
 
+/// How long it may take until a cluster of the first release accepts settings.
+const UPGRADED: Duration = Duration::from_secs(5);
+
 /// How long a dead node is waited for before its replicas are made elsewhere.
 const REPLACE_AFTER_MS: u64 = 120_000;
 
 /// Has the nodes at `addrs` be one cluster, the first of them founding it if none belongs to one, and waits until each shard has its
-/// leader and its replicas.
+/// leader and its replicas. A cluster that exists is given `settings`; a new one takes them from its first node's file.
 pub(super) fn grow(
     client_config: &Path,
     addrs: &[String],
     replication_factor: u8,
+    settings: &[(Key, String)],
     interrupt: &Interrupt,
 ) -> Result<(), Failure> {
     let config = ClientConfig::load(client_config).map_err(|error| Failure::usage(error.to_string()))?;
@@ -39,6 +44,7 @@ pub(super) fn grow(
             }
             there.close().await;
         }
+        let existed = settled.is_some();
         let first = if let Some(settled) = settled {
             // Others may have lost what they knew of it, the first of them too.
             settled
@@ -59,11 +65,28 @@ pub(super) fn grow(
             // It serves what it can, and goes on.
             tracing::warn!("{}", failure.message);
         }
+        if existed && let Err(failure) = apply(&first, settings).await {
+            tracing::warn!("cannot apply --memory and --max-records: {}", failure.message);
+        }
         // Nobody has to wait for that, but who begins to write is not to meet leaders that are handed over.
         let _ = wait_until(&first, SPREAD, View::is_at_home).await;
         first.close().await;
         Ok(())
     })
+}
+
+/// Sets cluster settings. A cluster of the first release accepts them a moment after all its nodes have started with this one.
+async fn apply(client: &Client, settings: &[(Key, String)]) -> Result<(), Failure> {
+    let until = tokio::time::Instant::now() + UPGRADED;
+    for (key, value) in settings {
+        while let Err(failure) = configure(client, key.name(), value).await {
+            if tokio::time::Instant::now() >= until {
+                return Err(failure);
+            }
+            tokio::time::sleep(UPGRADED / 50).await;
+        }
+    }
+    Ok(())
 }
 
 /// Takes the node at `addr` into the cluster that the nodes at `others` belong to, if it does not belong to it yet.

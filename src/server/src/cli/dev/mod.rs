@@ -19,6 +19,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use bytesize::ByteSize;
+use generation_node::settings::Key;
 use generation_proto::limits::MAX_SHARDS;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
@@ -120,6 +121,17 @@ enum DevCommand {
 }
 
 impl Args {
+    /// The options that are settings of the cluster.
+    fn settings(&self) -> [(Key, String); 2] {
+        let max_records = self
+            .max_records
+            .map_or_else(|| "unlimited".to_owned(), |limit| limit.to_string());
+        [
+            (Key::Budget, self.memory.as_u64().to_string()),
+            (Key::MaxRecords, max_records),
+        ]
+    }
+
     /// Whether there is one node, which keeps nothing: no cluster at all.
     fn is_alone(&self) -> bool {
         self.nodes == 1 && self.durability == Durability::Memory
@@ -308,6 +320,7 @@ impl Supervisor<'_> {
                 &client_config,
                 &seeds,
                 self.founding.replication_factor,
+                &args.settings(),
                 &self.interrupt,
             )?;
         }

@@ -1,0 +1,12 @@
+//! Format versions: which log entries, files and peer messages a release understands.
+//!
+//! A cluster uses a format only once every node supports it, and never returns to an older one.
+
+/// The format of the first release.
+pub const FIRST: u8 = 1;
+
+/// Adds the log operations `Reconfigure` and `SetClockOffset`, cluster settings, and the peer messages that compare replicas.
+pub const SETTINGS: u8 = 2;
+
+/// The newest format that this release supports.
+pub const NEWEST: u8 = SETTINGS;

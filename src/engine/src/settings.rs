@@ -1,0 +1,294 @@
+//! Settings that must be the same on every node: eviction, budgets, sessions and the longest value.
+//!
+//! # Encoding
+//! One little-endian u64 per [`Key`], in the order of [`Key::ALL`]; 0 means not set. The policy is 1 for `lru`, 2 for `s3-fifo` and 3 for
+//! `no-evict`. Budgets are per shard, and a record limit of `u64::MAX` means none.
+
+use std::ops::RangeInclusive;
+
+use crate::batch::Configuration;
+use crate::config::{MAX_VALUE_BYTES, Policy};
+use crate::session::{SESSION_WINDOW, SessionLimits};
+
+const POLICIES: [(Policy, &str); 3] = [
+    (Policy::Lru, "lru"),
+    (Policy::S3Fifo, "s3-fifo"),
+    (Policy::NoEvict, "no-evict"),
+];
+
+const UNLIMITED: u64 = u64::MAX;
+
+/// A shard's budget in bytes. Below it, fixed costs outweigh the entries. A shard addresses 32 GiB, and takes up to a fifth more than it
+/// accounts for while entry sizes drift.
+pub const SHARD_BYTES: RangeInclusive<u64> = 64 << 10..=26 << 30;
+
+/// A session's window. Clients send up to 256 keys in one request.
+pub const SESSION_WINDOWS: RangeInclusive<u64> = 256..=SESSION_WINDOW;
+
+/// A session's idle timeout in milliseconds: a second to a week.
+pub const SESSION_IDLE_MS: RangeInclusive<u64> = 1_000..=7 * 24 * 3_600_000;
+
+const SIZE_UNITS: [(&str, u64); 10] = [
+    ("TiB", 1 << 40),
+    ("GiB", 1 << 30),
+    ("MiB", 1 << 20),
+    ("KiB", 1 << 10),
+    ("B", 1),
+    ("", 1),
+    ("kB", 1_000),
+    ("MB", 1_000_000),
+    ("GB", 1_000_000_000),
+    ("TB", 1_000_000_000_000),
+];
+
+const TIME_UNITS: [(&str, u64); 4] = [("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
+
+/// One setting.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Key {
+    /// The eviction policy.
+    Policy,
+    /// The memory budget.
+    Budget,
+    /// The limit on the number of entries.
+    MaxRecords,
+    /// The longest value that is accepted.
+    MaxValue,
+    /// How long a session may be idle.
+    SessionIdle,
+    /// How many writes of a session may be unacknowledged.
+    SessionWindow,
+}
+
+impl Key {
+    /// All keys.
+    pub const ALL: [Self; 6] = [
+        Self::Policy,
+        Self::Budget,
+        Self::MaxRecords,
+        Self::MaxValue,
+        Self::SessionIdle,
+        Self::SessionWindow,
+    ];
+
+    /// Its name in `generation cluster config`.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Policy => "policy",
+            Self::Budget => "memory_budget",
+            Self::MaxRecords => "max_records",
+            Self::MaxValue => "max_value",
+            Self::SessionIdle => "session_idle_timeout",
+            Self::SessionWindow => "session_window",
+        }
+    }
+
+    /// Its name in a node's configuration file.
+    pub const fn file_name(self) -> &'static str {
+        match self {
+            Self::Policy => "memory.policy",
+            Self::Budget => "memory.budget",
+            Self::MaxRecords => "memory.max_records",
+            Self::MaxValue => "limits.max_value",
+            Self::SessionIdle => "sessions.idle_timeout",
+            Self::SessionWindow => "sessions.window",
+        }
+    }
+
+    /// Its bit in a set of keys.
+    pub const fn bit(self) -> u64 {
+        1 << self as u64
+    }
+
+    /// A value as operators write it, for a cluster of `shards` shards. [`Key::parse`] reads it back.
+    pub fn display(self, value: u64, shards: u16) -> String {
+        let total = value.saturating_mul(shards.into());
+        match self {
+            Self::Policy => policy(value).map_or_else(|| value.to_string(), |(_, name)| name.to_owned()),
+            Self::Budget => with_unit(total, &SIZE_UNITS),
+            Self::MaxRecords if value == UNLIMITED => "unlimited".to_owned(),
+            Self::MaxRecords => total.to_string(),
+            Self::MaxValue => with_unit(value, &SIZE_UNITS),
+            Self::SessionIdle => with_unit(value, &TIME_UNITS),
+            Self::SessionWindow => value.to_string(),
+        }
+    }
+
+    /// Reads a value for a cluster of `shards` shards. The error says what was expected.
+    pub fn parse(self, text: &str, shards: u16) -> Result<u64, &'static str> {
+        let per_shard = |total: u64| total / u64::from(shards.max(1));
+        let within = |value: Option<u64>, range: RangeInclusive<u64>| value.filter(|value| range.contains(value));
+        match self {
+            Self::Policy => {
+                let found = POLICIES.iter().find(|(_, name)| *name == text);
+                found
+                    .map(|(policy, _)| policy_code(*policy))
+                    .ok_or("lru, s3-fifo or no-evict")
+            }
+            Self::Budget => within(quantity(text, &SIZE_UNITS).map(per_shard), SHARD_BYTES)
+                .ok_or("a size like 512MiB or 4GiB that gives each shard 64KiB to 26GiB"),
+            Self::MaxRecords if text == "unlimited" => Ok(UNLIMITED),
+            Self::MaxRecords => within(text.parse().ok().map(per_shard), 1..=UNLIMITED)
+                .ok_or("`unlimited`, or a whole number that is at least the number of shards"),
+            Self::MaxValue => within(quantity(text, &SIZE_UNITS), 1..=MAX_VALUE_BYTES as u64)
+                .ok_or("a size like 16KiB or 8MiB, below 16MiB"),
+            Self::SessionIdle => {
+                within(milliseconds(text), SESSION_IDLE_MS).ok_or("a time like 90s or 10m, from 1s to 168h")
+            }
+            Self::SessionWindow => within(text.parse().ok(), SESSION_WINDOWS).ok_or("a whole number from 256 to 1024"),
+        }
+    }
+}
+
+/// Values for some or all of the keys.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Settings([u64; Key::ALL.len()]);
+
+impl Settings {
+    /// The length of the encoding.
+    pub const BYTES: usize = 8 * Key::ALL.len();
+
+    /// The settings that are part of a shard's replicated state.
+    pub fn of_shard(configuration: &Configuration) -> Self {
+        Self::default()
+            .with(Key::Policy, policy_code(configuration.policy))
+            .with(Key::Budget, configuration.budget_bytes)
+            .with(Key::MaxRecords, configuration.max_records.unwrap_or(UNLIMITED))
+            .with(Key::SessionIdle, configuration.sessions.idle_ms)
+    }
+
+    /// The value of a key, if it is set.
+    pub fn get(&self, key: Key) -> Option<u64> {
+        Some(self.0[key as usize]).filter(|value| *value != 0)
+    }
+
+    /// The same settings with `key` set to `value`; 0 unsets it.
+    #[must_use]
+    pub const fn with(mut self, key: Key, value: u64) -> Self {
+        self.0[key as usize] = value;
+        self
+    }
+
+    /// The same settings, with the values of `fallback` for keys that are not set.
+    #[must_use]
+    pub fn or(self, fallback: Self) -> Self {
+        Self(Key::ALL.map(|key| self.get(key).or(fallback.get(key)).unwrap_or(0)))
+    }
+
+    /// The values that at least `quorum` of `all` have in common. `quorum` is more than half of them.
+    pub fn common(all: &[Self], quorum: usize) -> Self {
+        Self(Key::ALL.map(|key| {
+            let values = || all.iter().map(|settings| settings.0[key as usize]);
+            let is_common = |value: &u64| values().filter(|other| other == value).count() >= quorum;
+            values().find(is_common).unwrap_or(0)
+        }))
+    }
+
+    /// A shard's configuration with the keys that are set replaced.
+    pub fn applied_to(&self, configuration: Configuration) -> Configuration {
+        let max_records = self
+            .get(Key::MaxRecords)
+            .map(|limit| (limit != UNLIMITED).then_some(limit));
+        Configuration {
+            policy: self
+                .get(Key::Policy)
+                .and_then(policy)
+                .map_or(configuration.policy, |(policy, _)| policy),
+            budget_bytes: self.get(Key::Budget).unwrap_or(configuration.budget_bytes),
+            max_records: max_records.unwrap_or(configuration.max_records),
+            sessions: SessionLimits {
+                idle_ms: self.get(Key::SessionIdle).unwrap_or(configuration.sessions.idle_ms),
+                ..configuration.sessions
+            },
+        }
+    }
+
+    /// Appends the encoding.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        out.extend(self.0.iter().flat_map(|value| value.to_le_bytes()));
+    }
+
+    /// Reads what [`Settings::encode`] wrote.
+    pub fn decode(bytes: &[u8; Self::BYTES]) -> Self {
+        let (words, _) = bytes.as_chunks::<8>();
+        Self(std::array::from_fn(|place| u64::from_le_bytes(words[place])))
+    }
+}
+
+/// Reads a whole number of `ms`, `s`, `m` or `h` as milliseconds.
+pub(crate) fn milliseconds(text: &str) -> Option<u64> {
+    quantity(text, &TIME_UNITS)
+}
+
+fn quantity(text: &str, units: &[(&str, u64)]) -> Option<u64> {
+    let (number, unit) = text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
+    let (_, factor) = units.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit))?;
+    number.parse::<u64>().ok()?.checked_mul(*factor)
+}
+
+/// The value in the first of `units` that divides it.
+fn with_unit(value: u64, units: &[(&str, u64)]) -> String {
+    let unit = units.iter().find(|(_, factor)| value.is_multiple_of(*factor));
+    let (name, factor) = unit.expect("invariant: every list of units has the factor 1");
+    format!("{}{name}", value / factor)
+}
+
+fn policy(code: u64) -> Option<(Policy, &'static str)> {
+    POLICIES.into_iter().find(|(policy, _)| policy_code(*policy) == code)
+}
+
+const fn policy_code(policy: Policy) -> u64 {
+    match policy {
+        Policy::Lru => 1,
+        Policy::S3Fifo => 2,
+        Policy::NoEvict => 3,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_are_displayed_as_they_are_parsed() {
+        for (key, text, value) in [
+            (Key::Policy, "no-evict", 3),
+            (Key::Budget, "4GiB", 1 << 30),
+            (Key::MaxRecords, "1000", 250),
+            (Key::MaxRecords, "unlimited", u64::MAX),
+            (Key::MaxValue, "16KiB", 16_384),
+            (Key::MaxValue, "1000B", 1_000),
+            (Key::SessionIdle, "90s", 90_000),
+            (Key::SessionWindow, "512", 512),
+        ] {
+            assert_eq!(key.parse(text, 4), Ok(value), "{text}");
+            assert_eq!(key.display(value, 4), text);
+        }
+    }
+
+    #[test]
+    fn values_out_of_range_are_refused() {
+        for (key, text) in [
+            (Key::Policy, "LRU "),
+            (Key::Budget, "128KiB"),
+            (Key::Budget, "1TiB"),
+            (Key::Budget, "1.5GiB"),
+            (Key::MaxRecords, "3"),
+            (Key::MaxValue, "0"),
+            (Key::MaxValue, "16MiB"),
+            (Key::SessionIdle, "999ms"),
+            (Key::SessionWindow, "255"),
+        ] {
+            assert!(key.parse(text, 4).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn only_values_that_a_quorum_shares_are_common() {
+        let usual = Settings::default().with(Key::Policy, 1).with(Key::Budget, 1 << 20);
+        let all = [usual.with(Key::Budget, 7), usual, usual];
+        assert_eq!(Settings::common(&all, 2), usual);
+        assert_eq!(Settings::common(&all, 3), usual.with(Key::Budget, 0));
+        assert_eq!(Settings::common(&all[..1], 2), Settings::default());
+    }
+}

@@ -1,0 +1,30 @@
+//! The format that a journal is marked with. A release refuses to open a journal of a newer format than it supports.
+
+use std::io;
+
+use generation_engine::format;
+
+use super::Journal;
+use super::identity::{self, Identity};
+use super::open::{IDENTITY, write_identity};
+use crate::env::disk::{BLOCK_BYTES, Disk, File as _, Open};
+
+impl<D: Disk> Journal<D> {
+    /// The format that it is marked with; the first for a journal in memory.
+    pub(crate) async fn format(&self) -> io::Result<u8> {
+        let Some(disk) = &self.0.disk else {
+            return Ok(format::FIRST);
+        };
+        let block = disk.open(IDENTITY, Open::Read).await?.read_at(0, BLOCK_BYTES).await?;
+        Ok(identity::format_of(&block))
+    }
+
+    /// Marks it with `format`, atomically and durably.
+    pub(crate) async fn mark_format(&self, format: u8) -> io::Result<()> {
+        let identity: &Identity = &self.0.config.identity;
+        match &self.0.disk {
+            Some(disk) => write_identity(disk, &identity.encode_as(format)).await,
+            None => Ok(()),
+        }
+    }
+}

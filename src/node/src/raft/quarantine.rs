@@ -1,0 +1,51 @@
+//! Snapshots that a node must not use and must not delete: those of a diverged replica, and those that its journal does not account for.
+
+use std::io;
+
+use super::snapshot;
+use crate::env::disk::Disk;
+
+/// Where they are kept, in the core's directory, until an operator removes them.
+const DIRECTORY: &str = "quarantine";
+
+/// Files of one shard in quarantine from which on its replica is not rebuilt any more: something keeps corrupting it.
+const MAX_FILES: usize = 8;
+
+/// The names of the complete snapshots of one shard, or of all.
+pub(super) async fn snapshots<D: Disk>(disk: &D, shard: Option<u32>) -> io::Result<Vec<String>> {
+    files(disk, snapshot::DIRECTORY, shard).await
+}
+
+/// Fails if no more files of a shard may be kept.
+pub(super) async fn check_room<D: Disk>(disk: &D, shard: u32) -> io::Result<()> {
+    if files(disk, DIRECTORY, Some(shard)).await?.len() < MAX_FILES {
+        return Ok(());
+    }
+    Err(io::Error::other(format!(
+        "the core's `{DIRECTORY}` directory holds {MAX_FILES} files of this shard; check the machine, then move them elsewhere"
+    )))
+}
+
+/// Moves the complete snapshots of a shard into quarantine, durably.
+pub(super) async fn keep<D: Disk>(disk: &D, shard: u32) -> io::Result<()> {
+    disk.create_directory(DIRECTORY).await?;
+    for name in snapshots(disk, Some(shard)).await? {
+        let (from, to) = (format!("{}/{name}", snapshot::DIRECTORY), format!("{DIRECTORY}/{name}"));
+        disk.rename(&from, &to).await?;
+        tracing::warn!(
+            shard,
+            file = to,
+            "moved a snapshot into quarantine; remove it when it is no longer needed"
+        );
+    }
+    disk.sync_directory(DIRECTORY).await?;
+    disk.sync_directory(snapshot::DIRECTORY).await
+}
+
+async fn files<D: Disk>(disk: &D, directory: &str, shard: Option<u32>) -> io::Result<Vec<String>> {
+    let prefix = shard.map_or_else(String::new, |shard| format!("{shard:05}-"));
+    let mut names = disk.list(directory).await?;
+    names.retain(|name| name.starts_with(&prefix) && name.ends_with(".snapshot"));
+    names.sort();
+    Ok(names)
+}

@@ -1,0 +1,167 @@
+//! What an operator should know about a node, from its counters. `status`, `cluster status` and `cluster join` print it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use generation_node::Timing;
+use generation_node::settings::Key;
+
+use super::health::{self, Group, Survey};
+
+/// A clock that is off the others' by more is worth a warning, in milliseconds.
+const TOLERATED_SKEW_MS: u64 = 1_000;
+
+/// All warnings about a node of a cluster with `shards` shards.
+pub(super) fn of_node(survey: &Survey, node: u64, shards: usize) -> Vec<String> {
+    let get = |counter| survey.get(node, counter).filter(|value| *value != 0);
+    let mut warnings = Vec::new();
+    if get("node.journal_failed").is_some() {
+        warnings.push(
+            "journal has failed, so writes are not acknowledged; check the node's log, then restart it".to_owned(),
+        );
+    }
+    if let Some(skew_ms) = get("node.clock_skew_ms").filter(|skew_ms| *skew_ms > TOLERATED_SKEW_MS) {
+        warnings.push(format!(
+            "clock is {skew_ms} ms off from the other nodes; check time synchronisation"
+        ));
+    }
+    if let Some(step_ms) = get("node.clock_step_ms") {
+        warnings.push(format!(
+            "clock jumped by {step_ms} ms; expiry ignores the jump until a majority of the nodes has agreed with it for a minute"
+        ));
+    }
+    if get("node.lease_reads").is_some() {
+        warnings.push(
+            "lease reads are enabled (cluster.lease_reads); reads can be stale after an undetected machine pause"
+                .to_owned(),
+        );
+    }
+    if let Some(bits) = get("node.differing_settings") {
+        let keys = Key::ALL.into_iter().filter(|key| bits & key.bit() != 0);
+        let names: Vec<&str> = keys.map(Key::file_name).collect();
+        warnings.push(format!(
+            "its configuration file differs from the cluster in {}; the cluster's values apply, and the node's log names both",
+            names.join(", ")
+        ));
+    }
+    let format_of = |node| survey.get(node, "node.newest_format").unwrap_or(0);
+    if survey.responds(node) && survey.nodes().any(|other| format_of(other) > format_of(node)) {
+        warnings.push(
+            "runs an older release than other nodes; the cluster keeps its format until it is upgraded".to_owned(),
+        );
+    }
+    warnings.extend(of_replicas(survey, node, shards));
+    warnings.extend(of_distance(survey, node));
+    warnings
+}
+
+/// A warning if a node's round trip to others is too long for its heartbeat interval.
+pub(super) fn of_distance(survey: &Survey, node: u64) -> Option<String> {
+    let mut too_far: BTreeMap<u64, u64> = BTreeMap::new();
+    for (name, rtt_us) in survey.counters(node) {
+        let Some(link) = name.strip_suffix(".rtt_us") else {
+            continue;
+        };
+        let limit_us = survey.get(node, &format!("{link}.rtt_limit_us"));
+        if limit_us.is_some_and(|limit_us| limit_us != 0 && rtt_us > limit_us)
+            && let Some(Ok(peer)) = link.rsplit('.').next().map(str::parse)
+        {
+            let longest = too_far.entry(peer).or_default();
+            *longest = rtt_us.max(*longest);
+        }
+    }
+    let longest = Duration::from_micros(*too_far.values().max()?);
+    Some(format!(
+        "the round trip to {} takes up to {} ms, which is too long for the heartbeat interval; set `cluster.heartbeat` to at \
+         least \"{}ms\" on all nodes",
+        health::nodes(too_far.into_keys()),
+        longest.as_millis(),
+        Timing::heartbeat_for(longest).as_millis()
+    ))
+}
+
+/// Why a node's replica of a shard has ended, if it has.
+pub(super) fn ended(survey: &Survey, node: u64, shard: usize) -> Option<&'static str> {
+    match survey.of_group(node, Group::Shard(shard), "ended")? {
+        0 => None,
+        1 => Some("storage failed"),
+        3 => Some("stopped"),
+        _ => Some("defect"),
+    }
+}
+
+fn of_replicas(survey: &Survey, node: u64, shards: usize) -> Vec<String> {
+    let with = |counter: &str| {
+        let found = (0..shards).filter(|shard| survey.of_group(node, Group::Shard(*shard), counter) > Some(0));
+        let found: Vec<String> = found.map(|shard| shard.to_string()).collect();
+        (!found.is_empty()).then(|| found.join(", "))
+    };
+    let mut warnings = Vec::new();
+    if let Some(list) = with("ended").filter(|_| survey.get(node, "node.journal_failed") != Some(1)) {
+        let reasons: BTreeSet<&str> = (0..shards).filter_map(|shard| ended(survey, node, shard)).collect();
+        let reasons = Vec::from_iter(reasons).join(", ");
+        warnings.push(format!(
+            "replicas of shards {list} have stopped ({reasons}); check the node's log and disk, then restart it"
+        ));
+    }
+    if let Some(list) = with("damaged_snapshots") {
+        warnings.push(format!(
+            "corrupt snapshots of shards {list} were found and replaced since the node started; check its disk"
+        ));
+    }
+    if let Some(list) = with("diverged") {
+        warnings.push(format!(
+            "replicas of shards {list} have diverged from others and do not serve; start any node that is down, so that a \
+             majority can decide"
+        ));
+    }
+    let rebuilt = survey
+        .counters(node)
+        .filter(|(name, _)| name.ends_with(".replicas_rebuilt"));
+    if let count @ 1.. = rebuilt.map(|(_, count)| count).sum::<u64>() {
+        warnings.push(format!(
+            "{count} replicas had diverged or were rolled back, and were rebuilt since the node started; see its log"
+        ));
+    }
+    warnings
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_round_trip_above_its_limit_names_the_setting_and_a_value() {
+        let survey = |rtt_us| {
+            let counters = [
+                ("core.0.peer.2.rtt_us", rtt_us),
+                ("core.0.peer.2.rtt_limit_us", 400_000),
+            ];
+            Survey::of_counters(1, counters)
+        };
+        assert_eq!(of_node(&survey(400_000), 1, 0), [""; 0]);
+        let warning = of_distance(&survey(900_000), 1).unwrap();
+        assert!(warning.contains("to node 2 takes up to 900 ms"), "{warning}");
+        assert!(
+            warning.contains("`cluster.heartbeat` to at least \"300ms\""),
+            "{warning}"
+        );
+    }
+
+    #[test]
+    fn diverged_and_rebuilt_replicas_are_named() {
+        let survey = Survey::of_counters(
+            1,
+            [
+                ("shard.1.diverged", 1),
+                ("core.0.replicas_rebuilt", 1),
+                ("core.1.replicas_rebuilt", 2),
+            ],
+        );
+        let warnings = of_node(&survey, 1, 2);
+        assert!(
+            warnings[0].contains("shards 1 have diverged") && warnings[1].starts_with("3 replicas"),
+            "{warnings:?}"
+        );
+    }
+}
