@@ -110,7 +110,7 @@ pub struct Config {
     pub moves_per_node: u16,
     /// Most replicas on their way in the whole cluster at a time, at least 1.
     pub moves_total: u16,
-    /// The [`format`] that all nodes support and may use.
+    /// The [`format`](mod@format) that all nodes support and may use.
     pub format: u8,
     /// Settings of all nodes and shards. For a key that is not set, each shard keeps the value that it has.
     pub settings: Settings,
