@@ -184,6 +184,15 @@ impl Settings {
         }))
     }
 
+    /// For the keys that decide what a shard removes, the values among `all` that remove the least.
+    pub fn most_lenient(all: &[Self]) -> Self {
+        Self(Key::ALL.map(|key| match key {
+            Key::MaxValue | Key::SessionWindow => 0,
+            // Of the policies, `no-evict` has the highest code.
+            _ => all.iter().map(|settings| settings.0[key as usize]).max().unwrap_or(0),
+        }))
+    }
+
     /// A shard's configuration with the keys that are set replaced.
     pub fn applied_to(&self, configuration: Configuration) -> Configuration {
         let max_records = self

@@ -521,6 +521,13 @@ impl Shard {
             && records <= self.ceiling(max_records, self.tolerated.records)
     }
 
+    /// Whether a limit was lowered below what the shard holds, and not all of the excess has been offered for removal yet.
+    pub fn exceeds_lowered_limit(&self) -> bool {
+        let max_records = self.config.max_records.unwrap_or(u64::MAX);
+        let was_cut = self.tolerated.bytes > self.config.budget_bytes || self.tolerated.records > max_records;
+        was_cut && self.over_budget(0, 0)
+    }
+
     /// Offers entries whose time is at or before `now_ms`, looking at some `max_work` entries (a page of them at least; pages in
     /// which nothing is due yet count as one). Repeated calls sweep round and round; [`Progress::Done`] says that this call
     /// came to the end of a round. Entries offered before and still there are not offered again. Appends to `expired`.

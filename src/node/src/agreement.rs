@@ -39,8 +39,8 @@ pub(crate) const KIND: u8 = 80;
 /// How long an exchange of announcements may take.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a log entry with one write takes beside its value and its victims, at most: the longest key, and headers.
-const ENTRY_OVERHEAD_BYTES: u64 = 128 << 10;
+/// What a log entry with one write takes beside its value, at most: the longest key, and headers.
+const ENTRY_OVERHEAD_BYTES: u64 = (64 << 10) + 128;
 
 /// What is in force on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,6 +51,8 @@ pub struct Agreed {
     pub(crate) decided: Settings,
     /// A value for every key: for this node's limits, and for shards that have had no write yet.
     pub(crate) effective: Settings,
+    /// Whether `effective` rests on the cluster's records, or on the files of a majority of the nodes.
+    pub(crate) is_informed: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -125,12 +127,12 @@ impl Agreement {
         Rc::new(Self {
             node: config.node,
             file,
-            // The victims that make room for a value take at most five bytes for eight of its own.
-            value_capacity: ((entry_bytes as u64).saturating_sub(ENTRY_OVERHEAD_BYTES) * 8 / 13).max(max_value),
+            value_capacity: (entry_bytes as u64).saturating_sub(ENTRY_OVERHEAD_BYTES).max(max_value),
             agreed: Cell::new(Agreed {
                 format,
                 decided: Settings::default(),
                 effective: file,
+                is_informed: false,
             }),
             heard: RefCell::default(),
             current: RefCell::default(),
@@ -225,24 +227,28 @@ impl Agreement {
         self.others(view).map(supported).fold(format::NEWEST, u8::min)
     }
 
-    /// Of the nodes that have announced it, the one whose journal holds the shortest value, and that length.
+    /// Of the nodes that have announced it, the one whose journal holds the shortest value, and the largest `limits.max_value` that it
+    /// would start with.
     pub(crate) fn least_value_capacity(&self, view: &View) -> (u64, u64) {
         let heard = self.heard.borrow();
         let others = self
             .others(view)
             .filter_map(|node| Some((node, heard.get(&node)?.value_capacity)));
         let own = (self.node, self.value_capacity);
-        others.fold(own, |least, other| if other.1 < least.1 { other } else { least })
+        let (node, capacity) = others.fold(own, |least, other| if other.1 < least.1 { other } else { least });
+        // A configuration file must leave 128 KiB beside the value, and five bytes of evictions for eight of its own.
+        let room = capacity.saturating_add(ENTRY_OVERHEAD_BYTES).saturating_sub(128 << 10);
+        (node, room.saturating_mul(8) / 13)
     }
 
     /// Works out what is in force. Says whether that has changed.
     pub(crate) fn update(&self, view: &View, peers: &Peers) -> bool {
-        let (format, decided, usual) = if view.managed {
+        let (format, decided, usual, is_informed) = if view.managed {
             let config = view.cluster.as_ref().and_then(|cluster| cluster.config());
             let (format, settings) = config.map_or((format::FIRST, Settings::default()), |config| {
                 (config.format, config.settings)
             });
-            (format, settings, settings)
+            (format, settings, settings, true)
         } else {
             let heard = self.heard.borrow();
             let announced = || self.others(view).filter_map(|node| heard.get(&node));
@@ -256,7 +262,8 @@ impl Agreement {
             (
                 format,
                 Settings::common(&files, nodes),
-                Settings::common(&files, nodes / 2 + 1),
+                Settings::common(&files, nodes / 2 + 1).or(Settings::most_lenient(&files)),
+                files.len() > nodes / 2,
             )
         };
         if decided.get(Key::Budget) == self.file.get(Key::Budget) {
@@ -268,6 +275,7 @@ impl Agreement {
             format: format.min(format::NEWEST).max(self.get().format),
             decided,
             effective: effective.with(Key::MaxValue, max_value),
+            is_informed,
         };
         self.agreed.replace(agreed) != agreed
     }

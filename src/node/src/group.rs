@@ -476,6 +476,9 @@ impl<D: Disk> Group<D> {
         if !replica.has_quorum(|node| self.transport.is_alive(node)) {
             return Err(Refused::NoQuorum);
         }
+        if self.awaits_settings(&replica) {
+            return Err(Refused::Leaderless);
+        }
         if self.shards.space() == Space::Low {
             // The snapshot that makes room takes a moment, where it can be written.
             if self.shards.is_full() {

@@ -23,6 +23,11 @@ impl<D: Disk> Group<D> {
         self.clock.read(reading, applied_ms, offset_ms)
     }
 
+    /// Whether the shard's first write has to wait, because it would fix a configuration that only this node's file vouches for.
+    pub(super) fn awaits_settings(&self, replica: &Replica<D>) -> bool {
+        !self.agreement.get().is_informed && replica.machine().with(|machine| machine.shard().shard_time_ms() == 0)
+    }
+
     /// What must stand in front of the next writes of this leader, if anything. It is handed out once, until [`Group::adjusted`].
     pub(crate) fn adjustment(&mut self, replica: &Replica<D>, reading: &Reading) -> Option<Write<'static, Token>> {
         let operation = self.next_adjustment(replica, reading)?;
@@ -61,7 +66,10 @@ impl<D: Disk> Group<D> {
         }
         let applied = head.configuration;
         let evicts = applied.policy != Policy::NoEvict;
-        let is_overfull = evicts && replica.machine().with(|machine| !machine.shard().has_room(0, 0));
+        let is_overfull = evicts
+            && replica
+                .machine()
+                .with(|machine| machine.shard().exceeds_lowered_limit());
         let is_raised = wanted.budget_bytes > applied.budget_bytes
             || wanted.max_records.unwrap_or(u64::MAX) > applied.max_records.unwrap_or(u64::MAX);
         // Victims are chosen by the applied configuration, which lags behind the decision to stop evicting or to undo a lower limit.

@@ -65,6 +65,24 @@ fn a_lower_budget_evicts_without_writes_and_raising_it_again_evicts_nothing() {
 }
 
 #[test]
+fn without_a_majority_of_equal_files_an_empty_shard_takes_the_most_lenient() {
+    for odd in 0..2 {
+        let mut cluster = Cluster::new(5, setup(3));
+        cluster.kill(2);
+        cluster.restart_with(odd, |setup| setup.shard.budget_bytes = 64 << 10);
+        cluster.eventually("the odd node leads", |cluster| {
+            let leader = cluster.leader();
+            if leader != odd {
+                cluster.restart_with(leader, |_| ());
+            }
+            (leader == odd).then_some(())
+        });
+        cluster.fill("a", 100);
+        assert_eq!(cluster.count("a", 100), 100);
+    }
+}
+
+#[test]
 fn a_node_with_a_smaller_max_value_accepts_what_the_majority_does() {
     let mut cluster = Cluster::new(3, setup(3));
     let odd = cluster.leader();
