@@ -187,3 +187,16 @@ fn a_node_is_not_gone_while_it_is_being_let_in() {
 fn an_administrator_connects_anew_to_a_node_that_was_restarted() {
     holds_whole("managed-wavering", 225_391_297_226);
 }
+
+/// A node with a mistyped budget led a shard before its first write, while no majority of equal files was known, and the shard took that budget.
+#[test]
+fn an_empty_shard_does_not_take_the_budget_of_one_file() {
+    holds_whole("cluster-mistyped", 444_558_134_288);
+    holds_whole("cluster-mistyped", 70_431_116_314);
+}
+
+/// A frame and the reserve behind it did not fit an empty segment, and the journal opened one segment after another.
+#[test]
+fn a_frame_that_leaves_no_reserve_is_written_to_an_empty_segment() {
+    holds_whole("cluster-outrun", 444_558_134_316);
+}
