@@ -4,6 +4,7 @@ use bytes::BytesMut;
 use zerocopy::byteorder::little_endian::{I64, U16, U32, U64, U128};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
+use crate::backup::{Backup, BackupWire};
 use crate::cluster::Verb;
 use crate::frame::{self, Frame};
 use crate::limits::{Limits, MAX_BATCH, MAX_NAME_LEN, MAX_PING_LEN, MAX_SHARDS, SESSION_WINDOW};
@@ -58,6 +59,8 @@ pub enum Opcode {
     Cluster = 0x51,
     /// Has the node move a shard to another of its cores; an administrator's.
     MoveShard = 0x52,
+    /// Reads a shard's image, or prepares a shard for a restore; an administrator's.
+    Backup = 0x53,
 }
 
 impl Opcode {
@@ -84,6 +87,7 @@ impl Opcode {
         Self::TakeSnapshot,
         Self::Cluster,
         Self::MoveShard,
+        Self::Backup,
     ];
 
     /// The operation of a code; `None` for one of a later minor version.
@@ -110,6 +114,7 @@ impl Opcode {
             0x50 => Self::TakeSnapshot,
             0x51 => Self::Cluster,
             0x52 => Self::MoveShard,
+            0x53 => Self::Backup,
             _ => return None,
         })
     }
@@ -134,7 +139,10 @@ impl Opcode {
 
     /// Whether the operation is about the cluster and not its data, and asked for by administrators alone.
     pub const fn is_administrative(self) -> bool {
-        matches!(self, Self::TakeSnapshot | Self::Cluster | Self::MoveShard)
+        matches!(
+            self,
+            Self::TakeSnapshot | Self::Cluster | Self::MoveShard | Self::Backup
+        )
     }
 
     /// The options that go with the operation, as a set of [`bit`]s.
@@ -154,7 +162,8 @@ impl Opcode {
             | Self::CloseSession
             | Self::TakeSnapshot
             | Self::Cluster
-            | Self::MoveShard => ANY,
+            | Self::MoveShard
+            | Self::Backup => ANY,
             Self::Get | Self::MultiGet | Self::Keys | Self::Entries => READ,
             Self::Put => WRITE | CONDITION | bit(tag::TTL),
             Self::Delete => WRITE | bit(tag::IF_VERSION),
@@ -252,6 +261,8 @@ pub enum Operation<'a> {
         /// The core, from 0.
         core: u16,
     },
+    /// Reads a shard's image, or prepares a shard for a restore.
+    Backup(Backup),
     /// Asks about the cluster, or for a change of it ([`crate::cluster`]). Every change can be asked for again: it is made once.
     Cluster {
         /// What is asked.
@@ -369,8 +380,8 @@ pub enum RequestError {
         /// The frame's code.
         code: u8,
     },
-    /// A verb of `Cluster` is not known.
-    #[error("unknown Cluster verb {0}; this node supports minor version {minor} of the protocol", minor = crate::MINOR)]
+    /// A verb of `Cluster` or `Backup` is not known.
+    #[error("unknown verb {0}; this node supports minor version {minor} of the protocol", minor = crate::MINOR)]
     UnknownVerb(u8),
     /// The body ends before what it must hold, or goes on after it.
     #[error("the body of {0:?} is {1} bytes long, which does not match its fields")]
@@ -590,6 +601,7 @@ impl<'a> Operation<'a> {
             Self::TakeSnapshot { .. } => Opcode::TakeSnapshot,
             Self::Cluster { .. } => Opcode::Cluster,
             Self::MoveShard { .. } => Opcode::MoveShard,
+            Self::Backup(_) => Opcode::Backup,
         }
     }
 
@@ -672,6 +684,10 @@ impl<'a> Operation<'a> {
                 let body = std::mem::take(&mut rest);
                 Self::Cluster { verb, body }
             }
+            Opcode::Backup => {
+                let wire: &BackupWire = take(&mut rest).ok_or(cut)?;
+                Self::Backup(Backup::from_wire(wire).ok_or(RequestError::UnknownVerb(wire.verb))?)
+            }
             Opcode::MoveShard => {
                 let [shard, core]: &[U16; 2] = take(&mut rest).ok_or(cut)?;
                 in_range("the shard", usize::from(shard.get()), 0, MAX_SHARDS - 1)?;
@@ -702,6 +718,7 @@ impl<'a> Operation<'a> {
             Self::TakeSnapshot { .. } => size_of::<U16>(),
             Self::Cluster { body, .. } => 1 + body.len(),
             Self::MoveShard { .. } => size_of::<[U16; 2]>(),
+            Self::Backup(_) => size_of::<BackupWire>(),
         }
     }
 
@@ -762,6 +779,7 @@ impl<'a> Operation<'a> {
                 out.extend_from_slice(&[verb.code()]);
                 out.extend_from_slice(body);
             }
+            Self::Backup(backup) => out.extend_from_slice(backup.to_wire().as_bytes()),
             Self::MoveShard { shard, core } => {
                 out.extend_from_slice(&shard.to_le_bytes());
                 out.extend_from_slice(&core.to_le_bytes());

@@ -99,6 +99,12 @@ impl Owned {
             Opcode::OpenSession => Operation::OpenSession(session),
             Opcode::CloseSession => Operation::CloseSession(session),
             Opcode::TakeSnapshot => Operation::TakeSnapshot { shard: session.shard },
+            Opcode::Backup => Operation::Backup(generation_proto::backup::Backup::Read {
+                shard: session.shard,
+                image: session.id as u64,
+                offset: (session.id >> 64) as u64,
+                len: (session.id >> 32) as u32,
+            }),
             Opcode::MoveShard => Operation::MoveShard {
                 shard: session.shard,
                 core: 1,

@@ -119,6 +119,13 @@ pub(crate) fn each_request(mut visit: impl FnMut(&str, &Request<'_>)) {
     request("open-session", plain, Operation::OpenSession(session));
     request("close-session", plain, Operation::CloseSession(session));
     request("take-snapshot", plain, Operation::TakeSnapshot { shard: 5 });
+    let read = generation_proto::backup::Backup::Read {
+        shard: 5,
+        image: 7,
+        offset: 4096,
+        len: 65_536,
+    };
+    request("backup-read", plain, Operation::Backup(read));
     request("move-shard", plain, Operation::MoveShard { shard: 5, core: 2 });
     let cluster = |verb, body| Operation::Cluster { verb, body };
     request("cluster-describe", plain, cluster(Verb::Describe, &[]));
@@ -395,6 +402,8 @@ pub(crate) fn each_reply(mut visit: impl FnMut(&str, &Reply<'_>)) {
     let unknown = ReplyOptions::message("the session is unknown or has expired");
     reply("close-session-expired", Opcode::CloseSession, expired, unknown, b"");
     reply("take-snapshot", Opcode::TakeSnapshot, no_version, plain, b"");
+    let piece = [&[0; 8][..], &[1, 0, 0, 0, 0, 0, 0, 0], b"GNSC"].concat();
+    reply("backup-read", Opcode::Backup, no_version, plain, &piece);
     reply("move-shard", Opcode::MoveShard, no_version, plain, b"");
     let mut body = BytesMut::new();
     NodeInfo {

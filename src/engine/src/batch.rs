@@ -5,7 +5,7 @@
 //! the entry's bytes, so that applying copies nothing but what the store keeps.
 //!
 //! # Format
-//! All numbers are little-endian. Nothing is aligned. An entry has version 2 if it holds an operation with a code from 50 on, else 1.
+//! All numbers are little-endian. Nothing is aligned. An entry has version 3 if it holds code 52, else 2 if it holds 50 or 51, else 1.
 //! ```text
 //! entry      0  u8   format version
 //!            1  u8   reserved, 0
@@ -32,6 +32,7 @@
 //!   49 AllocateReplicaId
 //!   50 Reconfigure    as Configure
 //!   51 SetClockOffset u64 milliseconds
+//!   52 RaiseIndex     u64 index
 //! ```
 //!
 //! # Invariants
@@ -65,6 +66,9 @@ pub const MAX_OPERATIONS: usize = 1 << 16;
 /// Most bytes in one log entry. The largest single operation fits an empty entry.
 pub const MAX_BATCH_BYTES: usize = 32 << 20;
 
+/// The highest index that [`Operation::RaiseIndex`] may ask for. It leaves a quarter of all indexes to the log.
+pub const MAX_RAISED_INDEX: u64 = crate::Version::MAX_INDEX / 4 * 3;
+
 pub(crate) const HEADER_BYTES: usize = 16;
 
 /// The most an operation takes beside its key and value: code, flags, session, lengths, version, expiry.
@@ -94,6 +98,7 @@ pub(crate) mod code {
     pub(crate) const ALLOCATE_REPLICA_ID: u8 = 49;
     pub(crate) const RECONFIGURE: u8 = 50;
     pub(crate) const SET_CLOCK_OFFSET: u8 = 51;
+    pub(crate) const RAISE_INDEX: u8 = 52;
 }
 
 pub(crate) mod flag {
@@ -151,6 +156,8 @@ pub enum Operation<'a> {
     Reconfigure(Configuration),
     /// Records by how many milliseconds shard time is ahead of the wall clock. Needs [`format::SETTINGS`].
     SetClockOffset(u64),
+    /// Raises the index that versions are made from to this one, unless it is higher. Needs [`format::RESTORE`].
+    RaiseIndex(u64),
 }
 
 impl<'a> Operation<'a> {
@@ -284,14 +291,19 @@ impl BatchWriter {
             }
             Operation::AllocateReplicaId => self.buffer.extend([code::ALLOCATE_REPLICA_ID, 0]),
             Operation::Reconfigure(configuration) => {
-                self.version = format::SETTINGS;
+                self.version = self.version.max(format::SETTINGS);
                 self.buffer.extend([code::RECONFIGURE, 0]);
                 configuration.encode(&mut self.buffer);
             }
             Operation::SetClockOffset(offset_ms) => {
-                self.version = format::SETTINGS;
+                self.version = self.version.max(format::SETTINGS);
                 self.buffer.extend([code::SET_CLOCK_OFFSET, 0]);
                 self.buffer.extend(offset_ms.to_le_bytes());
+            }
+            Operation::RaiseIndex(index) => {
+                self.version = self.version.max(format::RESTORE);
+                self.buffer.extend([code::RAISE_INDEX, 0]);
+                self.buffer.extend(index.min(&MAX_RAISED_INDEX).to_le_bytes());
             }
         }
         self.operations += 1;

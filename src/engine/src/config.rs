@@ -14,7 +14,7 @@ const ROUNDING_SHARE: u64 = 32;
 
 /// See [`crate::Shard::cost`].
 #[inline]
-pub(crate) fn cost(key_len: usize, value_len: usize) -> u64 {
+pub fn cost(key_len: usize, value_len: usize) -> u64 {
     let payload = (key_len + value_len) as u64;
     payload + payload / ROUNDING_SHARE + ENTRY_OVERHEAD_BYTES
 }

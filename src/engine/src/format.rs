@@ -8,5 +8,8 @@ pub const FIRST: u8 = 1;
 /// Adds the log operations `Reconfigure` and `SetClockOffset`, cluster settings, and the peer messages that compare replicas.
 pub const SETTINGS: u8 = 2;
 
+/// Adds the log operation `RaiseIndex`, and snapshots with an index offset.
+pub const RESTORE: u8 = 3;
+
 /// The newest format that this release supports.
-pub const NEWEST: u8 = SETTINGS;
+pub const NEWEST: u8 = RESTORE;

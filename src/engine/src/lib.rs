@@ -51,7 +51,7 @@ pub mod settings;
 pub mod snapshot_file;
 
 pub use command::{Command, Condition, Outcome, Victim};
-pub use config::{MAX_KEY_BYTES, MAX_VALUE_BYTES, Policy, ShardConfig};
+pub use config::{MAX_KEY_BYTES, MAX_VALUE_BYTES, Policy, ShardConfig, cost};
 pub use shard::{Change, ChangeKind, Cursor, EntryRef, Progress, Restore, RestoreError, Shard, Tolerated};
 pub use snapshot::{SnapshotBusy, SnapshotEntry, SnapshotHead};
 pub use stats::ShardStats;

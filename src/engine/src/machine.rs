@@ -7,15 +7,20 @@
 //!   none;
 //! - replies come in the order of operations, one each.
 //!
+//! # Two indexes
+//! The [`Shard`]'s index, which versions and session tokens are made from, is the log index plus an offset. The offset is 0 until a
+//! restore raises it, which puts versions above another cluster's without a change to the log.
+//!
 //! # State format
 //! What a snapshot needs beside entries and sessions ([`Machine::head`]), little-endian:
 //! ```text
-//!  0  u8   format version: 2, or 3 with a clock offset
+//!  0  u8   format version: 2; 3 with a clock offset; 4 with an index offset
 //!  1  u64  index of the last log entry applied
 //!  9  u64  shard time, Unix milliseconds
 //! 17  u64  next replica id
 //! 25  the configuration, 38 bytes, as in the log (`crate::batch`)
-//! 63  u64  version 3 only: the clock offset in milliseconds, not 0
+//! 63  u64  from version 3: the clock offset in milliseconds, in version 3 not 0
+//! 71  u64  version 4 only: the index offset, not 0
 //! ```
 //!
 //! Not here: where entries come from, when to take a snapshot, the format of entries in one.
@@ -37,6 +42,9 @@ const HEAD_VERSION: u8 = 2;
 /// The version byte of a head with a clock offset.
 const OFFSET_HEAD_VERSION: u8 = 3;
 
+/// The version byte of a head with an index offset.
+const RAISED_HEAD_VERSION: u8 = 4;
+
 /// What an operation of a log entry answers. A function of the log alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reply {
@@ -52,7 +60,7 @@ pub enum Reply {
     Acknowledged,
     /// Not executed: the session table is full.
     Busy,
-    /// The configuration is in force.
+    /// The configuration or offset is in force.
     Configured,
     /// Refused, nothing was changed: only a shard without entries can be given another policy.
     PolicyFixed,
@@ -64,7 +72,7 @@ pub enum Reply {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum HeadError {
     /// Written by a newer release.
-    #[error("snapshot state of format version {found}, this release reads up to {OFFSET_HEAD_VERSION}")]
+    #[error("snapshot state of format version {found}, this release reads up to {RAISED_HEAD_VERSION}")]
     UnsupportedVersion {
         /// The version byte.
         found: u8,
@@ -87,28 +95,32 @@ pub struct Head {
     pub configuration: Configuration,
     /// By how many milliseconds shard time is ahead of the wall clock.
     pub clock_offset_ms: u64,
+    /// By how much the shard's index is ahead of the log's.
+    pub index_offset: u64,
 }
 
 impl Head {
     /// Appends the format drawn at the head of this module.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        let has_offset = self.clock_offset_ms != 0;
-        out.push(if has_offset { OFFSET_HEAD_VERSION } else { HEAD_VERSION });
+        let version = self.version();
+        out.push(version);
         out.extend(self.index.to_le_bytes());
         out.extend(self.time_ms.to_le_bytes());
         out.extend(self.next_replica_id.to_le_bytes());
         self.configuration.encode(out);
-        if has_offset {
+        if version >= OFFSET_HEAD_VERSION {
             out.extend(self.clock_offset_ms.to_le_bytes());
+        }
+        if version >= RAISED_HEAD_VERSION {
+            out.extend(self.index_offset.to_le_bytes());
         }
     }
 
     /// Reads what [`Head::encode`] wrote.
     pub fn decode(bytes: &[u8]) -> Result<Self, HeadError> {
         let mut reader = Reader::new(bytes);
-        let has_offset = match reader.u8().ok_or(HeadError::Malformed)? {
-            HEAD_VERSION => false,
-            OFFSET_HEAD_VERSION => true,
+        let version = match reader.u8().ok_or(HeadError::Malformed)? {
+            version @ HEAD_VERSION..=RAISED_HEAD_VERSION => version,
             found => return Err(HeadError::UnsupportedVersion { found }),
         };
         let index = reader.u64().ok_or(HeadError::Malformed)?;
@@ -116,17 +128,28 @@ impl Head {
         let next_replica_id = reader.u64().ok_or(HeadError::Malformed)?;
         let configuration = reader.take(Configuration::BYTES).and_then(Configuration::decode);
         let configuration = configuration.ok_or(HeadError::Malformed)?;
-        let clock_offset_ms = if has_offset { reader.u64().unwrap_or(0) } else { 0 };
-        if reader.remaining() > 0 || (has_offset && clock_offset_ms == 0) {
-            return Err(HeadError::Malformed);
-        }
-        Ok(Self {
+        let mut since = |first| if version >= first { reader.u64() } else { Some(0) };
+        let head = Self {
             index,
             time_ms,
             next_replica_id,
             configuration,
-            clock_offset_ms,
-        })
+            clock_offset_ms: since(OFFSET_HEAD_VERSION).ok_or(HeadError::Malformed)?,
+            index_offset: since(RAISED_HEAD_VERSION).ok_or(HeadError::Malformed)?,
+        };
+        if reader.remaining() > 0 || head.version() != version {
+            return Err(HeadError::Malformed);
+        }
+        Ok(head)
+    }
+
+    /// The oldest version that can hold it.
+    const fn version(&self) -> u8 {
+        match (self.index_offset, self.clock_offset_ms) {
+            (0, 0) => HEAD_VERSION,
+            (0, _) => OFFSET_HEAD_VERSION,
+            _ => RAISED_HEAD_VERSION,
+        }
     }
 }
 
@@ -137,6 +160,7 @@ pub struct Machine {
     sessions: SessionTable,
     next_replica_id: u64,
     clock_offset_ms: u64,
+    index_offset: u64,
 }
 
 impl Machine {
@@ -147,6 +171,7 @@ impl Machine {
             sessions: SessionTable::new(sessions),
             next_replica_id,
             clock_offset_ms: 0,
+            index_offset: 0,
         }
     }
 
@@ -157,6 +182,7 @@ impl Machine {
             sessions,
             next_replica_id,
             clock_offset_ms: 0,
+            index_offset: 0,
         }
     }
 
@@ -169,12 +195,28 @@ impl Machine {
         }
     }
 
+    /// The same state with a snapshot's [`Head::index_offset`].
+    #[must_use]
+    pub fn with_index_offset(self, index_offset: u64) -> Self {
+        Self { index_offset, ..self }
+    }
+
+    /// By how much the shard's index is ahead of the log's.
+    pub const fn index_offset(&self) -> u64 {
+        self.index_offset
+    }
+
+    /// The log index of the last entry applied.
+    pub fn log_index(&self) -> u64 {
+        self.shard.applied_index() - self.index_offset
+    }
+
     /// Applies one log entry; `each` is called with the ordinal of each operation and its reply.
     ///
     /// # Panics
     /// If `index` does not grow or is above [`crate::Version::MAX_INDEX`].
     pub fn apply(&mut self, index: u64, batch: &Batch<'_>, mut each: impl FnMut(usize, Reply)) {
-        self.shard.begin(index, batch.time_ms());
+        self.shard.begin(index + self.index_offset, batch.time_ms());
         let mut operations = batch.operations().peekable();
         let mut ordinal = 0;
         loop {
@@ -204,7 +246,7 @@ impl Machine {
         mut each: impl FnMut(usize, Reply),
         mut tell: impl FnMut(Change<'_>),
     ) {
-        self.shard.begin(index, batch.time_ms());
+        self.shard.begin(index + self.index_offset, batch.time_ms());
         for (ordinal, operation) in batch.operations().enumerate() {
             each(ordinal, self.apply_operation_telling(&operation, &mut tell));
         }
@@ -253,6 +295,13 @@ impl Machine {
                 self.clock_offset_ms = *offset_ms;
                 Reply::Configured
             }
+            Operation::RaiseIndex(index) => {
+                if let Some(step @ 1..) = index.checked_sub(self.shard.applied_index()) {
+                    self.index_offset += step;
+                    self.shard.begin(*index, 0);
+                }
+                Reply::Configured
+            }
             Operation::AllocateReplicaId => {
                 let id = self.next_replica_id;
                 self.next_replica_id += 1;
@@ -268,7 +317,7 @@ impl Machine {
     /// As [`Machine::apply`], for indexes above 0.
     pub fn skip(&mut self, index: u64) {
         if index > 0 {
-            self.shard.begin(index, 0);
+            self.shard.begin(index + self.index_offset, 0);
         }
     }
 
@@ -297,7 +346,7 @@ impl Machine {
     pub fn head(&self) -> Head {
         let config = self.shard.config();
         Head {
-            index: self.shard.applied_index(),
+            index: self.log_index(),
             time_ms: self.shard.shard_time_ms(),
             next_replica_id: self.next_replica_id,
             configuration: Configuration {
@@ -307,6 +356,7 @@ impl Machine {
                 sessions: self.sessions.limits(),
             },
             clock_offset_ms: self.clock_offset_ms,
+            index_offset: self.index_offset,
         }
     }
 

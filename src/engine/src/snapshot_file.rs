@@ -40,10 +40,11 @@
 //! - Decoding holds one chunk at a time, and its length is bounded by [`MAX_CHUNK_BYTES`] before anything is allocated for it.
 //! - Bytes that are no snapshot are a typed error with the offset, and never a panic.
 //!
-//! Not here: what the payloads of state, sessions and entries mean ([`crate::machine::Head`], [`crate::session`],
-//! [`crate::SnapshotEntry`]), files, renaming, syncing, and which of two snapshots is the newer.
+//! Not here: what the payloads of state, sessions and entries mean ([`payload`], [`crate::session`]),
+//! files, renaming, syncing, and which of two snapshots is the newer.
 
 mod decode;
+pub mod payload;
 #[cfg(test)]
 mod tests;
 

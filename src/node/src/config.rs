@@ -40,6 +40,9 @@ pub struct Identity {
 /// served. TLS has verified the chain already.
 pub type Authorize = Arc<dyn Fn(&[CertificateDer<'_>]) -> Result<Identity, String> + Send + Sync>;
 
+/// Returns the state of the node's backup schedule, as the reply to [`generation_proto::backup::Backup::Schedule`]. It must not block.
+pub type ScheduleReport = Arc<dyn Fn() -> Vec<u8> + Send + Sync>;
+
 /// Bounds of one core's queues and patience.
 #[derive(Debug, Clone)]
 pub struct NodeLimits {
@@ -218,6 +221,8 @@ pub struct CoreConfig {
     pub gossip: Option<Arc<dyn Gossip>>,
     /// Name and version of the software, as `Hello` tells it.
     pub software: String,
+    /// The node's backup schedule, if it has one.
+    pub backup_schedule: Option<ScheduleReport>,
 }
 
 impl std::fmt::Debug for CoreConfig {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use generation_proto::{ALPN_CLIENT, FrameError, close_code};
 use generation_quic::{ConnectionKey, Driver, Event, Read, StreamError, StreamId, host_of};
 
-use crate::config::{CoreConfig, Identity, Role};
+use crate::config::{CoreConfig, Identity};
 use crate::dispatch::{Closing, Incoming, Source};
 use crate::replies::{Origin, Replies};
 use crate::stats::NodeStats;
@@ -296,7 +296,7 @@ impl Connections {
                 }
                 *count += 1;
                 tracing::debug!(peer = identity.name, role = ?identity.role, "connection established");
-                cx.streams.connected(key, identity.role == Role::Admin);
+                cx.streams.connected(key, identity.role);
                 if self.slots.len() <= key.slot() {
                     self.slots.resize_with(key.slot() + 1, || None);
                 }

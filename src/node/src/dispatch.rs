@@ -6,6 +6,9 @@
 //!
 //! Nothing here waits: a request is answered, forwarded to the core that owns its shard, or put off, and then forgotten.
 
+mod backup;
+mod images;
+
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -28,7 +31,7 @@ use generation_quic::ConnectionKey;
 
 use crate::announcer::Announcer;
 use crate::assignment::{Assignment, home};
-use crate::config::{CoreConfig, NodeLimits};
+use crate::config::{CoreConfig, NodeLimits, Role, ScheduleReport};
 use crate::controller::report::Led;
 use crate::controller::{Answer, Controller};
 use crate::env::CoreId;
@@ -279,6 +282,8 @@ pub(crate) struct Dispatch<D: Disk> {
     /// What was said to administrators, and how many wait.
     said: Rc<RefCell<Vec<(Origin, Answer)>>>,
     asking: usize,
+    images: images::Images<D>,
+    backup_schedule: Option<ScheduleReport>,
     /// What the turn asks of each shard, and which shards it asks at all.
     batches: Vec<Batch<'static>>,
     busy_shards: Vec<u16>,
@@ -357,6 +362,8 @@ impl<D: Disk> Dispatch<D> {
             is_managed: groups.is_some_and(|common| common.views.with(|view| view.managed)),
             said: Rc::default(),
             asking: 0,
+            images: images::Images::new(),
+            backup_schedule: config.backup_schedule.clone(),
             batches: (0..config.shards).map(|_| Batch::default()).collect(),
             busy_shards: Vec::new(),
             page: BytesMut::new(),
@@ -719,6 +726,7 @@ impl<D: Disk> Dispatch<D> {
     /// A core that nobody asks for anything does now what its engine has to do when it is idle.
     pub(crate) fn begin_sweep(&mut self, now: Instant, reading: &Reading) {
         self.vacate();
+        self.images.expire(&mut self.members, now);
         let steps = self.node_limits.sweep_steps.max(1);
         let active = self.active();
         let is_over = self.sweeping.is_empty();
@@ -824,14 +832,17 @@ impl<D: Disk> Dispatch<D> {
             if let Member::Group(group) = member {
                 group.encode_stats(out);
             }
-            let hash = match member {
-                Member::Group(group) => group.replica().map(|replica| replica.status().state_hash),
+            let state = match member {
+                Member::Group(group) => group.replica().map(|replica| {
+                    let index = replica.machine().with(|machine| machine.log_index());
+                    (index, replica.status().state_hash)
+                }),
                 Member::Alone(_) | Member::Elsewhere => None,
             };
             let core = self.core;
             member.with(|shard| {
-                let hash = hash.unwrap_or_else(|| shard.state_hash());
-                stats::encode_shard(number, shard, core, hash, out);
+                let state = state.unwrap_or_else(|| (shard.applied_index(), shard.state_hash()));
+                stats::encode_shard(number, shard, core, state, out);
             });
         }
         self.peers.encode_stats(self.core, out);
@@ -972,11 +983,7 @@ impl<'t, D: Disk> Turn<'_, 't, D> {
         }
         match request.operation {
             Operation::Ping { payload } => self.answer(origin, payload),
-            Operation::Map => {
-                let mut map = BytesMut::new();
-                self.dispatch.newest_map().encode(&mut map);
-                self.answer(origin, &map);
-            }
+            Operation::Map => self.map(origin),
             Operation::Cluster { verb, body } => self.cluster(&asked, verb, body),
             Operation::Leaders => self.leaders(incoming, origin),
             Operation::Stats => self.stats(incoming, origin),
@@ -1012,6 +1019,7 @@ impl<'t, D: Disk> Turn<'_, 't, D> {
             Operation::MoveShard { shard, core } => {
                 self.at_owner(&asked, shard, |turn| turn.move_shard(shard, core, origin));
             }
+            Operation::Backup(request) => self.backup(&asked, request),
             Operation::Keys(scan) => self.page(&asked, scan, false),
             Operation::Entries(scan) => self.page(&asked, scan, true),
             Operation::Watch(watch) => self.watch(&asked, &watch),
@@ -1112,7 +1120,7 @@ impl<'t, D: Disk> Turn<'_, 't, D> {
         } else if self.moment.stopping {
             self.dispatch.stats.requests_shutting_down += 1;
             (Status::ShuttingDown, "the node is stopping")
-        } else if request.operation.opcode().is_administrative() && !self.streams.is_admin(connection) {
+        } else if !is_permitted(self.streams.role(connection), &request.operation) {
             self.dispatch.stats.requests_rejected += 1;
             let message =
                 "this operation requires an administrator certificate; create one with `generation certs admin`";
@@ -1483,6 +1491,12 @@ impl<'t, D: Disk> Turn<'_, 't, D> {
         }
     }
 
+    fn map(&mut self, origin: Origin) {
+        let mut map = BytesMut::new();
+        self.dispatch.newest_map().encode(&mut map);
+        self.answer(origin, &map);
+    }
+
     /// Who leads, now and from now on.
     fn leaders(&mut self, incoming: &Incoming, origin: Origin) {
         self.dispatch.look();
@@ -1715,6 +1729,15 @@ impl<'t, D: Disk> Turn<'_, 't, D> {
         let meta = self.replies.meta(Status::Ok);
         self.replies
             .reply(self.streams, origin, &meta, &ReplyOptions::default(), body);
+    }
+}
+
+/// Whether a certificate permits an operation. Nodes read images for the backup schedule; they hold the data anyway.
+fn is_permitted(role: Role, operation: &Operation<'_>) -> bool {
+    match (role, operation) {
+        (Role::Admin, _) => true,
+        (Role::Node, Operation::Backup(request)) => request.is_read_only(),
+        _ => !operation.opcode().is_administrative(),
     }
 }
 

@@ -388,6 +388,7 @@ impl<D: Disk> Turn<'_, '_, D> {
         if let Some(replica) = group.replica() {
             group.proposer.drain(&replica, now, now_ms, &wake, note);
             group.leave_when_quiet(&replica);
+            group.index_offset = replica.machine().with(|machine| machine.index_offset());
         } else {
             group.proposer.abandon(now, note);
             for read in group.stranded() {
@@ -414,7 +415,7 @@ impl<D: Disk> Turn<'_, '_, D> {
         };
         let now = self.moment.now;
         match answer {
-            Answer::Applied { index, reply } => self.applied(shard, index, origin, reply),
+            Answer::Applied { index, reply } => self.applied(shard, index + group.index_offset, origin, reply),
             Answer::NotProposed(_) => {
                 let replica = group.replica();
                 let refused = match replica {
@@ -442,7 +443,7 @@ impl<D: Disk> Turn<'_, '_, D> {
             Reply::Outcome(outcome) => {
                 return write_reply(self.replies, self.streams, shard, index, origin, outcome);
             }
-            Reply::SessionOpened | Reply::SessionEnded => {
+            Reply::SessionOpened | Reply::SessionEnded | Reply::Configured => {
                 let mut meta = self.replies.meta(Status::Ok);
                 (meta.shard, meta.index) = (shard, index);
                 let options = ReplyOptions::default();
@@ -458,7 +459,7 @@ impl<D: Disk> Turn<'_, '_, D> {
                 let message = "the shard's session table is full: close sessions, or wait until idle ones expire";
                 return self.replies.refuse(self.streams, origin, Status::Busy, message);
             }
-            Reply::Configured | Reply::PolicyFixed | Reply::ReplicaId(_) => {
+            Reply::PolicyFixed | Reply::ReplicaId(_) => {
                 (Status::Internal, "internal error: the reply does not match the request")
             }
         };
@@ -472,7 +473,7 @@ impl<D: Disk> Turn<'_, '_, D> {
         self.replies.reply(self.streams, origin, &meta, &options, &[]);
     }
 
-    fn refuse(&mut self, shard: u16, origin: Origin, refused: Refused) {
+    pub(crate) fn refuse(&mut self, shard: u16, origin: Origin, refused: Refused) {
         let (status, message) = match refused {
             Refused::Moved(moved) => {
                 let mut meta = self.replies.meta(Status::Moved);
@@ -661,7 +662,7 @@ impl<D: Disk> Turn<'_, '_, D> {
     fn expired_here(&mut self, shard: u16, replica: &group::Replica<D>, read: &Read, freshness: Freshness) {
         let mut meta = self.replies.meta(Status::NotFound);
         meta.shard = shard;
-        meta.index = replica.machine().applied().map_or(0, |applied| applied.index);
+        meta.index = replica.machine().shard_index();
         meta.consistency = read.consistency.code();
         let options = ReplyOptions {
             age_ms: Some(freshness.age_ms()),

@@ -258,6 +258,8 @@ pub(crate) struct Group<D: Disk> {
     /// The replica and the term in which an adjustment is under way.
     adjusting: Option<(ReplicaId, u64)>,
     pub(crate) clock: ShardClock,
+    /// The replica's index offset when proposals were last answered. It outlives a replica that leaves.
+    pub(crate) index_offset: u64,
     /// Since when nobody has led, as far as it is known here.
     leaderless_since: Option<Instant>,
     /// Since when no majority has followed this leader, and for how long that was when it was last looked at.
@@ -349,6 +351,7 @@ impl<D: Disk> Group<D> {
             agreement: Rc::clone(&common.agreement),
             adjusting: None,
             clock: ShardClock::default(),
+            index_offset: 0,
             leaderless_since: None,
             unfollowed_since: None,
             unfollowed_for: Duration::ZERO,
@@ -593,7 +596,8 @@ impl<D: Disk> Group<D> {
             Consistency::Session { shard, epoch, index } => {
                 let own = replica.config().machine.epoch;
                 // A token of another shard asks nothing of this one.
-                if shard != self.shard || (epoch, index) <= (own, applied) || active(Mutant::TokenIgnored) {
+                let is_applied = (epoch, index) <= (own, replica.machine().shard_index());
+                if shard != self.shard || is_applied || active(Mutant::TokenIgnored) {
                     return Readiness::Now(read, 0);
                 }
                 if epoch > own {
@@ -643,7 +647,7 @@ impl<D: Disk> Group<D> {
     }
 
     fn wait_for(&mut self, replica: &Replica<D>, now: Instant, index: u64, read: Read) {
-        let reached = replica.machine().reached(index);
+        let reached = replica.machine().reached_token(index);
         let wake = self.wake();
         self.shards.spawn(async move {
             // Lost with the replica, which the deadline sees to.
@@ -703,10 +707,7 @@ impl<D: Disk> Group<D> {
         if self.behind.is_empty() {
             return;
         }
-        let applied = self
-            .replica()
-            .and_then(|replica| replica.machine().applied())
-            .map_or(0, |applied| applied.index);
+        let applied = self.replica().map_or(0, |replica| replica.machine().shard_index());
         for behind in std::mem::take(&mut self.behind) {
             if behind.index <= applied {
                 served.push(behind.read);
@@ -740,6 +741,15 @@ impl<D: Disk> Group<D> {
             wake();
         });
         Ok(())
+    }
+
+    /// The replica, if it serves. Its group is woken, so that it can confirm that it is up to date.
+    pub(crate) fn replica_to_copy(&self, now: Instant) -> Option<Replica<D>> {
+        let replica = self
+            .replica()
+            .filter(|replica| replica.is_sound() && !replica.has_ended())?;
+        self.quiescer.asked(self.shard, now);
+        Some(replica)
     }
 
     /// Those whose snapshot is durable, or was not taken.

@@ -52,7 +52,7 @@ mod watches;
 pub use agreement::Agreed;
 pub use assignment::Ambiguous;
 pub use clocks::Clocks;
-pub use config::{Authorize, CoreConfig, Identity, Membership, NodeLimits, Replication, Role};
+pub use config::{Authorize, CoreConfig, Identity, Membership, NodeLimits, Replication, Role, ScheduleReport};
 pub use controller::CONTROLLER_DIRECTORY;
 pub use controller::kept::RECORDS_FILE;
 pub use controller::report::Led;

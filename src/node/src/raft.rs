@@ -20,7 +20,7 @@ mod quarantine;
 pub mod replica;
 pub mod runtime;
 pub mod shards;
-mod snapshot;
+pub(crate) mod snapshot;
 #[cfg(test)]
 mod testing;
 #[cfg(test)]

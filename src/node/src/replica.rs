@@ -29,7 +29,6 @@ const SESSIONS_PER_SWEEP: usize = 256;
 #[derive(Debug)]
 pub(crate) struct Replica<T> {
     machine: Machine,
-    index: u64,
     /// Commands in the entry being applied.
     position: usize,
     replies: Vec<(T, Reply)>,
@@ -46,10 +45,8 @@ impl<T> Replica<T> {
     pub(crate) fn new(config: ShardConfig, sessions: SessionLimits) -> Self {
         // Its one replica has the first id.
         let machine = Machine::new(config, sessions, 2);
-        let index = machine.shard().applied_index();
         Self {
             machine,
-            index,
             position: 0,
             replies: Vec::new(),
             results: Vec::new(),
@@ -75,9 +72,14 @@ impl<T> Replica<T> {
         self.machine.shard_mut()
     }
 
+    /// The whole state, for taking an image.
+    pub(crate) fn machine_mut(&mut self) -> &mut Machine {
+        &mut self.machine
+    }
+
     /// Works with what is remembered for watchers, and the index of the last entry applied.
     pub(crate) fn with_history(&mut self, work: impl FnOnce(&mut Option<History>, u64)) {
-        work(&mut self.history, self.index);
+        work(&mut self.history, self.machine.shard().applied_index());
     }
 
     /// Log entries applied since the start.
@@ -171,10 +173,10 @@ impl<T> Replica<T> {
     }
 
     fn begin(&mut self, now_ms: u64) {
-        self.index += 1;
+        let index = self.machine.shard().applied_index() + 1;
         self.position = 0;
         self.entries += 1;
-        self.machine.shard_mut().begin(self.index, now_ms);
+        self.machine.shard_mut().begin(index, now_ms);
         if let Some(history) = &mut self.history {
             // It is read when the turn is over, and so is the entry.
             history.applied();

@@ -140,7 +140,7 @@ impl NodeStats {
 }
 
 /// The counters of a shard with their names' last parts.
-fn of_shard(shard: &Shard, core: u16, hash: u128) -> [(&'static str, u64); 16] {
+fn of_shard(shard: &Shard, core: u16, (index, hash): (u64, u128)) -> [(&'static str, u64); 16] {
     let stats = shard.stats();
     [
         ("records", stats.records),
@@ -154,7 +154,7 @@ fn of_shard(shard: &Shard, core: u16, hash: u128) -> [(&'static str, u64); 16] {
         ("evictions", stats.evictions),
         ("expirations", stats.expirations),
         ("refused", stats.refused),
-        ("index", shard.applied_index()),
+        ("index", index),
         ("time_ms", shard.shard_time_ms()),
         ("core", u64::from(core)),
         ("state_hash_high", (hash >> 64) as u64),
@@ -173,9 +173,9 @@ pub(crate) fn encode_core(core: u16, stats: &NodeStats, out: &mut BytesMut) {
     }
 }
 
-/// Appends the counters of a shard; `hash` is the digest of its state.
-pub(crate) fn encode_shard(number: u16, shard: &Shard, core: u16, hash: u128, out: &mut BytesMut) {
-    for (name, value) in of_shard(shard, core, hash) {
+/// Appends the counters of a shard; `state` is the log index that it has applied, and its digest.
+pub(crate) fn encode_shard(number: u16, shard: &Shard, core: u16, state: (u64, u128), out: &mut BytesMut) {
+    for (name, value) in of_shard(shard, core, state) {
         let name = &format!("shard.{number}.{name}");
         Stat { name, value }.encode(out);
     }

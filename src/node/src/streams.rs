@@ -11,6 +11,8 @@ use generation_proto::{Decoder, Frame, Opcode, Side};
 use generation_quic::{ConnectionKey, StreamId};
 use slab::Slab;
 
+use crate::config::Role;
+
 /// Buffers the pool keeps, and the largest it keeps.
 const POOL: usize = 256;
 const POOL_BUFFER: usize = 64 << 10;
@@ -125,7 +127,7 @@ struct Standing {
     /// It has said `Hello`.
     hello: bool,
     /// It is an administrator's.
-    admin: bool,
+    role: Option<Role>,
 }
 
 #[derive(Debug, Default)]
@@ -237,12 +239,15 @@ impl Streams {
         })
     }
 
-    /// Notes a new connection, which has not said `Hello`, and whether it is an administrator's.
-    pub(crate) fn connected(&mut self, connection: ConnectionKey, admin: bool) {
+    /// Notes a new connection, which has not said `Hello`, and its certificate's role.
+    pub(crate) fn connected(&mut self, connection: ConnectionKey, role: Role) {
         if self.connections.len() <= connection.slot() {
             self.connections.resize(connection.slot() + 1, Standing::default());
         }
-        self.connections[connection.slot()] = Standing { hello: false, admin };
+        self.connections[connection.slot()] = Standing {
+            hello: false,
+            role: Some(role),
+        };
     }
 
     /// Notes that a connection has said `Hello`.
@@ -258,10 +263,9 @@ impl Streams {
             .is_some_and(|standing| standing.hello)
     }
 
-    pub(crate) fn is_admin(&self, connection: ConnectionKey) -> bool {
-        self.connections
-            .get(connection.slot())
-            .is_some_and(|standing| standing.admin)
+    pub(crate) fn role(&self, connection: ConnectionKey) -> Role {
+        let standing = self.connections.get(connection.slot());
+        standing.and_then(|standing| standing.role).unwrap_or(Role::Client)
     }
 
     /// Where one reply to a request of this stream is encoded; `None` when the stream is gone. Counts the request as answered.

@@ -428,6 +428,7 @@ fn core_config(
         },
         gossip: None,
         software: concat!("generation ", env!("CARGO_PKG_VERSION")).to_owned(),
+        backup_schedule: None,
     })
 }
 

@@ -355,6 +355,7 @@ impl Sim {
             },
             gossip: None,
             software: "generation-sim".to_owned(),
+            backup_schedule: None,
         }
     }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use generation_proto::backup::Backup;
 use generation_proto::cluster::Verb;
 use generation_proto::reply::Stat;
 use generation_proto::{Map, Operation, RequestOptions};
@@ -22,7 +23,7 @@ use crate::core::consistency::Consistency;
 use crate::core::error::{ConnectError, Error, NotSent};
 use crate::core::hedge::HedgePolicy;
 use crate::core::metrics::Metrics;
-use crate::core::reply::NodeStats;
+use crate::core::reply::{Meta, NodeStats};
 use crate::core::retry::RetryPolicy;
 use crate::core::session::SessionToken;
 
@@ -338,6 +339,23 @@ impl Client {
             )
             .await?;
         Ok(answer.body())
+    }
+
+    /// Sends a request of backup or restore ([`generation_proto::backup`]) to `node`, or else to the leader of the request's shard, and
+    /// returns the reply. `timeout` is the time allowed. It needs an administrator's certificate.
+    pub async fn ask_backup(
+        &self,
+        node: Option<u64>,
+        request: Backup,
+        timeout: Duration,
+    ) -> Result<(Meta, Bytes), Error> {
+        let to = node.map(To::Node).or(request.shard().map(To::Shard)).unwrap_or(To::Any);
+        let options = RequestOptions::default();
+        let answer = self
+            .inner
+            .call(to, Operation::Backup(request), options, None, Some(timeout))
+            .await?;
+        Ok((answer.meta, answer.body()))
     }
 
     /// Asks any node for a sign of life; the time it took.

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use generation_proto::backup::Backup;
 use generation_proto::reply::ReplyError;
 use generation_proto::{Class, Consistency as Kind, Frame, Map, Operation, Reply, Request, RequestOptions, Status};
 use tokio::sync::Notify;
@@ -538,7 +539,11 @@ impl Inner {
         let encode = |id, out: &mut _| {
             Request { id, options, operation }.encode(out);
         };
-        let alone = len >= LARGE_REQUEST_BYTES || matches!(operation, Operation::Keys(_) | Operation::Entries(_));
+        let has_long_reply = matches!(
+            operation,
+            Operation::Keys(_) | Operation::Entries(_) | Operation::Backup(Backup::Read { .. })
+        );
+        let alone = len >= LARGE_REQUEST_BYTES || has_long_reply;
         let underway = connection.health.load().begin();
         let is_write = operation.opcode().is_write();
         let frame = if alone {

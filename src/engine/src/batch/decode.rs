@@ -258,6 +258,7 @@ fn next<'a>(reader: &mut Reader<'a>, total: usize) -> Result<Operation<'a>, Batc
             });
         }
         code::SET_CLOCK_OFFSET => return Ok(Operation::SetClockOffset(fields.need(Reader::u64)?)),
+        code::RAISE_INDEX => return fields.raised_index().map(Operation::RaiseIndex),
         _ => return Ok(Operation::AllocateReplicaId),
     };
     Ok(Operation::Command { command, session })
@@ -277,6 +278,7 @@ fn allowed_flags(code: u8) -> Option<u8> {
         | code::CONFIGURE
         | code::RECONFIGURE
         | code::SET_CLOCK_OFFSET
+        | code::RAISE_INDEX
         | code::ALLOCATE_REPLICA_ID => Some(0),
         _ => None,
     }
@@ -291,6 +293,13 @@ struct Fields<'r, 'a> {
 impl<'a> Fields<'_, 'a> {
     fn need<T>(&mut self, read: impl FnOnce(&mut Reader<'a>) -> Option<T>) -> Result<T, BatchError> {
         read(self.reader).ok_or(BatchError::Truncated { offset: self.offset })
+    }
+
+    fn raised_index(&mut self) -> Result<u64, BatchError> {
+        match self.need(Reader::u64)? {
+            index @ ..=super::MAX_RAISED_INDEX => Ok(index),
+            _ => Err(self.invalid("index")),
+        }
     }
 
     fn invalid(&self, field: &'static str) -> BatchError {

@@ -134,6 +134,7 @@ fn configuration_and_replica_ids_are_replicated_state() {
             next_replica_id: 5,
             configuration,
             clock_offset_ms: 0,
+            index_offset: 0,
         }
     );
 }
@@ -289,4 +290,29 @@ fn a_clock_offset_is_replicated_state_and_only_then_changes_the_formats() {
         Operation::SetClockOffset(1),
     ];
     assert_eq!(operations.map(version), [1, 2, 2]);
+}
+
+#[test]
+fn a_raised_index_is_kept_by_later_entries_and_by_the_head() {
+    let mut machine = Machine::new(ShardConfig::default(), SessionLimits::default(), 2);
+    let put = Operation::from(Command::Put {
+        key: b"k",
+        value: b"v",
+        expires_at_ms: 0,
+        condition: crate::Condition::None,
+    });
+    let version = |machine: &Machine| machine.shard().peek(b"k").unwrap().version;
+    apply(&mut machine, 1, 5, &[put, Operation::RaiseIndex(1_000), put]);
+    assert_eq!(version(&machine), crate::Version::new(1_000, 0));
+    machine.skip(2);
+    apply(&mut machine, 3, 5, &[Operation::RaiseIndex(500), put]);
+    assert_eq!(version(&machine), crate::Version::new(1_002, 0));
+    machine.check();
+
+    let head = machine.head();
+    assert_eq!((head.index, head.index_offset), (3, 999));
+    let mut bytes = Vec::new();
+    head.encode(&mut bytes);
+    assert_eq!((bytes[0], Head::decode(&bytes)), (4, Ok(head)));
+    assert_eq!(Head::decode(&bytes[..bytes.len() - 8]), Err(HeadError::Malformed));
 }

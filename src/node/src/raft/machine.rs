@@ -139,6 +139,8 @@ struct State<D: Disk> {
     written_bytes: u64,
     /// Who waits until an index has been applied.
     waiting: BTreeMap<u64, Vec<OneshotSender<()>>>,
+    /// The same by the shard's index, which session tokens carry.
+    tokens: BTreeMap<u64, Vec<OneshotSender<()>>>,
     entries: u64,
     /// Snapshots that were found damaged and have been replaced.
     damaged_snapshots: u64,
@@ -212,6 +214,7 @@ impl<D: Disk> StateMachine<D> {
             saved_bytes: 0,
             written_bytes: 0,
             waiting: BTreeMap::new(),
+            tokens: BTreeMap::new(),
             entries: 0,
             damaged_snapshots: 0,
             snapshot_waiting: Vec::new(),
@@ -394,12 +397,28 @@ impl<D: Disk> StateMachine<D> {
         receiver
     }
 
+    /// The shard's index: that of the last entry applied, plus the offset of any restore. Clients see this one.
+    pub(crate) fn shard_index(&self) -> u64 {
+        self.0.state.borrow().machine.shard().applied_index()
+    }
+
+    /// Completes when [`StateMachine::shard_index`], which is below `index`, has reached it, or is lost with the replica.
+    pub(crate) fn reached_token(&self, index: u64) -> OneshotReceiver<()> {
+        let (sender, receiver) = LocalOneshot::channel();
+        let mut state = self.0.state.borrow_mut();
+        if state.life == Life::Applies {
+            state.tokens.entry(index).or_default().push(sender);
+        }
+        receiver
+    }
+
     /// Sends everybody away who waits: the replica has stopped.
     pub(super) fn end(&self) {
         let mut state = self.0.state.borrow_mut();
         state.life = Life::Ended;
         let waiting = (
             std::mem::take(&mut state.waiting),
+            std::mem::take(&mut state.tokens),
             std::mem::take(&mut state.snapshot_waiting),
         );
         drop(state);
@@ -425,7 +444,7 @@ impl<D: Disk> StateMachine<D> {
     }
 
     /// The newest snapshot.
-    pub(super) fn snapshot_file(&self) -> Option<SnapshotFile<D>> {
+    pub(crate) fn snapshot_file(&self) -> Option<SnapshotFile<D>> {
         self.0.current()
     }
 
@@ -483,12 +502,15 @@ impl<D: Disk> StateMachine<D> {
 impl<D: Disk> State<D> {
     fn advance(&mut self, applied: LogId) {
         self.applied = Some(applied);
-        while let Some(first) = self.waiting.first_entry()
-            && *first.key() <= applied.index
-        {
-            for sender in first.remove() {
-                // Who waited may have given up.
-                let _ = sender.send(());
+        let shard_index = self.machine.shard().applied_index();
+        for (waiting, index) in [(&mut self.waiting, applied.index), (&mut self.tokens, shard_index)] {
+            while let Some(first) = waiting.first_entry()
+                && *first.key() <= index
+            {
+                for sender in first.remove() {
+                    // Who waited may have given up.
+                    let _ = sender.send(());
+                }
             }
         }
     }

@@ -1,31 +1,15 @@
 //! Snapshots of shards: taken in slices while the shard serves, kept as files, sent as they are to a follower that lags.
 //!
-//! The container, its chunks and their checksums are [`generation_engine::snapshot_file`]'s. This module gives the payloads their
-//! format and does the I/O.
+//! The container and the payloads of state and entries are [`generation_engine::snapshot_file`]'s. This module encodes the membership
+//! and does the I/O.
 //!
-//! # Payloads, version 1
+//! # Membership, version 1
 //! All numbers are little-endian. A *log id* is u64 term, u64 leader, u64 index.
 //! ```text
 //! membership (in the header chunk)
 //!    0  u8    1 if an entry of the log said so, else 0
 //!    1  log id of that entry (zeros if none)
 //!   25  the membership, as in the log
-//!
-//! state chunk
-//!    0  u64   number of entries
-//!    8  u64   what they count against the budget
-//!   16  u128  digest of the entries
-//!   32  u64   bytes above the budget that a cut of it left behind
-//!   40  u64   records above it
-//!   48  the rest of the state, as `generation_engine::machine` has it
-//!
-//! entries chunk: one after the other
-//!    0  u16   key length
-//!    2  u32   value length
-//!    6  u64   version
-//!   14  u64   expires_at_ms, 0 = never
-//!   22  u8    recency, 0 (cold) to 7
-//!   23  key, value
 //! ```
 //!
 //! # Files
@@ -47,9 +31,9 @@ use std::cell::OnceCell;
 use std::io;
 use std::rc::Rc;
 
-use generation_engine::machine::Head;
+use generation_engine::Shard;
+use generation_engine::snapshot_file::payload::ENTRY_BYTES;
 use generation_engine::snapshot_file::{CHUNK_HEADER_BYTES, Decoder, SnapshotHeader, chunk_len};
-use generation_engine::{Shard, SnapshotHead, Tolerated};
 
 use super::membership;
 use super::types::{LogId, SnapshotMeta, StoredMembership, from_journal, to_journal};
@@ -63,12 +47,6 @@ pub(crate) use write::{Image, write};
 
 /// Where snapshots lie.
 pub(crate) const DIRECTORY: &str = "snapshots";
-
-/// What the state chunk begins with.
-const STATE_BYTES: usize = 48;
-
-/// What an entry takes beside key and value.
-const ENTRY_BYTES: usize = 23;
 
 /// Bytes written between syncs: a disk that has to make much durable at once keeps the journal's next sync waiting.
 const SYNC_BYTES: u64 = 4 << 20;
@@ -256,33 +234,4 @@ pub(crate) fn decode_membership(bytes: &[u8]) -> Option<StoredMembership> {
         _ => return None,
     };
     Some(StoredMembership::new(log_id, membership::decode(rest)?))
-}
-
-fn encode_state(entries: &SnapshotHead, head: &Head, out: &mut Vec<u8>) {
-    out.extend(entries.records.to_le_bytes());
-    out.extend(entries.used_bytes.to_le_bytes());
-    out.extend(entries.state_hash.to_le_bytes());
-    out.extend(entries.tolerated.bytes.to_le_bytes());
-    out.extend(entries.tolerated.records.to_le_bytes());
-    head.encode(out);
-}
-
-fn decode_state(payload: &[u8]) -> io::Result<(SnapshotHead, Head)> {
-    let (entries, head) = payload
-        .split_at_checked(STATE_BYTES)
-        .ok_or_else(|| damaged("its state is truncated"))?;
-    let head = Head::decode(head).map_err(|error| damaged(&error.to_string()))?;
-    let word = |at: usize| u64::from_le_bytes(entries[at..at + 8].try_into().expect("invariant: eight bytes"));
-    let entries = SnapshotHead {
-        index: head.index,
-        time_ms: head.time_ms,
-        records: word(0),
-        used_bytes: word(8),
-        state_hash: u128::from(word(16)) | u128::from(word(24)) << 64,
-        tolerated: Tolerated {
-            bytes: word(32),
-            records: word(40),
-        },
-    };
-    Ok((entries, head))
 }

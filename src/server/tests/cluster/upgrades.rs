@@ -93,7 +93,9 @@ fn a_cluster_of_the_first_release_opens_whole_and_is_upgraded_when_all_nodes_run
     assert_eq!([1, 2].map(mark), [1, 1]);
 
     nodes.push(start(path, 3));
-    wait_until("format 2 on every disk", || [1, 2, 3].map(mark) == [2, 2, 2]);
+    wait_until("the newest format on every disk", || {
+        [1, 2, 3].map(mark) == [generation_node::format::NEWEST; 3]
+    });
     assert_eq!(output(path, "cluster config get moves_total").trim(), "moves_total 7");
     output(path, "cluster config set policy lru");
 

@@ -69,7 +69,10 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         if let Err(error) = self.apply_log(shard, old.config().id, &mut state).await {
             tracing::error!(shard, %error, "cannot read the end of the log; recovering without it");
         }
-        let known_index = state.shard().applied_index().max(old.last_index());
+        let known_index = state
+            .shard()
+            .applied_index()
+            .max(old.last_index() + state.index_offset());
         let index = recovery_index(placement, known_index).await;
         let records = state.shard().stats().records;
         self.seed(placement, config, state, index).await;
@@ -127,7 +130,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     async fn apply_log(&self, shard: u32, id: ReplicaId, state: &mut Machine) -> io::Result<()> {
         let mut log = self.journal().shard(shard, id);
         loop {
-            let next = state.shard().applied_index() + 1;
+            let next = state.log_index() + 1;
             let entries = log.limited_get_log_entries(next, u64::MAX).await?;
             if entries.first().is_none_or(|first| first.log_id.index != next) {
                 return Ok(());
@@ -235,6 +238,8 @@ fn renumber(state: &mut Machine, config: &MachineConfig) {
         next_replica_id: _,
         configuration,
         clock_offset_ms,
+        // The seed's log index is above the shard's.
+        index_offset: _,
     } = state.head();
     let shard = std::mem::replace(state.shard_mut(), Shard::new(config.shard_config));
     let sessions = std::mem::replace(state.sessions_mut(), SessionTable::new(configuration.sessions));

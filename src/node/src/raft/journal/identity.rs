@@ -104,7 +104,9 @@ impl Identity {
         block
     }
 
-    fn decode(bytes: &[u8]) -> Result<Self, IdentityError> {
+    /// Reads the bytes of the file `journal/identity`.
+    #[expect(clippy::missing_panics_doc, reason = "the slice has the length of the array")]
+    pub fn decode(bytes: &[u8]) -> Result<Self, IdentityError> {
         let mut block = bytes.get(..BLOCK_BYTES).ok_or(IdentityError::Damaged)?.to_vec();
         let checksum: [u8; 4] = block[12..16].try_into().expect("invariant: four bytes");
         block[12..16].fill(0);

@@ -6,10 +6,11 @@ use std::ops::Deref;
 use futures_util::{Stream, StreamExt as _, stream};
 use generation_engine::machine::{Head, Machine};
 use generation_engine::session::SessionTable;
+use generation_engine::snapshot_file::payload::{decode_entry, decode_state};
 use generation_engine::snapshot_file::{ChunkKind, Decoder, chunk_len};
-use generation_engine::{Restore, Shard, ShardConfig, SnapshotEntry, Version};
+use generation_engine::{Restore, Shard, ShardConfig};
 
-use super::{ENTRY_BYTES, Pace, SnapshotFile, damaged, decode_state, meta};
+use super::{Pace, SnapshotFile, damaged, meta};
 use crate::env::disk::{Disk, File};
 use crate::raft::machine::MachineConfig;
 use crate::raft::types::SnapshotMeta;
@@ -64,7 +65,9 @@ pub(crate) async fn load<D: Disk>(
     } else {
         head.next_replica_id
     };
-    let machine = Machine::from_parts(shard, sessions, next_replica_id).with_clock_offset(head.clock_offset_ms);
+    let machine = Machine::from_parts(shard, sessions, next_replica_id)
+        .with_clock_offset(head.clock_offset_ms)
+        .with_index_offset(head.index_offset);
     if machine.state_hash() != summary.state_hash && !spoils_snapshots() {
         return Err(damaged("its state does not match its footer"));
     }
@@ -84,7 +87,7 @@ fn take(
     match (kind, parts) {
         (ChunkKind::Header | ChunkKind::Footer, _) => {}
         (ChunkKind::State, parts @ None) => {
-            let (entries, head) = decode_state(payload)?;
+            let (entries, head) = decode_state(payload).map_err(|error| damaged(&error.to_string()))?;
             let shard = ShardConfig {
                 budget_bytes: head.configuration.budget_bytes,
                 max_records: head.configuration.max_records,
@@ -116,27 +119,6 @@ fn take(
         (ChunkKind::State, Some(_)) | (_, None) => return Err(damaged("its chunks are out of order")),
     }
     Ok(())
-}
-
-fn decode_entry(bytes: &[u8]) -> Option<(SnapshotEntry<'_>, &[u8])> {
-    let (head, rest) = bytes.split_at_checked(ENTRY_BYTES)?;
-    let key_len = usize::from(u16::from_le_bytes([head[0], head[1]]));
-    let value_len = u32::from_le_bytes(head[2..6].try_into().expect("invariant: four bytes")) as usize;
-    let word = |at: usize| u64::from_le_bytes(head[at..at + 8].try_into().expect("invariant: eight bytes"));
-    let (key, rest) = rest.split_at_checked(key_len)?;
-    let (value, rest) = rest.split_at_checked(value_len)?;
-    let entry = SnapshotEntry {
-        key,
-        value,
-        version: Version::from(if active(Mutant::VersionNotInSnapshot) {
-            1 << 16
-        } else {
-            word(6)
-        }),
-        expires_at_ms: word(14),
-        recency: head[22],
-    };
-    Some((entry, rest))
 }
 
 /// How much is under way, so that the disk works while a chunk is taken in.

@@ -3,11 +3,12 @@
 use std::io;
 use std::rc::Rc;
 
+use generation_engine::Progress;
+use generation_engine::snapshot_file::payload::{encode_entry, encode_state};
 use generation_engine::snapshot_file::{ChunkKind, Encoder, SnapshotHeader};
-use generation_engine::{Progress, SnapshotEntry};
 
 use super::pace::Pace;
-use super::{DIRECTORY, ENTRY_BYTES, SYNC_BYTES, SnapshotFile, encode_membership, encode_state, path};
+use super::{DIRECTORY, SYNC_BYTES, SnapshotFile, encode_membership, path};
 use crate::env::disk::{Disk, File, Open};
 use crate::points;
 use crate::raft::machine::Shared;
@@ -140,16 +141,4 @@ async fn file<D: Disk>(shared: &Rc<Shared<D>>, image: &Image, id: u128, path: &s
     }
     file.close().await?;
     Ok(true)
-}
-
-fn encode_entry(entry: &SnapshotEntry<'_>, out: &mut Vec<u8>) {
-    out.reserve(ENTRY_BYTES + entry.key.len() + entry.value.len());
-    out.extend((entry.key.len() as u16).to_le_bytes());
-    out.extend((entry.value.len() as u32).to_le_bytes());
-    out.extend(entry.version.get().to_le_bytes());
-    let lasting = active(Mutant::TtlNotInSnapshot);
-    out.extend(if lasting { 0 } else { entry.expires_at_ms }.to_le_bytes());
-    out.push(entry.recency);
-    out.extend_from_slice(entry.key);
-    out.extend_from_slice(entry.value);
 }

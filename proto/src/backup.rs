@@ -1,0 +1,270 @@
+//! The requests of [`Backup`](crate::Operation::Backup) and their replies: reading a shard's image, and preparing a shard for a restore.
+//!
+//! Images, settings and the schedule's state travel as the nodes encode them, without a meaning here.
+
+use bytes::BytesMut;
+use zerocopy::byteorder::little_endian::{I64, U16, U32, U64, U128};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
+
+use crate::wire::take;
+
+/// The most bytes of an image in one reply.
+pub const MAX_PIECE_LEN: u32 = 1 << 20;
+
+const _: () = assert!(
+    MAX_PIECE_LEN as usize + crate::limits::FRAME_OVERHEAD <= crate::limits::MIN_FRAME_LIMIT,
+    "a piece fits every node's frames"
+);
+
+/// What is asked. Every request can be repeated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Backup {
+    /// The size and settings of a shard, from its leader. The reply is a [`Description`].
+    Describe {
+        /// The shard.
+        shard: u16,
+    },
+    /// Bytes of an image of the receiving node's replica. The reply is a [`Piece`]. Offset 0 under a new name starts the image.
+    Read {
+        /// The shard.
+        shard: u16,
+        /// The image's name, which the client draws at random.
+        image: u64,
+        /// Where the last piece ended or began.
+        offset: u64,
+        /// The most bytes that are wanted; more than [`MAX_PIECE_LEN`] are never sent.
+        len: u32,
+    },
+    /// Releases an image.
+    Close {
+        /// The shard.
+        shard: u16,
+        /// The image's name.
+        image: u64,
+    },
+    /// Makes the shard's later versions higher than any that another cluster can have issued.
+    RaiseVersions {
+        /// The shard.
+        shard: u16,
+        /// The highest index that the other cluster is known to have reached.
+        known_index: u64,
+    },
+    /// The state of the receiving node's backup schedule. The reply is JSON, or empty if the node has no schedule.
+    Schedule,
+}
+
+/// A shard as its leader sees it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Description<'a> {
+    /// The cluster's identity; 0 for a standalone node that stores nothing on disk.
+    pub cluster_id: u128,
+    /// Entries, including expired ones that have not been removed.
+    pub records: u64,
+    /// What they count against the budget.
+    pub used_bytes: u64,
+    /// By how much versions are ahead of the log index. Every restore raises it.
+    pub index_offset: u64,
+    /// The shard's epoch.
+    pub epoch: u32,
+    /// Whether the shard has ever been written to.
+    pub is_written: bool,
+    /// Whether every node supports [`Backup::RaiseVersions`].
+    pub can_restore: bool,
+    /// The settings in force.
+    pub settings: &'a [u8],
+}
+
+/// A part of an image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Piece<'a> {
+    /// By how many milliseconds the image's expiry times are ahead of the wall clock.
+    pub lead_ms: i64,
+    /// The bytes at the offset: empty at the end, and `None` while they are being prepared.
+    pub bytes: Option<&'a [u8]>,
+}
+
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
+#[repr(C)]
+pub(crate) struct BackupWire {
+    pub(crate) verb: u8,
+    reserved: u8,
+    shard: U16,
+    len: U32,
+    image: U64,
+    position: U64,
+}
+
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
+#[repr(C)]
+struct DescriptionHead {
+    cluster_id: U128,
+    records: U64,
+    used_bytes: U64,
+    index_offset: U64,
+    epoch: U32,
+    is_written: u8,
+    can_restore: u8,
+    reserved: U16,
+}
+
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
+#[repr(C)]
+struct PieceHead {
+    lead_ms: I64,
+    is_ready: u8,
+    reserved: [u8; 7],
+}
+
+impl Backup {
+    /// The shard that it is about, if any.
+    pub const fn shard(&self) -> Option<u16> {
+        match *self {
+            Self::Describe { shard }
+            | Self::Read { shard, .. }
+            | Self::Close { shard, .. }
+            | Self::RaiseVersions { shard, .. } => Some(shard),
+            Self::Schedule => None,
+        }
+    }
+
+    /// Whether it changes nothing, so that a node's certificate may ask for it as well as an administrator's.
+    pub const fn is_read_only(&self) -> bool {
+        !matches!(self, Self::RaiseVersions { .. })
+    }
+
+    pub(crate) fn to_wire(self) -> BackupWire {
+        let (verb, image, position, len) = match self {
+            Self::Describe { .. } => (1, 0, 0, 0),
+            Self::Read { image, offset, len, .. } => (2, image, offset, len),
+            Self::Close { image, .. } => (3, image, 0, 0),
+            Self::RaiseVersions { known_index, .. } => (4, 0, known_index, 0),
+            Self::Schedule => (5, 0, 0, 0),
+        };
+        BackupWire {
+            verb,
+            reserved: 0,
+            shard: U16::new(self.shard().unwrap_or(0)),
+            len: U32::new(len),
+            image: U64::new(image),
+            position: U64::new(position),
+        }
+    }
+
+    /// `None` for a verb of a later minor version.
+    pub(crate) fn from_wire(wire: &BackupWire) -> Option<Self> {
+        let (shard, image, position) = (wire.shard.get(), wire.image.get(), wire.position.get());
+        Some(match wire.verb {
+            1 => Self::Describe { shard },
+            2 => Self::Read {
+                shard,
+                image,
+                offset: position,
+                len: wire.len.get(),
+            },
+            3 => Self::Close { shard, image },
+            4 => Self::RaiseVersions {
+                shard,
+                known_index: position,
+            },
+            5 => Self::Schedule,
+            _ => return None,
+        })
+    }
+}
+
+impl<'a> Description<'a> {
+    /// A shard that was never written to, and has these settings.
+    pub const fn new(settings: &'a [u8]) -> Self {
+        Self {
+            cluster_id: 0,
+            records: 0,
+            used_bytes: 0,
+            index_offset: 0,
+            epoch: 0,
+            is_written: false,
+            can_restore: false,
+            settings,
+        }
+    }
+
+    /// Appends it.
+    pub fn encode(&self, out: &mut BytesMut) {
+        let head = DescriptionHead {
+            cluster_id: U128::new(self.cluster_id),
+            records: U64::new(self.records),
+            used_bytes: U64::new(self.used_bytes),
+            index_offset: U64::new(self.index_offset),
+            epoch: U32::new(self.epoch),
+            is_written: self.is_written.into(),
+            can_restore: self.can_restore.into(),
+            reserved: U16::ZERO,
+        };
+        out.extend_from_slice(head.as_bytes());
+        out.extend_from_slice(self.settings);
+    }
+
+    /// Reads it. `None`: the bytes end early.
+    pub fn decode(mut body: &'a [u8]) -> Option<Self> {
+        let head: &DescriptionHead = take(&mut body)?;
+        Some(Self {
+            cluster_id: head.cluster_id.get(),
+            records: head.records.get(),
+            used_bytes: head.used_bytes.get(),
+            index_offset: head.index_offset.get(),
+            epoch: head.epoch.get(),
+            is_written: head.is_written != 0,
+            can_restore: head.can_restore != 0,
+            settings: body,
+        })
+    }
+}
+
+impl<'a> Piece<'a> {
+    /// Appends it.
+    pub fn encode(&self, out: &mut BytesMut) {
+        let head = PieceHead {
+            lead_ms: I64::new(self.lead_ms),
+            is_ready: self.bytes.is_some().into(),
+            reserved: [0; 7],
+        };
+        out.extend_from_slice(head.as_bytes());
+        out.extend_from_slice(self.bytes.unwrap_or_default());
+    }
+
+    /// Reads it. `None`: the bytes end early.
+    pub fn decode(mut body: &'a [u8]) -> Option<Self> {
+        let head: &PieceHead = take(&mut body)?;
+        Some(Self {
+            lead_ms: head.lead_ms.get(),
+            bytes: (head.is_ready != 0).then_some(body),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replies_survive_encoding_and_short_ones_are_refused() {
+        let description = Description {
+            cluster_id: 1 << 100,
+            index_offset: 9,
+            can_restore: true,
+            ..Description::new(b"settings")
+        };
+        let mut out = BytesMut::new();
+        description.encode(&mut out);
+        assert_eq!(Description::decode(&out), Some(description));
+        assert_eq!(Description::decode(&out[..47]), None);
+        for bytes in [None, Some(&b""[..]), Some(b"image")] {
+            let piece = Piece { lead_ms: -3, bytes };
+            out.clear();
+            piece.encode(&mut out);
+            assert_eq!(Piece::decode(&out), Some(piece));
+            assert_eq!(Piece::decode(&out[..15]), None);
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! The payloads of state and entries chunks.
+//!
+//! # Format, version 1
+//! All numbers are little-endian.
+//! ```text
+//! state chunk
+//!    0  u64   number of entries
+//!    8  u64   what they count against the budget
+//!   16  u128  digest of the entries
+//!   32  u64   bytes above the budget that a cut of it left behind
+//!   40  u64   records above it
+//!   48  the rest of the state, as `crate::machine` has it
+//!
+//! entries chunk: one after the other
+//!    0  u16   key length
+//!    2  u32   value length
+//!    6  u64   version
+//!   14  u64   expires_at_ms, 0 = never
+//!   22  u8    recency, 0 (cold) to 7
+//!   23  key, value
+//! ```
+
+use crate::codec::{u32_at, u64_at};
+use crate::machine::{Head, HeadError};
+use crate::mutants::{Mutant, active};
+use crate::{SnapshotEntry, SnapshotHead, Tolerated, Version};
+
+/// What the state chunk begins with.
+const STATE_BYTES: usize = 48;
+
+/// What an entry takes beside key and value.
+pub const ENTRY_BYTES: usize = 23;
+
+/// Appends the payload of the state chunk.
+pub fn encode_state(entries: &SnapshotHead, head: &Head, out: &mut Vec<u8>) {
+    out.extend(entries.records.to_le_bytes());
+    out.extend(entries.used_bytes.to_le_bytes());
+    out.extend(entries.state_hash.to_le_bytes());
+    out.extend(entries.tolerated.bytes.to_le_bytes());
+    out.extend(entries.tolerated.records.to_le_bytes());
+    head.encode(out);
+}
+
+/// Reads the payload of the state chunk.
+pub fn decode_state(payload: &[u8]) -> Result<(SnapshotHead, Head), HeadError> {
+    let (entries, head) = payload.split_at_checked(STATE_BYTES).ok_or(HeadError::Malformed)?;
+    let head = Head::decode(head)?;
+    let entries = SnapshotHead {
+        index: head.index.checked_add(head.index_offset).ok_or(HeadError::Malformed)?,
+        time_ms: head.time_ms,
+        records: u64_at(entries, 0),
+        used_bytes: u64_at(entries, 8),
+        state_hash: u128::from(u64_at(entries, 16)) | u128::from(u64_at(entries, 24)) << 64,
+        tolerated: Tolerated {
+            bytes: u64_at(entries, 32),
+            records: u64_at(entries, 40),
+        },
+    };
+    Ok((entries, head))
+}
+
+/// Appends an entry to the payload of an entries chunk.
+#[inline]
+pub fn encode_entry(entry: &SnapshotEntry<'_>, out: &mut Vec<u8>) {
+    out.reserve(ENTRY_BYTES + entry.key.len() + entry.value.len());
+    out.extend((entry.key.len() as u16).to_le_bytes());
+    out.extend((entry.value.len() as u32).to_le_bytes());
+    out.extend(entry.version.get().to_le_bytes());
+    let lasting = active(Mutant::TtlNotInSnapshot);
+    out.extend(if lasting { 0 } else { entry.expires_at_ms }.to_le_bytes());
+    out.push(entry.recency);
+    out.extend_from_slice(entry.key);
+    out.extend_from_slice(entry.value);
+}
+
+/// The first entry of `bytes`, and what follows it. `None`: it is truncated.
+#[inline]
+pub fn decode_entry(bytes: &[u8]) -> Option<(SnapshotEntry<'_>, &[u8])> {
+    let (head, rest) = bytes.split_at_checked(ENTRY_BYTES)?;
+    let (key, rest) = rest.split_at_checked(u16::from_le_bytes([head[0], head[1]]).into())?;
+    let (value, rest) = rest.split_at_checked(u32_at(head, 2) as usize)?;
+    let entry = SnapshotEntry {
+        key,
+        value,
+        version: Version::from(if active(Mutant::VersionNotInSnapshot) {
+            1 << 16
+        } else {
+            u64_at(head, 6)
+        }),
+        expires_at_ms: u64_at(head, 14),
+        recency: head[22],
+    };
+    Some((entry, rest))
+}
