@@ -20,6 +20,7 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
     (
         "generation-server",
         &[
+            "generation-backup",
             "generation-client",
             "generation-node",
             "generation-proto",
@@ -27,6 +28,11 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
         ],
     ),
     ("generation-client", &["generation-proto"]),
+    // The engine is for reading the snapshot files of a stopped node.
+    (
+        "generation-backup",
+        &["generation-client", "generation-engine", "generation-proto"],
+    ),
     (
         "generation-sim",
         &[

@@ -1,0 +1,82 @@
+//! Where backups are kept.
+//!
+//! A destination stores, for each backup, the entries of each shard and a manifest. It does not interpret the manifest: a backup is
+//! complete exactly when its manifest is stored, and that happens atomically, after all entries are durable. Every call fails
+//! after a stated time without progress, and holds a bounded amount of memory.
+
+mod address;
+mod common;
+mod directory;
+mod postgres;
+mod s3;
+mod shard_file;
+
+use std::fmt::Display;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use futures_util::stream::BoxStream;
+
+use self::address::Address;
+use crate::{BackupId, Entry, Error};
+
+/// A shard's entries, in batches of about a mebibyte, or of one longer entry.
+pub type Batches<'a> = BoxStream<'a, Result<Vec<Entry>, Error>>;
+
+/// A backup that a destination has, whole or in part.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Stored {
+    /// Its name.
+    pub id: BackupId,
+    /// Whether its manifest is stored.
+    pub complete: bool,
+}
+
+/// A place that holds backups. It displays as its address, without any secret.
+#[async_trait]
+pub trait Destination: Display + Send + Sync {
+    /// Starts a backup, and creates the directory or schema if it is missing.
+    async fn begin(&self, id: &BackupId) -> Result<Box<dyn Upload>, Error>;
+
+    /// All backups, oldest first. Whatever else is there is ignored, and a place that was never written to has none.
+    async fn list(&self) -> Result<Vec<Stored>, Error>;
+
+    /// The bytes that [`Upload::commit`] was given, or [`Error::NotFound`].
+    async fn manifest(&self, id: &BackupId) -> Result<Vec<u8>, Error>;
+
+    /// The entries of a shard of a complete backup, in the order in which they were written.
+    async fn read(&self, id: &BackupId, shard: u16) -> Result<Batches<'static>, Error>;
+
+    /// What messages call the place of a shard's entries, or of the manifest for `None`: a path, an object or a table.
+    fn part(&self, id: &BackupId, shard: Option<u16>) -> String;
+
+    /// Removes a backup, complete or not. It stops being complete before any entry is removed. One that is absent is no error.
+    async fn remove(&self, id: &BackupId) -> Result<(), Error>;
+}
+
+/// A backup that is being written. Dropped without a commit, it never becomes complete.
+#[async_trait]
+pub trait Upload: Send {
+    /// Stores a shard's entries. If `entries` yields an error, that error is returned, nothing of this attempt counts, and the shard
+    /// can be written again.
+    async fn write(&mut self, shard: u16, entries: Batches<'_>) -> Result<(), Error>;
+
+    /// Stores the manifest, which is UTF-8 JSON, and so completes the backup. It fails if the backup was removed meanwhile.
+    async fn commit(self: Box<Self>, manifest: Vec<u8>) -> Result<(), Error>;
+}
+
+/// Parses a directory, `postgres://…` or `s3://…`, and reads the environment variables that belong to it. Nothing is contacted.
+pub fn open(address: &str) -> Result<Arc<dyn Destination>, Error> {
+    open_with(address, &|name| std::env::var(name).ok())
+}
+
+/// Like [`open`], with `env` in place of the process's environment variables.
+pub fn open_with(address: &str, env: &dyn Fn(&str) -> Option<String>) -> Result<Arc<dyn Destination>, Error> {
+    // An empty variable counts as unset.
+    let env = &|name: &str| env(name).filter(|value| !value.is_empty());
+    Ok(match Address::parse(address)? {
+        Address::Directory(path) => Arc::new(directory::Directory::new(path.as_ref())),
+        Address::Postgres(url) => Arc::new(postgres::Postgres::new(url, env)?),
+        Address::S3(url) => Arc::new(s3::S3::new(url, env)?),
+    })
+}

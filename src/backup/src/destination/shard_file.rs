@@ -1,0 +1,331 @@
+//! The file that holds one shard's entries, in a directory and in S3. Integers are little-endian.
+//!
+//! ```text
+//! header   magic "GENSHARD" | format u32 | backup id, 25 bytes | shard u16 | chain u32
+//! block    raw_len u32, not 0 | stored_len u32 | entries u32 | CRC32C of the stored bytes u32 | chain u32 | one zstd frame
+//! trailer  0 u32 | blocks u32 | entries u64 | chain u32
+//!
+//! entry    key_len u16 | value_len u32 | version u64 | expires_at_ms u64, or 0 | key | value
+//! ```
+//!
+//! `chain` is the CRC32C of all header, block and trailer fields up to it, without earlier chains and without the zstd frames. So a
+//! length is checked before it is used, and a block that is missing, repeated, moved or from another file is noticed at once. Later
+//! formats keep the header, which lets a reader tell a newer file from a damaged one.
+
+use std::future::ready;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt, TryStreamExt};
+use generation_proto::limits::{MAX_KEY_LEN, MAX_VALUE_LEN};
+
+use super::Batches;
+use super::common::{BATCH_LEN, blocking, check_entry, corrupt};
+use crate::{BackupId, Entry, Error};
+
+/// A file's bytes, in pieces of any length.
+pub(super) type Chunks<'a> = BoxStream<'a, Result<Bytes, Error>>;
+
+const MAGIC: &[u8] = b"GENSHARD";
+const FORMAT: u32 = 1;
+const ID_LEN: usize = 25;
+const CHAIN_LEN: usize = 4;
+const HEADER_LEN: usize = MAGIC.len() + 4 + ID_LEN + 2 + CHAIN_LEN;
+/// The length of a block's fields, and of the trailer.
+const FIELDS_LEN: usize = 16 + CHAIN_LEN;
+const ENTRY_OVERHEAD: usize = 22;
+const MAX_RAW_LEN: usize = ENTRY_OVERHEAD + MAX_KEY_LEN + MAX_VALUE_LEN;
+const ZSTD_LEVEL: i32 = 1;
+/// Blocks that are compressed or decompressed at a time.
+const BLOCKS_IN_FLIGHT: usize = 2;
+
+// A block that grows by compression still fits its length field, and a key fits its own.
+const _: () = assert!(MAX_RAW_LEN < u32::MAX as usize / 2 && MAX_KEY_LEN <= u16::MAX as usize);
+
+/// Turns entries into a file. After an error, the stream must not be polled again.
+pub(super) fn encode<'a>(id: &BackupId, shard: u16, entries: Batches<'a>) -> Chunks<'a> {
+    let mut totals = Totals::default();
+    let header = totals.seal(
+        [
+            MAGIC,
+            &FORMAT.to_le_bytes(),
+            id.as_str().as_bytes(),
+            &shard.to_le_bytes(),
+        ]
+        .concat(),
+    );
+    assert_eq!(header.len(), HEADER_LEN, "ids have a fixed length");
+    let body = regroup(entries)
+        .map_ok(|entries| blocking(move || Block::compress(&entries).map(Some)))
+        .try_buffered(BLOCKS_IN_FLIGHT)
+        .chain(stream::once(ready(Ok(None))))
+        .map_ok(move |block| {
+            let chunks = match block {
+                Some(block) => vec![totals.block_fields(&block), block.stored],
+                None => vec![totals.trailer()],
+            };
+            stream::iter(chunks.into_iter().map(Ok))
+        })
+        .try_flatten();
+    stream::once(ready(Ok(header))).chain(body).boxed()
+}
+
+/// Checks the header of the file that messages call `part`, and returns its entries, a block at a time.
+pub(super) async fn decode(
+    part: String,
+    id: &BackupId,
+    shard: u16,
+    chunks: Chunks<'static>,
+) -> Result<Batches<'static>, Error> {
+    let mut reader = Reader {
+        part: part.clone(),
+        chunks,
+        chunk: Bytes::new(),
+        totals: Totals::default(),
+    };
+    reader.header(id, shard).await?;
+    let blocks = stream::try_unfold(reader, |mut reader| async move {
+        Ok(reader.block().await?.map(|block| (block, reader)))
+    });
+    // `buffered` keeps a read error behind the blocks that precede it, so that it is the stream's last item.
+    let batches = blocks.map(move |block: Result<Block, Error>| {
+        let part = part.clone();
+        let task = block.map(|block| blocking(move || block.decompress(&part)));
+        async move { task?.await }
+    });
+    Ok(batches.buffered(BLOCKS_IN_FLIGHT).boxed())
+}
+
+/// Regroups batches into the contents of blocks: at most [`BATCH_LEN`] bytes, or one longer entry.
+fn regroup(batches: Batches<'_>) -> Batches<'_> {
+    let start = (batches.fuse(), Vec::<Entry>::new().into_iter());
+    stream::try_unfold(start, |(mut batches, mut rest)| async move {
+        let (mut block, mut len) = (Vec::new(), 0);
+        loop {
+            if let Some(entry) = rest.as_slice().first() {
+                check_entry(entry)?;
+                len += encoded_len(entry);
+                if len > BATCH_LEN && !block.is_empty() {
+                    break;
+                }
+                block.extend(rest.next());
+            } else if let Some(batch) = batches.try_next().await? {
+                rest = batch.into_iter();
+            } else {
+                break;
+            }
+        }
+        Ok((!block.is_empty()).then_some((block, (batches, rest))))
+    })
+    .boxed()
+}
+
+fn encoded_len(entry: &Entry) -> usize {
+    ENTRY_OVERHEAD + entry.key.len() + entry.value.len()
+}
+
+/// Compressed entries.
+struct Block {
+    raw_len: u32,
+    entries: u32,
+    crc: u32,
+    stored: Bytes,
+}
+
+impl Block {
+    fn compress(entries: &[Entry]) -> Result<Self, Error> {
+        let mut raw = Vec::with_capacity(entries.iter().map(encoded_len).sum());
+        for entry in entries {
+            raw.put_u16_le(entry.key.len() as u16);
+            raw.put_u32_le(entry.value.len() as u32);
+            raw.put_u64_le(entry.version);
+            raw.put_u64_le(entry.expires_at_ms.unwrap_or(0));
+            raw.extend_from_slice(&entry.key);
+            raw.extend_from_slice(&entry.value);
+        }
+        let mut stored = zstd::bulk::compress(&raw, ZSTD_LEVEL)
+            .map_err(|error| Error::Unavailable(format!("cannot compress {} bytes: {error}", raw.len())))?;
+        stored.shrink_to_fit();
+        Ok(Self {
+            raw_len: raw.len() as u32,
+            entries: entries.len() as u32,
+            crc: crc32c::crc32c(&stored),
+            stored: stored.into(),
+        })
+    }
+
+    fn decompress(self, part: &str) -> Result<Vec<Entry>, Error> {
+        if crc32c::crc32c(&self.stored) != self.crc {
+            return Err(corrupt(part, "a block does not match its checksum"));
+        }
+        let raw_len = self.raw_len as usize;
+        let mut raw = Vec::new();
+        raw.try_reserve_exact(raw_len)
+            .map_err(|_| Error::Unavailable(format!("no memory for a block of {raw_len} bytes of {part}")))?;
+        // The output is limited to the vector's capacity, whatever the frame claims.
+        zstd::bulk::Decompressor::new()
+            .and_then(|mut zstd| zstd.decompress_to_buffer(&self.stored, &mut raw))
+            .map_err(|error| corrupt(part, format!("a block cannot be decompressed: {error}")))?;
+        let entries = (raw.len() == raw_len).then(|| parse_entries(raw.into(), self.entries as usize));
+        entries
+            .flatten()
+            .ok_or_else(|| corrupt(part, "a block does not hold the entries that it announces"))
+    }
+}
+
+/// Exactly `count` entries, as slices of `raw`.
+fn parse_entries(mut raw: Bytes, count: usize) -> Option<Vec<Entry>> {
+    let mut entries = Vec::with_capacity(count);
+    for _ in 0..count {
+        let key_len = usize::from(raw.try_get_u16_le().ok()?);
+        let value_len = raw.try_get_u32_le().ok()? as usize;
+        let version = raw.try_get_u64_le().ok()?;
+        let expires_at_ms = raw.try_get_u64_le().ok()?;
+        if key_len == 0 || value_len > MAX_VALUE_LEN || key_len + value_len > raw.len() {
+            return None;
+        }
+        entries.push(Entry {
+            key: raw.split_to(key_len),
+            value: raw.split_to(value_len),
+            version,
+            expires_at_ms: (expires_at_ms != 0).then_some(expires_at_ms),
+        });
+    }
+    raw.is_empty().then_some(entries)
+}
+
+/// What has been written or read of a file so far.
+#[derive(Default)]
+struct Totals {
+    chain: u32,
+    blocks: u32,
+    entries: u64,
+}
+
+impl Totals {
+    fn block_fields(&mut self, block: &Block) -> Bytes {
+        self.count(block.entries);
+        let fields = [block.raw_len, block.stored.len() as u32, block.entries, block.crc];
+        self.seal(fields.map(u32::to_le_bytes).concat())
+    }
+
+    fn trailer(&mut self) -> Bytes {
+        self.seal([&[0; 4][..], &self.blocks.to_le_bytes(), &self.entries.to_le_bytes()].concat())
+    }
+
+    fn count(&mut self, entries: u32) {
+        self.blocks = self.blocks.wrapping_add(1);
+        self.entries += u64::from(entries);
+    }
+
+    /// Appends the chain to `fields`.
+    fn seal(&mut self, mut fields: Vec<u8>) -> Bytes {
+        self.chain = crc32c::crc32c_append(self.chain, &fields);
+        fields.put_u32_le(self.chain);
+        fields.into()
+    }
+
+    /// Takes the chain off `fields`, if it is right.
+    fn unseal(&mut self, mut fields: Bytes) -> Option<Bytes> {
+        let chain = fields.split_off(fields.len() - CHAIN_LEN).get_u32_le();
+        self.chain = crc32c::crc32c_append(self.chain, &fields);
+        (chain == self.chain).then_some(fields)
+    }
+}
+
+/// Cuts a file into blocks.
+struct Reader {
+    part: String,
+    chunks: Chunks<'static>,
+    /// What is left of the last chunk.
+    chunk: Bytes,
+    totals: Totals,
+}
+
+impl Reader {
+    async fn header(&mut self, id: &BackupId, shard: u16) -> Result<(), Error> {
+        let header = self.take(HEADER_LEN).await?;
+        let part = &self.part;
+        if !header.starts_with(MAGIC) {
+            return Err(corrupt(part, "it does not begin like a shard file"));
+        }
+        let Some(mut header) = self.totals.unseal(header) else {
+            return Err(corrupt(part, "its header does not match its checksum"));
+        };
+        header.advance(MAGIC.len());
+        let (format, its_id, its_shard) = (header.get_u32_le(), header.split_to(ID_LEN), header.get_u16_le());
+        if format > FORMAT {
+            return Err(Error::Usage(format!(
+                "{part} has format {format}, and this version reads format {FORMAT}; use a newer version of Generation"
+            )));
+        }
+        if format != FORMAT {
+            return Err(corrupt(part, format!("there is no format {format}")));
+        }
+        if its_id != id.as_str() || its_shard != shard {
+            let problem = format!("it holds shard {its_shard} of backup {}", its_id.escape_ascii());
+            return Err(corrupt(part, problem));
+        }
+        Ok(())
+    }
+
+    /// The next block, or `None` after a valid trailer.
+    async fn block(&mut self) -> Result<Option<Block>, Error> {
+        let fields = self.take(FIELDS_LEN).await?;
+        let Some(mut fields) = self.totals.unseal(fields) else {
+            let problem = format!("a checksum does not match after {} blocks", self.totals.blocks);
+            return Err(corrupt(&self.part, problem));
+        };
+        let raw_len = fields.get_u32_le();
+        if raw_len == 0 {
+            if (fields.get_u32_le(), fields.get_u64_le()) != (self.totals.blocks, self.totals.entries) {
+                return Err(corrupt(&self.part, "the counts in its trailer are wrong"));
+            }
+            if self.fill().await? {
+                return Err(corrupt(&self.part, "there are bytes after its trailer"));
+            }
+            return Ok(None);
+        }
+        let (stored_len, entries, crc) = (fields.get_u32_le() as usize, fields.get_u32_le(), fields.get_u32_le());
+        let max_raw_len = if entries == 1 { MAX_RAW_LEN } else { BATCH_LEN };
+        if raw_len as usize > max_raw_len
+            || entries as usize > raw_len as usize / ENTRY_OVERHEAD
+            || stored_len > zstd::zstd_safe::compress_bound(raw_len as usize)
+        {
+            return Err(corrupt(&self.part, "a block has an impossible length"));
+        }
+        self.totals.count(entries);
+        Ok(Some(Block {
+            raw_len,
+            entries,
+            crc,
+            stored: self.take(stored_len).await?,
+        }))
+    }
+
+    /// The next `len` bytes. Memory grows with what arrives, not with `len`.
+    async fn take(&mut self, len: usize) -> Result<Bytes, Error> {
+        if self.chunk.len() >= len {
+            return Ok(self.chunk.split_to(len));
+        }
+        let mut taken = BytesMut::with_capacity(len.min(BATCH_LEN));
+        while taken.len() < len {
+            if !self.fill().await? {
+                return Err(corrupt(&self.part, "it is truncated"));
+            }
+            taken.extend_from_slice(&self.chunk.split_to(self.chunk.len().min(len - taken.len())));
+        }
+        Ok(taken.freeze())
+    }
+
+    /// Whether the file has another byte, which is then in `chunk`.
+    async fn fill(&mut self) -> Result<bool, Error> {
+        while self.chunk.is_empty() {
+            match self.chunks.try_next().await? {
+                Some(chunk) => self.chunk = chunk,
+                None => return Ok(false),
+            }
+        }
+        Ok(true)
+    }
+}

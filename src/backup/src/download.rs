@@ -1,0 +1,113 @@
+//! Reads one shard's image from one node.
+
+use std::time::Duration;
+
+use generation_client::Client;
+use generation_proto::backup::{Backup, MAX_PIECE_LEN, Piece};
+use tokio::time::Instant;
+
+use crate::cluster::{REQUEST_TIMEOUT, malformed};
+use crate::progress::{Limiter, wait_for};
+use crate::snapshot::Parser;
+use crate::{Entry, Error};
+
+/// How long a node may take to write its snapshot.
+const PREPARATION: Duration = Duration::from_mins(30);
+
+/// The longest pause between two requests for a piece that is not ready.
+const MAX_POLL: Duration = Duration::from_millis(50);
+
+/// The shortest and the first length of a piece. It doubles while pieces arrive within [`QUICK`], and halves after a slow one.
+const MIN_PIECE_LEN: u64 = 16 << 10;
+const FIRST_PIECE_LEN: u64 = 128 << 10;
+const QUICK: Duration = Duration::from_secs(1);
+
+/// An image that is being read.
+#[derive(Debug)]
+pub(crate) struct Download {
+    client: Client,
+    pub(crate) node: u64,
+    shard: u16,
+    name: u64,
+    offset: u64,
+    piece_len: u64,
+    parser: Parser,
+}
+
+impl Download {
+    /// Nothing is sent yet.
+    pub(crate) fn new(client: &Client, node: u64, shard: u16) -> Self {
+        Self {
+            client: client.clone(),
+            node,
+            shard,
+            name: getrandom::u64().unwrap_or_else(|_| crate::cluster::now_ms()),
+            offset: 0,
+            piece_len: FIRST_PIECE_LEN,
+            parser: Parser::new(format!("the image of shard {shard} on node {node}")),
+        }
+    }
+
+    /// Has the node start on the image. A failure shows again in [`Download::next`].
+    pub(crate) async fn start(&self) -> Result<(), Error> {
+        self.ask(self.read(1)).await.map(drop)
+    }
+
+    /// The next entries; `None` after the last.
+    pub(crate) async fn next(&mut self, limiter: &mut Limiter) -> Result<Option<Vec<Entry>>, Error> {
+        if self.parser.is_complete() {
+            return Ok(None);
+        }
+        let len = self.piece_len.min(limiter.burst_bytes());
+        wait_for(limiter.reserve(0)).await;
+        let start = Instant::now();
+        while start.elapsed() < PREPARATION {
+            let sent = Instant::now();
+            let body = self.ask(self.read(len)).await?;
+            let piece = Piece::decode(&body).ok_or_else(malformed)?;
+            let Some(bytes) = piece.bytes else {
+                tokio::time::sleep((start.elapsed() / 8).min(MAX_POLL)).await;
+                continue;
+            };
+            limiter.reserve(bytes.len() as u64);
+            self.offset += bytes.len() as u64;
+            let next_len = if sent.elapsed() < QUICK { len * 2 } else { len / 2 };
+            self.piece_len = next_len.clamp(MIN_PIECE_LEN, MAX_PIECE_LEN.into());
+            return self.parser.feed(bytes, Some(piece.lead_ms)).map(Some);
+        }
+        Err(Error::Unavailable(format!("no image after {PREPARATION:?}")))
+    }
+
+    /// The index of the last write in the image, once entries have come.
+    pub(crate) fn index(&self) -> u64 {
+        self.parser
+            .heads()
+            .map_or(0, |(_, head)| head.index + head.index_offset)
+    }
+
+    /// Releases the image. The node does that by itself if the request fails.
+    pub(crate) async fn close(self) {
+        let close = Backup::Close {
+            shard: self.shard,
+            image: self.name,
+        };
+        let _ = self.client.ask_backup(Some(self.node), close, QUICK).await;
+    }
+
+    fn read(&self, len: u64) -> Backup {
+        Backup::Read {
+            shard: self.shard,
+            image: self.name,
+            offset: self.offset,
+            len: len as u32,
+        }
+    }
+
+    async fn ask(&self, request: Backup) -> Result<bytes::Bytes, Error> {
+        let (_, body) = self
+            .client
+            .ask_backup(Some(self.node), request, REQUEST_TIMEOUT)
+            .await?;
+        Ok(body)
+    }
+}

@@ -1,0 +1,37 @@
+//! Backup and restore for Generation, on the client library and on tokio.
+//!
+//! ```text
+//! create    replica ─▶ download ─▶ snapshot ─▶ destination, then the manifest
+//! restore   destination or data_directory ─▶ source ─▶ checks ─▶ puts
+//! ```
+//! [`catalog`] lists and prunes backups, and [`schedule`] takes them at an interval.
+//!
+//! Memory does not grow with the data: entries pass through in batches of about a mebibyte.
+
+#![forbid(unsafe_code)]
+
+pub mod catalog;
+mod cluster;
+mod create;
+mod data_directory;
+pub mod destination;
+mod download;
+mod entry;
+mod error;
+mod id;
+pub mod manifest;
+mod progress;
+mod restore;
+pub mod schedule;
+mod snapshot;
+mod source;
+
+pub use create::{CreateOptions, create};
+pub use data_directory::DataDirectory;
+pub use entry::Entry;
+pub use error::Error;
+pub use id::BackupId;
+pub use manifest::Manifest;
+pub use progress::{Observer, Progress, Stage};
+pub use restore::{Existing, RestoreError, RestoreOptions, Restored, restore};
+pub use source::Source;

@@ -1,0 +1,212 @@
+//! What a backup holds, and the checksums of its parts.
+//!
+//! # Format 1
+//! ```text
+//! {"format":1,"crc32c":"89abcdef","backup":{…}}
+//! ```
+//! `crc32c` covers the bytes of `backup` as they stand, which is a [`Manifest`]. A later release may add fields, which this one ignores,
+//! and [`Section`]s, which this one refuses if they are required. `format` changes only when entries are stored differently.
+
+use std::collections::BTreeMap;
+use std::hash::Hasher as _;
+
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+use siphasher::sip128::{Hasher128 as _, SipHasher13};
+
+use crate::destination::Destination;
+use crate::{BackupId, Entry, Error};
+
+/// The newest format that this release reads, and the one that it writes.
+pub const FORMAT: u64 = 1;
+
+/// The description of a complete backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Manifest {
+    /// Its name.
+    pub id: BackupId,
+    /// The cluster's name.
+    pub cluster: String,
+    /// The cluster's identity in hexadecimal, which tells clusters of one name apart.
+    pub cluster_id: String,
+    /// When it was finished, in milliseconds since the Unix epoch.
+    pub finished_ms: u64,
+    /// The cluster's settings, as `generation cluster config` names them.
+    pub settings: BTreeMap<String, String>,
+    /// The shards' images, by shard number.
+    pub shards: Vec<Image>,
+    /// State beside the entries, by name.
+    #[serde(default)]
+    pub sections: BTreeMap<String, Section>,
+}
+
+/// One shard at one index.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Image {
+    /// The index of the last write that it holds.
+    pub index: u64,
+    /// The node that it was read from.
+    pub node: u64,
+    /// Its entries.
+    #[serde(flatten)]
+    pub contents: Contents,
+}
+
+/// State beside the entries.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Section {
+    /// Whether a release that does not know it must refuse the backup, as it must for an access policy.
+    pub required: bool,
+    /// Its contents.
+    pub data: serde_json::Value,
+}
+
+/// A count and a checksum of entries, whatever their order and wherever they are stored.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Contents {
+    /// The number of entries.
+    pub entries: u64,
+    /// The length of their keys and values.
+    pub bytes: u64,
+    /// The sum of their 128-bit SipHash-1-3 with a key of zeros, each over u64 key length, version, expiry or 0, the key and the value.
+    #[serde(with = "hexadecimal")]
+    pub checksum: u128,
+}
+
+#[derive(Deserialize)]
+struct Envelope<'a> {
+    format: u64,
+    crc32c: Option<&'a str>,
+    #[serde(borrow)]
+    backup: Option<&'a RawValue>,
+}
+
+impl Manifest {
+    /// Reads and checks the manifest of a backup.
+    pub async fn load(destination: &dyn Destination, id: &BackupId) -> Result<Self, Error> {
+        Self::decode(&destination.manifest(id).await?, id, &destination.part(id, None))
+    }
+
+    /// The number of entries.
+    pub fn entries(&self) -> u64 {
+        self.shards.iter().map(|image| image.contents.entries).sum()
+    }
+
+    /// The length of all keys and values.
+    pub fn bytes(&self) -> u64 {
+        self.shards.iter().map(|image| image.contents.bytes).sum()
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let backup = serde_json::to_string_pretty(self).expect("invariant: all keys are strings");
+        let crc32c = crc32c::crc32c(backup.as_bytes());
+        format!("{{\"format\":{FORMAT},\"crc32c\":\"{crc32c:08x}\",\"backup\":{backup}}}\n").into_bytes()
+    }
+
+    fn decode(bytes: &[u8], id: &BackupId, part: &str) -> Result<Self, Error> {
+        let corrupt = |problem: String| Error::Corrupt {
+            part: part.to_owned(),
+            problem,
+        };
+        let newer =
+            |what: String| Error::Usage(format!("{part} {what}: use the release that wrote it, or a newer one"));
+        let envelope: Envelope<'_> = serde_json::from_slice(bytes).map_err(|error| corrupt(error.to_string()))?;
+        if envelope.format > FORMAT {
+            return Err(newer(format!(
+                "has format {}, and this release reads format {FORMAT}",
+                envelope.format
+            )));
+        }
+        let is_intact = |backup: &&str| {
+            let computed = format!("{:08x}", crc32c::crc32c(backup.as_bytes()));
+            envelope.format == FORMAT && envelope.crc32c == Some(&computed)
+        };
+        let backup = envelope.backup.map(RawValue::get).filter(is_intact);
+        let backup = backup.ok_or_else(|| corrupt("its checksum does not match".to_owned()))?;
+        let manifest: Self = serde_json::from_str(backup).map_err(|error| corrupt(error.to_string()))?;
+        if manifest.id != *id {
+            return Err(corrupt(format!("it belongs to backup {}", manifest.id)));
+        }
+        if !(1..=generation_proto::limits::MAX_SHARDS).contains(&manifest.shards.len()) {
+            return Err(corrupt(format!("it lists {} shards", manifest.shards.len())));
+        }
+        match manifest.sections.iter().find(|(_, section)| section.required) {
+            Some((name, _)) => Err(newer(format!("has a section {name:?} that this release does not know"))),
+            None => Ok(manifest),
+        }
+    }
+}
+
+impl Contents {
+    pub(crate) fn add(&mut self, entries: &[Entry]) {
+        for entry in entries {
+            let mut hasher = SipHasher13::new();
+            for word in [entry.key.len() as u64, entry.version, entry.expires_at_ms.unwrap_or(0)] {
+                hasher.write(&word.to_le_bytes());
+            }
+            hasher.write(&entry.key);
+            hasher.write(&entry.value);
+            self.checksum = self.checksum.wrapping_add(hasher.finish128().as_u128());
+            self.bytes += entry.len_bytes();
+        }
+        self.entries += entries.len() as u64;
+    }
+}
+
+mod hexadecimal {
+    use serde::{Deserialize as _, Deserializer, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(number: &u128, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&format_args!("{number:032x}"))
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u128, D::Error> {
+        u128::from_str_radix(&String::deserialize(deserializer)?, 16).map_err(serde::de::Error::custom)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn manifest() -> Manifest {
+        Manifest {
+            id: "20300102T030405.678Z-9f3a".parse().unwrap(),
+            cluster: "demo".into(),
+            cluster_id: "2a".into(),
+            finished_ms: 1,
+            settings: BTreeMap::from([("policy".into(), "lru".into())]),
+            shards: vec![Image {
+                index: 7,
+                node: 2,
+                contents: Contents::default(),
+            }],
+            sections: BTreeMap::new(),
+        }
+    }
+
+    #[test]
+    fn every_flipped_bit_is_noticed() {
+        let manifest = manifest();
+        let bytes = manifest.encode();
+        assert_eq!(Manifest::decode(&bytes, &manifest.id, "m").unwrap(), manifest);
+        // The last byte is a line feed, which may become other white space.
+        for bit in 0..(bytes.len() - 1) * 8 {
+            let mut damaged = bytes.clone();
+            damaged[bit / 8] ^= 1 << (bit % 8);
+            assert!(Manifest::decode(&damaged, &manifest.id, "m").is_err(), "bit {bit}");
+        }
+    }
+
+    #[test]
+    fn an_unknown_section_is_refused_only_if_it_is_required() {
+        for required in [false, true] {
+            let mut manifest = manifest();
+            let data = serde_json::json!({ "roles": [] });
+            manifest.sections.insert("later".into(), Section { required, data });
+            let decoded = Manifest::decode(&manifest.encode(), &manifest.id, "m");
+            assert_eq!(matches!(decoded, Err(Error::Usage(_))), required, "{decoded:?}");
+            assert_eq!(decoded.is_ok(), !required);
+        }
+    }
+}

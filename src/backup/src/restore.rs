@@ -1,0 +1,216 @@
+//! Restores a backup into a cluster of any shape.
+//!
+//! ```text
+//! read and check everything ─▶ check capacity ─▶ raise versions ─▶ delete what is replaced ─▶ write
+//! ```
+//! Nothing is changed before the third step. Entries are written as ordinary puts, which can be repeated, so a restore that was
+//! interrupted continues with the shards of the source that it had not finished.
+
+mod capacity;
+mod checkpoint;
+mod writer;
+
+use std::num::NonZeroU64;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use generation_client::Client;
+use generation_proto::backup::Backup;
+use serde::{Deserialize, Serialize};
+
+use self::checkpoint::Checkpoint;
+use self::writer::Writer;
+use crate::cluster::{REQUEST_TIMEOUT, RETRY_PAUSE, Shard, named, persist};
+use crate::progress::Observer;
+use crate::{Error, Source};
+
+/// Shards of the source that are written at once. Where the cluster has as many shards as the source, each goes to one leader.
+const CONCURRENT_SHARDS: usize = 4;
+
+/// Pauses in which a cluster that has just started may still agree on its format.
+const FORMAT_PAUSES: usize = 15;
+
+/// What becomes of the entries that a cluster has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Existing {
+    /// There must be none.
+    Refuse,
+    /// They stay, except where the backup has the same key.
+    Merge,
+    /// Those with the prefix are deleted.
+    Replace,
+}
+
+/// How a backup is restored.
+#[derive(Debug, Clone)]
+pub struct RestoreOptions {
+    /// Only keys that begin with it are restored.
+    pub prefix: Vec<u8>,
+    /// What becomes of the cluster's entries.
+    pub existing: Existing,
+    /// Whether a cluster that evicts is given more than it can hold.
+    pub allow_eviction: bool,
+    /// Whether to stop after the checks.
+    pub dry_run: bool,
+    /// The file in which progress is kept until the restore is finished.
+    pub checkpoint: PathBuf,
+    /// Whether to continue the restore of that file.
+    pub resume: bool,
+    /// The most bytes of keys and values a second that are written.
+    pub rate: Option<NonZeroU64>,
+    /// How long a shard may be unavailable before the restore fails.
+    pub patience: Duration,
+}
+
+/// What a restore did, or would do.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Restored {
+    /// Entries that were written. Those of the shards that were finished before a resume are not counted.
+    pub written: u64,
+    /// Entries that were left out because they have expired.
+    pub expired: u64,
+    /// Entries that were deleted to be replaced.
+    pub deleted: u64,
+    /// Settings in which the cluster differs from the backup: the name, the backup's value and the cluster's.
+    pub differing_settings: Vec<(String, String, String)>,
+}
+
+/// A restore that failed.
+#[derive(Debug, thiserror::Error)]
+#[error("{error}")]
+pub struct RestoreError {
+    /// Why.
+    pub error: Error,
+    /// Whether entries may have been changed. If so, the restore can be resumed.
+    pub is_partial: bool,
+}
+
+impl From<Error> for RestoreError {
+    fn from(error: Error) -> Self {
+        Self {
+            error,
+            is_partial: false,
+        }
+    }
+}
+
+/// Restores `source` into `client`'s cluster.
+pub async fn restore(
+    client: &Client,
+    source: &Source,
+    options: &RestoreOptions,
+    observer: Observer<'_>,
+) -> Result<Restored, RestoreError> {
+    let target = describe_target(client, options.patience).await?;
+    let resumed = options.resume.then(|| Checkpoint::load(source, options, &target));
+    let resumed = resumed.transpose()?;
+    if resumed.is_none() && options.existing == Existing::Refuse {
+        check_empty(client, options.patience).await?;
+    }
+    let mut shards = source.shards();
+    shards.retain(|shard| resumed.as_ref().is_none_or(|resumed| !resumed.done.contains(shard)));
+    let demand = capacity::measure(client, source, &shards, options, &target, observer).await?;
+    if resumed.is_none() {
+        demand.check(client, source, options, &target, observer).await?;
+    }
+    let differing_settings = differing_settings(source, &target);
+    if options.dry_run {
+        return Ok(Restored {
+            written: demand.entries(),
+            expired: demand.expired,
+            deleted: 0,
+            differing_settings,
+        });
+    }
+    let checkpoint = match resumed {
+        Some(checkpoint) => checkpoint,
+        None => begin(client, source, options).await?,
+    };
+    let writer = Writer::new(client, options, target[0].clock, demand.entries(), observer);
+    let written = write(&writer, source, &shards, checkpoint).await;
+    written.map_err(|error| RestoreError {
+        error,
+        is_partial: true,
+    })?;
+    Ok(Restored {
+        differing_settings,
+        ..writer.counts()
+    })
+}
+
+/// Describes all shards, once every node supports restores.
+async fn describe_target(client: &Client, patience: Duration) -> Result<Vec<Shard>, Error> {
+    for _ in 0..FORMAT_PAUSES {
+        let target = Shard::describe_all(client, patience).await?;
+        if target.iter().all(|shard| shard.can_restore) {
+            return Ok(target);
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+    let message =
+        "a restore needs every node to run this release: start the nodes that are down, and upgrade the older ones";
+    Err(Error::Refused(message.to_owned()))
+}
+
+async fn check_empty(client: &Client, patience: Duration) -> Result<(), Error> {
+    let scan = client.keys();
+    let mut cursor = Some(scan.first());
+    while let Some(at) = cursor {
+        let page = persist(patience, || scan.page(at)).await?;
+        if !page.entries.is_empty() {
+            return Err(Error::Usage(
+                "the cluster is not empty: pass --merge to keep its entries and overwrite those that the backup has, \
+                 --replace to delete them first, or --resume to continue an interrupted restore"
+                    .to_owned(),
+            ));
+        }
+        cursor = page.next;
+    }
+    Ok(())
+}
+
+/// Raises the versions of all shards, and writes the first checkpoint.
+async fn begin(client: &Client, source: &Source, options: &RestoreOptions) -> Result<Checkpoint, Error> {
+    let known_index = source.indexes().into_values().max().unwrap_or(0);
+    let shards = stream::iter(0..crate::cluster::shard_count(client)?).map(async |shard| {
+        let raise = Backup::RaiseVersions { shard, known_index };
+        persist(options.patience, || client.ask_backup(None, raise, REQUEST_TIMEOUT)).await?;
+        Shard::describe(client, shard, options.patience).await
+    });
+    let raised: Vec<Shard> = shards.buffered(16).try_collect().await?;
+    let checkpoint = Checkpoint::new(source, options, &raised);
+    checkpoint.save()?;
+    Ok(checkpoint)
+}
+
+async fn write(writer: &Writer<'_>, source: &Source, shards: &[u16], mut checkpoint: Checkpoint) -> Result<(), Error> {
+    if checkpoint.has_to_delete {
+        writer.delete_existing().await?;
+        checkpoint.has_to_delete = false;
+        checkpoint.save()?;
+    }
+    let written = stream::iter(shards).map(async |&shard| {
+        writer.write(source.read(shard).await?).await?;
+        Ok::<u16, Error>(shard)
+    });
+    let mut written = written.buffer_unordered(CONCURRENT_SHARDS);
+    while let Some(shard) = written.try_next().await? {
+        checkpoint.done.insert(shard);
+        checkpoint.save()?;
+    }
+    checkpoint.remove();
+    Ok(())
+}
+
+/// The settings that change what clients see. Whether the entries fit is checked by itself.
+fn differing_settings(source: &Source, target: &[Shard]) -> Vec<(String, String, String)> {
+    let mut here = named(&target[0].settings, target.len() as u16);
+    here.retain(|name, _| name != "memory_budget");
+    let differs = |(name, theirs): (String, String)| {
+        let ours = here.get(&name).filter(|ours| **ours != theirs)?.clone();
+        Some((name, theirs, ours))
+    };
+    source.settings().into_iter().filter_map(differs).collect()
+}

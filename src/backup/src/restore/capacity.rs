@@ -1,0 +1,203 @@
+//! Whether the entries of a restore fit the cluster, shard by shard and by the engine's own accounting.
+
+use generation_client::Client;
+use generation_engine::settings::Key;
+use generation_proto::SlotTable;
+
+use super::{Existing, RestoreOptions};
+use crate::cluster::{Shard, malformed, persist};
+use crate::progress::Observer;
+use crate::{Entry, Error, Source};
+
+/// What entries count against a shard's limits.
+#[derive(Debug, Clone, Copy, Default)]
+struct Load {
+    records: u64,
+    bytes: u64,
+}
+
+/// A [`Load`] for each shard of the cluster.
+#[derive(Debug)]
+struct Loads {
+    table: SlotTable,
+    shards: Vec<Load>,
+}
+
+/// What a restore will write.
+#[derive(Debug)]
+pub(super) struct Demand {
+    incoming: Loads,
+    longest_value: usize,
+    pub(super) expired: u64,
+}
+
+/// Reads `shards` of the source, which checks them, and adds up what will be written.
+pub(super) async fn measure(
+    client: &Client,
+    source: &Source,
+    shards: &[u16],
+    options: &RestoreOptions,
+    target: &[Shard],
+    observer: Observer<'_>,
+) -> Result<Demand, Error> {
+    let mut demand = Demand {
+        incoming: Loads::new(client)?,
+        longest_value: 0,
+        expired: 0,
+    };
+    let visit = async |mut batch: Vec<Entry>| {
+        demand.expired += select(&mut batch, &options.prefix, target[0].clock.now_ms());
+        for entry in batch {
+            demand.incoming.add(&entry.key, entry.value.len());
+            demand.longest_value = demand.longest_value.max(entry.value.len());
+        }
+        Ok(())
+    };
+    source.scan(shards, observer, visit).await?;
+    Ok(demand)
+}
+
+/// Keeps the entries that are to be restored. Returns how many of those with the prefix have expired.
+pub(super) fn select(batch: &mut Vec<Entry>, prefix: &[u8], now_ms: u64) -> u64 {
+    batch.retain(|entry| entry.key.starts_with(prefix));
+    let selected = batch.len();
+    batch.retain(|entry| entry.expires_at_ms.is_none_or(|at_ms| at_ms > now_ms));
+    (selected - batch.len()) as u64
+}
+
+impl Demand {
+    pub(super) fn entries(&self) -> u64 {
+        self.incoming.shards.iter().map(|load| load.records).sum()
+    }
+
+    /// Refuses a restore that would not fit.
+    pub(super) async fn check(
+        &self,
+        client: &Client,
+        source: &Source,
+        options: &RestoreOptions,
+        target: &[Shard],
+        observer: Observer<'_>,
+    ) -> Result<(), Error> {
+        let max_value = target
+            .iter()
+            .filter_map(|shard| shard.settings.get(Key::MaxValue))
+            .min();
+        if let Some(limit) = max_value.filter(|limit| self.longest_value as u64 > *limit) {
+            return Err(Error::Refused(format!(
+                "{source} has a value of {} bytes, and the cluster's `max_value` is {limit}: raise it",
+                self.longest_value
+            )));
+        }
+        let evicts = |shard: &Shard| {
+            let policy = shard.settings.get(Key::Policy);
+            policy.is_some_and(|policy| Key::Policy.display(policy, 1) != "no-evict")
+        };
+        let evicts = target.iter().all(evicts);
+        let mut freed = Loads::new(client)?;
+        if (options.allow_eviction && evicts) || self.excess(target, &freed).is_none() {
+            return Ok(());
+        }
+        // It takes another pass to count what the restore deletes or overwrites, so that is done only if it matters.
+        match options.existing {
+            Existing::Merge => freed.add_overwritten(client, source, options, target, observer).await?,
+            Existing::Replace if !options.prefix.is_empty() => freed.add_existing(client, options).await?,
+            Existing::Replace | Existing::Refuse => freed.shards = target.iter().map(Load::of).collect(),
+        }
+        let Some(excess) = self.excess(target, &freed) else {
+            return Ok(());
+        };
+        let or_evict = if evicts { ", or pass --allow-eviction" } else { "" };
+        Err(Error::Refused(format!(
+            "{source} does not fit the cluster: {excess}, restore less with --prefix{or_evict}"
+        )))
+    }
+
+    /// Describes the limit that the fullest shard would exceed, if any.
+    fn excess(&self, target: &[Shard], freed: &Loads) -> Option<String> {
+        let count = target.len() as u16;
+        let of_key = |key: Key, unit: &str, amount: fn(Load) -> u64| {
+            let over = target.iter().enumerate().filter_map(|(number, shard)| {
+                let kept = amount(Load::of(shard)).saturating_sub(amount(freed.shards[number]));
+                let needed = kept + amount(self.incoming.shards[number]);
+                let limit = shard.settings.get(key).filter(|limit| needed > *limit)?;
+                Some((needed, limit, number)).filter(|_| self.incoming.shards[number].records > 0)
+            });
+            let (needed, limit, number) = over.max()?;
+            let step = if key == Key::Budget { 64 << 10 } else { 1 };
+            Some(format!(
+                "shard {number} would hold {needed} {unit}, and its limit is {limit}. Raise `{}` from {} to at least {}",
+                key.name(),
+                key.display(limit, count),
+                key.display(needed.next_multiple_of(step), count),
+            ))
+        };
+        of_key(Key::Budget, "bytes", |load| load.bytes)
+            .or_else(|| of_key(Key::MaxRecords, "entries", |load| load.records))
+    }
+}
+
+impl Load {
+    const fn of(shard: &Shard) -> Self {
+        Self {
+            records: shard.records,
+            bytes: shard.used_bytes,
+        }
+    }
+}
+
+impl Loads {
+    fn new(client: &Client) -> Result<Self, Error> {
+        let map = client.known_map();
+        Ok(Self {
+            table: SlotTable::new(&map.ranges, map.shards.len()).map_err(|_| malformed())?,
+            shards: vec![Load::default(); map.shards.len()],
+        })
+    }
+
+    fn add(&mut self, key: &[u8], value_len: usize) {
+        let load = &mut self.shards[usize::from(self.table.shard_of(key))];
+        load.records += 1;
+        load.bytes += generation_engine::cost(key.len(), value_len);
+    }
+
+    /// Adds the cluster's entries with the prefix.
+    async fn add_existing(&mut self, client: &Client, options: &RestoreOptions) -> Result<(), Error> {
+        let scan = client.entries().prefix(&options.prefix);
+        let mut cursor = Some(scan.first());
+        while let Some(at) = cursor {
+            let page = persist(options.patience, || scan.page(at)).await?;
+            for entry in page.entries {
+                self.add(&entry.key, entry.value.len());
+            }
+            cursor = page.next;
+        }
+        Ok(())
+    }
+
+    /// Adds the cluster's entries whose keys the source has.
+    async fn add_overwritten(
+        &mut self,
+        client: &Client,
+        source: &Source,
+        options: &RestoreOptions,
+        target: &[Shard],
+        observer: Observer<'_>,
+    ) -> Result<(), Error> {
+        /// Keys that are read at once. Their values may be long.
+        const KEYS: usize = 256;
+        let visit = async |mut batch: Vec<Entry>| {
+            select(&mut batch, &options.prefix, target[0].clock.now_ms());
+            for entries in batch.chunks(KEYS) {
+                let replies = client.multi_get(entries.iter().map(|entry| &entry.key)).await;
+                for (entry, reply) in entries.iter().zip(replies) {
+                    if let Some(value) = reply?.value() {
+                        self.add(&entry.key, value.len());
+                    }
+                }
+            }
+            Ok(())
+        };
+        source.scan(&source.shards(), observer, visit).await.map(drop)
+    }
+}

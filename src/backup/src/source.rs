@@ -1,0 +1,125 @@
+//! What is verified or restored: a backup, or the snapshots of a stopped node. Every read checks what it reads.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use generation_engine::settings::Settings;
+
+use crate::cluster::named;
+use crate::destination::{Batches, Destination};
+use crate::manifest::Contents;
+use crate::progress::{Observer, Progress, Stage};
+use crate::{DataDirectory, Entry, Error, Manifest};
+
+/// Entries by shard. It displays as a name that tells it from every other source.
+pub enum Source {
+    /// A complete backup.
+    Backup(Arc<dyn Destination>, Manifest),
+    /// A node's snapshots.
+    Snapshots(DataDirectory),
+}
+
+impl Source {
+    /// Reads everything, and checks every checksum. Returns the number of entries.
+    pub async fn verify(&self, observer: Observer<'_>) -> Result<u64, Error> {
+        self.scan(&self.shards(), observer, async |_| Ok(())).await
+    }
+
+    /// The index of each shard's image.
+    pub(crate) fn indexes(&self) -> BTreeMap<u16, u64> {
+        match self {
+            Self::Backup(_, manifest) => (0..).zip(manifest.shards.iter().map(|image| image.index)).collect(),
+            Self::Snapshots(directory) => {
+                let heads = directory
+                    .snapshots
+                    .iter()
+                    .map(|(shard, snapshot)| (*shard, snapshot.head));
+                heads
+                    .map(|(shard, head)| (shard, head.index + head.index_offset))
+                    .collect()
+            }
+        }
+    }
+
+    pub(crate) fn shards(&self) -> Vec<u16> {
+        self.indexes().into_keys().collect()
+    }
+
+    /// The settings of its cluster by name, as far as they are known.
+    pub(crate) fn settings(&self) -> BTreeMap<String, String> {
+        match self {
+            Self::Backup(_, manifest) => manifest.settings.clone(),
+            Self::Snapshots(directory) => {
+                let first = directory.snapshots.values().next();
+                let settings = first.map(|snapshot| Settings::of_shard(&snapshot.head.configuration));
+                named(&settings.unwrap_or_default(), directory.snapshots.len() as u16)
+            }
+        }
+    }
+
+    /// Passes every entry of `shards` to `visit`, and returns their number.
+    pub(crate) async fn scan(
+        &self,
+        shards: &[u16],
+        observer: Observer<'_>,
+        mut visit: impl AsyncFnMut(Vec<Entry>) -> Result<(), Error>,
+    ) -> Result<u64, Error> {
+        let mut progress = Progress {
+            stage: Stage::Verifying,
+            entries: 0,
+            total: match self {
+                Self::Backup(_, manifest) => manifest.entries(),
+                Self::Snapshots(_) => 0,
+            },
+        };
+        for &shard in shards {
+            let mut batches = self.read(shard).await?;
+            while let Some(batch) = batches.try_next().await? {
+                progress.entries += batch.len() as u64;
+                visit(batch).await?;
+                observer(progress);
+            }
+        }
+        Ok(progress.entries)
+    }
+
+    /// A shard's entries. The stream ends with an error unless they are those that were backed up.
+    pub(crate) async fn read(&self, shard: u16) -> Result<Batches<'static>, Error> {
+        let (destination, manifest) = match self {
+            Self::Backup(destination, manifest) => (destination, manifest),
+            Self::Snapshots(directory) => return directory.snapshots[&shard].read().await,
+        };
+        let expected = manifest.shards[usize::from(shard)].contents;
+        let part = destination.part(&manifest.id, Some(shard));
+        let state = (destination.read(&manifest.id, shard).await?, Contents::default(), part);
+        let checked = stream::try_unfold(state, move |(mut batches, mut found, part)| async move {
+            let problem = match batches.try_next().await? {
+                Some(batch) => {
+                    found.add(&batch);
+                    return Ok(Some((batch, (batches, found, part))));
+                }
+                None if found == expected => return Ok(None),
+                None if found.entries == expected.entries => {
+                    "its entries do not match the manifest's checksum".to_owned()
+                }
+                None => format!(
+                    "it has {} entries, and the manifest lists {}",
+                    found.entries, expected.entries
+                ),
+            };
+            Err(Error::Corrupt { part, problem })
+        });
+        Ok(checked.boxed())
+    }
+}
+
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Backup(_, manifest) => write!(f, "backup {}", manifest.id),
+            Self::Snapshots(directory) => write!(f, "the snapshots in {}", directory.path.display()),
+        }
+    }
+}

@@ -1,0 +1,300 @@
+//! Backups in Postgres.
+
+use std::fs;
+use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt;
+
+use futures_util::{StreamExt, stream};
+use generation_backup::{Entry, Error};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+
+use crate::conformance;
+use crate::postgres_server::{PASSWORD, Postgres};
+use crate::support::{
+    MANIFEST, assert_fails, assert_holds, batches, entries, entry, id, is_complete, noise, open, read, store,
+};
+
+async fn on_socket() -> Postgres {
+    let mut server = Postgres::new();
+    server.start_on_socket().await;
+    server
+}
+
+/// Connects, and does nothing else.
+async fn connect(url: &str, env: &[(&str, &str)]) -> Result<(), Error> {
+    open(url, env)?.list().await.map(drop)
+}
+
+#[tokio::test]
+async fn conforms_under_a_hostile_schema_name() {
+    let server = on_socket().await;
+    server.psql("CREATE TABLE kept ()");
+    let name = "É\"; DROP TABLE kept; --'\\ $1 {x}";
+    let query = format!("schema={}", utf8_percent_encode(name, NON_ALPHANUMERIC));
+    conformance::check(&*open(&server.socket_url(&query), &[]).unwrap()).await;
+    let tables = server.psql("SELECT schemaname, relname FROM pg_stat_user_tables ORDER BY relname");
+    let ours = ["backup_schema", "backups"].map(|table| format!("{name}|{table}\n"));
+    assert!(
+        tables.starts_with(&ours.concat()) && tables.contains("public|kept"),
+        "{tables}"
+    );
+    assert!(!tables.contains("entries_"), "{tables}");
+}
+
+#[tokio::test]
+async fn the_tables_serve_psql_and_are_checked() {
+    let server = on_socket().await;
+    the_view_shows_the_newest_complete_backup(&server).await;
+    changed_tables_are_damage(&server).await;
+    the_schema_is_created_once_and_versioned(&server).await;
+    a_prepared_schema_is_enough(&server).await;
+}
+
+async fn the_view_shows_the_newest_complete_backup(server: &Postgres) {
+    let place = open(&server.socket_url(""), &[]).unwrap();
+    let expiring = |key, time_ms| Entry {
+        expires_at_ms: Some(time_ms),
+        ..entry(key, "")
+    };
+    let newest = id(2);
+    let rows = [
+        entry("a", "\0"),
+        expiring("b", 1_893_553_445_678),
+        expiring("c", u64::MAX),
+    ];
+    store(&*place, &newest, &rows).await;
+    store(&*place, &id(1), &[entry("old", "")]).await;
+    let mut unfinished = place.begin(&id(3)).await.unwrap();
+    unfinished.write(0, batches(&entries(5))).await.unwrap();
+    let beyond = Entry {
+        version: 1 << 63,
+        ..entry("k", "")
+    };
+    assert_fails!(unfinished.write(1, batches(&[beyond])).await, Refused, "version");
+
+    let select = "SELECT convert_from(key, 'UTF8'), value, version, expires_at FROM generation.latest ORDER BY key";
+    assert_eq!(
+        server.psql(select),
+        "a|\\x00|7|\nb|\\x|7|2030-01-02 03:04:05.678+00\nc|\\x|7|infinity"
+    );
+    assert_eq!(server.psql("SELECT count(*) FROM generation.entries"), "4");
+    place.remove(&newest).await.unwrap();
+    assert_eq!(server.psql(select), "old|\\x|7|");
+}
+
+async fn changed_tables_are_damage(server: &Postgres) {
+    let place = open(&server.socket_url("schema=damaged"), &[]).unwrap();
+    for damage in [
+        "DELETE FROM {} WHERE position = 1",
+        "DELETE FROM {} WHERE position = 2",
+        "UPDATE {} SET expires_at_ms = -1",
+        "UPDATE {} SET key = ''",
+        "DROP TABLE {}",
+    ] {
+        let id = id(0);
+        store(&*place, &id, &entries(3)).await;
+        let part = place.part(&id, Some(0));
+        server.psql(&damage.replace("{}", part.split(' ').nth(4).unwrap()));
+        assert_fails!(read(&*place, &id, 0).await, Corrupt, &part);
+        place.remove(&id).await.unwrap();
+    }
+}
+
+async fn the_schema_is_created_once_and_versioned(server: &Postgres) {
+    let place = open(&server.socket_url("schema=versioned"), &[]).unwrap();
+    assert_eq!(place.list().await.unwrap(), []);
+    assert_eq!(
+        server.psql("SELECT count(*) FROM pg_namespace WHERE nspname = 'versioned'"),
+        "0"
+    );
+    let ids = [id(0), id(1), id(2)];
+    futures_util::future::try_join_all(ids.iter().map(|id| place.begin(id)))
+        .await
+        .unwrap();
+
+    server.psql("UPDATE versioned.backup_schema SET version = 2");
+    assert_fails!(place.list().await, Usage, "version 2");
+    assert_fails!(place.begin(&id(3)).await, Usage, "version 2");
+    assert_fails!(place.remove(&ids[0]).await, Usage, "version 2");
+
+    server.psql("CREATE SCHEMA taken; CREATE TABLE taken.entries ()");
+    let taken = open(&server.socket_url("schema=taken"), &[]).unwrap();
+    assert_fails!(taken.begin(&id(0)).await, Usage, "?schema=");
+}
+
+async fn a_prepared_schema_is_enough(server: &Postgres) {
+    server.psql("CREATE ROLE modest LOGIN");
+    let place = open(&server.socket_url("user=modest&schema=prepared"), &[]).unwrap();
+    assert_fails!(place.begin(&id(0)).await, Refused, "permission denied");
+    server.psql("CREATE SCHEMA prepared AUTHORIZATION modest");
+    store(&*place, &id(0), &entries(1)).await;
+}
+
+#[tokio::test]
+async fn a_server_killed_during_a_backup_leaves_it_incomplete() {
+    let mut server = on_socket().await;
+    let place = open(&server.socket_url(""), &[]).unwrap();
+    let (earlier, interrupted, rows) = (id(0), id(1), noise(6));
+    store(&*place, &earlier, &entries(3)).await;
+    let mut upload = place.begin(&interrupted).await.unwrap();
+    upload.write(0, batches(&entries(3))).await.unwrap();
+    let kill = stream::once(async {
+        server.kill();
+        Ok(Vec::new())
+    });
+    let source = batches(&rows).chain(kill).chain(batches(&rows));
+    assert_fails!(upload.write(1, source.boxed()).await, Unavailable);
+    assert_fails!(place.list().await, Unavailable);
+
+    server.start_on_socket().await;
+    assert_eq!(is_complete(&*place, &interrupted).await, Some(false));
+    assert_eq!(
+        server.psql("SELECT DISTINCT backup FROM generation.latest"),
+        earlier.as_str()
+    );
+    assert_holds(&*place, &earlier, 0, &entries(3)).await;
+
+    upload.write(1, batches(&rows)).await.unwrap();
+    upload.commit(MANIFEST.to_vec()).await.unwrap();
+    assert_holds(&*place, &interrupted, 1, &rows).await;
+}
+
+#[tokio::test]
+async fn passwords_and_variables_work_as_in_libpq() {
+    let mut server = Postgres::new();
+    server.start(&[]).await;
+    let port = server.port.to_string();
+    let base = [
+        ("PGHOST", "127.0.0.1"),
+        ("PGPORT", &port),
+        ("PGUSER", "admin"),
+        ("PGDATABASE", "postgres"),
+    ];
+    let with = async |env: &[(&str, &str)]| connect("postgres://", &[&base, env].concat()).await;
+
+    connect(&server.url(""), &[("PGPASSWORD", "wrong"), ("PGHOST", "/nonexistent")])
+        .await
+        .unwrap();
+    with(&[("PGPASSWORD", PASSWORD)]).await.unwrap();
+    with(&[("PGHOST", &format!("/nonexistent,{}", server.directory()))])
+        .await
+        .unwrap();
+    assert_fails!(with(&[]).await, Refused, "PGPASSWORD");
+    let message = assert_fails!(
+        connect(&server.url("password=hunter3"), &[]).await,
+        Refused,
+        "authentication failed"
+    );
+    assert!(!message.contains("hunter"), "{message}");
+    assert_fails!(connect(&server.url("dbname=absent"), &[]).await, Usage, "absent");
+    assert_fails!(connect(&server.url("sslmode=require"), &[]).await, Refused, "TLS");
+
+    let lines = format!("# comment\n*:*:other:*:wrong\n127.0.0.1:{port}:*:admin:hunter2\\:@/\\\\\n*:*:*:*:wrong\n");
+    let passfile = server.write(".pgpass", &lines);
+    with(&[("HOME", server.directory())]).await.unwrap();
+    with(&[("PGPASSFILE", &passfile)]).await.unwrap();
+    fs::set_permissions(&passfile, fs::Permissions::from_mode(0o644)).unwrap();
+    assert_fails!(with(&[("PGPASSFILE", &passfile)]).await, Refused);
+
+    let read_only = open(&server.url(""), &[("PGOPTIONS", "-c default_transaction_read_only=on")]).unwrap();
+    assert_fails!(read_only.begin(&id(0)).await, Refused, "read-only");
+    let named = open(&server.url(""), &[("PGAPPNAME", "nightly")]).unwrap();
+    let _upload = named.begin(&id(0)).await.unwrap();
+    assert_eq!(
+        server.psql("SELECT count(*) FROM pg_stat_activity WHERE application_name = 'nightly'"),
+        "1"
+    );
+}
+
+#[tokio::test]
+async fn a_silent_server_times_out() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("postgres://u@{}/x?connect_timeout=1", listener.local_addr().unwrap());
+    assert_fails!(connect(&url, &[]).await, Unavailable, "for 1 s");
+}
+
+fn parameters(common_name: &str, host: &str) -> CertificateParams {
+    let mut parameters = CertificateParams::new([host.to_owned()]).unwrap();
+    parameters.distinguished_name.push(DnType::CommonName, common_name);
+    parameters
+}
+
+fn authority(name: &str) -> CertifiedIssuer<'static, KeyPair> {
+    let mut parameters = parameters(name, "127.0.0.1");
+    parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    CertifiedIssuer::self_signed(parameters, KeyPair::generate().unwrap()).unwrap()
+}
+
+#[tokio::test]
+async fn tls_modes_work_as_in_libpq() {
+    let mut server = Postgres::new();
+    let issuer = authority("ours");
+    let issue = |server: &Postgres, name: &str, host: &str| {
+        let key = KeyPair::generate().unwrap();
+        let certificate = parameters(name, host).signed_by(&key, &issuer).unwrap();
+        let key = server.write(&format!("data/{name}.key"), &key.serialize_pem());
+        (server.write(&format!("data/{name}.crt"), &certificate.pem()), key)
+    };
+    let (ours, theirs) = (
+        server.write("ours.crt", &issuer.pem()),
+        server.write("theirs.crt", &authority("theirs").pem()),
+    );
+    let (certificate, key) = issue(&server, "certified", "client.test");
+    let rules = "local all all trust\nhostssl all certified all cert\nhostssl all admin all trust\nhostnossl all plain all trust";
+    server.write("data/pg_hba.conf", rules);
+    issue(&server, "server", "other.test");
+    server.start(&["ssl=on", &format!("ssl_ca_file={ours}")]).await;
+    server.psql("CREATE ROLE certified LOGIN; CREATE ROLE plain LOGIN");
+
+    let client = format!("user=certified&sslcert={certificate}&sslkey={key}");
+    for (query, accepted) in [
+        ("sslmode=disable", false),
+        ("sslmode=allow", true),
+        ("sslmode=prefer", true),
+        ("sslmode=require", true),
+        ("user=plain&sslmode=disable", true),
+        ("user=plain&sslmode=prefer", true),
+        ("user=plain&sslmode=require", false),
+        (&format!("sslmode=require&sslrootcert={theirs}"), false),
+        (&format!("sslmode=verify-ca&sslrootcert={theirs}"), false),
+        (&format!("sslmode=verify-ca&sslrootcert={ours}"), true),
+        (&format!("sslmode=verify-full&sslrootcert={ours}"), false),
+        ("sslrootcert=system", false),
+        ("user=certified", false),
+        (&client, true),
+    ] {
+        match connect(&server.url(query), &[]).await {
+            Ok(()) if accepted => {}
+            Err(Error::Refused(_)) if !accepted => {}
+            result => panic!("{query}: {result:?}"),
+        }
+    }
+    assert_fails!(
+        connect(&server.url("sslmode=verify-ca"), &[]).await,
+        Usage,
+        "sslrootcert"
+    );
+    fs::set_permissions(&key, fs::Permissions::from_mode(0o644)).unwrap();
+    assert_fails!(connect(&server.url(&client), &[]).await, Usage, "0600");
+
+    // The right name, in a certificate from the authority and then in the authority's own.
+    issue(&server, "server", "127.0.0.1");
+    server.write("data/ours.key", &issuer.key().serialize_pem());
+    for files in [
+        ["ssl_cert_file=server.crt", "ssl_key_file=server.key"],
+        ["ssl_cert_file=../ours.crt", "ssl_key_file=ours.key"],
+    ] {
+        server.kill();
+        server.start(&["ssl=on", files[0], files[1]]).await;
+        let verified = |root| [("PGSSLMODE", "verify-full"), ("PGSSLROOTCERT", root)];
+        assert_fails!(
+            connect(&server.url(""), &verified(&theirs)).await,
+            Refused,
+            "certificate"
+        );
+        let (place, id, rows) = (open(&server.url(""), &verified(&ours)).unwrap(), id(0), noise(2));
+        store(&*place, &id, &rows).await;
+        assert_holds(&*place, &id, 0, &rows).await;
+    }
+}
