@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use generation_backup::destination::Destination;
 use generation_node::env::CoreId;
 use generation_node::gossip::{Fact, Gossip, Place, Update};
 use generation_node::peers::{PeerLimits, PeerNode, Peers, PeersConfig};
@@ -16,6 +17,7 @@ use generation_node::{
 };
 use generation_quic::{ClientCrypto, ServerCrypto};
 
+use crate::backups::{self, Backups};
 use crate::config::{self, Config, ConfigError, JournalShare};
 use crate::directory::{DataDirectory, DirectoryError};
 use crate::env::Shared;
@@ -54,6 +56,9 @@ pub enum NodeError {
     /// The data directory.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
+    /// The thread of the backup schedule.
+    #[error("cannot start the backup schedule: {0}")]
+    Backups(std::io::Error),
     /// The executors.
     #[error(transparent)]
     Executors(#[from] ExecutorError),
@@ -136,12 +141,15 @@ pub struct Prepared {
     cores: u16,
     /// What its journals take, if it has any.
     journal: Option<JournalShare>,
+    /// Where its backups go, if it takes any.
+    destination: Option<Arc<dyn Destination>>,
 }
 
 impl Prepared {
     /// Checks the configuration, the certificates, the gossip keys, and what the machine must have.
     pub fn new(config: &Config) -> Result<Self, NodeError> {
         config.validate()?;
+        let destination = config.backup.open()?;
         let certificates = Certificates::load(config.tls_files())?;
         let member = config.member(node_id(&certificates.identity()))?;
         let cores = member.map(|member| member.cores).or(config.cores);
@@ -159,6 +167,7 @@ impl Prepared {
             warning: journal.and_then(|share| config.journal_warning(&share, cores)),
             cores,
             journal,
+            destination,
         })
     }
 }
@@ -179,6 +188,7 @@ pub struct Node {
     /// Its certificates, for reloading them.
     pub certificates: Arc<Certificates>,
     gossip: Option<Arc<UdpGossip>>,
+    backups: Option<Backups>,
     executors: Executors<()>,
     _directory: DataDirectory,
 }
@@ -197,6 +207,7 @@ impl Node {
             warning,
             cores,
             journal,
+            destination,
         } = Prepared::new(config)?;
         if let Some(warning) = warning {
             tracing::warn!("{warning}");
@@ -224,6 +235,9 @@ impl Node {
         let mut core = core_config(config, &certificates, address, &start)?;
         let gossip = gossip(config, &directory, &core, address)?;
         core.gossip = gossip.clone().map(|gossip| -> Arc<dyn Gossip> { gossip });
+        let schedule = destination.map(|destination| backups::schedule(config, &core, address, destination));
+        let (schedule, report) = schedule.unzip();
+        core.backup_schedule = report;
         let cpus: Option<Vec<usize>> = config.pin.then(|| {
             let cpus = config.cpus.clone().unwrap_or_else(preflight::cpus);
             cpus.into_iter().take(cores.into()).collect()
@@ -253,6 +267,7 @@ impl Node {
             address,
             certificates,
             gossip,
+            backups: schedule.map(Backups::start).transpose().map_err(NodeError::Backups)?,
             executors,
             _directory: directory,
         })
@@ -275,6 +290,7 @@ impl Node {
 
     /// Waits until it has ended.
     pub fn join(self) -> Result<(), NodeError> {
+        drop(self.backups);
         self.executors.join()?;
         Ok(())
     }

@@ -3,6 +3,7 @@
 //! A subcommand is a module with `Args` (clap) and `run(args, globals) -> Result<Exit, Failure>`. It prints results on standard
 //! output and nothing else there; failures go to standard error, once, here.
 
+pub mod backup;
 pub mod certs;
 pub mod client_config;
 pub mod cluster;
@@ -67,6 +68,8 @@ pub enum Command {
     Stats(stats::Args),
     /// Take, list and verify snapshots.
     Snapshot(snapshot::Args),
+    /// Create, list, verify, restore and prune backups.
+    Backup(backup::Args),
     /// Discard corrupt data and resync it from peers.
     Repair(repair::Args),
     /// Read and write entries.
@@ -103,6 +106,7 @@ pub fn main() -> ExitCode {
         Command::Status(args) => status::run(&args, &globals),
         Command::Stats(args) => stats::run(&args, &globals),
         Command::Snapshot(args) => snapshot::run(&args, &globals),
+        Command::Backup(args) => backup::run(&args, &globals),
         Command::Repair(args) => repair::run(&args, &globals),
         Command::Kv(args) => kv::run(&args, &globals),
         Command::Completions(args) => completions::run(&args),

@@ -6,6 +6,7 @@ use bytesize::ByteSize;
 use generation_proto::map::{Map, Node};
 use serde_json::{Value, json};
 
+use super::backup::schedule::Schedules;
 use super::connection::{Connection, block_on};
 use super::health::{Group, Health, Survey};
 use super::{Exit, Failure, Globals, serve, warnings};
@@ -26,12 +27,13 @@ pub struct Args {
 
 /// Runs `generation status`.
 pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
-    let (map, survey) = block_on(async {
+    let (map, survey, backups) = block_on(async {
         let client = args.connection.connect().await?;
         let map = client.map().await?;
         let survey = Survey::take(&client, &map).await?;
+        let backups = Schedules::of(&client, survey.nodes()).await;
         client.close().await;
-        Ok((map, survey))
+        Ok((map, survey, backups))
     })?;
     let view = Status {
         map: &map,
@@ -39,9 +41,11 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
         survey: &survey,
     };
     serve::print(&if globals.json {
-        format!("{}\n", view.json())
+        let mut json = view.json();
+        json["backup"] = backups.json();
+        format!("{json}\n")
     } else {
-        view.text()
+        view.text() + &backups.text()
     })
 }
 

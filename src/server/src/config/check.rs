@@ -27,6 +27,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
             "sessions",
             "limits",
             "network",
+            "backup",
             "log",
         ],
     ),
@@ -49,6 +50,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
         ],
     ),
     ("network", &["socket_buffer"]),
+    ("backup", &["destination", "interval", "keep", "keep_for", "rate"]),
     ("log", &["filter", "format"]),
 ];
 

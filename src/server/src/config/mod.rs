@@ -3,6 +3,7 @@
 //! What is wrong with a file is reported with file and line. Unknown keys are refused, with the key that was probably meant: a
 //! misspelt limit that is silently ignored is a limit that is not there.
 
+mod backup;
 mod check;
 mod cluster;
 mod gossip;
@@ -16,6 +17,7 @@ use generation_proto::limits::SESSION_WINDOW;
 use serde::Deserialize;
 
 use crate::tls::load::TlsFiles;
+pub use backup::{Backup, MIN_BACKUP_RATE};
 pub use cluster::{Cluster, Durability, Journal, JournalShare, Member};
 pub use gossip::{Gossip, gossip_port};
 
@@ -58,6 +60,8 @@ pub struct Config {
     pub limits: Limits,
     /// `[network]`.
     pub network: Network,
+    /// `[backup]`.
+    pub backup: Backup,
     /// `[log]`.
     pub log: Log,
 }
@@ -176,6 +180,7 @@ impl Default for Config {
             sessions: Sessions::default(),
             limits: Limits::default(),
             network: Network::default(),
+            backup: Backup::default(),
             log: Log::default(),
         }
     }
@@ -305,6 +310,7 @@ impl Config {
         {
             *file = directory.join(&*file);
         }
+        config.backup.resolve(directory);
         Ok(config)
     }
 

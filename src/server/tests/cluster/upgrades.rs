@@ -90,6 +90,9 @@ fn a_cluster_of_the_first_release_opens_whole_and_is_upgraded_when_all_nodes_run
     assert_eq!(entries(&output(path, "kv entries --json")), expected);
     let refused = command(path, "cluster config set policy lru").output().unwrap();
     assert!(String::from_utf8_lossy(&refused.stderr).contains("every node is up and upgraded"));
+    output(path, "backup create backups");
+    let refused = command(path, "backup restore backups --replace").output().unwrap();
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("every node to run this release"));
     assert_eq!([1, 2].map(mark), [1, 1]);
 
     nodes.push(start(path, 3));

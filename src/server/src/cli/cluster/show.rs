@@ -11,6 +11,7 @@ use generation_proto::map::{Map, NodeState as Liveness};
 use serde_json::{Value, json};
 
 use super::{Connection, Exit, Failure, Globals, ask, block_on, held_and_led, serve};
+use crate::cli::backup::schedule::Schedules;
 use crate::cli::health::{self, Group, Health, Member, Survey};
 use crate::cli::warnings;
 
@@ -345,16 +346,19 @@ fn settings(config: &Config) -> Vec<(&'static str, String)> {
 
 /// `generation cluster status`.
 pub(super) fn status(connection: &Connection, globals: &Globals) -> Result<Exit, Failure> {
-    let view = block_on(async {
+    let (view, backups) = block_on(async {
         let client = connection.connect().await?;
         let view = View::of(&client).await?;
+        let backups = Schedules::of(&client, view.survey.nodes()).await;
         client.close().await;
-        Ok(view)
+        Ok((view, backups))
     })?;
     serve::print(&if globals.json {
-        format!("{}\n", view.json())
+        let mut json = view.json();
+        json["backup"] = backups.json();
+        format!("{json}\n")
     } else {
-        view.text()
+        view.text() + &backups.text()
     })?;
     if view.progress.leader == 0 {
         let message = "the controller has no leader: a majority of its member nodes must be up";

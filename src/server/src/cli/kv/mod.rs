@@ -3,11 +3,11 @@
 //! Values go in and out as raw bytes; `--json` makes every result an object a line, binary-safe. The exit code says what became
 //! of a request, see [`crate::cli::Exit`]. Routing, retries and the meaning of errors belong to the client library.
 
-mod bulk;
+pub(super) mod bulk;
 mod export;
 mod import;
 mod output;
-mod progress;
+pub(super) mod progress;
 mod records;
 mod watch;
 mod write;

@@ -20,9 +20,9 @@ impl Progress {
         let (bar, template) = match len_bytes {
             Some(len_bytes) => (
                 ProgressBar::new(len_bytes),
-                "{wide_bar} {percent:>3}%  {msg}  {eta} left",
+                "{prefix}{wide_bar} {percent:>3}%  {msg}  {eta} left",
             ),
-            None => (ProgressBar::new_spinner(), "{spinner} {msg}  {elapsed}"),
+            None => (ProgressBar::new_spinner(), "{prefix}{spinner} {msg}  {elapsed}"),
         };
         let style = ProgressStyle::with_template(template).expect("invariant: both templates are well-formed");
         Self {
@@ -30,6 +30,12 @@ impl Progress {
             start: Instant::now(),
             drawn: None,
         }
+    }
+
+    /// The same bar with a word in front.
+    pub(crate) fn labelled(self, label: &str) -> Self {
+        self.bar.set_prefix(format!("{label} "));
+        self
     }
 
     /// Says how far it is.

@@ -1,0 +1,241 @@
+//! `generation backup`: creates, lists, verifies, restores and prunes backups.
+
+mod inventory;
+mod restore;
+pub(super) mod schedule;
+
+use std::num::NonZeroU64;
+use std::path::Path;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use bytesize::ByteSize;
+use generation_backup::{BackupId, CreateOptions, DataDirectory, Error, Source, Stage, catalog, destination};
+use generation_node::raft::journal::Identity;
+use serde_json::{Value, json};
+
+use super::connection::{Connection, block_on, positive_duration};
+use super::kv::bulk::Bulk;
+use super::kv::progress::Progress;
+use super::{Exit, Failure, Globals, State, serve};
+use crate::config::MIN_BACKUP_RATE;
+
+/// Options of `generation backup`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    generation backup create /var/backups/generation\n  \
+    generation backup create postgres://backup@db.example.com/ops --rate 20MiB\n  \
+    generation backup list s3://bucket/generation\n  \
+    generation backup restore /var/backups/generation --prefix user: --merge\n  \
+    generation backup prune /var/backups/generation --keep 7\n\n\
+    DESTINATION is a directory, postgres://… (with libpq's PG* variables) or s3://BUCKET/PREFIX (with the AWS_* \
+    variables). `create` and `restore` need an administrator's certificate; the others do not contact a cluster. Each \
+    shard is exact at one log index, but a backup is not one instant across shards. A damaged backup is refused with \
+    exit code 7, and one of a newer format with 2.")]
+pub struct Args {
+    #[command(subcommand)]
+    command: Command,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Command {
+    /// Back up the cluster while it serves.
+    Create(Create),
+    /// List the backups of a destination, oldest first.
+    List(inventory::List),
+    /// Read a backup whole, and check every checksum.
+    Verify(inventory::Verify),
+    /// Write a backup, or the snapshots of a stopped node, into the cluster.
+    Restore(restore::Restore),
+    /// Remove old backups. The newest complete one always stays.
+    Prune(inventory::Prune),
+}
+
+/// The argument of every subcommand. It may hold a password, so it is never shown.
+#[derive(clap::Args)]
+struct Address {
+    /// A directory, `postgres://…` or `s3://BUCKET/PREFIX`.
+    #[arg(value_name = "DESTINATION")]
+    destination: String,
+}
+
+/// Options of the subcommands that move data.
+#[derive(Debug, clap::Args)]
+struct Transfer {
+    #[command(flatten)]
+    bulk: Bulk,
+    /// Maximum bytes a second to or from the cluster, such as 20MiB.
+    #[arg(long, value_name = "SIZE", value_parser = rate)]
+    rate: Option<NonZeroU64>,
+    /// How long a shard may be unavailable before the command fails.
+    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = positive_duration)]
+    wait: Duration,
+}
+
+#[derive(Debug, clap::Args)]
+struct Create {
+    #[command(flatten)]
+    address: Address,
+    #[command(flatten)]
+    transfer: Transfer,
+}
+
+/// Runs `generation backup`.
+pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
+    block_on(async {
+        match &args.command {
+            Command::Create(create) => create.run(&args.connection, globals).await,
+            Command::List(list) => list.run(globals).await,
+            Command::Verify(verify) => verify.run(globals).await,
+            Command::Restore(restore) => restore.run(&args.connection, globals).await,
+            Command::Prune(prune) => prune.run(globals).await,
+        }
+    })
+}
+
+impl Create {
+    async fn run(&self, connection: &Connection, globals: &Globals) -> Result<Exit, Failure> {
+        let destination = destination::open(&self.address.destination)?;
+        let client = self.transfer.bulk.connect(connection).await?;
+        let options = CreateOptions {
+            rate: self.transfer.rate,
+            patience: self.transfer.wait,
+        };
+        let (start, bar) = (Instant::now(), Bar::default());
+        let created = generation_backup::create(&client, &*destination, options, &|progress| bar.show(progress)).await;
+        drop(bar);
+        client.close().await;
+        let manifest = created?;
+        let text = format!(
+            "created backup {} in {destination}: {} entries, {}, {} shards, in {:.1} s",
+            manifest.id,
+            manifest.entries(),
+            iec(manifest.bytes()),
+            manifest.shards.len(),
+            start.elapsed().as_secs_f64()
+        );
+        print(globals, &inventory::describe(&manifest), &text)
+    }
+}
+
+impl Address {
+    /// The backup `id` or the newest; or, if this is a data directory, its snapshots and the shards that have none.
+    async fn source(&self, id: Option<&BackupId>) -> Result<(Source, Vec<u16>), Failure> {
+        let path = Path::new(&self.destination);
+        let cores = DataDirectory::cores(path);
+        if cores.is_empty() || id.is_some() {
+            let destination = destination::open(&self.destination)?;
+            let manifest = catalog::choose(&*destination, id).await?;
+            return Ok((Source::Backup(destination, manifest), Vec::new()));
+        }
+        let directory = DataDirectory::open(path)?;
+        let identity =
+            |core: &std::path::PathBuf| Identity::decode(&std::fs::read(core.join("journal/identity")).ok()?).ok();
+        // Without a journal, the number of shards is at least a power of two that covers the snapshots.
+        let least = directory
+            .shards()
+            .max()
+            .map_or(1, |last| (u32::from(last) + 1).next_power_of_two());
+        let count = cores
+            .iter()
+            .find_map(identity)
+            .map_or(least, |identity| identity.shards.into());
+        let missing = (0..count).map(|shard| shard as u16);
+        let missing = missing
+            .filter(|shard| !directory.shards().any(|found| found == *shard))
+            .collect();
+        Ok((Source::Snapshots(directory), missing))
+    }
+}
+
+impl std::fmt::Debug for Address {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Address").finish_non_exhaustive()
+    }
+}
+
+/// A progress bar for each stage in turn, until it is dropped.
+#[derive(Default)]
+struct Bar(Mutex<Option<(Stage, Progress)>>);
+
+impl Bar {
+    fn show(&self, progress: generation_backup::Progress) {
+        let Ok(mut shown) = self.0.lock() else { return };
+        if let Some((_, bar)) = shown.take_if(|(stage, _)| *stage != progress.stage) {
+            bar.finish();
+        }
+        let (_, bar) = shown.get_or_insert_with(|| {
+            let label = match progress.stage {
+                Stage::Copying => "copying",
+                Stage::Verifying => "verifying",
+                Stage::Deleting => "deleting",
+                Stage::Restoring => "restoring",
+            };
+            let total = Some(progress.total).filter(|total| *total > 0);
+            (progress.stage, Progress::new(total).labelled(label))
+        });
+        bar.update(progress.entries, progress.entries);
+    }
+}
+
+impl Drop for Bar {
+    fn drop(&mut self) {
+        if let Ok(Some((_, bar))) = self.0.get_mut() {
+            bar.finish();
+        }
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        let exit = match error {
+            Error::Usage(_) => Exit::Usage,
+            Error::NotFound(_) => Exit::NotFound,
+            Error::Refused(_) => return Self::new(Exit::Rejected, error.to_string()).with_state(State::Rejected),
+            Error::Unavailable(_) => Exit::Unavailable,
+            Error::Corrupt { .. } => Exit::Corruption,
+        };
+        Self::new(exit, error.to_string())
+    }
+}
+
+fn rate(text: &str) -> Result<NonZeroU64, String> {
+    let size: Option<ByteSize> = text.strip_suffix("/s").unwrap_or(text).parse().ok();
+    size.filter(|size| *size >= MIN_BACKUP_RATE)
+        .and_then(|size| NonZeroU64::new(size.as_u64()))
+        .ok_or_else(|| format!("expected bytes a second, such as 20MiB, and at least {MIN_BACKUP_RATE}"))
+}
+
+fn print(globals: &Globals, json: &Value, text: &str) -> Result<Exit, Failure> {
+    serve::print(&if globals.json {
+        format!("{json}\n")
+    } else {
+        format!("{text}\n")
+    })
+}
+
+fn iec(bytes: u64) -> String {
+    ByteSize::b(bytes).display().iec().to_string()
+}
+
+/// The id of a source that is a backup.
+fn id_of(source: &Source) -> Value {
+    match source {
+        Source::Backup(_, manifest) => json!(manifest.id),
+        Source::Snapshots(_) => Value::Null,
+    }
+}
+
+/// A time in milliseconds since the Unix epoch, in RFC 3339.
+fn timestamp(unix_ms: u64) -> String {
+    /// The end of the year 9999.
+    const LAST_MS: u64 = 253_402_300_799_999;
+    let time = std::time::UNIX_EPOCH + Duration::from_millis(unix_ms.min(LAST_MS));
+    humantime::format_rfc3339_seconds(time).to_string()
+}
+
+fn now_ms() -> u64 {
+    std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
+}

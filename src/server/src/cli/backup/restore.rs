@@ -1,0 +1,153 @@
+//! `generation backup restore`.
+
+use std::ffi::OsString;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::PathBuf;
+use std::time::Instant;
+
+use generation_backup::{BackupId, Existing, RestoreError, RestoreOptions, Restored, Source};
+use serde_json::{Value, json};
+
+use super::{Address, Bar, Transfer, id_of, print};
+use crate::cli::connection::Connection;
+use crate::cli::{Exit, Failure, Globals, State};
+
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "DESTINATION may also be the data directory of a stopped node, whose snapshots are then read. The \
+    whole backup is verified and compared with the cluster's capacity before anything is written. Restored entries get \
+    new versions, above any that the old cluster can have issued. Exit code 6 means that the restore stopped part-way: \
+    run the same command with --resume."
+)]
+#[expect(clippy::struct_excessive_bools, reason = "they are flags of the command line")]
+pub(super) struct Restore {
+    #[command(flatten)]
+    address: Address,
+    /// The backup to restore, instead of the newest complete one.
+    #[arg(long)]
+    id: Option<BackupId>,
+    /// Restore only keys that start with this prefix.
+    #[arg(long)]
+    prefix: Option<OsString>,
+    /// Keep the cluster's entries, except those whose key the backup has.
+    #[arg(long, conflicts_with = "replace")]
+    merge: bool,
+    /// Delete the cluster's entries first; with --prefix, only those with the prefix.
+    #[arg(long)]
+    replace: bool,
+    /// Restore into a cache that is too small, and let it evict.
+    #[arg(long)]
+    allow_eviction: bool,
+    /// Restore from a data directory that has no snapshot of some shards.
+    #[arg(long)]
+    allow_missing_shards: bool,
+    /// Run all checks, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
+    /// Continue an interrupted restore.
+    #[arg(long)]
+    resume: bool,
+    /// File that records the progress, instead of one under `$XDG_STATE_HOME/generation`.
+    #[arg(long, value_name = "FILE")]
+    checkpoint: Option<PathBuf>,
+    #[command(flatten)]
+    transfer: Transfer,
+}
+
+impl Restore {
+    pub(super) async fn run(&self, connection: &Connection, globals: &Globals) -> Result<Exit, Failure> {
+        let config = connection.config()?;
+        let (source, missing) = self.address.source(self.id.as_ref()).await?;
+        if !missing.is_empty() && !self.allow_missing_shards {
+            return Err(Failure::usage(format!(
+                "shards {missing:?} have no snapshot in this data directory: they are on other nodes, or only in the \
+                 journal. Pass --allow-missing-shards to restore the others"
+            )));
+        }
+        let options = RestoreOptions {
+            prefix: self
+                .prefix
+                .as_ref()
+                .map(|prefix| prefix.as_bytes().to_vec())
+                .unwrap_or_default(),
+            existing: match (self.merge, self.replace) {
+                (true, _) => Existing::Merge,
+                (_, true) => Existing::Replace,
+                _ => Existing::Refuse,
+            },
+            allow_eviction: self.allow_eviction,
+            dry_run: self.dry_run,
+            checkpoint: self.checkpoint.clone().unwrap_or_else(|| default_checkpoint(&config)),
+            resume: self.resume,
+            rate: self.transfer.rate,
+            patience: self.transfer.wait,
+        };
+        let client = self.transfer.bulk.connect(connection).await?;
+        let (start, bar) = (Instant::now(), Bar::default());
+        let restored = generation_backup::restore(&client, &source, &options, &|progress| bar.show(progress)).await;
+        drop(bar);
+        client.close().await;
+        self.report(&source, &restored.map_err(failure)?, start, globals)
+    }
+
+    fn report(&self, source: &Source, restored: &Restored, start: Instant, globals: &Globals) -> Result<Exit, Failure> {
+        let differs = |(name, backup, cluster): &(String, String, String)| {
+            format!("`{name}` is {cluster} in this cluster and {backup} in the backup; a restore changes no setting")
+        };
+        let mut warnings: Vec<String> = restored.differing_settings.iter().map(differs).collect();
+        if matches!(source, Source::Snapshots(_)) {
+            warnings
+                .push("writes after each shard's snapshot are only in the journal, and are not restored".to_owned());
+        }
+        for warning in warnings.iter().filter(|_| !globals.json) {
+            eprintln!("warning: {warning}");
+        }
+        let Restored {
+            written,
+            expired,
+            deleted,
+            ..
+        } = restored;
+        let json: Value = json!({
+            "id": id_of(source), "restored": written, "expired": expired, "deleted": deleted,
+            "dry_run": self.dry_run, "warnings": warnings,
+        });
+        let text = if self.dry_run {
+            format!("would restore {written} entries from {source} ({expired} have expired); nothing was changed")
+        } else {
+            let seconds = start.elapsed().as_secs_f64();
+            format!(
+                "restored {written} entries from {source} in {seconds:.1} s ({expired} had expired, {deleted} deleted first)"
+            )
+        };
+        print(globals, &json, &text)
+    }
+}
+
+fn failure(RestoreError { error, is_partial }: RestoreError) -> Failure {
+    if is_partial {
+        let message = format!("{error}. The restore stopped part-way: run the same command with --resume");
+        return Failure::new(Exit::InDoubt, message).with_state(State::InDoubt);
+    }
+    let mut failure = Failure::from(error);
+    failure.message.push_str(". No entry was changed");
+    failure
+}
+
+/// One file for each cluster that this user restores into.
+fn default_checkpoint(config: &generation_client::ClientConfig) -> PathBuf {
+    let variable = |name| {
+        std::env::var_os(name)
+            .map(PathBuf::from)
+            .filter(|path| path.is_absolute())
+    };
+    let state = variable("XDG_STATE_HOME").or_else(|| Some(variable("HOME")?.join(".local/state")));
+    let mut cluster = DefaultHasher::new();
+    (&config.cluster, &config.seeds).hash(&mut cluster);
+    let name = format!("restore-{:016x}.json", cluster.finish());
+    state
+        .map(|state| state.join("generation"))
+        .unwrap_or_default()
+        .join(name)
+}

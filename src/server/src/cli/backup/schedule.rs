@@ -1,0 +1,95 @@
+//! What `status` and `cluster status` show of scheduled backups.
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use generation_backup::BackupId;
+use generation_backup::schedule::Report;
+use generation_client::Client;
+use serde_json::{Value, json};
+
+use super::now_ms;
+
+/// The reports of the nodes that have a schedule, by ascending id. Only an administrator gets any.
+pub(in crate::cli) struct Schedules(Vec<(u64, Report)>);
+
+impl Schedules {
+    pub(in crate::cli) async fn of(client: &Client, nodes: impl Iterator<Item = u64>) -> Self {
+        let ask = async |node| Some((node, Report::of(client, node).await.ok()??));
+        let mut reports: Vec<_> = join_all(nodes.map(ask)).await.into_iter().flatten().collect();
+        reports.sort_by_key(|(node, _)| *node);
+        Self(reports)
+    }
+
+    /// `null` without a schedule.
+    pub(in crate::cli) fn json(&self) -> Value {
+        let Some((node, report)) = self.0.first() else {
+            return Value::Null;
+        };
+        json!({
+            "destination": report.destination,
+            "interval_ms": report.interval_ms,
+            "node": node,
+            "running": self.running().is_some(),
+            "last_good": self.last_good().map(|id| json!({ "id": id, "age_ms": age_ms(id.started_ms()) })),
+            "last_error": self.last_error().map(|(at_ms, node, message)| {
+                json!({ "node": node, "age_ms": age_ms(at_ms), "message": message })
+            }),
+        })
+    }
+
+    /// Whole lines; none without a schedule.
+    pub(in crate::cli) fn text(&self) -> String {
+        let Some((node, report)) = self.0.first() else {
+            return String::new();
+        };
+        let interval = humantime::format_duration(Duration::from_millis(report.interval_ms));
+        let mut text = format!("backups every {interval} to {}, by node {node}: ", report.destination);
+        // Writing to a string does not fail.
+        let _ = match self.last_good() {
+            Some(id) => write!(text, "last good {} ago ({id})", age(id.started_ms())),
+            None => write!(text, "none yet"),
+        };
+        if let Some(node) = self.running() {
+            let _ = write!(text, "; one is running on node {node}");
+        }
+        if let Some((at_ms, node, message)) = self.last_error() {
+            let is_resolved = self.last_good().is_some_and(|id| id.started_ms() > at_ms);
+            let label = if is_resolved {
+                "  earlier backup error"
+            } else {
+                "WARNING: last backup error"
+            };
+            let _ = write!(text, "\n{label}, {} ago on node {node}: {message}", age(at_ms));
+        }
+        text + "\n"
+    }
+
+    fn running(&self) -> Option<u64> {
+        self.0
+            .iter()
+            .find(|(_, report)| report.is_running)
+            .map(|(node, _)| *node)
+    }
+
+    fn last_good(&self) -> Option<&BackupId> {
+        self.0.iter().filter_map(|(_, report)| report.last_good.as_ref()).max()
+    }
+
+    fn last_error(&self) -> Option<(u64, u64, &str)> {
+        let errors = self.0.iter().filter_map(|(node, report)| {
+            let (at_ms, message) = report.last_error.as_ref()?;
+            Some((*at_ms, *node, message.as_str()))
+        });
+        errors.max()
+    }
+}
+
+fn age_ms(then_ms: u64) -> u64 {
+    now_ms().saturating_sub(then_ms)
+}
+
+fn age(then_ms: u64) -> humantime::FormattedDuration {
+    humantime::format_duration(Duration::from_secs(age_ms(then_ms) / 1_000))
+}

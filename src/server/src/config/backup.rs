@@ -1,0 +1,99 @@
+//! `[backup]`: the backups that the cluster takes by itself.
+
+use std::num::{NonZeroU64, NonZeroUsize};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytesize::ByteSize;
+use generation_backup::catalog::Retention;
+use generation_backup::destination::{self, Destination};
+use serde::Deserialize;
+
+use super::{ConfigError, duration, wrong};
+
+/// The lowest rate limit, in bytes a second.
+pub const MIN_BACKUP_RATE: ByteSize = ByteSize::kib(64);
+
+/// `[backup]`.
+#[derive(Clone, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Backup {
+    /// Where backups go; `None` = this node takes none. It may hold a password.
+    pub destination: Option<String>,
+    /// The time from the start of one backup to the start of the next.
+    #[serde(deserialize_with = "duration")]
+    pub interval: Duration,
+    /// How many of the newest are kept.
+    pub keep: usize,
+    /// Those that are younger are kept too.
+    #[serde(deserialize_with = "duration")]
+    pub keep_for: Duration,
+    /// The most bytes a second that are read from the cluster.
+    pub rate: Option<ByteSize>,
+}
+
+impl Default for Backup {
+    fn default() -> Self {
+        Self {
+            destination: None,
+            interval: Duration::from_hours(1),
+            keep: 24,
+            keep_for: Duration::ZERO,
+            rate: None,
+        }
+    }
+}
+
+impl Backup {
+    /// Checks the values, and returns the destination if there is one. It is not contacted.
+    pub fn open(&self) -> Result<Option<Arc<dyn Destination>>, ConfigError> {
+        if !(Duration::from_secs(1)..=Duration::from_hours(366 * 24)).contains(&self.interval) {
+            return wrong("backup.interval", "must be \"1s\" to \"366d\"");
+        }
+        if self.keep == 0 {
+            return wrong("backup.keep", "must be at least 1");
+        }
+        if self.rate.is_some_and(|rate| rate < MIN_BACKUP_RATE) {
+            return wrong(
+                "backup.rate",
+                format!("must be at least {MIN_BACKUP_RATE}; leave it out for no limit"),
+            );
+        }
+        let opened = self.destination.as_deref().map(destination::open).transpose();
+        opened.or_else(|error| wrong("backup.destination", error.to_string()))
+    }
+
+    /// Which backups are kept.
+    pub fn retention(&self) -> Retention {
+        Retention {
+            keep: NonZeroUsize::new(self.keep),
+            older_than: Some(self.keep_for).filter(|age| !age.is_zero()),
+        }
+    }
+
+    /// The rate limit in bytes a second.
+    pub fn bytes_per_s(&self) -> Option<NonZeroU64> {
+        NonZeroU64::new(self.rate?.as_u64())
+    }
+
+    /// Makes a relative directory relative to `base`.
+    pub(super) fn resolve(&mut self, base: &Path) {
+        let is_directory =
+            |address: &&mut String| !address.is_empty() && !address.contains("://") && !address.contains('=');
+        if let Some(directory) = self.destination.as_mut().filter(is_directory) {
+            *directory = base.join(&*directory).to_string_lossy().into_owned();
+        }
+    }
+}
+
+impl std::fmt::Debug for Backup {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Backup")
+            .field("interval", &self.interval)
+            .field("keep", &self.keep)
+            .field("keep_for", &self.keep_for)
+            .field("rate", &self.rate)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,96 @@
+//! `generation backup` against real clusters. The destinations themselves are tested in `generation-backup`.
+
+mod interruptions;
+mod refusals;
+mod round_trips;
+mod schedules;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::process::{Command, Output};
+
+use serde_json::Value;
+
+use crate::processes::Cluster;
+
+/// Values by key.
+type Entries = BTreeMap<String, String>;
+
+/// `generation` with the words of `line`, in the cluster's directory.
+fn command(cluster: &Cluster, line: &str) -> Command {
+    let mut command = cluster.command();
+    command.env("GENERATION_CONFIG", cluster.config());
+    command.env("XDG_STATE_HOME", cluster.data().join("state"));
+    command.args(line.split(' '));
+    command
+}
+
+fn run(cluster: &Cluster, line: &str) -> Output {
+    command(cluster, line).output().unwrap()
+}
+
+/// The objects that a command prints with `--json`. It must succeed.
+fn json(cluster: &Cluster, line: &str) -> Vec<Value> {
+    let output = run(cluster, &format!("{line} --json"));
+    assert!(output.status.success(), "{line}: {output:?}");
+    let objects = serde_json::Deserializer::from_slice(&output.stdout).into_iter();
+    objects.map(Result::unwrap).collect()
+}
+
+/// The command must exit with `code`, and its message must have `part`.
+#[track_caller]
+fn assert_fails(cluster: &Cluster, line: &str, code: i32, part: &str) {
+    let output = run(cluster, line);
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(code), "{line}: {message}");
+    assert!(message.contains(part), "{line}: {message}");
+}
+
+fn import(cluster: &Cluster, entries: &Entries) {
+    let line = |(key, value)| serde_json::json!({ "key": key, "value": value }).to_string() + "\n";
+    let file = cluster.data().join("import.ndjson");
+    std::fs::write(&file, entries.iter().map(line).collect::<String>()).unwrap();
+    json(cluster, "kv import data/import.ndjson --timeout 60s");
+}
+
+/// Stores `count` entries of 100 bytes under `prefix`.
+fn fill(cluster: &Cluster, prefix: &str, count: usize) -> Entries {
+    let entries = (0..count)
+        .map(|n| (format!("{prefix}{n}"), format!("{n:0100}")))
+        .collect();
+    import(cluster, &entries);
+    entries
+}
+
+fn entries(cluster: &Cluster) -> Entries {
+    let text = |value: &Value| value.as_str().unwrap().to_owned();
+    let all = json(cluster, "kv entries --timeout 60s");
+    all.iter()
+        .map(|entry| (text(&entry["key"]), text(&entry["value"])))
+        .collect()
+}
+
+/// The ids of the complete backups in a directory.
+fn complete(cluster: &Cluster, directory: &Path) -> Vec<String> {
+    let mut listed = json(cluster, &format!("backup list {}", directory.display()));
+    listed.retain(|backup| backup["state"] == "complete");
+    listed
+        .iter()
+        .map(|backup| backup["id"].as_str().unwrap().to_owned())
+        .collect()
+}
+
+/// A directory for backups that outlives any one cluster.
+fn destination() -> (tempfile::TempDir, String) {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().display().to_string();
+    (directory, path)
+}
+
+fn version(cluster: &Cluster, key: &str) -> u64 {
+    json(cluster, &format!("kv get {key}"))[0]["version"]
+        .as_str()
+        .unwrap()
+        .parse()
+        .unwrap()
+}

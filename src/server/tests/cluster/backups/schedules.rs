@@ -1,0 +1,90 @@
+//! The cluster backs itself up.
+
+use std::fs;
+use std::net::TcpListener;
+
+use serde_json::Value;
+
+use super::{complete, destination, entries, fill, json, run};
+use crate::processes::{Cluster, Serving, wait_until};
+
+/// Starts the nodes of a cluster that `generation dev` made, with `section` as their `[backup]`.
+fn serve_with(cluster: &mut Cluster, nodes: usize, section: &str) -> Vec<Serving> {
+    cluster.stop();
+    let start = |id| {
+        let path = cluster.data().join(format!("node-{id}.toml"));
+        let config = fs::read_to_string(&path).unwrap();
+        fs::write(path, format!("{config}\n[backup]\n{section}\n")).unwrap();
+        Serving::start_node(cluster, id)
+    };
+    (1..=nodes).map(start).collect()
+}
+
+fn schedule(cluster: &Cluster) -> Value {
+    let status = run(cluster, "cluster status --json").stdout;
+    serde_json::from_slice::<Value>(&status).map_or(Value::Null, |status| status["backup"].clone())
+}
+
+#[test]
+fn one_node_backs_up_and_prunes_and_another_takes_over() {
+    let (directory, to) = destination();
+    let mut cluster = Cluster::start(&["--nodes", "3", "--shards", "2"]);
+    cluster.wait_until_alike(3);
+    let mut stored = fill(&cluster, "key:", 100);
+    let section = format!("destination = {to:?}\ninterval = \"1s\"\nkeep = 2");
+    let mut nodes = serve_with(&mut cluster, 3, &section);
+    let newest = || complete(&cluster, directory.path()).pop();
+    wait_until("a backup", || newest().is_some());
+    let first = newest().unwrap();
+    wait_until("it to be pruned", || {
+        !complete(&cluster, directory.path()).contains(&first)
+    });
+    wait_until("the status", || {
+        let status = schedule(&cluster);
+        status["node"] == 1 && status["last_good"]["age_ms"].is_u64()
+    });
+
+    drop(nodes.remove(0));
+    stored.extend(fill(&cluster, "later:", 10));
+    wait_until("a backup by another node", || {
+        let listed = json(&cluster, &format!("backup list {to}"));
+        listed.iter().any(|backup| backup["entries"] == stored.len()) && schedule(&cluster)["node"] == 2
+    });
+    drop(nodes);
+    let new = Cluster::start(&["--durability", "memory"]);
+    json(&new, &format!("backup restore {to}"));
+    assert_eq!(entries(&new), stored);
+}
+
+#[test]
+fn an_unreachable_destination_shows_in_status_without_its_password() {
+    // It accepts connections and never answers.
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = format!(
+        "postgres://ops:hunter2@{}/db?connect_timeout=2",
+        silent.local_addr().unwrap()
+    );
+    let mut cluster = Cluster::start(&["--shards", "1"]);
+    let _nodes = serve_with(
+        &mut cluster,
+        1,
+        &format!("destination = {address:?}\ninterval = \"1s\""),
+    );
+    wait_until("an error in the status", || {
+        schedule(&cluster)["last_error"]["message"].is_string()
+    });
+    fill(&cluster, "key:", 100);
+    for line in ["status", "cluster status"] {
+        let status = String::from_utf8(run(&cluster, line).stdout).unwrap();
+        assert!(
+            status.contains("none yet") && status.contains("last backup error"),
+            "{status}"
+        );
+        assert!(!status.contains("hunter2"), "{status}");
+    }
+    let log = cluster.errors();
+    assert!(
+        log.contains("scheduled backup failed") && !log.contains("hunter2"),
+        "{log}"
+    );
+}
