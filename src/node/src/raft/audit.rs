@@ -106,7 +106,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
             if replica.has_ended() || health.is_condemned() {
                 continue;
             }
-            replica.notify_rolled_back();
+            self.repair_rolled_back(&replica);
             let audited = replica.audited();
             let is_idle = health == Health::Sound && audited.confirmed.get() == replica.machine().applied();
             if (is_idle && !round.is_multiple_of(IDLE_ROUNDS)) || audited.is_running.replace(true) {
@@ -148,6 +148,28 @@ impl<D: Disk, T: Transport> Shards<D, T> {
                 "this replica has lost log entries that it had acknowledged: its disk was rolled back to an older copy. \
                  It rejoins under a new id and resyncs from its peers"
             );
+        }
+    }
+
+    /// Has the followers that a leader found rolled back rejoin under new ids. That takes a majority without them: where there is none,
+    /// a voter that discarded its replica would stop the group for good, so it is readmitted.
+    fn repair_rolled_back(&self, replica: &Replica<D, T>) {
+        let Some(vote) = replica.log().vote().filter(|_| replica.leads()) else {
+            return;
+        };
+        let (shard, members) = (replica.config().machine.shard as u16, replica.members());
+        let mut rolled_back = members.all;
+        let ids = replica.integrity().rolled_back(vote);
+        rolled_back.retain(|id, _| ids.contains(id));
+        let can_replace = replica.has_quorum(|node| rolled_back.values().all(|place| place.node != node));
+        for (id, place) in rolled_back {
+            if can_replace || !members.voters.contains(&id) {
+                let request = wire::request(id, &());
+                replica.transport().tell(place.node, shard, ROLLED_BACK, request);
+            } else {
+                let replica = replica.clone();
+                self.spawn(async move { replica.readmit(vote, id).await });
+            }
         }
     }
 
@@ -195,16 +217,15 @@ impl<D: Disk, T: Transport> Replica<D, T> {
         is_contradicted
     }
 
-    fn notify_rolled_back(&self) {
-        let Some(vote) = self.log().vote().filter(|_| self.leads()) else {
-            return;
-        };
-        for id in self.integrity().rolled_back(vote) {
-            if let Some(place) = self.members().all.get(&id) {
-                let shard = self.config().machine.shard as u16;
-                self.transport()
-                    .tell(place.node, shard, ROLLED_BACK, wire::request(id, &()));
-            }
+    /// Lets a rolled-back voter catch up under its old id.
+    async fn readmit(&self, vote: Vote, follower: ReplicaId) {
+        if let Ok(Ok(())) = self.raft().trigger().allow_next_revert(&follower, true).await {
+            self.integrity().readmit(vote, follower);
+            tracing::warn!(
+                shard = self.config().machine.shard,
+                replica = follower,
+                "the shard has no majority without the rolled-back replica: it catches up under its old id instead"
+            );
         }
     }
 

@@ -85,6 +85,8 @@ struct Followers {
     vote: Option<Vote>,
     acknowledged: BTreeMap<ReplicaId, u64>,
     rolled_back: BTreeSet<ReplicaId>,
+    /// Those that were rolled back, and catch up under their old ids.
+    readmitted: BTreeSet<ReplicaId>,
 }
 
 /// See the module's documentation. It is shared by a replica and its network.
@@ -120,7 +122,7 @@ impl Integrity {
     }
 
     /// Waits for `answer` to the append `request`. If the follower denies an entry that it had acknowledged, it is marked as rolled back, and
-    /// counts as unreachable for the rest of this leadership.
+    /// counts as unreachable for the rest of this leadership, unless it is [readmitted](Self::readmit).
     pub(super) async fn watch(
         &self,
         shard: u16,
@@ -157,6 +159,8 @@ impl Integrity {
                 }
                 return Err(rolled_back());
             }
+            // openraft accepts one step back, and several appends may have been in flight when it was allowed.
+            AppendEntriesResponse::Conflict if self.has_regained(vote, follower, before) => return Err(rolled_back()),
             AppendEntriesResponse::Conflict => None,
         };
         if let Some(index) = matched {
@@ -177,6 +181,24 @@ impl Integrity {
     pub(crate) fn rolled_back(&self, vote: Vote) -> BTreeSet<ReplicaId> {
         self.under(vote, |followers| followers.rolled_back.clone())
             .unwrap_or_default()
+    }
+
+    /// Forgets what a rolled-back follower had acknowledged, so that it catches up under its old id.
+    pub(super) fn readmit(&self, vote: Vote, follower: ReplicaId) {
+        self.under(vote, |followers| {
+            followers.rolled_back.remove(&follower);
+            followers.acknowledged.remove(&follower);
+            followers.readmitted.insert(follower);
+        });
+    }
+
+    /// Whether a readmitted follower has acknowledged the entry at `index` again.
+    fn has_regained(&self, vote: Vote, follower: ReplicaId, index: Option<u64>) -> bool {
+        let has_regained = self.under(vote, |followers| {
+            let acknowledged = followers.acknowledged.get(&follower);
+            followers.readmitted.contains(&follower) && acknowledged.is_some_and(|last| index <= Some(*last))
+        });
+        has_regained == Some(true)
     }
 
     /// Works with what is known under `vote`; `None` if a later leadership has replaced it.

@@ -41,10 +41,15 @@ fn setup(nodes: usize) -> NodeSetup {
 }
 
 impl Cluster {
-    fn new(seed: u64, setup: NodeSetup) -> Self {
+    /// Starts the nodes, and lets no time pass.
+    fn start(seed: u64, setup: NodeSetup) -> Self {
         let mut sim = Sim::new(seed, Weather::default());
         let lanes = (0..setup.nodes).map(|_| sim.node(&setup)).map(|_| None).collect();
-        let mut cluster = Self { sim, setup, lanes };
+        Self { sim, setup, lanes }
+    }
+
+    fn new(seed: u64, setup: NodeSetup) -> Self {
+        let mut cluster = Self::start(seed, setup);
         cluster.wait_until_whole();
         // Nodes exchange announcements and compare their clocks.
         cluster.pass(3);

@@ -200,3 +200,10 @@ fn an_empty_shard_does_not_take_the_budget_of_one_file() {
 fn a_frame_that_leaves_no_reserve_is_written_to_an_empty_segment() {
     holds_whole("cluster-outrun", 444_558_134_316);
 }
+
+/// One of two voters was rolled back and discarded its replica. The other had no majority to admit a new one.
+#[test]
+fn a_rolled_back_voter_that_its_group_needs_is_not_discarded() {
+    holds_whole("cluster-rollback", 939_237_165_226);
+    holds_whole("cluster-rollback", 224_626_845_130);
+}

@@ -1,5 +1,6 @@
 //! Disks that are restored from an older copy.
 
+use generation_node::points;
 use generation_sim::DiskImage;
 
 use super::*;
@@ -43,6 +44,38 @@ fn a_follower_that_was_rolled_back_rejoins_under_a_new_id() {
         // The same copy again brings a replica that the group has replaced.
         restore(&mut cluster, node, older);
         wait_for_records(&mut cluster, 20 + later as u64);
+    }
+}
+
+/// Three nodes whose group has one voter, on node 0, and that many learners.
+fn forming(learners: u64) -> Cluster {
+    let mut cluster = Cluster::start(1, setup(3));
+    cluster.sim.until(|sim| {
+        let added = sim.points_passed().get(points::LEARNER_ADDED).copied();
+        (added >= Some(learners)).then_some(())
+    });
+    cluster
+}
+
+#[test]
+fn one_of_two_voters_that_was_rolled_back_catches_up_under_its_old_id() {
+    for later in [0, 10] {
+        let mut cluster = forming(2);
+        cluster.kill(2);
+        cluster.fill("a", 10);
+        cluster.pass(3);
+        assert_eq!(cluster.stat(0, "shard.0.voters"), Some(2));
+        let node = 1 - cluster.leader();
+        let id = cluster.stat(node, "shard.0.replica");
+        let older = cluster.sim.disk_image(node);
+        cluster.fill("b", 10);
+        cluster.pass(3);
+        restore(&mut cluster, node, older);
+        cluster.pass(3);
+        cluster.sim.start(2);
+        cluster.fill("c", later);
+        wait_for_records(&mut cluster, 20 + later as u64);
+        assert_eq!(cluster.stat(node, "shard.0.replica"), id);
     }
 }
 
