@@ -174,7 +174,7 @@ impl<D: Disk> Quiescer<D> {
                 // Nobody else may have everything that was acknowledged.
                 let silence = replica.silence().min(self.awake_for(shard, now));
                 let is_needed = silence > self.election_max * RELUCTANCE;
-                replica.raft().runtime_config().elect(may_lead || is_needed);
+                replica.allow_elections(may_lead || is_needed);
             }
             if replica.has_ended() {
                 self.speak_for(shard, &replica, now);
@@ -321,26 +321,25 @@ impl<D: Disk> Quiescer<D> {
         let starts = Rc::clone(&still.starts);
         starts.set(starts.get() + 1);
         let this = starts.get();
-        let config = replica.raft().runtime_config();
         if replica.leads() {
             // It may have been elected while it was kept from elections, and whoever was to end that has been overtaken.
-            config.elect(self.may_lead.get());
+            replica.allow_elections(self.may_lead.get());
         } else {
-            config.elect(false);
+            replica.allow_elections(false);
             let (replica, wait) = (replica.clone(), self.election_max);
             let may_lead = Rc::clone(&self.may_lead);
             self.shards.spawn(async move {
                 Runtime::sleep(wait).await;
                 if starts.get() == this && may_lead.get() {
-                    replica.raft().runtime_config().elect(true);
+                    replica.allow_elections(true);
                 }
             });
         }
-        config.tick(true);
+        replica.raft().runtime_config().tick(true);
     }
 
     fn campaign(&self, replica: &Replica<D>) {
-        if !self.may_lead.get() {
+        if !self.may_lead.get() || replica.is_deferred() {
             return;
         }
         let (replica, transport) = (replica.clone(), self.transport.clone());

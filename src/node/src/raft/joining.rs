@@ -32,6 +32,7 @@
 //!
 //! Not here: where replicas should be (`view`).
 
+mod deferral;
 mod seeding;
 
 use std::cell::Cell;
@@ -131,6 +132,11 @@ impl Placement {
         self.views.with(|view| view.restores(self.node, shard))
     }
 
+    /// Whether the node list is fixed, and a group of one voter serves nothing.
+    fn needs_peers(&self, shard: u16) -> bool {
+        self.views.with(|view| !view.managed && view.least_voters(shard) > 1)
+    }
+
     /// Whether this node is the one that forms the shard's group, where there is none.
     fn forms(&self, shard: u16) -> bool {
         self.views.with(|view| view.founder(shard) == Some(self.node))
@@ -182,7 +188,11 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         let number = machine.shard;
         let shard = number as u16;
         let mut known = self.resident().into_iter().find(|(resident, _)| *resident == number);
-        let mut beginning = Beginning::Resume;
+        let mut beginning = if placement.needs_peers(shard) {
+            Beginning::Defer
+        } else {
+            Beginning::Resume
+        };
         if let Some((_, id)) = &mut known
             && let Some(seeded) = self.seeded(&placement, &machine, *id).await?
         {
@@ -215,7 +225,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         if let Some((_, id)) = known {
             let machine = machine.recovered(recoveries_of(id));
             match self.begin(&placement, &machine, id, beginning).await {
-                Ok(()) => {}
+                Ok(()) => self.watch_deferral(shard, &placement),
                 // The others have what it held: this node joins again, as another replica.
                 Err(ReplicaError::Snapshots { error, .. })
                     if error.kind() == ErrorKind::InvalidData && !placement.others(shard).is_empty() =>
@@ -456,10 +466,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         };
         // A founder that cannot acknowledge writes alone has nothing to lose before it admits another node, and is marked then.
         let forms = beginning == Beginning::Form;
-        let is_marked_later = forms
-            && placement
-                .views
-                .with(|view| !view.managed && view.least_voters(shard) > 1);
+        let is_marked_later = forms && placement.needs_peers(shard);
         if placement.durability == Durability::Memory && !is_marked_later {
             // It is lost with the node's next restart.
             self.mark(shard, id).await.map_err(failed)?;

@@ -124,6 +124,8 @@ pub enum Beginning {
     Join,
     /// It has run before. If the journal has nothing of it, its votes are lost with it, and it must not start: it could vote twice.
     Resume,
+    /// The same, but if it is the only voter it does not elect itself until its deferral is ended: its disk may be older than its group.
+    Defer,
 }
 
 /// What a replica is started with.
@@ -329,6 +331,8 @@ struct Inner<D: Disk, T> {
     entry_bytes: usize,
     /// Its journal has failed. openraft may wait for that for ever, and then never ends by itself.
     given_up: Cell<bool>,
+    /// It must not campaign yet: see [`Beginning::Defer`].
+    deferred: Cell<bool>,
     awake: Cell<Option<Awake>>,
     /// When some leader was last heard.
     heard: Cell<CoreInstant>,
@@ -382,7 +386,8 @@ impl<D: Disk, T: Transport> Replica<D, T> {
     ) -> Result<Self, ReplicaError> {
         let shard = config.machine.shard;
         let id = config.id;
-        if config.beginning == Beginning::Resume && !journal.replicas().contains(&(shard, id)) {
+        let defers = config.beginning == Beginning::Defer;
+        if (defers || config.beginning == Beginning::Resume) && !journal.replicas().contains(&(shard, id)) {
             return Err(ReplicaError::Lost { shard, id });
         }
         let machine = StateMachine::open_with(ambient, disk, config.machine.clone(), carried);
@@ -427,6 +432,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
             followers,
             entry_bytes: journal.entry_bytes(),
             given_up: Cell::new(false),
+            deferred: Cell::new(defers),
             awake: Cell::new(None),
             heard: Cell::new(CoreInstant::now()),
             handed_over: Cell::new(None),
@@ -443,10 +449,29 @@ impl<D: Disk, T: Transport> Replica<D, T> {
             matches!(&membership.get_joint_config()[..], [voters] if voters.iter().eq([&id]))
         };
         // Where nobody else votes there is no leader to wait for. A replica that has ended meanwhile says so itself.
-        if replica.0.raft.with_raft_state(alone).await == Ok(true) {
+        if replica.0.raft.with_raft_state(alone).await != Ok(true) {
+            replica.end_deferral();
+        } else if !defers {
             let _ = replica.0.raft.trigger().elect(false).await;
         }
         Ok(replica)
+    }
+
+    /// Whether it is kept from campaigning by [`Beginning::Defer`].
+    pub(crate) fn is_deferred(&self) -> bool {
+        self.0.deferred.get()
+    }
+
+    /// Lets a deferred replica campaign.
+    pub(super) fn end_deferral(&self) {
+        if self.0.deferred.replace(false) {
+            self.allow_elections(true);
+        }
+    }
+
+    /// Sets whether it campaigns when it hears no leader. A deferred replica does not.
+    pub(crate) fn allow_elections(&self, allowed: bool) {
+        self.0.raft.runtime_config().elect(allowed && !self.is_deferred());
     }
 
     /// Forms the group of the members it was started with, unless this replica belongs to one: it has a vote or a log then.
@@ -1300,6 +1325,7 @@ fn raft_config(config: &ReplicaConfig) -> Config {
         // When is this node's matter: see `forced_snapshot` of the journal.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: 0,
+        enable_elect: config.beginning != Beginning::Defer,
         enable_pre_vote: Some(true),
         // With it a restarted leader goes on in its old term, and what it appended and lost is appended again with other contents.
         enable_leader_restore: Some(active(Mutant::LeaderRestored)),

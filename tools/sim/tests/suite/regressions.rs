@@ -207,3 +207,10 @@ fn a_rolled_back_voter_that_its_group_needs_is_not_discarded() {
     holds_whole("cluster-rollback", 939_237_165_226);
     holds_whole("cluster-rollback", 224_626_845_130);
 }
+
+/// A founder was rolled back to when it was the only voter. It elected itself, and kept the other two from electing a leader.
+#[test]
+fn a_rolled_back_founder_does_not_elect_itself() {
+    holds_whole("cluster-rollback", 616_906_712_268);
+    holds_whole("cluster-rollback", 724_250_256_849);
+}

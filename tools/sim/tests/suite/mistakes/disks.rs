@@ -79,6 +79,29 @@ fn one_of_two_voters_that_was_rolled_back_catches_up_under_its_old_id() {
     }
 }
 
+#[test]
+fn a_founder_that_was_rolled_back_to_a_group_of_one_follows_the_others() {
+    for learners in [1, 2] {
+        let mut cluster = forming(learners);
+        let older = cluster.sim.disk_image(0);
+        cluster.wait_until_whole();
+        cluster.fill("a", 10);
+        cluster.pass(3);
+        restore(&mut cluster, 0, older);
+        wait_for_records(&mut cluster, 10);
+        assert_eq!(cluster.count("a", 10), 10);
+    }
+}
+
+#[test]
+fn a_founder_that_restarts_as_the_only_voter_needs_only_a_majority_of_the_nodes() {
+    let mut cluster = forming(2);
+    cluster.kill(0);
+    cluster.kill(2);
+    cluster.sim.start(0);
+    assert_eq!(cluster.fill("a", 1), 1);
+}
+
 /// Has the leader and one follower acknowledge writes, and that follower forget them and elect the other. Returns the first leader, which is
 /// down, and the follower that forgot.
 fn lose_writes(cluster: &mut Cluster, later_writes: usize) -> (usize, usize) {
