@@ -23,7 +23,8 @@
 //!   records, whose copies may be old: a replica that may be lost or let go of leaves a **mark** on the disk first, and a node that comes
 //!   with another disk is known by it. Whoever has lost everything can therefore never begin a second history beside the first: it is told
 //!   of the first, or waits.
-//! - **An id is never used twice.** It is drawn from the shard's log, and a request that may be a repetition draws another.
+//! - **An id is never used twice.** It is drawn from the shard's log, and a request that may be a repetition draws another. The one
+//!   exception is the second voter of a forming group, without which none can be drawn (`Shards::second_voter`).
 //! - A replica that was lost keeps its vote in the group, unused, until the one that comes in its place has caught up.
 //! - `Unknown` is said by a leader that has just been confirmed: a replica is let go for nothing less.
 //! - A shard that has lost its majority for good restarts ([`seeding`]) when the records say so and on the disk they name, unless another
@@ -546,6 +547,19 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         wire::reply(Some(&reply))
     }
 
+    /// The id of the voter on `node`, if the group is still forming on a fixed node list and its only other voter is `replica`, the founder.
+    ///
+    /// No new id can be drawn without that voter. Reusing its id is safe: every majority so far included the founder, which has all
+    /// committed entries and remembers its votes. The reverse is not: the log begins with the founder as the only voter, so an empty
+    /// replica of that id could elect itself while it catches up.
+    fn second_voter(&self, shard: u16, replica: &Replica<D, T>, node: u64) -> Option<ReplicaId> {
+        let (placement, members) = (self.placement(shard)?, replica.members());
+        let (&first, &second) = members.voters.first().zip(members.voters.last())?;
+        let is_forming = placement.needs_peers(shard) && placement.others(shard).len() > 1 && members.voters.len() == 2;
+        let is_founder = first == replica.config().id && replica.is_sound() && !replica.has_ended();
+        (is_forming && is_founder && members.all.get(&second)?.node == node).then_some(second)
+    }
+
     async fn admit(&self, shard: u16, join: Join) -> JoinReply {
         let Some(replica) = self.replica(shard) else {
             // Where there was a replica there was a group.
@@ -558,6 +572,17 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         if recoveries_of(join.replica) > recoveries_of(replica.config().id) {
             // This one is of a group that was given up, which this node is about to hear.
             return JoinReply::Blank;
+        }
+        if is_none(join.replica)
+            && let Some(id) = self.second_voter(shard, &replica, join.node)
+        {
+            tracing::warn!(
+                shard,
+                node = join.node,
+                replica = id,
+                "one of the two voters of a forming group has lost its replica: it catches up under its old id"
+            );
+            return JoinReply::Admitted(id);
         }
         if !replica.leads() {
             return JoinReply::NotLeader(replica.leader().map_or(0, |leader| leader.place.node));

@@ -80,6 +80,24 @@ fn one_of_two_voters_that_was_rolled_back_catches_up_under_its_old_id() {
 }
 
 #[test]
+fn the_second_of_two_voters_may_be_rolled_back_to_before_it_joined() {
+    for founder_restarts in [false, true] {
+        let mut cluster = forming(2);
+        cluster.kill(2);
+        cluster.fill("a", 10);
+        cluster.pass(3);
+        assert_eq!(cluster.stat(0, "shard.0.voters"), Some(2));
+        restore(&mut cluster, 1, DiskImage::default());
+        if founder_restarts {
+            cluster.kill(0);
+            cluster.sim.start(0);
+        }
+        cluster.sim.start(2);
+        wait_for_records(&mut cluster, 10);
+    }
+}
+
+#[test]
 fn a_founder_that_was_rolled_back_to_a_group_of_one_follows_the_others() {
     for learners in [1, 2] {
         let mut cluster = forming(learners);
