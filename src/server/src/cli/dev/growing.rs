@@ -120,6 +120,8 @@ async fn connect(config: ClientConfig) -> Result<Client, Failure> {
     let client = Client::builder()
         .config(config)
         .name("generation-dev")
+        // The nodes are known to run, and may be slow to answer while they all start on one busy machine.
+        .connect_timeout(Duration::from_secs(15))
         .connect()
         .await?;
     Ok(client)
