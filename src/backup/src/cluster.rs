@@ -127,6 +127,10 @@ impl From<generation_client::Error> for Error {
                 Self::Refused("a node's release does not support backups: upgrade all nodes first".to_owned())
             }
             generation_client::Error::Rejected(rejected) => Self::Refused(rejected.to_string()),
+            // The client's advice to read the key does not apply: these writes are repeated.
+            generation_client::Error::InDoubt(_) => {
+                Self::Unavailable("the cluster does not acknowledge writes; see `generation status`".to_owned())
+            }
             other => Self::Unavailable(other.to_string()),
         }
     }

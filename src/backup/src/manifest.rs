@@ -87,6 +87,13 @@ impl Manifest {
         Self::decode(&destination.manifest(id).await?, id, &destination.part(id, None))
     }
 
+    /// The cluster's name and the start of its identity, for people.
+    pub fn cluster_label(&self) -> String {
+        format!("{} ({:.8})", self.cluster, self.cluster_id)
+            .escape_debug()
+            .to_string()
+    }
+
     /// The number of entries.
     pub fn entries(&self) -> u64 {
         self.shards.iter().map(|image| image.contents.entries).sum()

@@ -45,6 +45,7 @@ pub enum Existing {
 
 /// How a backup is restored.
 #[derive(Debug, Clone)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub struct RestoreOptions {
     /// Only keys that begin with it are restored.
     pub prefix: Vec<u8>,
@@ -52,6 +53,8 @@ pub struct RestoreOptions {
     pub existing: Existing,
     /// Whether a cluster that evicts is given more than it can hold.
     pub allow_eviction: bool,
+    /// Whether entries are deleted although the source has none to put in their place.
+    pub allow_emptying: bool,
     /// Whether to stop after the checks.
     pub dry_run: bool,
     /// The file in which progress is kept until the restore is finished.
@@ -73,6 +76,8 @@ pub struct Restored {
     pub expired: u64,
     /// Entries that were deleted to be replaced.
     pub deleted: u64,
+    /// Whether the entries do not all fit, so that the cluster evicts some.
+    pub evicts: bool,
     /// Settings in which the cluster differs from the backup: the name, the backup's value and the cluster's.
     pub differing_settings: Vec<(String, String, String)>,
 }
@@ -106,21 +111,37 @@ pub async fn restore(
     let target = describe_target(client, options.patience).await?;
     let resumed = options.resume.then(|| Checkpoint::load(source, options, &target));
     let resumed = resumed.transpose()?;
-    if resumed.is_none() && options.existing == Existing::Refuse {
-        check_empty(client, options.patience).await?;
+    if resumed.is_none() && options.existing == Existing::Refuse && count_keys(client, &[], 1, options).await? > 0 {
+        let message = "the cluster is not empty: pass --merge to keep its entries and overwrite those that the backup has, \
+            --replace to delete them first, or --resume to continue an interrupted restore";
+        return Err(Error::Usage(message.to_owned()).into());
     }
     let mut shards = source.shards();
     shards.retain(|shard| resumed.as_ref().is_none_or(|resumed| !resumed.done.contains(shard)));
     let demand = capacity::measure(client, source, &shards, options, &target, observer).await?;
-    if resumed.is_none() {
-        demand.check(client, source, options, &target, observer).await?;
+    let evicts = resumed.is_none() && demand.check(client, source, options, &target, observer).await?;
+    let deletes = resumed
+        .as_ref()
+        .map_or(options.existing == Existing::Replace, |resumed| resumed.has_to_delete);
+    let only_deletes = deletes && resumed.is_none() && demand.entries() == 0;
+    if only_deletes && !options.allow_emptying && count_keys(client, &options.prefix, 1, options).await? > 0 {
+        return Err(Error::Usage(format!(
+            "{source} has no entry to restore, so --replace would only delete. Check the backup and --prefix; if that is \
+             intended, name the backup with --id"
+        ))
+        .into());
     }
     let differing_settings = differing_settings(source, &target);
     if options.dry_run {
         return Ok(Restored {
             written: demand.entries(),
             expired: demand.expired,
-            deleted: 0,
+            deleted: if deletes {
+                count_keys(client, &options.prefix, u64::MAX, options).await?
+            } else {
+                0
+            },
+            evicts,
             differing_settings,
         });
     }
@@ -135,6 +156,7 @@ pub async fn restore(
         is_partial: true,
     })?;
     Ok(Restored {
+        evicts,
         differing_settings,
         ..writer.counts()
     })
@@ -154,21 +176,16 @@ async fn describe_target(client: &Client, patience: Duration) -> Result<Vec<Shar
     Err(Error::Refused(message.to_owned()))
 }
 
-async fn check_empty(client: &Client, patience: Duration) -> Result<(), Error> {
-    let scan = client.keys();
-    let mut cursor = Some(scan.first());
-    while let Some(at) = cursor {
-        let page = persist(patience, || scan.page(at)).await?;
-        if !page.entries.is_empty() {
-            return Err(Error::Usage(
-                "the cluster is not empty: pass --merge to keep its entries and overwrite those that the backup has, \
-                 --replace to delete them first, or --resume to continue an interrupted restore"
-                    .to_owned(),
-            ));
-        }
+/// Counts the cluster's keys with a prefix, until there are `enough`.
+async fn count_keys(client: &Client, prefix: &[u8], enough: u64, options: &RestoreOptions) -> Result<u64, Error> {
+    let scan = client.keys().prefix(prefix);
+    let (mut cursor, mut count) = (Some(scan.first()), 0);
+    while let Some(at) = cursor.filter(|_| count < enough) {
+        let page = persist(options.patience, || scan.page(at)).await?;
+        count += page.entries.len() as u64;
         cursor = page.next;
     }
-    Ok(())
+    Ok(count)
 }
 
 /// Raises the versions of all shards, and writes the first checkpoint.

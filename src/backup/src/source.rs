@@ -118,7 +118,7 @@ impl Source {
 impl fmt::Display for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Backup(_, manifest) => write!(f, "backup {}", manifest.id),
+            Self::Backup(_, manifest) => write!(f, "backup {} of cluster {}", manifest.id, manifest.cluster_label()),
             Self::Snapshots(directory) => write!(f, "the snapshots in {}", directory.path.display()),
         }
     }

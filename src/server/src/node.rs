@@ -164,7 +164,11 @@ impl Prepared {
             .transpose()?;
         Ok(Self {
             certificates,
-            warning: journal.and_then(|share| config.journal_warning(&share, cores)),
+            warning: journal
+                .and_then(|share| config.journal_warning(&share, cores))
+                .into_iter()
+                .chain(config.backup.warning())
+                .reduce(|first, second| format!("{first}; {second}")),
             cores,
             journal,
             destination,

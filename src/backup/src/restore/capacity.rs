@@ -70,7 +70,7 @@ impl Demand {
         self.incoming.shards.iter().map(|load| load.records).sum()
     }
 
-    /// Refuses a restore that would not fit.
+    /// Refuses a restore that would not fit, unless eviction is allowed. Returns whether the cluster will evict.
     pub(super) async fn check(
         &self,
         client: &Client,
@@ -78,7 +78,7 @@ impl Demand {
         options: &RestoreOptions,
         target: &[Shard],
         observer: Observer<'_>,
-    ) -> Result<(), Error> {
+    ) -> Result<bool, Error> {
         let max_value = target
             .iter()
             .filter_map(|shard| shard.settings.get(Key::MaxValue))
@@ -95,8 +95,8 @@ impl Demand {
         };
         let evicts = target.iter().all(evicts);
         let mut freed = Loads::new(client)?;
-        if (options.allow_eviction && evicts) || self.excess(target, &freed).is_none() {
-            return Ok(());
+        if self.excess(target, &freed).is_none() {
+            return Ok(false);
         }
         // It takes another pass to count what the restore deletes or overwrites, so that is done only if it matters.
         match options.existing {
@@ -105,8 +105,11 @@ impl Demand {
             Existing::Replace | Existing::Refuse => freed.shards = target.iter().map(Load::of).collect(),
         }
         let Some(excess) = self.excess(target, &freed) else {
-            return Ok(());
+            return Ok(false);
         };
+        if options.allow_eviction && evicts {
+            return Ok(true);
+        }
         let or_evict = if evicts { ", or pass --allow-eviction" } else { "" };
         Err(Error::Refused(format!(
             "{source} does not fit the cluster: {excess}, restore less with --prefix{or_evict}"

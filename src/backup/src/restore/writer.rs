@@ -61,7 +61,7 @@ impl<'a> Writer<'a> {
             written: self.written.get(),
             expired: self.expired.get(),
             deleted: self.deleted.get(),
-            differing_settings: Vec::new(),
+            ..Restored::default()
         }
     }
 

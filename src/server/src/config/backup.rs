@@ -60,8 +60,21 @@ impl Backup {
                 format!("must be at least {MIN_BACKUP_RATE}; leave it out for no limit"),
             );
         }
+        if self
+            .destination
+            .as_ref()
+            .is_some_and(|address| address.starts_with('~'))
+        {
+            return wrong("backup.destination", "`~` is not expanded; write the whole path");
+        }
         let opened = self.destination.as_deref().map(destination::open).transpose();
         opened.or_else(|error| wrong("backup.destination", error.to_string()))
+    }
+
+    /// A warning if the section was filled in, but takes no backups.
+    pub fn warning(&self) -> Option<String> {
+        let is_idle = self.destination.is_none() && *self != Self::default();
+        is_idle.then(|| "[backup] has no `destination`, so this node takes no backups".to_owned())
     }
 
     /// Which backups are kept.
@@ -79,8 +92,9 @@ impl Backup {
 
     /// Makes a relative directory relative to `base`.
     pub(super) fn resolve(&mut self, base: &Path) {
-        let is_directory =
-            |address: &&mut String| !address.is_empty() && !address.contains("://") && !address.contains('=');
+        let is_directory = |address: &&mut String| {
+            !address.is_empty() && !address.contains("://") && !address.contains('=') && !address.starts_with('~')
+        };
         if let Some(directory) = self.destination.as_mut().filter(is_directory) {
             *directory = base.join(&*directory).to_string_lossy().into_owned();
         }
@@ -95,5 +109,34 @@ impl std::fmt::Debug for Backup {
             .field("keep_for", &self.keep_for)
             .field("rate", &self.rate)
             .finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Config;
+
+    #[test]
+    fn a_misplaced_destination_is_refused_without_its_password() {
+        let address = "\"postgres://ops:hunter2@db/ops\"";
+        for start in [
+            "backup = ",
+            "[backup]\ninterval = ",
+            "[backup]\nkeep = ",
+            "[backup]\nrate = ",
+        ] {
+            let error = Config::parse(Path::new("node.toml"), &format!("{start}{address}")).unwrap_err();
+            assert!(!error.to_string().contains("hunter2"), "{error}");
+        }
+        let config = Config::parse(Path::new("node.toml"), &format!("[backup]\ndestination = {address}"));
+        assert!(!format!("{:?}", config.unwrap()).contains("hunter2"));
+    }
+
+    #[test]
+    fn a_section_without_a_destination_gets_a_warning() {
+        let config = Config::parse(Path::new("node.toml"), "[backup]\ninterval = \"6h\"").unwrap();
+        assert!(config.backup.warning().is_some());
+        assert_eq!(Backup::default().warning(), None);
     }
 }

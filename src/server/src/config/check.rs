@@ -157,7 +157,12 @@ fn similar<'a>(key: &str, known: &[&'a str]) -> Option<&'a str> {
 /// What the TOML library says, on one line, with the file and the line it says it of.
 pub(super) fn line_error(path: &Path, text: &str, error: &toml::de::Error) -> ConfigError {
     let offset = error.span().map_or(0, |span| span.start);
-    let message = error.message().split_whitespace().collect::<Vec<_>>().join(" ");
+    // A message quotes the value, and a backup destination under the wrong key may hold a password.
+    let message = if error.message().contains("://") || error.message().contains("password=") {
+        "an address does not belong here; a backup destination is `destination = \"…\"` under [backup]".to_owned()
+    } else {
+        error.message().split_whitespace().collect::<Vec<_>>().join(" ")
+    };
     ConfigError::Line {
         path: path.to_owned(),
         line: line_of(text, offset),

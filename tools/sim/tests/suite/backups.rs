@@ -110,8 +110,8 @@ fn download(sim: &mut Sim, lane: Lane, image: u64, mut between: impl FnMut(&mut 
 }
 
 fn fill(sim: &mut Sim, lanes: &[Lane]) -> Entries {
-    let entries: Entries = (0..400)
-        .map(|n| (format!("key-{n}").into(), vec![n as u8; 200]))
+    let entries: Entries = (0..400_u16)
+        .map(|n| (format!("key-{n}").into(), n.to_le_bytes().repeat(100)))
         .collect();
     for (key, value) in &entries {
         at_leader(sim, lanes, Operation::Put { key, value });
@@ -148,8 +148,8 @@ fn an_abandoned_image_is_released_and_the_next_is_whole() {
     let first = piece(&mut sim, lane, 1, 0);
     // It waits for the first, which nobody reads any more.
     assert_eq!(download(&mut sim, lane, 2, |_| ()), entries);
-    let late = read(&mut sim, lane, 1, first.len());
-    assert!(late.message.unwrap().contains("is gone"));
+    let refused = read(&mut sim, lane, 1, first.len());
+    assert!(refused.message.unwrap().contains("is gone"));
 }
 
 #[test]

@@ -35,7 +35,7 @@ pub(super) struct Verify {
 pub(super) struct Prune {
     #[command(flatten)]
     address: Address,
-    /// Keep this many of the newest complete backups.
+    /// Keep this many of the newest complete backups; the newest stays even with 0.
     #[arg(long, value_name = "N", group = "rule")]
     keep: Option<usize>,
     /// Remove only backups that started longer ago than this, such as 30d.
@@ -55,6 +55,7 @@ pub(super) fn describe(manifest: &Manifest) -> Value {
         "id": manifest.id,
         "state": "complete",
         "cluster": manifest.cluster,
+        "cluster_id": manifest.cluster_id,
         "started": timestamp(manifest.id.started_ms()),
         "finished": timestamp(manifest.finished_ms),
         "entries": manifest.entries(),
@@ -70,7 +71,10 @@ impl List {
         let all = catalog::list(&*destination).await?;
         if !globals.json {
             serve::print(&if all.is_empty() {
-                format!("no backups in {destination}\n")
+                format!(
+                    "no backups in {destination}{}\n",
+                    self.address.hint().unwrap_or_default()
+                )
             } else {
                 format!(
                     "{:<25}  {:<10}  {:>11}  {:>10}  cluster\n",
@@ -82,8 +86,9 @@ impl List {
             let started = timestamp(id.started_ms());
             let (json, text) = match state {
                 State::Complete(manifest) => {
-                    let (entries, size, cluster) = (manifest.entries(), iec(manifest.bytes()), &manifest.cluster);
-                    let text = format!("complete    {entries:>11}  {size:>10}  {}", cluster.escape_debug());
+                    let (entries, size, cluster) =
+                        (manifest.entries(), iec(manifest.bytes()), manifest.cluster_label());
+                    let text = format!("complete    {entries:>11}  {size:>10}  {cluster}");
                     (describe(manifest), text)
                 }
                 State::Incomplete => (
@@ -123,6 +128,12 @@ impl Prune {
     pub(super) async fn run(&self, globals: &Globals) -> Result<Exit, Failure> {
         let destination = destination::open(&self.address.destination)?;
         let all = catalog::list(&*destination).await?;
+        if let Some(hint) = self.address.hint().filter(|_| all.is_empty()) {
+            return Err(Failure::new(
+                Exit::NotFound,
+                format!("no backups in {destination}{hint}"),
+            ));
+        }
         let surplus = self.select(&all)?;
         let is_kept = |listed: &&Listed| !surplus.iter().any(|removed| removed.id == listed.id);
         let kept: Vec<&Manifest> = all.iter().filter(is_kept).filter_map(Listed::manifest).collect();

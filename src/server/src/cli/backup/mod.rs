@@ -121,13 +121,32 @@ impl Create {
 }
 
 impl Address {
+    /// What is wrong with a directory that has no backups, to follow its name.
+    fn hint(&self) -> Option<&'static str> {
+        let path = Path::new(&self.destination);
+        if path.join("manifest.json").exists() {
+            return Some(
+                ": it is one backup. Pass the directory above it, in which it must have its id as its name, and --id",
+            );
+        }
+        (!self.destination.contains("://") && !path.exists()).then_some(": the directory does not exist")
+    }
+
     /// The backup `id` or the newest; or, if this is a data directory, its snapshots and the shards that have none.
     async fn source(&self, id: Option<&BackupId>) -> Result<(Source, Vec<u16>), Failure> {
         let path = Path::new(&self.destination);
         let cores = DataDirectory::cores(path);
         if cores.is_empty() || id.is_some() {
             let destination = destination::open(&self.destination)?;
-            let manifest = catalog::choose(&*destination, id).await?;
+            let manifest = match (catalog::choose(&*destination, id).await, self.hint()) {
+                (Err(Error::NotFound(_)), Some(hint)) => {
+                    return Err(Failure::new(
+                        Exit::NotFound,
+                        format!("no backups in {destination}{hint}"),
+                    ));
+                }
+                (chosen, _) => chosen?,
+            };
             return Ok((Source::Backup(destination, manifest), Vec::new()));
         }
         let directory = DataDirectory::open(path)?;
@@ -195,7 +214,10 @@ impl From<Error> for Failure {
             Error::NotFound(_) => Exit::NotFound,
             Error::Refused(_) => return Self::new(Exit::Rejected, error.to_string()).with_state(State::Rejected),
             Error::Unavailable(_) => Exit::Unavailable,
-            Error::Corrupt { .. } => Exit::Corruption,
+            Error::Corrupt { .. } => {
+                let message = format!("{error}; `generation backup list` shows other backups, and --id selects one");
+                return Self::new(Exit::Corruption, message);
+            }
         };
         Self::new(exit, error.to_string())
     }

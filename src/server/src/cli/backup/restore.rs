@@ -77,6 +77,7 @@ impl Restore {
                 _ => Existing::Refuse,
             },
             allow_eviction: self.allow_eviction,
+            allow_emptying: self.id.is_some() || matches!(source, Source::Snapshots(_)),
             dry_run: self.dry_run,
             checkpoint: self.checkpoint.clone().unwrap_or_else(|| default_checkpoint(&config)),
             resume: self.resume,
@@ -85,10 +86,17 @@ impl Restore {
         };
         let client = self.transfer.bulk.connect(connection).await?;
         let (start, bar) = (Instant::now(), Bar::default());
-        let restored = generation_backup::restore(&client, &source, &options, &|progress| bar.show(progress)).await;
+        let observer = |progress| bar.show(progress);
+        let restored = tokio::select! {
+            restored = generation_backup::restore(&client, &source, &options, &observer) => restored.map_err(failure),
+            Ok(()) = tokio::signal::ctrl_c() => {
+                let message = "interrupted; if the restore had begun to write, run the same command with --resume";
+                Err(Failure::new(Exit::InDoubt, message).with_state(State::InDoubt))
+            }
+        };
         drop(bar);
         client.close().await;
-        self.report(&source, &restored.map_err(failure)?, start, globals)
+        self.report(&source, &restored?, start, globals)
     }
 
     fn report(&self, source: &Source, restored: &Restored, start: Instant, globals: &Globals) -> Result<Exit, Failure> {
@@ -96,6 +104,9 @@ impl Restore {
             format!("`{name}` is {cluster} in this cluster and {backup} in the backup; a restore changes no setting")
         };
         let mut warnings: Vec<String> = restored.differing_settings.iter().map(differs).collect();
+        if restored.evicts {
+            warnings.push("the entries do not all fit: the cluster evicts some".to_owned());
+        }
         if matches!(source, Source::Snapshots(_)) {
             warnings
                 .push("writes after each shard's snapshot are only in the journal, and are not restored".to_owned());
@@ -114,7 +125,9 @@ impl Restore {
             "dry_run": self.dry_run, "warnings": warnings,
         });
         let text = if self.dry_run {
-            format!("would restore {written} entries from {source} ({expired} have expired); nothing was changed")
+            format!(
+                "would delete {deleted} entries and restore {written} from {source} ({expired} have expired); nothing was changed"
+            )
         } else {
             let seconds = start.elapsed().as_secs_f64();
             format!(

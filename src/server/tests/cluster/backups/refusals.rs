@@ -18,13 +18,25 @@ fn a_damaged_or_newer_backup_is_named_and_changes_nothing() {
     }
     let ids = complete(&cluster, directory.path());
     json(&cluster, "kv put key:1 changed");
+    assert_fails(
+        &cluster,
+        &format!("backup verify {to}/{}", ids[0]),
+        3,
+        "it is one backup",
+    );
+    assert_fails(
+        &cluster,
+        &format!("backup prune {to}/typo --keep 1"),
+        3,
+        "does not exist",
+    );
     let before = entries(&cluster);
     let issued = version(&cluster, "key:1");
 
     let damages: [(&str, i32, Damage); 5] = [
         ("shard-00001.gbk", 7, |path| flip(path, 100)),
         ("shard-00001.gbk", 7, |path| {
-            fs::write(path, &fs::read(path).unwrap()[..200]).unwrap()
+            fs::write(path, &fs::read(path).unwrap()[..200]).unwrap();
         }),
         ("shard-00001.gbk", 7, |path| fs::remove_file(path).unwrap()),
         ("manifest.json", 7, |path| flip(path, 100)),
@@ -85,7 +97,8 @@ fn a_backup_that_does_not_fit_is_refused_before_any_write() {
     for choice in ["--merge", "--replace"] {
         assert_fails(&new, &format!("{restore} --prefix b: {choice}"), 1, "does not fit");
     }
-    json(&new, &format!("{restore} --replace --allow-eviction"));
+    let evicting = json(&new, &format!("{restore} --replace --allow-eviction"));
+    assert!(evicting[0]["warnings"].to_string().contains("evicts"));
 
     json(&new, "cluster config set max_value 50");
     crate::processes::wait_until("the new limit", || {

@@ -71,7 +71,15 @@ fn a_cluster_with_entries_is_merged_or_replaced_within_the_prefix() {
     };
 
     assert_fails(&cluster, &format!("backup restore {to}"), 2, "--merge");
-    assert_eq!(restore("--replace --dry-run"), changed);
+    let planned = json(&cluster, &format!("backup restore {to} --replace --dry-run"));
+    assert_eq!(planned[0]["deleted"], 4);
+    assert_fails(
+        &cluster,
+        &format!("backup restore {to} --replace --prefix a:2"),
+        2,
+        "would only delete",
+    );
+    assert_eq!(entries(&cluster), changed);
     assert_eq!(
         restore("--replace --prefix a:"),
         of(&[("a:1", "old"), ("b:1", "new"), ("b:2", "new")])
