@@ -686,7 +686,13 @@ impl<'a> Operation<'a> {
             }
             Opcode::Backup => {
                 let wire: &BackupWire = take(&mut rest).ok_or(cut)?;
-                Self::Backup(Backup::from_wire(wire).ok_or(RequestError::UnknownVerb(wire.verb))?)
+                let backup = Backup::from_wire(wire).ok_or(RequestError::UnknownVerb(wire.verb))?;
+                let is_exact = backup.to_wire().as_bytes() == wire.as_bytes();
+                Self::Backup(
+                    Some(backup)
+                        .filter(|_| is_exact)
+                        .ok_or(RequestError::ReservedField(opcode))?,
+                )
             }
             Opcode::MoveShard => {
                 let [shard, core]: &[U16; 2] = take(&mut rest).ok_or(cut)?;

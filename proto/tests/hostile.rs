@@ -189,7 +189,6 @@ fn bodies_that_do_not_add_up_are_malformed() {
             Opcode::OpenSession | Opcode::CloseSession => vec![18],
             Opcode::TakeSnapshot => vec![2],
             Opcode::MoveShard => vec![4],
-            Opcode::Backup => vec![24],
             Opcode::Cluster => (1..40).collect(),
             // Bytes of one are lengths, counts and limits far beyond what is there.
             _ => vec![],
@@ -462,4 +461,19 @@ mod allocator {
 
     #[global_allocator]
     static COUNTING: Counting = Counting;
+}
+
+#[test]
+fn a_backup_request_has_a_known_verb_and_zeros_in_what_it_does_not_use() {
+    let mut body = [0; 25];
+    for verb in 1..=5 {
+        body[0] = verb;
+        assert_eq!(request(Opcode::Backup, &[], &body[..24]), Ok(()));
+    }
+    let status = |body: &[u8]| request(Opcode::Backup, &[], body).unwrap_err().status();
+    assert_eq!([status(&body), status(&body[..23])], [Status::Malformed; 2]);
+    body[23] = 1;
+    assert_eq!(status(&body[..24]), Status::Malformed);
+    body[0] = 6;
+    assert_eq!(status(&body[..24]), Status::UnknownOperation);
 }

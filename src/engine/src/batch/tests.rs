@@ -355,8 +355,9 @@ fn errors_say_what_and_where() {
         Batch::parse(&bytes),
         Err(BatchError::UnknownOperation { code: 200, offset: 16 })
     );
-    bytes[0] = 3;
-    assert_eq!(Batch::parse(&bytes), Err(BatchError::UnsupportedVersion { found: 3 }));
+    let found = crate::format::NEWEST + 1;
+    bytes[0] = found;
+    assert_eq!(Batch::parse(&bytes), Err(BatchError::UnsupportedVersion { found }));
     assert_eq!(Batch::parse(&[]), Err(BatchError::Truncated { offset: 0 }));
     let long = vec![0; MAX_BATCH_BYTES + 1];
     assert_eq!(
