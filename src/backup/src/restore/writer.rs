@@ -121,7 +121,12 @@ impl<'a> Writer<'a> {
             value: &entry.value[..],
             ttl: entry.expires_at_ms.map(|at_ms| Duration::from_millis(at_ms - now_ms)),
         });
-        self.client.multi_put(items).await
+        let request = self.client.multi_put(items);
+        // On a slow link a long value would time out on every attempt, and each copy would delay the next.
+        if entries.iter().any(|entry| entry.len_bytes() > WRITE_BYTES) {
+            return request.timeout(self.options.patience).await;
+        }
+        request.await
     }
 
     /// Sends `items`, and again those that were not acknowledged, until none has been for the whole patience.
