@@ -22,12 +22,15 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
         &[
             "generation-backup",
             "generation-client",
+            "generation-http",
             "generation-node",
             "generation-proto",
             "generation-quic",
         ],
     ),
     ("generation-client", &["generation-proto"]),
+    // Not the node: an edit there must not recompile it, nor the reverse.
+    ("generation-http", &["generation-client", "generation-proto"]),
     // The engine is for reading the snapshot files of a stopped node.
     (
         "generation-backup",
