@@ -10,28 +10,12 @@ use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use bytes::BytesMut;
-
-use crate::mesh::MeshMessage;
+pub use crate::types::datagram::Datagram;
+pub use crate::types::ids::CoreId;
+use crate::types::mesh::MeshMessage;
 
 pub mod disk;
 pub mod rooted;
-
-/// The index of a core within its node, from 0. Not the operating system's CPU number.
-pub type CoreId = u16;
-
-/// One received UDP payload: exactly one QUIC datagram, already split out of any GRO train.
-#[derive(Debug)]
-pub struct Datagram {
-    /// Who sent it.
-    pub remote: SocketAddr,
-    /// The local address it arrived at, where the kernel tells.
-    pub local_ip: Option<IpAddr>,
-    /// The two ECN bits of the IP header.
-    pub ecn: u8,
-    /// The UDP payload. The driver takes it apart in place, so it is owned and mutable.
-    pub payload: BytesMut,
-}
 
 /// Where and how a buffer of outgoing datagrams goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -107,7 +91,7 @@ pub trait Env: Clone + 'static {
     /// Whether the node was asked to stop. Once `true` it stays so.
     fn stopping(&self) -> bool;
 
-    /// The node passes one of its [points](crate::points), at which a simulation may strike. Elsewhere this does nothing and leaves
+    /// The node passes one of its [points](crate::types::failpoints), at which a simulation may strike. Elsewhere this does nothing and leaves
     /// nothing in the program.
     #[inline]
     fn point(&self, _point: &'static str) {}

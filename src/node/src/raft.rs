@@ -6,29 +6,32 @@
 //! Not here: what log entries mean (the engine), connections between nodes, which node holds which shard.
 
 pub(crate) mod audit;
-pub mod company;
 mod followers;
 pub(crate) mod handover;
+pub(crate) mod history;
 pub(crate) mod integrity;
 pub mod joining;
 pub mod journal;
 pub mod machine;
 mod membership;
 pub mod network;
-pub mod proposer;
 mod quarantine;
 pub mod replica;
 pub mod runtime;
+pub(crate) mod samples;
 pub mod shards;
 pub(crate) mod snapshot;
 #[cfg(test)]
-mod testing;
+pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
 pub mod transport;
-mod trimming;
 pub mod types;
+mod voter_removal;
 pub(crate) mod wire;
+
+// Released paths. No code of this layer uses them.
+pub use crate::shard::{linger as company, proposer};
 
 pub use generation_engine::snapshot_file;
 pub use snapshot::SnapshotFile;

@@ -15,26 +15,18 @@ use generation_proto::close_code;
 use generation_quic::{Driver, DriverConfig};
 use openraft_rt::AsyncRuntime as _;
 
-use crate::agreement::{self, Agreed, Agreement};
-use crate::assignment::{self, Assignment, exchange};
-use crate::config::{CoreConfig, Membership, Replication};
-use crate::connections::{self, Connections, Context};
-use crate::controller::{self, Controller, Opening, kept};
-use crate::dispatch::{Dispatch, Incoming, Moment, Source};
+use crate::cluster::agreement::{self, Agreement};
+use crate::cluster::controller::{self, Controller, Opening, persisted};
+use crate::cluster::leadership::Leadership;
+use crate::cluster::quiescer::{self, Quiescer};
 use crate::env::disk::Disk as _;
 use crate::env::rooted::Rooted;
 use crate::env::{CoreId, Datagram, Env, Transmit};
-use crate::gossip::LeaderHint;
-use crate::group::{Common, News};
-use crate::history::Histories;
-use crate::leadership::Leadership;
-use crate::mesh::MeshMessage;
+use crate::frontend::quic::{self, Connections, Context};
 use crate::peers::{Answer, Handler, Liveness, PeerId, Peers, Request, Routed};
-use crate::points;
-use crate::quiescer::{self, Quiescer};
 use crate::raft::audit;
-use crate::raft::company::Company;
 use crate::raft::handover::Held;
+use crate::raft::history::{self, Histories};
 use crate::raft::joining::Placement;
 use crate::raft::journal::{Identity, JournalConfig};
 use crate::raft::machine::MachineConfig;
@@ -42,13 +34,21 @@ use crate::raft::runtime::{Ambient, Runtime, ambient, within};
 use crate::raft::shards::{Shards, ShardsConfig, ShardsError};
 use crate::raft::transport::PeerTransport;
 use crate::raft::wire;
-use crate::relocator::{self, Relocator};
-use crate::replies::Replies;
-use crate::streams::Streams;
-use crate::time::{NodeClock, Reading, Verdict};
-use crate::upkeep::Upkeep;
-use crate::view::{CONTROLLER, View, Views};
-use crate::watches;
+use crate::service::channels::Streams;
+use crate::service::dispatch::{Dispatch, Incoming, Moment, Source};
+use crate::service::replies::Replies;
+use crate::shard::assignment::{self, Assignment, exchange};
+use crate::shard::group::{Common, News};
+use crate::shard::linger::Company;
+use crate::shard::relocator::{self, Relocator};
+use crate::shard::upkeep::Upkeep;
+use crate::types::config::{CoreConfig, Membership, Replication};
+use crate::types::failpoints;
+use crate::types::gossip::LeaderHint;
+use crate::types::mesh::Agreed;
+use crate::types::mesh::MeshMessage;
+use crate::types::time::{NodeClock, Reading, Verdict};
+use crate::types::view::{CONTROLLER, View, Views};
 
 /// Rounds that the tasks of replicas get before each turn: an entry passes several of them on its way.
 const ROUNDS_PER_TURN: usize = 4;
@@ -272,7 +272,7 @@ async fn known<E: Env>(
     if replication.membership == Membership::Fixed {
         return Ok((Cluster::new(), View::fixed(config, env.cores())));
     }
-    let cluster = kept::load(&env.disk()).await?;
+    let cluster = persisted::load(&env.disk()).await?;
     let view = View::of(&Arc::new(cluster.clone()));
     if env.core() == 0 {
         peers.set_near(neighbours(config, &view, std::iter::empty()));
@@ -445,7 +445,7 @@ impl<E: Env> Handler for Answering<E> {
         let shards = self.shards.clone();
         self.shards.spawn(async move {
             answer.reply(shards.handle(shard, kind, payload).await);
-            E::Disk::point(points::ANSWERED);
+            E::Disk::point(failpoints::ANSWERED);
         });
     }
 
@@ -461,7 +461,7 @@ impl<E: Env> Handler for Answering<E> {
         }
         match kind {
             quiescer::KIND => self.quiescer.message(from, shard, &payload, self.env.now()),
-            watches::KIND => self.histories.watched_elsewhere(shard),
+            history::WATCHED => self.histories.watched_elsewhere(shard),
             wire::kind::COMMIT => {
                 let shards = self.shards.clone();
                 self.shards.spawn(async move {
@@ -834,7 +834,7 @@ impl<E: Env> Core<E> {
             loop {
                 let newest = keeping.borrow().clone();
                 let Some(cluster) = newest else { return };
-                if let Err(error) = kept::save(&disk, &cluster).await {
+                if let Err(error) = persisted::save(&disk, &cluster).await {
                     tracing::warn!(%error, "cannot persist the cluster metadata; core 0 will provide it at the next start");
                 }
                 let mut keeping = keeping.borrow_mut();
@@ -1037,7 +1037,7 @@ impl<E: Env> Core<E> {
                 }
                 MeshMessage::Relocation(relocation) => {
                     if let Some(common) = &self.dispatch.common {
-                        common.relocator.receive(core, *relocation);
+                        common.relocator.receive(core, relocation);
                     }
                 }
                 MeshMessage::Drained => {
@@ -1062,7 +1062,7 @@ impl<E: Env> Core<E> {
 
     /// Reads and executes this turn's requests. Says whether some are left for the next.
     fn execute(&mut self, now: Instant, clock: Reading) -> bool {
-        let left = connections::excess(&mut self.incoming);
+        let left = quic::excess(&mut self.incoming);
         let limit = self.config.node_limits.requests_per_turn;
         self.connections.read(context!(self, now), &mut self.incoming, limit);
         self.dispatch.expire(now);

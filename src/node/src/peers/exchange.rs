@@ -23,15 +23,15 @@ use slab::Slab;
 use self::measuring::Distance;
 use super::bulk::{Backlog, Reassembly};
 use super::calls::{Calls, Placed};
-use super::config::{PeerNode, PeersConfig};
 use super::detector::{Detector, Finding};
 use super::lane::{BULK, LANES, Lane, PROMPT};
 use super::link::{Link, Pending};
 use super::{Liveness, PeerError, PeerId, PeerStats, Routed};
-use crate::config::{Authorize, CoreConfig};
 use crate::env::CoreId;
-use crate::mesh::PeerLiveness;
-use crate::raft::replica::Timing;
+use crate::types::config::{CoreConfig, Timing};
+use crate::types::identity::Authorize;
+use crate::types::mesh::PeerLiveness;
+use crate::types::peers::{PeerNode, PeersConfig};
 
 /// Connections of one node that have not said which core they are of, beyond one for each of its cores.
 const STRANGERS: usize = 16;

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use generation_proto::peer::Class;
 use generation_quic::ConnectionKey;
 
-use super::config::PeerLimits;
 use super::lane::{self, LANES};
 use super::{PeerError, PeerId};
+use crate::types::peers::PeerLimits;
 
 /// A message that waits for the connection being made.
 #[derive(Debug)]

@@ -47,7 +47,6 @@
 
 mod bulk;
 mod calls;
-mod config;
 mod detector;
 mod exchange;
 mod lane;
@@ -68,32 +67,18 @@ use bytes::{Bytes, BytesMut};
 use generation_proto::peer::Refusal;
 use generation_quic::{ConnectionKey, Driver, Event};
 
-pub use config::{PeerLimits, PeerNode, PeersConfig};
+pub use crate::types::ids::PeerId;
+pub use crate::types::peers::{PeerLimits, PeerNode, PeersConfig};
 pub use stats::PeerStats;
 
-use crate::config::CoreConfig;
 use crate::env::{CoreId, Env};
-use crate::mesh::PeerLiveness;
+use crate::types::config::CoreConfig;
+use crate::types::mesh::PeerLiveness;
 use exchange::{Delivery, Exchange};
 
 /// The name a dialled node's certificate is asked about. Nodes are known by the URI in their certificates and verifiers pay no
 /// heed to it; TLS wants one.
 pub const SERVER_NAME: &str = "node.generation.internal";
-
-/// A core of a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct PeerId {
-    /// The node's id.
-    pub node: u64,
-    /// Its core.
-    pub core: CoreId,
-}
-
-impl fmt::Display for PeerId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "core {} of node {}", self.core, self.node)
-    }
-}
 
 /// Why a call has no answer, or a message was not queued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

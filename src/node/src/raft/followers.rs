@@ -77,7 +77,7 @@ impl Followers {
     }
 
     /// When a long append to a follower last made progress.
-    pub(super) fn progressed(&self, id: ReplicaId) -> Option<CoreInstant> {
+    pub(crate) fn progressed(&self, id: ReplicaId) -> Option<CoreInstant> {
         self.all.borrow().get(&id)?.progressed.get()
     }
 

@@ -36,7 +36,9 @@ use super::shards::{Shards, ShardsError};
 pub(crate) use super::snapshot::Incoming;
 use super::snapshot::{self, Expected, Outgoing};
 use crate::env::disk::{Disk, File as _, Open};
-use crate::points;
+use crate::types::failpoints;
+use crate::types::ids::CoreId;
+pub(crate) use crate::types::mesh::Held;
 
 /// Where the marks of copies lie: a file without content for each, `SHARD.part` or `SHARD.whole`.
 const COPIES: &str = "copies";
@@ -58,13 +60,17 @@ fn path(shard: u16, mark: Mark) -> String {
     }
 }
 
-/// What a core's disk has of shards.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Held {
-    /// The shards whose replica it has.
-    pub replicas: BTreeSet<u16>,
-    /// The shards of which it has a whole copy of another core's replica.
-    pub copies: BTreeSet<u16>,
+/// Two cores have a replica of one shard, which none of their changes leaves behind.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "cores {} and {} both have a replica of shard {shard}: one of their directories is a stale copy; restore \
+     the newer one, or discard one by passing any of its files to `generation repair --discard`", .cores[0], .cores[1]
+)]
+pub struct Ambiguous {
+    /// The shard.
+    pub shard: u16,
+    /// The cores.
+    pub cores: [CoreId; 2],
 }
 
 /// A snapshot on its way to another core.
@@ -198,7 +204,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     pub(crate) async fn complete_copy(&self, shard: u16, log: LogCopy) -> io::Result<()> {
         self.mark(shard, log.replica()).await?;
         self.0.journal.adopt(shard.into(), log).await?;
-        D::point(points::COPY_DURABLE);
+        D::point(failpoints::COPY_DURABLE);
         let disk = &self.0.disk;
         disk.rename(&path(shard, Mark::Part), &path(shard, Mark::Whole)).await?;
         disk.sync_directory(COPIES).await
@@ -291,7 +297,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         if !active(Mutant::GivenReplicaKept) {
             self.0.journal.retire(shard.into()).await?;
         }
-        D::point(points::REPLICA_GIVEN);
+        D::point(failpoints::REPLICA_GIVEN);
         if let Err(error) = snapshot::remove_of(&self.0.disk, shard.into()).await {
             // They mean nothing without a log, and go when a replica comes in their place.
             tracing::warn!(shard, %error, "cannot remove the snapshots of a replica that moved to another core");

@@ -62,8 +62,8 @@ use super::snapshot;
 use super::types::{LogId, Place, ReplicaId, Replies, is_none, none_since, recoveries_of};
 use super::wire::{self, Join, JoinReply, kind};
 use crate::env::disk::Disk;
-use crate::points;
-use crate::view::{View, Views};
+use crate::types::failpoints;
+use crate::types::view::{View, Views};
 use generation_engine::mutants::{Mutant, active};
 
 /// How long an answer to a request to join may take: an id is drawn and a learner added meanwhile.
@@ -301,7 +301,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     async fn let_go(&self, shard: u16, id: ReplicaId) -> std::io::Result<()> {
         self.mark(shard, id).await?;
         self.retire(shard).await?;
-        D::point(points::REPLICA_RETIRED);
+        D::point(failpoints::REPLICA_RETIRED);
         snapshot::remove_of(&self.0.disk, shard.into()).await
     }
 
@@ -367,7 +367,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
             timing: placement.timing,
         };
         self.start(config).await?;
-        D::point(points::REPLICA_BEGUN);
+        D::point(failpoints::REPLICA_BEGUN);
         Ok(())
     }
 
@@ -665,10 +665,10 @@ impl<D: Disk, T: Transport> Admission<D, T> {
                 .ok()?;
         }
         let id = replica.draw_id().await?;
-        D::point(points::ID_DRAWN);
+        D::point(failpoints::ID_DRAWN);
         let place = Place { node: self.node };
         raft.add_learner(id, place, false).await.ok()?;
-        D::point(points::LEARNER_ADDED);
+        D::point(failpoints::LEARNER_ADDED);
         tracing::info!(shard = self.shard, node = self.node, replica = id, "replica joining");
         Some(id)
     }
@@ -706,12 +706,12 @@ impl<D: Disk, T: Transport> Admission<D, T> {
             voters = rest;
             voters.insert(replica.config().id);
         }
-        D::point(points::LEARNER_CAUGHT_UP);
+        D::point(failpoints::LEARNER_CAUGHT_UP);
         if !self.shards.is_carried(replica, &voters).await || self.shards.record_version(self.shard) != record {
             return;
         }
         let changed = replica.raft().change_membership(voters, false).await;
-        D::point(points::LEARNER_VOTES);
+        D::point(failpoints::LEARNER_VOTES);
         match changed {
             Ok(_) => tracing::info!(
                 shard = self.shard,

@@ -34,8 +34,8 @@ use super::types::{
     Entry, LeaderId, LogId, Payload, Place, ReplicaId, Replies, SnapshotMeta, StoredMembership, Types, none_since,
 };
 use crate::env::disk::Disk;
-use crate::history::History;
-use crate::points;
+use crate::raft::history::History;
+use crate::types::failpoints;
 use generation_engine::mutants::{Mutant, active};
 
 /// How long to wait before a snapshot that could not be written is tried again.
@@ -751,12 +751,12 @@ impl<D: Disk> RaftStateMachine<Types> for StateMachine<D> {
                     in_a_row = commands.0.len();
                 }
             }
-            D::point(points::ENTRY_COMMITTED);
+            D::point(failpoints::ENTRY_COMMITTED);
             let replies = self.apply_one(&entry, responder.is_some())?;
-            D::point(points::ENTRY_APPLIED);
+            D::point(failpoints::ENTRY_APPLIED);
             if let Some(responder) = responder {
                 responder.send(replies);
-                D::point(points::ENTRY_ANSWERED);
+                D::point(failpoints::ENTRY_ANSWERED);
             }
         }
         Ok(())
@@ -779,11 +779,11 @@ impl<D: Disk> RaftStateMachine<Types> for StateMachine<D> {
                     shared.state.borrow_mut().damage = Some(damage);
                 }
             })?);
-            D::point(points::SNAPSHOT_LOADED);
+            D::point(failpoints::SNAPSHOT_LOADED);
         }
         // Before the state is its own: a replica that is stopped here and goes on on another core has none that only the other's disk knows.
         shared.keep(snapshot).await;
-        D::point(points::SNAPSHOT_KEPT);
+        D::point(failpoints::SNAPSHOT_KEPT);
         if let Some(loaded) = loaded {
             let mut state = shared.state.borrow_mut();
             if state.life != Life::Applies {

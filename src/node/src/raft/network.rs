@@ -39,7 +39,7 @@ use super::types::{LeaderId, Place, ReplicaId, Types, Vote};
 use super::wire::{self, Chunks, ChunksReply, Wire, kind};
 use crate::env::disk::Disk;
 use crate::peers::LinkState;
-use crate::points;
+use crate::types::failpoints;
 
 /// Bounds of [`flight_bytes`]. A single entry or snapshot chunk may be longer.
 pub(super) const MIN_FLIGHT_BYTES: usize = 256 << 10;
@@ -422,7 +422,7 @@ impl<T: Transport, D: Disk> RaftNetworkV2<Types> for Target<T, D> {
             .route
             .ask_in_election(RPCTypes::Vote, kind::VOTE, &rpc, &option)
             .await;
-        D::point(points::VOTE_ANSWERED);
+        D::point(failpoints::VOTE_ANSWERED);
         answer
     }
 

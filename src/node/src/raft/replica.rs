@@ -50,7 +50,8 @@ use super::snapshot::{Expected, Incoming, Pace};
 use super::types::{Callback, Commands, LogId, Place, ReplicaId, Replies, StoredMembership, Types, Vote};
 use super::wire::{self, Chunks, ChunksReply, ReadIndexReply, kind};
 use crate::env::disk::Disk;
-use crate::points;
+pub use crate::types::config::Timing;
+use crate::types::failpoints;
 use generation_engine::mutants::{Mutant, active};
 
 /// Entries that whom leadership is handed to may lack: it gets them with the request.
@@ -71,48 +72,6 @@ const CATCHING_UP_BYTES: usize = 64 << 10;
 
 /// The clocks by which it is seen that the machine was suspended are read one after the other: so much is no suspension.
 const SUSPENDED: Duration = Duration::from_millis(5);
-
-/// How patient replicas are with each other.
-#[derive(Debug, Clone, Copy)]
-pub struct Timing {
-    /// How often a leader says that it is one.
-    pub heartbeat: Duration,
-    /// Shortest silence after which a follower becomes a candidate.
-    pub election_min: Duration,
-    /// Longest silence.
-    pub election_max: Duration,
-    /// Whether a leader answers reads without asking anybody as long as a majority has promised to elect nobody else. It rests on
-    /// clocks: a machine that stood still without knowing it serves what is out of date. The same on all nodes.
-    pub lease_reads: bool,
-}
-
-impl Timing {
-    /// With this heartbeat, and elections after three to six times as long.
-    pub const fn of(heartbeat: Duration) -> Self {
-        Self {
-            heartbeat,
-            election_min: heartbeat.saturating_mul(3),
-            election_max: heartbeat.saturating_mul(6),
-            lease_reads: false,
-        }
-    }
-
-    /// The longest round trip between nodes at which elections and reads are reliable: four heartbeat intervals.
-    pub const fn max_round_trip(&self) -> Duration {
-        self.heartbeat.saturating_mul(4)
-    }
-
-    /// The heartbeat interval to recommend for a round trip: a third of it, rounded up to 10 ms.
-    pub const fn heartbeat_for(round_trip: Duration) -> Duration {
-        Duration::from_millis(round_trip.as_millis().div_ceil(30) as u64 * 10)
-    }
-}
-
-impl Default for Timing {
-    fn default() -> Self {
-        Self::of(Duration::from_millis(100))
-    }
-}
 
 /// What a replica finds when it starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -484,7 +443,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
             return Ok(());
         }
         match self.0.raft.initialize(self.0.config.members.clone()).await {
-            Ok(()) => D::point(points::GROUP_FORMED),
+            Ok(()) => D::point(failpoints::GROUP_FORMED),
             // Another replica was quicker, and has elected itself meanwhile.
             Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
             Err(error) => return Err(failed(&error)),
@@ -722,7 +681,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
     }
 
     /// When a long append to a voter last made progress.
-    pub(super) fn progressed(&self) -> Option<Instant> {
+    pub(crate) fn progressed(&self) -> Option<Instant> {
         let metrics = self.0.metrics.borrow_watched();
         let voters = metrics.membership_config.voter_ids();
         voters
@@ -732,7 +691,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
     }
 
     /// Bytes of entries that keep the links to the followers busy: one append in flight, and the next. 0 on a local network.
-    pub(super) fn window_bytes(&self) -> usize {
+    pub(crate) fn window_bytes(&self) -> usize {
         let shard = self.0.config.machine.shard as u16;
         let of_link = |place: Place| flight_bytes(&self.0.transport.link(place.node, shard));
         let longest = self.0.followers.max_of(of_link);
@@ -1079,7 +1038,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
     }
 
     /// What clients have written that other leaders have left in the log, and that this one has not applied yet, as far as it is in memory.
-    pub(super) fn inherited(&self) -> Vec<Commands> {
+    pub(crate) fn inherited(&self) -> Vec<Commands> {
         if !self.leads() || self.standing().is_some() {
             return Vec::new();
         }

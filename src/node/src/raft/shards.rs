@@ -28,6 +28,7 @@ use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use self::compaction::Compaction;
 use self::throttle::{Gate, Throttle};
+use super::handover::Ambiguous;
 use super::joining::{Placed, marks};
 pub use super::journal::Space;
 use super::journal::{Journal, JournalConfig, OpenError, has_segments};
@@ -39,10 +40,10 @@ use super::runtime::{Ambient, CoreInstant, Runtime, within};
 use super::snapshot::{self, Pacing};
 use super::types::{Place, ReplicaId};
 use super::wire;
-use crate::assignment::Ambiguous;
 use crate::env::disk::Disk;
-use crate::uses;
-use crate::view::View;
+use crate::raft::samples;
+pub use crate::types::config::Durability;
+use crate::types::view::View;
 
 /// How often the replicas are seen to.
 const TEND: Duration = Duration::from_millis(50);
@@ -55,16 +56,6 @@ const SMALL_APPEND_BYTES: usize = 256;
 
 /// How long a hand-over may take after the journal has failed.
 const FAREWELL: Duration = Duration::from_secs(1);
-
-/// What an acknowledged write has survived.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Durability {
-    /// It is on the disks of a majority.
-    #[default]
-    Sync,
-    /// It is in the memory of a majority. A node that restarts has nothing and joins again as another replica.
-    Memory,
-}
 
 /// What all replicas of a core have in common.
 #[derive(Debug, Clone)]
@@ -359,7 +350,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         if let (Some(replica), Ok(uses)) = (self.replica(shard), wire::read::<wire::Uses>(payload))
             && replica.leads()
         {
-            let most = uses.0.len().min(uses::MOST);
+            let most = uses.0.len().min(samples::MOST);
             replica
                 .machine()
                 .with(|machine| machine.shard_mut().note_uses(&uses.0[..most]));

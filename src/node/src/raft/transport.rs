@@ -5,8 +5,9 @@ use std::time::Instant;
 use bytes::Bytes;
 
 use super::network::{CallError, Transport};
+use super::replica::Replica;
 use crate::peers::{LinkState, PeerError, PeerId, Peers};
-use crate::view::Views;
+use crate::types::view::Views;
 
 /// Calls from one core to the other nodes.
 #[derive(Debug, Clone)]
@@ -68,3 +69,6 @@ impl Transport for PeerTransport {
         state.unwrap_or_default()
     }
 }
+
+/// A replica that reaches its group over the peer links.
+pub(crate) type PeerReplica<D> = Replica<D, PeerTransport>;

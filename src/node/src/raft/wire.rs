@@ -45,6 +45,8 @@ use super::types::{Commands, Entry, LeaderId, LogId, Payload, Place, ReplicaId, 
 
 /// What a request is about.
 pub(crate) mod kind {
+    /// To the controller, with a u64 version: the records above it.
+    pub(crate) const RECORDS: u8 = 70;
     /// A candidate asks for a vote.
     pub(crate) const VOTE: u8 = 1;
     /// A candidate asks whether it would get one.

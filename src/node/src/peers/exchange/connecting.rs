@@ -9,11 +9,11 @@ use generation_proto::peer::{PEER_VERSION, PeerHello};
 use generation_quic::{CloseReason, ConnectTarget, ConnectionKey, Driver, Path, StreamId};
 
 use super::{Connection, Delivery, Exchange, STRANGERS, was_taken};
-use crate::config::Role;
-use crate::mesh::PeerLiveness;
 use crate::peers::bulk::{Backlog, Reassembly};
 use crate::peers::lane::{LANES, Lane, PROMPT};
 use crate::peers::{Liveness, PeerError, Routed, SERVER_NAME};
+use crate::types::identity::Role;
+use crate::types::mesh::PeerLiveness;
 
 impl Exchange {
     pub(super) fn dial(&mut self, driver: &mut Driver, index: usize) {

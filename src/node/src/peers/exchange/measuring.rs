@@ -7,7 +7,7 @@ use generation_quic::Driver;
 use super::Exchange;
 use crate::peers::lane::BULK;
 use crate::peers::{LinkState, PeerId, bulk};
-use crate::raft::replica::Timing;
+use crate::types::config::Timing;
 
 /// How often paths are read on a core that has no other reason to.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -14,8 +14,8 @@ use super::log::{is_commands, record_of};
 use super::open::{directory, segment_path};
 use super::{FRAME_BYTES, IN_FLIGHT, Journal, Owned, Queued, Segment, State, Waiting};
 use crate::env::disk::{Disk, File, Open};
-use crate::points;
 use crate::raft::runtime::{Runtime, within, yield_now};
+use crate::types::failpoints;
 use generation_engine::mutants::{Mutant, active};
 
 /// After this long without anything to write, a frame without records covers the last one.
@@ -338,7 +338,7 @@ fn begin_segment<D: Disk>(journal: &Journal<D>, state: &mut State<D>) -> Result<
         let Some(dead) = state.writer.recyclable().next() else {
             return Ok(None);
         };
-        D::point(points::SEGMENT_RECYCLED);
+        D::point(failpoints::SEGMENT_RECYCLED);
         state.writer.recycled(dead);
         let segment = state.segments.remove(&dead);
         segment.expect("invariant: every segment of the index has its file")
@@ -371,9 +371,9 @@ async fn finish<D: Disk>(journal: Journal<D>, write: Write<D>) {
     } = write;
     let written = || {
         D::point(if offset == 0 {
-            points::SEGMENT_OPENED
+            failpoints::SEGMENT_OPENED
         } else {
-            points::FRAME_WRITTEN
+            failpoints::FRAME_WRITTEN
         });
     };
     let began = journal.0.ambient.now();
@@ -393,7 +393,7 @@ async fn finish<D: Disk>(journal: Journal<D>, write: Write<D>) {
         );
     }
     drop(bytes);
-    D::point(points::FRAME_SYNCED);
+    D::point(failpoints::FRAME_SYNCED);
     let mut state = journal.0.state.borrow_mut();
     state.in_flight -= 1;
     state.slowest_write = state.slowest_write.max(took);
@@ -422,7 +422,7 @@ async fn finish<D: Disk>(journal: Journal<D>, write: Write<D>) {
     for waiting in done {
         waiting.done();
     }
-    D::point(points::FRAME_ACKNOWLEDGED);
+    D::point(failpoints::FRAME_ACKNOWLEDGED);
 }
 
 /// Nothing is acknowledged from here on.
@@ -465,7 +465,7 @@ async fn allocate<D: Disk>(journal: &Journal<D>, name: String) -> io::Result<()>
             return Err(error);
         }
         file.sync_data().await?;
-        D::point(points::SEGMENT_ALLOCATED);
+        D::point(failpoints::SEGMENT_ALLOCATED);
         disk.sync_directory(directory()).await?;
         Ok(file)
     };

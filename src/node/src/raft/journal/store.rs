@@ -13,9 +13,9 @@ use openraft_rt::Oneshot as _;
 
 use super::{Journal, Owned, Waiting, disk_vote, log, read};
 use crate::env::disk::Disk;
-use crate::points;
 use crate::raft::runtime::LocalOneshot;
 use crate::raft::types::{Commands, Entry, LeaderId, LogId, Payload, Types, Vote, from_journal, to_journal};
+use crate::types::failpoints;
 use generation_engine::mutants::{Mutant, active};
 
 /// Entries read at once, in bytes; one at least. What a follower that catches up is sent in one message, and takes in between two turns
@@ -231,7 +231,7 @@ impl<D: Disk> RaftLogStorage<Types> for LogStore<D> {
         }
         // After a failure the sender is kept and nothing ever comes: a promise that may not be on the disk is not given.
         receiver.await.map_err(io::Error::other)??;
-        D::point(points::VOTE_WRITTEN);
+        D::point(failpoints::VOTE_WRITTEN);
         Ok(())
     }
 
@@ -310,7 +310,7 @@ impl<D: Disk> RaftLogStorage<Types> for LogStore<D> {
         }
         let record = Owned::Other(Record::Truncate { shard, after });
         self.journal.push(&mut state, record, None);
-        D::point(points::LOG_TRUNCATED);
+        D::point(failpoints::LOG_TRUNCATED);
         Ok(())
     }
 
@@ -324,7 +324,7 @@ impl<D: Disk> RaftLogStorage<Types> for LogStore<D> {
         log.purge(up_to);
         let record = Owned::Other(Record::Purge { shard, up_to });
         self.journal.push(&mut state, record, None);
-        D::point(points::LOG_PURGED);
+        D::point(failpoints::LOG_PURGED);
         Ok(())
     }
 }

@@ -17,12 +17,12 @@ use openraft_rt::Instant as _;
 
 use super::Shards;
 use super::schedule::{Backlog, Log, Speed};
-use crate::config::Replication;
 use crate::env::disk::Disk;
 use crate::raft::network::Transport;
 use crate::raft::replica::Replica;
 use crate::raft::runtime::CoreInstant;
 use crate::raft::snapshot::Pacing;
+use crate::types::config::Replication;
 
 /// The most snapshots that the journal has running at once.
 const MAX_RUNNING: usize = 4;

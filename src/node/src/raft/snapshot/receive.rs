@@ -7,7 +7,7 @@ use generation_engine::snapshot_file::{Decoder, chunk_len};
 
 use super::{DIRECTORY, Pace, SYNC_BYTES, SnapshotFile, damaged, meta, path, read_chunk, remove};
 use crate::env::disk::{Disk, File, Open};
-use crate::points;
+use crate::types::failpoints;
 use generation_engine::mutants::{Mutant, active};
 
 /// In the name of a file that is being received.
@@ -135,7 +135,7 @@ impl<D: Disk> Incoming<D> {
             rest = after;
         }
         self.file.write_at(offset, chunks).await?;
-        D::point(points::RECEIVED_SLICE);
+        D::point(failpoints::RECEIVED_SLICE);
         self.offset += chunks.len() as u64;
         if self.offset - self.synced >= SYNC_BYTES && !active(Mutant::ReceivedUnsynced) {
             self.file.sync_data().await?;
@@ -154,9 +154,9 @@ impl<D: Disk> Incoming<D> {
         self.file.close().await?;
         let index = meta.last_log_id.as_ref().map(|log_id| log_id.index);
         let path = path(self.shard, index, summary.id);
-        D::point(points::RECEIVED_SYNCED);
+        D::point(failpoints::RECEIVED_SYNCED);
         self.disk.rename(&self.path, &path).await?;
-        D::point(points::RECEIVED_RENAMED);
+        D::point(failpoints::RECEIVED_RENAMED);
         self.disk.sync_directory(DIRECTORY).await?;
         Ok(SnapshotFile {
             disk: self.disk,

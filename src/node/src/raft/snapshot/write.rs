@@ -10,9 +10,9 @@ use generation_engine::snapshot_file::{ChunkKind, Encoder, SnapshotHeader};
 use super::pace::Pace;
 use super::{DIRECTORY, SYNC_BYTES, SnapshotFile, encode_membership, path};
 use crate::env::disk::{Disk, File, Open};
-use crate::points;
 use crate::raft::machine::Shared;
 use crate::raft::types::{SnapshotMeta, to_journal};
+use crate::types::failpoints;
 use generation_engine::mutants::{Mutant, active};
 
 /// Bytes of a chunk of entries or sessions, roughly: a page of large values makes it longer.
@@ -57,11 +57,11 @@ pub(crate) async fn write<D: Disk>(shared: &Rc<Shared<D>>, image: &Image) -> io:
         disk.remove(&unfinished).await?;
         return Ok(None);
     }
-    D::point(points::SNAPSHOT_SYNCED);
+    D::point(failpoints::SNAPSHOT_SYNCED);
     disk.rename(&unfinished, &done).await?;
-    D::point(points::SNAPSHOT_RENAMED);
+    D::point(failpoints::SNAPSHOT_RENAMED);
     disk.sync_directory(DIRECTORY).await?;
-    D::point(points::SNAPSHOT_DURABLE);
+    D::point(failpoints::SNAPSHOT_DURABLE);
     Ok(Some(SnapshotFile {
         disk: disk.clone(),
         path: done.into(),
@@ -117,7 +117,7 @@ async fn file<D: Disk>(shared: &Rc<Shared<D>>, image: &Image, id: u128, path: &s
                     .chunk(kind, &mut out, |out| out.append(&mut payload))
                     .map_err(io::Error::other)?;
                 file.write_at(offset, &out).await?;
-                D::point(points::SNAPSHOT_SLICE);
+                D::point(failpoints::SNAPSHOT_SLICE);
                 offset += out.len() as u64;
                 shared.wrote(out.len() as u64);
                 out.clear();
@@ -135,7 +135,7 @@ async fn file<D: Disk>(shared: &Rc<Shared<D>>, image: &Image, id: u128, path: &s
     }
     encoder.finish(state_hash, &mut out);
     file.write_at(offset, &out).await?;
-    D::point(points::SNAPSHOT_WRITTEN);
+    D::point(failpoints::SNAPSHOT_WRITTEN);
     if !active(Mutant::SnapshotUnsynced) {
         file.sync_data().await?;
     }

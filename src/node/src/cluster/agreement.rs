@@ -1,0 +1,330 @@
+//! What the nodes of a cluster have in common: the format that all of them understand, and the settings that all of them apply.
+//!
+//! In a managed cluster both are in the controller's records. With a fixed node list the configuration files decide: core 0 of each node
+//! exchanges an announcement with the others once per process start, and a setting changes only when all files have the same value.
+//! The controller's members collect announcements too, to learn when the records' format can be raised.
+//!
+//! # Announcement
+//! A request of kind [`KIND`] to core 0, under the controller's shard number; the reply has the same form. Later releases may append fields.
+//! ```text
+//!  0  u8   newest format that the node supports
+//!  1  u8   format that it knows to be in use
+//!  2  u64  longest value that its journal can hold
+//! 10  the settings of its configuration file (`generation_engine::settings`)
+//! ```
+//! A node of the first release refuses the request, or answers it with one zero byte.
+//!
+//! Not here: applying settings to a shard (`group`).
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use generation_engine::batch::Configuration;
+use generation_engine::format;
+use generation_engine::settings::{Key, Settings};
+use generation_proto::peer::Refusal;
+use openraft_rt::AsyncRuntime as _;
+
+use crate::peers::{PeerError, PeerId, Peers};
+use crate::raft::runtime::Runtime;
+use crate::types::config::CoreConfig;
+use crate::types::mesh::Agreed;
+use crate::types::view::{CONTROLLER, View};
+
+/// The peer message kind of announcements.
+pub(crate) const KIND: u8 = 80;
+
+/// How long an exchange of announcements may take.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What a log entry with one write takes beside its value, at most: the longest key, and headers.
+const ENTRY_OVERHEAD_BYTES: u64 = (64 << 10) + 128;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Announcement {
+    supported: u8,
+    in_use: u8,
+    value_capacity: u64,
+    file: Settings,
+}
+
+impl Announcement {
+    /// What is assumed of a node that does not know announcements.
+    fn of_first_release() -> Self {
+        Self {
+            supported: format::FIRST,
+            in_use: format::FIRST,
+            value_capacity: u64::MAX,
+            file: Settings::default(),
+        }
+    }
+
+    fn encode(&self) -> Bytes {
+        let mut out = vec![self.supported, self.in_use];
+        out.extend(self.value_capacity.to_le_bytes());
+        self.file.encode(&mut out);
+        out.into()
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (&[supported, in_use], rest) = bytes.split_first_chunk()?;
+        let (capacity, rest) = rest.split_first_chunk()?;
+        Some(Self {
+            supported,
+            in_use,
+            value_capacity: u64::from_le_bytes(*capacity),
+            file: Settings::decode(rest.first_chunk()?),
+        })
+    }
+}
+
+/// One core's knowledge of what the cluster has agreed on. Core 0 works it out and passes it to the others.
+#[derive(Debug)]
+pub(crate) struct Agreement {
+    node: u64,
+    file: Settings,
+    value_capacity: u64,
+    agreed: Cell<Agreed>,
+    /// The last announcement of each other node.
+    heard: RefCell<BTreeMap<u64, Announcement>>,
+    /// Nodes whose announcement is of the process that runs now.
+    current: RefCell<BTreeSet<u64>>,
+    asking: RefCell<BTreeSet<u64>>,
+    /// The keys for which this node's file differs from the cluster, as [`Key::bit`]s.
+    differing: Cell<u64>,
+    /// Whether the file's memory budget has been the cluster's since this process started.
+    had_cluster_budget: Cell<bool>,
+}
+
+impl Agreement {
+    /// `entry_bytes` is the longest log entry that the journal takes, and `format` the one that the disk is marked with.
+    pub(crate) fn new(config: &CoreConfig, entry_bytes: usize, format: u8) -> Rc<Self> {
+        let shard = Configuration {
+            policy: config.shard.policy,
+            budget_bytes: config.shard.budget_bytes,
+            max_records: config.shard.max_records,
+            sessions: config.node_limits.sessions(),
+        };
+        let max_value = config.limits.max_value_len as u64;
+        let file = Settings::of_shard(&shard)
+            .with(Key::MaxValue, max_value)
+            .with(Key::SessionWindow, config.node_limits.session_window);
+        Rc::new(Self {
+            node: config.node,
+            file,
+            value_capacity: (entry_bytes as u64).saturating_sub(ENTRY_OVERHEAD_BYTES).max(max_value),
+            agreed: Cell::new(Agreed {
+                format,
+                decided: Settings::default(),
+                effective: file,
+                is_informed: false,
+            }),
+            heard: RefCell::default(),
+            current: RefCell::default(),
+            asking: RefCell::default(),
+            differing: Cell::new(0),
+            had_cluster_budget: Cell::new(false),
+        })
+    }
+
+    pub(crate) fn get(&self) -> Agreed {
+        self.agreed.get()
+    }
+
+    /// Takes in what core 0 has worked out.
+    pub(crate) fn set(&self, agreed: Agreed) {
+        self.agreed.set(agreed);
+    }
+
+    /// The settings of this node's configuration file.
+    pub(crate) fn file(&self) -> Settings {
+        self.file
+    }
+
+    /// The keys for which this node's file differs from the cluster, as [`Key::bit`]s.
+    pub(crate) fn differing(&self) -> u64 {
+        self.differing.get()
+    }
+
+    /// How many bytes of entries this node may be given, if its file allows `by_file`. A node that ran with the cluster's budget follows
+    /// a change of it, since no file can change without a restart.
+    pub(crate) fn memory_limit(&self, by_file: u64) -> u64 {
+        match (self.get().decided.get(Key::Budget), self.file.get(Key::Budget)) {
+            (Some(cluster), Some(file @ 1..)) if self.had_cluster_budget.get() => {
+                u64::try_from(u128::from(by_file) * u128::from(cluster) / u128::from(file)).unwrap_or(u64::MAX)
+            }
+            _ => by_file,
+        }
+    }
+
+    /// Takes in a node's announcement, and returns this node's.
+    pub(crate) fn answer(&self, from: u64, payload: &[u8]) -> Bytes {
+        if let Some(announcement) = Announcement::decode(payload) {
+            self.hear(from, announcement);
+        }
+        self.own().encode()
+    }
+
+    /// A node may have been restarted, with another release or another file.
+    pub(crate) fn forget(&self, node: u64) {
+        self.current.borrow_mut().remove(&node);
+    }
+
+    /// Asks the live nodes whose announcement is missing, if this node needs them.
+    pub(crate) fn collect(self: &Rc<Self>, view: &View, peers: &Peers, now: Instant) {
+        if view.managed && !view.controller.contains(&self.node) {
+            return;
+        }
+        for node in self.others(view) {
+            if self.current.borrow().contains(&node) || !peers.is_alive(node) || !self.asking.borrow_mut().insert(node)
+            {
+                continue;
+            }
+            let call = peers.call(
+                PeerId { node, core: 0 },
+                CONTROLLER,
+                KIND,
+                self.own().encode(),
+                now + TIMEOUT,
+            );
+            let this = Rc::clone(self);
+            drop(Runtime::spawn(async move {
+                match call.await {
+                    Ok(reply) => this.hear(
+                        node,
+                        Announcement::decode(&reply).unwrap_or_else(Announcement::of_first_release),
+                    ),
+                    Err(PeerError::Refused(Refusal::Unanswered)) => this.hear(node, Announcement::of_first_release()),
+                    Err(_) => {}
+                }
+                this.asking.borrow_mut().remove(&node);
+            }));
+        }
+    }
+
+    /// The newest format that every node of the cluster is known to support at this moment.
+    pub(crate) fn supported_by_all(&self, view: &View, peers: &Peers) -> u8 {
+        let (heard, current) = (self.heard.borrow(), self.current.borrow());
+        let supported = |node: u64| match heard.get(&node) {
+            Some(announcement) if current.contains(&node) && peers.is_alive(node) => announcement.supported,
+            _ => format::FIRST,
+        };
+        self.others(view).map(supported).fold(format::NEWEST, u8::min)
+    }
+
+    /// Of the nodes that have announced it, the one whose journal holds the shortest value, and the largest `limits.max_value` that it
+    /// would start with.
+    pub(crate) fn least_value_capacity(&self, view: &View) -> (u64, u64) {
+        let heard = self.heard.borrow();
+        let others = self
+            .others(view)
+            .filter_map(|node| Some((node, heard.get(&node)?.value_capacity)));
+        let own = (self.node, self.value_capacity);
+        let (node, capacity) = others.fold(own, |least, other| if other.1 < least.1 { other } else { least });
+        // A configuration file must leave 128 KiB beside the value, and five bytes of evictions for eight of its own.
+        let room = capacity.saturating_add(ENTRY_OVERHEAD_BYTES).saturating_sub(128 << 10);
+        (node, room.saturating_mul(8) / 13)
+    }
+
+    /// Works out what is in force. Says whether that has changed.
+    pub(crate) fn update(&self, view: &View, peers: &Peers) -> bool {
+        let (format, decided, usual, is_informed) = if view.managed {
+            let config = view.cluster.as_ref().and_then(|cluster| cluster.config());
+            let (format, settings) = config.map_or((format::FIRST, Settings::default()), |config| {
+                (config.format, config.settings)
+            });
+            (format, settings, settings, true)
+        } else {
+            let heard = self.heard.borrow();
+            let announced = || self.others(view).filter_map(|node| heard.get(&node));
+            let in_use = announced().map(|announcement| announcement.in_use);
+            let format = in_use.fold(self.supported_by_all(view, peers), u8::max);
+            let files: Vec<Settings> = announced()
+                .map(|announcement| announcement.file)
+                .chain([self.file])
+                .collect();
+            let nodes = view.members.len();
+            (
+                format,
+                Settings::common(&files, nodes),
+                Settings::common(&files, nodes / 2 + 1).or(Settings::most_lenient(&files)),
+                files.len() > nodes / 2,
+            )
+        };
+        if decided.get(Key::Budget) == self.file.get(Key::Budget) {
+            self.had_cluster_budget.set(true);
+        }
+        let effective = usual.or(self.file);
+        let max_value = effective.get(Key::MaxValue).unwrap_or(0).min(self.value_capacity);
+        let agreed = Agreed {
+            format: format.min(format::NEWEST).max(self.get().format),
+            decided,
+            effective: effective.with(Key::MaxValue, max_value),
+            is_informed,
+        };
+        self.agreed.replace(agreed) != agreed
+    }
+
+    /// Compares this node's file with the cluster, and logs each difference once. `in_shard` is the configuration of a replica on this node.
+    pub(crate) fn compare(&self, in_shard: Option<Configuration>, view: &View) {
+        let agreed = self.get();
+        let in_shard = in_shard.as_ref().map_or_else(Settings::default, Settings::of_shard);
+        let cluster = agreed.decided.or(in_shard).or(agreed.effective);
+        let shards = view.targets.len() as u16;
+        let mut differing = 0;
+        for key in Key::ALL {
+            let (Some(file), Some(cluster)) = (self.file.get(key), cluster.get(key)) else {
+                continue;
+            };
+            if file == cluster {
+                continue;
+            }
+            differing |= key.bit();
+            if self.differing.get() & key.bit() == 0 {
+                let remedy = if view.managed {
+                    format!(
+                        "correct the file, or run `generation cluster config set {} VALUE`",
+                        key.name()
+                    )
+                } else {
+                    "the file's value takes effect once every node runs with it".to_owned()
+                };
+                tracing::warn!(
+                    key = key.file_name(),
+                    file = key.display(file, shards),
+                    cluster = key.display(cluster, shards),
+                    "the configuration file differs from the cluster, whose value applies; {remedy}"
+                );
+            }
+        }
+        self.differing.set(differing);
+    }
+
+    fn own(&self) -> Announcement {
+        Announcement {
+            supported: format::NEWEST,
+            in_use: self.get().format,
+            value_capacity: self.value_capacity,
+            file: self.file,
+        }
+    }
+
+    fn hear(&self, node: u64, announcement: Announcement) {
+        if announcement.supported < self.get().format {
+            tracing::error!(
+                node,
+                "a node runs a release that is too old for this cluster's format; upgrade it"
+            );
+        }
+        self.heard.borrow_mut().insert(node, announcement);
+        self.current.borrow_mut().insert(node);
+    }
+
+    fn others<'v>(&self, view: &'v View) -> impl Iterator<Item = u64> + use<'v> {
+        let own = self.node;
+        view.members.keys().copied().filter(move |node| *node != own)
+    }
+}

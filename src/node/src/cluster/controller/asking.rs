@@ -1,0 +1,355 @@
+//! What administrators ask, and how it comes to whoever can answer.
+//!
+//! A node answers for itself what is about itself; everything else it asks of the controller's leader in the administrator's place, so that
+//! any node may be asked.
+//!
+//! # What holds
+//! - **What was answered is over.** A node asks again where an answer is lost, and the first question may still be on its way, behind what
+//!   the administrator wanted next. So each question names the newest record that was known when it was asked, and nothing newer is changed
+//!   by it: whoever led then says how new the records are, and is asked once more.
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use generation_engine::cluster::records::{Config, Node, REPLICATION_FACTORS, Record};
+use generation_engine::cluster::{Cluster, Step, placement};
+use generation_engine::settings::Settings;
+use generation_proto::Status;
+use generation_proto::cluster::{Founding, NodeInfo, Survivor, Verb};
+use openraft_rt::{AsyncRuntime as _, Instant as _, Mutex as _};
+
+use super::{Controller, Duration, PeerId, Unwritten, kind};
+use crate::env::disk::Disk;
+use crate::raft::runtime::{CoreInstant, Runtime};
+use crate::types::view::CONTROLLER;
+
+/// How long the controller may take to answer.
+const PATIENCE: Duration = Duration::from_secs(8);
+
+/// How long a group may take to be formed.
+const FORMING: Duration = Duration::from_secs(10);
+
+/// How often it is looked whether something is so.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// How often a change is planned anew where records have changed meanwhile.
+const ATTEMPTS: usize = 5;
+
+/// Bytes of a question before its body: the verb, and the version of the newest record that was known.
+const ASK_HEAD: usize = 9;
+
+/// What is said to an administrator: a body, or why not.
+pub(crate) type Answer = Result<Bytes, (Status, String)>;
+
+pub(super) fn refused(message: impl Into<String>) -> (Status, String) {
+    (Status::InvalidArgument, message.into())
+}
+
+pub(super) fn malformed(verb: Verb) -> (Status, String) {
+    (Status::Malformed, format!("malformed body in {verb:?} request"))
+}
+
+impl<D: Disk> Controller<D> {
+    /// Answers an administrator.
+    pub(crate) async fn ask(&self, verb: Verb, body: Bytes) -> Answer {
+        match verb {
+            Verb::Describe => {
+                let mut out = BytesMut::new();
+                self.describe().encode(&mut out);
+                Ok(out.freeze())
+            }
+            Verb::Records => Ok(self.cluster.borrow().encode().into()),
+            Verb::Found => match Survivor::decode(&body) {
+                Some(survivor) => self.recover(survivor).await,
+                None => self.found(&body).await,
+            },
+            Verb::Adopt => self.adopt(&body).await,
+            _ => self.ask_controller(verb, body).await,
+        }
+    }
+
+    pub(super) fn describe(&self) -> NodeInfo {
+        NodeInfo {
+            records: self.cluster.borrow().version(),
+            ..self.own.info.clone()
+        }
+    }
+
+    /// Asks whoever leads the controller.
+    pub(super) async fn ask_controller(&self, verb: Verb, body: Bytes) -> Answer {
+        if self.cluster.borrow().config().is_none() {
+            return Err(refused(
+                "this node is not in a cluster yet: bootstrap one with `generation cluster init`, or add the \
+                 node to one with `generation cluster join`",
+            ));
+        }
+        let until = CoreInstant::now() + PATIENCE;
+        let own = self.own.info.node;
+        let mut known = self.cluster.borrow().version();
+        loop {
+            if self.leads() {
+                match self.decide(verb, &body, u64::MAX).await {
+                    Err((Status::Moved, _)) => {}
+                    answer => return answer,
+                }
+            }
+            let members: Vec<u64> = self.views.with(|view| view.controller.clone());
+            let others = members
+                .into_iter()
+                .filter(|node| *node != own && self.peers.is_alive(*node));
+            for node in others {
+                let mut payload = BytesMut::with_capacity(ASK_HEAD + body.len());
+                payload.put_u8(verb.code());
+                payload.put_u64_le(known);
+                payload.extend_from_slice(&body);
+                let to = PeerId { node, core: 0 };
+                let call = self
+                    .peers
+                    .call(to, CONTROLLER, kind::ASK, payload.freeze(), until.get());
+                if let Some(answer) = call.await.ok().as_ref().and_then(read_answer) {
+                    match answer {
+                        Err((Status::Moved, _)) => {}
+                        Err((Status::ConditionFailed, newest)) => known = newest.parse().unwrap_or(known),
+                        answer => return answer,
+                    }
+                }
+            }
+            if CoreInstant::now() >= until {
+                let message = "the controller has no leader: a majority of its member nodes must be up";
+                return Err((Status::NoQuorum, message.to_owned()));
+            }
+            Runtime::sleep(PAUSE).await;
+        }
+    }
+
+    /// Answers another node that asks for an administrator.
+    pub(crate) async fn asked(&self, payload: Bytes) -> Bytes {
+        let Some((head, _)) = payload.split_first_chunk::<ASK_HEAD>() else {
+            return write_answer(&Err((Status::Malformed, "the request is truncated".to_owned())));
+        };
+        let [code, known @ ..] = *head;
+        let answer = match Verb::from_code(code) {
+            Some(verb) if !verb.is_of_node() && self.leads() => {
+                let body = payload.slice(ASK_HEAD..);
+                self.decide(verb, &body, u64::from_le_bytes(known)).await
+            }
+            Some(_) => Err((Status::Moved, String::new())),
+            None => Err((
+                Status::UnknownOperation,
+                "the controller leader runs a release that does not support this command; upgrade it".to_owned(),
+            )),
+        };
+        write_answer(&answer)
+    }
+
+    /// Begins a cluster, on this node.
+    async fn found(&self, body: &[u8]) -> Answer {
+        let founding = Founding::decode(body).ok_or_else(|| malformed(Verb::Found))?;
+        let replication_factor = founding.replication_factor;
+        if !REPLICATION_FACTORS.contains(&replication_factor) {
+            return Err(refused(format!(
+                "invalid replication factor {replication_factor}: must be 1, 3 or 5"
+            )));
+        }
+        if let Some(config) = self.cluster.borrow().config() {
+            return Err(refused(format!(
+                "this node already belongs to cluster `{}`; add other nodes with `generation cluster join`",
+                config.name
+            )));
+        }
+        self.stand_alone();
+        self.shards.review();
+        let until = CoreInstant::now() + FORMING;
+        while !self.leads() {
+            if CoreInstant::now() >= until {
+                return Err((
+                    Status::Busy,
+                    "the controller's Raft group is not formed yet; try again".to_owned(),
+                ));
+            }
+            Runtime::sleep(PAUSE).await;
+        }
+        // What makes the cluster comes last, so that who died before may do all of it again.
+        let records = self.first_records(founding, self.agreement.file())?;
+        let mut changes = Vec::new();
+        for record in records {
+            let step = Step::new(&self.cluster.borrow(), &record, "cluster bootstrapped");
+            changes.push(step.map_err(|error| refused(error.to_string()))?);
+        }
+        self.change(changes).await.map_err(unwritten)?;
+        self.read_group();
+        self.hand_out().await;
+        tracing::info!(cluster = self.own.info.cluster, "cluster bootstrapped");
+        Ok(Bytes::new())
+    }
+
+    /// The records of a new cluster of this node alone, the configuration last.
+    pub(super) fn first_records(
+        &self,
+        founding: Founding,
+        settings: Settings,
+    ) -> Result<Vec<Record>, (Status, String)> {
+        let info = self.describe();
+        let config = Config {
+            replace_after_ms: founding.replace_after_ms,
+            format: generation_engine::format::NEWEST,
+            settings,
+            ..Config::new(info.cluster, info.cluster_id, info.shards, founding.replication_factor)
+        };
+        let node = Node::new(info.node, info.addr, info.zone, info.cores, info.directory);
+        placement::found(&config, &[node], self.own.epoch).map_err(|error| refused(error.to_string()))
+    }
+
+    /// Takes part in a cluster, as an administrator says.
+    async fn adopt(&self, body: &[u8]) -> Answer {
+        let info = self.describe();
+        let records = Cluster::decode(body).map_err(|error| refused(error.to_string()))?;
+        let Some(config) = records.config() else {
+            return Err(refused("the metadata does not describe a cluster"));
+        };
+        if config.id != info.cluster_id || config.name != info.cluster {
+            return Err(refused(format!(
+                "the metadata is for cluster `{}` ({:032x}), but this node is configured for `{}` ({:032x}); \
+                 correct `cluster.id`, or join the other cluster",
+                config.name, config.id, info.cluster, info.cluster_id
+            )));
+        }
+        if config.shards != info.shards {
+            return Err(refused(format!(
+                "the cluster has {} shards, but this node is configured for {}; set `shards = {}`",
+                config.shards, info.shards, config.shards
+            )));
+        }
+        match records.node(info.node) {
+            None => return Err(refused(format!("node {} is not a member of the cluster", info.node))),
+            Some(node) if node.directory != info.directory => {
+                return Err(refused(format!(
+                    "the cluster already has a node {} with a different data directory: two nodes have the same \
+                     id, or this one has lost its disk",
+                    info.node
+                )));
+            }
+            Some(_) => {}
+        }
+        let of_another_history = |(key, value, version): (&[u8], &[u8], u64)| {
+            let own = self.cluster.borrow();
+            let mut own = own.delta(version - 1).take_while(|(.., other)| *other == version);
+            own.any(|(own_key, own_value, _)| (own_key, own_value) != (key, value))
+        };
+        if records.delta(0).any(of_another_history) {
+            return Err(refused(
+                "this node belongs to a separately bootstrapped cluster with the same name and id; give it an \
+                 empty data directory",
+            ));
+        }
+        let taken = self.cluster.borrow_mut().apply_delta(body);
+        taken.map_err(|error| refused(error.to_string()))?;
+        self.hand_out().await;
+        if self.told.get() < records.version() {
+            // After a restart it would know nobody, and nobody would know that.
+            let message = "the node cannot persist the cluster metadata; check its log, then join it again";
+            return Err((Status::DiskFailed, message.to_owned()));
+        }
+        Ok(Bytes::new())
+    }
+
+    /// Whether what a node says of itself may be taken in as its record. One that has lost its disk may come back under its id, with another
+    /// directory, as long as nobody hears of the one that was.
+    pub(super) fn may_join(&self, info: &NodeInfo) -> Result<(), (Status, String)> {
+        if !info.is_managed {
+            return Err(refused(format!(
+                "node {} is not configured for dynamic membership: set `cluster.id` in its configuration, and \
+                 remove `cluster.nodes`",
+                info.node
+            )));
+        }
+        if info.addr.ip().is_unspecified() || info.addr.port() == 0 {
+            return Err(refused(format!(
+                "{} is not a reachable address; set `advertise` in the configuration of node {}",
+                info.addr, info.node
+            )));
+        }
+        if info.records > 0 && self.cluster.borrow().node(info.node).is_none() {
+            return Err(refused(format!(
+                "node {} belongs to a separately bootstrapped cluster with the same name and id; give it an \
+                 empty data directory",
+                info.node
+            )));
+        }
+        if info.shards != self.own.info.shards {
+            return Err(refused(format!(
+                "the cluster has {} shards, but node {} is configured for {}; set `shards = {}` there",
+                self.own.info.shards, info.node, info.shards, self.own.info.shards
+            )));
+        }
+        Ok(())
+    }
+
+    /// Changes what a request asks for, as the leader of the controller. `Moved`: it does not lead any more. `ConditionFailed`: something that
+    /// it would change is newer than `known`; the message is the version of the newest record.
+    async fn decide(&self, verb: Verb, body: &[u8], known: u64) -> Answer {
+        for _ in 0..ATTEMPTS {
+            // Whether a node may go depends on who else goes, which its own record does not say. Nodes that come do not wait for each other.
+            let alone = match verb {
+                Verb::Join | Verb::Progress => None,
+                _ => Some(self.deciding.lock().await),
+            };
+            let Some(replica) = self.replica() else { break };
+            if replica.linearize().await.is_err() {
+                break;
+            }
+            self.read_group();
+            let (changes, answer) = self.changes(verb, body)?;
+            if changes.iter().any(|change| change.expected_version > known) {
+                return Err((Status::ConditionFailed, self.cluster.borrow().version().to_string()));
+            }
+            let wanted = changes.len();
+            let outcome = self.change(changes).await;
+            drop(alone);
+            match outcome {
+                Ok(done) if done == wanted => {
+                    self.hand_out().await;
+                    return Ok(answer);
+                }
+                // Somebody else has changed a record: it is decided again by what it is now.
+                Ok(_) => {}
+                Err(Unwritten::NotLeader) => break,
+                Err(error) => return Err(unwritten(error)),
+            }
+        }
+        Err((Status::Moved, String::new()))
+    }
+}
+
+fn unwritten(error: Unwritten) -> (Status, String) {
+    let status = match error {
+        Unwritten::NotLeader => Status::NoQuorum,
+        Unwritten::InDoubt => Status::InDoubt,
+        Unwritten::TooLong => Status::InvalidArgument,
+    };
+    (status, error.to_string())
+}
+
+/// u8 status, then the body or a message.
+fn write_answer(answer: &Answer) -> Bytes {
+    let mut out = BytesMut::new();
+    match answer {
+        Ok(body) => {
+            out.put_u8(Status::Ok.code());
+            out.extend_from_slice(body);
+        }
+        Err((status, message)) => {
+            out.put_u8(status.code());
+            out.extend_from_slice(message.as_bytes());
+        }
+    }
+    out.freeze()
+}
+
+fn read_answer(bytes: &Bytes) -> Option<Answer> {
+    let status = Status::from_code(*bytes.first()?)?;
+    let rest = bytes.slice(1..);
+    Some(if status == Status::Ok {
+        Ok(rest)
+    } else {
+        Err((status, String::from_utf8_lossy(&rest).into_owned()))
+    })
+}

@@ -1,0 +1,192 @@
+//! What a node tells the others of itself and of the shards it leads, byte by byte.
+//!
+//! Hints: whoever reads one takes it for what was so a moment ago. Numbers are little-endian.
+//! ```text
+//!  0  u64  version of the records the node knows
+//!  8  ids  the nodes it hears nothing of
+//!     u16  shards it leads; for each
+//!          u16 shard, u16 its core, u32 its epoch, u64 term, u64 bytes, u64 operations a second (all ones: not known), u8 1 while the members are changing,
+//!          ids of the nodes that vote, ids of those that do not yet
+//!          (ids: u8 count, then u64 each)
+//!     u8   1 if the journal of one of its cores has failed: it needs to be restarted
+//!     u64  bytes that the entries of its replicas may take, if it had one of every shard; 0: not known
+//!     u64  for each node above that does not vote yet, in that order: log entries that it lacks, roughly
+//!     u64  for each shard above: version of its record that its core goes by
+//! ```
+//! What comes after the shards was added release by release: whoever says less is understood, and so is whoever says more.
+
+use std::collections::BTreeSet;
+
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+
+pub(crate) use crate::types::mesh::Led;
+
+/// A load that is not known.
+const UNKNOWN: u64 = u64::MAX;
+
+/// What a node says.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Report {
+    pub(crate) records: u64,
+    pub(crate) silent: BTreeSet<u64>,
+    pub(crate) has_failed: bool,
+    /// Bytes that the entries of its replicas may take; 0: not known.
+    pub(crate) limit_bytes: u64,
+    pub(crate) led: Vec<Led>,
+}
+
+/// Most nodes in one list.
+const MAX_IDS: usize = u8::MAX as usize;
+
+fn put_ids<'a>(out: &mut BytesMut, ids: impl ExactSizeIterator<Item = &'a u64>) {
+    let count = ids.len().min(MAX_IDS);
+    out.put_u8(count as u8);
+    ids.take(count).for_each(|id| out.put_u64_le(*id));
+}
+
+fn ids<T: FromIterator<u64>>(from: &mut Bytes) -> Option<T> {
+    let count = from.try_get_u8().ok()?;
+    (0..count).map(|_| from.try_get_u64_le().ok()).collect()
+}
+
+impl Report {
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut out = BytesMut::new();
+        out.put_u64_le(self.records);
+        put_ids(&mut out, self.silent.iter());
+        let count = self.led.len().min(usize::from(u16::MAX));
+        out.put_u16_le(count as u16);
+        for led in self.led.iter().take(count) {
+            out.put_u16_le(led.shard);
+            out.put_u16_le(led.core);
+            out.put_u32_le(led.epoch);
+            out.put_u64_le(led.term);
+            out.put_u64_le(led.bytes);
+            out.put_u64_le(led.load.unwrap_or(UNKNOWN));
+            out.put_u8(u8::from(led.changing));
+            put_ids(&mut out, led.voters.iter());
+            put_ids(&mut out, led.learners.keys());
+        }
+        out.put_u8(u8::from(self.has_failed));
+        out.put_u64_le(self.limit_bytes);
+        for led in self.led.iter().take(count) {
+            let lags = led.learners.values().take(MAX_IDS);
+            lags.for_each(|lag| out.put_u64_le(*lag));
+        }
+        for led in self.led.iter().take(count) {
+            out.put_u64_le(led.record);
+        }
+        out.freeze()
+    }
+
+    /// `None`: malformed.
+    pub(crate) fn decode(mut bytes: Bytes) -> Option<Self> {
+        let records = bytes.try_get_u64_le().ok()?;
+        let silent = ids(&mut bytes)?;
+        let count = bytes.try_get_u16_le().ok()?;
+        let led = |bytes: &mut Bytes| {
+            Some(Led {
+                shard: bytes.try_get_u16_le().ok()?,
+                core: bytes.try_get_u16_le().ok()?,
+                epoch: bytes.try_get_u32_le().ok()?,
+                term: bytes.try_get_u64_le().ok()?,
+                record: records,
+                bytes: bytes.try_get_u64_le().ok()?,
+                load: Some(bytes.try_get_u64_le().ok()?).filter(|load| *load != UNKNOWN),
+                changing: bytes.try_get_u8().ok()? != 0,
+                voters: ids(bytes)?,
+                learners: ids::<Vec<u64>>(bytes)?
+                    .into_iter()
+                    .map(|learner| (learner, 0))
+                    .collect(),
+            })
+        };
+        let mut led = (0..count).map(|_| led(&mut bytes)).collect::<Option<Vec<_>>>()?;
+        let has_failed = bytes.try_get_u8().is_ok_and(|failed| failed != 0);
+        let limit_bytes = bytes.try_get_u64_le().unwrap_or(0);
+        for lag in led.iter_mut().flat_map(|led| led.learners.values_mut()) {
+            *lag = bytes.try_get_u64_le().unwrap_or(0);
+        }
+        for led in &mut led {
+            led.record = bytes.try_get_u64_le().unwrap_or(records);
+        }
+        Some(Self {
+            records,
+            silent,
+            has_failed,
+            limit_bytes,
+            led,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    #[test]
+    fn what_is_said_is_understood_and_nothing_shorter_is() {
+        let report = Report {
+            records: 7 << 16,
+            silent: [5, 6].into(),
+            has_failed: true,
+            limit_bytes: 3 << 30,
+            led: vec![
+                Led {
+                    shard: 3,
+                    core: 1,
+                    epoch: 2,
+                    term: 9,
+                    record: 5 << 16,
+                    bytes: 1 << 40,
+                    load: Some(7_000),
+                    changing: true,
+                    voters: [1, 2, u64::MAX].into(),
+                    learners: [(4, 300), (6, 0), (7, 90_000)].into(),
+                },
+                Led {
+                    shard: crate::types::view::CONTROLLER,
+                    core: 0,
+                    epoch: 1,
+                    term: 1,
+                    record: 6 << 16,
+                    bytes: 0,
+                    load: None,
+                    changing: false,
+                    voters: BTreeSet::new(),
+                    learners: BTreeMap::new(),
+                },
+            ],
+        };
+        let bytes = report.encode();
+        assert_eq!(Report::decode(bytes.clone()), Some(report.clone()));
+        let mut longer = bytes.to_vec();
+        longer.extend([1; 9]);
+        assert_eq!(
+            Report::decode(longer.into()),
+            Some(report.clone()),
+            "of a newer release"
+        );
+        // Older releases end with the shards, with the failure, with the limit, or with the lags.
+        let mut of_older = report;
+        for led in &mut of_older.led {
+            led.record = of_older.records;
+        }
+        let len = bytes.len() - 2 * 8;
+        assert_eq!(Report::decode(bytes.slice(..len)), Some(of_older.clone()));
+        for lag in of_older.led.iter_mut().flat_map(|led| led.learners.values_mut()) {
+            *lag = 0;
+        }
+        let len = len - 3 * 8;
+        assert_eq!(Report::decode(bytes.slice(..len)), Some(of_older.clone()));
+        of_older.limit_bytes = 0;
+        assert_eq!(Report::decode(bytes.slice(..len - 8)), Some(of_older.clone()));
+        of_older.has_failed = false;
+        assert_eq!(Report::decode(bytes.slice(..len - 9)), Some(of_older));
+        for len in 0..len - 9 {
+            assert_eq!(Report::decode(bytes.slice(..len)), None, "cut at {len}");
+        }
+    }
+}

@@ -1,0 +1,3 @@
+//! The protocols by which requests reach the service.
+
+pub(crate) mod quic;

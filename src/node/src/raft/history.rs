@@ -1,0 +1,298 @@
+//! What has happened to the entries of a shard lately, for those who watch them.
+//!
+//! A history is filled as the log is applied, so every replica that keeps one has the same changes under the same versions, and who has
+//! watched one goes on at another.
+//!
+//! # What holds
+//! - A history knows since which version nothing is missing, and tells of nothing that is older.
+//! - The histories of a core share a bound of bytes ([`Histories`]). Whoever adds to them past it forgets the oldest of its own; no shard is
+//!   ever slowed.
+//!
+//! Not here: who watches, and when a history is begun and dropped (`service::watches`).
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::rc::Rc;
+
+use generation_engine::mutants::{Mutant, active};
+use generation_engine::{Change, ChangeKind, Version};
+
+/// The peer message kind by which a replica announces that it is watched.
+pub(crate) const WATCHED: u8 = 65;
+
+/// What a change takes beside its key and value, roughly.
+const OVERHEAD: usize = 64;
+
+/// What the histories of a core have in common.
+pub(crate) struct Histories {
+    limit: usize,
+    used: Cell<usize>,
+    count: Cell<usize>,
+    /// Shards with a history that have applied something.
+    news: RefCell<Vec<u16>>,
+    /// Shards that somebody watches at another replica, as that says.
+    elsewhere: RefCell<Vec<u16>>,
+    wake: Box<dyn Fn()>,
+}
+
+impl Histories {
+    /// At most `limit` bytes are remembered; `wake` has the reactor take a turn.
+    pub(crate) fn new(limit: usize, wake: impl Fn() + 'static) -> Rc<Self> {
+        Rc::new(Self {
+            limit,
+            used: Cell::new(0),
+            count: Cell::new(0),
+            news: RefCell::default(),
+            elsewhere: RefCell::default(),
+            wake: Box::new(wake),
+        })
+    }
+
+    /// Bytes that are remembered.
+    pub(crate) fn used(&self) -> usize {
+        self.used.get()
+    }
+
+    /// What a history may keep when others need room: all have as much then. `None`: there is room.
+    pub(crate) fn share(&self) -> Option<usize> {
+        let is_short = self.used.get() > self.limit - self.limit / 8;
+        is_short.then(|| self.limit / 2 / self.count.get().max(1))
+    }
+
+    pub(crate) fn has_news(&self) -> bool {
+        !self.news.borrow().is_empty()
+    }
+
+    /// Takes the shards that have applied something since this was asked last.
+    pub(crate) fn take_news(&self) -> Vec<u16> {
+        self.news.take()
+    }
+
+    /// Another replica says that it is watched.
+    pub(crate) fn watched_elsewhere(&self, shard: u16) {
+        let mut shards = self.elsewhere.borrow_mut();
+        if !shards.contains(&shard) {
+            shards.push(shard);
+        }
+    }
+
+    /// Takes the shards that others say are watched.
+    pub(crate) fn take_watched_elsewhere(&self) -> Vec<u16> {
+        self.elsewhere.take()
+    }
+}
+
+/// A change as it is remembered.
+#[derive(Debug)]
+pub(crate) struct Remembered {
+    pub(crate) kind: ChangeKind,
+    pub(crate) version: u64,
+    pub(crate) expires_at_ms: u64,
+    key_len: u32,
+    /// Key and value.
+    bytes: Box<[u8]>,
+}
+
+impl Remembered {
+    pub(crate) fn key(&self) -> &[u8] {
+        &self.bytes[..self.key_len as usize]
+    }
+
+    pub(crate) fn value(&self) -> &[u8] {
+        &self.bytes[self.key_len as usize..]
+    }
+
+    fn cost(&self) -> usize {
+        OVERHEAD + self.bytes.len()
+    }
+}
+
+/// What has happened lately in one shard.
+pub(crate) struct History {
+    shard: u16,
+    histories: Rc<Histories>,
+    changes: VecDeque<Remembered>,
+    bytes: usize,
+    /// Every change of a later version is here.
+    since: u64,
+    is_news: bool,
+}
+
+impl std::fmt::Debug for History {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("History")
+            .field("shard", &self.shard)
+            .field("since", &self.since)
+            .field("changes", &self.changes.len())
+            .finish_non_exhaustive()
+    }
+}
+
+/// The highest version that a log entry can give.
+pub(crate) fn end_of(index: u64) -> u64 {
+    Version::new(index, u16::MAX).get()
+}
+
+impl History {
+    /// Begins behind the last log entry applied.
+    pub(crate) fn new(shard: u16, applied: u64, histories: &Rc<Histories>) -> Self {
+        histories.count.set(histories.count.get() + 1);
+        Self {
+            shard,
+            histories: Rc::clone(histories),
+            changes: VecDeque::new(),
+            bytes: 0,
+            since: end_of(applied),
+            is_news: false,
+        }
+    }
+
+    /// The changes after a version, if none of them was forgotten.
+    pub(crate) fn after(&self, version: u64) -> Option<impl Iterator<Item = &Remembered>> {
+        if version < self.since {
+            return None;
+        }
+        let mut first = self.changes.partition_point(|change| change.version <= version);
+        if active(Mutant::WatchRepeats) {
+            first = first.saturating_sub(1);
+        }
+        Some(self.changes.range(first..))
+    }
+
+    /// Takes in what a command has changed.
+    pub(crate) fn note(&mut self, change: &Change<'_>) {
+        let mut bytes = Vec::with_capacity(change.key.len() + change.value.len());
+        bytes.extend_from_slice(change.key);
+        bytes.extend_from_slice(change.value);
+        let change = Remembered {
+            kind: change.kind,
+            version: change.version.get(),
+            expires_at_ms: change.expires_at_ms,
+            key_len: change.key.len() as u32,
+            bytes: bytes.into_boxed_slice(),
+        };
+        self.count(change.cost(), 0);
+        self.changes.push_back(change);
+        while self.histories.used.get() > self.histories.limit && self.forget_one() {}
+    }
+
+    /// A log entry was applied whole.
+    pub(crate) fn applied(&mut self) {
+        if !std::mem::replace(&mut self.is_news, true) {
+            self.histories.news.borrow_mut().push(self.shard);
+            (self.histories.wake)();
+        }
+    }
+
+    /// What has happened since was told: the next entry is news again.
+    pub(crate) const fn told(&mut self) {
+        self.is_news = false;
+    }
+
+    /// A snapshot has taken the place of the state: what led to it is not known.
+    pub(crate) fn replaced(&mut self, applied: u64) {
+        if !active(Mutant::SnapshotUntold) {
+            while self.forget_one() {}
+            self.since = end_of(applied);
+        }
+        self.applied();
+    }
+
+    /// Forgets the oldest until no more than so many bytes are left.
+    pub(crate) fn shrink(&mut self, bytes: usize) {
+        while self.bytes > bytes && self.forget_one() {}
+    }
+
+    fn forget_one(&mut self) -> bool {
+        let Some(oldest) = self.changes.pop_front() else {
+            return false;
+        };
+        self.since = oldest.version;
+        self.count(0, oldest.cost());
+        true
+    }
+
+    fn count(&mut self, more: usize, less: usize) {
+        self.bytes = self.bytes + more - less;
+        let used = &self.histories.used;
+        used.set(used.get() + more - less);
+    }
+}
+
+impl Drop for History {
+    fn drop(&mut self) {
+        self.count(0, self.bytes);
+        self.histories.count.set(self.histories.count.get() - 1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn put(history: &mut History, index: u64, value: &[u8]) {
+        history.note(&Change {
+            kind: ChangeKind::Put,
+            key: b"key",
+            value,
+            version: Version::new(index, 0),
+            expires_at_ms: 0,
+        });
+        history.applied();
+    }
+
+    fn after(history: &History, version: u64) -> Option<Vec<u64>> {
+        Some(history.after(version)?.map(|change| change.version >> 16).collect())
+    }
+
+    #[test]
+    fn what_was_forgotten_is_known_to_be_missing() {
+        let histories = Histories::new(1000, || ());
+        let mut history = History::new(3, 7, &histories);
+        assert_eq!(after(&history, end_of(7)), Some(vec![]));
+        assert_eq!(after(&history, end_of(6)), None);
+        for index in 8..12 {
+            put(&mut history, index, b"value");
+        }
+        assert_eq!(after(&history, end_of(7)), Some(vec![8, 9, 10, 11]));
+        assert_eq!(after(&history, end_of(9)), Some(vec![10, 11]));
+        // Within an entry of the log too.
+        assert_eq!(after(&history, Version::new(10, 0).get()), Some(vec![11]));
+        put(&mut history, 12, &[0; 800]);
+        assert!(histories.used() <= 1000);
+        assert_eq!(after(&history, end_of(7)), None);
+        assert_eq!(after(&history, end_of(11)), Some(vec![12]));
+        // What does not fit alone is forgotten at once.
+        put(&mut history, 13, &[0; 1000]);
+        assert_eq!((after(&history, end_of(12)), histories.used()), (None, 0));
+        assert_eq!(after(&history, end_of(13)), Some(vec![]));
+        assert_eq!(histories.take_news(), [3], "once until it was told");
+    }
+
+    #[test]
+    fn a_snapshot_leaves_nothing_that_could_be_told() {
+        let histories = Histories::new(1000, || ());
+        let mut history = History::new(3, 7, &histories);
+        put(&mut history, 8, b"value");
+        history.replaced(20);
+        assert_eq!(after(&history, end_of(8)), None);
+        assert_eq!(after(&history, end_of(20)), Some(vec![]));
+        drop(history);
+        assert_eq!((histories.used(), histories.count.get()), (0, 0));
+    }
+
+    #[test]
+    fn who_needs_room_gets_it_from_those_that_have_more() {
+        let histories = Histories::new(1000, || ());
+        let mut one = History::new(1, 0, &histories);
+        let mut other = History::new(2, 0, &histories);
+        put(&mut one, 1, &[0; 400]);
+        put(&mut one, 2, &[0; 400]);
+        put(&mut other, 1, &[0; 400]);
+        assert_eq!(after(&other, end_of(0)), None, "one has it all");
+        let share = histories.share().expect("there is no room");
+        one.shrink(share);
+        put(&mut other, 2, &[0; 400]);
+        assert_eq!(after(&other, end_of(1)), Some(vec![2]));
+    }
+}

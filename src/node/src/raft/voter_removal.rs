@@ -1,0 +1,260 @@
+//! What a leader changes about its group's members by itself: it takes the votes of replicas that are to be elsewhere, and ends a change
+//! that another leader began.
+//!
+//! # What holds
+//! - **One change of a group at a time** begins on this node, and only where none is under way.
+//! - A vote is taken only when every node that is to have a replica has one with a vote. A vote is taken, even in exchange for another, only by records of which a
+//!   keeper knows no newer: what a node has kept may be of the time when the shard had one replica.
+//! - **Votes are left only to those who carry the group.** Right before voters change, whether one comes or one goes, a majority of the new ones
+//!   must take an entry of this leader's. A node that died a moment ago is not missed yet, and a group that is left to it stands still until
+//!   it is back.
+//! - A leader that is to be elsewhere leaves its own vote to the next leader (`leadership` hands over).
+//!
+//! Not here: how replicas come (`joining`).
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use generation_engine::batch::BatchWriter;
+use generation_engine::cluster::Cluster;
+use generation_engine::mutants::{Mutant, active};
+use openraft::ChangeMembers;
+use openraft_rt::{AsyncRuntime as _, Instant as _};
+
+use super::joining::{Placed, Placement};
+use super::network::Transport;
+use super::replica::{Members, Replica};
+use super::runtime::{CoreInstant, Runtime};
+use super::shards::Shards;
+use super::types::ReplicaId;
+use crate::env::disk::Disk;
+use crate::types::view::{CONTROLLER, View, record_key};
+
+/// How long a group may be between two sets of voters before its leader takes it that whoever began the change is gone.
+const BETWEEN: Duration = Duration::from_secs(1);
+
+/// How long a majority of the voters that are to be may take to show that they are there.
+const CARRIED: Duration = Duration::from_secs(1);
+
+/// How often it is looked whether they have.
+const LOOK: Duration = Duration::from_millis(2);
+
+/// A change of a group's members, from the look at who they are to its end.
+pub(super) struct Change<D: Disk, T: Transport> {
+    shards: Shards<D, T>,
+    shard: u16,
+}
+
+impl<D: Disk, T: Transport> Drop for Change<D, T> {
+    fn drop(&mut self) {
+        self.shards.0.changes.borrow_mut().remove(&self.shard);
+    }
+}
+
+impl<D: Disk, T: Transport> Shards<D, T> {
+    /// Begins a change of the members, unless one is under way: what the next looks at would not be what it changes.
+    pub(super) fn begin_change(&self, shard: u16, replica: &Replica<D, T>) -> Option<Change<D, T>> {
+        let free = !replica.members().changing;
+        if free { self.change(shard) } else { None }
+    }
+
+    /// Whether this node is changing a shard's members, or looks whether it may.
+    pub(crate) fn is_changing(&self, shard: u16) -> bool {
+        self.0.changes.borrow().contains(&shard)
+    }
+
+    fn change(&self, shard: u16) -> Option<Change<D, T>> {
+        let free = self.0.changes.borrow_mut().insert(shard);
+        free.then(|| Change {
+            shards: self.clone(),
+            shard,
+        })
+    }
+
+    /// Where a shard of this core is to be.
+    pub(super) fn placement(&self, shard: u16) -> Option<Rc<Placement>> {
+        let placed = self.0.placed.borrow();
+        Some(Rc::clone(&placed.get(&shard)?.placement))
+    }
+
+    fn with_view<R>(&self, shard: u16, look: impl FnOnce(&View) -> R) -> Option<R> {
+        let placed = self.0.placed.borrow();
+        let placed = placed.get(&shard)?;
+        Some(placed.placement.views.with(look))
+    }
+
+    /// Whether a majority of these replicas takes what this leader appends now, so that the group may be left to them.
+    pub(super) async fn is_carried(&self, replica: &Replica<D, T>, voters: &BTreeSet<ReplicaId>) -> bool {
+        let own = replica.config().id;
+        let all = replica.members().all;
+        let are_many = |there: &dyn Fn(&ReplicaId) -> bool| {
+            let there = voters.iter().filter(|id| **id == own || there(id));
+            there.count() * 2 > voters.len()
+        };
+        let lives = |id: &ReplicaId| all.get(id).is_some_and(|place| self.0.transport.is_alive(place.node));
+        if !are_many(&lives) {
+            return false;
+        }
+        let end = CoreInstant::now() + CARRIED;
+        let Some((proof, _)) = replica.commit(BatchWriter::new(), CARRIED).await else {
+            return false;
+        };
+        loop {
+            let matched = replica.matched();
+            if are_many(&|id| matched.get(id).is_some_and(|index| *index >= proof.index)) {
+                return true;
+            }
+            if CoreInstant::now() >= end || !replica.leads() {
+                return false;
+            }
+            Runtime::sleep(LOOK).await;
+        }
+    }
+
+    /// Whether somebody who keeps the cluster's records has no newer one of this group than the one this core goes by.
+    pub(super) async fn is_up_to_date(&self, shard: u16) -> bool {
+        let Some(placement) = self.placement(shard) else {
+            return false;
+        };
+        let view = placement.views.get();
+        let Some(known) = view.cluster.clone() else { return true };
+        let keepers = view.controller.iter().copied();
+        let keepers = keepers.filter(|node| *node != placement.node && self.0.transport.is_alive(*node));
+        let deadline = (CoreInstant::now() + CARRIED).get();
+        let asked = keepers.map(async |node| {
+            let version = Bytes::copy_from_slice(&known.version().to_le_bytes());
+            let call = self
+                .0
+                .transport
+                .call(node, CONTROLLER, super::wire::kind::RECORDS, version, deadline);
+            let changed = Cluster::clone(&known).apply_delta(&call.await.ok()?).ok()?;
+            Some(changed.contains(&record_key(shard)))
+        });
+        let newer: Vec<_> = join_all(asked).await;
+        let nobody_else = view.controller == [placement.node];
+        nobody_else
+            || active(Mutant::StaleMapAccepted)
+            || (newer.iter().any(Option::is_some) && !newer.contains(&Some(true)))
+    }
+
+    /// Version of the record by which this core changes a shard's members; 0 where there is none.
+    pub(crate) fn record_version(&self, shard: u16) -> u64 {
+        self.with_view(shard, |view| view.version_of(shard)).unwrap_or(0)
+    }
+
+    /// Whether a node is to have a replica of a shard.
+    pub(super) fn is_target(&self, shard: u16, node: u64) -> bool {
+        let is = self.with_view(shard, |view| view.targets(shard).contains(&node));
+        is == Some(true)
+    }
+
+    /// Those of `voters` that are to stay, if some are to go and may.
+    pub(super) fn trimmed(
+        &self,
+        shard: u16,
+        members: &Members,
+        voters: &BTreeSet<ReplicaId>,
+    ) -> Option<BTreeSet<ReplicaId>> {
+        let at = |id: &ReplicaId| members.all.get(id).map(|place| place.node);
+        self.with_view(shard, |view| {
+            let targets = view.targets(shard);
+            let stay = voters
+                .iter()
+                .filter(|id| at(id).is_some_and(|node| targets.contains(&node)));
+            let stay: BTreeSet<ReplicaId> = stay.copied().collect();
+            let served = |node: &u64| stay.iter().any(|id| at(id) == Some(*node));
+            let may = !targets.is_empty() && targets.iter().all(served);
+            (may && stay.len() < voters.len()).then_some(stay)
+        })?
+    }
+
+    /// Changes what a leader finds amiss about its group's members, in the background.
+    pub(super) fn trim(&self, shard: u16, placed: &Rc<Placed>, replica: &Replica<D, T>) {
+        let leads = replica.leads();
+        let between = leads && replica.is_between();
+        if !between {
+            placed.between.set(None);
+        }
+        if !leads {
+            return;
+        }
+        if between {
+            let now = CoreInstant::now();
+            let since = placed.between.get().unwrap_or(now);
+            placed.between.set(Some(since));
+            if now >= since + BETWEEN
+                && !active(Mutant::JointLeft)
+                && let Some(change) = self.change(shard)
+            {
+                placed.between.set(None);
+                let nobody = ChangeMembers::AddVoterIds(BTreeSet::new());
+                self.have_changed(
+                    shard,
+                    replica,
+                    change,
+                    nobody,
+                    "completing a membership change begun by a previous leader",
+                );
+            }
+            return;
+        }
+        let members = replica.members();
+        if members.changing {
+            return;
+        }
+        let own = replica.config().id;
+        let change = match self.trimmed(shard, &members, &members.voters) {
+            Some(stay) if !stay.contains(&own) => return,
+            Some(stay) => ChangeMembers::ReplaceAllVoters(stay),
+            None => {
+                let strays = members
+                    .all
+                    .iter()
+                    .filter(|(id, place)| !members.voters.contains(id) && !self.is_target(shard, place.node));
+                let strays: BTreeSet<ReplicaId> = strays.map(|(id, _)| *id).collect();
+                if strays.is_empty() {
+                    return;
+                }
+                ChangeMembers::RemoveNodes(strays)
+            }
+        };
+        if let Some(begun) = self.begin_change(shard, replica) {
+            self.have_changed(
+                shard,
+                replica,
+                begun,
+                change,
+                "removing replicas that are now placed elsewhere",
+            );
+        }
+    }
+
+    fn have_changed(
+        &self,
+        shard: u16,
+        replica: &Replica<D, T>,
+        begun: Change<D, T>,
+        change: ChangeMembers<ReplicaId, super::types::Place>,
+        what: &'static str,
+    ) {
+        let (shards, replica) = (self.clone(), replica.clone());
+        let record = self.record_version(shard);
+        self.spawn(async move {
+            let _begun = begun;
+            if let ChangeMembers::ReplaceAllVoters(voters) = &change {
+                let may = shards.is_up_to_date(shard).await && shards.is_carried(&replica, voters).await;
+                if !may || shards.record_version(shard) != record {
+                    return;
+                }
+            }
+            match replica.raft().change_membership(change, false).await {
+                Ok(_) => tracing::info!(shard, "{what}"),
+                // It is found amiss again.
+                Err(error) => tracing::debug!(shard, %error, "membership change failed"),
+            }
+        });
+    }
+}

@@ -1,0 +1,700 @@
+//! Who watches which keys, and what they have been told.
+//!
+//! ```text
+//! apply ─▶ history (of a shard) ─▶ notices for each watcher ─┬▶ its stream
+//!                                                            └▶ mesh ─▶ the core that has its stream
+//! ```
+//!
+//! # What holds
+//! - Of each shard a watcher is told every change that it wants, in the order of versions, each once; or it is told that some are missing.
+//! - A watcher is told more only when the transport has taken what it was told before. Until then it costs a mark: changes are remembered for
+//!   the shard, not for each watcher, and one that is too slow finds them forgotten. Nobody else waits for it.
+//! - A pass examines a bounded number of changes ([`NodeLimits::watch_scan`]), however far back watchers resume and however few changes
+//!   they want. Those that have more to examine take turns.
+//! - A shard that nobody watches, here or at another replica, and nobody has for [`NodeLimits::watch_linger`], remembers nothing.
+//! - Replicas tell each other that they are watched, so that whoever loses one goes on at another.
+//!
+//! Not here: what is remembered and for how long ([`crate::raft::history`]), and where requests come from.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use bytes::{Bytes, BytesMut};
+use generation_engine::ChangeKind;
+use generation_proto::limits::FRAME_OVERHEAD;
+use generation_proto::watch::{Notice, NoticeKind, Watch};
+use generation_proto::{Opcode, Reply, ReplyMeta, ReplyOptions};
+
+use crate::env::CoreId;
+use crate::raft::history::{Histories, History, Remembered, end_of};
+use crate::service::channels::{Room, StreamRef, Streams};
+use crate::service::replies::Replies;
+use crate::types::config::NodeLimits;
+use crate::types::mesh::MeshMessage;
+use crate::types::time::ShardTime;
+
+/// How often a replica announces that it is watched.
+const SAID_EVERY: Duration = Duration::from_secs(2);
+
+/// Bytes of notices after which a reply is sent.
+const REPLY_BYTES: usize = 64 << 10;
+
+/// Bytes of a prefix that count as much as a shard.
+const PREFIX_BYTES: usize = 32;
+
+/// One watcher may use this fraction of a pass's scan budget.
+const SCAN_SHARES: usize = 16;
+
+/// How far a shard is.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Reached {
+    /// Its epoch: in another, everything is.
+    pub(crate) epoch: u32,
+    /// Index of the last entry applied.
+    pub(crate) index: u64,
+    /// Its clock.
+    pub(crate) time: ShardTime,
+}
+
+/// Works with the history of a shard, which is that far.
+pub(crate) type Visit<'v> = dyn FnMut(&mut Option<History>, Reached) + 'v;
+
+/// Shows a visitor the history of a shard; `false`: there is no replica.
+pub(crate) type Look<'l> = dyn FnMut(u16, &mut Visit<'_>) -> bool + 'l;
+
+/// Where notices go.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Sink {
+    /// To a stream of this core, as replies to the request of this id.
+    Stream { stream: StreamRef, id: u64 },
+    /// To the core that has the stream, where the watcher has this number.
+    Core { core: CoreId, number: u64 },
+}
+
+/// Which keys are watched.
+#[derive(Debug)]
+enum Wanted {
+    Key(Bytes),
+    Prefix(Bytes),
+}
+
+#[derive(Debug)]
+struct Watcher {
+    sink: Sink,
+    wanted: Wanted,
+    values: bool,
+    /// What it counts for.
+    cost: usize,
+    /// The shards of this core that it watches.
+    shards: Box<[u16]>,
+    /// Shards of which there may be something to tell.
+    behind: Vec<u16>,
+    /// In the list of those to be told.
+    is_ready: bool,
+    /// Another core has been sent notices and has not said that they were taken.
+    is_waiting: bool,
+    /// Notices of other cores that its stream has not had room for.
+    parcels: Vec<(CoreId, Bytes)>,
+    /// Other cores that watch for it.
+    helpers: Vec<CoreId>,
+}
+
+impl Watcher {
+    /// What examining one change counts against the scan budget: comparing a long prefix takes longer.
+    fn scan_cost(&self) -> usize {
+        let (Wanted::Key(bytes) | Wanted::Prefix(bytes)) = &self.wanted;
+        1 + bytes.len() / (8 * PREFIX_BYTES)
+    }
+
+    fn wants(&self, change: &Remembered) -> bool {
+        match &self.wanted {
+            Wanted::Key(key) => change.key() == &key[..],
+            Wanted::Prefix(prefix) => change.key().starts_with(prefix),
+        }
+    }
+}
+
+/// What a watcher has been told of one shard.
+#[derive(Debug)]
+struct Follower {
+    /// Everything up to this version was told; `None`: it is told from now on.
+    told: Option<u64>,
+    /// In this epoch.
+    epoch: u32,
+    /// What the watcher knows of that.
+    marked: u64,
+    /// In the watcher's list of shards.
+    is_behind: bool,
+    /// It is to hear how far it has been told, though nothing has happened that it wants to know.
+    is_due: bool,
+}
+
+#[derive(Debug, Default)]
+struct Watched {
+    /// By watcher.
+    followers: BTreeMap<u64, Follower>,
+    /// Until when changes are remembered.
+    until: Option<Instant>,
+}
+
+/// The watchers of one core.
+pub(crate) struct Watches {
+    pub(crate) histories: Rc<Histories>,
+    linger: Duration,
+    marks: Duration,
+    most: usize,
+    /// The scan budget of a pass, and what is left of it in this one.
+    scan: usize,
+    scan_left: usize,
+    watchers: BTreeMap<u64, Watcher>,
+    /// Those that watch for streams of other cores.
+    of_cores: BTreeMap<(CoreId, u64), u64>,
+    number: u64,
+    cost: usize,
+    /// By shard.
+    shards: Vec<Watched>,
+    /// Shards that are watched, or were lately.
+    remembered: Vec<u16>,
+    ready: Vec<u64>,
+    next_marks: Option<Instant>,
+    next_said: Option<Instant>,
+    /// Notices sent, and how many of them were that changes are missing.
+    pub(crate) notices: u64,
+    pub(crate) compacted: u64,
+}
+
+impl std::fmt::Debug for Watches {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Watches")
+            .field("watchers", &self.watchers.len())
+            .finish_non_exhaustive()
+    }
+}
+
+impl Watches {
+    pub(crate) fn new(shards: u16, limits: &NodeLimits, histories: Rc<Histories>) -> Self {
+        Self {
+            histories,
+            linger: limits.watch_linger,
+            marks: limits.watch_marks,
+            most: limits.watched_shards,
+            scan: limits.watch_scan.max(SCAN_SHARES),
+            scan_left: 0,
+            watchers: BTreeMap::new(),
+            of_cores: BTreeMap::new(),
+            number: 0,
+            cost: 0,
+            shards: (0..shards).map(|_| Watched::default()).collect(),
+            remembered: Vec::new(),
+            ready: Vec::new(),
+            next_marks: None,
+            next_said: None,
+            notices: 0,
+            compacted: 0,
+        }
+    }
+
+    /// Watchers there are.
+    pub(crate) fn len(&self) -> usize {
+        self.watchers.len()
+    }
+
+    /// Whether somebody can be told something.
+    pub(crate) fn has_work(&self, streams: &Streams) -> bool {
+        !self.ready.is_empty() || self.histories.has_news() || streams.has_watchers_news()
+    }
+
+    /// Whether there is room for a watcher of so many shards.
+    pub(crate) fn has_room(&self, watch: &Watch<'_>) -> bool {
+        self.cost + cost(watch) <= self.most
+    }
+
+    /// Begins to watch the shards that are this core's own; the others are watched by `helpers`, which know the watcher by the number that is
+    /// given back.
+    pub(crate) fn watch(
+        &mut self,
+        sink: Sink,
+        watch: &Watch<'_>,
+        is_own: impl Fn(u16) -> bool,
+        helpers: Vec<CoreId>,
+        now: Instant,
+        look: &mut Look<'_>,
+    ) -> u64 {
+        self.number += 1;
+        let number = self.number;
+        if let Sink::Core { core, number: theirs } = sink {
+            self.of_cores.insert((core, theirs), number);
+        }
+        let cost = cost(watch);
+        self.cost += cost;
+        let mut behind = Vec::new();
+        for place in watch.places.iter().filter(|place| is_own(place.shard)) {
+            self.remember(place.shard, now, look);
+            let follower = Follower {
+                told: (place.after != 0).then_some(place.after),
+                epoch: place.epoch,
+                marked: 0,
+                is_behind: true,
+                is_due: true,
+            };
+            self.shards[usize::from(place.shard)].followers.insert(number, follower);
+            behind.push(place.shard);
+        }
+        let prefix = Bytes::copy_from_slice(watch.prefix);
+        self.watchers.insert(
+            number,
+            Watcher {
+                sink,
+                wanted: if watch.is_key {
+                    Wanted::Key(prefix)
+                } else {
+                    Wanted::Prefix(prefix)
+                },
+                values: watch.values,
+                cost,
+                shards: behind.clone().into(),
+                behind,
+                is_ready: true,
+                is_waiting: false,
+                parcels: Vec::new(),
+                helpers,
+            },
+        );
+        self.ready.push(number);
+        number
+    }
+
+    /// Has a shard remember what happens, from now on if it does not yet.
+    fn remember(&mut self, shard: u16, now: Instant, look: &mut Look<'_>) {
+        let histories = &self.histories;
+        look(shard, &mut |history, reached| {
+            history.get_or_insert_with(|| History::new(shard, reached.index, histories));
+        });
+        if self.shards[usize::from(shard)]
+            .until
+            .replace(now + self.linger)
+            .is_none()
+        {
+            self.remembered.push(shard);
+        }
+    }
+
+    /// Ends what another core has asked for.
+    pub(crate) fn unwatch_for(&mut self, core: CoreId, number: u64) {
+        if let Some(own) = self.of_cores.remove(&(core, number)) {
+            self.forget(own);
+        }
+    }
+
+    /// Another core's stream has taken what was told it.
+    pub(crate) fn taken(&mut self, core: CoreId, number: u64) {
+        let own = self.of_cores.get(&(core, number)).copied();
+        if let Some((own, watcher)) = own.and_then(|own| Some((own, self.watchers.get_mut(&own)?))) {
+            watcher.is_waiting = false;
+            make_ready(&mut self.ready, own, watcher);
+        }
+    }
+
+    /// Another core has notices for a stream of this one.
+    pub(crate) fn told(&mut self, core: CoreId, number: u64, notices: Bytes) {
+        if let Some(watcher) = self.watchers.get_mut(&number) {
+            watcher.parcels.push((core, notices));
+            make_ready(&mut self.ready, number, watcher);
+        }
+    }
+
+    /// Forgets a watcher; the cores that watch for it.
+    fn forget(&mut self, number: u64) -> Vec<CoreId> {
+        let Some(watcher) = self.watchers.remove(&number) else {
+            return Vec::new();
+        };
+        self.cost -= watcher.cost;
+        for &shard in &watcher.shards {
+            self.shards[usize::from(shard)].followers.remove(&number);
+        }
+        watcher.helpers
+    }
+
+    /// Tells watchers what has happened, as far as they have room. Says whether anything was written.
+    pub(crate) fn tell(
+        &mut self,
+        look: &mut Look<'_>,
+        streams: &mut Streams,
+        replies: &mut Replies,
+        meta: &ReplyMeta,
+    ) -> bool {
+        for number in streams.take_unwatched() {
+            for core in self.forget(number) {
+                replies.post(core, MeshMessage::Unwatch(number));
+            }
+        }
+        for number in streams.take_vacant() {
+            if let Some(watcher) = self.watchers.get_mut(&number)
+                && !(watcher.behind.is_empty() && watcher.parcels.is_empty())
+            {
+                make_ready(&mut self.ready, number, watcher);
+            }
+        }
+        for shard in self.histories.take_news() {
+            look(shard, &mut |history, _| {
+                if let Some(history) = history {
+                    history.told();
+                }
+            });
+            for (number, follower) in &mut self.shards[usize::from(shard)].followers {
+                put_behind(&mut self.watchers, &mut self.ready, shard, *number, follower);
+            }
+        }
+        let mut wrote = false;
+        self.scan_left = self.scan;
+        let mut ready = std::mem::take(&mut self.ready).into_iter();
+        while self.scan_left > 0
+            && let Some(number) = ready.next()
+        {
+            wrote |= self.tell_one(number, look, streams, replies, meta);
+        }
+        // Those who had no turn go first in the next pass.
+        self.ready.splice(..0, ready);
+        wrote
+    }
+
+    fn tell_one(
+        &mut self,
+        number: u64,
+        look: &mut Look<'_>,
+        streams: &mut Streams,
+        replies: &mut Replies,
+        meta: &ReplyMeta,
+    ) -> bool {
+        let Some(watcher) = self.watchers.get_mut(&number) else {
+            return false;
+        };
+        watcher.is_ready = false;
+        match watcher.sink {
+            // It comes back when the stream has taken what it has, or is gone.
+            Sink::Stream { stream, .. } if !streams.is_vacant(stream) => return false,
+            Sink::Core { .. } if watcher.is_waiting => return false,
+            _ => {}
+        }
+        let mut body = BytesMut::new();
+        while let Some((_, notices)) = watcher.parcels.last()
+            && (body.is_empty() || body.len() + notices.len() <= REPLY_BYTES)
+        {
+            body.extend_from_slice(notices);
+            if let Some((core, _)) = watcher.parcels.pop() {
+                replies.post(core, MeshMessage::NoticesTaken(number));
+            }
+        }
+        let share = self.scan / SCAN_SHARES;
+        let mut scan_left = share;
+        while let Some(&shard) = watcher.behind.last()
+            && body.len() < REPLY_BYTES
+        {
+            let followers = &mut self.shards[usize::from(shard)].followers;
+            let Some(follower) = followers.get_mut(&number) else {
+                watcher.behind.pop();
+                continue;
+            };
+            let mut telling = Telling {
+                watcher,
+                follower,
+                shard,
+                body: &mut body,
+                scan_left: &mut scan_left,
+                notices: &mut self.notices,
+                compacted: &mut self.compacted,
+            };
+            let histories = &self.histories;
+            let mut is_done = true;
+            let is_here = look(shard, &mut |history, reached| {
+                // It may have been begun with another replica, which has left since.
+                let history = history.get_or_insert_with(|| History::new(shard, reached.index, histories));
+                is_done = telling.tell(history, reached);
+            });
+            if !is_here {
+                telling.notice(NoticeKind::Gone, 0);
+                followers.remove(&number);
+            } else if !is_done {
+                break;
+            } else {
+                telling.follower.is_behind = false;
+            }
+            watcher.behind.pop();
+        }
+        self.scan_left = self.scan_left.saturating_sub(share - scan_left);
+        if scan_left == 0 && !watcher.behind.is_empty() {
+            // Its other shards get their turn, and it goes on even if there is nothing to send that would bring it back.
+            watcher.behind.rotate_right(1);
+            make_ready(&mut self.ready, number, watcher);
+        }
+        if body.is_empty() {
+            return false;
+        }
+        match watcher.sink {
+            Sink::Stream { stream, id } => {
+                if let Room::Here(out) = streams.vacancy(stream) {
+                    Reply {
+                        id,
+                        opcode: Opcode::Watch.code(),
+                        meta: *meta,
+                        options: ReplyOptions::default(),
+                        body: &body,
+                    }
+                    .encode(out);
+                    streams.touch(stream.index);
+                }
+            }
+            Sink::Core { core, number } => {
+                watcher.is_waiting = true;
+                replies.post(core, MeshMessage::Notices(number, body.freeze()));
+            }
+        }
+        true
+    }
+
+    /// Has watchers hear now and then how far they have been told, and shards that nobody watches any more forget. The shards whose other
+    /// replicas are to know that this one is watched.
+    pub(crate) fn tend(&mut self, now: Instant, look: &mut Look<'_>) -> Vec<u16> {
+        for shard in self.histories.take_watched_elsewhere() {
+            if usize::from(shard) < self.shards.len() {
+                self.remember(shard, now, look);
+            }
+        }
+        if self.remembered.is_empty() {
+            return Vec::new();
+        }
+        if self.next_marks.is_none_or(|next| next <= now) {
+            self.next_marks = Some(now + self.marks);
+            for &shard in &self.remembered {
+                // Who watches a replica that has left is told so, though nothing happens here any more.
+                let is_gone = !look(shard, &mut |_, _| ());
+                for (number, follower) in &mut self.shards[usize::from(shard)].followers {
+                    if is_gone || follower.told.is_none_or(|told| told > follower.marked) {
+                        follower.is_due = true;
+                        put_behind(&mut self.watchers, &mut self.ready, shard, *number, follower);
+                    }
+                }
+            }
+        }
+        let share = self.histories.share();
+        let (shards, linger, histories) = (&mut self.shards, self.linger, &self.histories);
+        self.remembered.retain(|&shard| {
+            let watched = &mut shards[usize::from(shard)];
+            if !watched.followers.is_empty() {
+                watched.until = Some(now + linger);
+            }
+            let is_over = watched.until.is_none_or(|until| until <= now);
+            look(shard, &mut |history, reached| {
+                if is_over {
+                    *history = None;
+                } else {
+                    let history = history.get_or_insert_with(|| History::new(shard, reached.index, histories));
+                    if let Some(bytes) = share {
+                        history.shrink(bytes);
+                    }
+                }
+            });
+            if is_over {
+                watched.until = None;
+            }
+            !is_over
+        });
+        if self.next_said.is_some_and(|next| next > now) {
+            return Vec::new();
+        }
+        self.next_said = Some(now + SAID_EVERY);
+        let is_watched = |shard: &&u16| !self.shards[usize::from(**shard)].followers.is_empty();
+        self.remembered.iter().filter(is_watched).copied().collect()
+    }
+}
+
+/// What a watcher counts for, in shards.
+fn cost(watch: &Watch<'_>) -> usize {
+    watch.places.len() + watch.prefix.len() / PREFIX_BYTES
+}
+
+fn make_ready(ready: &mut Vec<u64>, number: u64, watcher: &mut Watcher) {
+    if !std::mem::replace(&mut watcher.is_ready, true) {
+        ready.push(number);
+    }
+}
+
+/// Notes that there may be something to tell a watcher of a shard.
+fn put_behind(
+    watchers: &mut BTreeMap<u64, Watcher>,
+    ready: &mut Vec<u64>,
+    shard: u16,
+    number: u64,
+    follower: &mut Follower,
+) {
+    if std::mem::replace(&mut follower.is_behind, true) {
+        return;
+    }
+    if let Some(watcher) = watchers.get_mut(&number) {
+        watcher.behind.push(shard);
+        make_ready(ready, number, watcher);
+    }
+}
+
+/// Telling one watcher of one shard.
+struct Telling<'t> {
+    watcher: &'t Watcher,
+    follower: &'t mut Follower,
+    shard: u16,
+    body: &'t mut BytesMut,
+    scan_left: &'t mut usize,
+    notices: &'t mut u64,
+    compacted: &'t mut u64,
+}
+
+impl Telling<'_> {
+    /// Appends what there is to tell. `false`: there is more, and no room or scan budget for it.
+    fn tell(&mut self, history: &History, reached: Reached) -> bool {
+        let end = end_of(reached.index);
+        if std::mem::replace(&mut self.follower.epoch, reached.epoch) != reached.epoch {
+            // No version of the other epoch is known here.
+            self.follower.told = self.follower.told.map(|_| 0);
+        }
+        let Some(told) = self.follower.told else {
+            self.mark(NoticeKind::Mark, end);
+            return true;
+        };
+        if told > end {
+            // This replica has not come as far as the one that was watched before.
+            return true;
+        }
+        let Some(changes) = history.after(told) else {
+            *self.compacted += 1;
+            self.mark(NoticeKind::Compacted, end);
+            return true;
+        };
+        let mut has_told = false;
+        let scan_cost = self.watcher.scan_cost();
+        for change in changes {
+            if *self.scan_left == 0 {
+                self.follower.is_due |= has_told;
+                return false;
+            }
+            *self.scan_left = self.scan_left.saturating_sub(scan_cost);
+            if self.watcher.wants(change) {
+                let value = if self.watcher.values { change.value() } else { &[] };
+                let len = Notice::OVERHEAD + change.key().len() + value.len();
+                // The largest entry fits a frame alone.
+                if !self.body.is_empty() && self.body.len() + len + FRAME_OVERHEAD / 2 > REPLY_BYTES {
+                    return false;
+                }
+                *self.notices += 1;
+                Notice {
+                    kind: match change.kind {
+                        ChangeKind::Put => NoticeKind::Put,
+                        ChangeKind::Delete => NoticeKind::Delete,
+                        ChangeKind::Evict => NoticeKind::Evict,
+                        ChangeKind::Expire => NoticeKind::Expire,
+                    },
+                    shard: self.shard,
+                    epoch: reached.epoch,
+                    version: change.version,
+                    expires_at_ms: reached.time.to_wall(change.expires_at_ms),
+                    key: change.key(),
+                    value,
+                }
+                .encode(self.body);
+                has_told = true;
+            }
+            self.follower.told = Some(change.version);
+        }
+        if has_told || self.follower.is_due {
+            self.mark(NoticeKind::Mark, end);
+        }
+        self.follower.told = Some(end);
+        true
+    }
+
+    /// Says that the watcher is at `version` by now.
+    fn mark(&mut self, kind: NoticeKind, version: u64) {
+        self.notice(kind, version);
+        self.follower.told = Some(version);
+        self.follower.marked = version;
+        self.follower.is_due = false;
+    }
+
+    fn notice(&mut self, kind: NoticeKind, version: u64) {
+        *self.notices += 1;
+        Notice {
+            kind,
+            shard: self.shard,
+            epoch: self.follower.epoch,
+            version,
+            expires_at_ms: 0,
+            key: &[],
+            value: &[],
+        }
+        .encode(self.body);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use generation_engine::{Change, Version};
+
+    use super::*;
+
+    #[test]
+    fn a_resumed_watch_examines_history_in_bounded_steps() {
+        let histories = Histories::new(1 << 20, || ());
+        let mut history = History::new(0, 0, &histories);
+        for index in 1..=1_000 {
+            history.note(&Change {
+                kind: ChangeKind::Put,
+                key: if index == 150 { b"wanted" } else { b"other" },
+                value: b"",
+                version: Version::new(index, 0),
+                expires_at_ms: 0,
+            });
+        }
+        let watcher = Watcher {
+            sink: Sink::Core { core: 1, number: 1 },
+            wanted: Wanted::Prefix(Bytes::from_static(b"want")),
+            values: false,
+            cost: 1,
+            shards: [0].into(),
+            behind: vec![0],
+            is_ready: false,
+            is_waiting: false,
+            parcels: Vec::new(),
+            helpers: Vec::new(),
+        };
+        let mut follower = Follower {
+            told: Some(end_of(0)),
+            epoch: 1,
+            marked: 0,
+            is_behind: true,
+            is_due: false,
+        };
+        let mut body = BytesMut::new();
+        for step in 1..=10 {
+            let mut telling = Telling {
+                watcher: &watcher,
+                follower: &mut follower,
+                shard: 0,
+                body: &mut body,
+                scan_left: &mut 100,
+                notices: &mut 0,
+                compacted: &mut 0,
+            };
+            let is_done = telling.tell(
+                &history,
+                Reached {
+                    epoch: 1,
+                    index: 1_000,
+                    time: ShardTime::default(),
+                },
+            );
+            assert_eq!((is_done, follower.told.unwrap() >> 16), (step == 10, step * 100));
+        }
+        let told = Notice::decode_all(&body).map(|notice| notice.map(|notice| (notice.kind, notice.version >> 16)));
+        let told: Vec<_> = told.map(Result::unwrap).collect();
+        assert_eq!(told, [(NoticeKind::Put, 150), (NoticeKind::Mark, 1_000)]);
+    }
+}

@@ -1,0 +1,10 @@
+//! One shard on this core, standalone or replicated: planning and proposing its log entries, and moving it to another core.
+
+pub(crate) mod assignment;
+pub(crate) mod group;
+pub mod linger;
+pub(crate) mod meter;
+pub mod proposer;
+pub(crate) mod relocator;
+pub(crate) mod standalone;
+pub(crate) mod upkeep;

@@ -1,0 +1,209 @@
+//! Which core of this node has which shard.
+//!
+//! A shard begins on its [home], the core of its number modulo the cores, and an administrator may move it. Where it is is read off the cores'
+//! journals whenever the node starts: the core that has its replica has the shard ([`crate::raft::handover`]), and its home has one that has
+//! none. The cores tell each other what they have before any of them starts a replica.
+//!
+//! Other nodes take a shard to be at its home, or where this node last said it was. They are told when it moves and when they are heard of, and
+//! when they are wrong all the same, which costs them an attempt.
+//!
+//! Not here: how a shard moves (`relocator`).
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use openraft_rt::AsyncRuntime as _;
+
+use crate::env::{CoreId, Env};
+use crate::raft::handover::{Ambiguous, Held};
+use crate::raft::runtime::Runtime;
+use crate::types::ids::home;
+use crate::types::mesh::MeshMessage;
+
+/// How often a core looks whether the others have told what they have.
+const LOOK: Duration = Duration::from_micros(500);
+
+/// Messages taken from the mesh at once.
+const MESSAGES: usize = 256;
+
+/// The kind of the message by which a node says on which of its cores a shard is: u16 core.
+pub(crate) const KIND: u8 = 66;
+
+/// The core of each shard, as one core of the node knows it. Clones are the same.
+#[derive(Debug, Clone)]
+pub(crate) struct Assignment(Rc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    cores: Box<[Cell<CoreId>]>,
+    /// The shards that are not at home, or were not since the start: others may believe otherwise.
+    moved: RefCell<BTreeSet<u16>>,
+    changes: Cell<u64>,
+}
+
+impl Assignment {
+    /// Every shard at home.
+    pub(crate) fn at_home(shards: u16, cores: CoreId) -> Self {
+        Self::new((0..shards).map(|shard| home(shard, cores)).collect(), cores)
+    }
+
+    fn new(owners: Vec<CoreId>, cores: CoreId) -> Self {
+        let moved = (0..).zip(&owners).filter(|(shard, core)| home(*shard, cores) != **core);
+        Self(Rc::new(Inner {
+            moved: RefCell::new(moved.map(|(shard, _)| shard).collect()),
+            cores: owners.into_iter().map(Cell::new).collect(),
+            changes: Cell::new(0),
+        }))
+    }
+
+    /// What follows from what each core has.
+    pub(crate) fn of(shards: u16, held: &[Held]) -> Result<Self, Ambiguous> {
+        let core = |shard| {
+            let has = |of: fn(&Held) -> &BTreeSet<u16>| {
+                let mut cores = (0..).zip(held).filter(move |(_, held)| of(held).contains(&shard));
+                match (cores.next(), cores.next()) {
+                    (Some((first, _)), Some((second, _))) => Err(Ambiguous {
+                        shard,
+                        cores: [first, second],
+                    }),
+                    (found, _) => Ok(found.map(|(core, _)| core)),
+                }
+            };
+            let found = match has(|held| &held.replicas)? {
+                None => has(|held| &held.copies)?,
+                original => original,
+            };
+            Ok(found.unwrap_or(home(shard, held.len() as CoreId)))
+        };
+        let owners: Result<Vec<CoreId>, Ambiguous> = (0..shards).map(core).collect();
+        Ok(Self::new(owners?, held.len() as CoreId))
+    }
+
+    /// The core that has a shard.
+    pub(crate) fn core(&self, shard: u16) -> CoreId {
+        self.0.cores.get(usize::from(shard)).map_or(0, Cell::get)
+    }
+
+    /// A shard has moved.
+    pub(crate) fn set(&self, shard: u16, core: CoreId) {
+        if let Some(place) = self.0.cores.get(usize::from(shard))
+            && place.replace(core) != core
+        {
+            self.0.changes.set(self.0.changes.get() + 1);
+            self.0.moved.borrow_mut().insert(shard);
+        }
+    }
+
+    /// The shards of a core of which another node may not know that they are there.
+    pub(crate) fn worth_telling(&self, core: CoreId) -> Vec<u16> {
+        let moved = self.0.moved.borrow();
+        moved
+            .iter()
+            .copied()
+            .filter(|shard| self.core(*shard) == core)
+            .collect()
+    }
+
+    /// How often a shard has moved.
+    pub(crate) fn changes(&self) -> u64 {
+        self.0.changes.get()
+    }
+
+    /// The core of each shard.
+    pub(crate) fn cores(&self) -> Vec<CoreId> {
+        self.0.cores.iter().map(Cell::get).collect()
+    }
+}
+
+/// Tells the other cores what this one has, and waits until all have told. `None`: the node is stopping, because one of them cannot start.
+/// What else comes meanwhile, from cores that know enough already, is put into `early`.
+pub(crate) async fn exchange<E: Env>(env: &E, own: Held, early: &mut Vec<(CoreId, MeshMessage)>) -> Option<Vec<Held>> {
+    let (core, cores) = (env.core(), env.cores());
+    for other in (0..cores).filter(|&other| other != core) {
+        let mut message = MeshMessage::Held(own.clone());
+        while let Err(back) = env.mesh_send(other, message) {
+            message = back;
+            if env.stopping() {
+                return None;
+            }
+            Runtime::sleep(LOOK).await;
+        }
+    }
+    let mut told: Vec<Option<Held>> = vec![None; usize::from(cores)];
+    told[usize::from(core)] = Some(own);
+    loop {
+        env.mesh_receive(MESSAGES, early);
+        let mut rest = Vec::new();
+        for (from, message) in early.drain(..) {
+            match message {
+                // The next of the same core belongs to the next exchange.
+                MeshMessage::Held(held) if told[usize::from(from)].is_none() => told[usize::from(from)] = Some(held),
+                message => rest.push((from, message)),
+            }
+        }
+        *early = rest;
+        if told.iter().all(Option::is_some) {
+            return told.into_iter().collect();
+        }
+        if env.stopping() {
+            return None;
+        }
+        Runtime::sleep(LOOK).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn held(replicas: &[u16], copies: &[u16]) -> Held {
+        Held {
+            replicas: replicas.iter().copied().collect(),
+            copies: copies.iter().copied().collect(),
+        }
+    }
+
+    fn cores(held: &[Held]) -> Vec<CoreId> {
+        Assignment::of(4, held).unwrap().cores()
+    }
+
+    #[test]
+    fn a_shard_is_where_its_replica_is_and_at_home_without_one() {
+        assert_eq!(cores(&[held(&[], &[]), held(&[], &[])]), [0, 1, 0, 1]);
+        assert_eq!(cores(&[held(&[1, 2], &[]), held(&[0], &[])]), [1, 0, 0, 1]);
+        assert_eq!(Assignment::at_home(4, 3).cores(), [0, 1, 2, 0]);
+    }
+
+    #[test]
+    fn an_original_counts_before_a_copy_and_a_copy_alone_counts() {
+        let (original, copy) = (held(&[2], &[]), held(&[], &[2]));
+        assert_eq!(cores(&[original.clone(), copy.clone()])[2], 0);
+        assert_eq!(cores(&[copy.clone(), original.clone()])[2], 1);
+        assert_eq!(cores(&[held(&[], &[]), copy.clone()])[2], 1);
+        let twice = Assignment::of(4, &[original.clone(), original]);
+        assert_eq!(
+            twice.unwrap_err(),
+            Ambiguous {
+                shard: 2,
+                cores: [0, 1]
+            }
+        );
+        assert!(Assignment::of(4, &[copy.clone(), copy]).is_err());
+    }
+
+    #[test]
+    fn only_a_move_counts_as_a_change() {
+        let assignment = Assignment::at_home(4, 2);
+        let same = assignment.clone();
+        assignment.set(1, 1);
+        assignment.set(9, 1);
+        assert_eq!(same.changes(), 0);
+        assignment.set(1, 0);
+        assert_eq!((same.core(1), same.changes()), (0, 1));
+        assert_eq!((same.worth_telling(0), same.worth_telling(1)), (vec![1], vec![]));
+        let read_back = Assignment::of(4, &[held(&[], &[]), held(&[2], &[])]).unwrap();
+        assert_eq!(read_back.worth_telling(1), [2]);
+    }
+}

@@ -1,0 +1,981 @@
+//! A shard of this core whose replica belongs to a Raft group: what waits for the group to decide, and for whom.
+//!
+//! ```text
+//! writes of a turn ─▶ leads? room? a majority alive? ─▶ proposer ─▶ … ─▶ outcomes by token ─▶ replies
+//! reads of a turn  ─▶ waiting ─▶ one confirmation ─▶ ready ─▶ the state ─▶ replies
+//! ```
+//!
+//! # What holds
+//! - Whoever reads is answered within the patience of the replica, twice its longest election time-out, whatever happens to the group;
+//!   whoever writes, within [`WRITE_PATIENCE`].
+//! - Nothing is acknowledged before a majority of the replicas that the group is to have votes in it.
+//! - While writers outrun snapshots, entries are held back briefly before they are proposed ([`throttle`]).
+//! - `Moved`, `Busy`, `ReadOnly` and `NoQuorum` are answers to what was not proposed.
+//! - A replica that has ended sends whoever asks to the others, where there are any. One that leaves answers all who wait for it: what was
+//!   proposed is in doubt, and the rest is sent on.
+//! - A read waits for a confirmation that begins after the read has arrived. One that asks for less is served as soon as the state
+//!   here is as fresh as it wants.
+//!
+//! Not here: how replies are encoded, and which requests there are.
+
+mod settings;
+
+use std::cell::{Cell, LazyCell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use bytes::{Bytes, BytesMut};
+use generation_proto::Consistency;
+use generation_proto::map::{Replica as MapReplica, Shard as MapShard};
+use generation_proto::options::Moved;
+use openraft::async_runtime::watch::WatchReceiver as _;
+use openraft_rt::AsyncRuntime as _;
+
+use crate::cluster::agreement::Agreement;
+use crate::cluster::controller::report::Led;
+use crate::cluster::controller::{Controller, led_by};
+use crate::cluster::leadership::{Leadership, Ticket};
+use crate::cluster::quiescer::Quiescer;
+use crate::env::disk::Disk;
+use crate::raft::history::{self, Histories};
+use crate::raft::network::Transport as _;
+use crate::raft::replica::{Leader, ReadError, SnapshotError};
+use crate::raft::runtime::{Runtime, current};
+use crate::raft::samples::Uses;
+use crate::raft::shards::throttle::{self, Gate};
+use crate::raft::shards::{Shards, Space};
+pub(crate) use crate::raft::transport::PeerReplica as Replica;
+use crate::raft::transport::PeerTransport;
+use crate::raft::types::{LogId, ReplicaId};
+use crate::raft::wire::{self, kind};
+use crate::shard::assignment::Assignment;
+use crate::shard::linger::Company;
+use crate::shard::meter::Meter;
+use crate::shard::proposer::Proposer;
+use crate::shard::relocator::Relocator;
+use crate::types::origin::Origin;
+use crate::types::stats;
+use crate::types::time::{Reading, ShardClock};
+use crate::types::view::Views;
+use generation_engine::mutants::{Mutant, active};
+
+/// How long a proposal may take before it is in doubt: far longer than any election, for disks that stall.
+const WRITE_PATIENCE: Duration = Duration::from_secs(5);
+
+/// Reads of a shard that wait, above which more are `Busy`.
+const READS_WAITING: usize = 16_384;
+
+/// Requests for a snapshot of a shard that wait, above which more are `Busy`.
+const SNAPSHOTS_WAITING: usize = 64;
+
+/// Which shards have news for the reactor, and how it is woken.
+pub(crate) struct News {
+    shards: RefCell<Vec<u16>>,
+    /// Some replica knows another leader.
+    leaders: Cell<bool>,
+    wake: Box<dyn Fn()>,
+}
+
+impl News {
+    pub(crate) fn new(wake: impl Fn() + 'static) -> Rc<Self> {
+        Rc::new(Self {
+            shards: RefCell::default(),
+            leaders: Cell::new(false),
+            wake: Box::new(wake),
+        })
+    }
+
+    fn tell(&self, shard: u16) {
+        let mut shards = self.shards.borrow_mut();
+        if !shards.contains(&shard) {
+            shards.push(shard);
+        }
+        drop(shards);
+        (self.wake)();
+    }
+
+    /// Has the reactor take a turn.
+    pub(crate) fn wake(&self) {
+        (self.wake)();
+    }
+
+    fn tell_of_leaders(&self) {
+        self.leaders.set(true);
+        (self.wake)();
+    }
+
+    /// Whether some replica knows another leader than when this was asked last.
+    pub(crate) fn has_other_leaders(&self) -> bool {
+        self.leaders.take()
+    }
+
+    /// Takes the shards there are news of.
+    pub(crate) fn take(&self, into: &mut Vec<u16>) {
+        into.append(&mut self.shards.borrow_mut());
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.shards.borrow().is_empty()
+    }
+}
+
+/// Who waits for an entry of the log.
+#[derive(Debug, Clone)]
+pub(crate) enum Token {
+    /// Whoever asked for a write.
+    Write(Origin),
+    /// Nobody: the leader says by what limits the shard works.
+    Configured,
+    /// Whoever asked for an entry whose time has come: the key is looked up again when no replica can serve that entry any more.
+    Expired(Box<Read>),
+}
+
+/// What is to be read.
+#[derive(Debug, Clone)]
+pub(crate) enum What {
+    Entry(Bytes),
+    Page {
+        values: bool,
+        limit: u32,
+        cursor: u64,
+        prefix: Bytes,
+    },
+}
+
+/// A read that outlives its turn.
+#[derive(Debug, Clone)]
+pub(crate) struct Read {
+    pub(crate) origin: Origin,
+    pub(crate) what: What,
+    pub(crate) consistency: Consistency,
+    /// From when on it is too late.
+    pub(crate) deadline: Option<Instant>,
+}
+
+/// A read that waits until this replica has applied an entry.
+#[derive(Debug)]
+struct Behind {
+    index: u64,
+    until: Instant,
+    read: Read,
+}
+
+/// How long handing leadership over may take.
+const LEAVING: Duration = Duration::from_secs(1);
+
+/// How often it is looked whether it is done.
+const LEAVING_STEP: Duration = Duration::from_millis(5);
+
+/// Leadership that is being handed over.
+#[derive(Debug)]
+struct Leaving {
+    heir: ReplicaId,
+    until: Instant,
+    /// Everything that was proposed has come to an end, and the heir was told.
+    told: bool,
+    /// Ends with it. `None`: this node would lead on, if the replica were not to change cores.
+    _ticket: Option<Ticket>,
+}
+
+/// Whoever asked for a snapshot, and what came of it.
+pub(crate) type Snapshots = Vec<(Origin, Result<u64, SnapshotError>)>;
+
+/// What a confirmation came to.
+type Confirmed = Rc<RefCell<Option<Result<LogId, ReadError>>>>;
+
+/// Why a request cannot be proposed here now.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Refused {
+    Moved(Moved),
+    /// Nobody leads at the moment, for not so long that it is worrying.
+    Leaderless,
+    NoQuorum,
+    Busy,
+    /// Writers have outrun the snapshots. The client should wait at least this long.
+    Throttled(Duration),
+    ReadOnly,
+    /// No state as late as was asked for will come here.
+    TooStale,
+}
+
+/// The age at `since_boot` of a state that was the newest at `fresh_at`.
+fn age_at(since_boot: Duration, fresh_at: Duration) -> Duration {
+    if active(Mutant::AgeForgotten) {
+        Duration::ZERO
+    } else {
+        since_boot.saturating_sub(fresh_at)
+    }
+}
+
+/// Whether a read may be served.
+pub(crate) enum Readiness {
+    /// It may; what it reads may be this old, in milliseconds.
+    Now(Read, u32),
+    /// It waits here.
+    Later,
+    /// Its turn does not come.
+    Never(Origin, Refused),
+}
+
+/// What became of a read that had to be confirmed.
+pub(crate) enum Outcome {
+    /// They may be served: what is here was the newest after they had come.
+    Fresh(Vec<Read>),
+    /// It cannot.
+    Failed(ReadError, Vec<Read>),
+}
+
+/// A shard of this core with a replica in a group.
+pub(crate) struct Group<D: Disk> {
+    shard: u16,
+    node: u64,
+    core: u16,
+    /// The epoch that the shard was founded in.
+    epoch: u32,
+    shards: Shards<D, PeerTransport>,
+    transport: PeerTransport,
+    quiescer: Rc<Quiescer<D>>,
+    leadership: Rc<Leadership>,
+    leaving: Option<Leaving>,
+    relocator: Rc<Relocator<D>>,
+    /// Nothing is proposed because the replica is to go on on another core.
+    departing: bool,
+    pub(crate) proposer: Proposer<Token>,
+    gate: Gate,
+    news: Rc<News>,
+    wake: Rc<dyn Fn()>,
+    patience: Duration,
+    lease_reads: bool,
+    views: Views,
+    hints: Hints,
+    /// The replica whose leaders the reactor is told of.
+    watched: Option<ReplicaId>,
+    agreement: Rc<Agreement>,
+    /// The replica and the term in which an adjustment is under way.
+    adjusting: Option<(ReplicaId, u64)>,
+    pub(crate) clock: ShardClock,
+    /// The replica's index offset when proposals were last answered. It outlives a replica that leaves.
+    pub(crate) index_offset: u64,
+    /// Since when nobody has led, as far as it is known here.
+    leaderless_since: Option<Instant>,
+    /// Since when no majority has followed this leader, and for how long that was when it was last looked at.
+    unfollowed_since: Option<Instant>,
+    unfollowed_for: Duration,
+    waiting: Vec<Read>,
+    /// The reads whose confirmation is under way, with when it was asked for, since the machine was started: the clock that others go by stands
+    /// still while a machine is suspended.
+    asked: Option<(Duration, Vec<Read>)>,
+    confirmed: Confirmed,
+    /// When, by the same clock, the state at an index was the newest there was.
+    fresh: Option<(Duration, u64)>,
+    behind: Vec<Behind>,
+    /// How many wait for a snapshot, and those for whom that is over.
+    snapshots_waiting: usize,
+    snapshots: Rc<RefCell<Snapshots>>,
+    /// Reads that may be served, and whose replies have not found room yet.
+    pub(crate) unserved: Vec<Read>,
+    /// How old what they may be served was at most when they came, in milliseconds.
+    pub(crate) unserved_age_ms: u32,
+    /// It is among those that something waits for.
+    pub(crate) is_occupied: bool,
+    /// What is served here while another node leads.
+    pub(crate) uses: Uses,
+    /// What is served here while this node leads, and what that is a second.
+    pub(crate) meter: Meter,
+    load: Option<u64>,
+}
+
+impl<D: Disk> std::fmt::Debug for Group<D> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Group")
+            .field("shard", &self.shard)
+            .finish_non_exhaustive()
+    }
+}
+
+/// What the groups of a core have in common.
+pub(crate) struct Common<D: Disk> {
+    pub(crate) node: u64,
+    pub(crate) core: u16,
+    pub(crate) epoch: u32,
+    pub(crate) shards: Shards<D, PeerTransport>,
+    pub(crate) transport: PeerTransport,
+    pub(crate) quiescer: Rc<Quiescer<D>>,
+    pub(crate) leadership: Rc<Leadership>,
+    pub(crate) news: Rc<News>,
+    pub(crate) company: Company,
+    pub(crate) patience: Duration,
+    pub(crate) lease_reads: bool,
+    pub(crate) views: Views,
+    pub(crate) hints: Hints,
+    pub(crate) agreement: Rc<Agreement>,
+    pub(crate) controller: Option<Rc<Controller<D>>>,
+    pub(crate) histories: Rc<Histories>,
+    /// Which core has which shard.
+    pub(crate) assignment: Assignment,
+    pub(crate) relocator: Rc<Relocator<D>>,
+}
+
+/// By shard: in which epoch and term it is led by which other node, as that node says.
+pub(crate) type Hints = Rc<RefCell<BTreeMap<u16, (u32, u64, u64)>>>;
+
+impl<D: Disk> Group<D> {
+    pub(crate) fn new(shard: u16, common: &Common<D>) -> Self {
+        let news = Rc::clone(&common.news);
+        let wake = move || news.tell(shard);
+        Self {
+            shard,
+            node: common.node,
+            core: common.core,
+            epoch: common.epoch,
+            shards: common.shards.clone(),
+            transport: common.transport.clone(),
+            quiescer: Rc::clone(&common.quiescer),
+            leadership: Rc::clone(&common.leadership),
+            leaving: None,
+            relocator: Rc::clone(&common.relocator),
+            departing: false,
+            proposer: Proposer::new(WRITE_PATIENCE, common.company.clone()),
+            gate: Gate::default(),
+            news: Rc::clone(&common.news),
+            wake: Rc::new(wake),
+            patience: common.patience,
+            lease_reads: common.lease_reads,
+            views: common.views.clone(),
+            hints: Rc::clone(&common.hints),
+            watched: None,
+            agreement: Rc::clone(&common.agreement),
+            adjusting: None,
+            clock: ShardClock::default(),
+            index_offset: 0,
+            leaderless_since: None,
+            unfollowed_since: None,
+            unfollowed_for: Duration::ZERO,
+            waiting: Vec::new(),
+            asked: None,
+            confirmed: Confirmed::default(),
+            fresh: None,
+            behind: Vec::new(),
+            snapshots_waiting: 0,
+            snapshots: Rc::default(),
+            unserved: Vec::new(),
+            unserved_age_ms: 0,
+            is_occupied: false,
+            uses: Uses::default(),
+            meter: Meter::default(),
+            load: None,
+        }
+    }
+
+    /// The replica, unless this node has not been let in yet.
+    pub(crate) fn replica(&self) -> Option<Replica<D>> {
+        self.shards.replica(self.shard)
+    }
+
+    /// Has the reactor look who leads as soon as the replica here knows another leader.
+    pub(crate) fn watch(&mut self) {
+        let Some(replica) = self.replica() else { return };
+        let id = replica.config().id;
+        if self.watched.replace(id) == Some(id) {
+            return;
+        }
+        let (mut changes, news) = (replica.changes(), Rc::clone(&self.news));
+        self.shards.spawn(async move {
+            while changes.changed().await.is_ok() {
+                news.tell_of_leaders();
+            }
+        });
+    }
+
+    /// What has the reactor come back to this shard.
+    pub(crate) fn wake(&self) -> Rc<dyn Fn()> {
+        Rc::clone(&self.wake)
+    }
+
+    /// Has the reactor come back to this shard in its next turn.
+    pub(crate) fn come_back(&self) {
+        self.news.tell(self.shard);
+    }
+
+    /// Keeps reads that may be served, of what was `age_ms` old when they came, for a turn that has room for them.
+    pub(crate) fn postpone(&mut self, reads: impl IntoIterator<Item = Read>, age_ms: u32) {
+        self.unserved_age_ms = self.unserved_age_ms.max(age_ms);
+        self.unserved.extend(reads);
+    }
+
+    /// Tells the other replicas that this one is watched.
+    pub(crate) fn say_watched(&self) {
+        let Some(replica) = self.replica() else { return };
+        let members = replica.members();
+        for place in members.all.values().filter(|place| place.node != self.node) {
+            self.transport
+                .tell(place.node, self.shard, history::WATCHED, Bytes::new());
+        }
+    }
+
+    /// Proposes what has gathered, if its wait for company has ended.
+    pub(crate) fn propose_gathered(&mut self, now: Instant, reading: &Reading) {
+        if self.proposer.next_deadline().is_some_and(|deadline| deadline <= now)
+            && let Some(replica) = self.replica()
+        {
+            let now_ms = self.time(reading).now_ms;
+            self.proposer.send(&replica, now, now_ms, &self.wake);
+        }
+    }
+
+    /// Whether nobody waits for anything.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.proposer.in_flight() == 0
+            && self.waiting.is_empty()
+            && self.asked.is_none()
+            && self.behind.is_empty()
+            && self.snapshots_waiting == 0
+            && self.unserved.is_empty()
+    }
+
+    /// Where a leader is, in the words of the protocol.
+    pub(crate) fn moved(&self, leader: &Leader) -> Moved {
+        let node = leader.place.node;
+        let core = if node == self.node {
+            self.core
+        } else {
+            self.transport.at(node, self.shard).map_or(0, |peer| peer.core)
+        };
+        Moved {
+            epoch: self.epoch(),
+            term: leader.term,
+            leader: node,
+            core,
+        }
+    }
+
+    /// The shard's epoch: that of the replica here, as long as there is one.
+    fn epoch(&self) -> u32 {
+        self.replica().map_or_else(
+            || self.epoch + u32::from(self.views.with(|view| view.recoveries(self.shard))),
+            |replica| replica.config().machine.epoch,
+        )
+    }
+
+    /// Whether a write may be proposed.
+    pub(crate) fn may_propose(&mut self, now: Instant) -> Result<Replica<D>, Refused> {
+        let Some(replica) = self.replica() else {
+            return Err(self.not_here(now));
+        };
+        if !replica.leads() {
+            return Err(self.not_leading(now, &replica));
+        }
+        if replica.voters() < self.views.with(|view| view.least_voters(self.shard)) && !active(Mutant::FewVoters) {
+            // What its founder alone has would be lost with it.
+            return Err(self.leaderless(now));
+        }
+        self.leaderless_since = None;
+        if self.shards.failure().is_some() || !replica.is_sound() {
+            return Err(self.sent_on(&replica));
+        }
+        if !replica.has_quorum(|node| self.transport.is_alive(node)) {
+            return Err(Refused::NoQuorum);
+        }
+        if self.awaits_settings(&replica) {
+            return Err(Refused::Leaderless);
+        }
+        if self.shards.space() == Space::Low {
+            // The snapshot that makes room takes a moment, where it can be written.
+            if self.shards.is_full() {
+                return Err(Refused::ReadOnly);
+            }
+            return Err(Refused::Throttled(Duration::ZERO));
+        }
+        if self.proposer.is_full() {
+            return Err(Refused::Busy);
+        }
+        self.quiescer.asked(self.shard, now);
+        Ok(replica)
+    }
+
+    /// Why bulk writes are refused although small ones may be proposed, if they are.
+    pub(crate) fn refuses_bulk(&self, now: Instant) -> Option<Refused> {
+        throttle::refusal(self.shards.debt(now)).map(Refused::Throttled)
+    }
+
+    /// Holds the next entry back or releases it, as the throttle says. To be called before the proposer may send.
+    pub(crate) fn throttle(&mut self, now: Instant) {
+        let proposed = self.proposer.on_their_way();
+        let queued = self.proposer.in_flight() - proposed;
+        self.gate = self.gate.advance(now, self.shards.debt(now), proposed, queued);
+        self.update_hold();
+    }
+
+    fn update_hold(&mut self) {
+        let is_throttled = self.gate.next_check().is_some();
+        self.proposer
+            .hold(self.leaving.is_some() || self.departing || is_throttled);
+    }
+
+    /// What to say when this replica does not lead.
+    pub(crate) fn not_leading(&mut self, now: Instant, replica: &Replica<D>) -> Refused {
+        if replica.has_ended() {
+            return self.sent_on(replica);
+        }
+        match replica.leader() {
+            Some(leader) if leader.place.node != self.node && self.transport.is_alive(leader.place.node) => {
+                self.leaderless_since = None;
+                Refused::Moved(self.moved(&leader))
+            }
+            _ => self.leaderless(now),
+        }
+    }
+
+    /// What to say for a replica that has ended, or is about to: who leads now is the others' to say, where there are any.
+    fn sent_on(&self, replica: &Replica<D>) -> Refused {
+        if replica.members().all.len() < 2 {
+            return Refused::NoQuorum;
+        }
+        Refused::Moved(self.hinted().unwrap_or_else(|| Moved {
+            epoch: replica.config().machine.epoch,
+            term: replica.term(),
+            leader: 0,
+            core: 0,
+        }))
+    }
+
+    /// What to say where this node has no replica: where the leader is said to be, or, where there is to be none here, that others know.
+    pub(crate) fn not_here(&mut self, now: Instant) -> Refused {
+        if let Some(moved) = self.hinted() {
+            return Refused::Moved(moved);
+        }
+        let elsewhere = self.views.with(|view| !view.targets(self.shard).contains(&self.node));
+        if elsewhere {
+            return Refused::Moved(Moved {
+                epoch: self.epoch(),
+                term: 0,
+                leader: 0,
+                core: 0,
+            });
+        }
+        self.leaderless(now)
+    }
+
+    /// Who leads the shard on another node that lives.
+    fn hinted(&self) -> Option<Moved> {
+        let (epoch, term, leader) = *self.hints.borrow().get(&self.shard)?;
+        let there = leader != self.node && self.transport.is_alive(leader);
+        there.then(|| Moved {
+            epoch,
+            term,
+            leader,
+            core: self.transport.at(leader, self.shard).map_or(0, |peer| peer.core),
+        })
+    }
+
+    fn leaderless(&mut self, now: Instant) -> Refused {
+        let since = *self.leaderless_since.get_or_insert(now);
+        if now.saturating_duration_since(since) < self.patience {
+            Refused::Leaderless
+        } else {
+            Refused::NoQuorum
+        }
+    }
+
+    /// Whether a read that arrives now may be served at once. Otherwise it waits. `since_boot` is looked at where it matters, once for all reads.
+    pub(crate) fn read_now(&mut self, now: Instant, since_boot: &LazyCell<Duration>, read: Read) -> Readiness {
+        let Some(replica) = self.replica() else {
+            return Readiness::Never(read.origin, self.not_here(now));
+        };
+        if !replica.is_sound() {
+            return Readiness::Never(read.origin, self.sent_on(&replica));
+        }
+        if self.waiting.len() + self.behind.len() >= READS_WAITING {
+            return Readiness::Never(read.origin, Refused::Busy);
+        }
+        let applied = replica.machine().applied().map_or(0, |applied| applied.index);
+        match read.consistency {
+            Consistency::Session { shard, epoch, index } => {
+                let own = replica.config().machine.epoch;
+                // A token of another shard asks nothing of this one.
+                let is_applied = (epoch, index) <= (own, replica.machine().shard_index());
+                if shard != self.shard || is_applied || active(Mutant::TokenIgnored) {
+                    return Readiness::Now(read, 0);
+                }
+                if epoch > own {
+                    return Readiness::Never(read.origin, Refused::TooStale);
+                }
+                self.wait_for(&replica, now, index, read);
+            }
+            Consistency::Stale { max_age_ms } => {
+                if replica.alone().is_some() {
+                    return Readiness::Now(read, 0);
+                }
+                // While a leader can be asked, its answer is worth a round trip: it is newer than the last comparison of replicas.
+                let age = if self.is_cut_off(&replica) {
+                    self.age(**since_boot, applied)
+                } else {
+                    self.confirmed_at(applied).map(|at| age_at(**since_boot, at))
+                };
+                if let Some(age) = age
+                    && age <= Duration::from_millis(max_age_ms.into())
+                {
+                    // Rounded up: never younger than it is.
+                    return Readiness::Now(read, age.as_millis() as u32 + 1);
+                }
+                self.waiting.push(read);
+            }
+            Consistency::Linearizable if replica.alone().is_some() => return Readiness::Now(read, 0),
+            Consistency::Linearizable => self.waiting.push(read),
+        }
+        Readiness::Later
+    }
+
+    /// Whether a majority of the replicas is out of this node's reach, so that no leader can be asked.
+    pub(crate) fn is_cut_off(&self, replica: &Replica<D>) -> bool {
+        !replica.has_quorum(|node| self.transport.is_alive(node))
+    }
+
+    /// For how long what has been applied here may not have been the newest.
+    pub(crate) fn age(&self, since_boot: Duration, applied: u64) -> Option<Duration> {
+        let compared_at = self.replica().and_then(|replica| replica.fresh_at());
+        let at = self.confirmed_at(applied).max(compared_at)?;
+        Some(age_at(since_boot, at))
+    }
+
+    /// When a leader was last asked for its commit index, if that has been applied here.
+    fn confirmed_at(&self, applied: u64) -> Option<Duration> {
+        self.fresh.filter(|(_, index)| applied >= *index).map(|(at, _)| at)
+    }
+
+    fn wait_for(&mut self, replica: &Replica<D>, now: Instant, index: u64, read: Read) {
+        let reached = replica.machine().reached_token(index);
+        let wake = self.wake();
+        self.shards.spawn(async move {
+            // Lost with the replica, which the deadline sees to.
+            let _ = reached.await;
+            wake();
+        });
+        let until = now + self.patience;
+        self.behind.push(Behind { index, until, read });
+    }
+
+    /// Tells the leader which entries have been served here, now and then.
+    pub(crate) fn tell_uses(&mut self, now: Instant, replica: &Replica<D>) {
+        if let Some(leader) = replica.leader()
+            && let Some(hashes) = self.uses.take(now)
+        {
+            let message = wire::message(&wire::Uses(hashes));
+            self.transport.tell(leader.place.node, self.shard, kind::USES, message);
+        }
+    }
+
+    /// Asks for a confirmation for all that wait for one, unless one is under way.
+    pub(crate) fn confirm(&mut self, now: Instant) {
+        if self.waiting.is_empty() || self.asked.is_some() {
+            return;
+        }
+        let Some(replica) = self.replica() else { return };
+        self.quiescer.asked(self.shard, now);
+        self.asked = Some((current().since_boot(), std::mem::take(&mut self.waiting)));
+        let (confirmed, wake) = (Rc::clone(&self.confirmed), self.wake());
+        self.shards.spawn(async move {
+            let unconfirmed = replica.machine().applied().filter(|_| active(Mutant::ReadUnconfirmed));
+            let result = match unconfirmed {
+                Some(applied) => Ok(applied),
+                None => replica.linearize().await,
+            };
+            confirmed.replace(Some(result));
+            wake();
+        });
+    }
+
+    /// What became of the reads whose confirmation was under way.
+    pub(crate) fn confirmed(&mut self) -> Option<Outcome> {
+        let result = self.confirmed.take()?;
+        let (at, reads) = self.asked.take()?;
+        Some(match result {
+            Ok(log_id) => {
+                self.leaderless_since = None;
+                self.fresh = Some((at, log_id.index));
+                Outcome::Fresh(reads)
+            }
+            Err(error) => Outcome::Failed(error, reads),
+        })
+    }
+
+    /// Takes the reads whose entry has been applied into `served`, and those that have waited too long into `late`.
+    pub(crate) fn caught_up(&mut self, now: Instant, served: &mut Vec<Read>, late: &mut Vec<Read>) {
+        if self.behind.is_empty() {
+            return;
+        }
+        let applied = self.replica().map_or(0, |replica| replica.machine().shard_index());
+        for behind in std::mem::take(&mut self.behind) {
+            if behind.index <= applied {
+                served.push(behind.read);
+            } else if behind.until <= now {
+                late.push(behind.read);
+            } else {
+                self.behind.push(behind);
+            }
+        }
+    }
+
+    /// The reads that wait, where there is no replica any more that could serve them.
+    pub(crate) fn stranded(&mut self) -> Vec<Read> {
+        let behind = self.behind.drain(..).map(|behind| behind.read);
+        self.waiting.drain(..).chain(behind).collect()
+    }
+
+    /// Has a snapshot of this replica taken for somebody who is told when it is durable. The error says why not now.
+    pub(crate) fn take_snapshot(&mut self, origin: Origin) -> Result<(), &'static str> {
+        let Some(replica) = self.replica() else {
+            return Err("this node has no replica of the shard yet");
+        };
+        if self.snapshots_waiting >= SNAPSHOTS_WAITING {
+            return Err("too many requests are waiting for a snapshot of the shard");
+        }
+        self.snapshots_waiting += 1;
+        let (snapshots, wake) = (Rc::clone(&self.snapshots), self.wake());
+        self.shards.spawn(async move {
+            let taken = replica.take_snapshot().await;
+            snapshots.borrow_mut().push((origin, taken));
+            wake();
+        });
+        Ok(())
+    }
+
+    /// The replica, if it serves. Its group is woken, so that it can confirm that it is up to date.
+    pub(crate) fn replica_to_copy(&self, now: Instant) -> Option<Replica<D>> {
+        let replica = self
+            .replica()
+            .filter(|replica| replica.is_sound() && !replica.has_ended())?;
+        self.quiescer.asked(self.shard, now);
+        Some(replica)
+    }
+
+    /// Those whose snapshot is durable, or was not taken.
+    pub(crate) fn snapshots_taken(&mut self) -> Snapshots {
+        let taken = self.snapshots.take();
+        self.snapshots_waiting -= taken.len();
+        taken
+    }
+
+    /// Measures how busy the shard is, and whether it is followed. To be called now and then.
+    pub(crate) fn measure(&mut self, now: Instant) {
+        let replica = self.replica().filter(Replica::leads);
+        self.load = self.meter.load(now, replica.is_some());
+        // Where clocks stand nobody is asked.
+        let is_unfollowed = |replica: Replica<D>| !replica.is_confirmed() && !self.quiescer.is_still(self.shard);
+        self.unfollowed_since = replica
+            .is_some_and(is_unfollowed)
+            .then(|| self.unfollowed_since.unwrap_or(now));
+        let since = self.unfollowed_since.unwrap_or(now);
+        self.unfollowed_for = now.saturating_duration_since(since);
+    }
+
+    /// What is to be known of the shard where this node leads it, and a majority follows.
+    pub(crate) fn led(&self) -> Option<Led> {
+        let is_followed = self.unfollowed_for < self.patience;
+        let replica = self.replica().filter(|replica| replica.leads() && is_followed)?;
+        let bytes = replica.machine().with(|machine| machine.shard().stats().used_bytes);
+        // Roughly, so that it is not told anew with every write.
+        let bytes = (bytes >> 20) << 20;
+        Some(Led {
+            load: self.load,
+            bytes,
+            ..led_by(&self.shards, self.shard, self.core, &replica)
+        })
+    }
+
+    /// The shard as the map shows it.
+    pub(crate) fn view(&self) -> Option<MapShard> {
+        let Some(replica) = self.replica() else {
+            return self.view_from_afar();
+        };
+        let leader = replica.leader();
+        let moved = leader.map(|leader| self.moved(&leader));
+        let at = |node| {
+            if node == self.node {
+                return self.core;
+            }
+            self.transport.at(node, self.shard).map_or(0, |peer| peer.core)
+        };
+        let members = replica.members();
+        let replicas = members.all.iter().map(|(id, place)| MapReplica {
+            id: *id,
+            node: place.node,
+            core: at(place.node),
+        });
+        Some(MapShard {
+            epoch: replica.config().machine.epoch,
+            term: replica.term(),
+            leader: moved.map_or(0, |moved| moved.leader),
+            replicas: replicas.collect(),
+        })
+    }
+
+    /// The same where this node has no replica: what is said of it.
+    fn view_from_afar(&self) -> Option<MapShard> {
+        let view = self.views.get();
+        if !view.managed {
+            return None;
+        }
+        let hinted = self.hinted();
+        let replicas = view.targets(self.shard).iter().map(|node| MapReplica {
+            id: 0,
+            node: *node,
+            core: self.views.core(*node, self.shard).unwrap_or(0),
+        });
+        Some(MapShard {
+            epoch: hinted.map_or_else(|| self.epoch(), |moved| moved.epoch),
+            term: hinted.map_or(0, |moved| moved.term),
+            leader: hinted.map_or(0, |moved| moved.leader),
+            replicas: replicas.collect(),
+        })
+    }
+
+    /// Of all replicas of the core: whether what is acknowledged is on disks, whether the journal has failed, how far the node's clock is
+    /// off the others', in milliseconds, whether leaders trust their leases, and how the journal fares.
+    pub(crate) fn flags(&self) -> stats::Flags {
+        [
+            u64::from(self.shards.journal().is_durable()),
+            u64::from(self.shards.failure().is_some()),
+            self.leadership.clocks().skew_ms.unsigned_abs(),
+            u64::from(self.lease_reads),
+            self.shards.journal().limit_bytes(),
+            self.shards.throttled().as_millis() as u64,
+            self.shards.journal().slowest_write().as_millis() as u64,
+        ]
+    }
+
+    /// Bytes of the files that the core's journal is in.
+    pub(crate) fn journal_bytes(&self) -> u64 {
+        self.shards.journal().used_bytes()
+    }
+
+    /// Hands leadership over where another node should have it. To be called now and then.
+    pub(crate) fn tend_leadership(&mut self, now: Instant) {
+        let Some(replica) = self.replica() else {
+            if !self.is_idle() {
+                // It has left, and some still wait for it.
+                self.come_back();
+            }
+            return;
+        };
+        if let Some(leaving) = &self.leaving {
+            if leaving.until <= now || !replica.leads() {
+                self.stay(&replica);
+            }
+        } else if self.relocator.is_leaving(self.shard) {
+            self.depart(now, &replica);
+        } else if self.departing {
+            self.stay(&replica);
+        } else if let Some((heir, ticket)) = self.leadership.heir(self.shard, &replica, now) {
+            self.leave(now, heir, Some(ticket));
+        }
+        self.leave_when_quiet(&replica);
+    }
+
+    fn leave(&mut self, now: Instant, heir: ReplicaId, ticket: Option<Ticket>) {
+        tracing::info!(shard = self.shard, heir, "transferring leadership");
+        self.quiescer.asked(self.shard, now);
+        self.proposer.hold(true);
+        self.leaving = Some(Leaving {
+            heir,
+            until: now + LEAVING,
+            told: false,
+            _ticket: ticket,
+        });
+    }
+
+    /// Gets the replica ready to be stopped and to go on on another core: it leads no more where another can, and nothing is under way.
+    fn depart(&mut self, now: Instant, replica: &Replica<D>) {
+        self.departing = true;
+        self.proposer.hold(true);
+        if replica.leads() && replica.alone().is_none() {
+            if let Some(heir) = self.shards.heir(replica) {
+                self.leave(now, heir, None);
+            }
+        } else {
+            self.rest();
+        }
+    }
+
+    /// Says that the replica may be stopped, if nothing is under way.
+    fn rest(&self) {
+        if self.proposer.on_their_way() == 0 {
+            self.relocator.is_quiet(self.shard);
+        }
+    }
+
+    /// Tells the heir, once everything that was proposed has come to an end, so that nothing is in doubt; ends it when it is done.
+    pub(crate) fn leave_when_quiet(&mut self, replica: &Replica<D>) {
+        let Some(leaving) = &mut self.leaving else { return };
+        if leaving.told {
+            if !replica.leads() {
+                self.stay(replica);
+            }
+            return;
+        }
+        if self.proposer.on_their_way() > 0 {
+            return;
+        }
+        leaving.told = true;
+        let (heir, replica, wake) = (leaving.heir, replica.clone(), self.wake());
+        self.shards.spawn(async move {
+            if replica.hand_over(heir).await.is_ok() {
+                let steps = LEAVING.as_millis() / LEAVING_STEP.as_millis();
+                for _ in 0..steps {
+                    if !replica.leads() {
+                        break;
+                    }
+                    Runtime::sleep(LEAVING_STEP).await;
+                }
+            }
+            wake();
+        });
+    }
+
+    fn stay(&mut self, replica: &Replica<D>) {
+        self.leaving = None;
+        self.come_back();
+        self.departing = self.relocator.is_leaving(self.shard);
+        self.update_hold();
+        if self.departing && !replica.leads() {
+            // At once: the next leader may have to leave its core too, and hand the shard back.
+            self.rest();
+        }
+    }
+
+    /// Appends what is to be known of the replica, beside the state.
+    pub(crate) fn encode_stats(&self, out: &mut BytesMut) {
+        let Some(replica) = self.replica() else { return };
+        let status = replica.status();
+        let counters = [
+            ("replica", status.id),
+            ("term", status.term),
+            ("leads", u64::from(status.leads)),
+            ("votes", u64::from(replica.votes_for_good())),
+            ("voters", replica.voters() as u64),
+            ("log_index", replica.last_index()),
+            ("snapshot_index", status.snapshot.unwrap_or(0)),
+            ("journal_bytes", self.shards.journal().held_bytes(u32::from(self.shard))),
+            ("quiesced", u64::from(self.quiescer.is_still(self.shard))),
+            ("snapshotting", u64::from(replica.machine().is_building())),
+            ("damaged_snapshots", replica.machine().damaged_snapshots()),
+            ("diverged", u64::from(!replica.is_sound())),
+            (
+                "clock_offset_ms",
+                replica.machine().with(|machine| machine.head().clock_offset_ms),
+            ),
+            ("ended", replica.ended().map_or(0, |ended| ended.code())),
+        ];
+        stats::encode_of_shard(self.shard, &counters, out);
+    }
+
+    /// When something that waits is to be given up, at the latest.
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        let behind = self.behind.iter().map(|behind| behind.until).min();
+        [self.proposer.next_deadline(), behind, self.gate.next_check()]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+}

@@ -1,0 +1,101 @@
+//! Brings a shard's replicated configuration and clock offset in line with what the cluster has agreed on.
+//!
+//! A leader never imposes its own configuration file: a shard keeps its configuration until the cluster has decided on another.
+
+use std::time::Instant;
+
+use generation_engine::batch::Operation;
+use generation_engine::settings::Key;
+use generation_engine::{Policy, format};
+
+use super::{Group, Replica, Token};
+use crate::env::disk::Disk;
+use crate::shard::proposer::Write;
+use crate::types::time::{Reading, ShardTime};
+
+impl<D: Disk> Group<D> {
+    /// The shard's time.
+    pub(crate) fn time(&mut self, reading: &Reading) -> ShardTime {
+        let head = self
+            .replica()
+            .map(|replica| replica.machine().with(|machine| machine.head()));
+        let (applied_ms, offset_ms) = head.map_or((0, 0), |head| (head.time_ms, head.clock_offset_ms));
+        self.clock.read(reading, applied_ms, offset_ms)
+    }
+
+    /// Whether the shard's first write has to wait, because it would fix a configuration that only this node's file vouches for.
+    pub(super) fn awaits_settings(&self, replica: &Replica<D>) -> bool {
+        !self.agreement.get().is_informed && replica.machine().with(|machine| machine.shard().shard_time_ms() == 0)
+    }
+
+    /// What must stand in front of the next writes of this leader, if anything. It is handed out once, until [`Group::adjusted`].
+    pub(crate) fn adjustment(&mut self, replica: &Replica<D>, reading: &Reading) -> Option<Write<'static, Token>> {
+        let operation = self.next_adjustment(replica, reading)?;
+        self.adjusting = Some((replica.config().id, replica.term()));
+        Some(Write {
+            token: Token::Configured,
+            operation,
+        })
+    }
+
+    /// An adjustment was applied, or lost.
+    pub(crate) fn adjusted(&mut self) {
+        self.adjusting = None;
+    }
+
+    /// Proposes an adjustment without waiting for a write. To be called now and then, after [`Group::time`].
+    pub(crate) fn adjust(&mut self, now: Instant, reading: &Reading) {
+        let has_data = |replica: &Replica<D>| replica.machine().with(|machine| machine.shard().shard_time_ms() > 0);
+        let Some(replica) = self.replica().filter(|replica| replica.leads() && has_data(replica)) else {
+            return;
+        };
+        if self.next_adjustment(&replica, reading).is_some() && self.may_propose(now).is_ok() {
+            let mut writes = Vec::from_iter(self.adjustment(&replica, reading));
+            let now_ms = self.clock.last().now_ms;
+            self.proposer.propose(&replica, now, now_ms, &mut writes, &self.wake);
+        }
+    }
+
+    fn next_adjustment(&mut self, replica: &Replica<D>, reading: &Reading) -> Option<Operation<'static>> {
+        let agreed = self.agreement.get();
+        let head = replica.machine().with(|machine| machine.head());
+        let may_reconfigure = agreed.format >= format::SETTINGS;
+        let mut wanted = agreed.decided.applied_to(head.configuration);
+        if !may_reconfigure {
+            wanted.policy = head.configuration.policy;
+        }
+        let applied = head.configuration;
+        let evicts = applied.policy != Policy::NoEvict;
+        let is_overfull = evicts
+            && replica
+                .machine()
+                .with(|machine| machine.shard().exceeds_lowered_limit());
+        let is_raised = wanted.budget_bytes > applied.budget_bytes
+            || wanted.max_records.unwrap_or(u64::MAX) > applied.max_records.unwrap_or(u64::MAX);
+        // Victims are chosen by the applied configuration, which lags behind the decision to stop evicting or to undo a lower limit.
+        self.proposer
+            .suspend_eviction((evicts && wanted.policy == Policy::NoEvict) || (is_overfull && is_raised));
+        let term = replica.term();
+        if self.adjusting == Some((replica.config().id, term)) {
+            return None;
+        }
+        if head.time_ms == 0 {
+            // Until the first write each replica has the configuration of its own node's file.
+            return Some(Operation::Configure(agreed.effective.applied_to(head.configuration)));
+        }
+        if replica.machine().applied()?.leader_id.term != term {
+            // An earlier leader's adjustment may not be applied yet.
+            return None;
+        }
+        if wanted.policy != head.configuration.policy {
+            return Some(Operation::Reconfigure(wanted));
+        }
+        // A shard above a lowered limit does not wait for writes: each proposal carries some of the evictions.
+        let is_decided = [Key::Budget, Key::MaxRecords].map(|key| agreed.decided.get(key).is_some()) != [false; 2];
+        if wanted != head.configuration || (is_overfull && is_decided) {
+            return Some(Operation::Configure(wanted));
+        }
+        let offset_ms = self.clock.offset_to_log(reading, head.clock_offset_ms)?;
+        may_reconfigure.then_some(Operation::SetClockOffset(offset_ms))
+    }
+}

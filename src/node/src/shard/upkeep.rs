@@ -1,0 +1,86 @@
+//! A core's periodic work on what the cluster has agreed on: announcements, the journal's format mark, and audits of its replicas.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use generation_engine::format;
+
+use crate::env::disk::Disk;
+use crate::peers::Peers;
+use crate::raft::audit::Auditor;
+use crate::shard::group::Common;
+use crate::types::mesh::Agreed;
+
+/// How long to wait before marking the journal is tried again.
+const MARK_RETRY: Duration = Duration::from_secs(10);
+
+/// See the module's documentation.
+#[derive(Debug)]
+pub(crate) struct Upkeep {
+    auditor: Auditor,
+    /// The format that the journal is marked with; `None` while a mark is being written.
+    marked: Rc<Cell<Option<u8>>>,
+    next_mark: Instant,
+}
+
+impl Upkeep {
+    /// `marked` is the format that the core's journal is marked with.
+    pub(crate) fn new(now: Instant, marked: u8) -> Self {
+        Self {
+            auditor: Auditor::new(now),
+            marked: Rc::new(Cell::new(Some(marked))),
+            next_mark: now,
+        }
+    }
+
+    /// Does what is due. On core 0 it returns what the other cores must be told, if that has changed.
+    pub(crate) fn tend<D: Disk>(&mut self, common: &Common<D>, peers: &Peers, now: Instant) -> Option<Agreed> {
+        let (agreement, view) = (&common.agreement, common.views.get());
+        let mut has_changed = false;
+        if common.core == 0 {
+            agreement.collect(&view, peers, now);
+            has_changed = agreement.update(&view, peers);
+        }
+        let agreed = agreement.get();
+        self.mark(common, agreed.format, now);
+        if let Some(round) = self.auditor.due(now) {
+            // In the first round the other nodes have not announced their files yet.
+            if common.core == 0 && round > 1 {
+                let replicas = common.shards.replicas();
+                let mut heads = replicas
+                    .iter()
+                    .map(|(_, replica)| replica.machine().with(|machine| machine.head()));
+                let configured = heads.find(|head| head.time_ms > 0);
+                agreement.compare(configured.map(|head| head.configuration), &view);
+            }
+            if agreed.format >= format::SETTINGS {
+                common.shards.audit(round);
+                if let Some(controller) = &common.controller {
+                    controller.shards.audit(round);
+                }
+            }
+        }
+        has_changed.then_some(agreed)
+    }
+
+    fn mark<D: Disk>(&mut self, common: &Common<D>, format: u8, now: Instant) {
+        let Some(before) = self
+            .marked
+            .get()
+            .filter(|marked| *marked < format && self.next_mark <= now)
+        else {
+            return;
+        };
+        self.marked.set(None);
+        self.next_mark = now + MARK_RETRY;
+        let (journal, marked) = (common.shards.journal().clone(), Rc::clone(&self.marked));
+        common.shards.spawn(async move {
+            let result = journal.mark_format(format).await;
+            if let Err(error) = &result {
+                tracing::warn!(%error, format, "cannot mark the journal with the cluster's format; retrying");
+            }
+            marked.set(Some(if result.is_ok() { format } else { before }));
+        });
+    }
+}

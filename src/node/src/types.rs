@@ -1,0 +1,17 @@
+//! Plain data that every layer shares: identifiers, configuration, time, counters and the messages between cores.
+//!
+//! Nothing here imports from another layer.
+
+pub(crate) mod clocks;
+pub(crate) mod config;
+pub(crate) mod datagram;
+pub mod failpoints;
+pub mod gossip;
+pub(crate) mod identity;
+pub(crate) mod ids;
+pub mod mesh;
+pub(crate) mod origin;
+pub(crate) mod peers;
+pub mod stats;
+pub(crate) mod time;
+pub mod view;

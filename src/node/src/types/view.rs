@@ -1,0 +1,489 @@
+//! What this node knows of its cluster: the nodes, and which of them are to have a replica of each shard.
+//!
+//! A view comes from the configuration (`[cluster] nodes`), where it never changes, or from the records of the controller, where every
+//! change makes another. It says where replicas *should* be; where they are, their groups say.
+//!
+//! Not here: who lives (`peers`), who leads, and how replicas get to where they should be (`raft::joining`).
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use generation_engine::cluster::records::{Cause, NodeState, RecordKey, Recovery};
+use generation_engine::cluster::{Cluster, leaders};
+
+use crate::types::config::CoreConfig;
+use crate::types::ids::CoreId;
+use crate::types::ids::home;
+use crate::types::peers::PeerNode;
+
+/// The number under which the controller's group goes between nodes. It is none of the shards, and lives on every node's core 0.
+pub const CONTROLLER: u16 = u16::MAX;
+
+/// The key of the record that says where a shard, or [the controller](CONTROLLER), is to be.
+pub(crate) const fn record_key(shard: u16) -> RecordKey {
+    if shard == CONTROLLER {
+        RecordKey::Controller
+    } else {
+        RecordKey::Shard(shard)
+    }
+}
+
+/// A node of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Member {
+    /// Where it is reached.
+    pub addr: SocketAddr,
+    /// Its cores.
+    pub cores: CoreId,
+    /// Its zone; empty: none was said.
+    pub zone: String,
+    /// Identity of its data directory, where it is known.
+    pub directory: Option<u128>,
+    /// Whether it may be given leaderships: it is neither drained nor on its way out.
+    pub may_lead: bool,
+}
+
+/// The cluster as this node knows it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct View {
+    /// Version of the records it was made of; 0: it is the configuration's, or there is none yet.
+    pub version: u64,
+    /// Epoch of the map.
+    pub epoch: u32,
+    /// Whether it comes from the controller.
+    pub managed: bool,
+    /// The nodes, this one included.
+    pub members: BTreeMap<u64, Member>,
+    /// By shard: the nodes that are to have a replica. The first forms the group.
+    pub targets: Vec<Vec<u64>>,
+    /// The nodes that are to have a replica of the controller.
+    pub controller: Vec<u64>,
+    /// The records it was made of.
+    pub cluster: Option<Arc<Cluster>>,
+    /// The shards whose replicas were to be on other nodes before: their groups were formed then.
+    pub moved: BTreeSet<u16>,
+    /// The nodes that have come back with another data directory: what they held is lost, and not theirs to begin anew.
+    pub renewed: BTreeSet<u64>,
+    /// The shards that were recreated empty and accept no write yet, so that the controller can replace a founder that fails.
+    pub forming: BTreeSet<u16>,
+}
+
+impl View {
+    /// The configuration's: every node has a replica of every shard, and each is formed by another in turn.
+    pub fn fixed(config: &CoreConfig, cores: CoreId) -> Self {
+        let own = PeerNode {
+            id: config.node,
+            addr: config.addr,
+            cores,
+            directory: None,
+        };
+        let nodes = config.peers.nodes.iter().chain([&own]);
+        let members: BTreeMap<u64, Member> = nodes
+            .map(|node| {
+                let member = Member {
+                    addr: node.addr,
+                    cores: node.cores,
+                    zone: String::new(),
+                    directory: node.directory,
+                    may_lead: true,
+                };
+                (node.id, member)
+            })
+            .collect();
+        let ids: Vec<u64> = members.keys().copied().collect();
+        let targets = (0..usize::from(config.shards)).map(|shard| {
+            let mut targets = ids.clone();
+            targets.rotate_left(shard % ids.len());
+            targets
+        });
+        Self {
+            version: 0,
+            epoch: config.epoch,
+            managed: false,
+            targets: targets.collect(),
+            members,
+            controller: Vec::new(),
+            cluster: None,
+            moved: BTreeSet::new(),
+            renewed: BTreeSet::new(),
+            forming: BTreeSet::new(),
+        }
+    }
+
+    /// What the records say.
+    pub fn of(cluster: &Arc<Cluster>) -> Self {
+        let present = cluster.nodes().filter(|node| node.state != NodeState::Gone);
+        let members = present.map(|node| {
+            let member = Member {
+                addr: node.addr,
+                cores: node.cores.clamp(1, 256),
+                zone: node.zone.clone(),
+                directory: Some(node.directory),
+                may_lead: node.state == NodeState::Up,
+            };
+            (node.id, member)
+        });
+        let mut view = Self {
+            version: cluster.version(),
+            epoch: cluster.epoch(),
+            managed: true,
+            members: members.collect(),
+            renewed: cluster
+                .nodes()
+                .filter(|node| node.generation > 1)
+                .map(|node| node.id)
+                .collect(),
+            cluster: Some(Arc::clone(cluster)),
+            ..Self::default()
+        };
+        for shard in cluster.shards() {
+            let place = usize::from(shard.number);
+            if view.targets.len() <= place {
+                view.targets.resize(place + 1, Vec::new());
+            }
+            view.targets[place].clone_from(&shard.targets);
+            if !matches!(shard.cause, Cause::Founded | Cause::Recovered | Cause::Restored) {
+                view.moved.insert(shard.number);
+            }
+            if shard.is_forming() {
+                view.forming.insert(shard.number);
+            }
+        }
+        if let Some(controller) = cluster.controller() {
+            view.controller.clone_from(&controller.targets);
+            if controller.cause != Cause::Founded {
+                view.moved.insert(CONTROLLER);
+            }
+        }
+        view
+    }
+
+    /// The nodes that are to have a replica of a shard, or of [the controller](CONTROLLER).
+    pub fn targets(&self, shard: u16) -> &[u64] {
+        if shard == CONTROLLER {
+            return &self.controller;
+        }
+        self.targets.get(usize::from(shard)).map_or(&[], Vec::as_slice)
+    }
+
+    /// Version of the record that says where a shard, or [the controller](CONTROLLER), is to be; 0 where there is none.
+    pub fn version_of(&self, shard: u16) -> u64 {
+        let key = record_key(shard);
+        self.cluster.as_ref().map_or(0, |cluster| cluster.version_of(key))
+    }
+
+    /// The node that forms a shard's group where there is none: the first of those that are to have a replica, as long as they have never
+    /// been others and it is on the disk it began with. Of a shard that had to be created anew it is the one on the disk that was chosen then.
+    pub fn founder(&self, shard: u16) -> Option<u64> {
+        let targets = self.targets(shard);
+        if self.moved.contains(&shard) {
+            return None;
+        }
+        if let Some(recovery) = self.recovery(shard) {
+            let is_founder = |node: &u64| {
+                let member = self.members.get(node);
+                member.is_some_and(|member| member.directory == Some(recovery.founder))
+            };
+            return targets.iter().copied().find(is_founder);
+        }
+        let first = *targets.first()?;
+        (!self.renewed.contains(&first)).then_some(first)
+    }
+
+    fn recovery(&self, shard: u16) -> Option<Recovery> {
+        self.cluster.as_ref()?.shard(shard)?.recovery
+    }
+
+    /// How often a shard had lost its majority for good, and was created anew.
+    pub fn recoveries(&self, shard: u16) -> u16 {
+        self.recovery(shard).map_or(0, |recovery| recovery.times)
+    }
+
+    /// Whether `node` restarts a shard's group from the replica that it had before the cluster was recovered.
+    pub fn restores(&self, node: u64, shard: u16) -> bool {
+        let record = self.cluster.as_ref().and_then(|cluster| cluster.shard(shard));
+        record.is_some_and(|record| record.cause == Cause::Restored) && self.founder(shard) == Some(node)
+    }
+
+    /// Voters without which a shard's group is still being formed, and acknowledges nothing: a majority of those listed in the
+    /// configuration. Groups of a cluster that grows begin with one, except that no number is enough while the record says that a
+    /// recreated shard [is forming](Self::forming).
+    pub fn least_voters(&self, shard: u16) -> usize {
+        if !self.managed {
+            return self.targets(shard).len() / 2 + 1;
+        }
+        if self.forming.contains(&shard) { usize::MAX } else { 1 }
+    }
+
+    /// The nodes but one, as the transport is told of them.
+    pub fn others(&self, node: u64) -> Vec<PeerNode> {
+        let others = self.members.iter().filter(|(id, _)| **id != node);
+        let others = others.map(|(id, member)| PeerNode {
+            id: *id,
+            addr: member.addr,
+            cores: member.cores,
+            directory: member.directory,
+        });
+        others.collect()
+    }
+
+    /// The nodes that `node` keeps an eye on itself, beside those with which it shares a replica all the same: whoever is to have a replica of a shard
+    /// of its own, and whoever keeps the records. `None`: everybody, as those have to who keep the records, and all do in a cluster of up to
+    /// `mesh` nodes.
+    pub fn neighbours(&self, node: u64, mesh: usize) -> Option<BTreeSet<u64>> {
+        if !self.managed || self.members.len() <= mesh || self.controller.contains(&node) {
+            return None;
+        }
+        let shared = self.targets.iter().filter(|targets| targets.contains(&node));
+        let near = shared.flatten().chain(&self.controller).copied();
+        Some(near.filter(|other| *other != node).collect())
+    }
+
+    /// By shard: the node that should lead it, of those that are fit.
+    pub fn leaders(&self, fit: &BTreeSet<u64>) -> Vec<Option<u64>> {
+        if let Some(cluster) = &self.cluster {
+            return leaders(cluster, fit);
+        }
+        let mut led: BTreeMap<u64, usize> = fit.iter().map(|node| (*node, 0)).collect();
+        let mut leaders: Vec<Option<u64>> = self
+            .targets
+            .iter()
+            .map(|targets| targets.first().copied().filter(|founder| fit.contains(founder)))
+            .collect();
+        for leader in leaders.iter().flatten() {
+            *led.entry(*leader).or_default() += 1;
+        }
+        for (leader, targets) in leaders.iter_mut().zip(&self.targets) {
+            if leader.is_some() {
+                continue;
+            }
+            let fit = targets.iter().filter(|node| fit.contains(node));
+            *leader = fit.copied().min_by_key(|node| (led[node], *node));
+            if let Some(leader) = leader {
+                *led.entry(*leader).or_default() += 1;
+            }
+        }
+        leaders
+    }
+}
+
+/// The view of one core, replaced whole, and where other nodes have said that shards are. Clones are the same.
+#[derive(Debug, Clone)]
+pub struct Views(Rc<Known>);
+
+#[derive(Debug)]
+struct Known {
+    view: RefCell<Arc<View>>,
+    /// By node and shard: its core there, where that is not its [home], or was not.
+    cores: RefCell<BTreeMap<(u64, u16), CoreId>>,
+    /// The wall clock at the core's last turn, in Unix milliseconds.
+    unix_ms: Cell<Option<u64>>,
+}
+
+impl Views {
+    /// Begins with one.
+    pub fn new(view: View) -> Self {
+        Self(Rc::new(Known {
+            view: RefCell::new(Arc::new(view)),
+            cores: RefCell::default(),
+            unix_ms: Cell::new(None),
+        }))
+    }
+
+    /// The newest.
+    pub fn get(&self) -> Arc<View> {
+        Arc::clone(&self.0.view.borrow())
+    }
+
+    /// Looks something up in the newest.
+    pub fn with<T>(&self, look: impl FnOnce(&View) -> T) -> T {
+        look(&self.0.view.borrow())
+    }
+
+    /// Puts one in the place of whatever there was.
+    pub fn replace(&self, view: View) {
+        self.0.view.replace(Arc::new(view));
+    }
+
+    /// Takes in a newer one. `false`: it is not newer.
+    pub fn set(&self, view: Arc<View>) -> bool {
+        let newer = view.version > self.0.view.borrow().version;
+        if newer {
+            self.0.view.replace(view);
+        }
+        newer
+    }
+
+    /// The wall clock at the core's last turn, which dates a recovery. `None` before the first turn.
+    pub(crate) fn unix_ms(&self) -> Option<u64> {
+        self.0.unix_ms.get()
+    }
+
+    /// Notes the wall clock of this turn.
+    pub(crate) fn set_unix_ms(&self, unix_ms: u64) {
+        self.0.unix_ms.set(Some(unix_ms));
+    }
+
+    /// The core of another node that has a shard, as far as is known here. Where that is wrong, the node says so when it is asked.
+    pub fn core(&self, node: u64, shard: u16) -> Option<CoreId> {
+        let cores = self.with(|view| view.members.get(&node).map(|member| member.cores))?;
+        if shard == CONTROLLER {
+            return Some(0);
+        }
+        let said = self.0.cores.borrow().get(&(node, shard)).copied();
+        Some(said.filter(|core| *core < cores).unwrap_or(home(shard, cores)))
+    }
+
+    /// Takes in where a node says that a shard is. `false`: that was known, or cannot be.
+    pub(crate) fn learn(&self, node: u64, shard: u16, core: CoreId) -> bool {
+        let has_core = self.with(|view| view.members.get(&node).is_some_and(|member| core < member.cores));
+        if !has_core || self.core(node, shard) == Some(core) {
+            return false;
+        }
+        self.0.cores.borrow_mut().insert((node, shard), core);
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use generation_engine::cluster::records::{Node, Record, Shard, key_of};
+
+    use super::*;
+
+    fn view(nodes: u64, shards: u16) -> View {
+        let ids: Vec<u64> = (1..=nodes).collect();
+        let targets = (0..usize::from(shards)).map(|shard| {
+            let mut targets = ids.clone();
+            targets.rotate_left(shard % ids.len());
+            targets
+        });
+        View {
+            targets: targets.collect(),
+            ..View::default()
+        }
+    }
+
+    #[test]
+    fn leaders_are_even_whoever_is_fit() {
+        for nodes in [1_u64, 3, 5] {
+            for shards in [1_u16, 2, 4, 16, 64] {
+                let view = view(nodes, shards);
+                for set in 1..1_u32 << nodes {
+                    let fit: BTreeSet<u64> = (1..=nodes).filter(|node| set >> (node - 1) & 1 == 1).collect();
+                    let mut led: BTreeMap<u64, u16> = fit.iter().map(|node| (*node, 0)).collect();
+                    for (shard, leader) in (0..shards).zip(view.leaders(&fit)) {
+                        let leader = leader.unwrap();
+                        *led.get_mut(&leader).expect("a fit one") += 1;
+                        let founder = view.founder(shard).unwrap();
+                        assert!(leader == founder || !fit.contains(&founder), "the others keep theirs");
+                    }
+                    let (least, most) = (led.values().min().unwrap(), led.values().max().unwrap());
+                    assert!(most - least <= 1, "{shards} shards on {fit:?} of {nodes}: {led:?}");
+                }
+            }
+        }
+        assert_eq!(view(3, 1).leaders(&BTreeSet::new()), [None]);
+    }
+
+    #[test]
+    fn neighbours_share_a_shard_or_keep_the_records() {
+        let mut view = View {
+            controller: vec![1, 2],
+            targets: vec![vec![3, 4], vec![4, 5, 6], vec![7, 8]],
+            ..View::default()
+        };
+        let member = |id: u64| {
+            let member = Member {
+                addr: ([10, 0, 0, 1], id as u16).into(),
+                cores: 1,
+                zone: String::new(),
+                directory: None,
+                may_lead: true,
+            };
+            (id, member)
+        };
+        view.members = (1..=9).map(member).collect();
+        assert_eq!(
+            view.neighbours(4, 5),
+            None,
+            "the configuration's nodes share everything"
+        );
+        view.managed = true;
+        assert_eq!(view.neighbours(4, 5), Some([1, 2, 3, 5, 6].into()));
+        assert_eq!(view.neighbours(9, 5), Some([1, 2].into()));
+        assert_eq!(
+            view.neighbours(1, 5),
+            None,
+            "who keeps the records has to know of everybody"
+        );
+        assert_eq!(view.neighbours(4, 9), None, "few know each other");
+    }
+
+    #[test]
+    fn a_shard_is_at_home_on_another_node_until_that_says_where_it_is() {
+        let mut view = view(1, 3);
+        let member = Member {
+            addr: SocketAddr::from(([10, 0, 0, 2], 7400)),
+            cores: 2,
+            zone: String::new(),
+            directory: None,
+            may_lead: true,
+        };
+        view.members.insert(2, member);
+        let views = Views::new(view);
+        let cores = |views: &Views| -> Vec<_> { (0..3).map(|shard| views.core(2, shard).unwrap()).collect() };
+        assert_eq!(cores(&views), [0, 1, 0]);
+        assert!(views.learn(2, 0, 1) && !views.learn(2, 0, 1) && !views.learn(2, 2, 0));
+        assert_eq!(cores(&views), [1, 1, 0]);
+        assert!(views.learn(2, 0, 0), "it is back");
+        assert_eq!(cores(&views), [0, 1, 0]);
+        assert!(!views.learn(7, 0, 1), "there is no such node");
+        assert_eq!((views.core(7, 0), views.core(2, CONTROLLER)), (None, Some(0)));
+    }
+
+    #[test]
+    fn a_shard_that_was_recovered_is_formed_on_the_disk_that_was_chosen() {
+        let node = |id: u64, directory| {
+            let addr = SocketAddr::from(([10, 0, 0, id as u8], 7400));
+            Record::Node(Node::new(id, addr, "", 1, directory))
+        };
+        let shard = |cause, times| {
+            Record::Shard(Shard {
+                cause,
+                recovery: Some(Recovery { times, founder: 72 }),
+                ..Shard::new(1, 2, [1, 2])
+            })
+        };
+        let view = |records: &[Record]| {
+            let mut cluster = Cluster::new();
+            for (record, version) in records.iter().zip(1..) {
+                let key = key_of(record.key());
+                cluster.apply(&key, &record.encode().unwrap(), version).unwrap();
+            }
+            View::of(&Arc::new(cluster))
+        };
+        let recovered = view(&[node(1, 71), node(2, 72), shard(Cause::Recovered, 3)]);
+        assert_eq!((recovered.founder(1), recovered.recoveries(1)), (Some(2), 3));
+        assert_eq!((recovered.founder(0), recovered.recoveries(CONTROLLER)), (None, 0));
+        let wiped = view(&[node(1, 71), node(2, 73), shard(Cause::Recovered, 3)]);
+        assert_eq!(wiped.founder(1), None, "it may have formed the group before");
+        let moved = view(&[node(1, 71), node(2, 72), shard(Cause::Balance, 3)]);
+        assert_eq!(moved.founder(1), None);
+    }
+
+    #[test]
+    fn a_group_is_formed_by_the_first_of_those_who_have_always_been_to_have_it() {
+        let mut view = view(3, 3);
+        assert_eq!(view.founder(1), Some(2));
+        view.moved.insert(1);
+        assert_eq!(view.founder(1), None);
+        assert_eq!(view.founder(2), Some(3));
+        view.renewed.insert(3);
+        assert_eq!(view.founder(2), None, "what it held is lost with its disk");
+        assert_eq!(view.founder(7), None, "there is no such shard");
+    }
+}
