@@ -38,8 +38,8 @@ use crate::service::channels::Streams;
 use crate::service::dispatch::{Dispatch, Incoming, Moment, Source};
 use crate::service::replies::Replies;
 use crate::shard::assignment::{self, Assignment, exchange};
-use crate::shard::group::{Common, News};
-use crate::shard::linger::Company;
+use crate::shard::group::{GroupContext, ReadySet};
+use crate::shard::linger::Linger;
 use crate::shard::relocator::{self, Relocator};
 use crate::shard::upkeep::Upkeep;
 use crate::types::config::{CoreConfig, Membership, Replication};
@@ -155,7 +155,7 @@ async fn open_groups<E: Env>(
     peers: &Peers,
     ambient: &Rc<dyn Ambient>,
     early: &mut Vec<(CoreId, MeshMessage)>,
-) -> Result<(Common<E::Disk>, Upkeep), StartError> {
+) -> Result<(GroupContext<E::Disk>, Upkeep), StartError> {
     let (core, cores) = (env.core(), env.cores());
     let mut id = [0; 16];
     env.fill_random(&mut id);
@@ -175,7 +175,7 @@ async fn open_groups<E: Env>(
     });
     let assignment = assign(env, &shards, config.shards, early).await?;
     read_back(&shards, &placement, config, replication, (env, &assignment)).await?;
-    let (mesh, bell) = (env.clone(), env.clone());
+    let (mesh, waker) = (env.clone(), env.clone());
     let made_with = (config.clone(), replication.clone());
     let relocator = Relocator::new(relocator::Parts {
         core,
@@ -186,7 +186,7 @@ async fn open_groups<E: Env>(
         placement,
         machine: Box::new(move |shard| machine_config(&made_with.0, &made_with.1, shard)),
         send: Box::new(move |to, message| mesh.mesh_send(to, message)),
-        wake: Box::new(move || bell.wake()),
+        wake: Box::new(move || waker.wake()),
     });
     let leadership = Rc::new(Leadership::new(config.node, views.clone(), env.now()));
     let fit = Rc::clone(&leadership);
@@ -201,7 +201,7 @@ async fn open_groups<E: Env>(
     );
     let controller = match &replication.membership {
         Membership::Managed { zone } if core == 0 => {
-            let bell = env.clone();
+            let waker = env.clone();
             let opening = Opening {
                 config,
                 replication,
@@ -217,15 +217,15 @@ async fn open_groups<E: Env>(
                 cluster,
                 may_lead: leadership.may_lead(),
                 now: env.now(),
-                wake: Box::new(move || bell.wake()),
+                wake: Box::new(move || waker.wake()),
             };
             let opened = Controller::open(opening).await;
             Some(opened.map_err(|error| StartError::Controller(Box::new(error)))?)
         }
         _ => None,
     };
-    let bell = env.clone();
-    let histories = Histories::new(config.node_limits.watch_history_bytes, move || bell.wake());
+    let waker = env.clone();
+    let histories = Histories::new(config.node_limits.watch_history_bytes, move || waker.wake());
     peers.set_handler(Rc::new(Answering {
         env: env.clone(),
         peers: peers.clone(),
@@ -238,8 +238,8 @@ async fn open_groups<E: Env>(
         controller: controller.clone(),
         agreement: Rc::clone(&agreement),
     }));
-    let bell = env.clone();
-    let common = Common {
+    let waker = env.clone();
+    let common = GroupContext {
         node: config.node,
         core,
         epoch: config.epoch,
@@ -247,9 +247,9 @@ async fn open_groups<E: Env>(
         transport,
         quiescer,
         leadership,
-        news: News::new(move || bell.wake()),
-        company: Company::default(),
-        patience: replication.timing.election_max * 2,
+        ready: ReadySet::new(move || waker.wake()),
+        linger: Linger::default(),
+        timeout: replication.timing.election_max * 2,
         lease_reads: replication.timing.lease_reads,
         views,
         hints: Rc::default(),
@@ -634,7 +634,7 @@ impl<E: Env> Core<E> {
         config: CoreConfig,
         peers: Peers,
         ambient: Rc<dyn Ambient>,
-        groups: Option<Common<E::Disk>>,
+        groups: Option<GroupContext<E::Disk>>,
     ) -> Self {
         let groups = groups.map(Rc::new);
         let mut seed = [0; 32];
@@ -734,7 +734,7 @@ impl<E: Env> Core<E> {
             self.judge_clock(&clock);
             more |= self.dispatch.tend_watches(now, &self.streams);
             if let Some(quiescer) = &self.quiescer {
-                quiescer.tend(now);
+                quiescer.tick(now);
             }
         }
         more |= self.dispatch.sweep(now, &clock);
@@ -918,7 +918,7 @@ impl<E: Env> Core<E> {
         let (Some(upkeep), Some(common)) = (&mut self.upkeep, &self.dispatch.common) else {
             return;
         };
-        if let Some(agreed) = upkeep.tend(common, &self.peers, now) {
+        if let Some(agreed) = upkeep.tick(common, &self.peers, now) {
             for core in 1..self.env.cores() {
                 self.replies.post(core, MeshMessage::Agreed(Box::new(agreed)));
             }

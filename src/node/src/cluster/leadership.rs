@@ -174,7 +174,7 @@ impl Leadership {
         self.looked.set(None);
     }
 
-    /// Looks at the nodes, if there are `news` of them: their count. To be called now and then, before [`Leadership::heir`].
+    /// Looks at the nodes, if there are `news` of them: their count. To be called now and then, before [`Leadership::transfer_target`].
     pub(crate) fn look(&self, now: Instant, news: u64, is_alive: impl Fn(u64) -> bool) {
         let (view, clocks) = (self.views.get(), self.clocks.borrow());
         let looked = Some((news, view.version));
@@ -217,7 +217,12 @@ impl Leadership {
     }
 
     /// The replica to hand a shard of this core to, if another should lead it and one may be handed over now.
-    pub(crate) fn heir<D: Disk>(&self, shard: u16, replica: &Replica<D>, now: Instant) -> Option<(ReplicaId, Ticket)> {
+    pub(crate) fn transfer_target<D: Disk>(
+        &self,
+        shard: u16,
+        replica: &Replica<D>,
+        now: Instant,
+    ) -> Option<(ReplicaId, Ticket)> {
         if !replica.leads() {
             if let Some(leader) = replica.leader() {
                 self.former.borrow_mut().insert(shard, leader.place.node);
@@ -258,27 +263,28 @@ impl Leadership {
             return None;
         }
         let choose = |responds: &dyn Fn(u64) -> bool| {
-            let among = |is: &dyn Fn(u64) -> bool| replica.heir(|place| is(place.node) && responds(place.node));
-            let mut heir = among(&|node| home.map_or_else(|| targets.contains(&node), |home| node == home));
+            let among =
+                |is: &dyn Fn(u64) -> bool| replica.heir(|place| is(place.node) && responds(place.node));
+            let mut transfer_target = among(&|node| home.map_or_else(|| targets.contains(&node), |home| node == home));
             // Where it should not be here, and whoever should have it cannot take it: its journal may have failed.
             let is_unfit = !fit.nodes.contains(&self.node);
-            if heir.is_none() && (!self.may_lead.get() || is_unfit && has_passed(SETTLED, fit.since)) {
-                heir = among(&|node| fit.nodes.contains(&node));
+            if transfer_target.is_none() && (!self.may_lead.get() || is_unfit && has_passed(SETTLED, fit.since)) {
+                transfer_target = among(&|node| fit.nodes.contains(&node));
             }
-            if heir.is_none() && !stays && has_passed(STUCK, fit.since) && has_passed(STUCK, since.1) {
-                heir = among(&|node| fit.nodes.contains(&node) && targets.contains(&node));
+            if transfer_target.is_none() && !stays && has_passed(STUCK, fit.since) && has_passed(STUCK, since.1) {
+                transfer_target = among(&|node| fit.nodes.contains(&node) && targets.contains(&node));
             }
-            heir
+            transfer_target
         };
         choose(&|_| true)?;
         let after = self.probe(shard, replica, now);
-        let heir = choose(&|node| replica.has_appended(node, after))?;
+        let transfer_target = choose(&|node| replica.has_appended(node, after))?;
         let times = tried.get(&shard).map_or(0, |tried| tried.times);
         let not_before = now + REST * (1 << times.min(MOST_DOUBLINGS));
         let times = times + 1;
         tried.insert(shard, Tried { not_before, times });
         self.under_way.set(self.under_way.get() + 1);
-        Some((heir, Ticket(Rc::clone(&self.under_way))))
+        Some((transfer_target, Ticket(Rc::clone(&self.under_way))))
     }
 
     /// The index after which a transfer target must have appended an entry. Starts a probe unless a recent one is under way.

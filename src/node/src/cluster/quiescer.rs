@@ -165,7 +165,7 @@ impl<D: Disk> Quiescer<D> {
     }
 
     /// Proposes to keep still where nothing has been asked for a while. To be called now and then.
-    pub(crate) fn tend(&self, now: Instant) {
+    pub(crate) fn tick(&self, now: Instant) {
         self.note_running(now);
         let may_lead = self.may_lead.get();
         let changed = self.told.replace(may_lead) != may_lead;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use generation_proto::{ALPN_CLIENT, FrameError, close_code};
 use generation_quic::{ConnectionKey, Driver, Event, Read, StreamError, StreamId, host_of};
 
-use crate::service::channels::{HEAVY, Stream, StreamRef, Streams, is_heavy};
+use crate::service::channels::{ChannelRef, HEAVY, Stream, Streams, is_heavy};
 use crate::service::dispatch::{Closing, Incoming, Source};
 use crate::service::execute::{PAGE_WORK, WORK};
 use crate::service::replies::{Origin, Replies};
@@ -57,9 +57,9 @@ enum Watch {
     /// To say `Hello`.
     Hello(ConnectionKey),
     /// To begin a request on a stream it opened.
-    Silent(StreamRef),
+    Silent(ChannelRef),
     /// To go on with a frame of which this much of the stream's bytes had arrived.
-    Partial(StreamRef, u64),
+    Partial(ChannelRef, u64),
 }
 
 #[derive(Debug)]
@@ -458,7 +458,7 @@ impl Connections {
     }
 
     /// Sees to it that an unfinished frame gets on.
-    fn watch_partial(&mut self, cx: &mut Context<'_>, reference: StreamRef) {
+    fn watch_partial(&mut self, cx: &mut Context<'_>, reference: ChannelRef) {
         let Some(stream) = cx.streams.get(reference) else {
             return;
         };
@@ -471,7 +471,7 @@ impl Connections {
     }
 
     /// What follows cannot be trusted: says so, and closes the connection once that is out.
-    fn malformed(&mut self, cx: &mut Context<'_>, reference: StreamRef, error: &FrameError) {
+    fn malformed(&mut self, cx: &mut Context<'_>, reference: ChannelRef, error: &FrameError) {
         cx.stats.connections_malformed += 1;
         let Some(stream) = cx.streams.get(reference) else {
             return;

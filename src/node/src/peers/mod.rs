@@ -267,12 +267,12 @@ impl Peers {
         let mut seed = [0; 8];
         env.fill_random(&mut seed);
         let exchange = Exchange::new(config, env.core(), env.cores(), u64::from_le_bytes(seed), env.now());
-        let (clock, bell) = (env.clone(), env.clone());
+        let (clock, waker) = (env.clone(), env.clone());
         Self {
             shared: Rc::new(Shared {
                 exchange: RefCell::new(exchange),
                 handler: RefCell::new(None),
-                wake: Box::new(move || bell.wake()),
+                wake: Box::new(move || waker.wake()),
                 clock: Box::new(move || clock.now()),
             }),
         }

@@ -8,7 +8,7 @@
 
 use std::time::{Duration, Instant};
 
-/// Uses told of at once.
+/// AccessSamples told of at once.
 pub(crate) const MOST: usize = 64;
 
 /// Time between two messages of a shard.
@@ -16,7 +16,7 @@ const INTERVAL: Duration = Duration::from_millis(100);
 
 /// The uses of a shard's entries since its leader was told last.
 #[derive(Debug, Default)]
-pub(crate) struct Uses {
+pub(crate) struct AccessSamples {
     /// Hashes of keys.
     sample: Vec<u64>,
     /// How many uses the sample is of.
@@ -24,7 +24,7 @@ pub(crate) struct Uses {
     told: Option<Instant>,
 }
 
-impl Uses {
+impl AccessSamples {
     /// Notes a use of the entry whose key has this hash.
     pub(crate) fn note(&mut self, hash: impl FnOnce() -> u64) {
         self.seen += 1;
@@ -60,7 +60,7 @@ mod tests {
     #[allow(clippy::disallowed_methods, reason = "an Instant can be had in no other way")]
     fn a_sample_is_bounded_and_every_use_may_be_in_it() {
         const USES: u64 = 10_000;
-        let mut uses = Uses::default();
+        let mut uses = AccessSamples::default();
         let start = Instant::now();
         let (mut early, mut told) = (0, 0);
         for round in 0..100 {

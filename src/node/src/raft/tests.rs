@@ -16,7 +16,7 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::storage::RaftStateMachine as _;
 use openraft_rt::AsyncRuntime as _;
 
-use super::company::Company;
+use super::company::Linger;
 use super::journal::{Identity, Journal, JournalConfig};
 use super::machine::{MachineConfig, StateMachine};
 use super::network::{CallError, Network, Transport};
@@ -184,7 +184,7 @@ fn a_turn_is_an_entry_with_its_victims_in_front() {
     bench.run(async {
         let (journal, replica) = start(&bench, &disk, &[1]).await;
         leads(&replica).await;
-        let mut proposer = Proposer::new(Duration::from_secs(1), Company::default());
+        let mut proposer = Proposer::new(Duration::from_secs(1), Linger::default());
         let commands = [put(b"a", b"1", 0), put(b"b", b"1", 0), put(b"c", b"1", 0)];
         let answers = propose(&bench, &mut proposer, &replica, 1_000, &commands).await;
         let (index, first) = applied(answers[0]);
@@ -210,7 +210,7 @@ fn victims_of_an_entry_that_was_given_up_are_no_victims_any_more() {
     bench.run(async {
         let (journal, replica) = start(&bench, &disk, &[1]).await;
         leads(&replica).await;
-        let mut proposer = Proposer::new(Duration::from_millis(100), Company::default());
+        let mut proposer = Proposer::new(Duration::from_millis(100), Linger::default());
         let commands = [put(b"a", b"1", 0), put(b"b", b"1", 0), put(b"c", b"1", 0)];
         propose(&bench, &mut proposer, &replica, 1_000, &commands).await;
         let offered = || replica.machine().with(|machine| machine.shard().stats().offered);
@@ -238,7 +238,7 @@ fn what_comes_while_entries_are_on_their_way_gathers_in_one() {
     bench.run(async {
         let (journal, replica) = start_roomy(&bench, &disk).await;
         leads(&replica).await;
-        let mut proposer = Proposer::new(Duration::from_secs(1), Company::default());
+        let mut proposer = Proposer::new(Duration::from_secs(1), Linger::default());
         let wake: Rc<dyn Fn()> = Rc::new(|| ());
         let turns = PIPELINE + 10;
         propose_one_by_one(&bench, &mut proposer, &replica, 0..turns, &wake);
@@ -266,7 +266,7 @@ fn an_entry_waits_for_those_just_answered_and_not_for_long() {
     bench.run(async {
         let (journal, replica) = start_roomy(&bench, &disk).await;
         leads(&replica).await;
-        let mut proposer = Proposer::new(Duration::from_secs(1), Company::default());
+        let mut proposer = Proposer::new(Duration::from_secs(1), Linger::default());
         let wake: Rc<dyn Fn()> = Rc::new(|| ());
         let now = || super::runtime::Ambient::now(&bench);
         let indexes = RefCell::new(BTreeMap::new());
@@ -317,7 +317,7 @@ fn what_gathers_when_leadership_is_lost_was_not_proposed() {
     bench.run(async {
         let (journal, replica) = start(&bench, &disk, &[1]).await;
         leads(&replica).await;
-        let mut proposer = Proposer::new(Duration::from_secs(1), Company::default());
+        let mut proposer = Proposer::new(Duration::from_secs(1), Linger::default());
         let wake: Rc<dyn Fn()> = Rc::new(|| ());
         let now = super::runtime::Ambient::now(&bench);
         journal.stop();
@@ -347,7 +347,7 @@ fn entries_and_sessions_whose_time_has_come_are_swept() {
     bench.run(async {
         let (journal, replica) = start(&bench, &disk, &[1]).await;
         leads(&replica).await;
-        let mut proposer: Proposer<usize> = Proposer::new(Duration::from_secs(1), Company::default());
+        let mut proposer: Proposer<usize> = Proposer::new(Duration::from_secs(1), Linger::default());
         let wake: Rc<dyn Fn()> = Rc::new(|| ());
         propose(&bench, &mut proposer, &replica, 1_000, &[put(b"k", b"v", 5_000)]).await;
         for (now_ms, left) in [(4_999, 1), (5_000, 0)] {
@@ -398,7 +398,7 @@ fn what_no_quorum_takes_is_in_doubt_and_never_hangs() {
         let (journal, replica) = start(&bench, &disk, &[1, 2, 3]).await;
         Runtime::sleep(Duration::from_secs(2)).await;
         assert!(replica.alone().is_none() && !replica.leads());
-        let mut proposer = Proposer::new(Duration::from_secs(1), Company::default());
+        let mut proposer = Proposer::new(Duration::from_secs(1), Linger::default());
         let answers = propose(&bench, &mut proposer, &replica, 1_000, &[put(b"a", b"1", 0)]).await;
         // Nobody leads, so nothing was appended.
         assert_eq!(answers, [Answer::NotProposed(None)]);
@@ -415,7 +415,7 @@ fn a_restart_goes_on_from_snapshot_and_journal() {
     bench.run(async {
         let (journal, replica) = start(&bench, &disk, &[1]).await;
         leads(&replica).await;
-        let mut proposer = Proposer::new(Duration::from_secs(1), Company::default());
+        let mut proposer = Proposer::new(Duration::from_secs(1), Linger::default());
         propose(&bench, &mut proposer, &replica, 1_000, &[put(b"a", b"1", 0)]).await;
         replica.snapshot().await;
         while replica.machine().snapshot_index().is_none() {
@@ -451,7 +451,7 @@ fn a_flipped_bit_in_a_snapshot_is_refused() {
     bench.run(async {
         let (journal, replica) = start(&bench, &disk, &[1]).await;
         leads(&replica).await;
-        let mut proposer = Proposer::new(Duration::from_secs(1), Company::default());
+        let mut proposer = Proposer::new(Duration::from_secs(1), Linger::default());
         propose(&bench, &mut proposer, &replica, 1_000, &[put(b"a", b"1", 0)]).await;
         replica.snapshot().await;
         while replica.machine().snapshot_index().is_none() {
@@ -489,7 +489,7 @@ fn whoever_asks_for_a_snapshot_shares_the_one_that_is_taken() {
     bench.run(async {
         let (journal, replica) = start(&bench, &disk, &[1]).await;
         leads(&replica).await;
-        let mut proposer = Proposer::new(Duration::from_secs(1), Company::default());
+        let mut proposer = Proposer::new(Duration::from_secs(1), Linger::default());
         propose(&bench, &mut proposer, &replica, 1_000, &[put(b"a", b"1", 0)]).await;
         let index = replica.last_index();
         let asked = futures_util::future::join_all((0..3).map(|_| replica.take_snapshot()));
@@ -521,7 +521,7 @@ fn whoever_asks_for_a_snapshot_learns_that_it_cannot_be_written() {
         assert!(matches!(refused, Err(SnapshotError::NotWritten(_))), "{refused:?}");
         disk.fail_at(None);
         assert_eq!(replica.take_snapshot().await, Ok(replica.last_index()));
-        let mut proposer = Proposer::new(Duration::from_secs(1), Company::default());
+        let mut proposer = Proposer::new(Duration::from_secs(1), Linger::default());
         propose(&bench, &mut proposer, &replica, 1_000, &[put(b"a", b"1", 0)]).await;
         replica.stop().await;
         assert_eq!(replica.take_snapshot().await, Err(SnapshotError::Stopped));
@@ -537,7 +537,7 @@ fn what_the_journal_would_not_take_is_refused_and_the_rest_is_written() {
     bench.run(async {
         let (journal, replica) = start_roomy(&bench, &disk).await;
         leads(&replica).await;
-        let mut proposer = Proposer::new(Duration::from_secs(1), Company::default());
+        let mut proposer = Proposer::new(Duration::from_secs(1), Linger::default());
         let (most, too_much) = (vec![7; replica.entry_bytes() - 1_000], vec![7; replica.entry_bytes()]);
         // Each of the largest takes an entry of its own.
         let commands = [
@@ -567,7 +567,7 @@ fn a_snapshot_that_was_found_damaged_is_not_sent_and_taken_again() {
     bench.run(async {
         let (journal, replica) = start(&bench, &disk, &[1]).await;
         leads(&replica).await;
-        let mut proposer = Proposer::new(Duration::from_secs(1), Company::default());
+        let mut proposer = Proposer::new(Duration::from_secs(1), Linger::default());
         propose(&bench, &mut proposer, &replica, 1_000, &[put(b"a", b"1", 0)]).await;
         for round in 0..3 {
             let index = replica.take_snapshot().await.unwrap();
@@ -638,7 +638,7 @@ fn a_replica_whose_storage_has_failed_leads_no_more_and_says_why() {
         assert_eq!(replica.heir(|_| true), None);
         assert_eq!(replica.linearize().await, Err(ReadError::NotLeader(None)));
         // Nothing reaches it any more.
-        let mut proposer = Proposer::new(Duration::from_secs(1), Company::default());
+        let mut proposer = Proposer::new(Duration::from_secs(1), Linger::default());
         let answers = propose(&bench, &mut proposer, &replica, 1_000, &[put(b"a", b"1", 0)]).await;
         assert_eq!(answers, [Answer::NotProposed(None)]);
         journal.stop();
@@ -776,7 +776,7 @@ fn a_snapshot_is_sent_and_loaded_with_rests_unless_the_journal_waits() {
     bench.run(async {
         let (journal, replica) = start(&bench, &disk, &[1]).await;
         leads(&replica).await;
-        let mut proposer = Proposer::new(Duration::from_secs(1), Company::default());
+        let mut proposer = Proposer::new(Duration::from_secs(1), Linger::default());
         propose(&bench, &mut proposer, &replica, 1_000, &[put(b"a", b"1", 0)]).await;
         replica.take_snapshot().await.unwrap();
         let took = async |hurries: bool| {
@@ -820,7 +820,7 @@ fn a_deferred_snapshot_waits_unless_the_journal_is_short_of_room() {
             shards.defer_snapshots(true);
             let replica = shards.start(replica_config(&[1])).await.unwrap();
             leads(&replica).await;
-            let mut proposer = Proposer::new(Duration::from_secs(1), Company::default());
+            let mut proposer = Proposer::new(Duration::from_secs(1), Linger::default());
             for _ in 0..if fills_the_journal { 60 } else { 3 } {
                 propose(&bench, &mut proposer, &replica, 1_000, &[put(b"a", &[0; 10_000], 0)]).await;
             }

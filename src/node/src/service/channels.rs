@@ -12,7 +12,7 @@ use generation_quic::{ConnectionKey, StreamId};
 use slab::Slab;
 
 use crate::types::identity::Role;
-pub(crate) use crate::types::origin::StreamRef;
+pub(crate) use crate::types::origin::ChannelRef;
 
 /// Buffers the pool keeps, and the largest it keeps.
 const POOL: usize = 256;
@@ -150,7 +150,7 @@ impl Streams {
         self.slab.len()
     }
 
-    pub(crate) fn insert(&mut self, connection: ConnectionKey, id: StreamId, max_frame_len: usize) -> StreamRef {
+    pub(crate) fn insert(&mut self, connection: ConnectionKey, id: StreamId, max_frame_len: usize) -> ChannelRef {
         self.serial = self.serial.wrapping_add(1);
         let index = self.slab.insert(Stream {
             serial: self.serial,
@@ -174,7 +174,7 @@ impl Streams {
             listening: None,
             watching: None,
         });
-        StreamRef {
+        ChannelRef {
             index: index as u32,
             serial: self.serial,
         }
@@ -216,7 +216,7 @@ impl Streams {
         self.unread + self.unwritten
     }
 
-    pub(crate) fn get(&mut self, stream: StreamRef) -> Option<&mut Stream> {
+    pub(crate) fn get(&mut self, stream: ChannelRef) -> Option<&mut Stream> {
         self.slab
             .get_mut(stream.index as usize)
             .filter(|found| found.serial == stream.serial)
@@ -226,8 +226,8 @@ impl Streams {
         self.slab.get_mut(index as usize)
     }
 
-    pub(crate) fn reference(&self, index: u32) -> Option<StreamRef> {
-        Some(StreamRef {
+    pub(crate) fn reference(&self, index: u32) -> Option<ChannelRef> {
+        Some(ChannelRef {
             index,
             serial: self.slab.get(index as usize)?.serial,
         })
@@ -263,7 +263,7 @@ impl Streams {
     }
 
     /// Where one reply to a request of this stream is encoded; `None` when the stream is gone. Counts the request as answered.
-    pub(crate) fn answer(&mut self, stream: StreamRef, opcode: u8) -> Option<&mut BytesMut> {
+    pub(crate) fn answer(&mut self, stream: ChannelRef, opcode: u8) -> Option<&mut BytesMut> {
         match self.answer_within(stream, opcode, usize::MAX, 0) {
             Room::Here(output) => Some(output),
             Room::Full | Room::Gone => None,
@@ -273,7 +273,7 @@ impl Streams {
     /// As [`answer`](Self::answer), unless more than `limit` bytes are waiting already. `long` are the reply's bytes, if they are to be
     /// counted before it is written.
     #[inline]
-    pub(crate) fn answer_within(&mut self, stream: StreamRef, opcode: u8, limit: usize, long: usize) -> Room<'_> {
+    pub(crate) fn answer_within(&mut self, stream: ChannelRef, opcode: u8, limit: usize, long: usize) -> Room<'_> {
         let found = match self.slab.get_mut(stream.index as usize) {
             Some(found) if found.serial == stream.serial => found,
             _ => return Room::Gone,
@@ -308,7 +308,7 @@ impl Streams {
     }
 
     /// From now on the stream is told who leads the shards, by replies to this request; it knows of so many changes.
-    pub(crate) fn listen(&mut self, stream: StreamRef, id: u64, told: u64) {
+    pub(crate) fn listen(&mut self, stream: ChannelRef, id: u64, told: u64) {
         if let Some(stream) = self.get(stream) {
             let behind = false;
             stream.listening = Some(Listening { id, told, behind });
@@ -348,7 +348,7 @@ impl Streams {
     }
 
     /// From now on the stream tells this watcher what happens, and no other.
-    pub(crate) fn watch(&mut self, stream: StreamRef, watcher: u64) {
+    pub(crate) fn watch(&mut self, stream: ChannelRef, watcher: u64) {
         let before = match self.get(stream) {
             Some(stream) => stream.watching.replace(watcher),
             None => Some(watcher),
@@ -357,12 +357,12 @@ impl Streams {
     }
 
     /// Whether all that was said on a stream has been taken.
-    pub(crate) fn is_vacant(&mut self, stream: StreamRef) -> bool {
+    pub(crate) fn is_vacant(&mut self, stream: ChannelRef) -> bool {
         self.get(stream).is_some_and(|stream| stream.output.is_empty())
     }
 
     /// Where something can be told that nobody has asked anew, if all that was said before has been taken.
-    pub(crate) fn vacancy(&mut self, stream: StreamRef) -> Room<'_> {
+    pub(crate) fn vacancy(&mut self, stream: ChannelRef) -> Room<'_> {
         let found = match self.slab.get_mut(stream.index as usize) {
             Some(found) if found.serial == stream.serial => found,
             _ => return Room::Gone,

@@ -38,11 +38,11 @@ use crate::raft::history::{Histories, History};
 use crate::raft::shards::Shards;
 use crate::raft::transport::PeerTransport;
 use crate::service::announcer::Announcer;
-use crate::service::channels::{HEAVY, StreamRef, Streams, is_heavy};
+use crate::service::channels::{ChannelRef, HEAVY, Streams, is_heavy};
 use crate::service::replies::{Origin, Replies};
 use crate::service::watches::{Reached, Sink, Visit, Watches};
 use crate::shard::assignment::Assignment;
-use crate::shard::group::{Common, Group, Hints, News, Read, What};
+use crate::shard::group::{Group, GroupContext, Hints, Read, ReadySet, What};
 use crate::shard::relocator::RelocationError;
 use crate::shard::standalone::Replica;
 use crate::types::config::{CoreConfig, NodeLimits, ScheduleReport};
@@ -68,7 +68,7 @@ const SWEPT_PER_TURN: u64 = 4_096;
 /// Where a request came from.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Source {
-    Stream(StreamRef),
+    Stream(ChannelRef),
     Mesh { core: CoreId, ticket: u32 },
 }
 
@@ -257,7 +257,7 @@ pub(crate) struct Dispatch<D: Disk> {
     /// By shard.
     pub(crate) members: Vec<Member<D>>,
     /// Which groups have news; `None` without groups.
-    pub(crate) news: Option<Rc<News>>,
+    pub(crate) news: Option<Rc<ReadySet>>,
     pub(crate) newsworthy: Vec<u16>,
     /// The groups that something waits for, or did until lately: a turn costs nothing for the others.
     occupied: Vec<u16>,
@@ -304,7 +304,7 @@ pub(crate) struct Dispatch<D: Disk> {
     /// The node's gossip, where it is this core's to say what that counts.
     gossip: Option<Arc<dyn Gossip>>,
     /// What this core's groups have in common, if the node is replicated.
-    pub(crate) common: Option<Rc<Common<D>>>,
+    pub(crate) common: Option<Rc<GroupContext<D>>>,
 }
 
 impl<D: Disk> Dispatch<D> {
@@ -314,7 +314,7 @@ impl<D: Disk> Dispatch<D> {
         core: CoreId,
         cores: CoreId,
         peers: Peers,
-        common: Option<Rc<Common<D>>>,
+        common: Option<Rc<GroupContext<D>>>,
     ) -> Self {
         let groups = common.as_deref();
         let assignment = groups.map_or_else(
@@ -354,7 +354,7 @@ impl<D: Disk> Dispatch<D> {
             changed: Vec::new(),
             announcer: Announcer::new(&map.shards),
             watches: Watches::new(config.shards, &config.node_limits, histories),
-            news: groups.map(|common| Rc::clone(&common.news)),
+            news: groups.map(|common| Rc::clone(&common.ready)),
             newsworthy: Vec::new(),
             occupied: Vec::new(),
             map,
@@ -393,7 +393,7 @@ impl<D: Disk> Dispatch<D> {
                         *member = Member::Group(Box::new(Group::new(shard, common)));
                     }
                     // Whoever still waits for it is answered first.
-                    Member::Group(group) if self.owners[usize::from(shard)] != self.core => group.come_back(),
+                    Member::Group(group) if self.owners[usize::from(shard)] != self.core => group.mark_ready(),
                     _ => {}
                 }
             }
@@ -528,7 +528,7 @@ impl<D: Disk> Dispatch<D> {
     pub(crate) fn expire(&self, now: Instant) {
         for (_, group) in self.occupied() {
             if group.next_deadline().is_some_and(|deadline| deadline <= now) {
-                group.come_back();
+                group.mark_ready();
             }
         }
     }
@@ -538,7 +538,7 @@ impl<D: Disk> Dispatch<D> {
         self.let_go();
         for shard in self.active() {
             if let Member::Group(group) = &mut self.members[usize::from(shard)] {
-                group.tend_leadership(now);
+                group.tick_leadership(now);
             }
         }
     }
@@ -597,7 +597,7 @@ impl<D: Disk> Dispatch<D> {
 
     /// Whether some replica of this core's knows another leader than when this was asked last.
     pub(crate) fn has_other_leaders(&self) -> bool {
-        self.news.as_ref().is_some_and(|news| news.has_other_leaders())
+        self.news.as_ref().is_some_and(|news| news.take_leader_change())
     }
 
     /// Tells clients that want to know who leads by now. `true`: there is something to be written for it.
@@ -626,7 +626,7 @@ impl<D: Disk> Dispatch<D> {
         let watched = self.watches.tend(now, &mut look(self.epoch, &mut self.members));
         for shard in watched {
             if let Some(group) = self.members[usize::from(shard)].group() {
-                group.say_watched();
+                group.announce_watched();
             }
         }
         self.watches.has_work(streams)
@@ -922,7 +922,7 @@ pub(crate) struct Turn<'d, 't, D: Disk> {
     pub(crate) incoming: &'t [Incoming],
     pub(crate) batches: Vec<Batch<'t>>,
     /// The stream whose plain reads were last found fit for execution in this turn.
-    admitted: Option<StreamRef>,
+    admitted: Option<ChannelRef>,
     pub(crate) streams: &'d mut Streams,
     pub(crate) replies: &'d mut Replies,
     closing: &'d mut Vec<Closing>,
@@ -1101,7 +1101,7 @@ impl<'t, D: Disk> Turn<'_, 't, D> {
     }
 
     /// Decides whether a stream's request is executed now. If not, it has been answered, or put off.
-    fn admit(&mut self, place: u32, stream: StreamRef, origin: Origin, request: &Request<'_>) -> bool {
+    fn admit(&mut self, place: u32, stream: ChannelRef, origin: Origin, request: &Request<'_>) -> bool {
         let Some(found) = self.streams.get(stream) else {
             return false;
         };
@@ -1387,7 +1387,7 @@ impl<'t, D: Disk> Turn<'_, 't, D> {
         };
         self.dispatch.asking += 1;
         let said = Rc::clone(&self.dispatch.said);
-        let (relocator, news) = (Rc::clone(&common.relocator), Rc::clone(&common.news));
+        let (relocator, news) = (Rc::clone(&common.relocator), Rc::clone(&common.ready));
         common.shards.spawn(async move {
             let moved = relocator.relocate(shard, core).await;
             let answer = moved.map(|()| Bytes::new()).map_err(|error| {

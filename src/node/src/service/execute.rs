@@ -545,7 +545,7 @@ impl<D: Disk> Turn<'_, '_, D> {
         let left: Vec<Read> = reads.extract_if(.., is_too_much).collect();
         if !left.is_empty() {
             group.postpone(left, freshness.age_ms());
-            group.come_back();
+            group.mark_ready();
         }
     }
 
@@ -609,12 +609,12 @@ impl<D: Disk> Turn<'_, '_, D> {
             }
             if !leads {
                 for key in keys {
-                    group.uses.note(|| state.hash(key));
+                    group.samples.note(|| state.hash(key));
                 }
             }
         });
         if !leads {
-            group.tell_uses(self.moment.now, &replica);
+            group.send_samples(self.moment.now, &replica);
         }
         let mut left = std::mem::replace(&mut self.dispatch.put_off, put_off);
         let unserved = left.drain(..).map(|place| (place, None));

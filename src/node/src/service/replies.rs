@@ -14,7 +14,7 @@ use generation_proto::{Frame, Opcode, Reply, ReplyMeta, ReplyOptions, Status};
 use slab::Slab;
 
 use crate::env::{CoreId, Env};
-use crate::service::channels::{Room, StreamRef, Streams};
+use crate::service::channels::{ChannelRef, Room, Streams};
 use crate::types::config::CoreConfig;
 use crate::types::mesh::{ForwardedReplies, ForwardedReply, ForwardedRequest, MeshMessage};
 pub(crate) use crate::types::origin::Origin;
@@ -23,7 +23,7 @@ use crate::types::stats::{self, NodeStats};
 /// Results of a request with several keys, until all are there.
 #[derive(Debug)]
 struct Gather {
-    stream: StreamRef,
+    stream: ChannelRef,
     id: u64,
     opcode: u8,
     left: u32,
@@ -38,7 +38,7 @@ struct Gather {
 #[derive(Debug)]
 enum Ticket {
     Whole {
-        stream: StreamRef,
+        stream: ChannelRef,
         id: u64,
         opcode: u8,
     },
@@ -245,7 +245,7 @@ impl Replies {
     pub(crate) fn reply_plainly(
         &mut self,
         streams: &mut Streams,
-        (stream, id, opcode): (StreamRef, u64, u8),
+        (stream, id, opcode): (ChannelRef, u64, u8),
         template: &mut ReplyTemplate,
         (status, version): (Status, u64),
         value: &[u8],
@@ -291,7 +291,7 @@ impl Replies {
     }
 
     /// Begins to gather the results of `keys` keys.
-    pub(crate) fn gather(&mut self, stream: StreamRef, id: u64, opcode: u8, keys: usize) -> u32 {
+    pub(crate) fn gather(&mut self, stream: ChannelRef, id: u64, opcode: u8, keys: usize) -> u32 {
         let gather = Gather {
             stream,
             id,
@@ -310,7 +310,7 @@ impl Replies {
     }
 
     /// Forwards a request with one key, or one about a shard.
-    pub(crate) fn forward(&mut self, core: CoreId, stream: StreamRef, frame: &Frame, deadline: Option<Instant>) {
+    pub(crate) fn forward(&mut self, core: CoreId, stream: ChannelRef, frame: &Frame, deadline: Option<Instant>) {
         let ticket = Ticket::Whole {
             stream,
             id: frame.request_id,

@@ -28,7 +28,7 @@ use generation_proto::{Opcode, Reply, ReplyMeta, ReplyOptions};
 
 use crate::env::CoreId;
 use crate::raft::history::{Histories, History, Remembered, end_of};
-use crate::service::channels::{Room, StreamRef, Streams};
+use crate::service::channels::{ChannelRef, Room, Streams};
 use crate::service::replies::Replies;
 use crate::types::config::NodeLimits;
 use crate::types::mesh::MeshMessage;
@@ -67,7 +67,7 @@ pub(crate) type Look<'l> = dyn FnMut(u16, &mut Visit<'_>) -> bool + 'l;
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Sink {
     /// To a stream of this core, as replies to the request of this id.
-    Stream { stream: StreamRef, id: u64 },
+    Stream { stream: ChannelRef, id: u64 },
     /// To the core that has the stream, where the watcher has this number.
     Core { core: CoreId, number: u64 },
 }

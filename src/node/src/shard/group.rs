@@ -6,8 +6,8 @@
 //! ```
 //!
 //! # What holds
-//! - Whoever reads is answered within the patience of the replica, twice its longest election time-out, whatever happens to the group;
-//!   whoever writes, within [`WRITE_PATIENCE`].
+//! - Whoever reads is answered within the timeout of the replica, twice its longest election time-out, whatever happens to the group;
+//!   whoever writes, within [`WRITE_TIMEOUT`].
 //! - Nothing is acknowledged before a majority of the replicas that the group is to have votes in it.
 //! - While writers outrun snapshots, entries are held back briefly before they are proposed ([`throttle`]).
 //! - `Moved`, `Busy`, `ReadOnly` and `NoQuorum` are answers to what was not proposed.
@@ -42,7 +42,7 @@ use crate::raft::history::{self, Histories};
 use crate::raft::network::Transport as _;
 use crate::raft::replica::{Leader, ReadError, SnapshotError};
 use crate::raft::runtime::{Runtime, current};
-use crate::raft::samples::Uses;
+use crate::raft::samples::AccessSamples;
 use crate::raft::shards::throttle::{self, Gate};
 use crate::raft::shards::{Shards, Space};
 pub(crate) use crate::raft::transport::PeerReplica as Replica;
@@ -50,7 +50,7 @@ use crate::raft::transport::PeerTransport;
 use crate::raft::types::{LogId, ReplicaId};
 use crate::raft::wire::{self, kind};
 use crate::shard::assignment::Assignment;
-use crate::shard::linger::Company;
+use crate::shard::linger::Linger;
 use crate::shard::meter::Meter;
 use crate::shard::proposer::Proposer;
 use crate::shard::relocator::Relocator;
@@ -61,7 +61,7 @@ use crate::types::view::Views;
 use generation_engine::mutants::{Mutant, active};
 
 /// How long a proposal may take before it is in doubt: far longer than any election, for disks that stall.
-const WRITE_PATIENCE: Duration = Duration::from_secs(5);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Reads of a shard that wait, above which more are `Busy`.
 const READS_WAITING: usize = 16_384;
@@ -70,14 +70,14 @@ const READS_WAITING: usize = 16_384;
 const SNAPSHOTS_WAITING: usize = 64;
 
 /// Which shards have news for the reactor, and how it is woken.
-pub(crate) struct News {
+pub(crate) struct ReadySet {
     shards: RefCell<Vec<u16>>,
     /// Some replica knows another leader.
     leaders: Cell<bool>,
     wake: Box<dyn Fn()>,
 }
 
-impl News {
+impl ReadySet {
     pub(crate) fn new(wake: impl Fn() + 'static) -> Rc<Self> {
         Rc::new(Self {
             shards: RefCell::default(),
@@ -86,7 +86,7 @@ impl News {
         })
     }
 
-    fn tell(&self, shard: u16) {
+    fn mark(&self, shard: u16) {
         let mut shards = self.shards.borrow_mut();
         if !shards.contains(&shard) {
             shards.push(shard);
@@ -100,13 +100,13 @@ impl News {
         (self.wake)();
     }
 
-    fn tell_of_leaders(&self) {
+    fn mark_leader_change(&self) {
         self.leaders.set(true);
         (self.wake)();
     }
 
     /// Whether some replica knows another leader than when this was asked last.
-    pub(crate) fn has_other_leaders(&self) -> bool {
+    pub(crate) fn take_leader_change(&self) -> bool {
         self.leaders.take()
     }
 
@@ -170,9 +170,9 @@ const LEAVING_STEP: Duration = Duration::from_millis(5);
 /// Leadership that is being handed over.
 #[derive(Debug)]
 struct Leaving {
-    heir: ReplicaId,
+    transfer_target: ReplicaId,
     until: Instant,
-    /// Everything that was proposed has come to an end, and the heir was told.
+    /// Everything that was proposed has come to an end, and the transfer target was told.
     told: bool,
     /// Ends with it. `None`: this node would lead on, if the replica were not to change cores.
     _ticket: Option<Ticket>,
@@ -243,9 +243,9 @@ pub(crate) struct Group<D: Disk> {
     departing: bool,
     pub(crate) proposer: Proposer<Token>,
     gate: Gate,
-    news: Rc<News>,
+    ready: Rc<ReadySet>,
     wake: Rc<dyn Fn()>,
-    patience: Duration,
+    timeout: Duration,
     lease_reads: bool,
     views: Views,
     hints: Hints,
@@ -280,7 +280,7 @@ pub(crate) struct Group<D: Disk> {
     /// It is among those that something waits for.
     pub(crate) is_occupied: bool,
     /// What is served here while another node leads.
-    pub(crate) uses: Uses,
+    pub(crate) samples: AccessSamples,
     /// What is served here while this node leads, and what that is a second.
     pub(crate) meter: Meter,
     load: Option<u64>,
@@ -295,7 +295,7 @@ impl<D: Disk> std::fmt::Debug for Group<D> {
 }
 
 /// What the groups of a core have in common.
-pub(crate) struct Common<D: Disk> {
+pub(crate) struct GroupContext<D: Disk> {
     pub(crate) node: u64,
     pub(crate) core: u16,
     pub(crate) epoch: u32,
@@ -303,9 +303,9 @@ pub(crate) struct Common<D: Disk> {
     pub(crate) transport: PeerTransport,
     pub(crate) quiescer: Rc<Quiescer<D>>,
     pub(crate) leadership: Rc<Leadership>,
-    pub(crate) news: Rc<News>,
-    pub(crate) company: Company,
-    pub(crate) patience: Duration,
+    pub(crate) ready: Rc<ReadySet>,
+    pub(crate) linger: Linger,
+    pub(crate) timeout: Duration,
     pub(crate) lease_reads: bool,
     pub(crate) views: Views,
     pub(crate) hints: Hints,
@@ -321,31 +321,31 @@ pub(crate) struct Common<D: Disk> {
 pub(crate) type Hints = Rc<RefCell<BTreeMap<u16, (u32, u64, u64)>>>;
 
 impl<D: Disk> Group<D> {
-    pub(crate) fn new(shard: u16, common: &Common<D>) -> Self {
-        let news = Rc::clone(&common.news);
-        let wake = move || news.tell(shard);
+    pub(crate) fn new(shard: u16, context: &GroupContext<D>) -> Self {
+        let ready = Rc::clone(&context.ready);
+        let wake = move || ready.mark(shard);
         Self {
             shard,
-            node: common.node,
-            core: common.core,
-            epoch: common.epoch,
-            shards: common.shards.clone(),
-            transport: common.transport.clone(),
-            quiescer: Rc::clone(&common.quiescer),
-            leadership: Rc::clone(&common.leadership),
+            node: context.node,
+            core: context.core,
+            epoch: context.epoch,
+            shards: context.shards.clone(),
+            transport: context.transport.clone(),
+            quiescer: Rc::clone(&context.quiescer),
+            leadership: Rc::clone(&context.leadership),
             leaving: None,
-            relocator: Rc::clone(&common.relocator),
+            relocator: Rc::clone(&context.relocator),
             departing: false,
-            proposer: Proposer::new(WRITE_PATIENCE, common.company.clone()),
+            proposer: Proposer::new(WRITE_TIMEOUT, context.linger.clone()),
             gate: Gate::default(),
-            news: Rc::clone(&common.news),
+            ready: Rc::clone(&context.ready),
             wake: Rc::new(wake),
-            patience: common.patience,
-            lease_reads: common.lease_reads,
-            views: common.views.clone(),
-            hints: Rc::clone(&common.hints),
+            timeout: context.timeout,
+            lease_reads: context.lease_reads,
+            views: context.views.clone(),
+            hints: Rc::clone(&context.hints),
             watched: None,
-            agreement: Rc::clone(&common.agreement),
+            agreement: Rc::clone(&context.agreement),
             adjusting: None,
             clock: ShardClock::default(),
             index_offset: 0,
@@ -362,7 +362,7 @@ impl<D: Disk> Group<D> {
             unserved: Vec::new(),
             unserved_age_ms: 0,
             is_occupied: false,
-            uses: Uses::default(),
+            samples: AccessSamples::default(),
             meter: Meter::default(),
             load: None,
         }
@@ -380,10 +380,10 @@ impl<D: Disk> Group<D> {
         if self.watched.replace(id) == Some(id) {
             return;
         }
-        let (mut changes, news) = (replica.changes(), Rc::clone(&self.news));
+        let (mut changes, ready) = (replica.changes(), Rc::clone(&self.ready));
         self.shards.spawn(async move {
             while changes.changed().await.is_ok() {
-                news.tell_of_leaders();
+                ready.mark_leader_change();
             }
         });
     }
@@ -394,8 +394,8 @@ impl<D: Disk> Group<D> {
     }
 
     /// Has the reactor come back to this shard in its next turn.
-    pub(crate) fn come_back(&self) {
-        self.news.tell(self.shard);
+    pub(crate) fn mark_ready(&self) {
+        self.ready.mark(self.shard);
     }
 
     /// Keeps reads that may be served, of what was `age_ms` old when they came, for a turn that has room for them.
@@ -405,7 +405,7 @@ impl<D: Disk> Group<D> {
     }
 
     /// Tells the other replicas that this one is watched.
-    pub(crate) fn say_watched(&self) {
+    pub(crate) fn announce_watched(&self) {
         let Some(replica) = self.replica() else { return };
         let members = replica.members();
         for place in members.all.values().filter(|place| place.node != self.node) {
@@ -571,7 +571,7 @@ impl<D: Disk> Group<D> {
 
     fn leaderless(&mut self, now: Instant) -> Refused {
         let since = *self.leaderless_since.get_or_insert(now);
-        if now.saturating_duration_since(since) < self.patience {
+        if now.saturating_duration_since(since) < self.timeout {
             Refused::Leaderless
         } else {
             Refused::NoQuorum
@@ -652,14 +652,14 @@ impl<D: Disk> Group<D> {
             let _ = reached.await;
             wake();
         });
-        let until = now + self.patience;
+        let until = now + self.timeout;
         self.behind.push(Behind { index, until, read });
     }
 
     /// Tells the leader which entries have been served here, now and then.
-    pub(crate) fn tell_uses(&mut self, now: Instant, replica: &Replica<D>) {
+    pub(crate) fn send_samples(&mut self, now: Instant, replica: &Replica<D>) {
         if let Some(leader) = replica.leader()
-            && let Some(hashes) = self.uses.take(now)
+            && let Some(hashes) = self.samples.take(now)
         {
             let message = wire::message(&wire::Uses(hashes));
             self.transport.tell(leader.place.node, self.shard, kind::USES, message);
@@ -772,7 +772,7 @@ impl<D: Disk> Group<D> {
 
     /// What is to be known of the shard where this node leads it, and a majority follows.
     pub(crate) fn led(&self) -> Option<Led> {
-        let is_followed = self.unfollowed_for < self.patience;
+        let is_followed = self.unfollowed_for < self.timeout;
         let replica = self.replica().filter(|replica| replica.leads() && is_followed)?;
         let bytes = replica.machine().with(|machine| machine.shard().stats().used_bytes);
         // Roughly, so that it is not told anew with every write.
@@ -851,11 +851,11 @@ impl<D: Disk> Group<D> {
     }
 
     /// Hands leadership over where another node should have it. To be called now and then.
-    pub(crate) fn tend_leadership(&mut self, now: Instant) {
+    pub(crate) fn tick_leadership(&mut self, now: Instant) {
         let Some(replica) = self.replica() else {
             if !self.is_idle() {
                 // It has left, and some still wait for it.
-                self.come_back();
+                self.mark_ready();
             }
             return;
         };
@@ -867,18 +867,18 @@ impl<D: Disk> Group<D> {
             self.depart(now, &replica);
         } else if self.departing {
             self.stay(&replica);
-        } else if let Some((heir, ticket)) = self.leadership.heir(self.shard, &replica, now) {
-            self.leave(now, heir, Some(ticket));
+        } else if let Some((transfer_target, ticket)) = self.leadership.transfer_target(self.shard, &replica, now) {
+            self.leave(now, transfer_target, Some(ticket));
         }
         self.leave_when_quiet(&replica);
     }
 
-    fn leave(&mut self, now: Instant, heir: ReplicaId, ticket: Option<Ticket>) {
-        tracing::info!(shard = self.shard, heir, "transferring leadership");
+    fn leave(&mut self, now: Instant, transfer_target: ReplicaId, ticket: Option<Ticket>) {
+        tracing::info!(shard = self.shard, transfer_target, "transferring leadership");
         self.quiescer.asked(self.shard, now);
         self.proposer.hold(true);
         self.leaving = Some(Leaving {
-            heir,
+            transfer_target,
             until: now + LEAVING,
             told: false,
             _ticket: ticket,
@@ -890,8 +890,8 @@ impl<D: Disk> Group<D> {
         self.departing = true;
         self.proposer.hold(true);
         if replica.leads() && replica.alone().is_none() {
-            if let Some(heir) = self.shards.heir(replica) {
-                self.leave(now, heir, None);
+            if let Some(transfer_target) = self.shards.heir(replica) {
+                self.leave(now, transfer_target, None);
             }
         } else {
             self.rest();
@@ -905,7 +905,7 @@ impl<D: Disk> Group<D> {
         }
     }
 
-    /// Tells the heir, once everything that was proposed has come to an end, so that nothing is in doubt; ends it when it is done.
+    /// Tells the transfer target, once everything that was proposed has come to an end, so that nothing is in doubt; ends it when it is done.
     pub(crate) fn leave_when_quiet(&mut self, replica: &Replica<D>) {
         let Some(leaving) = &mut self.leaving else { return };
         if leaving.told {
@@ -918,9 +918,9 @@ impl<D: Disk> Group<D> {
             return;
         }
         leaving.told = true;
-        let (heir, replica, wake) = (leaving.heir, replica.clone(), self.wake());
+        let (transfer_target, replica, wake) = (leaving.transfer_target, replica.clone(), self.wake());
         self.shards.spawn(async move {
-            if replica.hand_over(heir).await.is_ok() {
+            if replica.hand_over(transfer_target).await.is_ok() {
                 let steps = LEAVING.as_millis() / LEAVING_STEP.as_millis();
                 for _ in 0..steps {
                     if !replica.leads() {
@@ -935,7 +935,7 @@ impl<D: Disk> Group<D> {
 
     fn stay(&mut self, replica: &Replica<D>) {
         self.leaving = None;
-        self.come_back();
+        self.mark_ready();
         self.departing = self.relocator.is_leaving(self.shard);
         self.update_hold();
         if self.departing && !replica.leads() {

@@ -19,7 +19,10 @@ const LONGEST: Duration = Duration::from_millis(3);
 
 /// What the proposers of a core share. Clones are the same.
 #[derive(Debug, Clone, Default)]
-pub struct Company(Rc<RefCell<Option<Rc<Wait>>>>);
+pub struct Linger(Rc<RefCell<Option<Rc<Wait>>>>);
+
+/// The released name of [`Linger`].
+pub type Company = Linger;
 
 /// One wait of some shards of a core. Once over it stays so.
 #[derive(Debug)]
@@ -47,7 +50,7 @@ impl Wait {
     }
 }
 
-impl Company {
+impl Linger {
     /// The wait of a shard whose entry `took` so long and has `answered` so many writes, while others have `gathered`.
     pub(super) fn join(&self, now: Instant, took: Duration, answered: usize, gathered: usize) -> Rc<Wait> {
         let mut latest = self.0.borrow_mut();
@@ -78,35 +81,35 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    fn core() -> (Company, Instant) {
-        (Company::default(), Bench::new().ambient().now())
+    fn core() -> (Linger, Instant) {
+        (Linger::default(), Bench::new().ambient().now())
     }
 
     #[test]
     fn shards_go_on_together_when_most_of_all_their_writes_have_come() {
-        let (company, now) = core();
-        let waits = [company.join(now, 4 * MS, 6, 2), company.join(now, 4 * MS, 8, 0)];
-        company.arrive(now + MS, 11);
+        let (linger, now) = core();
+        let waits = [linger.join(now, 4 * MS, 6, 2), linger.join(now, 4 * MS, 8, 0)];
+        linger.arrive(now + MS, 11);
         assert!(waits.iter().all(|wait| wait.until() == now + 2 * MS));
-        company.arrive(now + MS, 1);
+        linger.arrive(now + MS, 1);
         assert!(waits.iter().all(|wait| wait.until() == now + MS));
     }
 
     #[test]
     fn a_slow_shard_prolongs_no_wait_and_begins_no_long_one() {
-        let (company, now) = core();
-        let first = company.join(now, 4 * MS, 8, 0);
-        assert_eq!(company.join(now + MS, 900 * MS, 8, 0).until(), now + 2 * MS);
-        let next = company.join(now + 2 * MS, 900 * MS, 8, 0);
+        let (linger, now) = core();
+        let first = linger.join(now, 4 * MS, 8, 0);
+        assert_eq!(linger.join(now + MS, 900 * MS, 8, 0).until(), now + 2 * MS);
+        let next = linger.join(now + 2 * MS, 900 * MS, 8, 0);
         assert_eq!((first.until(), next.until()), (now + 2 * MS, now + 2 * MS + LONGEST));
     }
 
     #[test]
     fn a_lone_client_never_waits() {
-        let (company, now) = core();
+        let (linger, now) = core();
         for _ in 0..3 {
-            let wait = company.join(now, 4 * MS, 1, 0);
-            company.arrive(now, 1);
+            let wait = linger.join(now, 4 * MS, 1, 0);
+            linger.arrive(now, 1);
             assert_eq!(wait.until(), now);
         }
     }

@@ -4,7 +4,7 @@
 //! - All writes of one call are one log entry (more than fits one, or half a megabyte, goes on in the next), stamped with the clock or shard time, whichever is
 //!   ahead; victims that make room for them stand before them in the same entry.
 //! - **Every token comes back exactly once**: with its reply, or that nothing was proposed, or in doubt, at the latest when the
-//!   patience of its entry is over. That counts from when it began to gather, or from when a long append to a voter last made progress.
+//!   timeout of its entry is over. That counts from when it began to gather, or from when a long append to a voter last made progress.
 //! - What was proposed and not applied yet counts as there when room is made.
 //! - At most [`PIPELINE`] entries are on their way, and on a long path as many full ones as it holds. What comes meanwhile gathers in the next ones, so that entries grow with the load: an
 //!   entry costs the same with one operation or with hundreds. What gathers and does not get to be proposed has not been.
@@ -24,7 +24,7 @@ use generation_engine::machine::Reply;
 use generation_engine::{Command, Condition, Outcome as Executed, Policy, Version, Victim};
 use openraft_rt::AsyncRuntime as _;
 
-use super::linger::{Company, Wait};
+use super::linger::{Linger, Wait};
 use crate::env::disk::Disk;
 use crate::raft::network::Transport;
 use crate::raft::replica::{Leader, Outcome, Replica};
@@ -120,13 +120,13 @@ pub struct Proposer<K> {
     records: u64,
     outcomes: Outcomes,
     confirmation: Rc<Cell<Confirmation>>,
-    company: Company,
+    linger: Linger,
     /// What it has joined when an entry was last applied.
     wait: Option<Rc<Wait>>,
     /// Answers that need no entry.
     answers: Vec<(K, Answer)>,
     victims: Vec<Victim>,
-    patience: Duration,
+    timeout: Duration,
     /// The longest entry the journal takes.
     entry_bytes: usize,
     /// Nothing is proposed for the moment.
@@ -139,8 +139,8 @@ pub struct Proposer<K> {
 }
 
 impl<K> Proposer<K> {
-    /// What was proposed is in doubt after `patience`. `company` is that of its core.
-    pub fn new(patience: Duration, company: Company) -> Self {
+    /// What was proposed is in doubt after `timeout`. `company` is that of its core.
+    pub fn new(timeout: Duration, linger: Linger) -> Self {
         Self {
             flights: BTreeMap::new(),
             next: 0,
@@ -150,11 +150,11 @@ impl<K> Proposer<K> {
             records: 0,
             outcomes: Outcomes::default(),
             confirmation: Rc::default(),
-            company,
+            linger,
             wait: None,
             answers: Vec::new(),
             victims: Vec::new(),
-            patience,
+            timeout,
             entry_bytes: usize::MAX,
             held: false,
             spares_all: false,
@@ -204,7 +204,7 @@ impl<K> Proposer<K> {
             return;
         }
         self.entry_bytes = replica.entry_bytes();
-        self.company.arrive(now, writes.len());
+        self.linger.arrive(now, writes.len());
         let (bytes, records) = self.make_room(replica, writes);
         let mut victims = std::mem::take(&mut self.victims);
         for victim in victims.drain(..) {
@@ -402,7 +402,7 @@ impl<K> Proposer<K> {
             .iter_mut()
             .filter(|entry| entry.batch.len_bytes() > 2 * ENTRY_BYTES);
         for flight in self.flights.values_mut().chain(large.map(|entry| &mut entry.flight)) {
-            flight.deadline = flight.deadline.max(progressed + self.patience);
+            flight.deadline = flight.deadline.max(progressed + self.timeout);
         }
     }
 
@@ -423,7 +423,7 @@ impl<K> Proposer<K> {
             let Some(flight) = self.land(number) else { continue };
             match outcome {
                 Outcome::Applied { log_id, replies } => {
-                    self.expect_company(now, &flight);
+                    self.start_linger(now, &flight);
                     let index = log_id.index;
                     for (token, ordinal) in flight.tokens {
                         let place = if active(Mutant::AnswersSwapped) {
@@ -465,24 +465,24 @@ impl<K> Proposer<K> {
             bytes: 0,
             records: 0,
             len_bytes: 0,
-            deadline: now + self.patience,
+            deadline: now + self.timeout,
             proposed: now,
         }
     }
 
     /// Who was answered by an entry may ask again, and join those who gathered meanwhile.
-    fn expect_company(&mut self, now: Instant, landed: &Flight<K>) {
+    fn start_linger(&mut self, now: Instant, landed: &Flight<K>) {
         let gathered: usize = self
             .gathering
             .iter()
             .map(|gathering| gathering.flight.tokens.len())
             .sum();
         let took = now.saturating_duration_since(landed.proposed);
-        self.wait = Some(self.company.join(now, took, landed.tokens.len(), gathered));
+        self.wait = Some(self.linger.join(now, took, landed.tokens.len(), gathered));
     }
 
     /// Whether what gathers should wait for more.
-    fn waits_for_company(&self, now: Instant) -> bool {
+    fn is_lingering(&self, now: Instant) -> bool {
         self.gathering.len() == 1 && self.wait.as_ref().is_some_and(|wait| now < wait.until())
     }
 
@@ -497,7 +497,7 @@ impl<K> Proposer<K> {
         if self.gathering.is_empty() || self.held || self.confirmation.get() == Confirmation::UnderWay {
             return;
         }
-        if self.flights.is_empty() && self.waits_for_company(now) {
+        if self.flights.is_empty() && self.is_lingering(now) {
             return;
         }
         if replica.leads() && !replica.is_confirmed() {

@@ -9,7 +9,7 @@ use generation_engine::format;
 use crate::env::disk::Disk;
 use crate::peers::Peers;
 use crate::raft::audit::Auditor;
-use crate::shard::group::Common;
+use crate::shard::group::GroupContext;
 use crate::types::mesh::Agreed;
 
 /// How long to wait before marking the journal is tried again.
@@ -35,19 +35,19 @@ impl Upkeep {
     }
 
     /// Does what is due. On core 0 it returns what the other cores must be told, if that has changed.
-    pub(crate) fn tend<D: Disk>(&mut self, common: &Common<D>, peers: &Peers, now: Instant) -> Option<Agreed> {
-        let (agreement, view) = (&common.agreement, common.views.get());
+    pub(crate) fn tick<D: Disk>(&mut self, context: &GroupContext<D>, peers: &Peers, now: Instant) -> Option<Agreed> {
+        let (agreement, view) = (&context.agreement, context.views.get());
         let mut has_changed = false;
-        if common.core == 0 {
+        if context.core == 0 {
             agreement.collect(&view, peers, now);
             has_changed = agreement.update(&view, peers);
         }
         let agreed = agreement.get();
-        self.mark(common, agreed.format, now);
+        self.mark(context, agreed.format, now);
         if let Some(round) = self.auditor.due(now) {
             // In the first round the other nodes have not announced their files yet.
-            if common.core == 0 && round > 1 {
-                let replicas = common.shards.replicas();
+            if context.core == 0 && round > 1 {
+                let replicas = context.shards.replicas();
                 let mut heads = replicas
                     .iter()
                     .map(|(_, replica)| replica.machine().with(|machine| machine.head()));
@@ -55,8 +55,8 @@ impl Upkeep {
                 agreement.compare(configured.map(|head| head.configuration), &view);
             }
             if agreed.format >= format::SETTINGS {
-                common.shards.audit(round);
-                if let Some(controller) = &common.controller {
+                context.shards.audit(round);
+                if let Some(controller) = &context.controller {
                     controller.shards.audit(round);
                 }
             }
@@ -64,7 +64,7 @@ impl Upkeep {
         has_changed.then_some(agreed)
     }
 
-    fn mark<D: Disk>(&mut self, common: &Common<D>, format: u8, now: Instant) {
+    fn mark<D: Disk>(&mut self, context: &GroupContext<D>, format: u8, now: Instant) {
         let Some(before) = self
             .marked
             .get()
@@ -74,8 +74,8 @@ impl Upkeep {
         };
         self.marked.set(None);
         self.next_mark = now + MARK_RETRY;
-        let (journal, marked) = (common.shards.journal().clone(), Rc::clone(&self.marked));
-        common.shards.spawn(async move {
+        let (journal, marked) = (context.shards.journal().clone(), Rc::clone(&self.marked));
+        context.shards.spawn(async move {
             let result = journal.mark_format(format).await;
             if let Err(error) = &result {
                 tracing::warn!(%error, format, "cannot mark the journal with the cluster's format; retrying");

@@ -96,7 +96,7 @@ const PATIENCE: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(2);
 
 /// How long a record may take to be written.
-const WRITE_PATIENCE: Duration = Duration::from_secs(5);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What is asked of another node's core 0 under the controller's number, beside what replicas say.
 pub(crate) mod kind {
@@ -412,7 +412,7 @@ impl<D: Disk> Controller<D> {
         self.restart_group().await;
         self.gossip();
         self.report(now);
-        self.quiescer.tend(now);
+        self.quiescer.tick(now);
         self.watch(now);
         self.step_aside().await;
         if self.leads() {
@@ -718,7 +718,7 @@ impl<D: Disk> Controller<D> {
                 // Who asked has gone.
                 let _ = sender.send(outcome);
             });
-            match Runtime::timeout(WRITE_PATIENCE, receiver).await {
+            match Runtime::timeout(WRITE_TIMEOUT, receiver).await {
                 Ok(Ok(Outcome::Applied { replies, .. })) => match replies.replies.first() {
                     Some(Reply::Outcome(Applied::Applied { .. })) => done += 1,
                     _ => break,
