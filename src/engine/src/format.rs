@@ -11,5 +11,8 @@ pub const SETTINGS: u8 = 2;
 /// Adds the log operation `RaiseIndex`, and snapshots with an index offset.
 pub const RESTORE: u8 = 3;
 
+/// Adds the peer message that forwards a request to a shard's leader, and the access policy in the cluster's records.
+pub const SERVICE: u8 = 4;
+
 /// The newest format that this release supports.
-pub const NEWEST: u8 = RESTORE;
+pub const NEWEST: u8 = SERVICE;

@@ -64,6 +64,8 @@ mutants! {
     ReplyBeforeCommit = "reply-before-commit",
     /// A write in doubt is called refused.
     DoubtRefused = "doubt-refused",
+    /// A forwarded write that may have arrived is forwarded again.
+    ForwardedTwice = "forwarded-twice",
     /// A proposal that was lost is called never sent.
     LossRefused = "loss-refused",
     /// The answers of an entry go to each other's writers.

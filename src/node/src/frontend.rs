@@ -1,3 +1,4 @@
-//! The protocols by which requests reach the service.
+//! The ways by which requests reach the [service](crate::service): QUIC on the core itself, and a bridge to other threads.
 
+pub(crate) mod bridge;
 pub(crate) mod quic;

@@ -1,21 +1,23 @@
 //! One Generation node, generic over its environment.
 //!
-//! A node is one [`run`] per core. A core owns its connections and its shards and shares nothing: what concerns another core's
-//! shard crosses the [`mesh`] by value. Each core lives in turns: take what has arrived, decode every request in it, execute
-//! them as one batch a shard, encode the replies, flush every connection once, park.
+//! A node is one [`run`] per core. A core owns its connections and its shards, and shares nothing: a request for another core's shard
+//! crosses the [`mesh`] by value.
 //!
-//! ```text
-//! datagrams ─▶ driver ─▶ streams ─▶ dispatch ─┬▶ replica (shard of this core) ─▶ replies ─▶ streams ─▶ driver ─▶ datagrams
-//!        mesh ─▶ requests of other cores ─────┘└▶ mesh (shard of another core) ─▶ …
-//!      driver ─▶ peers (other nodes) ─▶ driver
-//! ```
+//! Each layer imports only from those above it, which `tests/tests/fences.rs` checks.
 //!
-//! Invariants:
-//! - Every request that was read as a frame is answered exactly once, unless its stream or connection ends first.
-//! - Every queue is bounded. What does not fit is answered `Busy` with a time to wait; nothing waits without a bound.
-//! - `dispatch`, `execute` and `watches` alone translate between the protocol and the engine; `replica` alone proposes to a shard.
+//! | layer | contents |
+//! |---|---|
+//! | `types` | identifiers, configuration, time, counters, messages between cores |
+//! | `env` | the trait for the outside world |
+//! | `peers` | transport between nodes, failure detector |
+//! | `raft` | openraft glue, journal, snapshots, membership change |
+//! | `cluster` | controller, agreed settings, leader placement, quiescing |
+//! | `shard` | one shard on this core: entry planning, proposing, relocation |
+//! | `service` | requests of any protocol |
+//! | `frontend` | QUIC, and the bridge to other threads |
+//! | `reactor` | start-up and the loop |
 //!
-//! Not here: sockets, threads, clocks, files ([`env::Env`] has them); TLS files and certificates' meaning (the caller's).
+//! Not here: sockets, threads, clocks and files ([`env::Env`] has them), and the interpretation of certificates (the caller's).
 
 mod cluster;
 pub mod env;
@@ -38,6 +40,6 @@ pub use reactor::{Core, StartError, open, run, run_with_peers};
 pub use shard::relocator::{RelocationError, Relocator};
 pub use types::clocks::Clocks;
 pub use types::config::{CoreConfig, Durability, Membership, NodeLimits, Replication, ScheduleReport, Timing};
-pub use types::identity::{Authorize, Identity, Role};
+pub use types::identity::{Authorize, Credentials, Identity, Role};
 pub use types::mesh::{Agreed, Led};
-pub use types::{failpoints as points, gossip, mesh, stats, view};
+pub use types::{bridge, failpoints as points, gossip, mesh, stats, view};

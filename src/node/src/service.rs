@@ -1,8 +1,507 @@
-//! Requests of any protocol.
+//! The request service of one core. It knows clients, channels and request frames, and no transport.
+//!
+//! A front end [connects](Service::connect) a client, [opens](Service::open) channels for it, submits requests through their
+//! [intake](Service::intake), takes the [output](Service::channels) after the [turn](Service::turn), follows
+//! [orders to close](Service::take_closing), and [closes](Service::close) what has ended.
+//!
+//! ```text
+//! inbox ─▶ dispatch ─▶ admission ─▶ router ─┬─▶ batcher ─▶ execute ─▶ shard ─┬─▶ replies ─▶ channels
+//!                                           ├─▶ mesh, to another core ───────┤
+//!                                           └─▶ forward, to another node ────┘
+//! ```
+//!
+//! # Invariants
+//! - Every submitted request is answered exactly once, unless its channel closes first.
+//! - Every queue is bounded. What does not fit is answered `Busy`, with a delay.
+//! - Only this layer translates between the protocol and the engine.
 
-pub(crate) mod announcer;
-pub(crate) mod channels;
-pub(crate) mod dispatch;
-pub(crate) mod execute;
-pub(crate) mod replies;
-pub(crate) mod watches;
+mod admin;
+mod admission;
+mod announcer;
+mod batcher;
+mod channels;
+mod clients;
+mod counters;
+mod dispatch;
+mod execute;
+mod expiry;
+mod forward;
+mod inbox;
+mod map;
+mod parts;
+mod refusals;
+mod replies;
+mod router;
+mod watches;
+
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::time::Instant;
+
+use generation_engine::settings::Key;
+use generation_proto::{Limits, Operation, Request, Status};
+
+use self::admin::Admin;
+use self::admission::Admission;
+use self::batcher::Batcher;
+pub(crate) use self::channels::{Channel, Channels};
+use self::clients::Clients;
+pub(crate) use self::clients::{ClientId, Closing, Frontend};
+use self::counters::Counters;
+use self::dispatch::Dispatcher;
+use self::execute::{Executor, Scratch};
+use self::expiry::Sweeper;
+use self::forward::Forwarder;
+pub(crate) use self::forward::{KIND as FORWARD_KIND, Mailbox};
+use self::inbox::Inbox;
+pub(crate) use self::inbox::{Intake, Moment};
+use self::map::ShardMap;
+use self::replies::Replies;
+use self::router::Router;
+use self::watches::{Sink, Watches};
+use crate::env::disk::Disk;
+use crate::env::{CoreId, Env};
+use crate::peers::{PeerId, Peers};
+use crate::raft::history::Histories;
+use crate::shard::assignment::Assignment;
+use crate::shard::group::GroupContext;
+use crate::shard::local::LocalShards;
+use crate::types::config::{CoreConfig, NodeLimits};
+use crate::types::gossip::LeaderHint;
+use crate::types::identity::Credentials;
+use crate::types::mesh::{Agreed, Led, MeshMessage};
+use crate::types::origin::{ChannelRef, Origin};
+use crate::types::stats::NodeStats;
+use crate::types::time::{Reading, ShardTime};
+use crate::types::view::View;
+
+/// Borrows the executor's fields, and leaves the shards and the batcher free.
+macro_rules! executor {
+    ($service:ident, $moment:ident) => {
+        Executor {
+            moment: $moment,
+            requests: $service.inbox.requests(),
+            limits: $service.limits,
+            node_limits: &$service.node_limits,
+            replies: &mut $service.replies,
+            stats: &mut $service.counters.stats,
+            scratch: &mut $service.scratch,
+            work: 0,
+            time: ShardTime::default(),
+        }
+    };
+}
+
+/// See the module.
+pub(crate) struct Service<D: Disk> {
+    limits: Limits,
+    node_limits: NodeLimits,
+    clients: Clients,
+    inbox: Inbox,
+    admission: Admission,
+    router: Router,
+    batcher: Batcher<'static>,
+    shards: LocalShards<D>,
+    replies: Replies,
+    /// `None` on a node without Raft groups.
+    forwarder: Option<Forwarder<D>>,
+    sweeper: Sweeper,
+    map: ShardMap,
+    watches: Watches,
+    admin: Admin<D>,
+    counters: Counters,
+    scratch: Scratch,
+    ready: Vec<u16>,
+}
+
+/// For front ends.
+impl<D: Disk> Service<D> {
+    /// Authenticates a client. The error is the reason for refusing it.
+    pub(crate) fn connect(
+        &mut self,
+        frontend: Frontend,
+        credentials: &Credentials,
+        remote: SocketAddr,
+    ) -> Result<ClientId, String> {
+        let connected = self.clients.connect(frontend, credentials, remote);
+        if let Err(reason) = &connected {
+            self.counters.stats.connections_unauthorized += 1;
+            tracing::info!(%remote, reason, "connection refused");
+        }
+        connected
+    }
+
+    /// Forgets a client whose channels are closed.
+    pub(crate) fn disconnect(&mut self, client: ClientId) {
+        self.clients.disconnect(client);
+    }
+
+    /// Whether a client has sent `Hello`.
+    pub(crate) fn is_greeted(&self, client: ClientId) -> bool {
+        self.clients.get(client).is_some_and(|client| client.is_greeted)
+    }
+
+    pub(crate) fn open(&mut self, client: ClientId, frontend: Frontend) -> ChannelRef {
+        self.replies.channels_mut().open(client, frontend)
+    }
+
+    /// Drops a channel's output, its deferred requests and all later replies.
+    pub(crate) fn close(&mut self, channel: ChannelRef) {
+        self.replies.channels_mut().close(channel);
+    }
+
+    /// Whether this turn takes more requests.
+    pub(crate) fn has_room(&mut self) -> bool {
+        self.inbox.has_room()
+    }
+
+    /// Where a channel's requests are submitted.
+    pub(crate) fn intake(&mut self, channel: ChannelRef) -> Intake<'_> {
+        self.inbox.intake(self.replies.channels_mut(), channel)
+    }
+
+    /// Answers a request that the front end cannot decode.
+    pub(crate) fn reject(&mut self, channel: ChannelRef, id: u64, status: Status, message: &str) {
+        if let Some(found) = self.replies.channels_mut().get_mut(channel) {
+            found.expect_replies(1);
+            let origin = Origin::Channel { channel, id, opcode: 0 };
+            self.replies.refuse(origin, status, message);
+        }
+    }
+
+    /// The channels, for taking their output.
+    pub(crate) fn channels(&mut self) -> &mut Channels {
+        self.replies.channels_mut()
+    }
+
+    /// Takes the clients that a front end must close.
+    pub(crate) fn take_closing(&mut self, frontend: Frontend) -> Vec<Closing> {
+        self.clients.take_closing(frontend)
+    }
+
+    pub(crate) fn stats(&mut self) -> &mut NodeStats {
+        &mut self.counters.stats
+    }
+}
+
+/// For the reactor.
+impl<D: Disk> Service<D> {
+    /// `groups` is `None` on a node without Raft groups.
+    pub(crate) fn new(
+        config: &CoreConfig,
+        (core, cores): (CoreId, CoreId),
+        peers: &Peers,
+        groups: Option<(Rc<GroupContext<D>>, Rc<Mailbox>)>,
+    ) -> Self {
+        let context = groups.as_ref().map(|(context, _)| Rc::clone(context));
+        let (assignment, histories, is_managed) = match &context {
+            Some(context) => (
+                context.assignment.clone(),
+                Rc::clone(&context.histories),
+                context.views.with(|view| view.managed),
+            ),
+            // A standalone shard's watchers are notified in the turn that changes it, so nothing needs waking.
+            None => (
+                Assignment::at_home(config.shards, cores),
+                Histories::new(config.node_limits.watch_history_bytes, || ()),
+                false,
+            ),
+        };
+        let router = Router::new(config.shards, core, cores, assignment);
+        let (mut clients, mut replies) = (Clients::new(config), Replies::new(cores, config));
+        let forwarder = groups.map(|(context, mailbox)| {
+            let client = clients.connect(Frontend::Forwarder, &Credentials::Local, config.addr);
+            let client = client.expect("invariant: a node accepts itself");
+            let channel = replies.channels_mut().open(client, Frontend::Forwarder);
+            Forwarder::new(context, peers.clone(), channel, mailbox)
+        });
+        Self {
+            limits: config.limits,
+            node_limits: config.node_limits.clone(),
+            clients,
+            inbox: Inbox::default(),
+            admission: Admission::new(config, core, cores),
+            batcher: Batcher::new(config.shards),
+            shards: LocalShards::new(config, context, |shard| router.is_local(shard)),
+            router,
+            replies,
+            forwarder,
+            sweeper: Sweeper::new(config.node_limits.sweep_steps),
+            map: ShardMap::new(config, cores, is_managed, peers.clone()),
+            watches: Watches::new(config.shards, &config.node_limits, histories),
+            admin: Admin::new(config),
+            counters: Counters::new(config, core, peers.clone()),
+            scratch: Scratch::default(),
+            ready: Vec::new(),
+        }
+    }
+
+    /// Prepares a turn. The front ends submit their requests after this.
+    pub(crate) fn begin(&mut self, moment: Moment) {
+        self.replies.set_time(moment.clock.wall_ms);
+        if self.router.refresh() {
+            self.shards.reassign(|shard| self.router.is_local(shard));
+        }
+        self.forward(moment.now, Forwarder::has_work, Forwarder::advance);
+        self.inbox.begin(self.node_limits.requests_per_turn);
+    }
+
+    /// Executes the submitted requests, and answers earlier ones that have been decided.
+    pub(crate) fn turn(&mut self, moment: Moment) {
+        self.shards.expire(moment.now);
+        if self.inbox.requests().is_empty() && !self.shards.has_ready() && !self.admin.has_completed() {
+            return;
+        }
+        let stats = &mut self.counters.stats;
+        (stats.requests, stats.streams_paused) = (self.inbox.submitted(), self.inbox.pauses());
+        stats.streams = (self.replies.channels().len() - usize::from(self.forwarder.is_some())) as u64;
+        self.resume(moment);
+        self.admin.reply_completed(&mut self.replies);
+        let dispatcher = Dispatcher {
+            moment,
+            limits: self.limits,
+            session_window: self.node_limits.session_window,
+            admission: &self.admission,
+            clients: &mut self.clients,
+            router: &self.router,
+            batcher: std::mem::take(&mut self.batcher),
+            shards: &mut self.shards,
+            replies: &mut self.replies,
+            forwarder: self.forwarder.as_mut(),
+            map: &mut self.map,
+            watches: &mut self.watches,
+            admin: &mut self.admin,
+            counters: &mut self.counters,
+            deferred: &mut self.scratch.deferred,
+        };
+        let batcher = dispatcher.run(self.inbox.requests());
+        batcher.prefetch(&self.shards);
+        let mut executor = executor!(self, moment);
+        self.batcher = batcher.drain(|shard, batch| {
+            executor.execute(shard, self.shards.member_mut(shard), batch);
+            self.shards.occupy(shard);
+        });
+        self.shards.propose_gathered(moment.now, &moment.clock);
+        self.inbox.end(&mut self.scratch.deferred, self.replies.channels_mut());
+        self.forward(moment.now, Forwarder::has_work, Forwarder::advance);
+    }
+
+    /// Whether another turn must follow at once.
+    pub(crate) fn has_backlog(&self) -> bool {
+        let forwarder = self.forwarder.as_ref();
+        !self.inbox.requests().is_empty() || forwarder.is_some_and(|forwarder| forwarder.has_work(&self.replies))
+    }
+
+    /// Handles a message of another core. Returns it if it is not for the service.
+    pub(crate) fn receive(&mut self, core: CoreId, message: MeshMessage, now: Instant) -> Option<MeshMessage> {
+        match message {
+            MeshMessage::Requests(requests) => {
+                self.counters.stats.requests_of_other_cores += requests.len() as u64;
+                self.inbox.add_from_core(core, requests, now);
+            }
+            MeshMessage::Replies(replies) => self.replies.answered(core, replies),
+            MeshMessage::Shards(views) => views.into_iter().for_each(|view| self.map.update(view)),
+            MeshMessage::Hints(hints) => self.set_hints(&hints),
+            MeshMessage::Watch(request) => {
+                if let Ok(decoded) = Request::decode(&request.frame, &self.limits)
+                    && let Operation::Watch(watch) = decoded.operation
+                {
+                    // A shard that has moved on meanwhile is reported as gone.
+                    let is_local = |shard| request.shards.contains(&shard);
+                    let number = request.number;
+                    let sink = Sink::Core { core, number };
+                    self.watches
+                        .watch(sink, &watch, is_local, Vec::new(), now, &mut self.shards);
+                }
+            }
+            MeshMessage::Unwatch(number) => self.watches.unwatch_for(core, number),
+            MeshMessage::Notices(number, notices) => self.watches.relay(core, number, notices),
+            MeshMessage::NoticesTaken(number) => self.watches.taken(core, number),
+            other => return Some(other),
+        }
+        None
+    }
+
+    /// Queues a message that must reach another core.
+    pub(crate) fn post(&mut self, core: CoreId, message: MeshMessage) {
+        self.replies.post(core, message);
+    }
+
+    /// Queues a message for every other core.
+    pub(crate) fn broadcast(&mut self, message: impl Fn() -> MeshMessage) {
+        for core in (0..self.router.cores()).filter(|&core| core != self.router.core()) {
+            self.replies.post(core, message());
+        }
+    }
+
+    /// Sends what this turn has queued for other cores.
+    pub(crate) fn flush_mesh(&mut self, env: &impl Env) {
+        self.replies.flush(env, &mut self.counters.stats);
+    }
+
+    /// Whether there are notices for watchers.
+    pub(crate) fn has_notices(&self) -> bool {
+        self.watches.has_work(self.replies.channels())
+    }
+
+    /// Sends watchers their notices. Returns whether that made output.
+    pub(crate) fn notify_watchers(&mut self) -> bool {
+        let meta = self.replies.meta(Status::Ok);
+        self.watches.notify(&mut self.shards, &mut self.replies, &meta)
+    }
+
+    /// Sends subscribers the leader changes.
+    pub(crate) fn announce_leaders(&mut self) {
+        let meta = self.replies.meta(Status::Ok);
+        let sent = self.map.announcer().publish(self.replies.channels_mut(), &meta);
+        self.counters.stats.leaders_told += sent;
+    }
+
+    /// Updates the map from this core's shards, and sends the changes to the other cores.
+    pub(crate) fn publish_shards(&mut self) {
+        self.map.refresh(&mut self.shards, &self.router);
+        let changes = self.map.take_unsent();
+        if !changes.is_empty() {
+            self.broadcast(|| MeshMessage::Shards(changes.clone()));
+        }
+    }
+
+    /// The periodic work of the shards, and the start of a sweep step.
+    pub(crate) fn tick(&mut self, now: Instant, reading: &Reading) {
+        self.shards.vacate();
+        self.admin.tick(&mut self.shards, now);
+        let active = self.shards.active();
+        for &shard in &active {
+            let member = self.shards.member_mut(shard);
+            if member.with(|_| ()).is_some() {
+                member.time(reading);
+                if let Some(group) = member.group_mut() {
+                    group.measure(now);
+                    group.adjust(now, reading);
+                    self.shards.occupy(shard);
+                }
+            }
+        }
+        self.sweeper.begin(&mut self.shards, &active, self.inbox.submitted());
+        self.publish_shards();
+        self.forward(now, |_, _| true, Forwarder::tick);
+    }
+
+    /// Transfers the leaderships that other nodes should have.
+    pub(crate) fn tick_leaderships(&mut self, now: Instant) {
+        self.shards.tick_leaderships(now, |shard| self.router.is_local(shard));
+    }
+
+    /// Keeps the histories of the shards that are watched, here or at another replica.
+    pub(crate) fn tick_watches(&mut self, now: Instant) {
+        for shard in self.watches.tick(now, &mut self.shards) {
+            if let Some(group) = self.shards.member(shard).group() {
+                group.announce_watched();
+            }
+        }
+    }
+
+    /// Advances the expiry sweep. Returns whether more is left.
+    pub(crate) fn sweep(&mut self, now: Instant, reading: &Reading) -> bool {
+        self.sweeper.advance(&mut self.shards, now, reading)
+    }
+
+    /// Applies the cluster's settings. Returns the longest value, if one is set.
+    pub(crate) fn set_agreed(&mut self, agreed: &Agreed) -> Option<usize> {
+        if let Some(window) = agreed.effective.get(Key::SessionWindow) {
+            self.node_limits.session_window = window;
+        }
+        self.limits.max_value_len = agreed.effective.get(Key::MaxValue)? as usize;
+        self.replies.set_limits(self.limits);
+        Some(self.limits.max_value_len)
+    }
+
+    /// Applies the membership of a managed cluster.
+    pub(crate) fn set_view(&mut self, view: &View) {
+        let controller = self.shards.context().and_then(|context| context.controller.as_ref());
+        self.map.set_view(view, controller.map(|controller| controller.addr()));
+        self.replies.set_map_epoch(view.epoch);
+    }
+
+    /// Records the leaders that other nodes report.
+    pub(crate) fn set_hints(&mut self, hints: &[(LeaderHint, PeerId)]) {
+        self.map.invalidate();
+        let Some(context) = self.shards.context() else { return };
+        let mut known = context.hints.borrow_mut();
+        known.clear();
+        for (hint, leader) in hints {
+            let newest = known.entry(hint.shard).or_default();
+            *newest = (*newest).max((hint.epoch, hint.term, leader.node));
+            context.views.learn(leader.node, hint.shard, leader.core);
+        }
+    }
+
+    pub(crate) fn set_clock_step(&mut self, step_ms: u64) {
+        self.counters.clock_step_ms = step_ms;
+    }
+
+    /// The shards that this node leads.
+    pub(crate) fn led(&self) -> Vec<Led> {
+        self.map.led()
+    }
+
+    /// The other nodes that share a shard with this one.
+    pub(crate) fn replica_peers(&self) -> impl Iterator<Item = u64> {
+        self.map.replica_peers()
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        self.shards.next_deadline()
+    }
+
+    /// Orders every client closed.
+    pub(crate) fn close_all(&mut self, code: u32, reason: &str) {
+        self.clients.close_all(code, reason);
+    }
+
+    /// Whether nothing is in flight with other cores or through the forwarder, which could still ask them.
+    pub(crate) fn is_mesh_idle(&self) -> bool {
+        self.replies.is_idle() && self.forwarder.as_ref().is_none_or(Forwarder::is_idle)
+    }
+
+    /// Whether every request is answered, and every reply taken.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.replies.channels().is_settled()
+    }
+
+    /// Whether no client and no request is left.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.is_mesh_idle() && self.admin.is_idle() && self.shards.is_idle() && self.clients.is_empty()
+    }
+
+    fn resume(&mut self, moment: Moment) {
+        self.shards.take_ready(&mut self.ready);
+        let mut executor = executor!(self, moment);
+        for shard in self.ready.drain(..) {
+            if let Some(group) = self.shards.member_mut(shard).group_mut() {
+                executor.resume(shard, group);
+            }
+            self.shards.occupy(shard);
+        }
+    }
+
+    fn forward(
+        &mut self,
+        now: Instant,
+        is_due: impl FnOnce(&Forwarder<D>, &Replies) -> bool,
+        work: impl FnOnce(&mut Forwarder<D>, &mut forward::Context<'_>),
+    ) {
+        if let Some(forwarder) = &mut self.forwarder
+            && is_due(forwarder, &self.replies)
+        {
+            let cx = &mut forward::Context {
+                now,
+                map: &self.map,
+                inbox: &mut self.inbox,
+                replies: &mut self.replies,
+                stats: &mut self.counters.stats,
+            };
+            work(forwarder, cx);
+        }
+    }
+}

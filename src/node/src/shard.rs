@@ -3,7 +3,9 @@
 pub(crate) mod assignment;
 pub(crate) mod group;
 pub mod linger;
-pub(crate) mod meter;
+pub(crate) mod local;
+mod meter;
+mod planner;
 pub mod proposer;
 pub(crate) mod relocator;
 pub(crate) mod standalone;

@@ -449,6 +449,8 @@ fn core_config(
         gossip: None,
         software: concat!("generation ", env!("CARGO_PKG_VERSION")).to_owned(),
         backup_schedule: None,
+        bridge: None,
+        forward_native: false,
     })
 }
 

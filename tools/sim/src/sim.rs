@@ -356,6 +356,8 @@ impl Sim {
             gossip: None,
             software: "generation-sim".to_owned(),
             backup_schedule: None,
+            bridge: None,
+            forward_native: false,
         }
     }
 

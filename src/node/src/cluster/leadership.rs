@@ -263,8 +263,7 @@ impl Leadership {
             return None;
         }
         let choose = |responds: &dyn Fn(u64) -> bool| {
-            let among =
-                |is: &dyn Fn(u64) -> bool| replica.heir(|place| is(place.node) && responds(place.node));
+            let among = |is: &dyn Fn(u64) -> bool| replica.heir(|place| is(place.node) && responds(place.node));
             let mut transfer_target = among(&|node| home.map_or_else(|| targets.contains(&node), |home| node == home));
             // Where it should not be here, and whoever should have it cannot take it: its journal may have failed.
             let is_unfit = !fit.nodes.contains(&self.node);

@@ -1,20 +1,19 @@
-//! Who leads which shard, for clients that want to be told of it: what has changed since they were told last.
+//! Pushes leader changes to subscribed clients.
 //!
-//! Every core knows the leaders of all shards, of its own at once and of the others' by the mesh, and tells the clients connected to it
-//! without being asked. So after an election whoever is connected to any node that lives knows where to go.
+//! Every core knows the leaders of all shards, its own at once and the others' over the mesh. So after an election a client that is connected
+//! to any live node learns where to go.
 //!
-//! # What holds
-//! - A stream is told again only when the transport has taken what it was told before, and then of everything since. One that is not
-//!   read costs a mark.
-//! - What all streams are told of a change is encoded once. Nothing is done while no leader changes.
-//! - A shard's leader is replaced by one of a later (epoch, term) alone.
+//! # Invariants
+//! - A subscriber gets more only when its earlier output has been taken, and then every change since. One that does not read costs a flag.
+//! - A change is encoded once for all subscribers. Nothing is done while no leader changes.
+//! - A shard's leader is replaced only by one of a later (epoch, term).
 
 use bytes::BytesMut;
 use generation_proto::map::Shard;
 use generation_proto::options::Moved;
 use generation_proto::{Opcode, Reply, ReplyMeta, ReplyOptions, ShardLeader};
 
-use crate::service::channels::Streams;
+use super::channels::Channels;
 
 #[derive(Debug, Clone, Copy)]
 struct Known {
@@ -24,19 +23,19 @@ struct Known {
 }
 
 #[derive(Debug)]
-pub(crate) struct Announcer {
+pub(super) struct Announcer {
     /// By shard.
     known: Vec<Known>,
     /// Changes so far.
     changes: u64,
-    /// Changes that every stream was told of, or is marked as behind.
+    /// Changes that every subscriber was sent, or is marked as lacking.
     announced: u64,
-    /// What was said last: to whom had been told of so many changes, and to how many it went.
-    said: (u64, u64, BytesMut),
+    /// The last body encoded, with the range of changes that it covers.
+    cached: (u64, u64, BytesMut),
 }
 
 impl Announcer {
-    pub(crate) fn new(shards: &[Shard]) -> Self {
+    pub(super) fn new(shards: &[Shard]) -> Self {
         let nobody = |shard| Known {
             leader: ShardLeader {
                 shard: shard as u16,
@@ -53,7 +52,7 @@ impl Announcer {
             known: (0..shards.len()).map(nobody).collect(),
             changes: 0,
             announced: 0,
-            said: (0, 0, BytesMut::new()),
+            cached: (0, 0, BytesMut::new()),
         };
         for (number, shard) in shards.iter().enumerate() {
             announcer.note(number as u16, shard);
@@ -61,8 +60,8 @@ impl Announcer {
         announcer
     }
 
-    /// Takes in a shard as the map shows it.
-    pub(crate) fn note(&mut self, number: u16, shard: &Shard) {
+    /// Records a shard as the map shows it.
+    pub(super) fn note(&mut self, number: u16, shard: &Shard) {
         let Some(known) = self.known.get_mut(usize::from(number)) else {
             return;
         };
@@ -83,35 +82,35 @@ impl Announcer {
     }
 
     /// Everything that is known now, and the number of changes it includes.
-    pub(crate) fn all(&self) -> (BytesMut, u64) {
+    pub(super) fn all(&self) -> (BytesMut, u64) {
         let mut body = BytesMut::new();
         self.encode_since(0, &mut body);
         (body, self.changes)
     }
 
-    fn encode_since(&self, told: u64, body: &mut BytesMut) {
-        for known in self.known.iter().filter(|known| known.since > told) {
+    fn encode_since(&self, sent: u64, body: &mut BytesMut) {
+        for known in self.known.iter().filter(|known| known.since > sent) {
             known.leader.encode(body);
         }
     }
 
-    /// Tells the streams that want to know and can be told. How many replies that made.
-    pub(crate) fn tell(&mut self, streams: &mut Streams, meta: &ReplyMeta) -> u64 {
+    /// Notifies the subscribers that have room. Returns the number of replies.
+    pub(super) fn publish(&mut self, channels: &mut Channels, meta: &ReplyMeta) -> u64 {
         let everyone = std::mem::replace(&mut self.announced, self.changes) != self.changes;
         let mut replies = 0;
-        streams.tell(self.changes, everyone, |out, id, told| {
-            if (self.said.0, self.said.1) != (told, self.changes) {
-                let mut body = std::mem::take(&mut self.said.2);
+        channels.publish(self.changes, everyone, |out, id, sent| {
+            if (self.cached.0, self.cached.1) != (sent, self.changes) {
+                let mut body = std::mem::take(&mut self.cached.2);
                 body.clear();
-                self.encode_since(told, &mut body);
-                self.said = (told, self.changes, body);
+                self.encode_since(sent, &mut body);
+                self.cached = (sent, self.changes, body);
             }
             Reply {
                 id,
                 opcode: Opcode::Leaders.code(),
                 meta: *meta,
                 options: ReplyOptions::default(),
-                body: &self.said.2,
+                body: &self.cached.2,
             }
             .encode(out);
             replies += 1;

@@ -1,31 +1,31 @@
-//! The streams of a core's connections: what has been read and not yet understood, what has been answered and not yet taken.
+//! Channels: requests go in, and encoded replies come out in any order. A QUIC stream is one, and so is a pipe of the bridge.
 //!
-//! A stream is a lane: requests one way, replies the other, in any order. Replies of one turn gather in the stream's output and
-//! go to the transport in one write. Output buffers come from a pool, so that a core with many idle streams holds none.
+//! The replies of a turn collect in the channel's output, which its front end takes in one write. Output buffers come from a pool, so idle
+//! channels hold none.
 
 use std::collections::VecDeque;
 use std::time::Instant;
 
 use bytes::{Buf, Bytes, BytesMut};
-use generation_proto::{Decoder, Frame, Opcode, Side};
-use generation_quic::{ConnectionKey, StreamId};
+use generation_proto::{Frame, Opcode};
 use slab::Slab;
 
-use crate::types::identity::Role;
-pub(crate) use crate::types::origin::ChannelRef;
+use super::clients::{ClientId, Frontend};
+use crate::types::origin::ChannelRef;
 
-/// Buffers the pool keeps, and the largest it keeps.
+/// How many buffers the pool keeps, and the largest.
 const POOL: usize = 256;
 const POOL_BUFFER: usize = 64 << 10;
 
-/// Output of these sizes is handed to the transport with its memory. Less is copied, so that its buffer stays in the pool; more may
-/// be taken in many pieces, and what is not taken has to be copied back.
+/// Output of these sizes is handed to the transport with its memory. Less is copied, so that its buffer stays in the pool; more may be
+/// taken in many pieces, and the rest would have to be copied back.
 const HANDED_OVER: std::ops::RangeInclusive<usize> = 2 << 10..=64 << 10;
 
-/// Requests of one stream with large replies that are executed at a time.
-pub(crate) const HEAVY: u32 = 4;
+/// Heavy requests that one channel executes at a time. The forwarder's channel serves many clients.
+const HEAVY: u32 = 4;
+const HEAVY_FORWARDED: u32 = 256;
 
-/// Whether the reply to an operation may be long whatever the length of a value.
+/// Whether an operation's reply may be long even if values are short.
 #[inline]
 pub(crate) fn is_heavy(opcode: u8) -> bool {
     const MULTI_GET: u8 = Opcode::MultiGet.code();
@@ -35,76 +35,107 @@ pub(crate) fn is_heavy(opcode: u8) -> bool {
     matches!(opcode, MULTI_GET | KEYS | ENTRIES | STATS)
 }
 
-/// Where an answer can be encoded.
+/// A deferred request, with its arrival and its deadline.
+type Deferred = (Frame, Instant, Option<Instant>);
+
+/// Where a reply can be encoded.
 pub(crate) enum Room<'a> {
-    /// Here.
     Here(&'a mut BytesMut),
-    /// Nowhere at present: too much of what was answered before is waiting to be taken.
+    /// Nowhere until earlier output is taken.
     Full,
-    /// The stream is gone.
+    /// The channel is closed.
     Gone,
 }
 
-/// A request put off until the replies before it are taken, with when it arrived.
-pub(crate) type Deferred = (Frame, Instant);
-
-/// A stream that is told who leads the shards.
+/// A subscription to leader changes.
 #[derive(Debug, Clone, Copy)]
-struct Listening {
-    /// The request that asked for it.
+struct Subscription {
+    /// The request that made it.
     id: u64,
-    /// How many changes it was told of.
-    told: u64,
-    /// There were more while it had not taken what it was told before.
-    behind: bool,
+    /// Changes sent so far.
+    sent: u64,
+    /// More changes came while earlier output was waiting.
+    is_behind: bool,
 }
 
-/// A stream being served.
-#[allow(
-    clippy::struct_excessive_bools,
-    reason = "membership in lists and conditions that hold independently of each other"
-)]
+/// One channel.
 #[derive(Debug)]
-pub(crate) struct Stream {
-    pub(crate) serial: u32,
-    pub(crate) connection: ConnectionKey,
-    pub(crate) id: StreamId,
-    pub(crate) decoder: Decoder,
-    /// Encoded replies the transport has not taken.
-    pub(crate) output: BytesMut,
+pub(crate) struct Channel {
+    serial: u32,
+    client: ClientId,
+    frontend: Frontend,
+    output: BytesMut,
     /// The size of the next output, if it is likely to be handed over; otherwise 0.
     expected: usize,
-    /// Requests read and not answered.
-    pub(crate) in_flight: u32,
-    /// Of them, those whose reply may be large ([`is_heavy`]).
-    pub(crate) heavy: u32,
-    /// Requests put off because `output` was full or too many large replies are being made.
-    pub(crate) deferred: VecDeque<Deferred>,
-    /// Bytes received so far.
-    pub(crate) received: u64,
-    /// Bytes of an unfinished frame, as counted in the sum over all streams.
-    unfinished: usize,
-    /// Bytes of output, likewise.
+    /// Requests submitted and not answered, and how many of those being executed are [heavy](is_heavy).
+    in_flight: u32,
+    heavy: u32,
+    /// Requests that wait for room in the output or for a heavy request to end.
+    deferred: VecDeque<Deferred>,
+    /// Its share of [`Channels::unread`].
     unread: usize,
-    /// Whether a watch on an unfinished frame is set.
-    pub(crate) watched: bool,
-    /// Since when something received may be waiting to be read.
-    pub(crate) backlog_since: Option<Instant>,
-    /// In the list of streams to be read.
-    pub(crate) queued: bool,
-    /// In the list of streams to be written.
-    pub(crate) touched: bool,
-    /// Left unread because too many of its replies wait to be taken.
-    pub(crate) paused: bool,
-    /// The peer will send no more.
-    pub(crate) input_done: bool,
-    listening: Option<Listening>,
-    /// The watcher that it tells what happens to entries.
-    watching: Option<u64>,
+    /// It is in its front end's list of channels to write.
+    is_touched: bool,
+    /// Its front end was told to stop submitting.
+    is_paused: bool,
+    subscription: Option<Subscription>,
+    watcher: Option<u64>,
 }
 
-impl Stream {
-    /// Gives the stream memory for its output.
+impl Channel {
+    pub(crate) fn client(&self) -> ClientId {
+        self.client
+    }
+
+    /// Encoded replies that the front end has not taken.
+    pub(crate) fn output(&self) -> &[u8] {
+        &self.output
+    }
+
+    /// Whether every submitted request is answered, and the output taken.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.in_flight == 0 && self.output.is_empty()
+    }
+
+    /// Whether the service, and not the client, keeps requests from being read.
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.is_paused || !self.deferred.is_empty()
+    }
+
+    /// Counts submitted requests.
+    #[inline]
+    pub(super) fn expect_replies(&mut self, count: u32) {
+        self.in_flight += count;
+    }
+
+    /// Whether another heavy request must wait.
+    pub(super) fn is_full_of_heavy(&self) -> bool {
+        let most = match self.frontend {
+            Frontend::Forwarder => HEAVY_FORWARDED,
+            Frontend::Quic | Frontend::Bridge => HEAVY,
+        };
+        self.heavy >= most
+    }
+
+    /// Counts a heavy request until its reply.
+    pub(super) fn begin_heavy(&mut self) {
+        self.heavy += 1;
+    }
+
+    /// Stops counting a heavy request that is deferred.
+    pub(super) fn undo_heavy(&mut self) {
+        self.heavy = self.heavy.saturating_sub(1);
+    }
+
+    /// Marks the channel paused. Returns whether it was running.
+    pub(super) fn pause(&mut self) -> bool {
+        !std::mem::replace(&mut self.is_paused, true)
+    }
+
+    pub(super) fn deferred(&mut self) -> &mut VecDeque<Deferred> {
+        &mut self.deferred
+    }
+
     #[cold]
     fn take_buffer(&mut self, pool: &mut Vec<BytesMut>) {
         if self.expected > 0 {
@@ -115,260 +146,129 @@ impl Stream {
     }
 }
 
-/// What a connection may do.
-#[derive(Debug, Clone, Copy, Default)]
-struct Standing {
-    /// It has said `Hello`.
-    hello: bool,
-    /// It is an administrator's.
-    role: Option<Role>,
-}
-
+/// The channels of one core.
 #[derive(Debug, Default)]
-pub(crate) struct Streams {
-    slab: Slab<Stream>,
+pub(crate) struct Channels {
+    slab: Slab<Channel>,
     serial: u32,
-    /// Bytes of unfinished frames of all streams.
-    unfinished: usize,
-    /// Bytes of output of all streams, as they were when each was last written.
+    /// Output above which a channel's requests wait.
+    output_limit: usize,
+    /// Bytes of output of all channels, as of each one's last write, and bytes of long values added since.
     unread: usize,
-    /// Bytes of long values that they were given since.
     unwritten: usize,
-    touched: Vec<u32>,
-    /// Streams that were behind with who leads the shards and can be told now.
-    attentive: Vec<u32>,
-    /// Watchers whose streams have taken what they were told, and those whose streams tell them nothing any more.
-    vacant: Vec<u64>,
-    unwatched: Vec<u64>,
+    /// By front end: the channels to write.
+    touched: [Vec<ChannelRef>; Frontend::COUNT],
+    /// Subscribers that were behind and have room again.
+    caught_up: Vec<u32>,
+    /// Watchers whose channels have room again, and those whose channels are gone.
+    drained_watchers: Vec<u64>,
+    ended_watchers: Vec<u64>,
     pool: Vec<BytesMut>,
-    /// Connections, by their slots.
-    connections: Vec<Standing>,
 }
 
-impl Streams {
-    pub(crate) fn len(&self) -> usize {
+impl Channels {
+    pub(super) fn new(output_limit: usize) -> Self {
+        Self {
+            output_limit,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
         self.slab.len()
     }
 
-    pub(crate) fn insert(&mut self, connection: ConnectionKey, id: StreamId, max_frame_len: usize) -> ChannelRef {
+    pub(super) fn open(&mut self, client: ClientId, frontend: Frontend) -> ChannelRef {
         self.serial = self.serial.wrapping_add(1);
-        let index = self.slab.insert(Stream {
-            serial: self.serial,
-            connection,
-            id,
-            decoder: Decoder::new(Side::Server, max_frame_len),
+        let serial = self.serial;
+        let index = self.slab.insert(Channel {
+            serial,
+            client,
+            frontend,
             output: BytesMut::new(),
             expected: 0,
             in_flight: 0,
             heavy: 0,
             deferred: VecDeque::new(),
-            received: 0,
-            unfinished: 0,
             unread: 0,
-            watched: false,
-            backlog_since: None,
-            queued: false,
-            touched: false,
-            paused: false,
-            input_done: false,
-            listening: None,
-            watching: None,
-        });
-        ChannelRef {
-            index: index as u32,
-            serial: self.serial,
+            is_touched: false,
+            is_paused: false,
+            subscription: None,
+            watcher: None,
+        }) as u32;
+        ChannelRef { index, serial }
+    }
+
+    pub(super) fn close(&mut self, channel: ChannelRef) {
+        if self.get(channel).is_some() {
+            let channel = self.slab.remove(channel.index as usize);
+            self.unread -= channel.unread;
+            self.ended_watchers.extend(channel.watcher);
+            self.recycle(channel.output);
         }
     }
 
-    pub(crate) fn remove(&mut self, index: u32) {
-        let stream = self.slab.remove(index as usize);
-        self.unfinished -= stream.unfinished;
-        self.unread -= stream.unread;
-        self.unwatched.extend(stream.watching);
-        self.recycle(stream.output);
+    #[inline]
+    pub(crate) fn get(&self, channel: ChannelRef) -> Option<&Channel> {
+        self.slab
+            .get(channel.index as usize)
+            .filter(|found| found.serial == channel.serial)
     }
 
-    /// Bytes of unfinished frames of all streams.
-    pub(crate) fn unfinished(&self) -> usize {
-        self.unfinished
+    #[inline]
+    pub(super) fn get_mut(&mut self, channel: ChannelRef) -> Option<&mut Channel> {
+        find(&mut self.slab, channel)
     }
 
-    /// Counts what a stream has left unfinished.
-    pub(crate) fn count_unfinished(&mut self, index: u32) {
-        if let Some(stream) = self.slab.get_mut(index as usize) {
-            let now = stream.decoder.buffered_len();
-            self.unfinished = self.unfinished + now - stream.unfinished;
-            stream.unfinished = now;
-        }
+    /// Whether a channel has so much output that its requests must wait.
+    #[inline]
+    pub(super) fn is_full(&self, channel: ChannelRef) -> bool {
+        self.get(channel)
+            .is_some_and(|channel| channel.output.len() > self.output_limit)
     }
 
-    /// Counts what a stream that was just written has left, in bytes. `None`: it is gone.
-    pub(crate) fn count_unread(&mut self, index: u32) -> Option<usize> {
-        let stream = self.slab.get_mut(index as usize)?;
-        let now = stream.output.len();
-        self.unread = self.unread + now - stream.unread;
-        stream.unread = now;
-        Some(now)
+    /// Whether every channel [is settled](Channel::is_settled).
+    pub(super) fn is_settled(&self) -> bool {
+        self.slab.iter().all(|(_, channel)| channel.is_settled())
     }
 
-    /// Bytes of replies that have not been taken, over all streams: at least those of long values.
+    /// Bytes of output that have not been taken, over all channels. Short replies of this turn are not included.
     pub(crate) fn unread(&self) -> usize {
         self.unread + self.unwritten
     }
 
-    pub(crate) fn get(&mut self, stream: ChannelRef) -> Option<&mut Stream> {
-        self.slab
-            .get_mut(stream.index as usize)
-            .filter(|found| found.serial == stream.serial)
-    }
-
-    pub(crate) fn at(&mut self, index: u32) -> Option<&mut Stream> {
-        self.slab.get_mut(index as usize)
-    }
-
-    pub(crate) fn reference(&self, index: u32) -> Option<ChannelRef> {
-        Some(ChannelRef {
-            index,
-            serial: self.slab.get(index as usize)?.serial,
-        })
-    }
-
-    /// Notes a new connection, which has not said `Hello`, and its certificate's role.
-    pub(crate) fn connected(&mut self, connection: ConnectionKey, role: Role) {
-        if self.connections.len() <= connection.slot() {
-            self.connections.resize(connection.slot() + 1, Standing::default());
-        }
-        self.connections[connection.slot()] = Standing {
-            hello: false,
-            role: Some(role),
-        };
-    }
-
-    /// Notes that a connection has said `Hello`.
-    pub(crate) fn said_hello(&mut self, connection: ConnectionKey) {
-        if let Some(standing) = self.connections.get_mut(connection.slot()) {
-            standing.hello = true;
-        }
-    }
-
-    pub(crate) fn has_said_hello(&self, connection: ConnectionKey) -> bool {
-        self.connections
-            .get(connection.slot())
-            .is_some_and(|standing| standing.hello)
-    }
-
-    pub(crate) fn role(&self, connection: ConnectionKey) -> Role {
-        let standing = self.connections.get(connection.slot());
-        standing.and_then(|standing| standing.role).unwrap_or(Role::Client)
-    }
-
-    /// Where one reply to a request of this stream is encoded; `None` when the stream is gone. Counts the request as answered.
-    pub(crate) fn answer(&mut self, stream: ChannelRef, opcode: u8) -> Option<&mut BytesMut> {
-        match self.answer_within(stream, opcode, usize::MAX, 0) {
+    /// Where a reply is encoded, however much output waits. Counts the request as answered. `long` is the reply's length, if that is to count
+    /// at once.
+    #[inline]
+    pub(super) fn reply(&mut self, channel: ChannelRef, opcode: u8, long: usize) -> Option<&mut BytesMut> {
+        match self.reply_within(channel, opcode, usize::MAX, long) {
             Room::Here(output) => Some(output),
             Room::Full | Room::Gone => None,
         }
     }
 
-    /// As [`answer`](Self::answer), unless more than `limit` bytes are waiting already. `long` are the reply's bytes, if they are to be
-    /// counted before it is written.
-    #[inline]
-    pub(crate) fn answer_within(&mut self, stream: ChannelRef, opcode: u8, limit: usize, long: usize) -> Room<'_> {
-        let found = match self.slab.get_mut(stream.index as usize) {
-            Some(found) if found.serial == stream.serial => found,
-            _ => return Room::Gone,
+    /// As [`reply`](Self::reply), unless more than `limit` bytes are waiting.
+    #[expect(
+        clippy::inline_always,
+        reason = "it runs once per request, and the compiler does not inline it"
+    )]
+    #[inline(always)]
+    pub(super) fn reply_within(&mut self, channel: ChannelRef, opcode: u8, limit: usize, long: usize) -> Room<'_> {
+        let Some(found) = find(&mut self.slab, channel) else {
+            return Room::Gone;
         };
         if found.output.len() > limit {
             return Room::Full;
         }
         self.unwritten += long;
-        debug_assert!(found.in_flight > 0, "an answer without a request");
+        debug_assert!(found.in_flight > 0, "a reply without a request");
         found.in_flight = found.in_flight.saturating_sub(1);
         if is_heavy(opcode) {
-            found.heavy = found.heavy.saturating_sub(1);
+            found.undo_heavy();
         }
-        if !found.touched {
-            found.touched = true;
-            self.touched.push(stream.index);
-        }
-        if found.output.capacity() == 0 {
-            found.take_buffer(&mut self.pool);
-        }
-        Room::Here(&mut found.output)
-    }
-
-    /// Has the stream written (or finished) at the end of the turn.
-    pub(crate) fn touch(&mut self, index: u32) {
-        if let Some(stream) = self.slab.get_mut(index as usize)
-            && !stream.touched
-        {
-            stream.touched = true;
-            self.touched.push(index);
-        }
-    }
-
-    /// From now on the stream is told who leads the shards, by replies to this request; it knows of so many changes.
-    pub(crate) fn listen(&mut self, stream: ChannelRef, id: u64, told: u64) {
-        if let Some(stream) = self.get(stream) {
-            let behind = false;
-            stream.listening = Some(Listening { id, told, behind });
-        }
-    }
-
-    /// Has streams told that there were `changes` of leaders by now: `everyone` who listens, or those that have just taken what they were
-    /// told before. `say` appends a reply to the request of this id, for a stream that knows of so many changes.
-    pub(crate) fn tell(&mut self, changes: u64, everyone: bool, mut say: impl FnMut(&mut BytesMut, u64, u64)) {
-        let mut attentive = std::mem::take(&mut self.attentive);
-        if everyone {
-            attentive.clear();
-            let listening = self.slab.iter().filter(|(_, stream)| stream.listening.is_some());
-            attentive.extend(listening.map(|(index, _)| index as u32));
-        }
-        for index in attentive.drain(..) {
-            let Some(stream) = self.slab.get_mut(index as usize) else {
-                continue;
-            };
-            let Some(listening) = stream.listening.as_mut().filter(|listening| listening.told < changes) else {
-                continue;
-            };
-            listening.behind = !stream.output.is_empty();
-            if listening.behind {
-                continue;
-            }
-            let (id, told) = (listening.id, std::mem::replace(&mut listening.told, changes));
-            if stream.output.capacity() == 0 {
-                stream.take_buffer(&mut self.pool);
-            }
-            say(&mut stream.output, id, told);
-            if !std::mem::replace(&mut stream.touched, true) {
-                self.touched.push(index);
-            }
-        }
-        self.attentive = attentive;
-    }
-
-    /// From now on the stream tells this watcher what happens, and no other.
-    pub(crate) fn watch(&mut self, stream: ChannelRef, watcher: u64) {
-        let before = match self.get(stream) {
-            Some(stream) => stream.watching.replace(watcher),
-            None => Some(watcher),
-        };
-        self.unwatched.extend(before);
-    }
-
-    /// Whether all that was said on a stream has been taken.
-    pub(crate) fn is_vacant(&mut self, stream: ChannelRef) -> bool {
-        self.get(stream).is_some_and(|stream| stream.output.is_empty())
-    }
-
-    /// Where something can be told that nobody has asked anew, if all that was said before has been taken.
-    pub(crate) fn vacancy(&mut self, stream: ChannelRef) -> Room<'_> {
-        let found = match self.slab.get_mut(stream.index as usize) {
-            Some(found) if found.serial == stream.serial => found,
-            _ => return Room::Gone,
-        };
-        if !found.output.is_empty() {
-            return Room::Full;
+        if !found.is_touched {
+            found.is_touched = true;
+            self.touched[found.frontend as usize].push(channel);
         }
         if found.output.capacity() == 0 {
             found.take_buffer(&mut self.pool);
@@ -376,75 +276,174 @@ impl Streams {
         Room::Here(&mut found.output)
     }
 
-    /// Whether there is something to be said of streams that tell watchers.
-    pub(crate) fn has_watchers_news(&self) -> bool {
-        !self.vacant.is_empty() || !self.unwatched.is_empty()
+    /// Where an unsolicited reply is encoded, if all earlier output has been taken.
+    pub(super) fn push(&mut self, channel: ChannelRef) -> Option<&mut BytesMut> {
+        if !self.is_drained(channel) {
+            return None;
+        }
+        self.touch(channel);
+        let found = find(&mut self.slab, channel)?;
+        if found.output.capacity() == 0 {
+            found.take_buffer(&mut self.pool);
+        }
+        Some(&mut found.output)
     }
 
-    /// Takes the watchers whose streams have taken all that they were told.
-    pub(crate) fn take_vacant(&mut self) -> Vec<u64> {
-        std::mem::take(&mut self.vacant)
+    /// Whether a channel is open and all its output has been taken.
+    pub(super) fn is_drained(&self, channel: ChannelRef) -> bool {
+        self.get(channel).is_some_and(|channel| channel.output.is_empty())
     }
 
-    /// Takes the watchers that have no stream any more.
-    pub(crate) fn take_unwatched(&mut self) -> Vec<u64> {
-        std::mem::take(&mut self.unwatched)
-    }
-
-    /// Notes that all of a stream's output has been taken.
-    pub(crate) fn drained(&mut self, index: u32) {
-        let Some(stream) = self.slab.get_mut(index as usize) else {
-            return;
-        };
-        self.vacant.extend(stream.watching);
-        if let Some(listening) = &mut stream.listening
-            && std::mem::take(&mut listening.behind)
+    /// Has the front end write, or finish, a channel at the end of the turn.
+    pub(crate) fn touch(&mut self, channel: ChannelRef) {
+        if let Some(found) = find(&mut self.slab, channel)
+            && !std::mem::replace(&mut found.is_touched, true)
         {
-            self.attentive.push(index);
+            self.touched[found.frontend as usize].push(channel);
         }
     }
 
-    /// The streams to be written, each with its mark taken off.
-    pub(crate) fn take_touched(&mut self, into: &mut Vec<u32>) {
+    /// Whether a front end has channels to write.
+    #[inline]
+    pub(crate) fn has_touched(&self, frontend: Frontend) -> bool {
+        !self.touched[frontend as usize].is_empty()
+    }
+
+    /// Takes the channels that a front end is to write.
+    pub(crate) fn take_touched(&mut self, frontend: Frontend, into: &mut Vec<ChannelRef>) {
         into.clear();
-        std::mem::swap(into, &mut self.touched);
+        std::mem::swap(into, &mut self.touched[frontend as usize]);
         self.unwritten = 0;
-        for &index in &*into {
-            if let Some(stream) = self.slab.get_mut(index as usize) {
-                stream.touched = false;
+        for &channel in &*into {
+            if let Some(channel) = find(&mut self.slab, channel) {
+                channel.is_touched = false;
             }
         }
     }
 
-    /// Takes a stream's output, if it is to be handed over with its memory: if its size is right and it fills that memory half at
-    /// least, because all of it is held until the peer has acknowledged it.
-    pub(crate) fn hand_over(&mut self, index: u32) -> Option<Bytes> {
-        let stream = self.slab.get_mut(index as usize)?;
-        let len = stream.output.len();
-        let fit = HANDED_OVER.contains(&len);
-        stream.expected = if fit { len } else { 0 };
-        (fit && len >= stream.output.capacity() / 2).then(|| std::mem::take(&mut stream.output).freeze())
+    /// Takes all of a channel's output.
+    pub(crate) fn take_output(&mut self, channel: ChannelRef) -> Bytes {
+        self.hand_over(channel).unwrap_or_else(|| {
+            let Some(found) = find(&mut self.slab, channel) else {
+                return Bytes::new();
+            };
+            if found.output.len() > POOL_BUFFER {
+                return std::mem::take(&mut found.output).freeze();
+            }
+            let output = Bytes::copy_from_slice(&found.output);
+            self.consume(channel, output.len());
+            output
+        })
     }
 
-    /// Gives back what the transport did not take of an output that was handed over.
-    pub(crate) fn give_back(&mut self, index: u32, rest: &[u8]) {
-        if let Some(stream) = self.slab.get_mut(index as usize) {
-            debug_assert!(stream.output.is_empty(), "an output was handed over whole");
-            stream.output.extend_from_slice(rest);
+    /// Takes a channel's output with its memory, if its size is right and it fills at least half of that memory, all of which stays
+    /// allocated until the peer acknowledges it.
+    pub(crate) fn hand_over(&mut self, channel: ChannelRef) -> Option<Bytes> {
+        let channel = find(&mut self.slab, channel)?;
+        let len = channel.output.len();
+        let fits = HANDED_OVER.contains(&len);
+        channel.expected = if fits { len } else { 0 };
+        (fits && len >= channel.output.capacity() / 2).then(|| std::mem::take(&mut channel.output).freeze())
+    }
+
+    /// Returns what the transport did not accept of an output that was handed over.
+    pub(crate) fn give_back(&mut self, channel: ChannelRef, rest: &[u8]) {
+        if let Some(channel) = find(&mut self.slab, channel) {
+            debug_assert!(channel.output.is_empty(), "an output is handed over whole");
+            channel.output.extend_from_slice(rest);
         }
     }
 
-    /// Notes that the transport took `bytes` of a stream's output.
-    pub(crate) fn taken(&mut self, index: u32, bytes: usize) {
-        let Some(stream) = self.slab.get_mut(index as usize) else {
+    /// Drops the first `bytes` of a channel's output, which the transport has copied.
+    pub(crate) fn consume(&mut self, channel: ChannelRef, bytes: usize) {
+        let Some(channel) = find(&mut self.slab, channel) else {
             return;
         };
-        if bytes == stream.output.len() {
-            let output = std::mem::take(&mut stream.output);
+        if bytes == channel.output.len() {
+            let output = std::mem::take(&mut channel.output);
             self.recycle(output);
         } else {
-            stream.output.advance(bytes);
+            channel.output.advance(bytes);
         }
+    }
+
+    /// Ends a write of a channel. Returns whether it was stalled and has room again, so that the front end must ask for its intake.
+    pub(crate) fn written(&mut self, channel: ChannelRef) -> bool {
+        let Some(found) = find(&mut self.slab, channel) else {
+            return false;
+        };
+        let left = found.output.len();
+        self.unread = self.unread + left - std::mem::replace(&mut found.unread, left);
+        if left == 0 {
+            self.drained_watchers.extend(found.watcher);
+            if let Some(subscription) = &mut found.subscription
+                && std::mem::take(&mut subscription.is_behind)
+            {
+                self.caught_up.push(channel.index);
+            }
+        }
+        let resumes = left <= self.output_limit / 2 && found.is_stalled();
+        found.is_paused &= !resumes;
+        resumes
+    }
+
+    /// Subscribes a channel to leader changes, as replies to request `id`. It has been sent `sent` changes.
+    pub(super) fn subscribe(&mut self, channel: ChannelRef, id: u64, sent: u64) {
+        if let Some(channel) = self.get_mut(channel) {
+            let is_behind = false;
+            channel.subscription = Some(Subscription { id, sent, is_behind });
+        }
+    }
+
+    /// Brings subscribers up to `changes` leader changes: `everyone`, or only those that have just caught up. `encode` appends a reply to a
+    /// request id, for a subscriber that has been sent so many changes.
+    pub(super) fn publish(&mut self, changes: u64, everyone: bool, mut encode: impl FnMut(&mut BytesMut, u64, u64)) {
+        let mut indexes = std::mem::take(&mut self.caught_up);
+        if everyone {
+            indexes.clear();
+            let subscribed = self.slab.iter().filter(|(_, channel)| channel.subscription.is_some());
+            indexes.extend(subscribed.map(|(index, _)| index as u32));
+        }
+        for index in indexes.drain(..) {
+            let Some(channel) = self.slab.get_mut(index as usize) else {
+                continue;
+            };
+            let Some(subscription) = channel.subscription.as_mut().filter(|found| found.sent < changes) else {
+                continue;
+            };
+            subscription.is_behind = !channel.output.is_empty();
+            if subscription.is_behind {
+                continue;
+            }
+            let (id, sent) = (subscription.id, std::mem::replace(&mut subscription.sent, changes));
+            let serial = channel.serial;
+            if let Some(out) = self.push(ChannelRef { index, serial }) {
+                encode(out, id, sent);
+            }
+        }
+        self.caught_up = indexes;
+    }
+
+    /// Makes `watcher` the channel's only watcher.
+    pub(super) fn watch(&mut self, channel: ChannelRef, watcher: u64) {
+        let ended = match self.get_mut(channel) {
+            Some(channel) => channel.watcher.replace(watcher),
+            None => Some(watcher),
+        };
+        self.ended_watchers.extend(ended);
+    }
+
+    /// Whether some watcher's channel has drained or ended.
+    pub(super) fn has_watcher_events(&self) -> bool {
+        !self.drained_watchers.is_empty() || !self.ended_watchers.is_empty()
+    }
+
+    pub(super) fn take_drained_watchers(&mut self) -> Vec<u64> {
+        std::mem::take(&mut self.drained_watchers)
+    }
+
+    pub(super) fn take_ended_watchers(&mut self) -> Vec<u64> {
+        std::mem::take(&mut self.ended_watchers)
     }
 
     fn recycle(&mut self, mut buffer: BytesMut) {
@@ -453,4 +452,10 @@ impl Streams {
             self.pool.push(buffer);
         }
     }
+}
+
+#[inline]
+fn find(slab: &mut Slab<Channel>, channel: ChannelRef) -> Option<&mut Channel> {
+    slab.get_mut(channel.index as usize)
+        .filter(|found| found.serial == channel.serial)
 }

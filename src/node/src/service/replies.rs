@@ -1,8 +1,8 @@
-//! Where answers go: to a stream of this core, into the results of a request with several keys, or back to the core that asked.
+//! Delivers replies: into a channel of this core, into the results of a multi-key request, or over the mesh to the core that asked.
 //!
-//! Invariants:
-//! - A ticket lives from the moment a request is forwarded until its last answer, which the other core always sends.
-//! - A request with several keys is answered when its last result is there, with the results in the order of its keys.
+//! # Invariants
+//! - A ticket lives from when a request is sent to another core until its last reply, which that core always sends.
+//! - A multi-key request is answered when its last result is in, with the results in the order of its keys.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -13,17 +13,17 @@ use generation_proto::reply::{MultiResult, ReplyTemplate, ReplyWriter};
 use generation_proto::{Frame, Opcode, Reply, ReplyMeta, ReplyOptions, Status};
 use slab::Slab;
 
+use super::channels::{Channels, Room};
 use crate::env::{CoreId, Env};
-use crate::service::channels::{ChannelRef, Room, Streams};
 use crate::types::config::CoreConfig;
 use crate::types::mesh::{ForwardedReplies, ForwardedReply, ForwardedRequest, MeshMessage};
-pub(crate) use crate::types::origin::Origin;
+use crate::types::origin::{ChannelRef, Origin};
 use crate::types::stats::{self, NodeStats};
 
 /// Results of a request with several keys, until all are there.
 #[derive(Debug)]
 struct Gather {
-    stream: ChannelRef,
+    channel: ChannelRef,
     id: u64,
     opcode: u8,
     left: u32,
@@ -38,7 +38,7 @@ struct Gather {
 #[derive(Debug)]
 enum Ticket {
     Whole {
-        stream: ChannelRef,
+        channel: ChannelRef,
         id: u64,
         opcode: u8,
     },
@@ -49,7 +49,7 @@ enum Ticket {
     },
 }
 
-/// A value of a reply of its own that is shorter than this counts when its stream has been written, and not before.
+/// A shorter value counts as unread only once its channel has been written.
 const LONG: usize = 64 << 10;
 
 const UNREAD: &str = "too many bytes of unread replies on this core";
@@ -66,9 +66,10 @@ struct Link {
     outbox: VecDeque<MeshMessage>,
 }
 
-/// All that is on its way to being answered.
+/// See the module.
 #[derive(Debug)]
-pub(crate) struct Replies {
+pub(super) struct Replies {
+    channels: Channels,
     gathers: Slab<Gather>,
     /// Bytes of the results in `gathers`.
     gathered: usize,
@@ -81,20 +82,26 @@ pub(crate) struct Replies {
     /// Bytes of replies that wait to be taken, above which nothing is read.
     waiting_bytes: usize,
     retry_after_ms: u32,
-    /// What every reply of this turn says.
-    pub(crate) server_time_ms: u64,
-    pub(crate) map_epoch: u32,
+    /// Requests that one other core may be executing for this one.
+    forward_limit: usize,
+    /// Part of every reply.
+    server_time_ms: u64,
+    map_epoch: u32,
+    /// Counters: requests refused as `Busy`, and as `DeadlineExceeded`.
+    busy: u64,
+    late: u64,
 }
 
 impl Replies {
-    /// Takes in other limits of keys and values.
-    pub(crate) fn set_limits(&mut self, limits: generation_proto::Limits) {
+    /// Applies new limits for keys and values.
+    pub(super) fn set_limits(&mut self, limits: generation_proto::Limits) {
         self.reply_bytes = limits.max_frame_len() - FRAME_OVERHEAD;
     }
 
-    pub(crate) fn new(cores: CoreId, config: &CoreConfig) -> Self {
+    pub(super) fn new(cores: CoreId, config: &CoreConfig) -> Self {
         let limits = &config.node_limits;
         Self {
+            channels: Channels::new(limits.stream_reply_bytes),
             gathers: Slab::new(),
             gathered: 0,
             tickets: Slab::new(),
@@ -106,11 +113,55 @@ impl Replies {
             retry_after_ms: u32::try_from(limits.retry_after.as_millis()).unwrap_or(u32::MAX),
             server_time_ms: 0,
             map_epoch: config.epoch,
+            forward_limit: limits.forwarded,
+            busy: 0,
+            late: 0,
+        }
+    }
+
+    #[inline]
+    pub(super) fn channels(&self) -> &Channels {
+        &self.channels
+    }
+
+    #[inline]
+    pub(super) fn channels_mut(&mut self) -> &mut Channels {
+        &mut self.channels
+    }
+
+    pub(super) fn set_time(&mut self, unix_ms: u64) {
+        self.server_time_ms = unix_ms;
+    }
+
+    pub(super) fn set_map_epoch(&mut self, epoch: u32) {
+        self.map_epoch = epoch;
+    }
+
+    pub(super) fn copy_counters(&self, stats: &mut NodeStats) {
+        (stats.requests_busy, stats.requests_late) = (self.busy, self.late);
+    }
+
+    /// Answers `Ok`.
+    pub(super) fn ok(&mut self, origin: Origin, body: &[u8]) {
+        self.reply(origin, &self.meta(Status::Ok), &ReplyOptions::default(), body);
+    }
+
+    /// Passes on the reply to a forwarded request. A read's is dropped for `Busy` if too much output is unread.
+    pub(super) fn relay(&mut self, origin: Origin, reply: &Reply<'_>, is_write: bool) {
+        let long = self.weigh(reply.body);
+        match origin {
+            _ if long.is_none() && !is_write => self.refuse(origin, Status::Busy, UNREAD),
+            Origin::Channel { channel, id, opcode } => {
+                if let Some(out) = self.channels.reply(channel, opcode, long.unwrap_or(0)) {
+                    Reply { id, opcode, ..*reply }.encode(out);
+                }
+            }
+            _ => self.reply(origin, &reply.meta, &reply.options, reply.body),
         }
     }
 
     /// The fixed part of a reply of no shard.
-    pub(crate) fn meta(&self, status: Status) -> ReplyMeta {
+    pub(super) fn meta(&self, status: Status) -> ReplyMeta {
         ReplyMeta {
             server_time_ms: self.server_time_ms,
             map_epoch: self.map_epoch,
@@ -120,17 +171,10 @@ impl Replies {
     }
 
     /// Answers `origin`.
-    pub(crate) fn reply(
-        &mut self,
-        streams: &mut Streams,
-        origin: Origin,
-        meta: &ReplyMeta,
-        options: &ReplyOptions<'_>,
-        body: &[u8],
-    ) {
+    pub(super) fn reply(&mut self, origin: Origin, meta: &ReplyMeta, options: &ReplyOptions<'_>, body: &[u8]) {
         match origin {
-            Origin::Stream { stream, id, opcode } => {
-                if let Some(out) = streams.answer(stream, opcode) {
+            Origin::Channel { channel, id, opcode } => {
+                if let Some(out) = self.channels.reply(channel, opcode, 0) {
                     Reply {
                         id,
                         opcode,
@@ -166,7 +210,7 @@ impl Replies {
             }
             Origin::Gather { gather, position } => {
                 let result = result(meta, options, body);
-                self.result(streams, gather, position, body.len(), |out, fits| {
+                self.result(gather, position, body.len(), |out, fits| {
                     if fits {
                         result.encode(out);
                     } else {
@@ -188,31 +232,33 @@ impl Replies {
         }
     }
 
-    /// How much of a value counts before it is written; `None`: too much waits to be taken for it to be read.
+    /// The bytes of a value that count as unread at once. `None`: too much is unread to serve it.
     #[inline]
-    fn weigh(&self, streams: &Streams, value: &[u8]) -> Option<usize> {
+    fn weigh(&self, value: &[u8]) -> Option<usize> {
         let long = if value.len() < LONG { 0 } else { value.len() };
-        (streams.unread() + long <= self.waiting_bytes).then_some(long)
+        (self.channels.unread() + long <= self.waiting_bytes).then_some(long)
     }
 
     /// Answers a read, unless too much that was answered before is waiting to be taken: then it is `false`, nothing was done, and
     /// the request is to be executed again later.
     #[inline]
-    pub(crate) fn reply_read(
+    pub(super) fn reply_read(
         &mut self,
-        streams: &mut Streams,
         origin: Origin,
         meta: &ReplyMeta,
         options: &ReplyOptions<'_>,
         value: &[u8],
     ) -> bool {
         match origin {
-            Origin::Stream { stream, id, opcode } => {
-                let Some(long) = self.weigh(streams, value) else {
-                    self.refuse(streams, origin, Status::Busy, UNREAD);
+            Origin::Channel { channel, id, opcode } => {
+                let Some(long) = self.weigh(value) else {
+                    self.refuse(origin, Status::Busy, UNREAD);
                     return true;
                 };
-                match streams.answer_within(stream, opcode, self.stream_reply_bytes, long) {
+                match self
+                    .channels
+                    .reply_within(channel, opcode, self.stream_reply_bytes, long)
+                {
                     Room::Here(out) => Reply {
                         id,
                         opcode,
@@ -229,32 +275,33 @@ impl Replies {
                 if self.links[usize::from(core)].replies.len() > self.forwarded_reply_bytes =>
             {
                 self.refuse(
-                    streams,
                     origin,
                     Status::Busy,
                     "too many bytes of reads in flight for another core",
                 );
             }
-            _ => self.reply(streams, origin, meta, options, value),
+            _ => self.reply(origin, meta, options, value),
         }
         true
     }
 
-    /// As [`reply_read`](Self::reply_read), of a reply without options to a request of a stream of this core.
+    /// As [`reply_read`](Self::reply_read), of a reply without options to a request of a channel of this core.
     #[inline]
-    pub(crate) fn reply_plainly(
+    pub(super) fn reply_plainly(
         &mut self,
-        streams: &mut Streams,
-        (stream, id, opcode): (ChannelRef, u64, u8),
+        (channel, id, opcode): (ChannelRef, u64, u8),
         template: &mut ReplyTemplate,
         (status, version): (Status, u64),
         value: &[u8],
     ) -> bool {
-        let Some(long) = self.weigh(streams, value) else {
-            self.refuse(streams, Origin::Stream { stream, id, opcode }, Status::Busy, UNREAD);
+        let Some(long) = self.weigh(value) else {
+            self.refuse(Origin::Channel { channel, id, opcode }, Status::Busy, UNREAD);
             return true;
         };
-        match streams.answer_within(stream, opcode, self.stream_reply_bytes, long) {
+        match self
+            .channels
+            .reply_within(channel, opcode, self.stream_reply_bytes, long)
+        {
             Room::Here(out) => template.append(out, id, opcode, status.code(), version, value),
             Room::Full => return false,
             Room::Gone => {}
@@ -263,10 +310,10 @@ impl Replies {
     }
 
     /// Answers a request of another core that every core answers a part of.
-    pub(crate) fn reply_part(&mut self, streams: &mut Streams, origin: Origin, part: &[u8]) {
+    pub(super) fn reply_part(&mut self, origin: Origin, part: &[u8]) {
         match origin {
             Origin::Gather { gather, position } => {
-                self.result(streams, gather, position, 0, |out, _| out.extend_from_slice(part));
+                self.result(gather, position, 0, |out, _| out.extend_from_slice(part));
             }
             Origin::MeshGather { core, ticket, position } => {
                 let link = &mut self.links[usize::from(core)];
@@ -277,23 +324,31 @@ impl Replies {
                     len: part.len() as u32,
                 });
             }
-            Origin::Stream { .. } | Origin::Mesh { .. } => {}
+            Origin::Channel { .. } | Origin::Mesh { .. } => {}
         }
     }
 
-    /// Answers `origin` with a refusal that says why.
-    pub(crate) fn refuse(&mut self, streams: &mut Streams, origin: Origin, status: Status, message: &str) {
-        let mut options = ReplyOptions::message(message);
-        if matches!(status, Status::Busy) {
-            options.retry_after_ms = Some(self.retry_after_ms);
+    /// Answers with a refusal and its reason.
+    pub(super) fn refuse(&mut self, origin: Origin, status: Status, message: &str) {
+        self.refuse_with(origin, 0, status, ReplyOptions::message(message));
+    }
+
+    /// Answers with a refusal about a shard. `Busy` always carries a delay.
+    pub(super) fn refuse_with(&mut self, origin: Origin, shard: u16, status: Status, mut options: ReplyOptions<'_>) {
+        if status == Status::Busy {
+            self.busy += 1;
+            options.retry_after_ms = options.retry_after_ms.max(Some(self.retry_after_ms));
         }
-        self.reply(streams, origin, &self.meta(status), &options, &[]);
+        self.late += u64::from(status == Status::DeadlineExceeded);
+        let mut meta = self.meta(status);
+        meta.shard = shard;
+        self.reply(origin, &meta, &options, &[]);
     }
 
     /// Begins to gather the results of `keys` keys.
-    pub(crate) fn gather(&mut self, stream: ChannelRef, id: u64, opcode: u8, keys: usize) -> u32 {
+    pub(super) fn gather(&mut self, channel: ChannelRef, id: u64, opcode: u8, keys: usize) -> u32 {
         let gather = Gather {
-            stream,
+            channel,
             id,
             opcode,
             left: keys as u32,
@@ -305,14 +360,14 @@ impl Replies {
     }
 
     /// Whether `core` may be sent another request.
-    pub(crate) fn may_forward(&self, core: CoreId, limit: usize) -> bool {
-        self.links[usize::from(core)].outstanding < limit
+    pub(super) fn may_forward(&self, core: CoreId) -> bool {
+        self.links[usize::from(core)].outstanding < self.forward_limit
     }
 
     /// Forwards a request with one key, or one about a shard.
-    pub(crate) fn forward(&mut self, core: CoreId, stream: ChannelRef, frame: &Frame, deadline: Option<Instant>) {
+    pub(super) fn forward(&mut self, core: CoreId, channel: ChannelRef, frame: &Frame, deadline: Option<Instant>) {
         let ticket = Ticket::Whole {
-            stream,
+            channel,
             id: frame.request_id,
             opcode: frame.opcode,
         };
@@ -320,7 +375,7 @@ impl Replies {
     }
 
     /// Forwards the keys at `positions` of a request whose results are gathered here.
-    pub(crate) fn forward_parts(
+    pub(super) fn forward_parts(
         &mut self,
         core: CoreId,
         gather: u32,
@@ -348,16 +403,16 @@ impl Replies {
         });
     }
 
-    /// Takes in the answers of `core`.
-    pub(crate) fn answered(&mut self, streams: &mut Streams, core: CoreId, replies: ForwardedReplies) {
+    /// Delivers the replies that `core` has sent.
+    pub(super) fn answered(&mut self, core: CoreId, replies: ForwardedReplies) {
         let ForwardedReplies { mut bytes, answers } = replies;
         for answer in answers {
             let encoded = bytes.split_to((answer.len as usize).min(bytes.len()));
             let key = answer.ticket as usize;
             match (self.tickets.get_mut(key), answer.position) {
-                (Some(&mut Ticket::Whole { stream, opcode, .. }), None) => {
+                (Some(&mut Ticket::Whole { channel, opcode, .. }), None) => {
                     self.close_ticket(core, key);
-                    if let Some(out) = streams.answer(stream, opcode) {
+                    if let Some(out) = self.channels.reply(channel, opcode, 0) {
                         out.extend_from_slice(&encoded);
                     }
                 }
@@ -368,7 +423,7 @@ impl Replies {
                         self.close_ticket(core, key);
                     }
                     let value_len = encoded.len().saturating_sub(MultiResult::OVERHEAD);
-                    self.result(streams, gather, position, value_len, |out, fits| {
+                    self.result(gather, position, value_len, |out, fits| {
                         if fits {
                             out.extend_from_slice(&encoded);
                         } else if let Some(Ok(result)) = MultiResult::decode_all(&encoded).next() {
@@ -382,7 +437,7 @@ impl Replies {
     }
 
     /// Sends what this turn made for other cores.
-    pub(crate) fn flush<E: Env>(&mut self, env: &E, streams: &mut Streams, stats: &mut NodeStats) {
+    pub(super) fn flush<E: Env>(&mut self, env: &E, stats: &mut NodeStats) {
         for core in 0..self.links.len() as CoreId {
             let link = &mut self.links[usize::from(core)];
             if !link.answers.is_empty() {
@@ -404,13 +459,13 @@ impl Replies {
             stats.requests_forwarded += requests.len() as u64;
             if let Err(MeshMessage::Requests(requests)) = env.mesh_send(core, MeshMessage::Requests(requests)) {
                 stats.requests_forwarded -= requests.len() as u64;
-                self.not_forwarded(streams, core, requests, stats);
+                self.not_forwarded(core, requests);
             }
         }
     }
 
     /// Whether anything is under way with other cores, or waits to be sent to them.
-    pub(crate) fn is_idle(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         self.tickets.is_empty()
             && self
                 .links
@@ -419,28 +474,21 @@ impl Replies {
     }
 
     /// Queues a message that must reach `core`.
-    pub(crate) fn post(&mut self, core: CoreId, message: MeshMessage) {
+    pub(super) fn post(&mut self, core: CoreId, message: MeshMessage) {
         self.links[usize::from(core)].outbox.push_back(message);
     }
 
     /// The other core's queue was full.
-    fn not_forwarded(
-        &mut self,
-        streams: &mut Streams,
-        core: CoreId,
-        requests: Vec<ForwardedRequest>,
-        stats: &mut NodeStats,
-    ) {
+    fn not_forwarded(&mut self, core: CoreId, requests: Vec<ForwardedRequest>) {
         const FULL: &str = "the queue to the core that owns the shard is full";
         for request in requests {
-            stats.requests_busy += 1;
             match self.close_ticket(core, request.ticket as usize) {
-                Some(Ticket::Whole { stream, id, opcode }) => {
-                    self.refuse(streams, Origin::Stream { stream, id, opcode }, Status::Busy, FULL);
+                Some(Ticket::Whole { channel, id, opcode }) => {
+                    self.refuse(Origin::Channel { channel, id, opcode }, Status::Busy, FULL);
                 }
                 Some(Ticket::Parts { gather, positions, .. }) => {
                     for position in positions {
-                        self.refuse(streams, Origin::Gather { gather, position }, Status::Busy, FULL);
+                        self.refuse(Origin::Gather { gather, position }, Status::Busy, FULL);
                     }
                 }
                 None => {}
@@ -455,15 +503,10 @@ impl Replies {
     }
 
     /// Adds one result; with the last one the request is answered.
-    fn result(
-        &mut self,
-        streams: &mut Streams,
-        key: u32,
-        position: u32,
-        value_len: usize,
-        encode: impl FnOnce(&mut BytesMut, bool),
-    ) {
-        let room = self.waiting_bytes.saturating_sub(streams.unread() + self.gathered);
+    fn result(&mut self, key: u32, position: u32, value_len: usize, encode: impl FnOnce(&mut BytesMut, bool)) {
+        let room = self
+            .waiting_bytes
+            .saturating_sub(self.channels.unread() + self.gathered);
         let Some(gather) = self.gathers.get_mut(key as usize) else {
             return;
         };
@@ -484,11 +527,10 @@ impl Replies {
         }
         let gather = self.gathers.remove(key as usize);
         self.gathered -= gather.bytes.len();
-        let Room::Here(out) = streams.answer_within(gather.stream, gather.opcode, usize::MAX, gather.bytes.len())
-        else {
+        let meta = self.meta(Status::Ok);
+        let Some(out) = self.channels.reply(gather.channel, gather.opcode, gather.bytes.len()) else {
             return;
         };
-        let meta = self.meta(Status::Ok);
         out.reserve(gather.bytes.len());
         let writer = ReplyWriter::begin(out, gather.opcode, gather.id, &meta, &ReplyOptions::default());
         if gather.opcode == Opcode::Stats.code() {
@@ -513,8 +555,7 @@ fn result<'a>(meta: &ReplyMeta, options: &ReplyOptions<'_>, value: &'a [u8]) -> 
     }
 }
 
-/// A result that does not fit the reply any more: what was read is left out and has to be asked for again; what was written is
-/// said as it is.
+/// Encodes a result that no longer fits the reply. A read becomes `Busy`; a write keeps its outcome.
 fn refused(result: &MultiResult<'_>, out: &mut BytesMut) {
     if result.value.is_empty() {
         result.encode(out);

@@ -1,8 +1,8 @@
 //! Who watches which keys, and what they have been told.
 //!
 //! ```text
-//! apply ─▶ history (of a shard) ─▶ notices for each watcher ─┬▶ its stream
-//!                                                            └▶ mesh ─▶ the core that has its stream
+//! apply ─▶ history (of a shard) ─▶ notices for each watcher ─┬▶ its channel
+//!                                                            └▶ mesh ─▶ the core that has its channel
 //! ```
 //!
 //! # What holds
@@ -26,16 +26,19 @@ use generation_proto::limits::FRAME_OVERHEAD;
 use generation_proto::watch::{Notice, NoticeKind, Watch};
 use generation_proto::{Opcode, Reply, ReplyMeta, ReplyOptions};
 
+use super::channels::Channels;
+use super::replies::Replies;
 use crate::env::CoreId;
+use crate::env::disk::Disk;
 use crate::raft::history::{Histories, History, Remembered, end_of};
-use crate::service::channels::{ChannelRef, Room, Streams};
-use crate::service::replies::Replies;
+use crate::shard::local::{LocalShards, Reached};
 use crate::types::config::NodeLimits;
 use crate::types::mesh::MeshMessage;
-use crate::types::time::ShardTime;
+use crate::types::origin::ChannelRef;
+use crate::types::stats::NodeStats;
 
 /// How often a replica announces that it is watched.
-const SAID_EVERY: Duration = Duration::from_secs(2);
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Bytes of notices after which a reply is sent.
 const REPLY_BYTES: usize = 64 << 10;
@@ -46,29 +49,12 @@ const PREFIX_BYTES: usize = 32;
 /// One watcher may use this fraction of a pass's scan budget.
 const SCAN_SHARES: usize = 16;
 
-/// How far a shard is.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Reached {
-    /// Its epoch: in another, everything is.
-    pub(crate) epoch: u32,
-    /// Index of the last entry applied.
-    pub(crate) index: u64,
-    /// Its clock.
-    pub(crate) time: ShardTime,
-}
-
-/// Works with the history of a shard, which is that far.
-pub(crate) type Visit<'v> = dyn FnMut(&mut Option<History>, Reached) + 'v;
-
-/// Shows a visitor the history of a shard; `false`: there is no replica.
-pub(crate) type Look<'l> = dyn FnMut(u16, &mut Visit<'_>) -> bool + 'l;
-
 /// Where notices go.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Sink {
-    /// To a stream of this core, as replies to the request of this id.
-    Stream { stream: ChannelRef, id: u64 },
-    /// To the core that has the stream, where the watcher has this number.
+pub(super) enum Sink {
+    /// To a channel of this core, as replies to the request of this id.
+    Channel { channel: ChannelRef, id: u64 },
+    /// To the core that has the channel, where the watcher has this number.
     Core { core: CoreId, number: u64 },
 }
 
@@ -94,8 +80,8 @@ struct Watcher {
     is_ready: bool,
     /// Another core has been sent notices and has not said that they were taken.
     is_waiting: bool,
-    /// Notices of other cores that its stream has not had room for.
-    parcels: Vec<(CoreId, Bytes)>,
+    /// Notices of other cores that its channel has not had room for.
+    relayed: Vec<(CoreId, Bytes)>,
     /// Other cores that watch for it.
     helpers: Vec<CoreId>,
 }
@@ -119,7 +105,7 @@ impl Watcher {
 #[derive(Debug)]
 struct Follower {
     /// Everything up to this version was told; `None`: it is told from now on.
-    told: Option<u64>,
+    sent: Option<u64>,
     /// In this epoch.
     epoch: u32,
     /// What the watcher knows of that.
@@ -139,8 +125,8 @@ struct Watched {
 }
 
 /// The watchers of one core.
-pub(crate) struct Watches {
-    pub(crate) histories: Rc<Histories>,
+pub(super) struct Watches {
+    histories: Rc<Histories>,
     linger: Duration,
     marks: Duration,
     most: usize,
@@ -148,7 +134,7 @@ pub(crate) struct Watches {
     scan: usize,
     scan_left: usize,
     watchers: BTreeMap<u64, Watcher>,
-    /// Those that watch for streams of other cores.
+    /// Those that watch for channels of other cores.
     of_cores: BTreeMap<(CoreId, u64), u64>,
     number: u64,
     cost: usize,
@@ -158,10 +144,10 @@ pub(crate) struct Watches {
     remembered: Vec<u16>,
     ready: Vec<u64>,
     next_marks: Option<Instant>,
-    next_said: Option<Instant>,
+    next_announcement: Option<Instant>,
     /// Notices sent, and how many of them were that changes are missing.
-    pub(crate) notices: u64,
-    pub(crate) compacted: u64,
+    notices: u64,
+    compacted: u64,
 }
 
 impl std::fmt::Debug for Watches {
@@ -173,7 +159,7 @@ impl std::fmt::Debug for Watches {
 }
 
 impl Watches {
-    pub(crate) fn new(shards: u16, limits: &NodeLimits, histories: Rc<Histories>) -> Self {
+    pub(super) fn new(shards: u16, limits: &NodeLimits, histories: Rc<Histories>) -> Self {
         Self {
             histories,
             linger: limits.watch_linger,
@@ -189,37 +175,38 @@ impl Watches {
             remembered: Vec::new(),
             ready: Vec::new(),
             next_marks: None,
-            next_said: None,
+            next_announcement: None,
             notices: 0,
             compacted: 0,
         }
     }
 
-    /// Watchers there are.
-    pub(crate) fn len(&self) -> usize {
-        self.watchers.len()
+    pub(super) fn copy_counters(&self, stats: &mut NodeStats) {
+        stats.watchers = self.watchers.len() as u64;
+        stats.watch_history_bytes = self.histories.used() as u64;
+        (stats.watch_notices, stats.watch_compactions) = (self.notices, self.compacted);
     }
 
-    /// Whether somebody can be told something.
-    pub(crate) fn has_work(&self, streams: &Streams) -> bool {
-        !self.ready.is_empty() || self.histories.has_news() || streams.has_watchers_news()
+    /// Whether there are notices to send.
+    pub(super) fn has_work(&self, channels: &Channels) -> bool {
+        !self.ready.is_empty() || self.histories.has_news() || channels.has_watcher_events()
     }
 
     /// Whether there is room for a watcher of so many shards.
-    pub(crate) fn has_room(&self, watch: &Watch<'_>) -> bool {
+    pub(super) fn has_room(&self, watch: &Watch<'_>) -> bool {
         self.cost + cost(watch) <= self.most
     }
 
     /// Begins to watch the shards that are this core's own; the others are watched by `helpers`, which know the watcher by the number that is
     /// given back.
-    pub(crate) fn watch(
+    pub(super) fn watch(
         &mut self,
         sink: Sink,
         watch: &Watch<'_>,
         is_own: impl Fn(u16) -> bool,
         helpers: Vec<CoreId>,
         now: Instant,
-        look: &mut Look<'_>,
+        shards: &mut LocalShards<impl Disk>,
     ) -> u64 {
         self.number += 1;
         let number = self.number;
@@ -230,9 +217,9 @@ impl Watches {
         self.cost += cost;
         let mut behind = Vec::new();
         for place in watch.places.iter().filter(|place| is_own(place.shard)) {
-            self.remember(place.shard, now, look);
+            self.remember(place.shard, now, shards);
             let follower = Follower {
-                told: (place.after != 0).then_some(place.after),
+                sent: (place.after != 0).then_some(place.after),
                 epoch: place.epoch,
                 marked: 0,
                 is_behind: true,
@@ -257,7 +244,7 @@ impl Watches {
                 behind,
                 is_ready: true,
                 is_waiting: false,
-                parcels: Vec::new(),
+                relayed: Vec::new(),
                 helpers,
             },
         );
@@ -266,9 +253,9 @@ impl Watches {
     }
 
     /// Has a shard remember what happens, from now on if it does not yet.
-    fn remember(&mut self, shard: u16, now: Instant, look: &mut Look<'_>) {
+    fn remember(&mut self, shard: u16, now: Instant, shards: &mut LocalShards<impl Disk>) {
         let histories = &self.histories;
-        look(shard, &mut |history, reached| {
+        shards.with_history(shard, &mut |history, reached| {
             history.get_or_insert_with(|| History::new(shard, reached.index, histories));
         });
         if self.shards[usize::from(shard)]
@@ -281,14 +268,14 @@ impl Watches {
     }
 
     /// Ends what another core has asked for.
-    pub(crate) fn unwatch_for(&mut self, core: CoreId, number: u64) {
+    pub(super) fn unwatch_for(&mut self, core: CoreId, number: u64) {
         if let Some(own) = self.of_cores.remove(&(core, number)) {
             self.forget(own);
         }
     }
 
-    /// Another core's stream has taken what was told it.
-    pub(crate) fn taken(&mut self, core: CoreId, number: u64) {
+    /// Another core's channel has taken what was told it.
+    pub(super) fn taken(&mut self, core: CoreId, number: u64) {
         let own = self.of_cores.get(&(core, number)).copied();
         if let Some((own, watcher)) = own.and_then(|own| Some((own, self.watchers.get_mut(&own)?))) {
             watcher.is_waiting = false;
@@ -296,10 +283,10 @@ impl Watches {
         }
     }
 
-    /// Another core has notices for a stream of this one.
-    pub(crate) fn told(&mut self, core: CoreId, number: u64, notices: Bytes) {
+    /// Another core has notices for a channel of this one.
+    pub(super) fn relay(&mut self, core: CoreId, number: u64, notices: Bytes) {
         if let Some(watcher) = self.watchers.get_mut(&number) {
-            watcher.parcels.push((core, notices));
+            watcher.relayed.push((core, notices));
             make_ready(&mut self.ready, number, watcher);
         }
     }
@@ -317,27 +304,26 @@ impl Watches {
     }
 
     /// Tells watchers what has happened, as far as they have room. Says whether anything was written.
-    pub(crate) fn tell(
+    pub(super) fn notify(
         &mut self,
-        look: &mut Look<'_>,
-        streams: &mut Streams,
+        shards: &mut LocalShards<impl Disk>,
         replies: &mut Replies,
         meta: &ReplyMeta,
     ) -> bool {
-        for number in streams.take_unwatched() {
+        for number in replies.channels_mut().take_ended_watchers() {
             for core in self.forget(number) {
                 replies.post(core, MeshMessage::Unwatch(number));
             }
         }
-        for number in streams.take_vacant() {
+        for number in replies.channels_mut().take_drained_watchers() {
             if let Some(watcher) = self.watchers.get_mut(&number)
-                && !(watcher.behind.is_empty() && watcher.parcels.is_empty())
+                && !(watcher.behind.is_empty() && watcher.relayed.is_empty())
             {
                 make_ready(&mut self.ready, number, watcher);
             }
         }
         for shard in self.histories.take_news() {
-            look(shard, &mut |history, _| {
+            shards.with_history(shard, &mut |history, _| {
                 if let Some(history) = history {
                     history.told();
                 }
@@ -352,18 +338,17 @@ impl Watches {
         while self.scan_left > 0
             && let Some(number) = ready.next()
         {
-            wrote |= self.tell_one(number, look, streams, replies, meta);
+            wrote |= self.notify_one(number, shards, replies, meta);
         }
         // Those who had no turn go first in the next pass.
         self.ready.splice(..0, ready);
         wrote
     }
 
-    fn tell_one(
+    fn notify_one(
         &mut self,
         number: u64,
-        look: &mut Look<'_>,
-        streams: &mut Streams,
+        shards: &mut LocalShards<impl Disk>,
         replies: &mut Replies,
         meta: &ReplyMeta,
     ) -> bool {
@@ -372,17 +357,17 @@ impl Watches {
         };
         watcher.is_ready = false;
         match watcher.sink {
-            // It comes back when the stream has taken what it has, or is gone.
-            Sink::Stream { stream, .. } if !streams.is_vacant(stream) => return false,
+            // It comes back when the channel has taken what it has, or is gone.
+            Sink::Channel { channel, .. } if !replies.channels().is_drained(channel) => return false,
             Sink::Core { .. } if watcher.is_waiting => return false,
             _ => {}
         }
         let mut body = BytesMut::new();
-        while let Some((_, notices)) = watcher.parcels.last()
+        while let Some((_, notices)) = watcher.relayed.last()
             && (body.is_empty() || body.len() + notices.len() <= REPLY_BYTES)
         {
             body.extend_from_slice(notices);
-            if let Some((core, _)) = watcher.parcels.pop() {
+            if let Some((core, _)) = watcher.relayed.pop() {
                 replies.post(core, MeshMessage::NoticesTaken(number));
             }
         }
@@ -396,7 +381,7 @@ impl Watches {
                 watcher.behind.pop();
                 continue;
             };
-            let mut telling = Telling {
+            let mut delivery = Delivery {
                 watcher,
                 follower,
                 shard,
@@ -407,18 +392,18 @@ impl Watches {
             };
             let histories = &self.histories;
             let mut is_done = true;
-            let is_here = look(shard, &mut |history, reached| {
+            let is_here = shards.with_history(shard, &mut |history, reached| {
                 // It may have been begun with another replica, which has left since.
                 let history = history.get_or_insert_with(|| History::new(shard, reached.index, histories));
-                is_done = telling.tell(history, reached);
+                is_done = delivery.append(history, reached);
             });
             if !is_here {
-                telling.notice(NoticeKind::Gone, 0);
+                delivery.notice(NoticeKind::Gone, 0);
                 followers.remove(&number);
             } else if !is_done {
                 break;
             } else {
-                telling.follower.is_behind = false;
+                delivery.follower.is_behind = false;
             }
             watcher.behind.pop();
         }
@@ -432,8 +417,8 @@ impl Watches {
             return false;
         }
         match watcher.sink {
-            Sink::Stream { stream, id } => {
-                if let Room::Here(out) = streams.vacancy(stream) {
+            Sink::Channel { channel, id } => {
+                if let Some(out) = replies.channels_mut().push(channel) {
                     Reply {
                         id,
                         opcode: Opcode::Watch.code(),
@@ -442,7 +427,6 @@ impl Watches {
                         body: &body,
                     }
                     .encode(out);
-                    streams.touch(stream.index);
                 }
             }
             Sink::Core { core, number } => {
@@ -455,10 +439,10 @@ impl Watches {
 
     /// Has watchers hear now and then how far they have been told, and shards that nobody watches any more forget. The shards whose other
     /// replicas are to know that this one is watched.
-    pub(crate) fn tend(&mut self, now: Instant, look: &mut Look<'_>) -> Vec<u16> {
+    pub(super) fn tick(&mut self, now: Instant, shards: &mut LocalShards<impl Disk>) -> Vec<u16> {
         for shard in self.histories.take_watched_elsewhere() {
             if usize::from(shard) < self.shards.len() {
-                self.remember(shard, now, look);
+                self.remember(shard, now, shards);
             }
         }
         if self.remembered.is_empty() {
@@ -468,9 +452,9 @@ impl Watches {
             self.next_marks = Some(now + self.marks);
             for &shard in &self.remembered {
                 // Who watches a replica that has left is told so, though nothing happens here any more.
-                let is_gone = !look(shard, &mut |_, _| ());
+                let is_gone = !shards.with_history(shard, &mut |_, _| ());
                 for (number, follower) in &mut self.shards[usize::from(shard)].followers {
-                    if is_gone || follower.told.is_none_or(|told| told > follower.marked) {
+                    if is_gone || follower.sent.is_none_or(|sent| sent > follower.marked) {
                         follower.is_due = true;
                         put_behind(&mut self.watchers, &mut self.ready, shard, *number, follower);
                     }
@@ -478,14 +462,14 @@ impl Watches {
             }
         }
         let share = self.histories.share();
-        let (shards, linger, histories) = (&mut self.shards, self.linger, &self.histories);
+        let (all, linger, histories) = (&mut self.shards, self.linger, &self.histories);
         self.remembered.retain(|&shard| {
-            let watched = &mut shards[usize::from(shard)];
+            let watched = &mut all[usize::from(shard)];
             if !watched.followers.is_empty() {
                 watched.until = Some(now + linger);
             }
             let is_over = watched.until.is_none_or(|until| until <= now);
-            look(shard, &mut |history, reached| {
+            shards.with_history(shard, &mut |history, reached| {
                 if is_over {
                     *history = None;
                 } else {
@@ -500,10 +484,10 @@ impl Watches {
             }
             !is_over
         });
-        if self.next_said.is_some_and(|next| next > now) {
+        if self.next_announcement.is_some_and(|next| next > now) {
             return Vec::new();
         }
-        self.next_said = Some(now + SAID_EVERY);
+        self.next_announcement = Some(now + ANNOUNCE_INTERVAL);
         let is_watched = |shard: &&u16| !self.shards[usize::from(**shard)].followers.is_empty();
         self.remembered.iter().filter(is_watched).copied().collect()
     }
@@ -537,8 +521,8 @@ fn put_behind(
     }
 }
 
-/// Telling one watcher of one shard.
-struct Telling<'t> {
+/// Delivery one watcher of one shard.
+struct Delivery<'t> {
     watcher: &'t Watcher,
     follower: &'t mut Follower,
     shard: u16,
@@ -548,32 +532,32 @@ struct Telling<'t> {
     compacted: &'t mut u64,
 }
 
-impl Telling<'_> {
+impl Delivery<'_> {
     /// Appends what there is to tell. `false`: there is more, and no room or scan budget for it.
-    fn tell(&mut self, history: &History, reached: Reached) -> bool {
+    fn append(&mut self, history: &History, reached: Reached) -> bool {
         let end = end_of(reached.index);
         if std::mem::replace(&mut self.follower.epoch, reached.epoch) != reached.epoch {
             // No version of the other epoch is known here.
-            self.follower.told = self.follower.told.map(|_| 0);
+            self.follower.sent = self.follower.sent.map(|_| 0);
         }
-        let Some(told) = self.follower.told else {
+        let Some(sent) = self.follower.sent else {
             self.mark(NoticeKind::Mark, end);
             return true;
         };
-        if told > end {
+        if sent > end {
             // This replica has not come as far as the one that was watched before.
             return true;
         }
-        let Some(changes) = history.after(told) else {
+        let Some(changes) = history.after(sent) else {
             *self.compacted += 1;
             self.mark(NoticeKind::Compacted, end);
             return true;
         };
-        let mut has_told = false;
+        let mut has_sent = false;
         let scan_cost = self.watcher.scan_cost();
         for change in changes {
             if *self.scan_left == 0 {
-                self.follower.is_due |= has_told;
+                self.follower.is_due |= has_sent;
                 return false;
             }
             *self.scan_left = self.scan_left.saturating_sub(scan_cost);
@@ -600,21 +584,21 @@ impl Telling<'_> {
                     value,
                 }
                 .encode(self.body);
-                has_told = true;
+                has_sent = true;
             }
-            self.follower.told = Some(change.version);
+            self.follower.sent = Some(change.version);
         }
-        if has_told || self.follower.is_due {
+        if has_sent || self.follower.is_due {
             self.mark(NoticeKind::Mark, end);
         }
-        self.follower.told = Some(end);
+        self.follower.sent = Some(end);
         true
     }
 
     /// Says that the watcher is at `version` by now.
     fn mark(&mut self, kind: NoticeKind, version: u64) {
         self.notice(kind, version);
-        self.follower.told = Some(version);
+        self.follower.sent = Some(version);
         self.follower.marked = version;
         self.follower.is_due = false;
     }
@@ -639,6 +623,7 @@ mod tests {
     use generation_engine::{Change, Version};
 
     use super::*;
+    use crate::types::time::ShardTime;
 
     #[test]
     fn a_resumed_watch_examines_history_in_bounded_steps() {
@@ -662,11 +647,11 @@ mod tests {
             behind: vec![0],
             is_ready: false,
             is_waiting: false,
-            parcels: Vec::new(),
+            relayed: Vec::new(),
             helpers: Vec::new(),
         };
         let mut follower = Follower {
-            told: Some(end_of(0)),
+            sent: Some(end_of(0)),
             epoch: 1,
             marked: 0,
             is_behind: true,
@@ -674,7 +659,7 @@ mod tests {
         };
         let mut body = BytesMut::new();
         for step in 1..=10 {
-            let mut telling = Telling {
+            let mut delivery = Delivery {
                 watcher: &watcher,
                 follower: &mut follower,
                 shard: 0,
@@ -683,7 +668,7 @@ mod tests {
                 notices: &mut 0,
                 compacted: &mut 0,
             };
-            let is_done = telling.tell(
+            let is_done = delivery.append(
                 &history,
                 Reached {
                     epoch: 1,
@@ -691,10 +676,10 @@ mod tests {
                     time: ShardTime::default(),
                 },
             );
-            assert_eq!((is_done, follower.told.unwrap() >> 16), (step == 10, step * 100));
+            assert_eq!((is_done, follower.sent.unwrap() >> 16), (step == 10, step * 100));
         }
-        let told = Notice::decode_all(&body).map(|notice| notice.map(|notice| (notice.kind, notice.version >> 16)));
-        let told: Vec<_> = told.map(Result::unwrap).collect();
-        assert_eq!(told, [(NoticeKind::Put, 150), (NoticeKind::Mark, 1_000)]);
+        let sent = Notice::decode_all(&body).map(|notice| notice.map(|notice| (notice.kind, notice.version >> 16)));
+        let sent: Vec<_> = sent.map(Result::unwrap).collect();
+        assert_eq!(sent, [(NoticeKind::Put, 150), (NoticeKind::Mark, 1_000)]);
     }
 }

@@ -29,6 +29,7 @@ use bytes::{Bytes, BytesMut};
 use generation_proto::Consistency;
 use generation_proto::map::{Replica as MapReplica, Shard as MapShard};
 use generation_proto::options::Moved;
+use generation_proto::request::Scan;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft_rt::AsyncRuntime as _;
 
@@ -141,6 +142,18 @@ pub(crate) enum What {
         cursor: u64,
         prefix: Bytes,
     },
+}
+
+impl What {
+    /// A page of a scan whose prefix is a part of `payload`.
+    pub(crate) fn page(scan: &Scan<'_>, values: bool, payload: &Bytes) -> Self {
+        Self::Page {
+            values,
+            limit: scan.limit,
+            cursor: scan.cursor,
+            prefix: payload.slice_ref(scan.prefix),
+        }
+    }
 }
 
 /// A read that outlives its turn.

@@ -20,11 +20,12 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use generation_engine::batch::{Batch, BatchWriter, Operation, PushError};
-use generation_engine::machine::Reply;
-use generation_engine::{Command, Condition, Outcome as Executed, Policy, Version, Victim};
+use generation_engine::machine::{Machine, Reply};
+use generation_engine::{Command, Condition, Outcome as Executed, Version};
 use openraft_rt::AsyncRuntime as _;
 
 use super::linger::{Linger, Wait};
+use super::planner::{Growth, Log, Planner, expiry, sum};
 use crate::env::disk::Disk;
 use crate::raft::network::Transport;
 use crate::raft::replica::{Leader, Outcome, Replica};
@@ -32,9 +33,6 @@ use crate::raft::runtime::Runtime;
 use crate::raft::types::{LogId, Replies};
 use crate::types::failpoints;
 use generation_engine::mutants::{Mutant, active};
-
-/// Sessions ended by one step of the sweep.
-const SESSIONS_PER_SWEEP: usize = 256;
 
 /// Bytes of an entry above which what comes goes on in the next: an entry is written whole, and sent whole.
 const ENTRY_BYTES: usize = 512 << 10;
@@ -125,7 +123,7 @@ pub struct Proposer<K> {
     wait: Option<Rc<Wait>>,
     /// Answers that need no entry.
     answers: Vec<(K, Answer)>,
-    victims: Vec<Victim>,
+    planner: Planner,
     timeout: Duration,
     /// The longest entry the journal takes.
     entry_bytes: usize,
@@ -153,7 +151,7 @@ impl<K> Proposer<K> {
             linger,
             wait: None,
             answers: Vec::new(),
-            victims: Vec::new(),
+            planner: Planner::default(),
             timeout,
             entry_bytes: usize::MAX,
             held: false,
@@ -205,20 +203,7 @@ impl<K> Proposer<K> {
         }
         self.entry_bytes = replica.entry_bytes();
         self.linger.arrive(now, writes.len());
-        let (bytes, records) = self.make_room(replica, writes);
-        let mut victims = std::mem::take(&mut self.victims);
-        for victim in victims.drain(..) {
-            let evict = Command::Evict {
-                hash: victim.hash,
-                version: victim.version,
-            };
-            let pushed = self.push(now, &Operation::from(evict));
-            pushed.expect("invariant: an eviction fits an entry");
-        }
-        self.victims = victims;
-        for Write { token, operation } in writes.drain(..) {
-            self.push_for(now, token, &operation);
-        }
+        let (bytes, records) = self.plan(replica, now, writes);
         if let Some(last) = self.gathering.back_mut() {
             last.flight.bytes += bytes;
             last.flight.records += records;
@@ -268,7 +253,7 @@ impl<K> Proposer<K> {
     ) {
         self.entry_bytes = replica.entry_bytes();
         for (token, (hash, version)) in expired {
-            self.push_for(now, token, &Operation::from(Command::Expire { hash, version }));
+            self.push_for(now, token, &expiry(hash, version));
         }
         if self.gathering.is_empty() {
             // An entry without operations stamps the time.
@@ -295,28 +280,12 @@ impl<K> Proposer<K> {
             return;
         }
         self.entry_bytes = replica.entry_bytes();
-        let (mut due, mut sessions) = (Vec::new(), Vec::new());
-        replica.machine().with(|machine| {
-            machine.shard_mut().propose_expired(now_ms, max_work, &mut due);
-            machine
-                .sessions()
-                .propose_expired(now_ms, SESSIONS_PER_SWEEP, &mut sessions);
-        });
-        if due.is_empty() && sessions.is_empty() {
-            return;
+        let mut planner = std::mem::take(&mut self.planner);
+        let has_due = planner.sweep(&mut self.tail(replica, now), now_ms, max_work);
+        self.planner = planner;
+        if has_due {
+            self.send(replica, now, now_ms, wake);
         }
-        let due = due.iter().map(|victim| {
-            Operation::from(Command::Expire {
-                hash: victim.hash,
-                version: victim.version,
-            })
-        });
-        let sessions = sessions.iter().map(|&session| Operation::ExpireSession { session });
-        for operation in due.chain(sessions) {
-            let pushed = self.push(now, &operation);
-            pushed.expect("invariant: an expiry fits an entry");
-        }
-        self.send(replica, now, now_ms, wake);
     }
 
     /// Gives back every token whose answer is known, and proposes what has gathered.
@@ -557,56 +526,74 @@ impl<K> Proposer<K> {
         self.records -= flight.records;
     }
 
-    /// Finds the victims that `writes` need beside what is in flight; returns what they may add, in bytes and entries.
-    ///
-    /// Writes that find no room although everything there may go are not proposed: what is in flight takes it, and cannot go yet.
-    fn make_room<D: Disk, T: Transport>(
+    /// Appends and drains `writes`, behind the evictions that they need, and returns their growth. Those whose room is taken by writes in
+    /// flight are not proposed.
+    fn plan<D: Disk, T: Transport>(
         &mut self,
         replica: &Replica<D, T>,
+        now: Instant,
         writes: &mut Vec<Write<'_, K>>,
-    ) -> (u64, u64) {
-        if self.spares_all {
-            return (0, 0);
+    ) -> Growth {
+        let mut planner = std::mem::take(&mut self.planner);
+        let (mut pending, mut whole) = ((0, 0), Some((0, 0)));
+        if !self.spares_all {
+            pending = self.pending(replica);
+            let commands = writes.iter().filter_map(|write| write.operation.command());
+            whole = planner.make_room(&mut self.tail(replica, now), commands, pending);
         }
+        let mut growth = whole.unwrap_or_default();
+        for Write { token, operation } in writes.drain(..) {
+            if whole.is_none() {
+                let Some(more) = planner.admit(&mut self.tail(replica, now), &operation, sum(pending, growth)) else {
+                    self.answers.push((token, Answer::NotProposed(None)));
+                    continue;
+                };
+                growth = sum(growth, more);
+            }
+            self.push_for(now, token, &operation);
+        }
+        self.planner = planner;
+        growth
+    }
+
+    /// The growth of the unapplied writes of this leader and of earlier ones.
+    fn pending<D: Disk, T: Transport>(&self, replica: &Replica<D, T>) -> Growth {
         let inherited = replica.inherited();
         replica.machine().with(|machine| {
-            let shard = machine.shard_mut();
-            // What is on its way, by this leader and by those before it.
-            let mut under_way = (self.bytes, self.records);
+            let mut pending = (self.bytes, self.records);
             for batch in inherited.iter().filter_map(|commands| Batch::parse(&commands.0).ok()) {
                 for command in batch.operations().filter_map(|operation| operation.command().copied()) {
-                    let (more_bytes, more_records) = shard.growth(&command);
-                    under_way = (under_way.0 + more_bytes, under_way.1 + more_records);
+                    pending = sum(pending, machine.shard().growth(&command));
                 }
             }
-            let commands = writes.iter().filter_map(|write| write.operation.command());
-            let (mut bytes, mut records) = shard.make_room(commands, under_way, &mut self.victims);
-            if active(Mutant::EvictionUnlogged) {
-                for Victim { hash, version } in self.victims.drain(..) {
-                    shard.apply(&Command::Evict { hash, version });
-                }
-            }
-            let may_go = shard.config().policy != Policy::NoEvict && !active(Mutant::BudgetIgnored);
-            if !may_go || shard.has_room(under_way.0 + bytes, under_way.1 + records) {
-                return (bytes, records);
-            }
-            (bytes, records) = (0, 0);
-            for write in std::mem::take(writes) {
-                let command = write.operation.command();
-                let (more_bytes, more_records) = command.map_or((0, 0), |command| shard.needs(command));
-                let all = (under_way.0 + bytes + more_bytes, under_way.1 + records + more_records);
-                // What does not fit alone is refused by the log, for good.
-                let is_alone = all == (more_bytes, more_records);
-                if is_alone || (more_bytes, more_records) == (0, 0) || shard.has_room(all.0, all.1) {
-                    bytes += more_bytes;
-                    records += more_records;
-                    writes.push(write);
-                } else {
-                    self.answers.push((write.token, Answer::NotProposed(None)));
-                }
-            }
-            (bytes, records)
+            pending
         })
+    }
+
+    fn tail<'a, D: Disk, T: Transport>(&'a mut self, replica: &'a Replica<D, T>, now: Instant) -> Tail<'a, K, D, T> {
+        Tail {
+            proposer: self,
+            replica,
+            now,
+        }
+    }
+}
+
+/// The entry that gathers, as the planner sees it.
+struct Tail<'a, K, D: Disk, T: Transport> {
+    proposer: &'a mut Proposer<K>,
+    replica: &'a Replica<D, T>,
+    now: Instant,
+}
+
+impl<K, D: Disk, T: Transport> Log for Tail<'_, K, D, T> {
+    fn with_machine<R>(&mut self, work: impl FnOnce(&mut Machine) -> R) -> R {
+        self.replica.machine().with(work)
+    }
+
+    fn append(&mut self, operation: &Operation<'_>) {
+        let pushed = self.proposer.push(self.now, operation);
+        pushed.expect("invariant: an eviction or an expiry fits an entry");
     }
 }
 

@@ -1,115 +1,114 @@
-//! A shard of this core and the one way to change it: a batch is proposed, and its replies come back.
+//! A shard without a log: each batch is applied as it is proposed. Callers collect its replies by token, as they would from a Raft group.
 //!
-//! On a single node there is nobody to agree with, so a batch is applied as it is proposed and its replies are there at once;
-//! callers do not rely on that. They collect replies with [`Replica::drain`], by the tokens they proposed with, which is all they
-//! will see when a log between nodes stands in between.
-//!
-//! Invariants:
-//! - Everything proposed in one call becomes one log entry: the next index, stamped with the node's clock unless shard time is
-//!   ahead. (More than fits one entry goes on in the next.) What is asked in sessions is an entry of its own behind the rest, so that
-//!   a batch without sessions is looked up ahead as a whole.
-//! - Victims that make room for a batch precede it in its entry, so every replica removes the same entries at the same place. Where all that
-//!   is there does not suffice, those that make room for a command precede it: they may be what the commands before it wrote.
+//! # Invariants
+//! - One call is one log entry with the next index, stamped with the node's clock unless shard time is ahead. What exceeds an entry
+//!   continues in the next.
+//! - Operations in sessions are an entry of their own, so that the other writes can be prefetched and applied as one batch.
 
 use generation_engine::batch::Operation;
 use generation_engine::machine::{Machine, Reply};
 use generation_engine::session::SessionLimits;
-use generation_engine::{Command, Policy, Shard, ShardConfig, Version, Victim};
+use generation_engine::{Command, Shard, ShardConfig, Version};
 
+use super::planner::{Log, Planner, expiry};
 use crate::raft::history::History;
 use crate::types::time::{Reading, ShardClock, ShardTime};
 
 /// Most commands in one log entry: a position has 16 bits.
 const MAX_ENTRY_COMMANDS: usize = 1 << 16;
 
-/// Sessions ended by one step of the sweep.
-const SESSIONS_PER_SWEEP: usize = 256;
-
-/// One shard with its place in the log.
+/// See the module. `T` is the token that a reply comes back with.
 #[derive(Debug)]
-pub(crate) struct Replica<T> {
-    machine: Machine,
-    /// Commands in the entry being applied.
-    position: usize,
+pub(crate) struct Standalone<T> {
+    state: State,
+    planner: Planner,
     replies: Vec<(T, Reply)>,
-    /// Of the commands being applied.
+    /// Results of the batch being applied.
     results: Vec<Reply>,
-    victims: Vec<Victim>,
-    entries: u64,
-    /// What has happened lately, while somebody may want to be told.
-    history: Option<History>,
-    pub(crate) clock: ShardClock,
+    clock: ShardClock,
 }
 
-impl<T> Replica<T> {
+/// The state machine and its place in the log.
+#[derive(Debug)]
+struct State {
+    machine: Machine,
+    /// Commands in the current entry. When it is full, the next operation begins another.
+    position: usize,
+    /// The stamp of the next entry.
+    now_ms: u64,
+    entries: u64,
+    /// Recent changes, while the shard is watched.
+    history: Option<History>,
+}
+
+impl<T> Standalone<T> {
     pub(crate) fn new(config: ShardConfig, sessions: SessionLimits) -> Self {
-        // Its one replica has the first id.
-        let machine = Machine::new(config, sessions, 2);
         Self {
-            machine,
-            position: 0,
+            state: State {
+                // Its only replica has the first id.
+                machine: Machine::new(config, sessions, 2),
+                position: 0,
+                now_ms: 0,
+                entries: 0,
+                history: None,
+            },
+            planner: Planner::default(),
             replies: Vec::new(),
             results: Vec::new(),
-            victims: Vec::new(),
-            entries: 0,
-            history: None,
             clock: ShardClock::default(),
         }
     }
 
     /// The shard's time.
     pub(crate) fn time(&mut self, reading: &Reading) -> ShardTime {
-        self.clock.read(reading, self.machine.shard().shard_time_ms(), 0)
+        self.clock.read(reading, self.shard().shard_time_ms(), 0)
     }
 
-    /// The shard, for reading.
+    /// The shard's time when it was last read.
+    pub(crate) fn last_time(&self) -> ShardTime {
+        self.clock.last()
+    }
+
     pub(crate) fn shard(&self) -> &Shard {
-        self.machine.shard()
+        self.state.machine.shard()
     }
 
-    /// The shard, for reading with recency.
+    /// The shard, for reads that update recency.
     pub(crate) fn shard_mut(&mut self) -> &mut Shard {
-        self.machine.shard_mut()
+        self.state.machine.shard_mut()
     }
 
     /// The whole state, for taking an image.
     pub(crate) fn machine_mut(&mut self) -> &mut Machine {
-        &mut self.machine
+        &mut self.state.machine
     }
 
-    /// Works with what is remembered for watchers, and the index of the last entry applied.
+    /// Works with the history for watchers and the applied index.
     pub(crate) fn with_history(&mut self, work: impl FnOnce(&mut Option<History>, u64)) {
-        work(&mut self.history, self.machine.shard().applied_index());
+        let index = self.shard().applied_index();
+        work(&mut self.state.history, index);
     }
 
     /// Log entries applied since the start.
     pub(crate) fn entries(&self) -> u64 {
-        self.entries
+        self.state.entries
     }
 
-    /// Proposes `batch` (drained), of which these are the hashes ([`Shard::command_hash`]), as one log entry of `now_ms`.
+    /// Applies and drains `batch`. `hashes` has the [`Shard::command_hash`] of each command.
     pub(crate) fn propose(&mut self, now_ms: u64, batch: &mut Vec<(T, Command<'_>)>, mut hashes: &[u64]) {
-        let is_room = self.make_room(batch.iter().map(|(_, command)| command));
-        self.begin(now_ms);
-        self.evict(now_ms);
-        if self.history.is_some() || !is_room {
-            for (token, command) in batch.drain(..) {
-                if !is_room {
-                    self.make_room(std::iter::once(&command));
-                    self.evict(now_ms);
-                }
-                let reply = self.apply(now_ms, &command.into());
-                self.replies.push((token, reply));
-            }
-            return;
+        let state = &mut self.state;
+        state.next_entry(now_ms);
+        let commands = batch.iter().map(|(_, command)| command);
+        let fits = self.planner.make_room(state, commands, (0, 0)).is_some();
+        if state.history.is_some() || !fits {
+            let operations = batch.drain(..).map(|(token, command)| (token, command.into()));
+            return self.apply_each(operations, fits);
         }
         while !batch.is_empty() {
-            if self.position == MAX_ENTRY_COMMANDS {
-                self.begin(now_ms);
-            }
-            let count = batch.len().min(MAX_ENTRY_COMMANDS - self.position);
-            self.position += count;
-            let (shard, results) = (self.machine.shard_mut(), &mut self.results);
+            state.begin_if_full();
+            let count = batch.len().min(MAX_ENTRY_COMMANDS - state.position);
+            state.position += count;
+            let (shard, results) = (state.machine.shard_mut(), &mut self.results);
             let commands = batch[..count].iter().map(|(_, command)| *command);
             let hashes = hashes.split_off(..count).expect("invariant: a hash for each command");
             shard.apply_batch_hashed(commands, hashes, |_, outcome| results.push(Reply::Outcome(outcome)));
@@ -118,87 +117,69 @@ impl<T> Replica<T> {
         }
     }
 
-    /// Proposes what is asked in sessions, and of them (drained), as one log entry of `now_ms`.
-    pub(crate) fn propose_in_sessions(&mut self, now_ms: u64, batch: &mut Vec<(T, Operation<'_>)>) {
-        let is_room = self.make_room(batch.iter().filter_map(|(_, operation)| operation.command()));
-        self.begin(now_ms);
-        self.evict(now_ms);
-        for (token, operation) in batch.drain(..) {
-            if !is_room {
-                self.make_room(operation.command().into_iter());
-                self.evict(now_ms);
-            }
-            let reply = self.apply(now_ms, &operation);
-            self.replies.push((token, reply));
-        }
+    /// Applies and drains operations of any kind.
+    pub(crate) fn propose_operations(&mut self, now_ms: u64, batch: &mut Vec<(T, Operation<'_>)>) {
+        self.state.next_entry(now_ms);
+        let commands = batch.iter().filter_map(|(_, operation)| operation.command());
+        let fits = self.planner.make_room(&mut self.state, commands, (0, 0)).is_some();
+        self.apply_each(batch.drain(..), fits);
     }
 
-    /// Proposes that these entries' time has come, if the clock is past it; shard time follows the clock.
+    /// Advances shard time to the clock, and expires these entries, by hash and version.
     pub(crate) fn propose_expiry(&mut self, now_ms: u64, expired: &[(u64, Version)]) {
-        self.begin(now_ms);
+        self.state.next_entry(now_ms);
+        self.state.begin_if_full();
         for &(hash, version) in expired {
-            self.apply(now_ms, &Command::Expire { hash, version }.into());
+            self.state.append(&expiry(hash, version));
         }
     }
 
-    /// One bounded step of the expiry sweep; whatever is due goes as one log entry.
+    /// One bounded step of the expiry sweep.
     pub(crate) fn sweep(&mut self, now_ms: u64, max_work: usize) {
-        let mut due = std::mem::take(&mut self.victims);
-        let mut sessions = Vec::new();
-        self.machine.shard_mut().propose_expired(now_ms, max_work, &mut due);
-        self.machine
-            .sessions()
-            .propose_expired(now_ms, SESSIONS_PER_SWEEP, &mut sessions);
-        if !due.is_empty() || !sessions.is_empty() {
-            self.begin(now_ms);
-            for victim in due.drain(..) {
-                let expire = Command::Expire {
-                    hash: victim.hash,
-                    version: victim.version,
-                };
-                self.apply(now_ms, &expire.into());
-            }
-            for session in sessions {
-                self.apply(now_ms, &Operation::ExpireSession { session });
-            }
-        }
-        self.victims = due;
+        self.state.next_entry(now_ms);
+        self.planner.sweep(&mut self.state, now_ms, max_work);
     }
 
-    /// Gives every reply that has come since the last call, in the order of proposal.
+    /// Takes the replies since the last call, in proposal order.
     pub(crate) fn drain(&mut self, mut each: impl FnMut(&Shard, T, Reply)) {
         for (token, reply) in self.replies.drain(..) {
-            each(self.machine.shard(), token, reply);
+            each(self.state.machine.shard(), token, reply);
         }
     }
 
-    fn begin(&mut self, now_ms: u64) {
+    fn apply_each<'o>(&mut self, operations: impl Iterator<Item = (T, Operation<'o>)>, fits: bool) {
+        for (token, operation) in operations {
+            if !fits {
+                // Nothing is ever pending here, so everything is admitted.
+                self.planner.admit(&mut self.state, &operation, (0, 0));
+            }
+            self.replies.push((token, self.state.apply(&operation)));
+        }
+    }
+}
+
+impl State {
+    /// Has the next operation begin an entry.
+    fn next_entry(&mut self, now_ms: u64) {
+        (self.position, self.now_ms) = (MAX_ENTRY_COMMANDS, now_ms);
+    }
+
+    fn begin_if_full(&mut self) {
+        if self.position < MAX_ENTRY_COMMANDS {
+            return;
+        }
         let index = self.machine.shard().applied_index() + 1;
         self.position = 0;
         self.entries += 1;
-        self.machine.shard_mut().begin(index, now_ms);
+        self.machine.shard_mut().begin(index, self.now_ms);
         if let Some(history) = &mut self.history {
-            // It is read when the turn is over, and so is the entry.
+            // Watchers read it after the turn, when the entry is complete.
             history.applied();
         }
     }
 
-    fn evict(&mut self, now_ms: u64) {
-        let mut victims = std::mem::take(&mut self.victims);
-        for victim in victims.drain(..) {
-            let evict = Command::Evict {
-                hash: victim.hash,
-                version: victim.version,
-            };
-            self.apply(now_ms, &evict.into());
-        }
-        self.victims = victims;
-    }
-
-    fn apply(&mut self, now_ms: u64, operation: &Operation<'_>) -> Reply {
-        if self.position == MAX_ENTRY_COMMANDS {
-            self.begin(now_ms);
-        }
+    fn apply(&mut self, operation: &Operation<'_>) -> Reply {
+        self.begin_if_full();
         self.position += 1;
         match &mut self.history {
             None => self.machine.apply_operation(operation),
@@ -207,20 +188,22 @@ impl<T> Replica<T> {
                 .apply_operation_telling(operation, |change| history.note(&change)),
         }
     }
+}
 
-    /// Finds the victims that `commands` need; `false`: there are not enough.
-    fn make_room<'a, 'c: 'a>(&mut self, commands: impl Iterator<Item = &'a Command<'c>> + Clone) -> bool {
-        let shard = self.machine.shard_mut();
-        let (bytes, records) = shard.make_room(commands, (0, 0), &mut self.victims);
-        // Where nothing goes, one by one would not help.
-        shard.config().policy == Policy::NoEvict || shard.has_room(bytes, records)
+impl Log for State {
+    fn with_machine<T>(&mut self, work: impl FnOnce(&mut Machine) -> T) -> T {
+        work(&mut self.machine)
+    }
+
+    fn append(&mut self, operation: &Operation<'_>) {
+        self.apply(operation);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use generation_engine::session::SessionWrite;
-    use generation_engine::{Condition, Outcome};
+    use generation_engine::{Condition, Outcome, Policy};
 
     use super::*;
 
@@ -233,7 +216,7 @@ mod tests {
         }
     }
 
-    fn propose(replica: &mut Replica<u32>, commands: &[Command<'_>]) -> Vec<(u32, Outcome)> {
+    fn propose(replica: &mut Standalone<u32>, commands: &[Command<'_>]) -> Vec<(u32, Outcome)> {
         let mut batch: Vec<_> = commands
             .iter()
             .enumerate()
@@ -252,7 +235,7 @@ mod tests {
 
     #[test]
     fn a_batch_is_one_entry_and_positions_follow_its_order() {
-        let mut replica = Replica::new(ShardConfig::default(), SessionLimits::default());
+        let mut replica = Standalone::new(ShardConfig::default(), SessionLimits::default());
         let outcomes = propose(&mut replica, &[put(b"a", b"1"), put(b"b", b"2")]);
         assert_eq!(
             outcomes[0],
@@ -285,7 +268,7 @@ mod tests {
                 policy,
                 ..ShardConfig::default()
             };
-            let mut replica = Replica::new(config, SessionLimits::default());
+            let mut replica = Standalone::new(config, SessionLimits::default());
             let keys: Vec<[u8; 1]> = (0..101).map(|key| [key]).collect();
             for key in &keys[..100] {
                 propose(&mut replica, &[put(key, b"1")]);
@@ -300,7 +283,7 @@ mod tests {
 
     #[test]
     fn more_than_one_entry_holds_goes_on_in_the_next() {
-        let mut replica = Replica::new(ShardConfig::default(), SessionLimits::default());
+        let mut replica = Standalone::new(ShardConfig::default(), SessionLimits::default());
         let commands = vec![put(b"k", b"v"); MAX_ENTRY_COMMANDS + 1];
         let outcomes = propose(&mut replica, &commands);
         let (_, last) = outcomes[MAX_ENTRY_COMMANDS];
@@ -318,7 +301,7 @@ mod tests {
             max_records: Some(3),
             ..ShardConfig::default()
         };
-        let mut replica = Replica::new(config, SessionLimits::default());
+        let mut replica = Standalone::new(config, SessionLimits::default());
         propose(&mut replica, &[put(b"a", b"1"), put(b"b", b"1"), put(b"c", b"1")]);
         propose(&mut replica, &[put(b"a", b"2"), put(b"b", b"2")]);
         assert_eq!(replica.shard().stats().evictions, 0);
@@ -340,7 +323,7 @@ mod tests {
             max_records: Some(3),
             ..ShardConfig::default()
         };
-        let mut replica = Replica::new(config, SessionLimits::default());
+        let mut replica = Standalone::new(config, SessionLimits::default());
         propose(&mut replica, &[put(b"a", b"1"), put(b"b", b"1"), put(b"c", b"1")]);
         let outcomes = propose(&mut replica, &[put(b"d", b"1"), put(b"a", b"2")]);
         let applied = |(_, outcome): &(u32, Outcome)| matches!(outcome, Outcome::Applied { .. });
@@ -355,7 +338,7 @@ mod tests {
             budget_bytes: 10_000,
             ..ShardConfig::default()
         };
-        let mut replica = Replica::new(config, SessionLimits::default());
+        let mut replica = Standalone::new(config, SessionLimits::default());
         propose(&mut replica, &[put(b"a", b"1")]);
         let outcomes = propose(&mut replica, &[put(b"b", &vec![7; 20_000])]);
         assert_eq!(outcomes, [(0, Outcome::OutOfMemory)]);
@@ -368,7 +351,7 @@ mod tests {
             max_records: Some(2),
             ..ShardConfig::default()
         };
-        let mut replica = Replica::new(config, SessionLimits::default());
+        let mut replica = Standalone::new(config, SessionLimits::default());
         propose(&mut replica, &[put(b"old", b"1")]);
         let keys: [&[u8]; 5] = [b"a", b"b", b"c", b"d", b"e"];
         let outcomes = propose(&mut replica, &keys.map(|key| put(key, b"1")));
@@ -381,7 +364,7 @@ mod tests {
 
     #[test]
     fn the_sweep_removes_what_is_due_as_a_log_entry() {
-        let mut replica: Replica<u32> = Replica::new(ShardConfig::default(), SessionLimits::default());
+        let mut replica: Standalone<u32> = Standalone::new(ShardConfig::default(), SessionLimits::default());
         let command = Command::Put {
             key: b"k",
             value: b"v",
@@ -399,7 +382,7 @@ mod tests {
 
     #[test]
     fn a_numbered_write_is_executed_once_and_the_sweep_ends_idle_sessions() {
-        let mut replica: Replica<u32> = Replica::new(ShardConfig::default(), SessionLimits::default());
+        let mut replica: Standalone<u32> = Standalone::new(ShardConfig::default(), SessionLimits::default());
         let incr = |session| Operation::Command {
             command: Command::Incr { key: b"n", delta: 5 },
             session: Some(SessionWrite {
@@ -410,11 +393,11 @@ mod tests {
         };
         let mut ask = |now_ms, operations: &[Operation<'_>]| {
             let mut batch: Vec<_> = (0..).zip(operations.iter().copied()).collect();
-            replica.propose_in_sessions(now_ms, &mut batch);
+            replica.propose_operations(now_ms, &mut batch);
             let mut replies = Vec::new();
             replica.drain(|_, _, reply| replies.push(reply));
             replica.sweep(now_ms, 100);
-            (replies, replica.machine.sessions().len())
+            (replies, replica.state.machine.sessions().len())
         };
         let five = Reply::Outcome(Outcome::Counter {
             version: Version::new(2, 0),

@@ -10,6 +10,7 @@ use generation_proto::Limits;
 use generation_proto::limits::SESSION_WINDOW;
 use generation_quic::ServerCrypto;
 
+use crate::types::bridge::Bridge;
 use crate::types::gossip::Gossip;
 use crate::types::identity::Authorize;
 use crate::types::peers::PeersConfig;
@@ -249,6 +250,10 @@ pub struct CoreConfig {
     pub software: String,
     /// The node's backup schedule, if it has one.
     pub backup_schedule: Option<ScheduleReport>,
+    /// The way to front ends on other threads, if there are any.
+    pub bridge: Option<Arc<dyn Bridge>>,
+    /// Forwards the requests of native clients too, instead of answering `Moved`. The simulator tests forwarding this way.
+    pub forward_native: bool,
 }
 
 impl std::fmt::Debug for CoreConfig {

@@ -2,19 +2,19 @@
 
 use crate::types::ids::CoreId;
 
-/// Names a stream for ever: indices are reused, serials are not (before 2^32 streams).
+/// Identifies a channel. Indexes are reused; serials are not, before 2^32 channels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ChannelRef {
     pub(crate) index: u32,
     pub(crate) serial: u32,
 }
 
-/// Who gets the answer.
+/// The recipient of a reply.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Origin {
-    /// A request of a stream of this core.
-    Stream { stream: ChannelRef, id: u64, opcode: u8 },
-    /// One key of a request of a stream of this core.
+    /// A request on a channel of this core.
+    Channel { channel: ChannelRef, id: u64, opcode: u8 },
+    /// One key of a multi-key request of this core.
     Gather { gather: u32, position: u32 },
     /// A request of another core.
     Mesh {
@@ -23,6 +23,6 @@ pub(crate) enum Origin {
         id: u64,
         opcode: u8,
     },
-    /// One key of a request of another core.
+    /// One key of a multi-key request of another core.
     MeshGather { core: CoreId, ticket: u32, position: u32 },
 }

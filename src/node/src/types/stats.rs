@@ -107,6 +107,10 @@ NodeStats {
     requests_forwarded,
     /// Requests received from other cores.
     requests_of_other_cores,
+    /// Requests forwarded to another node, counted for each attempt.
+    requests_to_other_nodes,
+    /// Requests that other nodes forwarded here.
+    requests_of_other_nodes,
     /// Times a stream was left unread because its replies were not taken.
     streams_paused,
     /// Replies that told a client of other leaders without being asked anew.

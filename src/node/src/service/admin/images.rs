@@ -21,12 +21,12 @@ use generation_engine::{Progress, Shard};
 use generation_proto::Status;
 use openraft_rt::AsyncRuntime as _;
 
-use super::Member;
 use crate::env::disk::Disk;
 use crate::raft::replica::SnapshotError;
 use crate::raft::runtime::Runtime;
 use crate::raft::snapshot::Outgoing;
 use crate::shard::group::Replica;
+use crate::shard::local::Member;
 
 const MAX_IMAGES: usize = 32;
 
@@ -123,7 +123,7 @@ impl<D: Disk> Images<D> {
             return Ok(());
         }
         let source = match member {
-            Member::Alone(replica) => {
+            Member::Standalone(replica) => {
                 let mut of_shard = self.0.range((read.shard, 0)..=(read.shard, u64::MAX));
                 if of_shard.any(|(_, image)| image.is_walking()) {
                     return Ok(());

@@ -1,0 +1,226 @@
+//! The core's end of the [bridge](crate::bridge): each pipe is one client with one channel.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Instant;
+
+use generation_proto::{Frame, close_code};
+
+use crate::env::disk::Disk;
+use crate::service::{Channel, ClientId, Closing, Frontend, Intake, Service};
+use crate::types::bridge::{Bridge, Inbound, MAX_PENDING, Outbound, WINDOW_BYTES};
+use crate::types::ids::CoreId;
+use crate::types::origin::ChannelRef;
+
+/// Messages taken from the bridge in one turn.
+const MESSAGES_PER_TURN: usize = 512;
+
+/// Requests that one pipe submits before the next has its turn.
+const REQUESTS_PER_PIPE: usize = 16;
+
+#[derive(Debug)]
+struct Pipe {
+    client: ClientId,
+    channel: ChannelRef,
+    /// Requests that are not submitted yet, with their arrival.
+    pending: VecDeque<(Frame, Instant)>,
+    /// Output that the thread has not consumed.
+    unconsumed: usize,
+    /// It is in the list of readable pipes.
+    is_queued: bool,
+}
+
+/// The pipes of one core.
+pub(crate) struct Pipes {
+    core: CoreId,
+    bridge: Arc<dyn Bridge>,
+    pipes: BTreeMap<u64, Pipe>,
+    by_client: BTreeMap<ClientId, u64>,
+    readable: VecDeque<u64>,
+    /// The last turn left messages in the bridge.
+    has_more: bool,
+    inbound: Vec<Inbound>,
+    outbound: Vec<Outbound>,
+    touched: Vec<ChannelRef>,
+}
+
+impl Pipes {
+    pub(crate) fn new(core: CoreId, bridge: Arc<dyn Bridge>) -> Self {
+        Self {
+            core,
+            bridge,
+            pipes: BTreeMap::new(),
+            by_client: BTreeMap::new(),
+            readable: VecDeque::new(),
+            has_more: false,
+            inbound: Vec::new(),
+            outbound: Vec::new(),
+            touched: Vec::new(),
+        }
+    }
+
+    /// Takes the thread's messages, and submits requests while the turn has room.
+    pub(crate) fn read<D: Disk>(&mut self, service: &mut Service<D>, now: Instant, stopping: bool) {
+        let mut inbound = std::mem::take(&mut self.inbound);
+        self.bridge.receive(self.core, MESSAGES_PER_TURN, &mut inbound);
+        self.has_more = inbound.len() == MESSAGES_PER_TURN;
+        for message in inbound.drain(..) {
+            self.receive(service, message, now, stopping);
+        }
+        self.inbound = inbound;
+        for _ in 0..self.readable.len() {
+            if !service.has_room() {
+                break;
+            }
+            let Some(number) = self.readable.pop_front() else { break };
+            let Some(pipe) = self.pipes.get_mut(&number) else {
+                continue;
+            };
+            pipe.is_queued = match service.intake(pipe.channel) {
+                Intake::Open(mut submitter) => {
+                    for (frame, arrival) in pipe.pending.drain(..pipe.pending.len().min(REQUESTS_PER_PIPE)) {
+                        submitter.submit(frame, arrival);
+                    }
+                    !pipe.pending.is_empty()
+                }
+                Intake::Retrying => true,
+                Intake::Paused => false,
+            };
+            self.readable.extend(pipe.is_queued.then_some(number));
+        }
+    }
+
+    /// Whether there is more to read at once.
+    pub(crate) fn has_readable(&self) -> bool {
+        self.has_more || !self.readable.is_empty()
+    }
+
+    /// Sends the output that fits the pipes' windows, and closes the pipes that the service orders closed.
+    pub(crate) fn write<D: Disk>(&mut self, service: &mut Service<D>) {
+        let mut touched = std::mem::take(&mut self.touched);
+        service.channels().take_touched(Frontend::Bridge, &mut touched);
+        for &channel in &touched {
+            let client = service.channels().get(channel).map(Channel::client);
+            if let Some(&number) = client.and_then(|client| self.by_client.get(&client)) {
+                self.write_pipe(service, number);
+            }
+        }
+        self.touched = touched;
+        for closing in service.take_closing(Frontend::Bridge) {
+            self.close(service, closing);
+        }
+        if !self.outbound.is_empty() {
+            self.bridge.send(self.core, &mut self.outbound);
+            self.outbound.clear();
+        }
+    }
+
+    fn receive<D: Disk>(&mut self, service: &mut Service<D>, message: Inbound, now: Instant, stopping: bool) {
+        match message {
+            Inbound::Open { pipe, .. } if stopping => {
+                self.refuse(pipe, close_code::SHUTTING_DOWN, "the node is stopping".to_owned());
+            }
+            Inbound::Open {
+                pipe: number,
+                credentials,
+                remote,
+            } => match service.connect(Frontend::Bridge, &credentials, remote) {
+                Ok(client) => {
+                    let pipe = Pipe {
+                        client,
+                        channel: service.open(client, Frontend::Bridge),
+                        pending: VecDeque::new(),
+                        unconsumed: 0,
+                        is_queued: false,
+                    };
+                    self.pipes.insert(number, pipe);
+                    self.by_client.insert(client, number);
+                }
+                Err(reason) => self.refuse(number, close_code::UNAUTHORIZED, reason),
+            },
+            Inbound::Request { pipe: number, frame } => {
+                let Some(pipe) = self.pipes.get_mut(&number) else {
+                    return;
+                };
+                if pipe.pending.len() >= MAX_PENDING {
+                    let closing = Closing {
+                        client: pipe.client,
+                        code: close_code::UNFINISHED,
+                        reason: "too many requests are waiting".to_owned(),
+                    };
+                    return self.close(service, closing);
+                }
+                pipe.pending.push_back((frame, now));
+                self.queue(number);
+            }
+            Inbound::Consumed { pipe, bytes } => {
+                if let Some(pipe) = self.pipes.get_mut(&pipe) {
+                    pipe.unconsumed = pipe.unconsumed.saturating_sub(bytes);
+                    service.channels().touch(pipe.channel);
+                }
+            }
+            Inbound::Close { pipe } => self.remove(service, pipe),
+        }
+    }
+
+    fn write_pipe<D: Disk>(&mut self, service: &mut Service<D>, number: u64) {
+        let Some(pipe) = self.pipes.get_mut(&number) else {
+            return;
+        };
+        if pipe.unconsumed < WINDOW_BYTES {
+            let bytes = service.channels().take_output(pipe.channel);
+            pipe.unconsumed += bytes.len();
+            if !bytes.is_empty() {
+                self.outbound.push(Outbound::Output { pipe: number, bytes });
+            }
+        }
+        if service.channels().written(pipe.channel) {
+            self.queue(number);
+        }
+    }
+
+    fn close<D: Disk>(&mut self, service: &mut Service<D>, closing: Closing) {
+        let Some(&number) = self.by_client.get(&closing.client) else {
+            return;
+        };
+        self.write_pipe(service, number);
+        let channel = service.channels().get(self.pipes[&number].channel);
+        let Closing { code, reason, .. } = if channel.is_none_or(Channel::is_settled) {
+            closing
+        } else {
+            closing.unfinished()
+        };
+        self.outbound.push(Outbound::Closed {
+            pipe: number,
+            code,
+            reason,
+            was_refused: false,
+        });
+        self.remove(service, number);
+    }
+
+    fn refuse(&mut self, pipe: u64, code: u32, reason: String) {
+        self.outbound.push(Outbound::Closed {
+            pipe,
+            code,
+            reason,
+            was_refused: true,
+        });
+    }
+
+    fn remove<D: Disk>(&mut self, service: &mut Service<D>, number: u64) {
+        if let Some(pipe) = self.pipes.remove(&number) {
+            self.by_client.remove(&pipe.client);
+            service.close(pipe.channel);
+            service.disconnect(pipe.client);
+        }
+    }
+
+    fn queue(&mut self, number: u64) {
+        if let Some(pipe) = self.pipes.get_mut(&number)
+            && !std::mem::replace(&mut pipe.is_queued, true)
+        {
+            self.readable.push_back(number);
+        }
+    }
+}

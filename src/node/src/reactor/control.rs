@@ -1,0 +1,248 @@
+//! The control plane of a replicated core: it carries records, settings, leader hints and clock verdicts between the controller on core 0,
+//! the other cores and the service.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Instant;
+
+use generation_engine::cluster::Cluster;
+
+use crate::cluster::controller::persisted;
+use crate::env::{CoreId, Env};
+use crate::peers::{PeerId, Peers};
+use crate::service::Service;
+use crate::shard::group::GroupContext;
+use crate::shard::upkeep::Upkeep;
+use crate::types::config::CoreConfig;
+use crate::types::gossip::LeaderHint;
+use crate::types::mesh::{Agreed, MeshMessage};
+use crate::types::time::Verdict;
+use crate::types::view::View;
+
+/// The nodes that this one monitors itself; `None`: all. Without gossip nobody else would report the others' liveness.
+pub(super) fn neighbours(
+    config: &CoreConfig,
+    view: &View,
+    replica_peers: impl Iterator<Item = u64>,
+) -> Option<BTreeSet<u64>> {
+    config.gossip.as_ref()?;
+    let mut near = view.neighbours(config.node, config.peers.limits.mesh_nodes)?;
+    near.extend(replica_peers);
+    Some(near)
+}
+
+/// See the module.
+pub(super) struct Control<E: Env> {
+    env: E,
+    config: CoreConfig,
+    peers: Peers,
+    context: Rc<GroupContext<E::Disk>>,
+    upkeep: Upkeep,
+    /// Version of the records that the other cores were sent. Their persisted copies may be older than core 0's.
+    broadcast_version: u64,
+    /// The newest records, while they are being persisted.
+    persisting: Rc<RefCell<Option<Arc<Cluster>>>>,
+    hints: Vec<(LeaderHint, PeerId)>,
+    /// Core 0 knows that this core's journal has failed.
+    has_reported_failure: bool,
+}
+
+impl<E: Env> Control<E> {
+    pub(super) fn new(
+        env: E,
+        config: CoreConfig,
+        peers: Peers,
+        context: Rc<GroupContext<E::Disk>>,
+        upkeep: Upkeep,
+    ) -> Self {
+        Self {
+            env,
+            config,
+            peers,
+            context,
+            upkeep,
+            broadcast_version: 0,
+            persisting: Rc::default(),
+            hints: Vec::new(),
+            has_reported_failure: false,
+        }
+    }
+
+    pub(super) fn context(&self) -> &GroupContext<E::Disk> {
+        &self.context
+    }
+
+    /// Gives the service the current view.
+    pub(super) fn show_view(&self, service: &mut Service<E::Disk>) {
+        let view = self.context.views.get();
+        if view.managed {
+            service.set_view(&view);
+        }
+    }
+
+    /// Applies the controller's newer records, and sends them to the other cores.
+    pub(super) fn poll_controller(&mut self, service: &mut Service<E::Disk>) {
+        let controller = self.context.controller.as_ref();
+        let Some(cluster) = controller.and_then(|controller| controller.newer(self.broadcast_version)) else {
+            return;
+        };
+        self.broadcast_version = cluster.version();
+        service.broadcast(|| MeshMessage::Cluster(Arc::clone(&cluster)));
+        self.set_cluster(service, &cluster);
+    }
+
+    /// Handles a message of another core. Returns new settings, which the caller applies.
+    pub(super) fn receive(&self, service: &mut Service<E::Disk>, from: CoreId, message: MeshMessage) -> Option<Agreed> {
+        let context = &self.context;
+        match message {
+            MeshMessage::Agreed(agreed) => {
+                context.agreement.set(*agreed);
+                return Some(*agreed);
+            }
+            MeshMessage::Cluster(cluster) => {
+                self.set_cluster(service, &cluster);
+                self.persist(cluster);
+            }
+            MeshMessage::Clocks(clocks) => context.leadership.set_clocks(clocks),
+            MeshMessage::Failed => context
+                .controller
+                .iter()
+                .for_each(|controller| controller.note_failure()),
+            MeshMessage::Assigned(shard, core) => context.assignment.set(shard, core),
+            MeshMessage::AssignedElsewhere(node, shard, core) => {
+                context.views.learn(node, shard, core);
+            }
+            MeshMessage::Relocation(relocation) => context.relocator.receive(from, relocation),
+            // `Held` belongs to start-up. The reactor and the service take the rest.
+            _ => {}
+        }
+        None
+    }
+
+    /// Follows the cluster's format and settings, and has the replicas compared. Returns new settings, which the caller applies.
+    pub(super) fn tick_agreement(&mut self, service: &mut Service<E::Disk>, now: Instant) -> Option<Agreed> {
+        let agreed = self.upkeep.tick(&self.context, &self.peers, now)?;
+        service.broadcast(|| MeshMessage::Agreed(Box::new(agreed)));
+        self.context.agreement.set(agreed);
+        Some(agreed)
+    }
+
+    /// The other periodic work.
+    pub(super) fn tick(&mut self, service: &mut Service<E::Disk>, now: Instant, stopping: bool) {
+        self.set_neighbours(service);
+        self.report_failure(service);
+        self.exchange_leaders(service);
+        if self.env.core() == 0 {
+            self.compare_clocks(service, now);
+        }
+        let leadership = &self.context.leadership;
+        leadership.look(now, self.peers.news(), |node| self.peers.is_alive(node));
+        if !stopping {
+            service.tick_leaderships(now);
+        }
+        self.context.quiescer.tick(now);
+    }
+
+    /// What the other nodes' clocks say about this one's.
+    pub(super) fn clock_verdict(&self) -> Verdict {
+        self.context.leadership.clocks().verdict(self.config.node)
+    }
+
+    /// Starts transferring every leadership, for a stop.
+    pub(super) fn hand_over(&self) {
+        let shards = self.context.shards.clone();
+        self.context.shards.spawn(async move { shards.hand_over().await });
+        if let Some(controller) = &self.context.controller {
+            let shards = controller.shards.clone();
+            controller.shards.spawn(async move { shards.hand_over().await });
+        }
+    }
+
+    /// Stops the replicas.
+    pub(super) async fn stop(&self) {
+        if let Some(controller) = &self.context.controller {
+            controller.shards.stop().await;
+        }
+        self.context.shards.stop().await;
+    }
+
+    fn set_cluster(&self, service: &mut Service<E::Disk>, cluster: &Arc<Cluster>) {
+        let views = &self.context.views;
+        if views.set(Arc::new(View::of(cluster))) {
+            self.set_neighbours(service);
+            self.peers.set_nodes(&views.get().others(self.config.node));
+            self.show_view(service);
+        }
+    }
+
+    fn set_neighbours(&self, service: &Service<E::Disk>) {
+        if self.env.core() == 0 {
+            let near = neighbours(&self.config, &self.context.views.get(), service.replica_peers());
+            self.peers.set_near(near);
+        }
+    }
+
+    /// Writes records to this core's disk in the background. If more arrive meanwhile, only the newest follow.
+    fn persist(&self, cluster: Arc<Cluster>) {
+        if self.persisting.borrow_mut().replace(cluster).is_some() {
+            return;
+        }
+        let (persisting, disk) = (Rc::clone(&self.persisting), self.env.disk());
+        self.context.shards.spawn(async move {
+            loop {
+                let newest = persisting.borrow().clone();
+                let Some(cluster) = newest else { return };
+                if let Err(error) = persisted::save(&disk, &cluster).await {
+                    tracing::warn!(%error, "cannot persist the cluster metadata; core 0 will provide it at the next start");
+                }
+                persisting.borrow_mut().take_if(|newest| newest.version() == cluster.version());
+            }
+        });
+    }
+
+    /// Reports a failed journal to the controller, once. Its replicas return only after a restart.
+    fn report_failure(&mut self, service: &mut Service<E::Disk>) {
+        if self.context.shards.failure().is_none() || std::mem::replace(&mut self.has_reported_failure, true) {
+            return;
+        }
+        if let Some(controller) = &self.context.controller {
+            controller.note_failure();
+        } else if self.env.core() > 0 {
+            service.post(0, MeshMessage::Failed);
+        }
+    }
+
+    /// Gives the controller this node's leaderships, and the cores those of the other nodes.
+    fn exchange_leaders(&mut self, service: &mut Service<E::Disk>) {
+        let Some(controller) = &self.context.controller else {
+            return;
+        };
+        controller.set_led(service.led());
+        if let Some(hints) = controller.hints()
+            && hints != self.hints
+        {
+            service.broadcast(|| MeshMessage::Hints(hints.clone()));
+            service.set_hints(&hints);
+            self.hints = hints;
+        }
+    }
+
+    fn compare_clocks(&self, service: &mut Service<E::Disk>, now: Instant) {
+        let (leadership, view) = (&self.context.leadership, self.context.views.get());
+        let mut clocks = leadership.clocks();
+        let offsets = self.peers.clock_offsets(now);
+        clocks.judge(self.config.node, &offsets);
+        // In a large cluster a node compares its clock with its neighbours' only.
+        let near = neighbours(&self.config, &view, std::iter::empty());
+        clocks.count(near.map_or(view.members.len(), |near| near.len() + 1), &offsets);
+        if clocks != leadership.clocks() {
+            service.broadcast(|| MeshMessage::Clocks(clocks.clone()));
+            if let Some(controller) = &self.context.controller {
+                controller.set_clocks(clocks.clone());
+            }
+            leadership.set_clocks(clocks);
+        }
+    }
+}

@@ -1,0 +1,189 @@
+//! Routes the requests and messages of other nodes to the part of this core that handles their kind.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+
+use crate::cluster::agreement::{self, Agreement};
+use crate::cluster::controller::{self, Controller};
+use crate::cluster::quiescer::{self, Quiescer};
+use crate::env::Env;
+use crate::env::disk::Disk as _;
+use crate::peers::{Answer, Handler, Liveness, PeerId, Peers, Request};
+use crate::raft::history::{self, Histories};
+use crate::raft::shards::Shards;
+use crate::raft::transport::PeerTransport;
+use crate::raft::{audit, wire};
+use crate::service::{FORWARD_KIND, Mailbox};
+use crate::shard::assignment::{self, Assignment};
+use crate::shard::relocator::Relocator;
+use crate::types::failpoints;
+use crate::types::mesh::MeshMessage;
+use crate::types::view::{CONTROLLER, Views};
+
+/// See the module.
+pub(super) struct PeerHandler<E: Env> {
+    pub(super) env: E,
+    pub(super) peers: Peers,
+    pub(super) assignment: Assignment,
+    pub(super) views: Views,
+    pub(super) shards: Shards<E::Disk, PeerTransport>,
+    pub(super) quiescer: Rc<Quiescer<E::Disk>>,
+    pub(super) controller: Option<Rc<Controller<E::Disk>>>,
+    pub(super) histories: Rc<Histories>,
+    pub(super) relocator: Rc<Relocator<E::Disk>>,
+    pub(super) agreement: Rc<Agreement>,
+    pub(super) mailbox: Rc<Mailbox>,
+}
+
+impl<E: Env> PeerHandler<E> {
+    /// Whether this core owns a shard. If not, the sender is notified of the core that does.
+    fn is_here(&self, from: PeerId, shard: u16) -> bool {
+        let core = self.assignment.core(shard);
+        if core == self.env.core() {
+            return true;
+        }
+        // If this is lost, the next request triggers it again.
+        let _ = self.peers.send(
+            from,
+            shard,
+            assignment::KIND,
+            Bytes::copy_from_slice(&core.to_le_bytes()),
+        );
+        false
+    }
+
+    /// Records on which core another node has a shard, and notifies the other cores.
+    fn learn(&self, node: u64, shard: u16, payload: &[u8]) {
+        let Ok(core) = payload.try_into().map(u16::from_le_bytes) else {
+            return;
+        };
+        if !self.views.learn(node, shard, core) {
+            return;
+        }
+        for other in (0..self.env.cores()).filter(|&other| other != self.env.core()) {
+            // One that misses it learns it from the node.
+            let _ = self
+                .env
+                .mesh_send(other, MeshMessage::AssignedElsewhere(node, shard, core));
+        }
+    }
+
+    /// Handles a request to the controller.
+    fn request_to_controller(&self, kind: u8, payload: Bytes, answer: Answer) {
+        // Dropping the answer refuses the request.
+        let Some(controller) = self.controller.clone() else {
+            return;
+        };
+        match kind {
+            wire::kind::CONFIRM => answer.reply(controller.shards.confirm(CONTROLLER, payload)),
+            audit::AUDIT => answer.reply(controller.shards.report(CONTROLLER, payload)),
+            controller::kind::RECORDS => answer.reply(controller.records_above(&payload)),
+            controller::kind::ASK => {
+                let asked = Rc::clone(&controller);
+                controller
+                    .shards
+                    .spawn(async move { answer.reply(asked.asked(payload).await) });
+            }
+            _ => {
+                controller.quiescer.active(CONTROLLER, self.env.now());
+                let shards = controller.shards.clone();
+                controller
+                    .shards
+                    .spawn(async move { answer.reply(shards.handle(CONTROLLER, kind, payload).await) });
+            }
+        }
+    }
+
+    fn message_to_controller(&self, from: PeerId, kind: u8, payload: Bytes) {
+        let Some(controller) = &self.controller else { return };
+        let now = self.env.now();
+        match kind {
+            quiescer::KIND => controller.quiescer.message(from, CONTROLLER, &payload, now),
+            audit::ROLLED_BACK => controller.shards.rolled_back(CONTROLLER, payload),
+            controller::kind::REPORT => controller.heard(from.node, payload, now),
+            wire::kind::COMMIT => {
+                let shards = controller.shards.clone();
+                controller.shards.spawn(async move {
+                    // The sender expects no reply.
+                    let _ = shards.handle(CONTROLLER, kind, payload).await;
+                });
+            }
+            _ => {}
+        }
+    }
+}
+
+impl<E: Env> Handler for PeerHandler<E> {
+    fn request(&self, request: Request) {
+        if request.kind == FORWARD_KIND {
+            return self.mailbox.deliver(request);
+        }
+        let (from, shard, kind) = (request.from, request.shard, request.kind);
+        let (payload, answer) = request.into_answer();
+        if (shard, kind) == (CONTROLLER, agreement::KIND) {
+            return answer.reply(self.agreement.answer(from.node, &payload));
+        }
+        if kind == wire::kind::PRE_VOTE && self.quiescer.is_recovering(self.env.now()) {
+            // Dropping the answer grants nothing, and the candidate asks again.
+            return;
+        }
+        if shard == CONTROLLER {
+            return self.request_to_controller(kind, payload, answer);
+        }
+        if !self.is_here(from, shard) {
+            // Dropping the answer refuses the request.
+            return;
+        }
+        if kind == wire::kind::CONFIRM {
+            answer.reply(self.shards.confirm(shard, payload));
+            return;
+        }
+        if kind == audit::AUDIT {
+            return answer.reply(self.shards.report(shard, payload));
+        }
+        self.quiescer.active(shard, self.env.now());
+        let shards = self.shards.clone();
+        self.shards.spawn(async move {
+            answer.reply(shards.handle(shard, kind, payload).await);
+            E::Disk::point(failpoints::ANSWERED);
+        });
+    }
+
+    fn message(&self, from: PeerId, shard: u16, kind: u8, payload: Bytes) {
+        if shard == CONTROLLER {
+            return self.message_to_controller(from, kind, payload);
+        }
+        if kind == assignment::KIND {
+            return self.learn(from.node, shard, &payload);
+        }
+        if !self.is_here(from, shard) {
+            return;
+        }
+        match kind {
+            quiescer::KIND => self.quiescer.message(from, shard, &payload, self.env.now()),
+            history::WATCHED => self.histories.watched_elsewhere(shard),
+            wire::kind::COMMIT => {
+                let shards = self.shards.clone();
+                self.shards.spawn(async move {
+                    // The sender expects no reply.
+                    let _ = shards.handle(shard, kind, payload).await;
+                });
+            }
+            audit::ROLLED_BACK => self.shards.rolled_back(shard, payload),
+            wire::kind::USES => self.shards.used(shard, payload),
+            _ => {}
+        }
+    }
+
+    fn liveness(&self, node: u64, change: Liveness) {
+        if change != Liveness::Down {
+            self.relocator.tell(node);
+            self.agreement.forget(node);
+        }
+        self.quiescer.liveness(node, change, self.env.now());
+        if let Some(controller) = &self.controller {
+            controller.quiescer.liveness(node, change, self.env.now());
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! Moves datagrams between the core's socket and its QUIC driver.
+
+use std::time::Instant;
+
+use generation_quic::{Driver, DriverConfig};
+
+use crate::env::{Datagram, Env, Transmit};
+use crate::types::config::CoreConfig;
+use crate::types::mesh::MeshMessage;
+use crate::types::stats::NodeStats;
+
+/// GSO batches sent in one turn before new input is read.
+const BATCHES_PER_TURN: usize = 256;
+
+/// See the module.
+pub(super) struct Socket {
+    pub(super) driver: Driver,
+    datagrams_per_turn: usize,
+    datagrams: Vec<Datagram>,
+    buffer: Vec<u8>,
+    /// The GSO batch in `buffer`, if the socket had no room for it.
+    unsent: Option<Transmit>,
+}
+
+impl Socket {
+    pub(super) fn new(env: &impl Env, config: &CoreConfig) -> Self {
+        let mut seed = [0; 32];
+        env.fill_random(&mut seed);
+        Self {
+            driver: Driver::new(DriverConfig {
+                core: env.core(),
+                cores: env.cores(),
+                seed,
+                secret: config.secret,
+                server: Some(config.crypto.clone()),
+                mtu_discovery: config.mtu_discovery,
+                limits: config.quic_limits.clone(),
+            }),
+            datagrams_per_turn: config.node_limits.datagrams_per_turn,
+            datagrams: Vec::new(),
+            buffer: Vec::new(),
+            unsent: None,
+        }
+    }
+
+    /// Receives a turn's datagrams, and passes those of other cores' connections on. Returns whether there may be more.
+    pub(super) fn receive(&mut self, env: &impl Env, now: Instant, stats: &mut NodeStats) -> bool {
+        let count = env.receive(self.datagrams_per_turn, &mut self.datagrams);
+        stats.datagrams_received += count as u64;
+        stats.turns += u64::from(count > 0);
+        for datagram in self.datagrams.drain(..) {
+            let (remote, local_ip, ecn) = (datagram.remote, datagram.local_ip, datagram.ecn);
+            if let Err(misrouted) = self
+                .driver
+                .handle_datagram(now, remote, local_ip, ecn, datagram.payload)
+            {
+                let payload = misrouted.payload;
+                let message = MeshMessage::Datagram(Datagram { payload, ..datagram });
+                // A full queue loses it as a full socket would, and QUIC repairs that.
+                match env.mesh_send(misrouted.core, message) {
+                    Ok(()) => stats.datagrams_forwarded += 1,
+                    Err(_) => stats.datagrams_dropped += 1,
+                }
+            }
+        }
+        count == self.datagrams_per_turn
+    }
+
+    /// Handles a datagram that another core has passed on.
+    pub(super) fn receive_from_core(&mut self, now: Instant, datagram: Datagram, stats: &mut NodeStats) {
+        let handled =
+            self.driver
+                .handle_datagram(now, datagram.remote, datagram.local_ip, datagram.ecn, datagram.payload);
+        stats.datagrams_dropped += u64::from(handled.is_err());
+    }
+
+    /// Flushes every connection. Returns whether there is more to send at once.
+    pub(super) fn transmit(&mut self, env: &impl Env, now: Instant, stats: &mut NodeStats) -> bool {
+        for _ in 0..BATCHES_PER_TURN {
+            let transmit = match self.unsent.take() {
+                Some(transmit) => transmit,
+                None => match self.driver.poll_transmit(now, &mut self.buffer) {
+                    Some(transmit) => Transmit {
+                        remote: transmit.remote,
+                        local_ip: transmit.local_ip,
+                        ecn: transmit.ecn,
+                        segment_size: transmit.segment_size,
+                    },
+                    None => return false,
+                },
+            };
+            if !env.transmit(&transmit, &self.buffer) {
+                // The environment wakes the core when the socket has room.
+                self.unsent = Some(transmit);
+                return false;
+            }
+            stats.trains_sent += 1;
+            stats.sent_bytes += self.buffer.len() as u64;
+        }
+        true
+    }
+}

@@ -1,0 +1,275 @@
+//! Opens a replicated core: its journal, its replicas and, on core 0, the controller.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use generation_engine::ShardConfig;
+use generation_engine::cluster::Cluster;
+use openraft_rt::AsyncRuntime as _;
+
+use super::control::neighbours;
+use super::peer_handler::PeerHandler;
+use crate::cluster::agreement::Agreement;
+use crate::cluster::controller::{Controller, Opening, persisted};
+use crate::cluster::leadership::Leadership;
+use crate::cluster::quiescer::Quiescer;
+use crate::env::disk::Disk;
+use crate::env::{CoreId, Env};
+use crate::peers::Peers;
+use crate::raft::handover::Held;
+use crate::raft::history::Histories;
+use crate::raft::joining::Placement;
+use crate::raft::journal::{Identity, JournalConfig};
+use crate::raft::machine::MachineConfig;
+use crate::raft::runtime::{Ambient, Runtime};
+use crate::raft::shards::{Shards, ShardsConfig, ShardsError};
+use crate::raft::transport::PeerTransport;
+use crate::service::Mailbox;
+use crate::shard::assignment::{Assignment, exchange};
+use crate::shard::group::{GroupContext, ReadySet};
+use crate::shard::linger::Linger;
+use crate::shard::relocator::{self, Relocator};
+use crate::shard::upkeep::Upkeep;
+use crate::types::config::{CoreConfig, Membership, Replication};
+use crate::types::mesh::MeshMessage;
+use crate::types::view::{View, Views};
+
+/// Bytes of a shard's log kept in memory for followers that are a little behind.
+const KEPT_BYTES: usize = 4 << 20;
+
+/// Shards that are read back at once: while one waits for the disk, another works.
+const SETTLING: usize = 2;
+
+/// Why a core did not start.
+pub type StartError = ShardsError;
+
+/// The parts that only a replicated core has.
+pub(super) struct Groups<D: Disk> {
+    pub(super) context: Rc<GroupContext<D>>,
+    pub(super) upkeep: Upkeep,
+    pub(super) mailbox: Rc<Mailbox>,
+}
+
+/// Derives the assignment of shards to cores from all cores' disks. Other messages that arrive meanwhile go into `early`.
+async fn assign<E: Env>(
+    env: &E,
+    shards: &Shards<E::Disk, PeerTransport>,
+    count: u16,
+    early: &mut Vec<(CoreId, MeshMessage)>,
+) -> Result<Assignment, StartError> {
+    let own = shards.held().await?;
+    let held = exchange(env, own, early).await.ok_or(ShardsError::Stopped)?;
+    let assignment = Assignment::of(count, &held)?;
+    shards.tidy(|shard| assignment.core(shard) == env.core()).await?;
+    if held.iter().any(|held| !held.copies.is_empty()) {
+        // No replica runs while there is a whole copy of it.
+        exchange(env, Held::default(), early)
+            .await
+            .ok_or(ShardsError::Stopped)?;
+    }
+    Ok(assignment)
+}
+
+/// The configuration that a core's replicas share. `journal` is the identity of a new journal.
+fn shards_config(
+    config: &CoreConfig,
+    replication: &Replication,
+    journal: u128,
+    (core, cores): (CoreId, CoreId),
+) -> ShardsConfig {
+    ShardsConfig {
+        journal: JournalConfig {
+            identity: Identity {
+                cluster: replication.cluster,
+                journal,
+                node: config.node,
+                core,
+                cores,
+                shards: config.shards,
+            },
+            segment_bytes: replication.segment_bytes,
+            segments: replication.segments,
+            kept_bytes: KEPT_BYTES,
+            // No more than the state may take that comes in its place.
+            awaited_bytes: usize::try_from(config.shard.budget_bytes).unwrap_or(usize::MAX),
+        },
+        durability: replication.durability,
+        snapshot_bytes: replication.snapshot_bytes,
+    }
+}
+
+/// Opens the journal and starts its replicas.
+#[expect(clippy::too_many_lines, reason = "it only wires the parts together")]
+pub(super) async fn open_groups<E: Env>(
+    env: &E,
+    config: &CoreConfig,
+    replication: &Replication,
+    peers: &Peers,
+    ambient: &Rc<dyn Ambient>,
+    early: &mut Vec<(CoreId, MeshMessage)>,
+) -> Result<Groups<E::Disk>, StartError> {
+    let (core, cores) = (env.core(), env.cores());
+    let mut id = [0; 16];
+    env.fill_random(&mut id);
+    let (cluster, view) = known(env, config, replication, peers).await?;
+    let views = Views::new(view);
+    let transport = PeerTransport::new(peers.clone(), views.clone());
+    let shards_config = shards_config(config, replication, u128::from_le_bytes(id), (core, cores));
+    let shards = Shards::open(Rc::clone(ambient), env.disk(), transport.clone(), shards_config).await?;
+    let marked = shards.journal().format().await?;
+    let agreement = Agreement::new(config, shards.journal().entry_bytes(), marked);
+    agreement.update(&views.get(), peers);
+    let placement = Rc::new(Placement {
+        node: config.node,
+        views: views.clone(),
+        durability: replication.durability,
+        timing: replication.timing,
+    });
+    let assignment = assign(env, &shards, config.shards, early).await?;
+    read_back(&shards, &placement, config, replication, (env, &assignment)).await?;
+    let (mesh, waker) = (env.clone(), env.clone());
+    let made_with = (config.clone(), replication.clone());
+    let relocator = Relocator::new(relocator::Parts {
+        core,
+        cores,
+        assignment: assignment.clone(),
+        shards: shards.clone(),
+        transport: transport.clone(),
+        placement,
+        machine: Box::new(move |shard| machine_config(&made_with.0, &made_with.1, shard)),
+        send: Box::new(move |to, message| mesh.mesh_send(to, message)),
+        wake: Box::new(move || waker.wake()),
+    });
+    let leadership = Rc::new(Leadership::new(config.node, views.clone(), env.now()));
+    let fit = Rc::clone(&leadership);
+    shards.prefer(move |node| fit.is_fit(node));
+    let quiescer = Quiescer::new(
+        config.node,
+        shards.clone(),
+        transport.clone(),
+        peers.clone(),
+        replication.timing.election_max,
+        leadership.may_lead(),
+    );
+    let controller = match &replication.membership {
+        Membership::Managed { zone } if core == 0 => {
+            let waker = env.clone();
+            let opening = Opening {
+                config,
+                replication,
+                agreement: Rc::clone(&agreement),
+                zone,
+                cores,
+                journal: u128::from_le_bytes(id).rotate_left(64),
+                ambient: Rc::clone(ambient),
+                disk: env.disk(),
+                peers: peers.clone(),
+                transport: transport.clone(),
+                views: views.clone(),
+                cluster,
+                may_lead: leadership.may_lead(),
+                now: env.now(),
+                wake: Box::new(move || waker.wake()),
+            };
+            let opened = Controller::open(opening).await;
+            Some(opened.map_err(|error| StartError::Controller(Box::new(error)))?)
+        }
+        _ => None,
+    };
+    let waker = env.clone();
+    let histories = Histories::new(config.node_limits.watch_history_bytes, move || waker.wake());
+    let mailbox = Rc::new(Mailbox::default());
+    peers.set_handler(Rc::new(PeerHandler {
+        mailbox: Rc::clone(&mailbox),
+        env: env.clone(),
+        peers: peers.clone(),
+        assignment: assignment.clone(),
+        views: views.clone(),
+        relocator: Rc::clone(&relocator),
+        histories: Rc::clone(&histories),
+        shards: shards.clone(),
+        quiescer: Rc::clone(&quiescer),
+        controller: controller.clone(),
+        agreement: Rc::clone(&agreement),
+    }));
+    let waker = env.clone();
+    let context = GroupContext {
+        node: config.node,
+        core,
+        epoch: config.epoch,
+        shards,
+        transport,
+        quiescer,
+        leadership,
+        ready: ReadySet::new(move || waker.wake()),
+        linger: Linger::default(),
+        timeout: replication.timing.election_max * 2,
+        lease_reads: replication.timing.lease_reads,
+        views,
+        hints: Rc::default(),
+        controller,
+        histories,
+        assignment,
+        relocator,
+        agreement,
+    };
+    Ok(Groups {
+        context: Rc::new(context),
+        upkeep: Upkeep::new(env.now(), marked),
+        mailbox,
+    })
+}
+
+/// The persisted records of the cluster, and their view.
+async fn known<E: Env>(
+    env: &E,
+    config: &CoreConfig,
+    replication: &Replication,
+    peers: &Peers,
+) -> Result<(Cluster, View), StartError> {
+    if replication.membership == Membership::Fixed {
+        return Ok((Cluster::new(), View::fixed(config, env.cores())));
+    }
+    let cluster = persisted::load(&env.disk()).await?;
+    let view = View::of(&Arc::new(cluster.clone()));
+    if env.core() == 0 {
+        peers.set_near(neighbours(config, &view, std::iter::empty()));
+    }
+    peers.set_nodes(&view.others(config.node));
+    Ok((cluster, view))
+}
+
+/// Starts the replicas that the disk knows.
+async fn read_back<E: Env>(
+    shards: &Shards<E::Disk, PeerTransport>,
+    placement: &Rc<Placement>,
+    config: &CoreConfig,
+    replication: &Replication,
+    (env, assignment): (&E, &Assignment),
+) -> Result<(), StartError> {
+    if replication.timing.lease_reads && !shards.resident().is_empty() {
+        // A leader may still count on what replicas here have promised before the restart, of which the disk knows nothing.
+        Runtime::sleep(replication.timing.election_max).await;
+    }
+    let own = (0..config.shards).filter(|&shard| assignment.core(shard) == env.core());
+    let settling = own.map(|shard| shards.settle(Rc::clone(placement), machine_config(config, replication, shard)));
+    shards.defer_snapshots(true);
+    let settled = stream::iter(settling).buffer_unordered(SETTLING).try_collect().await;
+    shards.defer_snapshots(false);
+    settled
+}
+
+/// A shard's initial configuration.
+fn machine_config(config: &CoreConfig, replication: &Replication, shard: u16) -> MachineConfig {
+    // Victims travel as hashes of their keys, so all replicas hash alike, and after a restart as before it.
+    let seed = [replication.cluster as u64, (replication.cluster >> 64) as u64];
+    MachineConfig {
+        cluster: replication.cluster,
+        shard: shard.into(),
+        epoch: config.epoch,
+        shard_config: ShardConfig { seed, ..config.shard },
+        sessions: config.node_limits.sessions(),
+        next_replica_id: 2,
+    }
+}

@@ -1,0 +1,138 @@
+//! Administrative requests: cluster changes, snapshots, shard moves and backups. The slow ones run as tasks, and are answered in a later turn.
+
+mod backup;
+mod images;
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use generation_proto::Status;
+use generation_proto::cluster::Verb;
+
+pub(super) use self::backup::{BackupContext, Backups};
+use super::replies::Replies;
+use crate::cluster::controller::Answer;
+use crate::env::disk::Disk;
+use crate::shard::local::LocalShards;
+use crate::shard::relocator::RelocationError;
+use crate::types::config::CoreConfig;
+use crate::types::ids::CoreId;
+use crate::types::origin::Origin;
+
+/// Requests that may be pending on a core. More are answered `Busy`.
+const MAX_PENDING: usize = 64;
+
+/// See the module.
+pub(super) struct Admin<D: Disk> {
+    completed: Rc<RefCell<Vec<(Origin, Answer)>>>,
+    pending: usize,
+    backups: Backups<D>,
+}
+
+impl<D: Disk> Admin<D> {
+    pub(super) fn new(config: &CoreConfig) -> Self {
+        Self {
+            completed: Rc::default(),
+            pending: 0,
+            backups: Backups::new(config.backup_schedule.clone()),
+        }
+    }
+
+    pub(super) fn backups(&mut self) -> &mut Backups<D> {
+        &mut self.backups
+    }
+
+    /// Passes a request to the controller. Only core 0 has it.
+    pub(super) fn cluster(
+        &mut self,
+        shards: &LocalShards<D>,
+        replies: &mut Replies,
+        origin: Origin,
+        verb: Verb,
+        body: Bytes,
+    ) {
+        let Some(controller) = shards.context().and_then(|context| context.controller.clone()) else {
+            let message = "this node is standalone or has a static node list, so its cluster cannot be changed; for dynamic \
+                 membership, set `cluster.id` without `cluster.nodes`";
+            return replies.refuse(origin, Status::InvalidArgument, message);
+        };
+        if self.pending >= MAX_PENDING {
+            return replies.busy(origin);
+        }
+        self.pending += 1;
+        let (completed, asked) = (Rc::clone(&self.completed), Rc::clone(&controller));
+        controller.shards.spawn(async move {
+            let answer = asked.ask(verb, body).await;
+            completed.borrow_mut().push((origin, answer));
+            asked.wake();
+        });
+    }
+
+    /// Moves a shard of this core to another.
+    pub(super) fn move_shard(
+        &mut self,
+        shards: &LocalShards<D>,
+        replies: &mut Replies,
+        origin: Origin,
+        shard: u16,
+        core: CoreId,
+    ) {
+        let Some(context) = shards.context() else {
+            let message = "this node stores nothing on disk, so its shards cannot be moved; moving a shard requires \
+                 replication or durability \"sync\"";
+            return replies.refuse(origin, Status::InvalidArgument, message);
+        };
+        self.pending += 1;
+        let completed = Rc::clone(&self.completed);
+        let (relocator, ready) = (Rc::clone(&context.relocator), Rc::clone(&context.ready));
+        context.shards.spawn(async move {
+            let moved = relocator.relocate(shard, core).await;
+            let answer = moved.map(|()| Bytes::new()).map_err(|error| {
+                let status = match error {
+                    RelocationError::NoSuchCore { .. } => Status::InvalidArgument,
+                    RelocationError::Undecided(_) => Status::DiskFailed,
+                    _ => Status::Busy,
+                };
+                (status, error.to_string())
+            });
+            completed.borrow_mut().push((origin, answer));
+            ready.wake();
+        });
+    }
+
+    /// Starts a snapshot of the local replica. The shard's group delivers the reply.
+    pub(super) fn take_snapshot(shards: &mut LocalShards<D>, replies: &mut Replies, origin: Origin, shard: u16) {
+        let Some(group) = shards.member_mut(shard).group_mut() else {
+            let message = "this node stores nothing on disk and has no snapshots; snapshots require replication or durability \"sync\"";
+            return replies.fail(shard, origin, Status::InvalidArgument, message);
+        };
+        if let Err(message) = group.take_snapshot(origin) {
+            replies.fail(shard, origin, Status::Busy, message);
+        }
+    }
+
+    pub(super) fn has_completed(&self) -> bool {
+        !self.completed.borrow().is_empty()
+    }
+
+    /// Answers the requests whose tasks have completed.
+    pub(super) fn reply_completed(&mut self, replies: &mut Replies) {
+        for (origin, answer) in self.completed.take() {
+            self.pending -= 1;
+            match answer {
+                Ok(body) => replies.ok(origin, &body),
+                Err((status, message)) => replies.refuse(origin, status, &message),
+            }
+        }
+    }
+
+    pub(super) fn tick(&mut self, shards: &mut LocalShards<D>, now: Instant) {
+        self.backups.expire(shards, now);
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.pending == 0
+    }
+}

@@ -1,0 +1,173 @@
+//! The requests of backup and restore ([`generation_proto::backup`]).
+
+use std::time::Instant;
+
+use bytes::BytesMut;
+use generation_engine::batch::{MAX_RAISED_INDEX, Operation};
+use generation_engine::machine::Machine;
+use generation_engine::settings::{Key, Settings};
+use generation_engine::{Version, format};
+use generation_proto::Status;
+use generation_proto::backup::{Backup, Description, MAX_PIECE_LEN, Piece};
+
+use super::images::{Images, Read};
+use crate::env::disk::Disk;
+use crate::service::inbox::Moment;
+use crate::service::replies::Replies;
+use crate::shard::group::Refused;
+use crate::shard::local::{LocalShards, Member};
+use crate::types::config::ScheduleReport;
+use crate::types::origin::Origin;
+
+/// What a backup request works with.
+pub(in crate::service) struct BackupContext<'a, D: Disk> {
+    pub(in crate::service) shards: &'a mut LocalShards<D>,
+    pub(in crate::service) replies: &'a mut Replies,
+    pub(in crate::service) moment: Moment,
+    pub(in crate::service) origin: Origin,
+    /// The cluster settings that no shard stores.
+    pub(in crate::service) max_value_len: usize,
+    pub(in crate::service) session_window: u64,
+}
+
+/// The open images of a core, and the node's schedule.
+pub(in crate::service) struct Backups<D: Disk> {
+    images: Images<D>,
+    schedule: Option<ScheduleReport>,
+}
+
+impl<D: Disk> Backups<D> {
+    pub(super) fn new(schedule: Option<ScheduleReport>) -> Self {
+        Self {
+            images: Images::new(),
+            schedule,
+        }
+    }
+
+    /// The shard on whose core a request must be handled.
+    pub(in crate::service) fn shard_of(request: Backup) -> Option<u16> {
+        match request {
+            Backup::Describe { shard }
+            | Backup::Read { shard, .. }
+            | Backup::Close { shard, .. }
+            | Backup::RaiseVersions { shard, .. } => Some(shard),
+            _ => None,
+        }
+    }
+
+    /// Answers a request, or returns the operation for the shard's log that does.
+    pub(in crate::service) fn handle(
+        &mut self,
+        cx: &mut BackupContext<'_, D>,
+        request: Backup,
+    ) -> Option<Operation<'static>> {
+        match request {
+            Backup::Describe { shard } => describe(cx, shard),
+            Backup::Read {
+                shard,
+                image,
+                offset,
+                len,
+            } => {
+                let read = Read {
+                    shard,
+                    image,
+                    offset,
+                    len: len.clamp(1, MAX_PIECE_LEN) as usize,
+                };
+                self.read_image(cx, read);
+            }
+            Backup::Close { shard, image } => {
+                self.images.close(cx.shards.member_mut(shard), shard, image);
+                cx.replies.ok(cx.origin, &[]);
+            }
+            Backup::RaiseVersions { known_index, .. } => return raise_versions(cx, known_index),
+            Backup::Schedule => {
+                let state = self.schedule.as_ref().map(|report| report());
+                cx.replies.ok(cx.origin, &state.unwrap_or_default());
+            }
+            _ => cx
+                .replies
+                .refuse(cx.origin, Status::UnknownOperation, "unknown backup request"),
+        }
+        None
+    }
+
+    /// Releases the images whose reader is gone.
+    pub(super) fn expire(&mut self, shards: &mut LocalShards<D>, now: Instant) {
+        self.images.expire(shards.members_mut(), now);
+    }
+
+    fn read_image(&mut self, cx: &mut BackupContext<'_, D>, read: Read) {
+        let member = cx.shards.member_mut(read.shard);
+        let time = member.time(&cx.moment.clock);
+        match self.images.read(member, read, cx.moment.now) {
+            Ok(bytes) => {
+                let piece = Piece {
+                    lead_ms: time.now_ms.cast_signed() - time.to_wall(time.now_ms).cast_signed(),
+                    bytes: bytes.as_deref(),
+                };
+                let mut body = BytesMut::new();
+                piece.encode(&mut body);
+                cx.replies.ok(cx.origin, &body);
+            }
+            Err((status, message)) => cx.replies.refuse(cx.origin, status, &message),
+        }
+    }
+}
+
+fn can_restore<D: Disk>(shards: &LocalShards<D>) -> bool {
+    let context = shards.context();
+    context.is_none_or(|context| context.agreement.get().format >= format::RESTORE)
+}
+
+fn describe<D: Disk>(cx: &mut BackupContext<'_, D>, shard: u16) {
+    let summary = |machine: &mut Machine| (machine.head(), machine.shard().stats());
+    let (now, epoch) = (cx.moment.now, cx.shards.epoch());
+    let found = match cx.shards.member_mut(shard) {
+        Member::Standalone(standalone) => Ok((summary(standalone.machine_mut()), 0, epoch)),
+        Member::Group(group) => match group.replica() {
+            Some(replica) if replica.leads() => {
+                let config = &replica.config().machine;
+                Ok((replica.machine().with(summary), config.cluster, config.epoch))
+            }
+            Some(replica) => Err(group.not_leading(now, &replica)),
+            None => Err(group.not_here(now)),
+        },
+        Member::Elsewhere => Err(Refused::Busy),
+    };
+    let ((head, stats), cluster_id, epoch) = match found {
+        Ok(found) => found,
+        Err(refused) => return cx.replies.not_executed(shard, cx.origin, refused),
+    };
+    let is_written = head.time_ms > 0;
+    // What the leader will put in front of the next write.
+    let agreed = cx.shards.context().map(|context| context.agreement.get());
+    let pending = agreed.map(|agreed| if is_written { agreed.decided } else { agreed.effective });
+    let mut settings = Vec::new();
+    Settings::of_shard(&pending.unwrap_or_default().applied_to(head.configuration))
+        .with(Key::MaxValue, cx.max_value_len as u64)
+        .with(Key::SessionWindow, cx.session_window)
+        .encode(&mut settings);
+    let mut description = Description::new(&settings);
+    (description.cluster_id, description.epoch) = (cluster_id, epoch);
+    (description.records, description.used_bytes) = (stats.records, stats.used_bytes);
+    (description.is_written, description.can_restore) = (is_written, can_restore(cx.shards));
+    description.index_offset = head.index_offset;
+    let mut body = BytesMut::new();
+    description.encode(&mut body);
+    cx.replies.ok(cx.origin, &body);
+}
+
+fn raise_versions<D: Disk>(cx: &mut BackupContext<'_, D>, known_index: u64) -> Option<Operation<'static>> {
+    let index = Version::recovery_index(cx.moment.clock.wall_ms, known_index);
+    let problem = if !can_restore(cx.shards) {
+        "a restore needs every node to run this release: finish the upgrade first"
+    } else if index > MAX_RAISED_INDEX {
+        "the versions to be exceeded are too high: too few would be left"
+    } else {
+        return Some(Operation::RaiseIndex(index));
+    };
+    cx.replies.refuse(cx.origin, Status::InvalidArgument, problem);
+    None
+}

@@ -1,0 +1,153 @@
+//! Decides whether a channel's request is executed: flow control, `Hello`, shutdown and authorization. Every request of every front end
+//! passes here once, on the core that received it.
+
+use bytes::BytesMut;
+use generation_proto::reply::HelloReply;
+use generation_proto::request::Hello;
+use generation_proto::{Limits, MAJOR, MINOR, Operation, ReplyOptions, Status, close_code};
+
+use super::channels::is_heavy;
+use super::clients::{ClientId, Clients, Frontend};
+use super::replies::Replies;
+use crate::types::config::CoreConfig;
+use crate::types::identity::Role;
+use crate::types::ids::CoreId;
+use crate::types::origin::{ChannelRef, Origin};
+use crate::types::stats::NodeStats;
+
+/// What becomes of a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Execute,
+    /// Execute it, on another node if need be.
+    Forward,
+    /// Try it again when its channel has room.
+    Defer,
+    /// It has been answered, or its channel is closed.
+    Done,
+}
+
+/// What admission works with.
+pub(super) struct Context<'a> {
+    pub(super) clients: &'a mut Clients,
+    pub(super) replies: &'a mut Replies,
+    pub(super) stats: &'a mut NodeStats,
+    pub(super) limits: &'a Limits,
+    pub(super) stopping: bool,
+}
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct Admission {
+    /// What the reply to `Hello` says of this node.
+    node: u64,
+    core: CoreId,
+    cores: CoreId,
+    cluster: String,
+    software: String,
+}
+
+impl Admission {
+    pub(super) fn new(config: &CoreConfig, core: CoreId, cores: CoreId) -> Self {
+        Self {
+            node: config.node,
+            core,
+            cores,
+            cluster: config.cluster.clone(),
+            software: config.software.clone(),
+        }
+    }
+
+    /// Whether a channel's `Get` and `Put` requests would all be executed locally in this turn. It has no effects.
+    pub(super) fn admits_plain(clients: &Clients, replies: &Replies, channel: ChannelRef, stopping: bool) -> bool {
+        let channels = replies.channels();
+        let client = channels.get(channel).and_then(|channel| clients.get(channel.client()));
+        !stopping && !channels.is_full(channel) && client.is_some_and(|client| client.is_greeted && !client.forwards)
+    }
+
+    pub(super) fn admit(
+        &self,
+        cx: &mut Context<'_>,
+        channel: ChannelRef,
+        origin: Origin,
+        operation: &Operation<'_>,
+    ) -> Verdict {
+        let is_full = cx.replies.channels().is_full(channel);
+        let Some(channel) = cx.replies.channels_mut().get_mut(channel) else {
+            return Verdict::Done;
+        };
+        let is_heavy = is_heavy(operation.opcode().code());
+        if is_full || (is_heavy && channel.is_full_of_heavy()) {
+            return Verdict::Defer;
+        }
+        if is_heavy {
+            channel.begin_heavy();
+        }
+        let id = channel.client();
+        let Some(client) = cx.clients.get(id) else {
+            return Verdict::Done;
+        };
+        if let Operation::Hello(hello) = operation {
+            self.hello(cx, id, origin, hello);
+            return Verdict::Done;
+        }
+        let (status, message) = if !client.is_greeted {
+            cx.stats.requests_rejected += 1;
+            (Status::HelloRequired, "the first request on a connection must be Hello")
+        } else if cx.stopping {
+            cx.stats.requests_shutting_down += 1;
+            (Status::ShuttingDown, "the node is stopping")
+        } else if client.frontend != Frontend::Forwarder && !is_permitted(client.identity.role, operation) {
+            cx.stats.requests_rejected += 1;
+            tracing::debug!(client = client.identity.name, remote = %client.remote, "request refused");
+            let message =
+                "this operation requires an administrator certificate; create one with `generation certs admin`";
+            (Status::PermissionDenied, message)
+        } else if client.forwards {
+            return Verdict::Forward;
+        } else {
+            return Verdict::Execute;
+        };
+        cx.replies.refuse(origin, status, message);
+        Verdict::Done
+    }
+
+    fn hello(&self, cx: &mut Context<'_>, client: ClientId, origin: Origin, hello: &Hello<'_>) {
+        let reply = HelloReply {
+            major: MAJOR,
+            minor: MINOR,
+            node: self.node,
+            core: self.core,
+            cores: self.cores,
+            max_key_len: cx.limits.max_key_len as u32,
+            max_value_len: cx.limits.max_value_len as u32,
+            max_frame_len: cx.limits.max_frame_len() as u32,
+            cluster: &self.cluster,
+            server: &self.software,
+        };
+        let mut body = BytesMut::new();
+        reply.encode(&mut body);
+        if hello.major == MAJOR {
+            tracing::debug!(client = hello.name, minor = hello.minor, "hello");
+            cx.clients.greet(client);
+            return cx.replies.ok(origin, &body);
+        }
+        cx.stats.requests_rejected += 1;
+        let reason = format!(
+            "this node supports protocol version {MAJOR}.{MINOR}, not {}.{}",
+            hello.major, hello.minor
+        );
+        let meta = cx.replies.meta(Status::UnsupportedVersion);
+        cx.replies.reply(origin, &meta, &ReplyOptions::message(&reason), &body);
+        cx.clients.close(client, close_code::VERSION, &reason);
+    }
+}
+
+/// Whether a certificate permits an operation. Nodes read images for the backup schedule; they hold the data anyway.
+fn is_permitted(role: Role, operation: &Operation<'_>) -> bool {
+    match (role, operation) {
+        (Role::Admin, _) => true,
+        (Role::Node, Operation::Backup(request)) => request.is_read_only(),
+        _ => !operation.opcode().is_administrative(),
+    }
+}

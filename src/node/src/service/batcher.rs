@@ -1,0 +1,166 @@
+//! Sorts a turn's operations into one batch per shard. Batches borrow keys and values from the turn's requests.
+
+use generation_engine::batch::Operation;
+use generation_engine::{Command, Condition};
+use generation_proto::request::Scan;
+
+use crate::env::disk::Disk;
+use crate::shard::group::Read;
+use crate::shard::local::{LocalShards, Member};
+use crate::types::origin::Origin;
+
+/// The requester of a read.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Reader {
+    pub(super) origin: Origin,
+    /// The request's place in the turn.
+    pub(super) place: u32,
+    /// Code of the requested consistency.
+    pub(super) consistency: u8,
+}
+
+/// One turn's operations on one shard.
+#[derive(Debug, Default)]
+pub(super) struct Batch<'t> {
+    /// Lookups, with the hash and the reader of each.
+    pub(super) keys: Vec<&'t [u8]>,
+    pub(super) hashes: Vec<u64>,
+    pub(super) readers: Vec<Reader>,
+    /// Writes outside sessions. Only a standalone shard, which applies them at once, has their hashes.
+    pub(super) writes: Vec<(Origin, Command<'t>)>,
+    pub(super) write_hashes: Vec<u64>,
+    /// Writes in sessions and other log operations, in arrival order.
+    pub(super) operations: Vec<(Origin, Operation<'t>)>,
+    /// Scans, with whether each wants values.
+    pub(super) pages: Vec<(Reader, bool, Scan<'t>)>,
+    /// Reads of a replicated shard that have a deadline or a weaker consistency.
+    pub(super) relaxed: Vec<Read>,
+    is_listed: bool,
+}
+
+impl Batch<'_> {
+    /// Empties the batch and keeps its memory for another turn.
+    fn recycle<'b>(mut self) -> Batch<'b> {
+        self.hashes.clear();
+        self.readers.clear();
+        self.write_hashes.clear();
+        Batch {
+            keys: recycle(self.keys, |_| -> &'b [u8] { &[] }),
+            hashes: self.hashes,
+            readers: self.readers,
+            writes: recycle(self.writes, |(origin, _)| {
+                let (key, condition) = (&[][..], Condition::None);
+                (origin, Command::Delete { key, condition })
+            }),
+            write_hashes: self.write_hashes,
+            operations: recycle(self.operations, |(origin, _)| {
+                (origin, Operation::CloseSession { session: 0 })
+            }),
+            pages: recycle(self.pages, |(reader, values, scan)| {
+                (reader, values, Scan { prefix: &[], ..scan })
+            }),
+            relaxed: self.relaxed,
+            is_listed: false,
+        }
+    }
+}
+
+/// Empties a vector and changes its element's lifetime. Collecting in place does not allocate when the sizes agree.
+fn recycle<A, B>(mut vec: Vec<A>, never: impl FnMut(A) -> B) -> Vec<B> {
+    vec.clear();
+    vec.into_iter().map(never).collect()
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct Batcher<'t> {
+    /// By shard.
+    batches: Vec<Batch<'t>>,
+    /// The shards whose batch is not empty.
+    listed: Vec<u16>,
+}
+
+impl<'t> Batcher<'t> {
+    pub(super) fn new(shards: u16) -> Self {
+        Self {
+            batches: (0..shards).map(|_| Batch::default()).collect(),
+            listed: Vec::new(),
+        }
+    }
+
+    #[inline]
+    pub(super) fn add_lookup<D: Disk>(&mut self, shard: u16, member: &Member<D>, key: &'t [u8], reader: Reader) {
+        let hash = match member {
+            Member::Standalone(standalone) => standalone.shard().hash(key),
+            // A group looks the key up after its ReadIndex round.
+            Member::Group(_) | Member::Elsewhere => 0,
+        };
+        let batch = self.batch(shard);
+        batch.keys.push(key);
+        batch.hashes.push(hash);
+        batch.readers.push(reader);
+    }
+
+    #[inline]
+    pub(super) fn add_write<D: Disk>(&mut self, shard: u16, member: &Member<D>, origin: Origin, command: Command<'t>) {
+        let batch = self.batch(shard);
+        if let Member::Standalone(standalone) = member {
+            batch.write_hashes.push(standalone.shard().command_hash(&command));
+        }
+        batch.writes.push((origin, command));
+    }
+
+    pub(super) fn add_operation(&mut self, shard: u16, origin: Origin, operation: Operation<'t>) {
+        self.batch(shard).operations.push((origin, operation));
+    }
+
+    pub(super) fn add_page(&mut self, reader: Reader, values: bool, scan: Scan<'t>) {
+        self.batch(scan.shard).pages.push((reader, values, scan));
+    }
+
+    pub(super) fn add_relaxed(&mut self, shard: u16, read: Read) {
+        self.batch(shard).relaxed.push(read);
+    }
+
+    /// Prefetches the index and then the entries for all batches, so that their cache misses overlap.
+    pub(super) fn prefetch<D: Disk>(&self, shards: &LocalShards<D>) {
+        let standalone = |&shard: &u16| {
+            let Member::Standalone(standalone) = shards.member(shard) else {
+                return None;
+            };
+            let batch = &self.batches[usize::from(shard)];
+            Some((standalone.shard(), [&batch.write_hashes[..], &batch.hashes[..]]))
+        };
+        for (shard, hashes) in self.listed.iter().filter_map(standalone) {
+            for hashes in hashes {
+                shard.prefetch_index(hashes);
+            }
+        }
+        for (shard, hashes) in self.listed.iter().filter_map(standalone) {
+            for hashes in hashes {
+                shard.prefetch_entries(hashes);
+            }
+        }
+    }
+
+    /// Hands each batch that is not empty to `execute`, and returns the memory for the next turn.
+    pub(super) fn drain<'b>(mut self, mut execute: impl FnMut(u16, &mut Batch<'t>)) -> Batcher<'b> {
+        for shard in self.listed.drain(..) {
+            execute(shard, &mut self.batches[usize::from(shard)]);
+        }
+        Batcher {
+            batches: self.batches.into_iter().map(Batch::recycle).collect(),
+            listed: self.listed,
+        }
+    }
+
+    #[inline]
+    fn batch(&mut self, shard: u16) -> &mut Batch<'t> {
+        let batch = &mut self.batches[usize::from(shard)];
+        if !batch.is_listed {
+            batch.is_listed = true;
+            self.listed.push(shard);
+        }
+        batch
+    }
+}

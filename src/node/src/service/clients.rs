@@ -1,0 +1,179 @@
+//! The clients of one core, of any front end: who they are and where they connect from.
+
+use std::net::SocketAddr;
+
+use generation_proto::close_code;
+use slab::Slab;
+
+use crate::types::config::CoreConfig;
+use crate::types::identity::{Authorize, Credentials, Identity, Role};
+
+/// The front end that owns a client and its channels.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Frontend {
+    /// Native clients. They must send `Hello`, and follow `Moved` themselves.
+    Quic,
+    /// Other threads. Their requests are forwarded to the shard's leader.
+    Bridge,
+    /// The forwarder's own channel. Its requests were authorized on the node that received them.
+    Forwarder,
+}
+
+impl Frontend {
+    pub(crate) const COUNT: usize = 3;
+}
+
+/// Identifies a client. Indexes are reused; serials are not, before 2^32 clients.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ClientId {
+    index: u32,
+    serial: u32,
+}
+
+/// A connected client.
+#[derive(Debug)]
+pub(crate) struct Client {
+    serial: u32,
+    pub(crate) frontend: Frontend,
+    pub(crate) identity: Identity,
+    pub(crate) remote: SocketAddr,
+    /// It has sent `Hello`, or needs none.
+    pub(crate) is_greeted: bool,
+    /// Its requests are forwarded instead of answered `Moved`.
+    pub(crate) forwards: bool,
+}
+
+/// An order to a front end: close this client once its last reply is out.
+#[derive(Debug)]
+pub(crate) struct Closing {
+    pub(crate) client: ClientId,
+    pub(crate) code: u32,
+    pub(crate) reason: String,
+}
+
+impl Closing {
+    /// The order for a client with unanswered requests or unacknowledged replies, which must not be promised that all is done.
+    pub(crate) fn unfinished(mut self) -> Self {
+        if self.code == close_code::SHUTTING_DOWN {
+            self.code = close_code::STOPPED;
+            "the node stopped before all requests were answered".clone_into(&mut self.reason);
+        }
+        self
+    }
+}
+
+/// See the module.
+pub(crate) struct Clients {
+    slab: Slab<Client>,
+    serial: u32,
+    node: u64,
+    authorize: Authorize,
+    /// Whether there are other nodes to forward to, and whether native clients' requests go there too.
+    is_replicated: bool,
+    forward_native: bool,
+    closing: [Vec<Closing>; Frontend::COUNT],
+}
+
+impl Clients {
+    pub(crate) fn new(config: &CoreConfig) -> Self {
+        Self {
+            slab: Slab::new(),
+            serial: 0,
+            node: config.node,
+            authorize: config.authorize.clone(),
+            is_replicated: config.replication.is_some(),
+            forward_native: config.forward_native,
+            closing: Default::default(),
+        }
+    }
+
+    /// Authenticates a client. The error is the reason for refusing it.
+    pub(crate) fn connect(
+        &mut self,
+        frontend: Frontend,
+        credentials: &Credentials,
+        remote: SocketAddr,
+    ) -> Result<ClientId, String> {
+        let identity = match credentials {
+            Credentials::Certificates(chain) => (self.authorize)(chain)?,
+            Credentials::Token(_) => return Err("unknown token".to_owned()),
+            Credentials::Local => Identity {
+                role: Role::Node,
+                name: self.node.to_string(),
+            },
+        };
+        self.serial = self.serial.wrapping_add(1);
+        let serial = self.serial;
+        let forwards = match frontend {
+            Frontend::Quic => self.forward_native,
+            Frontend::Bridge => true,
+            Frontend::Forwarder => false,
+        };
+        let index = self.slab.insert(Client {
+            serial,
+            frontend,
+            identity,
+            remote,
+            is_greeted: frontend != Frontend::Quic,
+            forwards: forwards && self.is_replicated,
+        }) as u32;
+        Ok(ClientId { index, serial })
+    }
+
+    pub(crate) fn disconnect(&mut self, id: ClientId) {
+        if self.get(id).is_some() {
+            self.slab.remove(id.index as usize);
+        }
+    }
+
+    pub(crate) fn get(&self, id: ClientId) -> Option<&Client> {
+        self.slab
+            .get(id.index as usize)
+            .filter(|client| client.serial == id.serial)
+    }
+
+    /// Notes that a client has sent `Hello`.
+    pub(crate) fn greet(&mut self, id: ClientId) {
+        if self.get(id).is_some() {
+            self.slab[id.index as usize].is_greeted = true;
+        }
+    }
+
+    /// Orders a client's front end to close it.
+    pub(crate) fn close(&mut self, client: ClientId, code: u32, reason: &str) {
+        if let Some(found) = self.get(client) {
+            let reason = reason.to_owned();
+            self.closing[found.frontend as usize].push(Closing { client, code, reason });
+        }
+    }
+
+    /// Orders every client closed, except the forwarder.
+    pub(crate) fn close_all(&mut self, code: u32, reason: &str) {
+        for (index, client) in self
+            .slab
+            .iter()
+            .filter(|(_, client)| client.frontend != Frontend::Forwarder)
+        {
+            self.closing[client.frontend as usize].push(Closing {
+                client: ClientId {
+                    index: index as u32,
+                    serial: client.serial,
+                },
+                code,
+                reason: reason.to_owned(),
+            });
+        }
+    }
+
+    /// Takes a front end's orders. A client may be named more than once; the first order counts.
+    pub(crate) fn take_closing(&mut self, frontend: Frontend) -> Vec<Closing> {
+        std::mem::take(&mut self.closing[frontend as usize])
+    }
+
+    /// Whether only the forwarder is left.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.slab
+            .iter()
+            .all(|(_, client)| client.frontend == Frontend::Forwarder)
+    }
+}

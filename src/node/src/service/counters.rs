@@ -1,0 +1,86 @@
+//! One core's part of the reply to `Stats`. [`crate::stats`] lists the names.
+
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use generation_engine::format;
+
+use crate::env::disk::Disk;
+use crate::peers::Peers;
+use crate::shard::local::{LocalShards, Member};
+use crate::types::config::CoreConfig;
+use crate::types::gossip::Gossip;
+use crate::types::ids::CoreId;
+use crate::types::stats::{self, NodeStats};
+
+/// The core's counters, and the sources of the others that it reports.
+pub(super) struct Counters {
+    pub(super) stats: NodeStats,
+    /// The size of the wall clock step that is being held back, or 0.
+    pub(super) clock_step_ms: u64,
+    core: CoreId,
+    peers: Peers,
+    /// Only core 0 reports gossip.
+    gossip: Option<Arc<dyn Gossip>>,
+}
+
+impl Counters {
+    pub(super) fn new(config: &CoreConfig, core: CoreId, peers: Peers) -> Self {
+        Self {
+            stats: NodeStats::default(),
+            clock_step_ms: 0,
+            core,
+            peers,
+            gossip: config.gossip.clone().filter(|_| core == 0),
+        }
+    }
+
+    pub(super) fn encode<D: Disk>(&mut self, shards: &mut LocalShards<D>, out: &mut BytesMut) {
+        let core = self.core;
+        let context = shards.context().cloned();
+        let controller = context.as_ref().and_then(|context| context.controller.as_ref());
+        let members = shards.members_mut();
+        let entries = members.iter().map(|member| match member {
+            Member::Elsewhere => 0,
+            Member::Standalone(standalone) => standalone.entries(),
+            Member::Group(group) => group.replica().map_or(0, |replica| replica.machine().entries()),
+        });
+        self.stats.log_entries = entries.sum();
+        stats::encode_core(core, &self.stats, out);
+        if let Some(group) = members.iter().find_map(Member::group) {
+            stats::encode_flags(core, group.flags(), out);
+            stats::encode_of_core(core, "journal_bytes", group.journal_bytes(), out);
+        }
+        if let Some(context) = &context {
+            let rebuilt = context.shards.rebuilt() + controller.map_or(0, |controller| controller.shards.rebuilt());
+            stats::encode_of_core(core, "replicas_rebuilt", rebuilt, out);
+        }
+        if core == 0 {
+            stats::encode_of_node("clock_step_ms", self.clock_step_ms, out);
+            if let Some(context) = &context {
+                stats::encode_of_node("format", context.agreement.get().format.into(), out);
+                stats::encode_of_node("newest_format", format::NEWEST.into(), out);
+                stats::encode_of_node("differing_settings", context.agreement.differing(), out);
+            }
+        }
+        for (number, member) in (0..).zip(members) {
+            let state = member.group().and_then(|group| {
+                group.encode_stats(out);
+                let replica = group.replica()?;
+                let index = replica.machine().with(|machine| machine.log_index());
+                Some((index, replica.status().state_hash))
+            });
+            member.with(|shard| {
+                let state = state.unwrap_or_else(|| (shard.applied_index(), shard.state_hash()));
+                stats::encode_shard(number, shard, core, state, out);
+            });
+        }
+        self.peers.encode_stats(core, out);
+        if let Some(controller) = controller {
+            controller.encode_stats(out);
+        }
+        if let Some(gossip) = &self.gossip {
+            stats::encode_gossip(&**gossip, out);
+        }
+    }
+}

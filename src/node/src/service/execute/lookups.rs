@@ -1,0 +1,199 @@
+//! Reads a shard's state, and encodes the replies straight from it.
+
+use generation_engine::mutants::{Mutant, active};
+use generation_engine::{Cursor, EntryRef, Shard, Version};
+use generation_proto::limits::FRAME_OVERHEAD;
+use generation_proto::reply::{Page, PageEntry, ReplyTemplate};
+use generation_proto::request::Scan;
+use generation_proto::{Consistency, ReplyOptions, Status};
+
+use super::Executor;
+use crate::service::batcher::{Batch, Reader};
+use crate::shard::standalone::Standalone;
+use crate::types::origin::Origin;
+
+/// How fresh the state is that reads are served from.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Freshness {
+    /// The newest, for every reader.
+    Newest,
+    /// As each reader required, and at most this many milliseconds old.
+    AsAsked(u32),
+    /// Like `AsAsked`, after no leader could be reached.
+    Unconfirmed(u32),
+}
+
+impl Freshness {
+    pub(super) fn age_ms(self) -> u32 {
+        match self {
+            Self::Newest => 0,
+            Self::AsAsked(age_ms) | Self::Unconfirmed(age_ms) => age_ms,
+        }
+    }
+
+    /// The age to put into a reply. Only stale reads get one.
+    fn reported(self, consistency: u8) -> Option<u32> {
+        (consistency == Consistency::Stale { max_age_ms: 0 }.code()).then_some(self.age_ms())
+    }
+}
+
+impl Executor<'_> {
+    /// Looks keys up and answers. Entries that are due by the clock, and reads without room for a reply, are left in the scratch lists.
+    pub(super) fn read(
+        &mut self,
+        shard: u16,
+        state: &mut Shard,
+        (keys, hashes): (&[&[u8]], Option<&[u64]>),
+        readers: &[Reader],
+        freshness: Freshness,
+    ) {
+        let mut meta = self.replies.meta(Status::Ok);
+        meta.shard = shard;
+        meta.index = state.applied_index();
+        let time = self.time;
+        let (replies, late, deferred, reads) = (
+            &mut *self.replies,
+            &mut self.scratch.expired,
+            &mut self.scratch.deferred,
+            &mut self.stats.reads,
+        );
+        let newest = matches!(freshness, Freshness::Newest);
+        let mut template = ReplyTemplate::new(&meta);
+        let each = |place: usize, entry: Option<EntryRef<'_>>| {
+            let reader = &readers[place];
+            let (status, version, expires_at_ms, value) = match entry {
+                Some(entry) => (Status::Ok, entry.version, entry.expires_at_ms, entry.value),
+                None => (Status::NotFound, Version::ABSENT, 0, &[][..]),
+            };
+            if expires_at_ms != 0 && expires_at_ms <= time.now_ms && !active(Mutant::ExpiredServed) {
+                return late.push((place, version));
+            }
+            let done = match reader.origin {
+                Origin::Channel { channel, id, opcode } if newest && reader.consistency == 0 && expires_at_ms == 0 => {
+                    let what = (status, version.get());
+                    replies.reply_plainly((channel, id, opcode), &mut template, what, value)
+                }
+                origin => {
+                    let options = ReplyOptions {
+                        age_ms: freshness.reported(reader.consistency),
+                        expires_at_ms: (expires_at_ms != 0).then(|| time.to_wall(expires_at_ms)),
+                        ..ReplyOptions::default()
+                    };
+                    let mut meta = meta;
+                    if !newest {
+                        meta.consistency = reader.consistency;
+                    }
+                    (meta.status, meta.version) = (status.code(), version.get());
+                    replies.reply_read(origin, &meta, &options, value)
+                }
+            };
+            if done {
+                *reads += 1;
+            } else {
+                deferred.push(reader.place);
+            }
+        };
+        match hashes {
+            Some(hashes) => state.get_batch_hashed(keys, hashes, each),
+            None => state.get_batch(keys, each),
+        }
+    }
+
+    /// Answers the lookups that met an entry due by the clock but not by shard time. Its expiry is applied first.
+    pub(super) fn read_expired(&mut self, shard: u16, replica: &mut Standalone<Origin>, batch: &Batch<'_>) {
+        let mut late = std::mem::take(&mut self.scratch.expired);
+        let hash = |&(place, version): &(usize, Version)| (batch.hashes[place], version);
+        let expired: Vec<_> = late.iter().map(hash).collect();
+        replica.propose_expiry(self.time.now_ms, &expired);
+        let mut meta = self.replies.meta(Status::NotFound);
+        meta.shard = shard;
+        meta.index = replica.shard().applied_index();
+        for (place, _) in late.drain(..) {
+            self.replies
+                .reply(batch.readers[place].origin, &meta, &ReplyOptions::default(), &[]);
+        }
+        self.scratch.expired = late;
+    }
+
+    /// Answers a page, and returns whether it met entries that are due by the clock but not by shard time. Only a leader may leave those out.
+    /// A follower does not answer then, because the leader may have extended them.
+    pub(super) fn read_page(
+        &mut self,
+        state: &Shard,
+        (leads, freshness): (bool, Freshness),
+        reader: &Reader,
+        values: bool,
+        scan: &Scan<'_>,
+    ) -> bool {
+        let limits = self.node_limits;
+        // What a page holds beyond its budget of bytes, by its last entry, must still fit a frame.
+        let most = self.limits.max_frame_len() - FRAME_OVERHEAD / 2;
+        let page = &mut self.scratch.page;
+        page.clear();
+        page.resize(Page::LEN, 0);
+        let time = self.time;
+        let (mut count, mut late) = (0, false);
+        let mut resume = None;
+        let next = state.scan(
+            Cursor::from(scan.cursor),
+            scan.prefix,
+            scan.limit as usize,
+            limits.page_bytes,
+            limits.page_work,
+            |key, entry| {
+                if entry.expires_at_ms != 0 && entry.expires_at_ms <= time.now_ms {
+                    late = true;
+                    return;
+                }
+                let value = if values { entry.value } else { &[] };
+                let found = PageEntry {
+                    key,
+                    value,
+                    version: entry.version.get(),
+                    expires_at_ms: time.to_wall(entry.expires_at_ms),
+                };
+                // One at least: it may have been written when longer values were let in.
+                let is_full = count > 0 && page.len() + PageEntry::OVERHEAD + key.len() + value.len() > most;
+                if resume.is_some() || is_full {
+                    resume.get_or_insert_with(|| Cursor::from(state.hash(key)));
+                } else {
+                    found.encode(page);
+                    count += 1;
+                }
+            },
+        );
+        if late && !leads {
+            return true;
+        }
+        let next = resume.or(next);
+        let head = Page {
+            next: next.map_or(0, Cursor::get),
+            count,
+            done: next.is_none(),
+        };
+        page[..Page::LEN].copy_from_slice(&head.to_bytes());
+        let mut meta = self.replies.meta(Status::Ok);
+        meta.shard = scan.shard;
+        meta.index = state.applied_index();
+        if !matches!(freshness, Freshness::Newest) {
+            meta.consistency = reader.consistency;
+        }
+        let options = ReplyOptions {
+            age_ms: freshness.reported(reader.consistency),
+            ..ReplyOptions::default()
+        };
+        self.stats.reads += u64::from(count);
+        let page = std::mem::take(&mut self.scratch.page);
+        if !self.replies.reply_read(reader.origin, &meta, &options, &page) {
+            // Counted as heavy again when it comes back.
+            if let Origin::Channel { channel, .. } = reader.origin
+                && let Some(channel) = self.replies.channels_mut().get_mut(channel)
+            {
+                channel.undo_heavy();
+            }
+            self.scratch.deferred.push(reader.place);
+        }
+        self.scratch.page = page;
+        late
+    }
+}

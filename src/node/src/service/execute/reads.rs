@@ -1,0 +1,350 @@
+//! The reads of a replicated shard: each waits until the local replica is as fresh as it requires, and is then looked up.
+
+use std::cell::LazyCell;
+use std::time::Duration;
+
+use generation_engine::Version;
+use generation_proto::request::Scan;
+use generation_proto::{Consistency, ReplyOptions, Status};
+
+use super::Executor;
+use super::lookups::Freshness;
+use crate::env::disk::Disk;
+use crate::raft::replica::ReadError;
+use crate::raft::runtime::current;
+use crate::service::batcher::{Batch, Reader};
+use crate::service::inbox::{Incoming, PAGE_WORK, WORK};
+use crate::shard::group::{self, Group, Read, Readiness, Refused, Token, What};
+use crate::types::origin::Origin;
+
+impl Executor<'_> {
+    /// Serves the reads of a batch that need no confirmation, and queues the others in the group.
+    pub(super) fn start_reads<D: Disk>(&mut self, shard: u16, group: &mut Group<D>, batch: &mut Batch<'_>) {
+        let now = self.moment.now;
+        let alone = group.replica().filter(|replica| replica.alone().is_some());
+        if let Some(replica) = alone {
+            if !batch.keys.is_empty() {
+                replica.machine().with(|machine| {
+                    let state = machine.shard_mut();
+                    self.read(shard, state, (&batch.keys, None), &batch.readers, Freshness::Newest);
+                });
+                if !self.scratch.expired.is_empty() {
+                    let hash = |&(place, version): &(usize, Version)| {
+                        replica
+                            .machine()
+                            .with(|machine| (machine.shard().hash(batch.keys[place]), version))
+                    };
+                    let expired: Vec<_> = self.scratch.expired.iter().map(hash).collect();
+                    let late = self.scratch.expired.drain(..);
+                    let tokens = late.map(|(place, _)| {
+                        let read = lasting(self.requests, &batch.readers[place], batch.keys[place]);
+                        Token::Expired(Box::new(read))
+                    });
+                    let wake = group.wake();
+                    let (proposer, now_ms) = (&mut group.proposer, self.time.now_ms);
+                    proposer.propose_expiry(&replica, now, now_ms, tokens.zip(expired), &wake);
+                }
+            }
+            for (reader, values, scan) in batch.pages.drain(..) {
+                let late = replica
+                    .machine()
+                    .with(|machine| self.read_page(machine.shard(), (true, Freshness::Newest), &reader, values, &scan));
+                if late {
+                    self.expire_what_is_due(group);
+                }
+            }
+        } else {
+            for (key, reader) in batch.keys.iter().zip(&batch.readers) {
+                batch.relaxed.push(lasting(self.requests, reader, key));
+            }
+            for (reader, values, scan) in batch.pages.drain(..) {
+                let payload = &self.requests[reader.place as usize].frame.payload;
+                batch.relaxed.push(Read {
+                    origin: reader.origin,
+                    what: What::page(&scan, values, payload),
+                    consistency: Consistency::Linearizable,
+                    deadline: self.requests[reader.place as usize].deadline,
+                });
+            }
+        }
+        let (mut ready, mut oldest_ms) = (Vec::new(), 0);
+        let since_boot: LazyCell<Duration> = LazyCell::new(|| current().since_boot());
+        for read in batch.relaxed.drain(..) {
+            match group.read_now(now, &since_boot, read) {
+                Readiness::Now(read, age_ms) => {
+                    ready.push(read);
+                    oldest_ms = age_ms.max(oldest_ms);
+                }
+                Readiness::Never(origin, refused) => self.replies.not_executed(shard, origin, refused),
+                Readiness::Later => {}
+            }
+        }
+        if !ready.is_empty() {
+            self.serve(shard, group, ready, Freshness::AsAsked(oldest_ms));
+        }
+    }
+
+    /// Serves the reads whose confirmation, log index or room for a reply has come.
+    pub(super) fn resume_reads<D: Disk>(&mut self, shard: u16, group: &mut Group<D>) {
+        let now = self.moment.now;
+        let channels = self.replies.channels();
+        // Those whose channels are still full are not looked up in vain.
+        let has_room = |read: &mut Read| match read.origin {
+            Origin::Channel { channel, .. } => !channels.is_full(channel),
+            _ => true,
+        };
+        let unserved: Vec<Read> = group.unserved.extract_if(.., has_room).collect();
+        if !unserved.is_empty() {
+            // They were this old when they came, and no later state is older.
+            let age_ms = group.unserved_age_ms;
+            if group.unserved.is_empty() {
+                group.unserved_age_ms = 0;
+            }
+            self.serve(shard, group, unserved, Freshness::AsAsked(age_ms));
+        }
+        match group.confirmed() {
+            None => {}
+            // However long it took: they had come before it was asked for.
+            Some(group::Outcome::Fresh(reads)) => self.serve(shard, group, reads, Freshness::AsAsked(0)),
+            Some(group::Outcome::Failed(error, reads)) => {
+                for read in reads {
+                    self.not_confirmed(shard, group, read, error);
+                }
+            }
+        }
+        let (mut served, mut late) = (Vec::new(), Vec::new());
+        group.caught_up(now, &mut served, &mut late);
+        if !served.is_empty() {
+            self.serve(shard, group, served, Freshness::AsAsked(0));
+        }
+        for read in late {
+            self.replies.too_stale(shard, read.origin, None);
+        }
+    }
+
+    /// Answers a read whose `ReadIndex` round failed. A stale read may still be served.
+    fn not_confirmed<D: Disk>(&mut self, shard: u16, group: &mut Group<D>, read: Read, error: ReadError) {
+        let now = self.moment.now;
+        let replica = group.replica();
+        if let Consistency::Stale { max_age_ms } = read.consistency {
+            let applied = replica.as_ref().and_then(|replica| replica.machine().applied());
+            let age = group.age(current().since_boot(), applied.map_or(0, |applied| applied.index));
+            let serves = replica.is_some_and(|replica| replica.is_sound() && !replica.has_ended());
+            return match age.filter(|age| serves && age.as_millis() < max_age_ms.into()) {
+                Some(age) => self.serve(
+                    shard,
+                    group,
+                    vec![read],
+                    Freshness::Unconfirmed(age.as_millis() as u32 + 1),
+                ),
+                None => self.replies.too_stale(shard, read.origin, age),
+            };
+        }
+        let refused = match (error, replica) {
+            (_, Some(replica)) if replica.has_ended() => group.not_leading(now, &replica),
+            (ReadError::NotLeader(_), Some(replica)) => group.not_leading(now, &replica),
+            (_, None) => group.not_here(now),
+            (ReadError::NoQuorum | ReadError::Stopped, Some(_)) => Refused::NoQuorum,
+        };
+        self.replies.not_executed(shard, read.origin, refused);
+    }
+
+    /// Looks up reads for which the replica is fresh enough.
+    pub(super) fn serve<D: Disk>(
+        &mut self,
+        shard: u16,
+        group: &mut Group<D>,
+        mut reads: Vec<Read>,
+        freshness: Freshness,
+    ) {
+        let Some(replica) = group.replica() else {
+            for read in reads {
+                let refused = group.not_here(self.moment.now);
+                self.replies.not_executed(shard, read.origin, refused);
+            }
+            return;
+        };
+        self.drop_late(&mut reads);
+        self.leave_excess(group, &mut reads, freshness);
+        let deferred = std::mem::take(&mut self.scratch.deferred);
+        let mut expired = Vec::new();
+        let mut page_is_late = false;
+        let mut undecided = Vec::new();
+        let leads = replica.leads();
+        // Where no leader can be asked, a read that accepts an old state goes by this node's clock.
+        let is_stale = |read: &Read| matches!(read.consistency, Consistency::Stale { .. });
+        let is_cut_off = matches!(freshness, Freshness::Unconfirmed(_))
+            || (reads.iter().any(is_stale) && group.is_cut_off(&replica));
+        let decides_alone = |read: &Read| is_cut_off && is_stale(read);
+        replica.machine().with(|machine| {
+            let state = machine.shard_mut();
+            let (mut keys, mut readers): (Vec<&[u8]>, Vec<Reader>) = Default::default();
+            for (place, read) in reads.iter().enumerate() {
+                let reader = Reader {
+                    origin: read.origin,
+                    place: place as u32,
+                    consistency: read.consistency.code(),
+                };
+                match &read.what {
+                    What::Entry(key) => {
+                        keys.push(key);
+                        readers.push(reader);
+                    }
+                    What::Page {
+                        values,
+                        limit,
+                        cursor,
+                        prefix,
+                    } => {
+                        let scan = Scan {
+                            shard,
+                            limit: *limit,
+                            cursor: *cursor,
+                            prefix,
+                        };
+                        let decides = leads || decides_alone(read);
+                        let is_late = self.read_page(state, (decides, freshness), &reader, *values, &scan);
+                        page_is_late |= is_late && !decides_alone(read);
+                        undecided.extend((is_late && !decides).then_some(read.origin));
+                    }
+                }
+            }
+            self.read(shard, state, (&keys, None), &readers, freshness);
+            for (place, version) in self.scratch.expired.drain(..) {
+                expired.push((readers[place].place, (state.hash(keys[place]), version)));
+            }
+            if !leads {
+                for key in keys {
+                    group.samples.note(|| state.hash(key));
+                }
+            }
+        });
+        if !leads {
+            group.send_samples(self.moment.now, &replica);
+        }
+        let mut left = std::mem::replace(&mut self.scratch.deferred, deferred);
+        let unserved = left.drain(..).map(|place| (place, None));
+        let expired = expired.into_iter().map(|(place, what)| (place, Some(what)));
+        let mut taken: Vec<_> = unserved.chain(expired).collect();
+        // From the last on, so that the others stay in their places.
+        taken.sort_unstable_by_key(|(place, _)| std::cmp::Reverse(*place));
+        let mut expired = Vec::new();
+        for (place, what) in taken {
+            let read = reads.swap_remove(place as usize);
+            if let Some(what) = what {
+                if decides_alone(&read) {
+                    self.expired_here(shard, &replica, &read, freshness);
+                } else {
+                    expired.push((read, what));
+                }
+                continue;
+            }
+            if let (What::Page { .. }, Origin::Channel { channel, .. }) = (&read.what, read.origin)
+                && let Some(channel) = self.replies.channels_mut().get_mut(channel)
+            {
+                // It stays, and so it goes on counting.
+                channel.begin_heavy();
+            }
+            group.postpone([read], freshness.age_ms());
+        }
+        if page_is_late {
+            self.expire_what_is_due(group);
+        }
+        for origin in undecided {
+            let refused = group.not_leading(self.moment.now, &replica);
+            self.replies.not_executed(shard, origin, refused);
+        }
+        if !expired.is_empty() {
+            self.expire_for(shard, group, &replica, expired);
+        }
+    }
+
+    /// Postpones the pages that exceed this turn's work: they arrived over many turns and were confirmed together. Every shard serves one.
+    fn leave_excess<D: Disk>(&mut self, group: &mut Group<D>, reads: &mut Vec<Read>, freshness: Freshness) {
+        let mut is_first = true;
+        let is_too_much = |read: &mut Read| {
+            let is_page = matches!(read.what, What::Page { .. });
+            let is_full = self.work >= WORK && !is_first;
+            if is_page && !is_full {
+                is_first = false;
+                self.work += PAGE_WORK;
+            }
+            is_page && is_full
+        };
+        let left: Vec<Read> = reads.extract_if(.., is_too_much).collect();
+        if !left.is_empty() {
+            group.postpone(left, freshness.age_ms());
+            group.mark_ready();
+        }
+    }
+
+    /// Answers the reads whose deadline has passed, and removes them.
+    fn drop_late(&mut self, reads: &mut Vec<Read>) {
+        reads.retain(|read| {
+            let late = self.moment.is_past(read.deadline);
+            if late {
+                self.replies.late(read.origin);
+            }
+            !late
+        });
+    }
+
+    /// Answers a stale read whose entry has expired by this node's clock.
+    fn expired_here<D: Disk>(&mut self, shard: u16, replica: &group::Replica<D>, read: &Read, freshness: Freshness) {
+        let mut meta = self.replies.meta(Status::NotFound);
+        meta.shard = shard;
+        meta.index = replica.machine().shard_index();
+        meta.consistency = read.consistency.code();
+        let options = ReplyOptions {
+            age_ms: Some(freshness.age_ms()),
+            ..ReplyOptions::default()
+        };
+        self.replies.reply(read.origin, &meta, &options, &[]);
+    }
+
+    /// Proposes the expiry of entries that are due by the clock. The reads that met them wait for its commit.
+    fn expire_for<D: Disk>(
+        &mut self,
+        shard: u16,
+        group: &mut Group<D>,
+        replica: &group::Replica<D>,
+        expired: Vec<(Read, (u64, Version))>,
+    ) {
+        if replica.leads() {
+            let wake = group.wake();
+            let expired = expired
+                .into_iter()
+                .map(|(read, what)| (Token::Expired(Box::new(read)), what));
+            let (now, now_ms) = (self.moment.now, self.time.now_ms);
+            group.proposer.propose_expiry(replica, now, now_ms, expired, &wake);
+        } else {
+            // The leader's clock decides whether it is over.
+            for (read, _) in expired {
+                let refused = group.not_leading(self.moment.now, replica);
+                self.replies.not_executed(shard, read.origin, refused);
+            }
+        }
+    }
+
+    /// Advances shard time to the clock, after a page met entries that are due.
+    fn expire_what_is_due<D: Disk>(&mut self, group: &mut Group<D>) {
+        let Some(replica) = group.replica().filter(group::Replica::leads) else {
+            return;
+        };
+        let wake = group.wake();
+        let (now, now_ms) = (self.moment.now, self.time.now_ms);
+        let nothing = std::iter::empty();
+        group.proposer.propose_expiry(&replica, now, now_ms, nothing, &wake);
+    }
+}
+
+/// A linearizable read that outlives its turn.
+fn lasting(incoming: &[Incoming], reader: &Reader, key: &[u8]) -> Read {
+    let from = &incoming[reader.place as usize];
+    Read {
+        origin: reader.origin,
+        what: What::Entry(from.frame.payload.slice_ref(key)),
+        consistency: Consistency::Linearizable,
+        deadline: from.deadline,
+    }
+}

@@ -1,0 +1,205 @@
+//! Proposes a batch's writes, and turns their outcomes into replies.
+
+use generation_engine::batch::Operation;
+use generation_engine::machine::Reply;
+use generation_engine::mutants::{Mutant, active};
+use generation_engine::{Command, Outcome};
+use generation_proto::{ReplyOptions, Status};
+
+use super::Executor;
+use super::lookups::Freshness;
+use crate::env::disk::Disk;
+use crate::raft::replica::SnapshotError;
+use crate::service::batcher::Batch;
+use crate::service::replies::Replies;
+use crate::shard::group::{Group, Refused, Token};
+use crate::shard::proposer::{Answer, Write};
+use crate::types::origin::Origin;
+
+/// A turn's writes to one shard are bulk writes if their keys and values are longer than this: the smallest frame of the journal.
+const BULK_BYTES: usize = 4 << 10;
+
+impl Executor<'_> {
+    /// Proposes the writes of a batch, or refuses them all.
+    pub(super) fn propose<D: Disk>(&mut self, shard: u16, group: &mut Group<D>, batch: &mut Batch<'_>) {
+        let admitted = group.may_propose(self.moment.now).and_then(|replica| {
+            let refused = group.refuses_bulk(self.moment.now).filter(|_| is_bulk(batch));
+            refused.map_or(Ok(replica), Err)
+        });
+        let replica = match admitted {
+            Ok(replica) => replica,
+            Err(refused) => {
+                let plain = batch.writes.drain(..).map(|(origin, _)| origin);
+                for origin in plain.chain(batch.operations.drain(..).map(|(origin, _)| origin)) {
+                    self.replies.not_executed(shard, origin, refused);
+                }
+                return;
+            }
+        };
+        self.stats.writes += (batch.writes.len() + batch.operations.len()) as u64;
+        let plain = batch.writes.drain(..);
+        let plain = plain.map(|(origin, command)| (origin, Operation::from(command)));
+        let writes = plain.chain(batch.operations.drain(..));
+        let writes = writes.map(|(origin, operation)| Write {
+            token: Token::Write(origin),
+            operation,
+        });
+        let adjustment = group.adjustment(&replica, &self.moment.clock);
+        let mut writes: Vec<Write<'_, Token>> = adjustment.into_iter().chain(writes).collect();
+        let wake = group.wake();
+        let (now, now_ms) = (self.moment.now, self.time.now_ms);
+        group.proposer.propose(&replica, now, now_ms, &mut writes, &wake);
+    }
+
+    /// Answers the requests whose log entries have been applied or lost.
+    pub(super) fn settle<D: Disk>(&mut self, shard: u16, group: &mut Group<D>) {
+        let mut answers = Vec::new();
+        let (wake, now, now_ms) = (group.wake(), self.moment.now, self.time.now_ms);
+        group.throttle(now);
+        let note = |token, answer| answers.push((token, answer));
+        if let Some(replica) = group.replica() {
+            group.proposer.drain(&replica, now, now_ms, &wake, note);
+            group.leave_when_quiet(&replica);
+            group.index_offset = replica.machine().with(|machine| machine.index_offset());
+        } else {
+            group.proposer.abandon(now, note);
+            for read in group.stranded() {
+                let refused = group.not_here(now);
+                self.replies.not_executed(shard, read.origin, refused);
+            }
+        }
+        for (token, answer) in answers {
+            self.settled(shard, group, token, answer);
+        }
+    }
+
+    fn settled<D: Disk>(&mut self, shard: u16, group: &mut Group<D>, token: Token, answer: Answer) {
+        let (origin, is_write) = match token {
+            Token::Configured => return group.adjusted(),
+            Token::Write(origin) => (origin, true),
+            Token::Expired(read) => {
+                if let Answer::Applied { .. } = answer {
+                    // It is looked up again, for the same entry of the log may have written the key anew.
+                    return self.serve(shard, group, vec![*read], Freshness::AsAsked(0));
+                }
+                (read.origin, false)
+            }
+        };
+        let now = self.moment.now;
+        match answer {
+            Answer::Applied { index, reply } => self.applied(shard, index + group.index_offset, origin, reply),
+            Answer::NotProposed(_) => {
+                let replica = group.replica();
+                let refused = match replica {
+                    // It is the leader and took nothing: its queue is full, or what is in flight takes all room there is.
+                    Some(replica) if replica.leads() => Refused::Busy,
+                    Some(replica) => group.not_leading(now, &replica),
+                    None => group.not_here(now),
+                };
+                self.replies.not_executed(shard, origin, refused);
+            }
+            // The protocol's limits are checked when a request is decoded and are not above those of a log entry.
+            Answer::Refused(error) => self
+                .replies
+                .fail(shard, origin, Status::ValueTooLarge, &error.to_string()),
+            Answer::InDoubt if is_write && !active(Mutant::DoubtRefused) => self.replies.in_doubt(shard, origin),
+            // A read can be repeated, whether the expiry it waited for was committed or not.
+            Answer::InDoubt | Answer::NoQuorum => self.replies.not_executed(shard, origin, Refused::NoQuorum),
+        }
+    }
+
+    /// Answers an operation with its result.
+    pub(super) fn applied(&mut self, shard: u16, index: u64, origin: Origin, reply: Reply) {
+        let (status, message) = match reply {
+            Reply::Outcome(outcome) => {
+                return write_reply(self.replies, shard, index, origin, outcome);
+            }
+            Reply::SessionOpened | Reply::SessionEnded | Reply::Configured => {
+                let mut meta = self.replies.meta(Status::Ok);
+                (meta.shard, meta.index) = (shard, index);
+                let options = ReplyOptions::default();
+                return self.replies.reply(origin, &meta, &options, &[]);
+            }
+            Reply::SessionExpired => (Status::SessionExpired, "the session is unknown or has expired"),
+            Reply::Acknowledged => (
+                Status::InvalidArgument,
+                "the client has already acknowledged the reply to this sequence number",
+            ),
+            Reply::Busy => {
+                let message = "the shard's session table is full: close sessions, or wait until idle ones expire";
+                return self.replies.refuse(origin, Status::Busy, message);
+            }
+            Reply::PolicyFixed | Reply::ReplicaId(_) => {
+                (Status::Internal, "internal error: the reply does not match the request")
+            }
+        };
+        self.replies.fail(shard, origin, status, message);
+    }
+
+    /// Answers the requests for snapshots that have ended.
+    pub(super) fn reply_snapshots<D: Disk>(&mut self, shard: u16, group: &mut Group<D>) {
+        for (origin, taken) in group.snapshots_taken() {
+            self.snapshot_taken(shard, origin, taken);
+        }
+    }
+
+    fn snapshot_taken(&mut self, shard: u16, origin: Origin, taken: Result<u64, SnapshotError>) {
+        match taken {
+            Ok(index) => {
+                let mut meta = self.replies.meta(Status::Ok);
+                (meta.shard, meta.index) = (shard, index);
+                let options = ReplyOptions::default();
+                self.replies.reply(origin, &meta, &options, &[]);
+            }
+            Err(error @ SnapshotError::NotWritten(_)) => {
+                self.replies.fail(shard, origin, Status::DiskFailed, &error.to_string());
+            }
+            // Another comes in its place, or the node is restarted.
+            Err(error @ SnapshotError::Stopped) => self.replies.fail(shard, origin, Status::Busy, &error.to_string()),
+        }
+    }
+}
+
+/// Whether a turn's writes to one shard are bulk writes.
+fn is_bulk(batch: &Batch<'_>) -> bool {
+    let plain = batch.writes.iter().map(|(_, command)| command);
+    let in_sessions = batch.operations.iter().filter_map(|(_, operation)| operation.command());
+    let lengths = plain.chain(in_sessions).map(|command| match command {
+        Command::Put { key, value, .. } => key.len() + value.len(),
+        Command::Delete { key, .. } | Command::Incr { key, .. } | Command::Touch { key, .. } => key.len(),
+        _ => 0,
+    });
+    lengths.sum::<usize>() > BULK_BYTES
+}
+
+fn write_reply(replies: &mut Replies, shard: u16, index: u64, origin: Origin, outcome: Outcome) {
+    let mut meta = replies.meta(Status::Ok);
+    meta.shard = shard;
+    meta.index = index;
+    let counter;
+    let mut body: &[u8] = &[];
+    let status = match outcome {
+        Outcome::Applied { version } => {
+            meta.version = version.get();
+            Status::Ok
+        }
+        Outcome::Counter { version, value } => {
+            meta.version = version.get();
+            counter = value.to_le_bytes();
+            body = &counter;
+            Status::Ok
+        }
+        Outcome::NotFound => Status::NotFound,
+        Outcome::ConditionFailed { current } => {
+            meta.version = current.get();
+            Status::ConditionFailed
+        }
+        Outcome::NotANumber => Status::NotANumber,
+        Outcome::Overflow => Status::Overflow,
+        Outcome::OutOfMemory => Status::OutOfMemory,
+        // The protocol's limits are checked when a request is decoded and are not above the engine's.
+        Outcome::InvalidSize => Status::ValueTooLarge,
+    };
+    meta.status = status.code();
+    replies.reply(origin, &meta, &ReplyOptions::default(), body);
+}

@@ -1,0 +1,242 @@
+//! The requests of the next turn, and the bound on how much one turn takes on.
+
+use std::time::Instant;
+
+use generation_proto::Frame;
+
+use super::channels::{Channel, Channels, is_heavy};
+use crate::types::ids::CoreId;
+use crate::types::mesh::ForwardedRequest;
+use crate::types::origin::{ChannelRef, Origin};
+use crate::types::time::Reading;
+
+/// Work of one turn, in bytes of requests. Heavy requests count for more: a node whose turn outlasts the failure detector is taken for dead.
+pub(super) const WORK: usize = 4 << 20;
+
+/// The work of one page, which examines thousands of entries.
+pub(super) const PAGE_WORK: usize = 64 << 10;
+
+/// Deferred requests of one channel that are retried in a turn.
+const RETRIED: usize = 64;
+
+/// When a turn takes place.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Moment {
+    pub(crate) now: Instant,
+    /// The wall clock, and the clock that expiry goes by.
+    pub(crate) clock: Reading,
+    /// New requests are refused because the node is stopping.
+    pub(crate) stopping: bool,
+}
+
+impl Moment {
+    pub(super) fn is_past(&self, deadline: Option<Instant>) -> bool {
+        deadline.is_some_and(|deadline| deadline <= self.now)
+    }
+}
+
+/// Where a request came from.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Source {
+    Channel(ChannelRef),
+    Mesh { core: CoreId, ticket: u32 },
+}
+
+/// A request that is not decoded yet.
+#[derive(Debug)]
+pub(super) struct Incoming {
+    pub(super) source: Source,
+    /// When it arrived, or earlier. Its deadline runs from here.
+    pub(super) arrival: Instant,
+    /// The deadline, if another core or node has computed it.
+    pub(super) deadline: Option<Instant>,
+    /// For a multi-key request of another core: the positions of the keys that this core answers, ascending.
+    pub(super) positions: Box<[u32]>,
+    pub(super) frame: Frame,
+}
+
+impl Incoming {
+    #[inline]
+    fn new(channel: ChannelRef, frame: Frame, arrival: Instant, deadline: Option<Instant>) -> Self {
+        Self {
+            source: Source::Channel(channel),
+            arrival,
+            deadline,
+            positions: Box::default(),
+            frame,
+        }
+    }
+
+    #[inline]
+    pub(super) fn origin(&self) -> Origin {
+        let (id, opcode) = (self.frame.request_id, self.frame.opcode);
+        match self.source {
+            Source::Channel(channel) => Origin::Channel { channel, id, opcode },
+            Source::Mesh { core, ticket } => Origin::Mesh {
+                core,
+                ticket,
+                id,
+                opcode,
+            },
+        }
+    }
+
+    #[inline]
+    fn work(&self) -> usize {
+        let bytes = self.frame.payload.len();
+        if is_heavy(self.frame.opcode) {
+            // A key takes as few as three bytes.
+            PAGE_WORK + 16 * bytes
+        } else {
+            bytes
+        }
+    }
+}
+
+/// Whether a channel takes requests.
+pub(crate) enum Intake<'a> {
+    Open(Submitter<'a>),
+    /// Deferred requests are being retried. Ask again in the next turn.
+    Retrying,
+    /// Not until [`Channels::written`] says so, or never if the channel is closed.
+    Paused,
+}
+
+/// Submits the requests of one channel.
+pub(crate) struct Submitter<'a> {
+    requests: &'a mut Vec<Incoming>,
+    reference: ChannelRef,
+    channel: &'a mut Channel,
+    submitted: &'a mut u64,
+    before: usize,
+}
+
+impl Submitter<'_> {
+    #[inline]
+    pub(crate) fn submit(&mut self, frame: Frame, arrival: Instant) {
+        self.requests.push(Incoming::new(self.reference, frame, arrival, None));
+    }
+}
+
+impl Drop for Submitter<'_> {
+    fn drop(&mut self) {
+        let count = self.requests.len() - self.before;
+        self.channel.expect_replies(count as u32);
+        *self.submitted += count as u64;
+    }
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct Inbox {
+    requests: Vec<Incoming>,
+    /// Requests of other cores and nodes beyond this turn's work.
+    excess: Vec<Incoming>,
+    /// The work of the first `counted` requests.
+    work: usize,
+    counted: usize,
+    /// Requests at which this turn is full.
+    limit: usize,
+    /// Counters: requests submitted by front ends, and times a channel was paused.
+    submitted: u64,
+    pauses: u64,
+}
+
+impl Inbox {
+    /// Adds requests of another core.
+    pub(super) fn add_from_core(&mut self, core: CoreId, requests: Vec<ForwardedRequest>, now: Instant) {
+        self.requests.extend(requests.into_iter().map(|request| Incoming {
+            source: Source::Mesh {
+                core,
+                ticket: request.ticket,
+            },
+            arrival: now,
+            deadline: request.deadline,
+            positions: request.positions,
+            frame: request.frame,
+        }));
+    }
+
+    /// Adds a request whose deadline is known.
+    pub(super) fn add(&mut self, channel: ChannelRef, frame: Frame, now: Instant, deadline: Option<Instant>) {
+        self.requests.push(Incoming::new(channel, frame, now, deadline));
+    }
+
+    /// Starts a turn of about `limit` requests. However much other cores have sent, half a turn is left for this core's channels.
+    pub(super) fn begin(&mut self, limit: usize) {
+        let mut work = 0;
+        let cut = self.requests.iter().position(|request| {
+            let is_full = work >= WORK;
+            work += request.work();
+            is_full
+        });
+        if let Some(cut) = cut {
+            self.excess = self.requests.split_off(cut);
+        }
+        (self.work, self.counted) = (work.min(WORK / 2), self.requests.len());
+        self.limit = limit.max(self.requests.len() + limit / 2);
+    }
+
+    /// Whether this turn takes more requests.
+    pub(super) fn has_room(&mut self) -> bool {
+        self.work += self.requests[self.counted..].iter().map(Incoming::work).sum::<usize>();
+        self.counted = self.requests.len();
+        self.requests.len() < self.limit && self.work < WORK
+    }
+
+    /// Retries a channel's deferred requests, or lets it submit new ones.
+    pub(super) fn intake<'a>(&'a mut self, channels: &'a mut Channels, reference: ChannelRef) -> Intake<'a> {
+        let is_full = channels.is_full(reference);
+        let Some(channel) = channels.get_mut(reference) else {
+            return Intake::Paused;
+        };
+        if is_full || channel.is_full_of_heavy() {
+            self.pauses += u64::from(channel.pause());
+            return Intake::Paused;
+        }
+        let deferred = channel.deferred();
+        if !deferred.is_empty() {
+            // Their replies may fill the output again, so few are retried at a time, and nothing newer joins them.
+            let retried = deferred.drain(..deferred.len().min(RETRIED));
+            self.requests
+                .extend(retried.map(|(frame, arrival, deadline)| Incoming::new(reference, frame, arrival, deadline)));
+            return Intake::Retrying;
+        }
+        Intake::Open(Submitter {
+            before: self.requests.len(),
+            requests: &mut self.requests,
+            reference,
+            channel,
+            submitted: &mut self.submitted,
+        })
+    }
+
+    pub(super) fn requests(&self) -> &[Incoming] {
+        &self.requests
+    }
+
+    /// Ends the turn. The requests at the places `deferred` go back to the front of their channels.
+    pub(super) fn end(&mut self, deferred: &mut Vec<u32>, channels: &mut Channels) {
+        for place in deferred.drain(..).rev() {
+            let request = &self.requests[place as usize];
+            if let Source::Channel(channel) = request.source
+                && let Some(channel) = channels.get_mut(channel)
+            {
+                channel
+                    .deferred()
+                    .push_front((request.frame.clone(), request.arrival, request.deadline));
+            }
+        }
+        self.requests.clear();
+        self.requests.append(&mut self.excess);
+        self.counted = 0;
+    }
+
+    pub(super) fn submitted(&self) -> u64 {
+        self.submitted
+    }
+
+    pub(super) fn pauses(&self) -> u64 {
+        self.pauses
+    }
+}

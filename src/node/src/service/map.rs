@@ -1,0 +1,193 @@
+//! The shard map as this core knows it: its own shards from their groups, the other cores' over the mesh, and the nodes from the view.
+
+use generation_proto::map::{Map, Node, NodeState, Replica, Shard};
+
+use super::announcer::Announcer;
+use super::router::Router;
+use crate::env::disk::Disk;
+use crate::peers::Peers;
+use crate::shard::local::LocalShards;
+use crate::types::config::CoreConfig;
+use crate::types::ids::{CoreId, home};
+use crate::types::mesh::{Led, ShardView};
+use crate::types::view::View;
+
+/// See the module.
+pub(super) struct ShardMap {
+    node: u64,
+    map: Map,
+    /// By shard: the report for the controller, if this node leads it.
+    led: Vec<Option<Led>>,
+    /// The controller's records decide the membership.
+    is_managed: bool,
+    peers: Peers,
+    /// Changes of the view and of the leader hints.
+    updates: u64,
+    /// `updates` and the peers' liveness changes at the last refresh, and the shards that were active then.
+    refreshed: Option<(u64, u64)>,
+    active: Vec<u16>,
+    /// Changes of this core's shards that the other cores have not been sent.
+    unsent: Vec<ShardView>,
+    announcer: Announcer,
+}
+
+impl ShardMap {
+    pub(super) fn new(config: &CoreConfig, cores: CoreId, is_managed: bool, peers: Peers) -> Self {
+        let map = initial(config, cores);
+        Self {
+            node: config.node,
+            led: vec![None; map.shards.len()],
+            announcer: Announcer::new(&map.shards),
+            map,
+            is_managed,
+            peers,
+            updates: 0,
+            refreshed: None,
+            active: Vec::new(),
+            unsent: Vec::new(),
+        }
+    }
+
+    pub(super) fn shard(&self, shard: u16) -> &Shard {
+        &self.map.shards[usize::from(shard)]
+    }
+
+    pub(super) fn announcer(&mut self) -> &mut Announcer {
+        &mut self.announcer
+    }
+
+    /// The map for a client, with the nodes' liveness.
+    pub(super) fn for_client(&self) -> Map {
+        let mut map = self.map.clone();
+        for node in &mut map.nodes {
+            if node.id != self.node && self.is_managed && !self.peers.is_alive(node.id) {
+                node.state = NodeState::Down;
+            }
+        }
+        map
+    }
+
+    /// Reads this core's shards from their groups. Shards without a replica here are read only when something they depend on has changed.
+    pub(super) fn refresh<D: Disk>(&mut self, shards: &mut LocalShards<D>, router: &Router) {
+        let inputs = (self.updates, self.peers.news());
+        let active = shards.active();
+        let before = std::mem::replace(&mut self.active, active.clone());
+        let numbers = if self.refreshed.replace(inputs) == Some(inputs) {
+            // With those whose replica has just left.
+            let mut numbers = [before, active].concat();
+            numbers.sort_unstable();
+            numbers.dedup();
+            numbers
+        } else {
+            (0..self.map.shards.len() as u16).collect()
+        };
+        for number in numbers.into_iter().filter(|&number| router.is_local(number)) {
+            let Some(group) = shards.member_mut(number).group_mut() else {
+                continue;
+            };
+            group.watch();
+            let Some(shard) = group.view() else { continue };
+            let led = if self.is_managed { group.led() } else { None };
+            if *self.shard(number) != shard || self.led[usize::from(number)] != led {
+                let view = ShardView { number, shard, led };
+                self.update(view.clone());
+                self.unsent.push(view);
+            }
+        }
+    }
+
+    /// Records a shard as its core sees it.
+    pub(super) fn update(&mut self, ShardView { number, shard, led }: ShardView) {
+        self.announcer.note(number, &shard);
+        self.map.shards[usize::from(number)] = shard;
+        self.led[usize::from(number)] = led;
+    }
+
+    /// Takes the changes for the other cores.
+    pub(super) fn take_unsent(&mut self) -> Vec<ShardView> {
+        std::mem::take(&mut self.unsent)
+    }
+
+    /// Has the next refresh read every shard.
+    pub(super) fn invalidate(&mut self) {
+        self.updates += 1;
+    }
+
+    /// Takes the nodes from a view. `own_addr` overrides this node's record, which cannot follow a change of address without a majority.
+    pub(super) fn set_view(&mut self, view: &View, own_addr: Option<std::net::SocketAddr>) {
+        let nodes = view.members.iter().map(|(id, member)| Node {
+            id: *id,
+            addr: own_addr.filter(|_| *id == self.node).unwrap_or(member.addr),
+            cores: member.cores,
+            state: if member.may_lead {
+                NodeState::Up
+            } else {
+                NodeState::Draining
+            },
+            zone: member.zone.clone(),
+        });
+        // Until it belongs to a cluster, a node lists itself.
+        if !view.members.is_empty() {
+            self.map.nodes = nodes.collect();
+        }
+        self.map.epoch = view.epoch;
+        self.invalidate();
+    }
+
+    /// The shards that this node leads.
+    pub(super) fn led(&self) -> Vec<Led> {
+        self.led.iter().flatten().cloned().collect()
+    }
+
+    /// The other nodes that share a shard with this one. A node may appear many times.
+    pub(super) fn replica_peers(&self) -> impl Iterator<Item = u64> {
+        let is_shared = |shard: &&Shard| shard.replicas.iter().any(|replica| replica.node == self.node);
+        let replicas = self
+            .map
+            .shards
+            .iter()
+            .filter(is_shared)
+            .flat_map(|shard| &shard.replicas);
+        replicas.map(|replica| replica.node).filter(|node| *node != self.node)
+    }
+}
+
+/// The map before any election.
+fn initial(config: &CoreConfig, cores: CoreId) -> Map {
+    let node = |id, addr, cores| Node {
+        id,
+        addr,
+        cores,
+        state: NodeState::Up,
+        zone: String::new(),
+    };
+    let is_standalone = config.replication.is_none();
+    let mut nodes = vec![node(config.node, config.addr, cores)];
+    if !is_standalone {
+        nodes.extend(
+            config
+                .peers
+                .nodes
+                .iter()
+                .map(|peer| node(peer.id, peer.addr, peer.cores)),
+        );
+    }
+    nodes.sort_by_key(|node| node.id);
+    let shard = |shard| Shard {
+        epoch: config.epoch,
+        term: u64::from(is_standalone),
+        leader: if is_standalone { config.node } else { 0 },
+        replicas: Vec::from_iter(is_standalone.then(|| Replica {
+            id: 1,
+            node: config.node,
+            core: home(shard, cores),
+        })),
+    };
+    Map {
+        epoch: config.epoch,
+        cluster: config.cluster.clone(),
+        ranges: Map::even_ranges(config.shards),
+        shards: (0..config.shards).map(shard).collect(),
+        nodes,
+    }
+}

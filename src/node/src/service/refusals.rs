@@ -1,0 +1,92 @@
+//! The replies to requests that were not executed.
+
+use std::time::Duration;
+
+use generation_proto::{ReplyOptions, Status};
+
+use super::replies::Replies;
+use crate::shard::group::Refused;
+use crate::types::origin::Origin;
+
+/// How long a client waits before it retries a shard without a leader.
+const LEADERLESS_RETRY: Duration = Duration::from_millis(50);
+
+impl Replies {
+    /// Answers for a shard that cannot take the request.
+    pub(super) fn not_executed(&mut self, shard: u16, origin: Origin, refused: Refused) {
+        let (status, message) = match refused {
+            Refused::Moved(moved) => {
+                let message = if moved.leader == 0 {
+                    "this node's replica of the shard has stopped: another node is the leader, or will be soon"
+                } else {
+                    "another node leads the shard"
+                };
+                let options = ReplyOptions {
+                    moved: Some(moved),
+                    ..ReplyOptions::message(message)
+                };
+                return self.refuse_with(origin, shard, Status::Moved, options);
+            }
+            Refused::Leaderless => {
+                return self.retry_after(shard, origin, LEADERLESS_RETRY, "the shard is electing its leader");
+            }
+            Refused::Throttled(wait) => {
+                let message = "writes fill the journal faster than snapshots free it: retry, or give the journal more disk space (`journal.size`)";
+                return self.retry_after(shard, origin, wait, message);
+            }
+            Refused::Busy => return self.busy(origin),
+            Refused::TooStale => return self.too_stale(shard, origin, None),
+            Refused::NoQuorum => (
+                Status::NoQuorum,
+                "the shard has no quorum: a majority of its replicas is unreachable",
+            ),
+            Refused::ReadOnly => (
+                Status::ReadOnly,
+                "the journal is full and no snapshot can be written to free space: the disk is full or failing",
+            ),
+        };
+        self.fail(shard, origin, status, message);
+    }
+
+    /// Answers with an error about a shard.
+    pub(super) fn fail(&mut self, shard: u16, origin: Origin, status: Status, message: &str) {
+        self.refuse_with(origin, shard, status, ReplyOptions::message(message));
+    }
+
+    pub(super) fn in_doubt(&mut self, shard: u16, origin: Origin) {
+        let message = "the write was proposed, but its outcome is unknown";
+        self.fail(shard, origin, Status::InDoubt, message);
+    }
+
+    pub(super) fn late(&mut self, origin: Origin) {
+        let message = "the deadline passed before the request was executed";
+        self.refuse(origin, Status::DeadlineExceeded, message);
+    }
+
+    pub(super) fn busy(&mut self, origin: Origin) {
+        let message = "too many requests are queued for the core that owns the shard";
+        self.refuse(origin, Status::Busy, message);
+    }
+
+    /// Refuses another core's request for a shard that this core does not own. Passing it on could make it circle.
+    pub(super) fn moving(&mut self, origin: Origin) {
+        self.refuse(origin, Status::Busy, "the shard is moving to another core of the node");
+    }
+
+    /// `age` bounds how old this replica's state is.
+    pub(super) fn too_stale(&mut self, shard: u16, origin: Origin, age: Option<Duration>) {
+        let options = ReplyOptions {
+            age_ms: age.map(|age| u32::try_from(age.as_millis()).unwrap_or(u32::MAX)),
+            ..ReplyOptions::message("this replica is staler than the read allows")
+        };
+        self.refuse_with(origin, shard, Status::TooStale, options);
+    }
+
+    fn retry_after(&mut self, shard: u16, origin: Origin, wait: Duration, message: &str) {
+        let options = ReplyOptions {
+            retry_after_ms: Some(wait.as_millis() as u32),
+            ..ReplyOptions::message(message)
+        };
+        self.refuse_with(origin, shard, Status::Busy, options);
+    }
+}

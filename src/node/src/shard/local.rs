@@ -1,0 +1,260 @@
+//! The shards of one core, and which of them have requests waiting. A turn costs nothing for the others.
+
+use std::rc::Rc;
+use std::time::Instant;
+
+use generation_engine::Shard;
+
+use super::group::{Group, GroupContext};
+use super::standalone::Standalone;
+use crate::env::disk::Disk;
+use crate::raft::history::History;
+use crate::types::config::CoreConfig;
+use crate::types::origin::Origin;
+use crate::types::time::{Reading, ShardTime};
+
+/// How far a shard has applied its log.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Reached {
+    /// Indexes of different epochs cannot be compared.
+    pub(crate) epoch: u32,
+    pub(crate) index: u64,
+    pub(crate) time: ShardTime,
+}
+
+/// A shard as this core knows it.
+#[derive(Debug)]
+pub(crate) enum Member<D: Disk> {
+    /// Another core owns it.
+    Elsewhere,
+    /// It has no log: the node is not replicated and stores nothing.
+    Standalone(Box<Standalone<Origin>>),
+    /// It is a Raft group, of which this node may have a replica.
+    Group(Box<Group<D>>),
+}
+
+impl<D: Disk> Member<D> {
+    pub(crate) fn group(&self) -> Option<&Group<D>> {
+        match self {
+            Self::Group(group) => Some(group),
+            Self::Standalone(_) | Self::Elsewhere => None,
+        }
+    }
+
+    pub(crate) fn group_mut(&mut self) -> Option<&mut Group<D>> {
+        match self {
+            Self::Group(group) => Some(group),
+            Self::Standalone(_) | Self::Elsewhere => None,
+        }
+    }
+
+    /// The shard's time, if this core owns it.
+    pub(crate) fn time(&mut self, reading: &Reading) -> ShardTime {
+        match self {
+            Self::Elsewhere => ShardTime::default(),
+            Self::Standalone(standalone) => standalone.time(reading),
+            Self::Group(group) => group.time(reading),
+        }
+    }
+
+    /// Works with the shard's state, if it is here.
+    pub(crate) fn with<T>(&mut self, work: impl FnOnce(&mut Shard) -> T) -> Option<T> {
+        match self {
+            Self::Elsewhere => None,
+            Self::Standalone(standalone) => Some(work(standalone.shard_mut())),
+            Self::Group(group) => {
+                let replica = group.replica()?;
+                Some(replica.machine().with(|machine| work(machine.shard_mut())))
+            }
+        }
+    }
+}
+
+/// See the module.
+pub(crate) struct LocalShards<D: Disk> {
+    /// By shard.
+    members: Vec<Member<D>>,
+    /// The groups that have requests waiting, or had until the last tick.
+    occupied: Vec<u16>,
+    /// The epoch of standalone shards.
+    epoch: u32,
+    context: Option<Rc<GroupContext<D>>>,
+}
+
+impl<D: Disk> LocalShards<D> {
+    /// `context` is `None` on a node without Raft groups.
+    pub(crate) fn new(
+        config: &CoreConfig,
+        context: Option<Rc<GroupContext<D>>>,
+        is_local: impl Fn(u16) -> bool,
+    ) -> Self {
+        let member = |shard| match &context {
+            _ if !is_local(shard) => Member::Elsewhere,
+            None => Member::Standalone(Box::new(Standalone::new(config.shard, config.node_limits.sessions()))),
+            Some(context) => Member::Group(Box::new(Group::new(shard, context))),
+        };
+        Self {
+            members: (0..config.shards).map(member).collect(),
+            occupied: Vec::new(),
+            epoch: config.epoch,
+            context,
+        }
+    }
+
+    pub(crate) fn context(&self) -> Option<&Rc<GroupContext<D>>> {
+        self.context.as_ref()
+    }
+
+    pub(crate) fn epoch(&self) -> u32 {
+        self.epoch
+    }
+
+    #[inline]
+    pub(crate) fn member(&self, shard: u16) -> &Member<D> {
+        &self.members[usize::from(shard)]
+    }
+
+    #[inline]
+    pub(crate) fn member_mut(&mut self, shard: u16) -> &mut Member<D> {
+        &mut self.members[usize::from(shard)]
+    }
+
+    pub(crate) fn members_mut(&mut self) -> &mut [Member<D>] {
+        &mut self.members
+    }
+
+    /// Works with a shard's history for watchers. Returns `false` if no log is applied here.
+    pub(crate) fn with_history(&mut self, shard: u16, work: &mut dyn FnMut(&mut Option<History>, Reached)) -> bool {
+        match &mut self.members[usize::from(shard)] {
+            Member::Elsewhere => return false,
+            Member::Standalone(standalone) => {
+                let (epoch, time) = (self.epoch, standalone.last_time());
+                standalone.with_history(|history, index| work(history, Reached { epoch, index, time }));
+            }
+            Member::Group(group) => match group.replica().filter(|replica| !replica.has_ended()) {
+                Some(replica) => {
+                    let epoch = replica.config().machine.epoch;
+                    let (machine, time) = (replica.machine(), group.clock.last());
+                    machine.with_history(|history, index| work(history, Reached { epoch, index, time }));
+                }
+                None => return false,
+            },
+        }
+        true
+    }
+
+    /// Takes over the shards that have moved to this core. Those that have left stay until their requests are answered.
+    pub(crate) fn reassign(&mut self, is_local: impl Fn(u16) -> bool) {
+        let Some(context) = &self.context else { return };
+        for (shard, member) in (0..).zip(&mut self.members) {
+            match member {
+                Member::Elsewhere if is_local(shard) => *member = Member::Group(Box::new(Group::new(shard, context))),
+                Member::Group(group) if !is_local(shard) => group.mark_ready(),
+                _ => {}
+            }
+        }
+    }
+
+    /// Drops the idle groups that have left this core, and transfers the leaderships that other nodes should have.
+    pub(crate) fn tick_leaderships(&mut self, now: Instant, is_local: impl Fn(u16) -> bool) {
+        for (shard, member) in (0..).zip(&mut self.members) {
+            if !is_local(shard) && member.group().is_some_and(Group::is_idle) {
+                *member = Member::Elsewhere;
+            }
+        }
+        for shard in self.active() {
+            if let Some(group) = self.member_mut(shard).group_mut() {
+                group.tick_leadership(now);
+            }
+        }
+    }
+
+    /// The shards with a replica here or with waiting requests; on a node without groups, all.
+    pub(crate) fn active(&self) -> Vec<u16> {
+        let Some(context) = &self.context else {
+            return (0..self.members.len() as u16).collect();
+        };
+        let mut active = context.shards.here();
+        active.extend(&self.occupied);
+        active.sort_unstable();
+        active.dedup();
+        active
+    }
+
+    /// Tracks a group, if requests wait for it.
+    pub(crate) fn occupy(&mut self, shard: u16) {
+        if let Member::Group(group) = &mut self.members[usize::from(shard)]
+            && !group.is_occupied
+            && !group.is_idle()
+        {
+            group.is_occupied = true;
+            self.occupied.push(shard);
+        }
+    }
+
+    /// Stops tracking the groups that are idle.
+    pub(crate) fn vacate(&mut self) {
+        self.occupied.retain(|shard| {
+            let Member::Group(group) = &mut self.members[usize::from(*shard)] else {
+                return false;
+            };
+            group.is_occupied = !group.is_idle();
+            group.is_occupied
+        });
+    }
+
+    /// Whether some group can answer requests of earlier turns.
+    pub(crate) fn has_ready(&self) -> bool {
+        let context = self.context.as_ref();
+        context.is_some_and(|context| !context.ready.is_empty() || self.unserved().next().is_some())
+    }
+
+    /// Takes those groups.
+    pub(crate) fn take_ready(&self, shards: &mut Vec<u16>) {
+        let Some(context) = &self.context else { return };
+        context.ready.take(shards);
+        for shard in self.unserved() {
+            if !shards.contains(&shard) {
+                shards.push(shard);
+            }
+        }
+    }
+
+    /// Marks the groups ready whose next deadline has passed.
+    pub(crate) fn expire(&self, now: Instant) {
+        for (_, group) in self.occupied() {
+            if group.next_deadline().is_some_and(|deadline| deadline <= now) {
+                group.mark_ready();
+            }
+        }
+    }
+
+    /// Proposes the entries whose linger has ended, which writes to any shard can bring about.
+    pub(crate) fn propose_gathered(&mut self, now: Instant, reading: &Reading) {
+        for &shard in &self.occupied {
+            if let Member::Group(group) = &mut self.members[usize::from(shard)] {
+                group.propose_gathered(now, reading);
+            }
+        }
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        self.occupied().filter_map(|(_, group)| group.next_deadline()).min()
+    }
+
+    /// Whether no request waits for a group.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.members.iter().filter_map(Member::group).all(Group::is_idle)
+    }
+
+    fn occupied(&self) -> impl Iterator<Item = (u16, &Group<D>)> {
+        let shards = self.occupied.iter();
+        shards.filter_map(|&shard| Some((shard, self.member(shard).group()?)))
+    }
+
+    /// The groups with confirmed reads that wait for room in their channels.
+    fn unserved(&self) -> impl Iterator<Item = u16> {
+        let unserved = self.occupied().filter(|(_, group)| !group.unserved.is_empty());
+        unserved.map(|(shard, _)| shard)
+    }
+}

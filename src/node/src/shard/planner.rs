@@ -1,0 +1,106 @@
+//! Plans the content of log entries, for standalone and replicated shards alike: which evictions precede a write, and what a sweep expires.
+//!
+//! # Invariants
+//! - The victims that make room for a write precede it in the log, so every replica removes the same entries at the same position.
+//! - Writes that are appended and not applied count as stored.
+
+use generation_engine::batch::Operation;
+use generation_engine::machine::Machine;
+use generation_engine::mutants::{Mutant, active};
+use generation_engine::{Command, Policy, Version, Victim};
+
+/// Sessions expired by one step of the sweep.
+const SESSIONS_PER_SWEEP: usize = 256;
+
+/// What writes may add to a shard, in bytes and in entries.
+pub(crate) type Growth = (u64, u64);
+
+pub(crate) const fn sum(a: Growth, b: Growth) -> Growth {
+    (a.0 + b.0, a.1 + b.1)
+}
+
+/// The end of a shard's log. A standalone shard applies what is appended at once; a replicated one proposes it.
+pub(crate) trait Log {
+    /// Works with the applied state.
+    fn with_machine<T>(&mut self, work: impl FnOnce(&mut Machine) -> T) -> T;
+
+    /// Appends an operation that no client waits for.
+    fn append(&mut self, operation: &Operation<'_>);
+}
+
+/// The operation that removes an entry whose time has come.
+pub(crate) fn expiry(hash: u64, version: Version) -> Operation<'static> {
+    Command::Expire { hash, version }.into()
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct Planner {
+    victims: Vec<Victim>,
+}
+
+impl Planner {
+    /// Appends the evictions that `commands` need beside the `pending` writes, and returns their growth. `None`: evicting everything is not
+    /// enough, and each command must go through [`Planner::admit`].
+    pub(crate) fn make_room<'a, 'c: 'a>(
+        &mut self,
+        log: &mut impl Log,
+        commands: impl Iterator<Item = &'a Command<'c>> + Clone,
+        pending: Growth,
+    ) -> Option<Growth> {
+        let growth = log.with_machine(|machine| {
+            let shard = machine.shard_mut();
+            let growth = shard.make_room(commands, pending, &mut self.victims);
+            if active(Mutant::EvictionUnlogged) {
+                for Victim { hash, version } in self.victims.drain(..) {
+                    shard.apply(&Command::Evict { hash, version });
+                }
+            }
+            // Without eviction, apply refuses what does not fit.
+            let evicts = shard.config().policy != Policy::NoEvict && !active(Mutant::BudgetIgnored);
+            let (bytes, records) = sum(pending, growth);
+            (!evicts || shard.has_room(bytes, records)).then_some(growth)
+        });
+        for Victim { hash, version } in self.victims.drain(..) {
+            log.append(&Command::Evict { hash, version }.into());
+        }
+        growth
+    }
+
+    /// Plans one operation of a batch that does not fit as a whole, and returns its growth. `None`: the `pending` writes take its room and
+    /// cannot be evicted yet, so it must not be appended.
+    pub(crate) fn admit(&mut self, log: &mut impl Log, operation: &Operation<'_>, pending: Growth) -> Option<Growth> {
+        let Some(command) = operation.command() else {
+            return Some((0, 0));
+        };
+        if pending == (0, 0) {
+            // The batch's earlier writes are applied, and may be its victims.
+            self.make_room(log, std::iter::once(command), pending);
+        }
+        log.with_machine(|machine| {
+            let growth = machine.shard().needs(command);
+            let (bytes, records) = sum(pending, growth);
+            // What does not fit by itself is refused for good when it is applied.
+            (pending == (0, 0) || growth == (0, 0) || machine.shard().has_room(bytes, records)).then_some(growth)
+        })
+    }
+
+    /// Examines at most `max_work` entries, and appends the expiry of those and of the sessions that are due. Returns whether any were.
+    pub(crate) fn sweep(&mut self, log: &mut impl Log, now_ms: u64, max_work: usize) -> bool {
+        let mut sessions = Vec::new();
+        log.with_machine(|machine| {
+            machine.shard_mut().propose_expired(now_ms, max_work, &mut self.victims);
+            machine
+                .sessions()
+                .propose_expired(now_ms, SESSIONS_PER_SWEEP, &mut sessions);
+        });
+        let has_due = !self.victims.is_empty() || !sessions.is_empty();
+        for Victim { hash, version } in self.victims.drain(..) {
+            log.append(&expiry(hash, version));
+        }
+        for session in sessions {
+            log.append(&Operation::ExpireSession { session });
+        }
+        has_due
+    }
+}
