@@ -78,6 +78,7 @@ fn scenarios_of(mutant: Mutant) -> &'static [&'static str] {
         Mutant::RecordUncompared => WAVERING,
         Mutant::GivenReplicaKept => MOVING,
         Mutant::DoubtRefused | Mutant::LossRefused => DOUBTING,
+        Mutant::ForwardedTwice => &["forwarded"],
         Mutant::VotesTwice => CONTESTING,
         Mutant::ChecksumIgnored => ROTTING,
         Mutant::WatchRepeats => WATCHING,

@@ -1,6 +1,7 @@
 //! What is run: a cluster, what its clients do, and what is done to it, all drawn from the seed.
 
 mod cluster;
+mod forwarded;
 mod group;
 mod incidents;
 mod links;
@@ -79,6 +80,7 @@ pub const SCENARIOS: &[Scenario] = &[
     links::SLOW_FOLLOWER,
     mistakes::ROLLBACK,
     mistakes::MISTYPED,
+    forwarded::FORWARDED,
 ];
 
 impl Scenario {

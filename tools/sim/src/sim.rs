@@ -65,6 +65,8 @@ pub struct NodeSetup {
     pub differs: bool,
     /// A node whose configuration file, from its second start on, has an evicting policy and room for next to nothing.
     pub mistyped: Option<usize>,
+    /// Whether it forwards its clients' requests instead of answering `Moved`.
+    pub forwards: bool,
     /// Bounds of queues and patience.
     pub node_limits: NodeLimits,
     /// Bounds of the transport.
@@ -92,6 +94,7 @@ impl Default for NodeSetup {
             limits: generation_proto::Limits::default(),
             differs: false,
             mistyped: None,
+            forwards: false,
             node_limits: NodeLimits::default(),
             quic_limits: generation_quic::Limits::default(),
             nodes: 0,
@@ -357,7 +360,7 @@ impl Sim {
             software: "generation-sim".to_owned(),
             backup_schedule: None,
             bridge: None,
-            forward_native: false,
+            forward_native: setup.forwards,
         }
     }
 

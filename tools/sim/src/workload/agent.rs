@@ -354,8 +354,14 @@ impl Agent {
     ) -> Option<Attempt> {
         let routes = endpoint.routes.as_ref()?;
         let shard = shard_of(routes, &current.op);
-        let any = self.replica(endpoint, sim.now(), shard, current);
-        let Some(Target { node, core, .. }) = any.or_else(|| endpoint.target(sim.now(), shard, current.tries)) else {
+        let target = if setup.any_node {
+            self.any_core(endpoint, sim.now())
+        } else {
+            let any = self.replica(endpoint, sim.now(), shard, current);
+            let target = any.or_else(|| endpoint.target(sim.now(), shard, current.tries));
+            target.map(|target| (target.node, target.core))
+        };
+        let Some((node, core)) = target else {
             return Some(Attempt::Failed(NotSent::NoLeader { shard }.into(), false));
         };
         let number = (node - 1) as usize;
@@ -412,6 +418,16 @@ impl Agent {
         None
     }
 
+    /// A random core of a random node of the map, preferring the nodes that have answered lately.
+    fn any_core(&mut self, endpoint: &Endpoint, now: Instant) -> Option<(u64, u16)> {
+        let mut nodes = endpoint.routes.as_ref()?.current_map().nodes;
+        if nodes.iter().any(|node| endpoint.is_sound(now, node.id)) {
+            nodes.retain(|node| endpoint.is_sound(now, node.id));
+        }
+        let node = nodes.get(self.dice.below(nodes.len().max(1) as u64) as usize)?;
+        Some((node.id, self.dice.below(node.cores.into()) as u16))
+    }
+
     /// Any replica, for the first attempt at a read: at most of those that need not be linearizable, and some others.
     fn replica(&mut self, endpoint: &Endpoint, now: Instant, shard: u16, current: &Current) -> Option<Target> {
         let per_mille = match &current.op {
@@ -466,6 +482,8 @@ impl Agent {
                 self.versions.insert(key.to_owned(), meta.version);
             }
             let clock_ms = match current.stage {
+                // Another node's clock may have decided.
+                _ if setup.any_node => None,
                 Stage::Sent { node, clock, .. } if sim.wall_clock(node).1 == clock.1 => Some(clock.0),
                 _ => None,
             };
@@ -482,6 +500,10 @@ impl Agent {
                 keys: Vec::new(),
             });
         }
+        assert!(
+            !setup.any_node || status != Some(Status::Moved),
+            "a node that forwards never answers Moved"
+        );
         let mut redirected = false;
         if let Some(moved) = &response.moved {
             redirected = routes.learn(meta.shard, moved);

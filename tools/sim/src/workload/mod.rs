@@ -20,6 +20,7 @@ use crate::sim::Sim;
 
 /// What clients do.
 #[derive(Debug, Clone)]
+#[expect(clippy::struct_excessive_bools, reason = "independent switches")]
 pub struct WorkloadSetup {
     /// Client processes, each with connections of its own.
     pub endpoints: usize,
@@ -53,6 +54,8 @@ pub struct WorkloadSetup {
     pub long_value_bytes: u64,
     /// Whether nodes come and go, so that a map may name nobody who is left.
     pub roams: bool,
+    /// Whether every attempt goes to a random core of a random node, which forwards it.
+    pub any_node: bool,
     /// Clients that watch every key.
     pub watchers: usize,
 }
@@ -76,6 +79,7 @@ impl Default for WorkloadSetup {
             value_bytes: 64,
             long_value_bytes: 0,
             roams: false,
+            any_node: false,
             watchers: 0,
         }
     }

@@ -9,9 +9,9 @@ use generation_proto::request::Scan;
 use generation_proto::{Consistency, Operation, RequestOptions, Session, ShardSession, SlotTable, Status};
 use generation_sim::{Bandwidth, Bottleneck, ClientIdentity, DiskImage, Host, Kill, NodeSetup, Sim, Weather};
 
-const SHARDS: u16 = 3;
+pub(crate) const SHARDS: u16 = 3;
 
-fn setup() -> NodeSetup {
+pub(crate) fn setup() -> NodeSetup {
     NodeSetup {
         cores: 1,
         shards: SHARDS,
@@ -41,7 +41,7 @@ fn nodes(seed: u64, setup: &NodeSetup, count: usize) -> (Sim, Lane) {
 }
 
 /// Repeats `ask` until it gives something: for what takes its time.
-fn eventually<T>(sim: &mut Sim, mut ask: impl FnMut(&mut Sim) -> Option<T>) -> T {
+pub(crate) fn eventually<T>(sim: &mut Sim, mut ask: impl FnMut(&mut Sim) -> Option<T>) -> T {
     for _ in 0..6_000 {
         if let Some(found) = ask(sim) {
             return found;
@@ -55,7 +55,7 @@ fn complete(seed: u64) -> (Sim, Lane) {
     complete_with(seed, &setup())
 }
 
-fn complete_with(seed: u64, setup: &NodeSetup) -> (Sim, Lane) {
+pub(crate) fn complete_with(seed: u64, setup: &NodeSetup) -> (Sim, Lane) {
     let (mut sim, lane) = nodes(seed, setup, 3);
     wait_for_all(&mut sim, lane);
     (sim, lane)
@@ -74,14 +74,14 @@ fn wait_for_all(sim: &mut Sim, lane: Lane) {
 }
 
 /// The keys of a shard, without end.
-fn keys_of(shard: u16) -> impl Iterator<Item = Vec<u8>> {
+pub(crate) fn keys_of(shard: u16) -> impl Iterator<Item = Vec<u8>> {
     let table = SlotTable::new(&generation_proto::Map::even_ranges(SHARDS), usize::from(SHARDS)).unwrap();
     let keys = (0..).map(|number| format!("key-{number}").into_bytes());
     keys.filter(move |key| table.shard_of(key) == shard)
 }
 
 /// A key of a shard.
-fn key_of(shard: u16) -> Vec<u8> {
+pub(crate) fn key_of(shard: u16) -> Vec<u8> {
     keys_of(shard).next().unwrap()
 }
 
