@@ -22,6 +22,7 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
         &[
             "generation-backup",
             "generation-client",
+            "generation-health",
             "generation-http",
             "generation-node",
             "generation-proto",
@@ -30,7 +31,20 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
     ),
     ("generation-client", &["generation-proto"]),
     // Not the node: an edit there must not recompile it, nor the reverse.
-    ("generation-http", &["generation-client", "generation-proto"]),
+    (
+        "generation-http",
+        &["generation-client", "generation-health", "generation-proto"],
+    ),
+    // The engine is for reading the cluster's records.
+    (
+        "generation-health",
+        &[
+            "generation-backup",
+            "generation-client",
+            "generation-engine",
+            "generation-proto",
+        ],
+    ),
     // The engine is for reading the snapshot files of a stopped node.
     (
         "generation-backup",

@@ -11,7 +11,6 @@ pub mod completions;
 pub mod connection;
 pub mod dev;
 pub mod exit;
-mod health;
 pub mod kv;
 pub mod repair;
 mod running;
@@ -19,7 +18,6 @@ pub mod serve;
 pub mod snapshot;
 pub mod stats;
 pub mod status;
-mod warnings;
 
 use std::process::ExitCode;
 

@@ -1,16 +1,9 @@
 //! `generation status`: the cluster's map and what its nodes say of their shards.
 
-use std::fmt::Write as _;
+use generation_health::Status;
 
-use bytesize::ByteSize;
-use generation_proto::map::{Map, Node};
-use serde_json::{Value, json};
-
-use super::backup::schedule::Schedules;
 use super::connection::{Connection, block_on};
-use super::health::{Group, Health, Survey};
-use super::{Exit, Failure, Globals, serve, warnings};
-use crate::config::Durability;
+use super::{Exit, Failure, Globals, serve};
 
 /// Options of `generation status`.
 #[derive(Debug, clap::Args)]
@@ -27,294 +20,30 @@ pub struct Args {
 
 /// Runs `generation status`.
 pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
-    let (map, survey, backups) = block_on(async {
+    let status = block_on(async {
         let client = args.connection.connect().await?;
-        let map = client.map().await?;
-        let survey = Survey::take(&client, &map).await?;
-        let backups = Schedules::of(&client, survey.nodes()).await;
+        let status = Status::of(&client).await?;
         client.close().await;
-        Ok((map, survey, backups))
+        Ok(status)
     })?;
-    let view = Status {
-        map: &map,
-        shards: survey.shards(&map),
-        survey: &survey,
-    };
     serve::print(&if globals.json {
-        let mut json = view.json();
-        json["backup"] = backups.json();
-        format!("{json}\n")
+        format!("{}\n", status.json())
     } else {
-        view.text() + &backups.text()
+        status.text()
     })
 }
 
-struct Status<'a> {
-    map: &'a Map,
-    survey: &'a Survey,
-    /// By number.
-    shards: Vec<Health>,
-}
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
 
-impl Status<'_> {
-    /// A counter of a shard, as the node says it.
-    fn shard(&self, node: u64, shard: usize, counter: &str) -> Option<u64> {
-        self.survey.of_group(node, Group::Shard(shard), counter)
-    }
-
-    /// A counter summed over the shards that `node` holds.
-    fn sum(&self, node: u64, counter: &str) -> u64 {
-        (0..self.map.shards.len())
-            .filter_map(|shard| self.shard(node, shard, counter))
-            .sum()
-    }
-
-    /// What a node is doing: as the map says, unless it did not answer.
-    fn state(&self, node: &Node) -> &'static str {
-        if self.survey.responds(node.id) {
-            node.state.name()
-        } else {
-            "unreachable"
+    #[test]
+    fn the_status_and_the_log_recommend_the_same_heartbeat() {
+        for round_trip in [1, 401, 900, 2_345].map(Duration::from_millis) {
+            assert_eq!(
+                generation_health::warnings::heartbeat_for(round_trip),
+                generation_node::Timing::heartbeat_for(round_trip)
+            );
         }
     }
-
-    /// What an acknowledged write has survived, as the nodes that answered say. One that is not replicated does not say it.
-    fn durability(&self) -> &'static str {
-        let nodes = self.survey.nodes();
-        let told = nodes.map(|node| self.survey.get(node, "node.durability_sync") == Some(1));
-        let (sync, memory): (Vec<bool>, Vec<bool>) = told.partition(|sync| *sync);
-        match (sync.is_empty(), memory.is_empty()) {
-            (false, false) => "mixed",
-            (false, true) => Durability::Sync.name(),
-            (true, _) => Durability::Memory.name(),
-        }
-    }
-
-    fn warnings(&self, node: u64) -> Vec<String> {
-        warnings::of_node(self.survey, node, self.map.shards.len())
-    }
-
-    /// A shard's state as its replicas' nodes tell it, or as the map does where they do not.
-    fn shard_view(&self, id: usize, shard: &generation_proto::map::Shard) -> ShardView {
-        let mut replicas: Vec<ReplicaView> = shard
-            .replicas
-            .iter()
-            .map(|replica| {
-                let counter = |name| self.shard(replica.node, id, name);
-                let hash = counter("state_hash_high").zip(counter("state_hash_low"));
-                ReplicaView {
-                    id: counter("replica").unwrap_or(replica.id),
-                    node: replica.node,
-                    core: counter("core").map_or(replica.core, |core| core as u16),
-                    term: counter("term"),
-                    votes: counter("votes").map(|votes| votes == 1),
-                    applied: counter("index"),
-                    last: counter("log_index").max(counter("index")),
-                    snapshot: counter("snapshot_index"),
-                    journal_bytes: counter("journal_bytes"),
-                    records: counter("records"),
-                    state_hash: hash.map(|(high, low)| u128::from(high) << 64 | u128::from(low)),
-                }
-            })
-            .collect();
-        replicas.sort_unstable_by_key(|replica| replica.node);
-        let leader = self.shards[id].leader;
-        let leading = replicas.iter().find(|replica| Some(replica.node) == leader);
-        let term = replicas.iter().filter_map(|replica| replica.term).max();
-        let newest = || replicas.iter().filter_map(|replica| replica.applied).max();
-        ShardView {
-            leader,
-            term: term.unwrap_or(shard.term),
-            last: leading.and_then(|leader| leader.last).or_else(newest),
-            replicas,
-        }
-    }
-
-    /// 64-bit numbers are texts: they can pass 2^53.
-    fn json(&self) -> Value {
-        let nodes: Vec<Value> = self
-            .map
-            .nodes
-            .iter()
-            .map(|node| {
-                let sum = |counter| self.sum(node.id, counter).to_string();
-                json!({
-                    "id": node.id,
-                    "addr": node.addr.to_string(),
-                    "state": self.state(node),
-                    "warnings": self.warnings(node.id),
-                    "cores": node.cores,
-                    "records": sum("records"),
-                    "used_bytes": sum("used_bytes"),
-                    "budget_bytes": sum("budget_bytes"),
-                    "hits": sum("hits"),
-                    "misses": sum("misses"),
-                    "evictions": sum("evictions"),
-                    "expirations": sum("expirations"),
-                })
-            })
-            .collect();
-        let shards = self.map.shards.iter().enumerate();
-        let shards: Vec<Value> = shards.map(|(id, shard)| self.shard_json(id, shard)).collect();
-        json!({
-            "cluster": self.map.cluster,
-            "durability": self.durability(),
-            "epoch": self.map.epoch,
-            "nodes": nodes,
-            "shards": shards,
-            "problems": self.survey.problems(&self.shards),
-        })
-    }
-
-    fn shard_json(&self, id: usize, shard: &generation_proto::map::Shard) -> Value {
-        let view = self.shard_view(id, shard);
-        let text = |number: Option<u64>| number.map(|number| number.to_string());
-        let replicas: Vec<Value> = view
-            .replicas
-            .iter()
-            .map(|replica| {
-                json!({
-                    "id": replica.id,
-                    "node": replica.node,
-                    "core": replica.core,
-                    "votes": replica.votes,
-                    "applied": text(replica.applied),
-                    "lag": text(view.lag(replica)),
-                    "state_hash": replica.state_hash.map(|hash| format!("{hash:032x}")),
-                    "records": text(replica.records),
-                    "journal_bytes": text(replica.journal_bytes),
-                    "snapshot": text(replica.snapshot),
-                    "ended": warnings::ended(self.survey, replica.node, id),
-                })
-            })
-            .collect();
-        json!({
-            "id": id,
-            "epoch": shard.epoch,
-            "leader": view.leader,
-            "majority": self.shards[id].has_majority(),
-            "term": view.term.to_string(),
-            "replicas": replicas,
-        })
-    }
-
-    fn text(&self) -> String {
-        let (map, mut text) = (self.map, String::new());
-        let views: Vec<ShardView> = map
-            .shards
-            .iter()
-            .enumerate()
-            .map(|(id, shard)| self.shard_view(id, shard))
-            .collect();
-        // Writing to a String cannot fail.
-        let _ = writeln!(
-            text,
-            "cluster {}, durability {}, {} shards, map epoch {}",
-            map.cluster,
-            self.durability(),
-            map.shards.len(),
-            map.epoch
-        );
-        for node in &map.nodes {
-            let (id, address, cores, state) = (node.id, node.addr, node.cores, self.state(node));
-            let led = views.iter().filter(|view| view.leader == Some(id)).count();
-            let _ = writeln!(text, "node {id}  {address}  {state}  {cores} cores, leads {led} shards");
-            if self.survey.responds(id) {
-                let sum = |counter| self.sum(id, counter);
-                let _ = writeln!(
-                    text,
-                    "  {} entries, {} of {} used; {} hits, {} misses, {} evicted, {} expired",
-                    sum("records"),
-                    iec(sum("used_bytes")),
-                    iec(sum("budget_bytes")),
-                    sum("hits"),
-                    sum("misses"),
-                    sum("evictions"),
-                    sum("expirations"),
-                );
-            }
-            for warning in self.warnings(id) {
-                let _ = writeln!(text, "  WARNING: {warning}");
-            }
-        }
-        let _ = writeln!(
-            text,
-            "{:>5}  {:>6}  {:>4}  {:>9}  {:>10}  {:>9}  lag",
-            "shard", "leader", "term", "applied", "journal", "snapshot"
-        );
-        for (id, view) in views.iter().enumerate() {
-            let _ = writeln!(text, "{id:>5}  {}", view.line());
-        }
-        for problem in self.survey.problems(&self.shards) {
-            let _ = writeln!(text, "PROBLEM: {problem}");
-        }
-        text
-    }
-}
-
-/// A shard with its replicas.
-struct ShardView {
-    /// The leader's node.
-    leader: Option<u64>,
-    term: u64,
-    /// Last entry of the leader's log.
-    last: Option<u64>,
-    replicas: Vec<ReplicaView>,
-}
-
-/// A replica. What its node did not tell is `None`.
-struct ReplicaView {
-    id: u64,
-    node: u64,
-    core: u16,
-    term: Option<u64>,
-    /// Whether every majority may count on it. One that joins is a learner first.
-    votes: Option<bool>,
-    /// Index of the last entry applied.
-    applied: Option<u64>,
-    /// Index of the last entry of its log.
-    last: Option<u64>,
-    /// Index of the last entry in its newest snapshot.
-    snapshot: Option<u64>,
-    journal_bytes: Option<u64>,
-    records: Option<u64>,
-    state_hash: Option<u128>,
-}
-
-impl ShardView {
-    /// Entries of the leader's log that a replica has not applied. Nodes are asked one after the other, so it can be ahead of what
-    /// the leader said.
-    fn lag(&self, replica: &ReplicaView) -> Option<u64> {
-        let (last, applied) = self.last.zip(replica.applied)?;
-        Some(last.saturating_sub(applied))
-    }
-
-    /// The shard on one line: the leader's figures, or the first replica's that has any, and everybody's lag.
-    fn line(&self) -> String {
-        let or_dash = |number: Option<String>| number.unwrap_or_else(|| "-".to_owned());
-        let count = |number: Option<u64>| or_dash(number.map(|number| number.to_string()));
-        let leads = |replica: &&ReplicaView| Some(replica.node) == self.leader && replica.applied.is_some();
-        let shown = self.replicas.iter().find(leads);
-        let shown = shown.or_else(|| self.replicas.iter().find(|replica| replica.applied.is_some()));
-        let lags = self.replicas.iter().map(|replica| {
-            let lag = or_dash(self.lag(replica).map(|lag| lag.to_string()));
-            let learner = if replica.votes == Some(false) { " (learner)" } else { "" };
-            format!("node {}: {lag}{learner}", replica.node)
-        });
-        let lags: Vec<String> = lags.collect();
-        format!(
-            "{:>6}  {:>4}  {:>9}  {:>10}  {:>9}  {}",
-            or_dash(self.leader.map(|leader| leader.to_string())),
-            self.term,
-            count(shown.and_then(|replica| replica.applied)),
-            or_dash(shown.and_then(|replica| replica.journal_bytes).map(iec)),
-            // Index 0 is before every entry.
-            count(shown.and_then(|replica| replica.snapshot).filter(|index| *index > 0)),
-            lags.join(", "),
-        )
-    }
-}
-
-fn iec(bytes: u64) -> String {
-    ByteSize::b(bytes).display().iec().to_string()
 }

@@ -2,7 +2,6 @@
 
 mod inventory;
 mod restore;
-pub(super) mod schedule;
 
 use std::num::NonZeroU64;
 use std::path::Path;

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use generation_client::Client;
+use generation_health::survey::{self as health, Group, Survey};
 use serde_json::json;
 
 use super::show::records_of;
 use super::{Connection, Exit, Failure, Globals, PAUSE, block_on, done};
 use crate::cli::State;
-use crate::cli::health::{self, Group, Survey};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use generation_client::Client;
+use generation_health::survey as health;
 use generation_node::records::{Cluster, survivor};
 use generation_proto::cluster::{NodeInfo, Survivor, Verb, decode_shards, encode_shards};
 use serde_json::json;
@@ -12,7 +13,6 @@ use super::narrator::Narrator;
 use super::show::unreadable;
 use super::{Connection, Exit, Failure, Globals, View, ask, block_on, connect_to, done, look_until, wait_until};
 use crate::cli::State;
-use crate::cli::health;
 
 /// How long `recover-shard --all` waits for the shards that it skipped to elect a leader.
 const ELECTION: Duration = Duration::from_secs(3);

@@ -3,6 +3,8 @@
 use std::fmt::Write as _;
 
 use generation_client::Client;
+use generation_health::survey::{self as health, Group, Health, Member, Survey};
+use generation_health::{Schedules, warnings};
 use generation_node::records::preflight::SETTINGS;
 use generation_node::records::records::{Config, NodeState};
 use generation_node::records::{Cluster, rate_of};
@@ -11,9 +13,6 @@ use generation_proto::map::{Map, NodeState as Liveness};
 use serde_json::{Value, json};
 
 use super::{Connection, Exit, Failure, Globals, ask, block_on, held_and_led, serve};
-use crate::cli::backup::schedule::Schedules;
-use crate::cli::health::{self, Group, Health, Member, Survey};
-use crate::cli::warnings;
 
 /// A cluster as it is and as it is to be.
 pub struct View {

@@ -3,16 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use generation_node::Timing;
-use generation_node::settings::Key;
+use generation_engine::settings::Key;
 
-use super::health::{self, Group, Survey};
+use crate::survey::{self, Group, Survey};
 
 /// A clock that is off the others' by more is worth a warning, in milliseconds.
 const TOLERATED_SKEW_MS: u64 = 1_000;
 
 /// All warnings about a node of a cluster with `shards` shards.
-pub(super) fn of_node(survey: &Survey, node: u64, shards: usize) -> Vec<String> {
+pub fn of_node(survey: &Survey, node: u64, shards: usize) -> Vec<String> {
     let get = |counter| survey.get(node, counter).filter(|value| *value != 0);
     let mut warnings = Vec::new();
     if get("node.journal_failed").is_some() {
@@ -56,7 +55,7 @@ pub(super) fn of_node(survey: &Survey, node: u64, shards: usize) -> Vec<String> 
 }
 
 /// A warning if a node's round trip to others is too long for its heartbeat interval.
-pub(super) fn of_distance(survey: &Survey, node: u64) -> Option<String> {
+pub fn of_distance(survey: &Survey, node: u64) -> Option<String> {
     let mut too_far: BTreeMap<u64, u64> = BTreeMap::new();
     for (name, rtt_us) in survey.counters(node) {
         let Some(link) = name.strip_suffix(".rtt_us") else {
@@ -74,14 +73,19 @@ pub(super) fn of_distance(survey: &Survey, node: u64) -> Option<String> {
     Some(format!(
         "the round trip to {} takes up to {} ms, which is too long for the heartbeat interval; set `cluster.heartbeat` to at \
          least \"{}ms\" on all nodes",
-        health::nodes(too_far.into_keys()),
+        survey::nodes(too_far.into_keys()),
         longest.as_millis(),
-        Timing::heartbeat_for(longest).as_millis()
+        heartbeat_for(longest).as_millis()
     ))
 }
 
+/// The heartbeat interval to recommend for a round trip, as in a node's log: a third of it, rounded up to 10 ms.
+pub const fn heartbeat_for(round_trip: Duration) -> Duration {
+    Duration::from_millis(round_trip.as_millis().div_ceil(30) as u64 * 10)
+}
+
 /// Why a node's replica of a shard has ended, if it has.
-pub(super) fn ended(survey: &Survey, node: u64, shard: usize) -> Option<&'static str> {
+pub fn ended(survey: &Survey, node: u64, shard: usize) -> Option<&'static str> {
     match survey.of_group(node, Group::Shard(shard), "ended")? {
         0 => None,
         1 => Some("storage failed"),

@@ -8,10 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use generation_client::Client;
+use generation_client::{Client, Error, NotSent};
 use generation_proto::map::{Map, NodeState};
-
-use super::{Exit, Failure};
 
 /// How long a node that the map shows as down is given to answer.
 const DOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -24,14 +22,16 @@ const CATCH_UP_POLL: Duration = Duration::from_millis(50);
 
 /// A Raft group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Group {
+pub enum Group {
+    /// The controller, which holds the membership and the placement.
     Controller,
+    /// A shard, by number.
     Shard(usize),
 }
 
 /// What a node contributes to a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Member {
+pub enum Member {
     /// Its replica votes and has caught up.
     Voter,
     /// Its replica votes, but has not applied what the leader has.
@@ -50,14 +50,15 @@ pub(super) enum Member {
 
 /// One group's leader and members.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Health {
-    pub(super) group: Group,
+pub struct Health {
+    /// The group.
+    pub group: Group,
     /// The leader's node, unless it is down or has no majority.
-    pub(super) leader: Option<u64>,
+    pub leader: Option<u64>,
     /// How many replicas vote, lost ones included.
-    pub(super) voters: usize,
+    pub voters: usize,
     /// The nodes that have a replica, or should have one.
-    pub(super) members: BTreeMap<u64, Member>,
+    pub members: BTreeMap<u64, Member>,
 }
 
 impl Health {
@@ -67,12 +68,13 @@ impl Health {
         self.members.values().filter(votes).count()
     }
 
-    pub(super) fn has_majority(&self) -> bool {
+    /// Whether more than half of the voters are running.
+    pub fn has_majority(&self) -> bool {
         2 * self.available() > self.voters
     }
 
     /// Voters outside `stopped` that are known to be caught up.
-    pub(super) fn left_without(&self, stopped: &[u64]) -> usize {
+    pub fn left_without(&self, stopped: &[u64]) -> usize {
         let left = self.members.iter().filter(|(node, _)| !stopped.contains(node));
         left.filter(|(_, member)| **member == Member::Voter).count()
     }
@@ -80,7 +82,7 @@ impl Health {
 
 /// The counters of all nodes that answer.
 #[derive(Debug, Default)]
-pub(super) struct Survey {
+pub struct Survey {
     counters: BTreeMap<u64, BTreeMap<String, u64>>,
     /// The nodes of the map that do not answer.
     silent: BTreeSet<u64>,
@@ -89,12 +91,15 @@ pub(super) struct Survey {
 }
 
 impl Survey {
-    /// Asks every node of the map. Fails only if none answers.
-    pub(super) async fn take(client: &Client, map: &Map) -> Result<Self, Failure> {
+    /// Asks every node of the map.
+    ///
+    /// # Errors
+    /// Only if no node answers.
+    pub async fn take(client: &Client, map: &Map) -> Result<Self, Error> {
         let asked = map.nodes.iter().map(async |node| {
             let stats = client.stats_of(node.id);
             let answer = if node.state == NodeState::Down {
-                let late = |_| Failure::new(Exit::Unavailable, format!("node {} does not respond", node.id));
+                let late = |_| Error::from(NotSent::Timeout { after: DOWN_TIMEOUT });
                 tokio::time::timeout(DOWN_TIMEOUT, stats).await.map_err(late)?
             } else {
                 stats.await
@@ -129,7 +134,7 @@ impl Survey {
     }
 
     /// Gives followers a moment to apply what their leaders had, so that those of a busy shard do not count as behind.
-    pub(super) async fn let_catch_up(&mut self, client: &Client) {
+    pub async fn let_catch_up(&mut self, client: &Client) {
         let until = tokio::time::Instant::now() + CATCH_UP;
         loop {
             let is_behind = |node: &u64| {
@@ -158,28 +163,29 @@ impl Survey {
     }
 
     /// The nodes that answer.
-    pub(super) fn nodes(&self) -> impl Iterator<Item = u64> {
+    pub fn nodes(&self) -> impl Iterator<Item = u64> {
         self.counters.keys().copied()
     }
 
-    pub(super) fn responds(&self, node: u64) -> bool {
+    /// Whether a node has answered.
+    pub fn responds(&self, node: u64) -> bool {
         self.counters.contains_key(&node)
     }
 
     /// A counter of a node.
-    pub(super) fn get(&self, node: u64, counter: &str) -> Option<u64> {
+    pub fn get(&self, node: u64, counter: &str) -> Option<u64> {
         self.counters.get(&node)?.get(counter).copied()
     }
 
     /// All counters of a node.
-    pub(super) fn counters(&self, node: u64) -> impl Iterator<Item = (&str, u64)> {
+    pub fn counters(&self, node: u64) -> impl Iterator<Item = (&str, u64)> {
         let counters = self.counters.get(&node).into_iter().flatten();
         counters.map(|(name, value)| (name.as_str(), *value))
     }
 
     /// A survey in which one node answers.
     #[cfg(test)]
-    pub(super) fn of_counters<'a>(node: u64, counters: impl IntoIterator<Item = (&'a str, u64)>) -> Self {
+    pub(crate) fn of_counters<'a>(node: u64, counters: impl IntoIterator<Item = (&'a str, u64)>) -> Self {
         let counters = counters.into_iter().map(|(name, value)| (name.to_owned(), value));
         Self {
             counters: [(node, counters.collect())].into(),
@@ -188,7 +194,7 @@ impl Survey {
     }
 
     /// A counter of a node's replica.
-    pub(super) fn of_group(&self, node: u64, group: Group, counter: &str) -> Option<u64> {
+    pub fn of_group(&self, node: u64, group: Group, counter: &str) -> Option<u64> {
         match group {
             Group::Controller => self.get(node, &format!("controller.{counter}")),
             Group::Shard(shard) => self.get(node, &format!("shard.{shard}.{counter}")),
@@ -196,16 +202,17 @@ impl Survey {
     }
 
     /// Whether node `from` is connected to node `to`.
-    pub(super) fn is_connected(&self, from: u64, to: u64) -> bool {
+    pub fn is_connected(&self, from: u64, to: u64) -> bool {
         self.get(from, &format!("core.0.peer.{to}.connections")) > Some(0)
     }
 
     /// Whether a node answers, or is connected to one that does.
-    pub(super) fn is_up(&self, node: u64) -> bool {
+    pub fn is_up(&self, node: u64) -> bool {
         self.responds(node) || self.nodes().any(|other| self.is_connected(other, node))
     }
 
-    pub(super) fn member(&self, node: u64, group: Group) -> Member {
+    /// What a node contributes to a group.
+    pub fn member(&self, node: u64, group: Group) -> Member {
         if !self.responds(node) {
             return if self.is_up(node) { Member::Hidden } else { Member::Down };
         }
@@ -233,7 +240,7 @@ impl Survey {
     }
 
     /// A group whose replicas should be on `planned`. `hinted` is its leader according to some node, or 0.
-    pub(super) fn health(&self, group: Group, planned: impl IntoIterator<Item = u64>, hinted: u64) -> Health {
+    pub fn health(&self, group: Group, planned: impl IntoIterator<Item = u64>, hinted: u64) -> Health {
         let holders = self
             .nodes()
             .filter(|node| self.of_group(*node, group, "replica") > Some(0));
@@ -261,7 +268,7 @@ impl Survey {
     }
 
     /// Every shard, with the replicas that the map lists.
-    pub(super) fn shards(&self, map: &Map) -> Vec<Health> {
+    pub fn shards(&self, map: &Map) -> Vec<Health> {
         let shards = map.shards.iter().enumerate();
         let health = shards.map(|(number, shard)| {
             let listed = shard.replicas.iter().map(|replica| replica.node);
@@ -271,7 +278,7 @@ impl Survey {
     }
 
     /// What is missing and what to do about it, one line each.
-    pub(super) fn problems(&self, groups: &[Health]) -> Vec<String> {
+    pub fn problems(&self, groups: &[Health]) -> Vec<String> {
         let mut problems = Vec::new();
         if !self.silent.is_empty() {
             problems.push(format!("no response from {}", nodes(self.silent.iter().copied())));
@@ -296,7 +303,7 @@ impl Survey {
 }
 
 /// What keeps groups from being fully replicated, one line each.
-pub(super) fn pending(groups: &[Health]) -> Vec<String> {
+pub fn pending(groups: &[Health]) -> Vec<String> {
     summarise(groups.iter().flat_map(|health| {
         let members = health.members.iter().filter_map(|(node, member)| {
             let what = match member {
@@ -315,7 +322,7 @@ pub(super) fn pending(groups: &[Health]) -> Vec<String> {
 }
 
 /// One line for each distinct text, which names the groups that it applies to.
-pub(super) fn summarise(texts: impl Iterator<Item = (Group, String)>) -> Vec<String> {
+pub fn summarise(texts: impl Iterator<Item = (Group, String)>) -> Vec<String> {
     let mut by_text: BTreeMap<String, BTreeSet<Group>> = BTreeMap::new();
     for (group, text) in texts {
         by_text.entry(text).or_default().insert(group);
@@ -335,12 +342,12 @@ pub(super) fn summarise(texts: impl Iterator<Item = (Group, String)>) -> Vec<Str
 }
 
 /// `node 2`, or `nodes 1-3, 5`, of ascending ids.
-pub(super) fn nodes(ids: impl IntoIterator<Item = u64>) -> String {
+pub fn nodes(ids: impl IntoIterator<Item = u64>) -> String {
     list("node", ids)
 }
 
 /// `shard 2`, or `shards 0-3, 5`, of ascending numbers.
-pub(super) fn shards(numbers: impl IntoIterator<Item = u64>) -> String {
+pub fn shards(numbers: impl IntoIterator<Item = u64>) -> String {
     list("shard", numbers)
 }
 

@@ -9,13 +9,15 @@ use generation_backup::schedule::Report;
 use generation_client::Client;
 use serde_json::{Value, json};
 
-use super::now_ms;
+use crate::now_ms;
 
 /// The reports of the nodes that have a schedule, by ascending id. Only an administrator gets any.
-pub(in crate::cli) struct Schedules(Vec<(u64, Report)>);
+#[derive(Debug, Default)]
+pub struct Schedules(Vec<(u64, Report)>);
 
 impl Schedules {
-    pub(in crate::cli) async fn of(client: &Client, nodes: impl Iterator<Item = u64>) -> Self {
+    /// Asks `nodes`. One that does not answer is left out.
+    pub async fn of(client: &Client, nodes: impl Iterator<Item = u64>) -> Self {
         let ask = async |node| Some((node, Report::of(client, node).await.ok()??));
         let mut reports: Vec<_> = join_all(nodes.map(ask)).await.into_iter().flatten().collect();
         reports.sort_by_key(|(node, _)| *node);
@@ -23,7 +25,7 @@ impl Schedules {
     }
 
     /// `null` without a schedule.
-    pub(in crate::cli) fn json(&self) -> Value {
+    pub fn json(&self) -> Value {
         let Some((node, report)) = self.0.first() else {
             return Value::Null;
         };
@@ -40,7 +42,7 @@ impl Schedules {
     }
 
     /// Whole lines; none without a schedule.
-    pub(in crate::cli) fn text(&self) -> String {
+    pub fn text(&self) -> String {
         let Some((node, report)) = self.0.first() else {
             return String::new();
         };

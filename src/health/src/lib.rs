@@ -1,0 +1,16 @@
+//! The health of a cluster, judged from the counters of its nodes. The command line, `/v1/status` and the console share it.
+//!
+//! It reaches nodes only as a client, and needs one live node, not a majority.
+
+mod schedules;
+mod status;
+pub mod survey;
+pub mod warnings;
+
+pub use self::schedules::Schedules;
+pub use self::status::Status;
+
+/// Milliseconds since the Unix epoch.
+fn now_ms() -> u64 {
+    std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
+}
