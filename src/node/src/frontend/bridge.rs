@@ -34,7 +34,7 @@ struct Pipe {
 pub(crate) struct Pipes {
     core: CoreId,
     bridge: Arc<dyn Bridge>,
-    pipes: BTreeMap<u64, Pipe>,
+    open: BTreeMap<u64, Pipe>,
     by_client: BTreeMap<ClientId, u64>,
     readable: VecDeque<u64>,
     /// The last turn left messages in the bridge.
@@ -49,7 +49,7 @@ impl Pipes {
         Self {
             core,
             bridge,
-            pipes: BTreeMap::new(),
+            open: BTreeMap::new(),
             by_client: BTreeMap::new(),
             readable: VecDeque::new(),
             has_more: false,
@@ -73,7 +73,7 @@ impl Pipes {
                 break;
             }
             let Some(number) = self.readable.pop_front() else { break };
-            let Some(pipe) = self.pipes.get_mut(&number) else {
+            let Some(pipe) = self.open.get_mut(&number) else {
                 continue;
             };
             pipe.is_queued = match service.intake(pipe.channel) {
@@ -133,13 +133,13 @@ impl Pipes {
                         unconsumed: 0,
                         is_queued: false,
                     };
-                    self.pipes.insert(number, pipe);
+                    self.open.insert(number, pipe);
                     self.by_client.insert(client, number);
                 }
                 Err(reason) => self.refuse(number, close_code::UNAUTHORIZED, reason),
             },
             Inbound::Request { pipe: number, frame } => {
-                let Some(pipe) = self.pipes.get_mut(&number) else {
+                let Some(pipe) = self.open.get_mut(&number) else {
                     return;
                 };
                 if pipe.pending.len() >= MAX_PENDING {
@@ -154,7 +154,7 @@ impl Pipes {
                 self.queue(number);
             }
             Inbound::Consumed { pipe, bytes } => {
-                if let Some(pipe) = self.pipes.get_mut(&pipe) {
+                if let Some(pipe) = self.open.get_mut(&pipe) {
                     pipe.unconsumed = pipe.unconsumed.saturating_sub(bytes);
                     service.channels().touch(pipe.channel);
                 }
@@ -164,7 +164,7 @@ impl Pipes {
     }
 
     fn write_pipe<D: Disk>(&mut self, service: &mut Service<D>, number: u64) {
-        let Some(pipe) = self.pipes.get_mut(&number) else {
+        let Some(pipe) = self.open.get_mut(&number) else {
             return;
         };
         if pipe.unconsumed < WINDOW_BYTES {
@@ -184,7 +184,7 @@ impl Pipes {
             return;
         };
         self.write_pipe(service, number);
-        let channel = service.channels().get(self.pipes[&number].channel);
+        let channel = service.channels().get(self.open[&number].channel);
         let Closing { code, reason, .. } = if channel.is_none_or(Channel::is_settled) {
             closing
         } else {
@@ -209,7 +209,7 @@ impl Pipes {
     }
 
     fn remove<D: Disk>(&mut self, service: &mut Service<D>, number: u64) {
-        if let Some(pipe) = self.pipes.remove(&number) {
+        if let Some(pipe) = self.open.remove(&number) {
             self.by_client.remove(&pipe.client);
             service.close(pipe.channel);
             service.disconnect(pipe.client);
@@ -217,7 +217,7 @@ impl Pipes {
     }
 
     fn queue(&mut self, number: u64) {
-        if let Some(pipe) = self.pipes.get_mut(&number)
+        if let Some(pipe) = self.open.get_mut(&number)
             && !std::mem::replace(&mut pipe.is_queued, true)
         {
             self.readable.push_back(number);

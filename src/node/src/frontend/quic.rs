@@ -79,7 +79,7 @@ enum Timer {
 #[derive(Debug)]
 pub(crate) struct Connections {
     /// By the driver's slot.
-    connections: Vec<Option<Connection>>,
+    slots: Vec<Option<Connection>>,
     by_client: BTreeMap<ClientId, ConnectionKey>,
     per_host: BTreeMap<IpAddr, u32>,
     /// By channel index.
@@ -98,14 +98,14 @@ pub(crate) struct Connections {
     unread_since: Option<Instant>,
     limits: NodeLimits,
     frame_limits: generation_proto::Limits,
-    max_connections: usize,
+    capacity: usize,
 }
 
 impl Connections {
     pub(crate) fn new(config: &CoreConfig) -> Self {
         let most = config.quic_limits.connections;
         Self {
-            connections: Vec::new(),
+            slots: Vec::new(),
             by_client: BTreeMap::new(),
             per_host: BTreeMap::new(),
             streams: Vec::new(),
@@ -118,7 +118,7 @@ impl Connections {
             unread_since: None,
             limits: config.node_limits.clone(),
             frame_limits: config.limits,
-            max_connections: most - most / FOR_NODES,
+            capacity: most - most / FOR_NODES,
         }
     }
 
@@ -258,7 +258,7 @@ impl Connections {
         tracing::debug!(%remote, "connection established");
         *self.per_host.entry(host).or_default() += 1;
         self.by_client.insert(client, key);
-        *slot(&mut self.connections, key.slot()) = Some(Connection {
+        *slot(&mut self.slots, key.slot()) = Some(Connection {
             key,
             client,
             host,
@@ -270,7 +270,7 @@ impl Connections {
 
     /// Why there is no room for another connection of `host`, if there is none.
     fn crowding(&self, connections: usize, host: IpAddr) -> Option<String> {
-        if connections > self.max_connections {
+        if connections > self.capacity {
             return Some(
                 "this core has reached its limit of client connections (`limits.connections_per_core`)".to_owned(),
             );
@@ -564,7 +564,7 @@ impl Connections {
     }
 
     fn remove<D: Disk>(&mut self, cx: &mut Context<'_, D>, slot: usize) {
-        let Some(connection) = self.connections.get_mut(slot).and_then(Option::take) else {
+        let Some(connection) = self.slots.get_mut(slot).and_then(Option::take) else {
             return;
         };
         if let Entry::Occupied(mut count) = self.per_host.entry(connection.host) {
@@ -589,12 +589,12 @@ impl Connections {
     }
 
     fn connection(&mut self, key: ConnectionKey) -> Option<&mut Connection> {
-        let connection = self.connections.get_mut(key.slot())?.as_mut();
+        let connection = self.slots.get_mut(key.slot())?.as_mut();
         connection.filter(|connection| connection.key == key)
     }
 
     fn find(&self, key: ConnectionKey, id: StreamId) -> Option<ChannelRef> {
-        let connection = self.connections.get(key.slot())?.as_ref();
+        let connection = self.slots.get(key.slot())?.as_ref();
         let mut channels = connection
             .filter(|connection| connection.key == key)?
             .streams

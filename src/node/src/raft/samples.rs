@@ -8,7 +8,7 @@
 
 use std::time::{Duration, Instant};
 
-/// AccessSamples told of at once.
+/// Samples in one message.
 pub(crate) const MOST: usize = 64;
 
 /// Time between two messages of a shard.

@@ -66,11 +66,8 @@ const CALL_TIME_PER_BYTE: Duration = Duration::from_micros(4);
 
 /// Whether an operation is executed by a shard's replicas, so that it can be forwarded.
 pub(super) fn is_forwardable(opcode: Opcode) -> bool {
-    use Opcode::{CloseSession, Delete, Entries, Get, Incr, Keys, OpenSession, Put, Touch};
-    matches!(
-        opcode,
-        Get | Put | Delete | Incr | Touch | Keys | Entries | OpenSession | CloseSession
-    )
+    let is_single_write = opcode.is_write() && !matches!(opcode, Opcode::MultiPut | Opcode::MultiDelete);
+    is_single_write || matches!(opcode, Opcode::Get | Opcode::Keys | Opcode::Entries)
 }
 
 /// A request to forward.
@@ -121,12 +118,14 @@ struct Link {
     waiting: VecDeque<usize>,
 }
 
+/// The ticket, serial and result of a call that has ended.
+type CallResult = (usize, u32, Result<Bytes, PeerError>);
+
 /// What arrives between turns.
 #[derive(Debug, Default)]
 pub(crate) struct Mailbox {
     requests: RefCell<Vec<Request>>,
-    /// Ticket, serial and result of the calls that have ended.
-    results: RefCell<Vec<(usize, u32, Result<Bytes, PeerError>)>>,
+    results: RefCell<Vec<CallResult>>,
 }
 
 impl Mailbox {
@@ -302,7 +301,7 @@ impl<D: Disk> Forwarder<D> {
                 Refused::Leaderless
             };
             return self.end(cx, key, |replies, shard, origin| {
-                replies.not_executed(shard, origin, refused)
+                replies.not_executed(shard, origin, refused);
             });
         };
         ticket.nodes.push(node);
@@ -313,7 +312,7 @@ impl<D: Disk> Forwarder<D> {
             let message =
                 "another node leads the shard, and requests are forwarded only once every node runs this release";
             self.end(cx, key, |replies, shard, origin| {
-                replies.fail(shard, origin, Status::Busy, message)
+                replies.fail(shard, origin, Status::Busy, message);
             });
         } else {
             self.links.entry(node).or_default().waiting.push_back(key);
