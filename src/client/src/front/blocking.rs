@@ -43,10 +43,11 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use super::client::ClientBuilder;
+use super::feeds::WatchEvent;
 use super::multi::{MultiDelete, MultiGet, MultiPut, PutItem};
 use super::ops::{Delete, Get, Incr, Put, Touch};
 use super::scan::{Cursor, ScanPage, ScanStream};
-use super::watch::{WatchEvent, WatchStream};
+use super::watch::WatchStream;
 use crate::core::consistency::Consistency;
 use crate::core::error::{ConnectError, Error};
 use crate::core::metrics::Metrics;

@@ -9,14 +9,17 @@ use generation_proto::cluster::Verb;
 use generation_proto::reply::Stat;
 use generation_proto::{Map, Operation, RequestOptions};
 
+use super::announcements::listen;
+use super::attempt::To;
 use super::config::{ClientConfig, Credential};
-use super::dispatch::{FOREVER, Inner, Settings, To};
+use super::handle::Client;
+use super::maps::refresh_periodically;
 use super::multi::{MultiDelete, MultiGet, MultiPut, PutItem};
 use super::near::Near;
-use super::once::Sessions;
 use super::ops::{Delete, Get, Incr, Put, Touch};
 use super::scan::Scan;
 use super::seeds::{Resolve, Resolver};
+use super::state::{FOREVER, Inner, Settings};
 use super::tls::Identity;
 use super::watch::Watch;
 use crate::core::consistency::Consistency;
@@ -36,19 +39,6 @@ const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const DEFAULT_REFRESH_INTERVAL: Duration = Duration::from_mins(1);
 /// Shortest such time.
 const SHORTEST_REFRESH_INTERVAL: Duration = Duration::from_millis(10);
-
-/// A client of one cluster.
-///
-/// It is cheap to clone, and clones share connections: make one for a program and use it from all tasks. Requests made at the
-/// same time travel together. It must be used inside a tokio runtime. Dropping the last clone closes the connections.
-#[derive(Clone)]
-pub struct Client {
-    pub(super) inner: Arc<Inner>,
-    /// Where its writes are numbered, if each is to be executed exactly once.
-    pub(super) sessions: Option<Arc<Sessions>>,
-    /// What it keeps of what it has read, if it is to.
-    pub(super) near: Option<Arc<Near>>,
-}
 
 impl Client {
     /// Starts the configuration of a client.
@@ -188,7 +178,7 @@ impl Client {
 
     /// Lists keys, of the whole cluster or of one shard.
     pub fn keys(&self) -> Scan {
-        Scan::keys(self.clone())
+        Scan::keys(Arc::clone(&self.inner))
     }
 
     /// Lists keys and values, of the whole cluster or of one shard.
@@ -210,7 +200,7 @@ impl Client {
     /// # });
     /// ```
     pub fn entries(&self) -> Scan {
-        Scan::entries(self.clone())
+        Scan::entries(Arc::clone(&self.inner))
     }
 
     /// Watches all keys that begin with `prefix`: every change is told, whoever made it, evictions and expiries included.
@@ -236,12 +226,12 @@ impl Client {
     /// # });
     /// ```
     pub fn watch(&self, prefix: impl AsRef<[u8]>) -> Watch {
-        Watch::new(self.clone(), prefix.as_ref(), false)
+        Watch::new(Arc::clone(&self.inner), prefix.as_ref(), false)
     }
 
     /// Watches one key.
     pub fn watch_key(&self, key: impl AsRef<[u8]>) -> Watch {
-        Watch::new(self.clone(), key.as_ref(), true)
+        Watch::new(Arc::clone(&self.inner), key.as_ref(), true)
     }
 
     /// The cluster's map, asked of a node now. The client routes by it from here on.
@@ -404,14 +394,6 @@ impl Client {
             sessions.close(&self.inner).await;
         }
         self.inner.close().await;
-    }
-}
-
-impl std::fmt::Debug for Client {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Client")
-            .field("cluster", &self.inner.cluster())
-            .finish_non_exhaustive()
     }
 }
 
@@ -658,13 +640,16 @@ impl ClientBuilder {
             zone: self.zone.filter(|zone| !zone.is_empty()),
         };
         let inner = Inner::connect(identity, settings).await?;
-        let client = Client {
+        tokio::spawn(listen(Arc::downgrade(&inner), Arc::clone(inner.pool.mailbox())));
+        tokio::spawn(refresh_periodically(
+            Arc::downgrade(&inner),
+            inner.settings.refresh_interval,
+        ));
+        let near = self.near.map(|(prefix, bytes)| Near::start(&inner, &prefix, bytes));
+        Ok(Client {
             inner,
             sessions: None,
-            near: None,
-        };
-        // It keeps a client too, which has none.
-        let near = self.near.map(|(prefix, bytes)| Near::start(&client, &prefix, bytes));
-        Ok(Client { near, ..client })
+            near,
+        })
     }
 }

@@ -30,7 +30,8 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::health::NodeHealth;
-use super::leaders::Mailbox;
+use super::mailbox::Mailbox;
+use super::streams::{CancelOnDrop, Loss, NoFrame, Subscription, code_name, describe, read_frame};
 use crate::core::pending::Pending;
 use crate::core::silence::{Hearing, LOOK, Silence, is_lost};
 
@@ -52,8 +53,6 @@ const ARRIVING_BYTES: usize = 8 << 10;
 const ARRIVING_GRACE: Duration = Duration::from_secs(1);
 /// Round trips that an attempt gets on top of its time: the request's own, and those between the nodes, which may be as long.
 const ATTEMPT_ROUND_TRIPS: u32 = 3;
-/// Code with which a stream is given up whose request nobody waits for any more.
-const CANCELLED: VarInt = VarInt::from_u32(1);
 /// Codes a connection is closed with.
 const NONE: VarInt = VarInt::from_u32(close_code::NONE);
 const PROTOCOL: VarInt = VarInt::from_u32(close_code::PROTOCOL);
@@ -85,19 +84,6 @@ impl Peer {
     pub(crate) fn longest_reply(&self) -> usize {
         self.max_frame_len.max(Limits::default().max_frame_len())
     }
-}
-
-/// Why a request has no reply.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Loss {
-    /// The connection ended before the request was handed to QUIC, or the node stopped without having taken it.
-    NotExecuted(Arc<str>),
-    /// The connection ended afterwards.
-    Lost(Arc<str>),
-    /// Time ran out; `queued` tells whether the request may still go out, or has.
-    TimedOut { queued: bool },
-    /// The node has gone silent, and another leads the shard; `sent` tells whether the request may have been executed before.
-    Replaced { sent: bool },
 }
 
 /// An open connection.
@@ -366,11 +352,8 @@ impl Connection {
             let written = send.write_chunk(request).await;
             written.map_err(|error| Loss::Lost(error.to_string().into()))?;
         }
-        Ok(Subscription {
-            _send: send,
-            recv,
-            decoder: Decoder::new(Side::Client, self.peer.longest_reply()),
-        })
+        let decoder = Decoder::new(Side::Client, self.peer.longest_reply());
+        Ok(Subscription::new(send, recv, decoder))
     }
 
     /// Permits that are taken: at least one for each request that is unanswered or not yet written.
@@ -536,7 +519,7 @@ impl Connection {
             && reply.meta.status() == Some(Status::Ok)
         {
             self.mailbox
-                .told(ShardLeader::decode_all(reply.body).map_while(Result::ok));
+                .announce(ShardLeader::decode_all(reply.body).map_while(Result::ok));
         }
     }
 
@@ -734,50 +717,6 @@ impl Drop for InFlight<'_> {
     }
 }
 
-/// A stream of its own, reset when its request is cancelled: half a request must not look like a whole one.
-struct CancelOnDrop(Option<SendStream>);
-
-impl CancelOnDrop {
-    async fn write(&mut self, request: Bytes) -> Result<(), quinn::WriteError> {
-        let Some(send) = &mut self.0 else { return Ok(()) };
-        send.write_chunk(request).await?;
-        // Nothing follows, and the node can forget the stream when it has answered.
-        let _ = send.finish();
-        Ok(())
-    }
-
-    fn disarm(&mut self) {
-        self.0 = None;
-    }
-}
-
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        if let Some(send) = &mut self.0 {
-            let _ = send.reset(CANCELLED);
-        }
-    }
-}
-
-/// A request that is answered for as long as this is there: its stream stays open in both directions.
-pub(crate) struct Subscription {
-    _send: CancelOnDrop,
-    recv: RecvStream,
-    decoder: Decoder,
-}
-
-impl Subscription {
-    /// The next reply. Dropping the future loses nothing.
-    pub(crate) async fn next(&mut self) -> Result<Frame, Loss> {
-        next_frame(&mut self.recv, &mut self.decoder).await.map_err(|error| {
-            Loss::Lost(match error {
-                NoFrame::Ended => "the node ended the stream".into(),
-                NoFrame::Broken(reason) => reason.into(),
-            })
-        })
-    }
-}
-
 async fn write_lane(connection: Arc<Connection>, mut send: SendStream) {
     while let Some((batch, orphans)) = poll_fn(|cx| connection.poll_batch(cx)).await {
         if let Err(error) = send.write_chunk(batch).await {
@@ -875,59 +814,4 @@ async fn sweep(connection: Arc<Connection>) {
             Next::Never => break,
         }
     }
-}
-
-/// Why a stream gave no frame.
-pub(crate) enum NoFrame {
-    /// The node ended it.
-    Ended,
-    Broken(String),
-}
-
-/// The next frame of a stream that is read by one request alone.
-pub(crate) async fn next_frame(recv: &mut RecvStream, decoder: &mut Decoder) -> Result<Frame, NoFrame> {
-    read_frame(recv, decoder, || ()).await
-}
-
-/// The same; `arrived` is called for each piece.
-async fn read_frame(recv: &mut RecvStream, decoder: &mut Decoder, arrived: impl Fn()) -> Result<Frame, NoFrame> {
-    loop {
-        match decoder.next_frame() {
-            Ok(Some(frame)) => return Ok(frame),
-            Ok(None) => {}
-            Err(error) => {
-                return Err(NoFrame::Broken(format!("protocol violation by the node: {error}")));
-            }
-        }
-        match recv.read_chunk(usize::MAX, true).await {
-            Ok(Some(chunk)) => decoder.feed(chunk.bytes),
-            Ok(None) => return Err(NoFrame::Ended),
-            Err(error) => return Err(NoFrame::Broken(error.to_string())),
-        }
-        arrived();
-    }
-}
-
-/// What ended a connection, in words.
-pub(crate) fn describe(error: &quinn::ConnectionError) -> String {
-    use quinn::ConnectionError as E;
-    match error {
-        E::ApplicationClosed(close) if close.reason.is_empty() => {
-            format!("closed by the node: {}", code_name(close.error_code))
-        }
-        E::ApplicationClosed(close) => format!("closed by the node: {}", String::from_utf8_lossy(&close.reason)),
-        E::ConnectionClosed(close) => format!("aborted by the node: {close}"),
-        E::TimedOut => "the node stopped responding".to_owned(),
-        E::Reset => "the node was restarted".to_owned(),
-        E::LocallyClosed => "closed by this client".to_owned(),
-        other => other.to_string(),
-    }
-}
-
-/// An application error code in words.
-fn code_name(code: VarInt) -> String {
-    let known = close_code::ALL
-        .iter()
-        .find(|(known, _)| VarInt::from_u32(*known) == code);
-    known.map_or_else(|| format!("code {code}"), |(_, name)| (*name).to_owned())
 }

@@ -12,8 +12,10 @@ use futures_util::future::{Either, select};
 use generation_proto::{Operation, RequestOptions};
 use tokio::time::{Instant, timeout};
 
-use super::dispatch::{Answer, Failure, Inner, To, request_len};
+use super::answer::{Answer, Failure};
+use super::attempt::{To, request_len};
 use super::pool::Key;
+use super::state::Inner;
 use crate::core::hedge::HedgePolicy;
 use crate::core::routing::Target;
 

@@ -1,159 +1,35 @@
-//! What nodes tell of leaders without being asked, and what follows from it for requests under way.
+//! The effect of a leader change on pending requests.
 //!
-//! Each connection asks once for all ([`Operation::Leaders`](generation_proto::Operation::Leaders)), so whoever is connected to a node
-//! that lives hears of an election when it is over. What arrives is kept by shard, the newest alone, and taken in by one task.
-//!
-//! # What holds
-//! - A request that may have been executed by a leader that was replaced ends as one whose connection was lost: a write in doubt, a read to be
-//!   asked again, at the new leader. It does so as soon as the old one is known to say nothing any more.
-//! - While a leader is silent and nobody has taken its place, what was not sent to it waits here.
-//! - A client that hears nothing of the only node it is connected to connects to others.
+//! # Invariants
+//! - A request that a replaced leader may have executed ends as if its connection were lost, as soon as that leader is known to be silent:
+//!   a write is in doubt, and a read is retried at the new leader.
+//! - While a leader is silent and has no successor, unsent requests wait here.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
-use generation_proto::ShardLeader;
-use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use super::connection::{Connection, Loss};
-use super::dispatch::Inner;
-use super::pool::Key;
+use super::connection::Connection;
+use super::state::Inner;
+use super::streams::Loss;
 use crate::core::error::{Error, NotSent};
-use crate::core::refresh::Reason;
 use crate::core::routing::Target;
 use crate::core::silence::Hearing;
 
-/// Nodes connected to when the only one falls silent: the first may be gone too.
-const COMPANY: usize = 2;
-
-/// What was heard and not taken in yet.
-#[derive(Debug, Default)]
-struct News {
-    leaders: BTreeMap<u16, ShardLeader>,
-    /// A node that has fallen silent.
-    silent: Option<u64>,
-    closed: bool,
-}
-
-/// Where connections leave what they hear.
-#[derive(Debug, Default)]
-pub(crate) struct Mailbox {
-    news: Mutex<News>,
-    arrived: Notify,
-}
-
-impl Mailbox {
-    fn put(&self, put: impl FnOnce(&mut News)) {
-        put(&mut self.news.lock().unwrap_or_else(PoisonError::into_inner));
-        self.arrived.notify_one();
-    }
-
-    /// A node tells who leads shards.
-    pub(crate) fn told(&self, leaders: impl Iterator<Item = ShardLeader>) {
-        self.put(|news| {
-            for told in leaders {
-                let newest = news.leaders.entry(told.shard).or_insert(told);
-                if (told.leader.epoch, told.leader.term) > (newest.leader.epoch, newest.leader.term) {
-                    *newest = told;
-                }
-            }
-        });
-    }
-
-    /// A node that owes answers says nothing any more.
-    pub(crate) fn silent(&self, node: u64) {
-        self.put(|news| news.silent = Some(node));
-    }
-
-    /// Nobody takes anything in any more.
-    pub(crate) fn close(&self) {
-        self.put(|news| news.closed = true);
-    }
-
-    async fn take(&self) -> News {
-        self.arrived.notified().await;
-        std::mem::take(&mut self.news.lock().unwrap_or_else(PoisonError::into_inner))
-    }
-}
-
-/// Takes in what arrives for as long as the client is there.
-pub(super) async fn keep_listening(inner: Weak<Inner>, mailbox: Arc<Mailbox>) {
-    loop {
-        let news = mailbox.take().await;
-        let Some(inner) = inner.upgrade().filter(|_| !news.closed) else {
-            return;
-        };
-        if !news.leaders.is_empty() {
-            inner.take_in(news.leaders.values());
-        }
-        if let Some(node) = news.silent {
-            inner.seek_company(node);
-            inner.outlive();
-        }
-    }
-}
-
 impl Inner {
-    fn take_in<'l>(self: &Arc<Self>, leaders: impl Iterator<Item = &'l ShardLeader>) {
-        let mut routes = self.write_routes();
-        let (mut moved, mut unknown) = (0, false);
-        for told in leaders {
-            if routes.hear(told) {
-                moved += 1;
-                unknown |= routes.leader(told.shard).is_none();
-            }
-        }
-        drop(routes);
-        if unknown {
-            self.refresh_soon(Reason::Leader, None);
-        }
-        if moved > 0 {
-            tracing::debug!(shards = moved, "leaders changed");
-            self.counters.note_announced(moved);
-            self.leaders_moved();
-        }
-    }
-
-    /// Leaders are known that were not: what is under way to those before them, or waits for one, is looked at.
+    /// Re-examines the requests that are in flight to a former leader, or waiting for a new one.
     pub(super) fn leaders_moved(&self) {
-        self.outlive();
+        self.mark_replaced();
         self.moved.notify_waiters();
     }
 
-    /// Has each connection know which requests under way on it are another node's by now.
-    fn outlive(&self) {
+    /// Marks the in-flight requests of each connection whose shard another node leads.
+    pub(super) fn mark_replaced(&self) {
         let routes = self.read_routes();
         for connection in self.pool.open_connections() {
             let node = connection.peer.node;
             connection.outlive(|shard| routes.leader(shard).is_some_and(|leader| leader.node != node));
-        }
-    }
-
-    /// Connects to others when the only node that there is a connection to has fallen silent: they say who comes after it.
-    fn seek_company(self: &Arc<Self>, silent: u64) {
-        let mut others: Vec<(Key, u64)> = {
-            let routes = self.read_routes();
-            let others = routes.map().nodes.iter().filter(|node| node.id != silent);
-            let place = |addr| Key { addr, core: 0 };
-            others.map(|node| (place(node.addr), node.id)).collect()
-        };
-        let connected = self.pool.open_keys();
-        if others.is_empty()
-            || others
-                .iter()
-                .any(|(other, _)| connected.iter().any(|key| key.addr == other.addr))
-        {
-            return;
-        }
-        let first = self.random() as usize % others.len();
-        others.rotate_left(first);
-        others.sort_by_key(|(_, node)| self.health.of(*node).is_down());
-        for (key, node) in others.into_iter().take(COMPANY) {
-            // Opened in the background.
-            self.pool.is_ready(key, node);
         }
     }
 
@@ -163,7 +39,7 @@ impl Inner {
         leader.is_some_and(|leader| leader.node != target.node)
     }
 
-    /// Waits, with a request that was not sent yet, until a leader that has fallen silent is heard again.
+    /// Holds back an unsent request until its silent leader is heard again, or replaced.
     pub(super) async fn hold(
         &self,
         shard: u16,
@@ -189,7 +65,7 @@ impl Inner {
         waited.await.unwrap_or(Err(Loss::TimedOut { queued: false }))
     }
 
-    /// Waits for what a node answers to a request of its own stream, unless it falls silent and another leads the shard.
+    /// Awaits the reply on a dedicated stream, unless the node falls silent and another one leads the shard.
     pub(super) async fn unless_replaced<T>(
         &self,
         shard: u16,
@@ -216,8 +92,8 @@ impl Inner {
         }
     }
 
-    /// Waits before the next attempt at a request about a shard, or about several. What failed for want of a leader waits no longer than
-    /// until there is another.
+    /// Backs off before the next attempt (`shard` is `None` for several shards). A failure for lack of a leader waits only until there is a
+    /// new one.
     pub(super) async fn pause(&self, shard: Option<u16>, error: &Error, delay: Duration) {
         let leader = || shard.map(|shard| self.read_routes().leader(shard));
         let (before, until) = (leader(), Instant::now() + delay);
@@ -235,7 +111,7 @@ impl Inner {
     }
 }
 
-/// Whether an attempt that failed so may succeed as soon as the shard has another leader.
+/// Whether a new leader may fix this error.
 const fn wants_leader(error: &Error) -> bool {
     match error {
         Error::NotSent(error) => matches!(
@@ -246,7 +122,7 @@ const fn wants_leader(error: &Error) -> bool {
                 | NotSent::ConnectionLost { .. }
                 | NotSent::Connect(_)
         ),
-        // In a session, where it is repeated.
+        // Only a write in a session is retried after this.
         Error::InDoubt(_) => true,
         Error::Rejected(_) => false,
     }

@@ -11,19 +11,17 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, select_ok};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt, TryFutureExt};
-use generation_proto::{Map, Operation, Reply, Request, RequestOptions, Status};
+use generation_proto::Map;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::connection::Connection;
-use super::dispatch::{Inner, lost, protocol_error};
 use super::pool::Key;
+use super::seeds::{STAGGER, fetch_map};
+use super::state::Inner;
 use crate::core::error::{Error, NotSent};
 use crate::core::refresh::Reason;
 use crate::core::retry::jittered;
 use crate::core::routing::Installed;
 
-/// Between the attempts at two nodes, so that the first is used when it is well, and one that keeps silent holds up nobody for long.
-pub(super) const STAGGER: Duration = Duration::from_millis(150);
 /// Nodes of the map that are asked.
 const NODES_ASKED: usize = 8;
 /// Time after which the seeds are asked too.
@@ -164,7 +162,7 @@ impl Inner {
 
 /// Fetches the map and looks where the seeds are every `interval` for as long as the client is there, so that one which has had nothing to
 /// do for a while still finds a cluster that has moved.
-pub(super) async fn keep_up(inner: Weak<Inner>, interval: Duration) {
+pub(super) async fn refresh_periodically(inner: Weak<Inner>, interval: Duration) {
     while let Some(random) = inner.upgrade().map(|inner| inner.random()) {
         // So that clients which were started together do not go on asking together.
         sleep(jittered(interval, random)).await;
@@ -174,31 +172,4 @@ pub(super) async fn keep_up(inner: Weak<Inner>, interval: Duration) {
             tracing::debug!(%error, "no node returned a cluster map");
         }
     }
-}
-
-/// The map as a node has it.
-pub(super) async fn fetch_map(connection: &Arc<Connection>, wait: Duration) -> Result<Map, Error> {
-    let peer = connection.peer.addr.as_str();
-    let request = |id, out: &mut _| {
-        Request {
-            id,
-            options: RequestOptions::default(),
-            operation: Operation::Map,
-        }
-        .encode(out);
-    };
-    let frame = connection
-        .request(None, 64, [Instant::now() + wait; 2].into(), request)
-        .await
-        .map_err(|loss| lost(loss, peer, false, wait))?;
-    let reply = Reply::decode(&frame).map_err(|error| protocol_error(peer, false, &error.to_string()))?;
-    if reply.meta.status() != Some(Status::Ok) {
-        return Err(NotSent::Other {
-            peer: peer.to_owned(),
-            code: reply.meta.status,
-            message: reply.options.message.unwrap_or("no map").to_owned(),
-        }
-        .into());
-    }
-    Map::decode(reply.body).map_err(|error| protocol_error(peer, false, &error.to_string()))
 }

@@ -1,37 +1,52 @@
-//! The client over tokio and quinn.
+//! The client over tokio and quinn. [`crate::core`] makes all decisions; this module adds the clock, the tasks and the sockets.
 //!
-//! Builders ([`ops`], [`multi`], [`scan`]) turn what a caller asks into requests; [`dispatch`] sends them, again where that is safe, and
-//! sorts errors; [`targets`] knows whom to ask and [`hedging`] asks twice; [`maps`] fetches the map, [`seeds`] the first one, and
-//! [`leaders`] follows what nodes tell; [`health`]
-//! knows which nodes answer; [`pool`] holds a [`connection`] for each core of each node; [`tls`] knows who the nodes must be. [`blocking`]
-//! waits for all of it. [`watch`] follows what happens to keys, and [`near`] keeps
-//! entries by it. All decisions are the core's ([`crate::core`]); here are only the clock, the tasks and the sockets.
+//! Each file uses only those before it in this table. `tests/tests/fences.rs` checks that there is no import cycle.
+//!
+//! | layer | files, in order |
+//! |---|---|
+//! | transport | [`config`], [`tls`], [`health`], [`mailbox`], [`streams`], [`connection`], [`pool`], [`answer`] |
+//! | cluster state | [`seeds`], [`state`], [`leaders`], [`maps`], [`announcements`] |
+//! | requests | [`attempt`], [`targets`], [`hedging`], [`dispatch`], [`once`], [`scatter`] |
+//! | listing and watching | [`options`], [`scan`], [`feeds`], [`watch`], [`near`] |
+//! | interface | [`handle`], [`ops`], [`multi`], [`client`], [`blocking`] |
 
+mod announcements;
+mod answer;
+mod attempt;
 pub mod blocking;
 mod client;
 mod config;
 mod connection;
 mod dispatch;
+mod feeds;
+mod handle;
 mod health;
 mod hedging;
 mod leaders;
+mod mailbox;
 mod maps;
 mod multi;
 mod near;
 mod once;
 mod ops;
+mod options;
 mod pool;
 mod scan;
+mod scatter;
 mod seeds;
+mod state;
+mod streams;
 mod targets;
 mod tls;
 mod watch;
 
-pub use client::{Client, ClientBuilder};
+pub use client::ClientBuilder;
 pub use config::{ClientConfig, ConfigError, Credential};
+pub use feeds::{Change, ChangeKind, WatchEvent};
+pub use handle::Client;
 pub use multi::{Item, MultiDelete, MultiGet, MultiPut, PutItem};
 pub use ops::{Delete, Get, Incr, Put, Touch};
 pub use scan::{Cursor, ParseCursorError, Scan, ScanPage, ScanStream};
 pub use seeds::{Resolve, Resolving};
 pub use tls::Refused;
-pub use watch::{Change, ChangeKind, Watch, WatchEvent, WatchStream};
+pub use watch::{Watch, WatchStream};

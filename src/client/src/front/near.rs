@@ -7,8 +7,8 @@ use std::time::Duration;
 use generation_proto::Consistency;
 use tokio::task::coop::consume_budget;
 
-use super::client::Client;
-use super::watch::{AbortOnDrop, Told, WatchEvent};
+use super::feeds::{AbortOnDrop, Spec, Update, WatchEvent};
+use super::state::{FOREVER, Inner};
 use crate::core::error::Error;
 use crate::core::near::{Load, NearCache, NearMetrics};
 use crate::core::reply::GetReply;
@@ -21,15 +21,20 @@ pub(super) struct Near {
 }
 
 impl Near {
-    /// Keeps at most `bytes` of the keys that begin with `prefix`. The client is one without a near cache.
-    pub(super) fn start(client: &Client, prefix: &[u8], bytes: usize) -> Arc<Self> {
-        let shards = client.inner.read_routes().shards();
+    /// Keeps at most `bytes` of the keys that begin with `prefix`.
+    pub(super) fn start(inner: &Arc<Inner>, prefix: &[u8], bytes: usize) -> Arc<Self> {
+        let shards = inner.read_routes().shards();
         let cache = Arc::new(Mutex::new(NearCache::new(shards, bytes)));
         // Whoever cannot watch reads from nodes, for as long as it takes.
-        let mut told = client.watch(prefix).keys_only().patience(Duration::MAX).follow();
+        let spec = Spec {
+            values: false,
+            patience: FOREVER,
+            ..Spec::new(Arc::clone(inner), prefix, false)
+        };
+        let mut updates = spec.follow();
         let kept = Arc::clone(&cache);
         let task = tokio::spawn(async move {
-            while let Some(batch) = told.recv().await {
+            while let Some(batch) = updates.recv().await {
                 take(&mut lock(&kept), batch);
             }
             for shard in 0..shards {
@@ -50,7 +55,7 @@ impl Near {
     /// Answers a read from here, or has it answered by `ask`.
     pub(super) async fn get(
         &self,
-        client: &Client,
+        inner: &Arc<Inner>,
         (shard, key): (u16, &[u8]),
         consistency: Consistency,
         ask: impl Future<Output = Result<GetReply, Error>>,
@@ -60,7 +65,7 @@ impl Near {
         }
         // An answer from here waits for nothing. A task that reads in a loop must still let others run, above all the watch.
         consume_budget().await;
-        let now = client.inner.now();
+        let now = inner.now();
         let load = match lock(&self.cache).read(shard, key, consistency, now) {
             Ok(reply) => return Ok(reply),
             Err(load) => load,
@@ -72,7 +77,7 @@ impl Near {
             load: Some(load),
         };
         let reply = ask.await;
-        loading.finish(reply.as_ref().ok(), client.inner.now());
+        loading.finish(reply.as_ref().ok(), inner.now());
         reply
     }
 }
@@ -102,16 +107,16 @@ fn lock(cache: &Mutex<NearCache>) -> MutexGuard<'_, NearCache> {
     cache.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn take(cache: &mut NearCache, batch: Vec<Told>) {
-    for told in batch {
-        match told {
-            Told::Event(WatchEvent::Change(change)) => cache.changed(&change.key),
-            Told::Event(WatchEvent::Compacted { shard }) => cache.compacted(shard),
-            Told::Event(WatchEvent::Listed { .. }) => {}
-            Told::At { shard, epoch, version } => cache.told(shard, epoch, version),
-            Told::Begun(shard) => cache.set_live(shard, true),
-            Told::Lost(shard) => cache.set_live(shard, false),
-            Told::Failed(error) => {
+fn take(cache: &mut NearCache, batch: Vec<Update>) {
+    for update in batch {
+        match update {
+            Update::Event(WatchEvent::Change(change)) => cache.changed(&change.key),
+            Update::Event(WatchEvent::Compacted { shard }) => cache.compacted(shard),
+            Update::Event(WatchEvent::Listed { .. }) => {}
+            Update::At { shard, epoch, version } => cache.told(shard, epoch, version),
+            Update::Begun(shard) => cache.set_live(shard, true),
+            Update::Lost(shard) => cache.set_live(shard, false),
+            Update::Failed(error) => {
                 tracing::warn!(%error, "near cache disabled: keys cannot be watched");
             }
         }

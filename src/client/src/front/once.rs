@@ -16,7 +16,9 @@ use generation_proto::{Operation, RequestOptions, Session, ShardSession, Status}
 use tokio::sync::{Notify, OwnedMutexGuard};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::dispatch::{Answer, Failure, Inner, To, explained, request_len};
+use super::answer::{Answer, Failure, explained};
+use super::attempt::{To, request_len};
+use super::state::Inner;
 use crate::core::error::{Error, InDoubt, NotSent, Rejected, State};
 use crate::core::retry::{Attempts, Doubt};
 use crate::core::session::WriteSession;

@@ -1,69 +1,19 @@
 //! Requests about one key: each is a value that gathers options and runs when it is awaited.
 
-use std::future::{Future, IntoFuture};
-use std::pin::Pin;
+use std::future::IntoFuture;
 use std::time::Duration;
 
 use generation_proto::{Condition, Operation, RequestOptions};
 
-use super::client::Client;
-use super::dispatch::{Answer, To, check_key, request_len};
+use super::answer::Answer;
+use super::attempt::{To, request_len};
+use super::dispatch::check_key;
+use super::handle::Client;
+use super::options::{Sending, common_options, read_options, ttl_ms};
 use crate::core::consistency::Consistency;
 use crate::core::error::{Error, Rejected};
-use crate::core::reply::{Entry, GetReply, WriteReply};
+use crate::core::reply::{GetReply, WriteReply};
 use crate::core::session::SessionToken;
-
-/// What awaiting a request gives: a boxed future. `send` on the same value saves the box.
-pub(super) type Sending<'c, T> = Pin<Box<dyn Future<Output = T> + Send + 'c>>;
-
-/// Options every request has.
-macro_rules! common_options {
-    () => {
-        /// Time allowed for this request with all its retries.
-        pub const fn timeout(mut self, timeout: Duration) -> Self {
-            self.timeout = Some(timeout);
-            self
-        }
-    };
-}
-
-/// Options every read has.
-macro_rules! read_options {
-    () => {
-        /// How fresh the read must be.
-        pub fn consistency(mut self, consistency: Consistency) -> Self {
-            self.consistency = Some(consistency);
-            self
-        }
-
-        /// The read sees every write acknowledged before it, whoever made it. The default, unless the client has another.
-        pub fn linearizable(self) -> Self {
-            self.consistency(Consistency::Linearizable)
-        }
-
-        /// The read sees at least what `token` has seen.
-        pub fn session(self, token: SessionToken) -> Self {
-            self.consistency(Consistency::Session(token))
-        }
-
-        /// The read sees at least what this client has seen.
-        pub fn read_your_writes(self) -> Self {
-            self.consistency(Consistency::ReadYourWrites)
-        }
-
-        /// The read may see a state up to `max_age` old, from any replica.
-        pub fn stale(self, max_age: Duration) -> Self {
-            self.consistency(Consistency::Stale(max_age))
-        }
-    };
-}
-
-pub(super) use {common_options, read_options};
-
-/// A time to live as the wire has it: whole milliseconds, at least one.
-pub(super) fn ttl_ms(ttl: Duration) -> u64 {
-    u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1)
-}
 
 /// A read of one entry; see [`Client::get`].
 #[must_use = "a request is sent when it is awaited"]
@@ -99,31 +49,16 @@ impl<'c, K: AsRef<[u8]>> Get<'c, K> {
             Some(near) if consistency.is_any_replicas() => {
                 let wanted = consistency.on_wire(shard, inner.seen(shard));
                 // Boxed, so that it does not make every read's future larger.
-                Box::pin(near.get(self.client, (shard, key), wanted, self.ask(shard, consistency))).await
+                Box::pin(near.get(
+                    inner,
+                    (shard, key),
+                    wanted,
+                    inner.get(shard, key, consistency, self.timeout),
+                ))
+                .await
             }
-            _ => self.ask(shard, consistency).await,
+            _ => inner.get(shard, key, consistency, self.timeout).await,
         }
-    }
-
-    async fn ask(&self, shard: u16, consistency: &Consistency) -> Result<GetReply, Error> {
-        let (inner, key, to) = (&self.client.inner, self.key.as_ref(), To::Shard(shard));
-        let answer = inner
-            .call(
-                to,
-                Operation::Get { key },
-                RequestOptions::default(),
-                Some(consistency),
-                self.timeout,
-            )
-            .await?;
-        Ok(GetReply {
-            entry: answer.found.then(|| Entry {
-                value: answer.value(),
-                version: answer.meta.version,
-                expires_at_ms: answer.expires_at_ms,
-            }),
-            meta: answer.meta,
-        })
     }
 }
 

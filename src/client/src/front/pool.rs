@@ -20,9 +20,10 @@ use rustc_hash::FxHashMap;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::connection::{Connection, NoFrame, Peer, describe, next_frame};
+use super::connection::{Connection, Peer};
 use super::health::Health;
-use super::leaders::Mailbox;
+use super::mailbox::Mailbox;
+use super::streams::{NoFrame, describe, next_frame};
 use super::tls::{Identity, Refused};
 use crate::core::error::{ConnectError, Error, NotSent};
 use crate::core::retry::{RetryPolicy, backoff, jittered};

@@ -5,6 +5,7 @@ use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
 use std::str::FromStr;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -14,9 +15,9 @@ use generation_proto::limits::MAX_BATCH;
 use generation_proto::reply::Page;
 use generation_proto::{Operation, RequestOptions, request};
 
-use super::client::Client;
-use super::dispatch::To;
-use super::ops::{common_options, read_options};
+use super::attempt::To;
+use super::options::{common_options, read_options};
+use super::state::Inner;
 use crate::core::consistency::Consistency;
 use crate::core::error::{Error, Rejected};
 use crate::core::reply::{Meta, ScanEntry};
@@ -97,14 +98,14 @@ pub struct ScanPage {
     pub meta: Meta,
 }
 
-/// A listing of keys or entries; see [`Client::keys`] and [`Client::entries`].
+/// A listing of keys or entries; see [`Client::keys`](crate::Client::keys) and [`Client::entries`](crate::Client::entries).
 ///
 /// What is there from the beginning of a scan to its end is listed at least once, in no particular order; what comes or goes
 /// meanwhile may be listed or not.
 #[must_use = "a scan does nothing until pages are asked for"]
 #[derive(Debug, Clone)]
 pub struct Scan {
-    client: Client,
+    client: Arc<Inner>,
     with_values: bool,
     prefix: Vec<u8>,
     only: Option<u16>,
@@ -115,7 +116,7 @@ pub struct Scan {
 }
 
 impl Scan {
-    pub(super) const fn keys(client: Client) -> Self {
+    pub(super) const fn keys(client: Arc<Inner>) -> Self {
         Self {
             client,
             with_values: false,
@@ -128,7 +129,7 @@ impl Scan {
         }
     }
 
-    pub(super) fn entries(client: Client) -> Self {
+    pub(super) fn entries(client: Arc<Inner>) -> Self {
         Self {
             with_values: true,
             ..Self::keys(client)
@@ -171,7 +172,7 @@ impl Scan {
             let error = format!("a page has 1 to {MAX_BATCH} entries, not {}", self.page_entries);
             return Err(Rejected::InvalidArgument(error).into());
         }
-        let inner = &self.client.inner;
+        let inner = &self.client;
         let shard = cursor.shard;
         let scan = request::Scan {
             shard,
@@ -240,7 +241,7 @@ impl Scan {
             });
         }
         let next = cursor.shard + 1;
-        let more = self.only.is_none() && next < self.client.inner.read_routes().shards();
+        let more = self.only.is_none() && next < self.client.read_routes().shards();
         more.then_some(Cursor {
             shard: next,
             position: 0,

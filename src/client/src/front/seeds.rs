@@ -15,12 +15,16 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use generation_proto::Map;
+use generation_proto::{Map, Operation, Reply, Request, RequestOptions, Status};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::maps::{STAGGER, fetch_map};
+use super::answer::{lost, protocol_error};
+use super::connection::Connection;
 use super::pool::{Key, Pool};
 use crate::core::error::{ConnectError, Error, NotSent};
+
+/// Delay between attempts at successive nodes: a healthy first node is preferred, and a silent one causes little delay.
+pub(super) const STAGGER: Duration = Duration::from_millis(150);
 
 /// Finds the addresses of a seed. The client's own asks the system's resolver; another can ask whatever knows where the nodes are.
 ///
@@ -216,4 +220,31 @@ fn not_usable(addr: SocketAddr, error: Error) -> ConnectError {
             reason: other.to_string(),
         },
     }
+}
+
+/// Fetches a node's copy of the map.
+pub(super) async fn fetch_map(connection: &Arc<Connection>, wait: Duration) -> Result<Map, Error> {
+    let peer = connection.peer.addr.as_str();
+    let request = |id, out: &mut _| {
+        Request {
+            id,
+            options: RequestOptions::default(),
+            operation: Operation::Map,
+        }
+        .encode(out);
+    };
+    let frame = connection
+        .request(None, 64, [Instant::now() + wait; 2].into(), request)
+        .await
+        .map_err(|loss| lost(loss, peer, false, wait))?;
+    let reply = Reply::decode(&frame).map_err(|error| protocol_error(peer, false, &error.to_string()))?;
+    if reply.meta.status() != Some(Status::Ok) {
+        return Err(NotSent::Other {
+            peer: peer.to_owned(),
+            code: reply.meta.status,
+            message: reply.options.message.unwrap_or("no map").to_owned(),
+        }
+        .into());
+    }
+    Map::decode(reply.body).map_err(|error| protocol_error(peer, false, &error.to_string()))
 }

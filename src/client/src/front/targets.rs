@@ -9,8 +9,9 @@ use std::sync::Arc;
 use generation_proto::{Operation, RequestOptions};
 use tokio::time::Instant;
 
-use super::dispatch::{Inner, To};
+use super::attempt::To;
 use super::pool::Key;
+use super::state::Inner;
 use crate::core::breaker::Admission;
 use crate::core::choice::{Candidate, Turn, choose};
 use crate::core::error::{ConnectError, Error, NotSent, Rejected};

@@ -1,0 +1,80 @@
+//! Applies leader announcements to the routes.
+//!
+//! Each connection subscribes once ([`Operation::Leaders`](generation_proto::Operation::Leaders)), so a client that is connected to any live
+//! node learns of an election as soon as it ends. A client whose only node falls silent connects to others.
+
+use std::sync::{Arc, Weak};
+
+use generation_proto::ShardLeader;
+
+use super::mailbox::Mailbox;
+use super::pool::Key;
+use super::state::Inner;
+use crate::core::refresh::Reason;
+
+/// Number of nodes to connect to when the only connected one falls silent. One is too few, because it may be down too.
+const FALLBACK_NODES: usize = 2;
+
+/// Processes the mailbox until the client is closed or dropped.
+pub(super) async fn listen(inner: Weak<Inner>, mailbox: Arc<Mailbox>) {
+    loop {
+        let updates = mailbox.take().await;
+        let Some(inner) = inner.upgrade().filter(|_| !updates.closed) else {
+            return;
+        };
+        if !updates.leaders.is_empty() {
+            inner.apply_announcements(updates.leaders.values());
+        }
+        if let Some(node) = updates.silent {
+            inner.connect_to_others(node);
+            inner.mark_replaced();
+        }
+    }
+}
+
+impl Inner {
+    fn apply_announcements<'l>(self: &Arc<Self>, leaders: impl Iterator<Item = &'l ShardLeader>) {
+        let mut routes = self.write_routes();
+        let (mut moved, mut unknown) = (0, false);
+        for announced in leaders {
+            if routes.hear(announced) {
+                moved += 1;
+                unknown |= routes.leader(announced.shard).is_none();
+            }
+        }
+        drop(routes);
+        if unknown {
+            self.refresh_soon(Reason::Leader, None);
+        }
+        if moved > 0 {
+            tracing::debug!(shards = moved, "leaders changed");
+            self.counters.note_announced(moved);
+            self.leaders_moved();
+        }
+    }
+
+    /// Connects to other nodes if `silent` is the only connected one, so that they can announce its successor.
+    fn connect_to_others(self: &Arc<Self>, silent: u64) {
+        let mut others: Vec<(Key, u64)> = {
+            let routes = self.read_routes();
+            let others = routes.map().nodes.iter().filter(|node| node.id != silent);
+            let place = |addr| Key { addr, core: 0 };
+            others.map(|node| (place(node.addr), node.id)).collect()
+        };
+        let connected = self.pool.open_keys();
+        if others.is_empty()
+            || others
+                .iter()
+                .any(|(other, _)| connected.iter().any(|key| key.addr == other.addr))
+        {
+            return;
+        }
+        let first = self.random() as usize % others.len();
+        others.rotate_left(first);
+        others.sort_by_key(|(_, node)| self.health.of(*node).is_down());
+        for (key, node) in others.into_iter().take(FALLBACK_NODES) {
+            // Opened in the background.
+            self.pool.is_ready(key, node);
+        }
+    }
+}

@@ -1,0 +1,337 @@
+//! One attempt at a request: send it to a given node, decode the reply, and update routes and node health from the result.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use generation_proto::backup::Backup;
+use generation_proto::{Class, Consistency as Kind, Frame, Operation, Reply, Request, RequestOptions, Status};
+use tokio::time::Instant;
+
+use super::answer::{Answer, Failure, lost, protocol_error};
+use super::connection::{Connection, LARGE_REQUEST_BYTES};
+use super::pool::Key;
+use super::state::Inner;
+use super::streams::Loss;
+use crate::core::error::{Error, NotSent, Refusal, Rejected};
+use crate::core::refresh::Reason;
+use crate::core::reply::Meta;
+use crate::core::routing::Target;
+use crate::core::silence::Hearing;
+
+/// Subtracted from the deadline sent to a node, so that its reply arrives before the client times out.
+const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
+
+/// The addressee of a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum To {
+    Shard(u16),
+    Node(u64),
+    /// Any node will do.
+    Any,
+}
+
+impl To {
+    pub(super) const fn shard(self) -> Option<u16> {
+        match self {
+            Self::Shard(shard) => Some(shard),
+            Self::Node(_) | Self::Any => None,
+        }
+    }
+}
+
+impl Inner {
+    /// Makes one attempt at a request of about `len` bytes that must finish by `deadline`. It waits for the reply until `until`, or longer
+    /// while a large request or reply is in transit.
+    #[allow(clippy::too_many_arguments, reason = "the parts of one attempt, used in two places")]
+    pub(crate) async fn attempt(
+        self: &Arc<Self>,
+        to: To,
+        target: Target,
+        operation: Operation<'_>,
+        len: usize,
+        mut options: RequestOptions,
+        (deadline, until): (Instant, Instant),
+        allowed: Duration,
+    ) -> Result<Answer, Failure> {
+        let key = Key::of(target);
+        let connection = match self.pool.open_at(key) {
+            Some(connection) => Ok(connection),
+            // Rare paths are boxed here and below, to keep every request's future small.
+            None => Box::pin(self.pool.get(key, Some(target.node), until)).await,
+        };
+        let connection = match connection {
+            Ok(connection) => connection,
+            Err(error) => {
+                self.unreachable(target);
+                return Err(self.in_short(target, error).into());
+            }
+        };
+        check_value(&operation, &connection)?;
+        let shard = to.shard();
+        let mut sent = Instant::now();
+        if connection.is(Hearing::Silent)
+            && let Some(shard) = shard
+            && options.consistency == Kind::Linearizable
+        {
+            if let Err(loss) = Box::pin(self.hold(shard, target, &connection, until)).await {
+                // A request held back by the node's silence counts against the node like an unanswered one.
+                if matches!(loss, Loss::TimedOut { .. })
+                    && connection.health.unanswered(target.addr, sent, self.random())
+                {
+                    self.unreachable(target);
+                }
+                return Err(not_answered(loss, target, &connection, &operation, allowed));
+            }
+            sent = Instant::now();
+        }
+        let left = deadline.saturating_duration_since(sent);
+        if left.is_zero() {
+            // The time was spent queueing in the client.
+            return Err(Error::from(NotSent::Timeout { after: allowed }).into());
+        }
+        let told = left.saturating_sub((left / 8).min(DEADLINE_MARGIN));
+        options.deadline_ms = Some(u32::try_from(told.as_millis()).unwrap_or(u32::MAX).max(1));
+        let encode = |id, out: &mut _| {
+            Request { id, options, operation }.encode(out);
+        };
+        let has_long_reply = matches!(
+            operation,
+            Operation::Keys(_) | Operation::Entries(_) | Operation::Backup(Backup::Read { .. })
+        );
+        let alone = len >= LARGE_REQUEST_BYTES || has_long_reply;
+        let underway = connection.health.load().begin();
+        let is_write = operation.opcode().is_write();
+        let frame = if alone {
+            // Sending a large write to the same leader again would only compete with the first copy for the link.
+            let is_worth_waiting = || is_write && shard.is_some_and(|shard| !self.is_replaced(shard, target));
+            let answer = connection.request_alone(len, (deadline, until), is_worth_waiting, encode);
+            match shard {
+                Some(shard) => Box::pin(self.unless_replaced(shard, target, &connection, answer)).await,
+                None => Box::pin(answer).await,
+            }
+        } else {
+            connection.request(shard, len, (deadline, until), encode).await
+        };
+        drop(underway);
+        match frame {
+            Ok(frame) => {
+                // Only small reads measure latency: a write includes replication, and a page depends on its size.
+                connection.health.answered(sent, !is_write && !alone);
+                self.read(to, target, key, &operation, connection, frame, allowed)
+            }
+            Err(loss) => {
+                match loss {
+                    // It timed out queueing in the client, which says nothing about the node.
+                    Loss::TimedOut { queued: false } => {}
+                    Loss::TimedOut { queued: true } => {
+                        if connection.health.unanswered(target.addr, sent, self.random()) {
+                            self.unreachable(target);
+                        } else {
+                            self.silent(to, target);
+                        }
+                    }
+                    Loss::NotExecuted(_) | Loss::Lost(_) => self.unreachable(target),
+                    Loss::Replaced { .. } => {
+                        // Steer relaxed reads away from the node too.
+                        connection.health.unanswered(target.addr, sent, self.random());
+                    }
+                }
+                Err(not_answered(loss, target, &connection, &operation, allowed))
+            }
+        }
+    }
+
+    #[allow(clippy::too_many_arguments, reason = "the parts of one attempt, used in one place")]
+    fn read(
+        self: &Arc<Self>,
+        to: To,
+        target: Target,
+        key: Key,
+        operation: &Operation<'_>,
+        connection: Arc<Connection>,
+        frame: Frame,
+        allowed: Duration,
+    ) -> Result<Answer, Failure> {
+        let opcode = operation.opcode();
+        let is_write = opcode.is_write();
+        let peer = connection.peer.addr.as_str();
+        let reply = Reply::decode(&frame).map_err(|error| protocol_error(peer, is_write, &error.to_string()))?;
+        // A frame that the node could not read is refused under opcode 0.
+        let is_refusal = reply.opcode == 0 && Status::class_of_code(reply.meta.status) == Class::Rejected;
+        if reply.opcode != opcode.code() && !is_refusal {
+            return Err(protocol_error(peer, is_write, "the reply does not match the request's operation").into());
+        }
+        let shard_epoch = {
+            let routes = self.read_routes();
+            let known = routes.epoch();
+            let shard_epoch = routes.shard_epoch(reply.meta.shard);
+            drop(routes);
+            if reply.meta.map_epoch > known {
+                self.refresh_soon(Reason::Epoch(reply.meta.map_epoch), Some(key));
+            }
+            shard_epoch
+        };
+        let class = Status::class_of_code(reply.meta.status);
+        // A failed condition also reveals the entry's state, so it advances the session.
+        if let (To::Shard(_), Class::Ok | Class::Answer) = (to, class) {
+            self.observe(reply.meta.shard, shard_epoch, reply.meta.index);
+        }
+        let found = match class {
+            Class::Ok => true,
+            Class::Answer if reply.meta.status() == Some(Status::NotFound) => false,
+            _ => return Err(self.refused(to, target, key, &connection, &reply, is_write, allowed)),
+        };
+        let meta = Meta {
+            version: reply.meta.version,
+            index: reply.meta.index,
+            shard: reply.meta.shard,
+            shard_epoch,
+            node: connection.peer.node,
+            map_epoch: reply.meta.map_epoch,
+            server_time_ms: reply.meta.server_time_ms,
+            consistency_code: reply.meta.consistency,
+            age_ms: reply.options.age_ms,
+            is_near: false,
+        };
+        let body_at = frame.payload.len() - reply.body.len();
+        let expires_at_ms = reply.options.expires_at_ms;
+        Ok(Answer {
+            frame,
+            body_at,
+            connection,
+            is_write,
+            meta,
+            found,
+            expires_at_ms,
+        })
+    }
+
+    #[allow(clippy::too_many_arguments, reason = "the parts of one attempt, used in one place")]
+    fn refused(
+        self: &Arc<Self>,
+        to: To,
+        target: Target,
+        key: Key,
+        connection: &Arc<Connection>,
+        reply: &Reply<'_>,
+        is_write: bool,
+        allowed: Duration,
+    ) -> Failure {
+        let error = Refusal {
+            status: reply.meta.status,
+            shard: match to {
+                To::Shard(shard) => shard,
+                To::Node(_) | To::Any => reply.meta.shard,
+            },
+            version: reply.meta.version,
+            peer: &connection.peer.addr,
+            message: reply.options.message.unwrap_or_default(),
+            retry_after: reply
+                .options
+                .retry_after_ms
+                .map(|ms| Duration::from_millis(u64::from(ms))),
+            age: reply.options.age_ms.map(|ms| Duration::from_millis(u64::from(ms))),
+            is_write,
+            timeout: allowed,
+        }
+        .error();
+        let mut redirected = false;
+        match (reply.meta.status(), to) {
+            (Some(Status::Moved), To::Shard(shard)) => {
+                redirected = self.moved(shard, target.node, reply);
+            }
+            (Some(Status::ShuttingDown), _) => {
+                self.pool.retire(key, connection);
+                self.unreachable(target);
+            }
+            _ => {}
+        }
+        Failure { error, redirected }
+    }
+
+    /// Applies a redirect if it is newer than the known route, and otherwise refreshes the map. Returns whether there is a better target.
+    pub(crate) fn moved(self: &Arc<Self>, shard: u16, asked: u64, reply: &Reply<'_>) -> bool {
+        let mut routes = self.write_routes();
+        let is_news = reply.options.moved.is_some_and(|moved| routes.learn(shard, &moved));
+        if !is_news {
+            routes.suspect(shard, asked);
+        }
+        // The known leader may already differ from the node that was asked.
+        let redirected = is_news || routes.leader(shard).is_some_and(|leader| leader.node != asked);
+        drop(routes);
+        if is_news {
+            // Wake the requests that wait for the old leader: the announcement that follows will change no route, and so wake nobody.
+            self.leaders_moved();
+        }
+        if !redirected {
+            self.refresh_soon(Reason::Leader, None);
+        }
+        redirected
+    }
+
+    /// Replaces a transient connection error by the node's failure summary if its circuit breaker is open.
+    fn in_short(&self, target: Target, error: Error) -> Error {
+        match error {
+            Error::NotSent(NotSent::Connect(cause)) if cause.is_transient() => {
+                let down = self.health.of(target.node).down(&target.addr.to_string());
+                down.map_or(NotSent::Connect(cause).into(), Error::from)
+            }
+            other => other,
+        }
+    }
+
+    /// Handles an unanswered request: suspects the shard's leader and refreshes the map.
+    pub(crate) fn silent(self: &Arc<Self>, to: To, target: Target) {
+        if let To::Shard(shard) = to
+            && self.write_routes().suspect(shard, target.node)
+        {
+            self.refresh_soon(Reason::Leader, None);
+        }
+    }
+
+    /// Handles an unreachable node: suspects it for all shards that it leads, so that they do not each have to time out.
+    pub(crate) fn unreachable(self: &Arc<Self>, target: Target) {
+        self.write_routes().suspect_node(target.node);
+        self.refresh_soon(Reason::Leader, None);
+    }
+}
+
+/// The failure of an unanswered attempt. It counts as a redirect if the leader was replaced.
+fn not_answered(
+    loss: Loss,
+    target: Target,
+    connection: &Connection,
+    operation: &Operation<'_>,
+    allowed: Duration,
+) -> Failure {
+    let redirected = matches!(loss, Loss::Replaced { .. });
+    tracing::debug!(node = target.node, ?loss, "no answer");
+    Failure {
+        error: lost(loss, &connection.peer.addr, operation.opcode().is_write(), allowed),
+        redirected,
+    }
+}
+
+fn check_value(operation: &Operation<'_>, connection: &Connection) -> Result<(), Error> {
+    if let Operation::Put { value, .. } = operation {
+        let limit = connection.peer.limits.max_value_len;
+        if value.len() > limit {
+            return Err(Rejected::ValueTooLarge {
+                len: value.len(),
+                limit,
+            }
+            .into());
+        }
+    }
+    Ok(())
+}
+
+/// Approximate encoded size of a single-key request, in bytes.
+pub(super) fn request_len(operation: &Operation<'_>) -> usize {
+    const FIXED: usize = 64;
+    FIXED
+        + match operation {
+            Operation::Put { key, value } => key.len() + value.len(),
+            other => other.key().map_or(0, <[u8]>::len),
+        }
+}

@@ -1,0 +1,705 @@
+//! The task behind a watch: it merges the changes of all shards into one sequence.
+//!
+//! It keeps one subscription with each core that leads shards, and moves them when leaders change. Any replica serves a shard without a
+//! leader. [`crate::core::watch`] tracks each shard's position and source.
+//!
+//! # Invariants
+//! - Every change of a key is delivered once, in version order, whichever node sends it, or [`WatchEvent::Compacted`] reports a gap in its shard.
+//! - Nothing accumulates here: a slow consumer exerts back pressure on the nodes, which then drop what they cannot send.
+//! - A shard without a subscription for [`Watch::patience`](crate::Watch::patience) ends the stream with the reason.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use generation_proto::{
+    Class, Frame, Notice, NoticeKind, Operation, PlaceList, Reply, Request, RequestOptions, Status, watch,
+};
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::answer::{lost, protocol_error};
+use super::pool::Key;
+use super::scan::{Scan, keep_both};
+use super::state::Inner;
+use crate::core::consistency::Consistency;
+use crate::core::error::{Error, NotSent, Refusal};
+use crate::core::refresh::Reason;
+use crate::core::retry::{backoff, jittered};
+use crate::core::routing::Target;
+use crate::core::watch::{Following, Heard, Listing, WatchToken};
+
+/// Default for how long a shard may be without a subscription.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Idle time after which a subscribed node is pinged, and the timeout of that ping.
+const QUIET: Duration = Duration::from_secs(1);
+/// Capacity of the event channel, in batches.
+const BATCHES: usize = 4;
+/// Retry delay for a page of a listing.
+const AGAIN: Duration = Duration::from_millis(100);
+/// Entries per page of a listing.
+const PAGE_ENTRIES: u32 = 1000;
+
+/// How an entry has changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum ChangeKind {
+    /// It was written, or its time to live has changed.
+    Put,
+    /// It was removed by a request.
+    Delete,
+    /// It was removed to make room.
+    Evict,
+    /// It was removed because it expired.
+    Expire,
+}
+
+impl ChangeKind {
+    /// Its name, as the command line spells it.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Put => "put",
+            Self::Delete => "delete",
+            Self::Evict => "evict",
+            Self::Expire => "expire",
+        }
+    }
+}
+
+/// A change of an entry.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Change {
+    /// The kind of change.
+    pub kind: ChangeKind,
+    /// The key.
+    pub key: Bytes,
+    /// The new value; empty after a removal, or in a watch without values.
+    pub value: Bytes,
+    /// The version of the change, which increases for each key.
+    pub version: u64,
+    /// When the entry expires, in milliseconds since the Unix epoch by the cluster's clock; `None` if it never does or was removed.
+    pub expires_at_ms: Option<u64>,
+    /// The shard it is in.
+    pub shard: u16,
+}
+
+/// An event of a watch.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum WatchEvent {
+    /// An entry has changed, or is listed.
+    Change(Change),
+    /// Changes of this shard are missing, so earlier knowledge of its keys may be wrong. Later changes are delivered. With
+    /// [`Watch::with_entries`](crate::Watch::with_entries) its entries are listed again.
+    Compacted {
+        /// The shard.
+        shard: u16,
+    },
+    /// All entries of this shard have been delivered since its last [`WatchEvent::Compacted`], or since the start.
+    Listed {
+        /// The shard.
+        shard: u16,
+    },
+}
+
+/// A message from the task to the consumer.
+#[derive(Debug)]
+pub(super) enum Update {
+    Event(WatchEvent),
+    /// All changes of the shard up to this version have been delivered.
+    At {
+        shard: u16,
+        epoch: u32,
+        version: u64,
+    },
+    /// The shard has a subscription.
+    Begun(u16),
+    /// The shard has lost its subscription.
+    Lost(u16),
+    Failed(Error),
+}
+
+/// The parameters of a watch.
+#[derive(Debug, Clone)]
+pub(super) struct Spec {
+    pub(super) client: Arc<Inner>,
+    pub(super) prefix: Vec<u8>,
+    pub(super) is_key: bool,
+    pub(super) values: bool,
+    pub(super) with_entries: bool,
+    pub(super) from: WatchToken,
+    pub(super) patience: Duration,
+}
+
+impl Spec {
+    pub(super) fn new(client: Arc<Inner>, prefix: &[u8], is_key: bool) -> Self {
+        Self {
+            client,
+            prefix: prefix.to_vec(),
+            is_key,
+            values: true,
+            with_entries: false,
+            from: WatchToken::default(),
+            patience: DEFAULT_TIMEOUT,
+        }
+    }
+
+    /// For each shard, whether it may hold watched keys.
+    pub(super) fn shards(&self) -> Vec<bool> {
+        let routes = self.client.read_routes();
+        let only = self.is_key.then(|| routes.shard_of(&self.prefix));
+        (0..routes.shards())
+            .map(|shard| only.is_none_or(|only| only == shard))
+            .collect()
+    }
+
+    /// Spawns the task.
+    pub(super) fn follow(self) -> Receiver {
+        let (sender, receiver) = mpsc::channel(BATCHES);
+        let (reports, inbox) = mpsc::channel(BATCHES);
+        let wanted = self.shards();
+        let now = Instant::now();
+        let follower = Follower {
+            following: Following::new(wanted.len() as u16, &self.from),
+            listings: BTreeMap::new(),
+            feeds: BTreeMap::new(),
+            alone_since: wanted.iter().map(|is_wanted| is_wanted.then_some(now)).collect(),
+            begun: vec![false; wanted.len()],
+            was_whole: false,
+            numbers: 0,
+            failures: 0,
+            next_try: now,
+            last_error: None,
+            reports,
+            watch: self,
+        };
+        Receiver {
+            _task: AbortOnDrop(tokio::spawn(follower.run(inbox, sender))),
+            receiver,
+        }
+    }
+}
+
+/// The consumer's end of the channel. Dropping it ends the task.
+pub(super) struct Receiver {
+    receiver: mpsc::Receiver<Vec<Update>>,
+    _task: AbortOnDrop,
+}
+
+impl Receiver {
+    pub(super) fn poll_recv(&mut self, cx: &mut Context<'_>) -> Poll<Option<Vec<Update>>> {
+        self.receiver.poll_recv(cx)
+    }
+
+    pub(super) async fn recv(&mut self) -> Option<Vec<Update>> {
+        self.receiver.recv().await
+    }
+}
+
+/// Aborts a task when dropped.
+pub(super) struct AbortOnDrop(JoinHandle<()>);
+
+impl AbortOnDrop {
+    pub(super) const fn new(task: JoinHandle<()>) -> Self {
+        Self(task)
+    }
+}
+
+impl Drop for AbortOnDrop {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// A message from a feed or a listing to the task.
+enum Report {
+    Reply(Frame),
+    Ended(Error),
+    /// Entries of a shard, and whether they are the last.
+    Listed(u16, Vec<Change>, bool),
+    NotListed(Error),
+}
+
+/// A subscription with one core.
+struct Feed {
+    target: Target,
+    _task: AbortOnDrop,
+}
+
+/// A shard that is being listed.
+struct Reading {
+    /// Identifies the current listing, because pages of an abandoned one may still arrive.
+    number: u64,
+    listing: Listing,
+    /// `None` until every shard is watched, because the consumer has to buffer all events until then.
+    task: Option<AbortOnDrop>,
+}
+
+struct Follower {
+    watch: Spec,
+    following: Following,
+    /// By shard.
+    listings: BTreeMap<u16, Reading>,
+    /// By number.
+    feeds: BTreeMap<u64, Feed>,
+    /// For each watched shard, since when it has had no subscription.
+    alone_since: Vec<Option<Instant>>,
+    /// For each shard, whether the consumer knows that it has a subscription.
+    begun: Vec<bool>,
+    /// Every shard was watched at some moment.
+    was_whole: bool,
+    numbers: u64,
+    /// Subscriptions and shards lost since all shards were last subscribed.
+    failures: u32,
+    next_try: Instant,
+    last_error: Option<Error>,
+    reports: mpsc::Sender<(u64, Report)>,
+}
+
+impl Follower {
+    fn inner(&self) -> &Arc<Inner> {
+        &self.watch.client
+    }
+
+    async fn run(mut self, mut inbox: mpsc::Receiver<(u64, Report)>, out: mpsc::Sender<Vec<Update>>) {
+        let inner = Arc::clone(self.inner());
+        loop {
+            let mut moved = std::pin::pin!(inner.moved.notified());
+            moved.as_mut().enable();
+            self.follow_leaders();
+            let now = Instant::now();
+            let is_alone = self.alone().next().is_some();
+            if is_alone && self.next_try <= now {
+                self.subscribe();
+            }
+            let mut updates = self.lost_patience(now);
+            if updates.is_empty() {
+                tokio::select! {
+                    report = inbox.recv() => {
+                        // Unreachable, because this task holds a sender.
+                        let Some((source, report)) = report else { return };
+                        self.take(source, report, &mut updates);
+                    }
+                    () = moved => {}
+                    () = sleep_until(self.next_try), if is_alone && self.next_try > now => {}
+                    () = sleep_until(self.patience_ends().unwrap_or(now)), if self.patience_ends().is_some() => {}
+                }
+            }
+            let is_over = matches!(updates.last(), Some(Update::Failed(_)));
+            if !updates.is_empty() && out.send(updates).await.is_err() || is_over {
+                return;
+            }
+        }
+    }
+
+    /// Watched shards without a subscription.
+    fn alone(&self) -> impl Iterator<Item = u16> {
+        let unheard = self.following.of(0);
+        unheard.filter(|shard| self.alone_since[usize::from(*shard)].is_some())
+    }
+
+    /// The deadline for every shard to have a subscription.
+    fn patience_ends(&self) -> Option<Instant> {
+        let alone = self.alone_since.iter().flatten().min();
+        alone.map(|&since| since + self.watch.patience)
+    }
+
+    /// The error that ends the watch once a shard has been without a subscription for too long.
+    fn lost_patience(&self, now: Instant) -> Vec<Update> {
+        if self.patience_ends().is_none_or(|end| now < end) {
+            return Vec::new();
+        }
+        let after = self.watch.patience;
+        let error = self.last_error.clone();
+        vec![Update::Failed(
+            error.unwrap_or_else(|| NotSent::Timeout { after }.into()),
+        )]
+    }
+
+    /// Drops subscriptions with cores that no longer lead one of their shards.
+    fn follow_leaders(&mut self) {
+        let inner = self.inner();
+        let routes = inner.read_routes();
+        let is_elsewhere = |number: &u64, feed: &Feed| {
+            let leaders = self.following.of(*number).filter_map(|shard| routes.leader(shard));
+            // A leader that is down for this client may be up for all others. Another replica then serves the watch.
+            let mut leaders = leaders.filter(|leader| !inner.health.of(leader.node).is_down());
+            leaders.any(|leader| leader != feed.target)
+        };
+        let left: Vec<u64> = self
+            .feeds
+            .iter()
+            .filter(|(number, feed)| is_elsewhere(number, feed))
+            .map(|(number, _)| *number)
+            .collect();
+        drop(routes);
+        for number in left {
+            // The new leaders are known, so no backoff is needed.
+            self.next_try = Instant::now();
+            self.drop_feed(number);
+        }
+    }
+
+    fn drop_feed(&mut self, number: u64) -> Vec<u16> {
+        self.feeds.remove(&number);
+        let lost = self.following.lose(number);
+        for &shard in &lost {
+            self.alone_since[usize::from(shard)].get_or_insert_with(Instant::now);
+        }
+        lost
+    }
+
+    /// Subscribes to every unsubscribed shard at its leader or another replica, with one subscription per core.
+    fn subscribe(&mut self) {
+        let inner = Arc::clone(self.inner());
+        let mut wanted: BTreeMap<(u64, u16), (Target, Vec<u16>)> = BTreeMap::new();
+        {
+            let routes = inner.read_routes();
+            for shard in self.alone() {
+                let leader = routes.leader(shard);
+                let other = leader
+                    .filter(|leader| inner.health.of(leader.node).is_down())
+                    .and_then(|_| inner.replica(&routes, shard, 0, None).ok());
+                if let Some(target) = other.or_else(|| routes.target(shard, self.failures)) {
+                    let place = wanted.entry((target.node, target.core)).or_insert((target, Vec::new()));
+                    place.1.push(shard);
+                }
+            }
+        }
+        for (target, mut shards) in wanted.into_values() {
+            // Merge with the core's existing subscription, so that it needs one stream.
+            let same: Vec<u64> = self
+                .feeds
+                .iter()
+                .filter(|(_, feed)| feed.target == target)
+                .map(|(number, _)| *number)
+                .collect();
+            for number in same {
+                shards.extend(self.drop_feed(number));
+            }
+            shards.sort_unstable();
+            self.numbers += 1;
+            let number = self.numbers;
+            let places: Vec<_> = shards
+                .iter()
+                .map(|&shard| self.following.follow(shard, number))
+                .collect();
+            let (mut buffer, mut request) = (BytesMut::new(), BytesMut::new());
+            let operation = Operation::Watch(watch::Watch {
+                prefix: &self.watch.prefix,
+                is_key: self.watch.is_key,
+                values: self.watch.values,
+                places: PlaceList::build(places, &mut buffer),
+            });
+            let options = RequestOptions::default();
+            Request {
+                id: 0,
+                options,
+                operation,
+            }
+            .encode(&mut request);
+            let task = feed(inner.clone(), target, request.freeze(), number, self.reports.clone());
+            let task = AbortOnDrop(tokio::spawn(task));
+            self.feeds.insert(number, Feed { target, _task: task });
+        }
+        // For shards without a known target.
+        self.next_try = Instant::now() + inner.settings.retry.initial_backoff;
+    }
+
+    fn take(&mut self, source: u64, report: Report, updates: &mut Vec<Update>) {
+        match report {
+            Report::Reply(frame) => {
+                if let Err(error) = self.reply(source, &frame, updates) {
+                    self.ended(source, error, updates);
+                }
+            }
+            Report::Ended(error) => self.ended(source, error, updates),
+            Report::Listed(shard, entries, is_last) => self.listed(source, shard, entries, is_last, updates),
+            Report::NotListed(error) => updates.push(Update::Failed(error)),
+        }
+    }
+
+    fn ended(&mut self, source: u64, error: Error, updates: &mut Vec<Update>) {
+        if !self.feeds.contains_key(&source) {
+            return;
+        }
+        for shard in self.drop_feed(source) {
+            if std::mem::take(&mut self.begun[usize::from(shard)]) {
+                updates.push(Update::Lost(shard));
+            }
+        }
+        if matches!(error, Error::Rejected(_)) {
+            return updates.push(Update::Failed(error));
+        }
+        tracing::debug!(%error, "resuming a watch on another node");
+        let inner = self.inner();
+        let wait = jittered(backoff(&inner.settings.retry, self.failures), inner.random());
+        self.next_try = Instant::now() + wait;
+        self.failures = self.failures.saturating_add(1);
+        self.last_error = Some(error);
+    }
+
+    fn reply(&mut self, source: u64, frame: &Frame, updates: &mut Vec<Update>) -> Result<(), Error> {
+        let Some(peer) = self.feeds.get(&source).map(|feed| feed.target) else {
+            return Ok(());
+        };
+        let peer = peer.addr.to_string();
+        let malformed = |error: generation_proto::reply::ReplyError| protocol_error(&peer, false, &error.to_string());
+        let reply = Reply::decode(frame).map_err(malformed)?;
+        if Status::class_of_code(reply.meta.status) != Class::Ok {
+            return Err(Refusal {
+                status: reply.meta.status,
+                shard: 0,
+                version: 0,
+                peer: &peer,
+                message: reply.options.message.unwrap_or_default(),
+                retry_after: None,
+                age: None,
+                is_write: false,
+                timeout: self.watch.patience,
+            }
+            .error());
+        }
+        for notice in Notice::decode_all(reply.body) {
+            self.notice(source, &notice.map_err(malformed)?, updates);
+        }
+        Ok(())
+    }
+
+    fn notice(&mut self, source: u64, notice: &Notice<'_>, updates: &mut Vec<Update>) {
+        let shard = notice.shard;
+        let was_known = self.following.at(shard) != (0, 0);
+        let heard = self.following.hear(source, notice);
+        match heard {
+            Heard::Stale => return,
+            Heard::Gone => {
+                self.alone_since[usize::from(shard)].get_or_insert_with(Instant::now);
+                if std::mem::take(&mut self.begun[usize::from(shard)]) {
+                    updates.push(Update::Lost(shard));
+                }
+                let inner = self.watch.client.clone();
+                if let Some(feed) = self.feeds.get(&source) {
+                    inner.write_routes().suspect(shard, feed.target.node);
+                }
+                inner.refresh_soon(Reason::Leader, None);
+                self.next_try =
+                    Instant::now() + jittered(backoff(&inner.settings.retry, self.failures), inner.random());
+                self.failures = self.failures.saturating_add(1);
+                self.last_error = Some(NotSent::NoLeader { shard }.into());
+                return;
+            }
+            Heard::Changed | Heard::Quiet | Heard::Compacted => {}
+        }
+        self.alone_since[usize::from(shard)] = None;
+        if self.alone_since.iter().all(Option::is_none) {
+            self.failures = 0;
+            self.was_whole = true;
+            for (&shard, reading) in self.listings.iter_mut().filter(|(_, reading)| reading.task.is_none()) {
+                let task = list(self.watch.clone(), shard, reading.number, self.reports.clone());
+                reading.task = Some(AbortOnDrop(tokio::spawn(task)));
+            }
+        }
+        if !std::mem::replace(&mut self.begun[usize::from(shard)], true) {
+            updates.push(Update::Begun(shard));
+        }
+        let is_new = !was_known && self.watch.with_entries;
+        if heard == Heard::Compacted {
+            updates.push(Update::Event(WatchEvent::Compacted { shard }));
+        }
+        if is_new || heard == Heard::Compacted && self.watch.with_entries {
+            self.list(shard, notice.version);
+        }
+        if let Some(kind) = change_kind(notice.kind) {
+            let (key, value) = keep_both(notice.key, notice.value);
+            let reading = self.listings.get_mut(&shard);
+            if reading.is_none_or(|reading| reading.listing.change(&key, notice.version)) {
+                updates.push(Update::Event(WatchEvent::Change(Change {
+                    kind,
+                    key,
+                    value,
+                    version: notice.version,
+                    expires_at_ms: Some(notice.expires_at_ms).filter(|&at| at != 0),
+                    shard,
+                })));
+            }
+        }
+        self.locate(shard, updates);
+    }
+
+    /// Reports a shard's position, unless it is still being listed.
+    fn locate(&mut self, shard: u16, updates: &mut Vec<Update>) {
+        let (epoch, version) = self.following.at(shard);
+        if let Some(reading) = self.listings.get(&shard) {
+            if !reading.listing.is_over(version) {
+                return;
+            }
+            self.listings.remove(&shard);
+        }
+        updates.push(Update::At { shard, epoch, version });
+    }
+
+    /// Starts or restarts the listing of a shard.
+    fn list(&mut self, shard: u16, from: u64) {
+        self.numbers += 1;
+        let number = self.numbers;
+        let task = self.was_whole.then(|| {
+            let task = list(self.watch.clone(), shard, number, self.reports.clone());
+            AbortOnDrop(tokio::spawn(task))
+        });
+        let reading = Reading {
+            number,
+            listing: Listing::new(from),
+            task,
+        };
+        self.listings.insert(shard, reading);
+    }
+
+    fn listed(&mut self, number: u64, shard: u16, entries: Vec<Change>, is_last: bool, updates: &mut Vec<Update>) {
+        let reading = self.listings.get_mut(&shard);
+        let Some(Reading { listing, .. }) = reading.filter(|reading| reading.number == number) else {
+            return;
+        };
+        for entry in entries {
+            if listing.entry(&entry.key, entry.version) {
+                updates.push(Update::Event(WatchEvent::Change(entry)));
+            }
+        }
+        if is_last {
+            listing.finish();
+            updates.push(Update::Event(WatchEvent::Listed { shard }));
+            self.locate(shard, updates);
+        }
+    }
+}
+
+const fn change_kind(kind: NoticeKind) -> Option<ChangeKind> {
+    match kind {
+        NoticeKind::Put => Some(ChangeKind::Put),
+        NoticeKind::Delete => Some(ChangeKind::Delete),
+        NoticeKind::Evict => Some(ChangeKind::Evict),
+        NoticeKind::Expire => Some(ChangeKind::Expire),
+        NoticeKind::Mark | NoticeKind::Compacted | NoticeKind::Gone => None,
+    }
+}
+
+/// Subscribes with one core and relays its replies until the subscription ends.
+async fn feed(inner: Arc<Inner>, target: Target, request: Bytes, number: u64, reports: mpsc::Sender<(u64, Report)>) {
+    let relayed = relay(&inner, target, request, number, &reports).await;
+    if let Err(error) = relayed {
+        // This fails only if the watch has ended.
+        let _ = reports.send((number, Report::Ended(error))).await;
+    }
+}
+
+async fn relay(
+    inner: &Arc<Inner>,
+    target: Target,
+    request: Bytes,
+    number: u64,
+    reports: &mpsc::Sender<(u64, Report)>,
+) -> Result<(), Error> {
+    let wait = inner.settings.connect_timeout;
+    let deadline = Instant::now() + wait;
+    let peer = target.addr.to_string();
+    let connection = match inner.pool.get(Key::of(target), Some(target.node), deadline).await {
+        Ok(connection) => connection,
+        Err(error) => {
+            inner.unreachable(target);
+            return Err(error);
+        }
+    };
+    let lost = |loss| {
+        inner.unreachable(target);
+        lost(loss, &peer, false, wait)
+    };
+    let mut subscription = connection.subscribe(request, deadline).await.map_err(lost)?;
+    loop {
+        if let Ok(frame) = timeout(QUIET, subscription.next()).await {
+            let report = Report::Reply(frame.map_err(lost)?);
+            if reports.send((number, report)).await.is_err() {
+                return Ok(());
+            }
+            continue;
+        }
+        // Distinguish an idle node from a dead one.
+        let until = Instant::now() + QUIET;
+        let ping = |id, out: &mut _| {
+            let operation = Operation::Ping { payload: &[] };
+            let options = RequestOptions::default();
+            Request { id, options, operation }.encode(out);
+        };
+        connection.request(None, 64, (until, until), ping).await.map_err(lost)?;
+    }
+}
+
+/// Lists the current entries of a shard.
+async fn list(watch: Spec, shard: u16, number: u64, reports: mpsc::Sender<(u64, Report)>) {
+    let until = Instant::now() + watch.patience;
+    let report = |report| reports.send((number, report));
+    let change = |key, value, version, expires_at_ms| Change {
+        kind: ChangeKind::Put,
+        key,
+        value,
+        version,
+        expires_at_ms,
+        shard,
+    };
+    if watch.is_key {
+        let key = Bytes::from(watch.prefix.clone());
+        if watch.client.shard_of(&key) != shard {
+            let _ = report(Report::Listed(shard, Vec::new(), true)).await;
+            return;
+        }
+        let read = watch
+            .client
+            .get(shard, &key, &Consistency::Linearizable, Some(watch.patience))
+            .await;
+        let listed = match read {
+            Ok(read) => {
+                let entry = read.entry.map(|entry| {
+                    let value = if watch.values { entry.value } else { Bytes::new() };
+                    change(key.clone(), value, entry.version, entry.expires_at_ms)
+                });
+                Report::Listed(shard, entry.into_iter().collect(), true)
+            }
+            Err(error) => Report::NotListed(error),
+        };
+        let _ = report(listed).await;
+        return;
+    }
+    let scan = if watch.values {
+        Scan::entries(Arc::clone(&watch.client))
+    } else {
+        Scan::keys(Arc::clone(&watch.client))
+    };
+    let scan = scan
+        .prefix(&watch.prefix)
+        .shard(shard)
+        .page_size(PAGE_ENTRIES)
+        .linearizable();
+    let mut cursor = scan.first();
+    loop {
+        let page = match scan.page(cursor).await {
+            Ok(page) => page,
+            // A page has the normal request timeout, and the shard may be without a leader for longer.
+            Err(Error::NotSent(_)) if Instant::now() < until => {
+                sleep(AGAIN).await;
+                continue;
+            }
+            Err(error) => {
+                let _ = report(Report::NotListed(error)).await;
+                return;
+            }
+        };
+        let entries = page
+            .entries
+            .into_iter()
+            .map(|entry| change(entry.key, entry.value, entry.version, entry.expires_at_ms));
+        let sent = report(Report::Listed(shard, entries.collect(), page.next.is_none())).await;
+        match page.next {
+            Some(next) if sent.is_ok() => cursor = next,
+            _ => return,
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! Options and types that the request builders share.
+
+use std::pin::Pin;
+use std::time::Duration;
+
+/// The boxed future of an awaited request. Calling `send` instead avoids the allocation.
+pub(super) type Sending<'c, T> = Pin<Box<dyn Future<Output = T> + Send + 'c>>;
+
+/// Options every request has.
+macro_rules! common_options {
+    () => {
+        /// Time allowed for this request with all its retries.
+        pub const fn timeout(mut self, timeout: Duration) -> Self {
+            self.timeout = Some(timeout);
+            self
+        }
+    };
+}
+
+/// Options every read has.
+macro_rules! read_options {
+    () => {
+        /// How fresh the read must be.
+        pub fn consistency(mut self, consistency: Consistency) -> Self {
+            self.consistency = Some(consistency);
+            self
+        }
+
+        /// The read sees every write acknowledged before it, whoever made it. The default, unless the client has another.
+        pub fn linearizable(self) -> Self {
+            self.consistency(Consistency::Linearizable)
+        }
+
+        /// The read sees at least what `token` has seen.
+        pub fn session(self, token: SessionToken) -> Self {
+            self.consistency(Consistency::Session(token))
+        }
+
+        /// The read sees at least what this client has seen.
+        pub fn read_your_writes(self) -> Self {
+            self.consistency(Consistency::ReadYourWrites)
+        }
+
+        /// The read may see a state up to `max_age` old, from any replica.
+        pub fn stale(self, max_age: Duration) -> Self {
+            self.consistency(Consistency::Stale(max_age))
+        }
+    };
+}
+
+pub(super) use {common_options, read_options};
+
+/// A TTL in its wire form: whole milliseconds, at least one.
+pub(super) fn ttl_ms(ttl: Duration) -> u64 {
+    u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1)
+}

@@ -1,0 +1,274 @@
+//! The state that all clones of a client share.
+
+use std::fmt;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::time::Duration;
+
+use generation_proto::Map;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use super::health::Health;
+use super::pool::Pool;
+use super::seeds::{Resolver, Seeds};
+use super::tls::Identity;
+use crate::core::consistency::Consistency;
+use crate::core::error::ConnectError;
+use crate::core::hedge::{HedgePolicy, Latencies};
+use crate::core::metrics::Metrics;
+use crate::core::refresh::Refresh;
+use crate::core::retry::{Budget, RetryPolicy};
+use crate::core::routing::Routes;
+use crate::core::session::SessionToken;
+use crate::core::silence::Hearing;
+
+/// Effectively unlimited, but safe to add to an `Instant`.
+pub(super) const FOREVER: Duration = Duration::from_hours(24 * 365 * 10);
+
+/// A client's configuration.
+#[derive(Debug, Clone)]
+pub(crate) struct Settings {
+    pub(crate) cluster: String,
+    pub(crate) seeds: Vec<String>,
+    pub(crate) resolver: Resolver,
+    pub(crate) refresh_interval: Duration,
+    pub(crate) name: String,
+    pub(crate) timeout: Duration,
+    pub(crate) connect_timeout: Duration,
+    pub(crate) retry: RetryPolicy,
+    pub(crate) hedge: Option<HedgePolicy>,
+    pub(crate) consistency: Consistency,
+    pub(crate) follower_reads: bool,
+    pub(crate) zone: Option<String>,
+}
+
+/// The state shared by all clones of a client.
+pub(crate) struct Inner {
+    pub(super) settings: Settings,
+    pub(super) pool: Arc<Pool>,
+    pub(super) seeds: Seeds,
+    pub(super) health: Arc<Health>,
+    pub(super) routes: RwLock<Routes>,
+    /// The highest (epoch, index) observed in each shard.
+    pub(super) seen: Mutex<Vec<(u32, u64)>>,
+    pub(super) budget: Budget,
+    /// Latencies of hedged reads: relaxed, then linearizable.
+    pub(super) latencies: [Latencies; 2],
+    pub(super) counters: Counters,
+    /// Whether shards have several replicas.
+    pub(super) is_replicated: AtomicBool,
+    random: Arc<AtomicU64>,
+    pub(super) refresh: Mutex<Refresh>,
+    /// Notified when a leader changes.
+    pub(super) moved: Notify,
+    /// Origin of [`Inner::now`].
+    origin: Instant,
+}
+
+/// Event counters. A request that succeeds at once updates none.
+#[derive(Debug, Default)]
+pub(super) struct Counters {
+    pub(super) redirects: AtomicU64,
+    pub(super) retries: AtomicU64,
+    pub(super) hedges: AtomicU64,
+    pub(super) hedges_won: AtomicU64,
+    pub(super) announced: AtomicU64,
+}
+
+impl Counters {
+    /// Counts a retry after `delay`, or a redirect if that is zero.
+    pub(super) fn note_attempt(&self, delay: Duration) {
+        let counter = if delay.is_zero() {
+            &self.redirects
+        } else {
+            &self.retries
+        };
+        counter.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Counts leader changes learned from announcements.
+    pub(super) fn note_announced(&self, leaders: u64) {
+        self.announced.fetch_add(leaders, Ordering::Relaxed);
+    }
+}
+
+impl Inner {
+    pub(crate) async fn connect(identity: Identity, settings: Settings) -> Result<Arc<Self>, ConnectError> {
+        let mut start = [0; 8];
+        identity.random(&mut start)?;
+        let random = Arc::new(AtomicU64::new(u64::from_le_bytes(start)));
+        let origin = Instant::now();
+        let health = Arc::new(Health::new(origin));
+        let pool = {
+            let random = random.clone();
+            Arc::new(Pool::new(
+                identity,
+                settings.cluster.clone(),
+                settings.name.clone(),
+                settings.connect_timeout,
+                health.clone(),
+                Box::new(move || next_random(&random)),
+            ))
+        };
+        let seeds = Seeds::new(
+            settings.seeds.clone(),
+            settings.resolver.clone(),
+            settings.connect_timeout,
+        );
+        let map = match seeds.map(&pool).await {
+            Ok(map) => map,
+            Err(error) => {
+                pool.close();
+                return Err(error);
+            }
+        };
+        let routes = Routes::new(map).map_err(|error| ConnectError::Handshake {
+            peer: settings.seeds.join(", "),
+            reason: error.to_string(),
+        })?;
+        let seen = Mutex::new(vec![(0, 0); usize::from(routes.shards())]);
+        let is_replicated = AtomicBool::new(routes.is_replicated());
+        Ok(Arc::new(Self {
+            budget: Budget::new(&settings.retry),
+            settings,
+            pool,
+            seeds,
+            health,
+            routes: RwLock::new(routes),
+            seen,
+            latencies: Default::default(),
+            counters: Counters::default(),
+            is_replicated,
+            random,
+            refresh: Mutex::default(),
+            moved: Notify::new(),
+            origin,
+        }))
+    }
+
+    /// The time for [`crate::core`].
+    pub(super) fn now(&self) -> Duration {
+        self.origin.elapsed()
+    }
+
+    pub(crate) fn cluster(&self) -> &str {
+        &self.settings.cluster
+    }
+
+    pub(crate) fn current_map(&self) -> Map {
+        self.read_routes().current_map()
+    }
+
+    pub(crate) fn retries_left(&self) -> u32 {
+        self.budget.left()
+    }
+
+    pub(crate) fn metrics(&self) -> Metrics {
+        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let connections = self.pool.open_connections();
+        let is_silent = |node: u64| {
+            let mut of_node = connections.iter().filter(|connection| connection.peer.node == node);
+            of_node.any(|connection| connection.is(Hearing::Silent))
+        };
+        let routes = self.read_routes();
+        let nodes = routes.map().nodes.iter();
+        Metrics {
+            requests: self.health.sent(),
+            redirects: read(&self.counters.redirects),
+            retries: read(&self.counters.retries),
+            hedges: read(&self.counters.hedges),
+            hedges_won: read(&self.counters.hedges_won),
+            announced: read(&self.counters.announced),
+            retries_left: self.budget.left(),
+            map_epoch: routes.epoch(),
+            near: None,
+            nodes: nodes
+                .map(|node| {
+                    let health = self.health.of(node.id);
+                    health.metrics(node.addr.to_string(), is_silent(node.id))
+                })
+                .collect(),
+        }
+    }
+
+    pub(crate) fn permits_taken(&self) -> usize {
+        self.pool.permits_taken()
+    }
+
+    pub(crate) fn random(&self) -> u64 {
+        next_random(&self.random)
+    }
+
+    pub(crate) fn shard_of(&self, key: &[u8]) -> u16 {
+        self.read_routes().shard_of(key)
+    }
+
+    pub(crate) fn read_routes(&self) -> std::sync::RwLockReadGuard<'_, Routes> {
+        self.routes.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn write_routes(&self) -> std::sync::RwLockWriteGuard<'_, Routes> {
+        self.routes.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn session_token(&self) -> SessionToken {
+        let mut token = SessionToken::new();
+        let seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        for (shard, &(epoch, index)) in seen.iter().enumerate().filter(|(_, seen)| seen.1 != 0) {
+            token.observe(shard as u16, epoch, index);
+        }
+        token
+    }
+
+    pub(crate) fn seen(&self, shard: u16) -> (u32, u64) {
+        let seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        seen.get(usize::from(shard)).copied().unwrap_or_default()
+    }
+
+    pub(crate) fn observe(&self, shard: u16, epoch: u32, index: u64) {
+        if index == 0 {
+            return;
+        }
+        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(seen) = seen.get_mut(usize::from(shard)) {
+            *seen = (*seen).max((epoch, index));
+        }
+    }
+
+    /// Closes all connections and notifies the nodes, which would otherwise keep them until the idle timeout.
+    pub(crate) async fn close(&self) {
+        for connection in self.pool.close() {
+            connection.told().await;
+        }
+    }
+
+    /// A request's own timeout, or else the client's.
+    pub(super) fn allowed(&self, timeout: Option<Duration>) -> Duration {
+        timeout.unwrap_or(self.settings.timeout).min(FOREVER)
+    }
+}
+
+impl Drop for Inner {
+    fn drop(&mut self) {
+        self.pool.close();
+    }
+}
+
+/// Prints as the client does, because the public builders that hold it derive `Debug`.
+impl fmt::Debug for Inner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Client")
+            .field("cluster", &self.cluster())
+            .finish_non_exhaustive()
+    }
+}
+
+/// `SplitMix64` (G. Steele, D. Lea, C. Flood: Fast splittable pseudorandom number generators, 2014): for jitter, not for secrets.
+fn next_random(state: &AtomicU64) -> u64 {
+    const GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;
+    let mut z = state.fetch_add(GAMMA, Ordering::Relaxed).wrapping_add(GAMMA);
+    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    z ^ (z >> 31)
+}
