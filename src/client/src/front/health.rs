@@ -193,6 +193,11 @@ impl NodeHealth {
         self.in_trouble.load(Ordering::Relaxed) && self.circuit().breaker.state() != BreakerState::Closed
     }
 
+    /// Whether its last failure was a mismatch of certificates, cluster or protocol version.
+    pub(crate) fn is_misconfigured(&self) -> bool {
+        self.in_trouble.load(Ordering::Relaxed) && self.circuit().last.as_ref().is_some_and(ConnectError::is_mismatch)
+    }
+
     /// Why it is left alone and since when; `None`: it is not.
     pub(crate) fn down(&self, peer: &str) -> Option<ConnectError> {
         if !self.is_down() {

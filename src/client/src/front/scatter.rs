@@ -370,10 +370,7 @@ impl<'s> Scatter<'s> {
             let shard = routes.shard_of(item.key);
             let known = &mut targets[usize::from(shard)];
             let known = known.get_or_insert_with(|| {
-                let leader = || {
-                    let nobody = || NotSent::NoLeader { shard }.into();
-                    routes.target(shard, round).ok_or_else(nobody)
-                };
+                let leader = || self.inner.leader(&routes, shard, round);
                 if self.is_any_replicas() {
                     self.inner.replica(&routes, shard, round, silent)
                 } else if self.is_read() && silent.is_some() {

@@ -30,7 +30,7 @@ impl Inner {
             })
         };
         match to {
-            To::Shard(shard) => leader_or_any(&routes, shard, attempt),
+            To::Shard(shard) => self.leader(&routes, shard, attempt),
             To::Node(id) => {
                 let target = any(id)
                     .ok_or_else(|| Rejected::InvalidArgument(format!("there is no node {id} in the cluster's map")))?;
@@ -58,6 +58,21 @@ impl Inner {
                     .ok_or_else(|| NotSent::NoLeader { shard: 0 }.into())
             }
         }
+    }
+
+    /// The leader of a shard, or a node that may know it.
+    ///
+    /// Every second attempt avoids misconfigured nodes. An outdated map may name one as the leader again after each failure, and the request
+    /// would use up its tolerance for mismatches without asking any other replica.
+    pub(super) fn leader(&self, routes: &Routes, shard: u16, attempt: u32) -> Result<Target, Error> {
+        let target = leader_or_any(routes, shard, attempt)?;
+        let is_usable = |target: &Target| !self.health.of(target.node).is_misconfigured();
+        if attempt.is_multiple_of(2) || is_usable(&target) {
+            return Ok(target);
+        }
+        let others: Vec<Target> = routes.replicas(shard).filter(is_usable).collect();
+        let turn = (attempt as usize / 2) % others.len().max(1);
+        Ok(others.get(turn).copied().unwrap_or(target))
     }
 
     /// Whom to ask what any replica may answer, in the attempt of this number after one at `asked`. Nodes that do not answer are left

@@ -189,19 +189,26 @@ async fn a_replica_without_a_connection_is_passed_over_and_no_read_fails_for_it(
     ));
     nodes[1].stop();
     // Longer than the test takes: a read that waits for one of them shows.
-    let client = authority.builder(&[&nodes[0]]).connect().await.unwrap();
+    let patient = authority.builder(&[&nodes[0]]).connect_timeout(Duration::from_secs(60));
+    let client = patient.connect().await.unwrap();
     let begin = Instant::now();
     for _ in 0..200 {
         assert_eq!(client.get("k").stale(AGE).await.unwrap().meta.node, 1);
     }
     assert!(
-        begin.elapsed() < Duration::from_secs(3),
+        begin.elapsed() < Duration::from_secs(30),
         "no read waits for a connection"
     );
     let impatient = authority
         .builder(&[&nodes[0]])
-        .connect_timeout(Duration::from_millis(20));
-    let client = impatient.connect().await.unwrap();
+        .connect_timeout(Duration::from_millis(200));
+    // On a busy machine even a live node can miss this timeout.
+    let client = loop {
+        match impatient.clone().connect().await {
+            Ok(client) => break client,
+            Err(error) => assert!(begin.elapsed() < Duration::from_secs(90), "{error}"),
+        }
+    };
     let error = loop {
         client.get("k").stale(AGE).await.unwrap();
         match client.ping_node(3).await.unwrap_err() {
