@@ -1,12 +1,13 @@
 //! What the tests of the whole share. The tests themselves are in `tests/` beside this library: one file for each thing that
 //! is proved.
 //!
-//! [`fences`] checks the dependency graph, [`source`] the text of the pure crates, [`layout`] the tree and the commands that
-//! the manual promises, [`docs`] its links. Each is a function from plain values to a list of violations, so that its own unit
+//! [`fences`] checks the dependency graph, [`imports`] the layers inside a crate, [`source`] the text of the pure crates, [`layout`] the tree and
+//! the commands that the manual promises, [`docs`] its links. Each is a function from plain values to a list of violations, so that its own unit
 //! tests can plant a violation and see it found.
 
 pub mod docs;
 pub mod fences;
+pub mod imports;
 pub mod layout;
 pub mod source;
 

@@ -104,7 +104,7 @@ pub fn effects(text: &str) -> impl Iterator<Item = (usize, &'static str)> + use<
 
 /// `text` with comments and the contents of literals blanked, its lines kept. It knows as much of Rust's grammar as that
 /// takes: nested comments, raw strings, escapes, and that `'a` may be a lifetime.
-fn code_of(text: &str) -> String {
+pub(crate) fn code_of(text: &str) -> String {
     let chars: Vec<char> = text.chars().collect();
     let mut code = String::with_capacity(text.len());
     let mut at = 0;

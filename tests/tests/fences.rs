@@ -1,6 +1,7 @@
-//! The fences of the real workspace: dependencies, effects in the text of the pure crates, the tree, the manual.
+//! The fences of the real workspace: dependencies, import direction, effects in the text of the pure crates, the tree, the manual.
 
 use generation_tests::fences::Graph;
+use generation_tests::imports::{self, Imports};
 use generation_tests::{docs, layout, source, workspace_root};
 
 fn list(violations: &[impl std::fmt::Display]) -> String {
@@ -26,6 +27,25 @@ fn pages() -> Vec<(String, String)> {
 fn crates_know_only_what_they_may() {
     let violations = Graph::of_workspace(&workspace_root()).violations();
     assert!(violations.is_empty(), "{}", list(&violations));
+}
+
+#[test]
+fn the_layers_of_the_node_import_in_one_direction() {
+    let src = workspace_root().join("src/node/src");
+    let lib = std::fs::read_to_string(src.join("lib.rs")).unwrap();
+    let violations = Imports::read(&src).against_order(&imports::layers(&lib));
+    // `raft::company` and `raft::proposer` are released paths.
+    let re_exports = ["raft.rs imports shard::linger", "raft.rs imports shard::proposer"];
+    assert_eq!(violations, re_exports);
+}
+
+#[test]
+fn the_service_and_the_client_front_have_no_import_cycle() {
+    for (src, folder) in [("src/node/src", "service"), ("src/client/src", "front")] {
+        let imports = Imports::read(&workspace_root().join(src));
+        assert!(imports.graph(folder).len() > 5, "no imports found in {src}/{folder}");
+        assert_eq!(imports.cycle(folder), None, "in {src}/{folder}");
+    }
 }
 
 #[test]
