@@ -1,24 +1,24 @@
-//! Who should lead the shards of this core, and handing over those that another node should.
+//! Leader placement: which node should lead each shard of this core, and when to transfer leadership.
 //!
-//! Every node computes the same from what it knows of the others ([`crate::types::view::View::leaders`]): leaders are spread evenly over the nodes that are
-//! fit, and return when a node does. A node is fit that lives, whose clock is right, and that is neither drained nor on its way out.
+//! Every node computes the same placement from its view ([`crate::types::view::View::leaders`]): leaders are spread evenly over the fit
+//! nodes, and return when a node does. A node is *fit* if it is alive, its clock is right, and it is neither drained nor leaving.
 //!
-//! # What holds
-//! - Nothing is handed over before the nodes, and who should lead what, have been the same for [`SETTLED`], and the shard been led from here for as
-//!   long: a node that stops hands over what it leads while everybody still knows it alive, and must not be given it back.
-//!   Where nobody was missed lately and the shard does not go back to whom it came from, [`FRESH`] is enough: so leaders are where they belong
-//!   a moment after a cluster is founded, or has grown.
-//! - A node that is to have no replica of a shard hands it over without waiting, and where the one that should lead cannot, after [`STUCK`]
-//!   to another of those that are to have one: its replica cannot leave before, and nothing else changes about the shard until it has.
-//! - Leadership goes only to a replica with a vote that has the log, as good as, while the group's members are not changing; at most
-//!   [`AT_ONCE`] shards of a core are handed over at a time.
-//! - The target must first append a probe entry. A node whose journal has failed is alive and may have the whole log, and a transfer to
-//!   it would leave the shard without a leader until an election.
-//! - **Nothing goes back and forth**: a shard that was handed over, or could not be, is left alone for a time that doubles.
-//! - A node whose clock is wrong does not campaign as long as others may be elected, and hands over to anybody fit where the one that should
-//!   lead cannot.
+//! # Invariants
+//! - No transfer starts until the fit nodes and the placement have been stable for [`SETTLED`], and this node has led the shard for as
+//!   long. A node that shuts down transfers its leaderships while it is still considered alive, and must not get them back. If no node was
+//!   lost recently and the shard does not return to its previous leader, [`FRESH`] is enough, so leaders settle quickly after a cluster is
+//!   bootstrapped or has grown.
+//! - A node that should have no replica of a shard transfers it without waiting. If the preferred leader cannot take it for [`STUCK`], any
+//!   other target will do, because the replica cannot leave before that, and the shard's placement cannot change until it has left.
+//! - Leadership goes only to a voter that has nearly the whole log, and not during a membership change. A core runs at most [`AT_ONCE`]
+//!   transfers at a time.
+//! - The target must first append a probe entry. A node whose journal has failed is alive and may have the whole log, and a transfer to it
+//!   would leave the shard without a leader until an election.
+//! - **No flapping**: after a transfer, successful or not, a shard backs off exponentially.
+//! - A node with a wrong clock does not campaign while others can be elected, and transfers to any fit node if the preferred leader is
+//!   unavailable.
 //!
-//! Not here: how writes are held back meanwhile (`group`), what clocks are wrong (`clocks`).
+//! Not here: how writes are held back meanwhile (`shard::group`), and which clocks are wrong (`types::clocks`).
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,25 +34,25 @@ use crate::raft::types::ReplicaId;
 use crate::types::clocks::Clocks;
 use crate::types::view::Views;
 
-/// How long what is known of the nodes must have been the same.
+/// How long the set of fit nodes must have been stable.
 const SETTLED: Duration = Duration::from_secs(5);
 
-/// The same where nobody can be about to stop.
+/// The same, if no node can be about to shut down.
 const FRESH: Duration = Duration::from_millis(500);
 
-/// How long a shard that is to leave this node waits for the one that should lead it, before another of those that are to have it will do.
+/// How long a shard that leaves this node waits for its preferred leader before any other target will do.
 const STUCK: Duration = Duration::from_secs(30);
 
-/// Shards of a core handed over at a time.
+/// Concurrent transfers per core.
 const AT_ONCE: usize = 2;
 
-/// How long a shard is left alone after the first time.
+/// A shard's backoff after its first transfer.
 const REST: Duration = Duration::from_secs(10);
 
-/// How often that doubles: five minutes and some.
+/// How often the backoff doubles, which caps it at just over five minutes.
 const MOST_DOUBLINGS: u32 = 5;
 
-/// How long a probe counts. A target that has not appended it by then is probed again.
+/// How long a probe is valid. A target that has not appended it by then is probed again.
 const PROBE: Duration = Duration::from_secs(3);
 
 /// An empty entry that a transfer target has to append.
@@ -64,7 +64,7 @@ struct Probe {
     until: Instant,
 }
 
-/// A shard that was handed over, or was to be.
+/// The backoff state of a shard after a transfer or an attempt at one.
 #[derive(Debug, Clone, Copy)]
 struct Tried {
     not_before: Instant,
@@ -80,13 +80,13 @@ pub(crate) struct Leadership {
     /// Whether this node may campaign.
     may_lead: Rc<Cell<bool>>,
     fit: RefCell<Fit>,
-    /// What the nodes were last looked at for: the count of news of them, and the view.
+    /// The liveness change count and view version of the last evaluation.
     looked: Cell<Option<(u64, u64)>>,
     tried: RefCell<BTreeMap<u16, Tried>>,
     probes: RefCell<BTreeMap<u16, Probe>>,
-    /// In which term a shard is led from here, and since when.
+    /// For each shard led here, the term and when it began.
     led: RefCell<BTreeMap<u16, (u64, Instant)>>,
-    /// Who led a shard before, on another node.
+    /// The previous leader of each shard, on another node.
     former: RefCell<BTreeMap<u16, u64>>,
     under_way: Rc<Cell<usize>>,
 }
@@ -95,17 +95,17 @@ pub(crate) struct Leadership {
 #[derive(Debug)]
 struct Fit {
     nodes: BTreeSet<u64>,
-    /// Since when they have been these, and have been to lead the same.
+    /// Since when these nodes and their leader placement have been unchanged.
     since: Instant,
-    /// The view that was looked at last.
+    /// Version of the view that was evaluated last.
     version: u64,
-    /// When one of them was fit no more.
+    /// When a node last ceased to be fit.
     missed: Option<Instant>,
-    /// By shard: the node that should lead it; not worked out before this core leads something.
+    /// The preferred leader of each shard, computed once this core leads something.
     leaders: OnceCell<Vec<Option<u64>>>,
 }
 
-/// A hand-over under way; it ends with this value.
+/// A transfer in progress. Dropping it frees the slot.
 #[derive(Debug)]
 pub(crate) struct Ticket(Rc<Cell<usize>>);
 
@@ -138,22 +138,22 @@ impl Leadership {
         }
     }
 
-    /// Whether a node should lead what it can.
+    /// Whether a node is fit to lead.
     pub(crate) fn is_fit(&self, node: u64) -> bool {
         self.fit.borrow().nodes.contains(&node)
     }
 
-    /// Whether this node may campaign, for whoever has its replicas do so.
+    /// Whether this node may campaign, as a flag shared with the quiescer.
     pub(crate) fn may_lead(&self) -> Rc<Cell<bool>> {
         Rc::clone(&self.may_lead)
     }
 
-    /// What is known of the clocks.
+    /// The state of the clocks.
     pub(crate) fn clocks(&self) -> Clocks {
         self.clocks.borrow().clone()
     }
 
-    /// Takes in what was found out about the clocks.
+    /// Updates the state of the clocks.
     pub(crate) fn set_clocks(&self, clocks: Clocks) {
         let is_right = !clocks.wrong.contains(&self.node);
         if self.may_lead.replace(is_right) != is_right {
@@ -174,7 +174,8 @@ impl Leadership {
         self.looked.set(None);
     }
 
-    /// Looks at the nodes, if there are `news` of them: their count. To be called now and then, before [`Leadership::transfer_target`].
+    /// Re-evaluates the nodes if `news`, the count of liveness changes, or the view has changed. Call it periodically, before
+    /// [`Leadership::transfer_target`].
     pub(crate) fn look(&self, now: Instant, news: u64, is_alive: impl Fn(u64) -> bool) {
         let (view, clocks) = (self.views.get(), self.clocks.borrow());
         let looked = Some((news, view.version));
@@ -194,7 +195,7 @@ impl Leadership {
             {
                 let newer = view.leaders(&found);
                 if *known == newer {
-                    // What has changed is how busy shards are, or who holds them.
+                    // Only the load or placement of shards has changed.
                     fit.version = view.version;
                     return;
                 }
@@ -211,12 +212,12 @@ impl Leadership {
                 since: now,
                 version: view.version,
             };
-            // What failed for what the nodes were then may go well now.
+            // Transfers that failed with the old set of nodes may succeed with the new one.
             self.tried.borrow_mut().clear();
         }
     }
 
-    /// The replica to hand a shard of this core to, if another should lead it and one may be handed over now.
+    /// The replica to transfer a shard to, if another node should lead it and a transfer may start.
     pub(crate) fn transfer_target<D: Disk>(
         &self,
         shard: u16,
@@ -265,7 +266,7 @@ impl Leadership {
         let choose = |responds: &dyn Fn(u64) -> bool| {
             let among = |is: &dyn Fn(u64) -> bool| replica.heir(|place| is(place.node) && responds(place.node));
             let mut transfer_target = among(&|node| home.map_or_else(|| targets.contains(&node), |home| node == home));
-            // Where it should not be here, and whoever should have it cannot take it: its journal may have failed.
+            // The fallback when this node should not lead and the preferred leader cannot, for example because its journal has failed.
             let is_unfit = !fit.nodes.contains(&self.node);
             if transfer_target.is_none() && (!self.may_lead.get() || is_unfit && has_passed(SETTLED, fit.since)) {
                 transfer_target = among(&|node| fit.nodes.contains(&node));

@@ -1,19 +1,18 @@
-//! What stops the clocks of idle replicas and starts them again, and what has a follower campaign when its leader's node dies: the
-//! agreement of [`crate::peers::quiesce`] put into practice for the groups of one core.
+//! Quiescing: stops and restarts the timers of idle replicas, and makes a follower campaign when its leader's node dies. It applies the
+//! protocol of [`crate::peers::quiesce`] to the groups of one core.
 //!
-//! # What holds
-//! - A follower whose clock starts again does not campaign for the longest election time-out: it counts as if it had just heard from
-//!   its leader, whom it has told to go on.
-//! - Where a leader's node is known to be dead, one follower campaigns as soon as the others may vote for it, and the others wait for
-//!   their time-outs. It asks for votes beforehand, so that one who is wrong disturbs nobody.
+//! # Invariants
+//! - A follower that wakes does not campaign for the maximum election timeout, as if it had just heard from its leader, which it has asked
+//!   to resume.
+//! - When a leader's node is known to be dead, one follower campaigns as soon as the others may vote for it, and the others wait for their
+//!   timeouts. It uses a pre-vote, so a follower that is mistaken disturbs nobody.
+//! - A node that may not lead campaigns only after [`RELUCTANCE`] election timeouts without a leader. It may be the only one with all
+//!   entries, so that no other can be elected.
+//! - A core that was stalled grants no pre-vote until it has had time to hear from its leaders. Otherwise a stall of a machine that several
+//!   nodes share would depose healthy leaders, and leave their writes in doubt.
+//! - When a replica ends on a live node, the others are woken, because nothing else would make them hold an election.
 //!
-//! - A node that may not lead does not campaign before no leader was heard for [`RELUCTANCE`] election time-outs: the others may have elected
-//!   nobody because it alone has all entries.
-//! - A core that has not run for a while grants no pre-vote until it has had time to hear from its leaders. Otherwise a stall of a machine that
-//!   several nodes share would depose healthy leaders, and leave their writes in doubt.
-//! - Where a replica has ended on a node that lives, the others are told to start their clocks: nobody else would have them elect.
-//!
-//! Not here: who is alive, and what is agreed.
+//! Not here: liveness, and the protocol itself.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -33,46 +32,46 @@ use crate::raft::shards::Shards;
 use crate::raft::transport::PeerReplica as Replica;
 use crate::raft::transport::PeerTransport;
 
-/// The kind of the messages by which replicas agree to keep still.
+/// The peer message kind of the quiescing protocol.
 pub(crate) const KIND: u8 = 64;
 
-/// How long nothing may have been asked of a shard before its leader proposes to keep still.
+/// Idle time after which a leader proposes to quiesce.
 const IDLE: Duration = Duration::from_secs(1);
 
-/// How long an answer to that may take.
+/// Timeout of that proposal.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// How often a follower of a dead leader asks for votes: the others refuse as long as they may believe the leader to be alive.
+/// Campaign interval of a follower whose leader is dead. The others refuse their votes while the leader's lease may still hold.
 const CAMPAIGN_STEP: Duration = Duration::from_millis(40);
 
-/// Longest election time-outs that a node which may not lead leaves to the others.
+/// Maximum election timeouts for which a node that may not lead defers to the others.
 const RELUCTANCE: u32 = 3;
 
-/// How often, at the pace of [`Quiescer::tend`], the others are told that a replica has ended: messages may be lost.
+/// In how many calls of [`Quiescer::tick`] the others are notified that a replica has ended, because messages may be lost.
 const LAST_WORDS: u8 = 10;
 
 struct Still {
     quiescence: Quiescence,
-    /// How often it has been told that the replica has ended.
+    /// Notifications sent since the replica ended.
     last_words: u8,
     last_asked: Instant,
-    /// When its clock was last seen to stand.
+    /// When it was last seen quiesced.
     stood: Instant,
-    /// Counts the starts of the clock, so that what belongs to one knows whether it is over.
+    /// Counts wake-ups, so that a task of an earlier one can tell that it is obsolete.
     starts: Rc<Cell<u64>>,
 }
 
-/// The clocks of one core's replicas.
+/// The quiescing state of one core's replicas.
 pub(crate) struct Quiescer<D: Disk> {
     node: u64,
     shards: Shards<D, PeerTransport>,
     transport: PeerTransport,
     peers: Peers,
-    /// The longest election time-out.
+    /// The maximum election timeout.
     election_max: Duration,
     /// Whether this node may campaign.
     may_lead: Rc<Cell<bool>>,
-    /// What the replicas were last told of that.
+    /// The value of that flag that the replicas last received.
     told: Cell<bool>,
     /// When this core was last seen to run, and until when it recovers from a stall.
     ran: Cell<Option<Instant>>,
@@ -104,13 +103,13 @@ impl<D: Disk> Quiescer<D> {
         })
     }
 
-    /// Something is asked of a shard.
+    /// Records a request for a shard.
     pub(crate) fn asked(&self, shard: u16, now: Instant) {
         self.with(shard, now, |still| still.last_asked = now);
         self.active(shard, now);
     }
 
-    /// A shard is active: replicas talk about it.
+    /// Records Raft traffic of a shard.
     pub(crate) fn active(&self, shard: u16, now: Instant) {
         let mut actions = Vec::new();
         self.with(shard, now, |still| {
@@ -119,7 +118,7 @@ impl<D: Disk> Quiescer<D> {
         self.act(shard, actions);
     }
 
-    /// A message of another replica's about keeping still.
+    /// Handles another replica's quiescing message.
     pub(crate) fn message(&self, from: PeerId, shard: u16, payload: &[u8], now: Instant) {
         let Some(message) = Quiesce::decode(payload) else {
             return;
@@ -133,7 +132,7 @@ impl<D: Disk> Quiescer<D> {
         self.act(shard, actions);
     }
 
-    /// What is known of a node has changed.
+    /// Handles a change in a node's liveness.
     pub(crate) fn liveness(&self, node: u64, change: Liveness, now: Instant) {
         for (shard, replica) in self.shards.replicas() {
             let members = replica.members();
@@ -164,14 +163,14 @@ impl<D: Disk> Quiescer<D> {
         }
     }
 
-    /// Proposes to keep still where nothing has been asked for a while. To be called now and then.
+    /// Proposes to quiesce idle shards. Call it periodically.
     pub(crate) fn tick(&self, now: Instant) {
         self.note_running(now);
         let may_lead = self.may_lead.get();
         let changed = self.told.replace(may_lead) != may_lead;
         for (shard, replica) in self.shards.replicas() {
             if changed || !may_lead {
-                // Nobody else may have everything that was acknowledged.
+                // It may be the only replica with all acknowledged entries.
                 let silence = replica.silence().min(self.awake_for(shard, now));
                 let is_needed = silence > self.election_max * RELUCTANCE;
                 replica.allow_elections(may_lead || is_needed);
@@ -207,7 +206,7 @@ impl<D: Disk> Quiescer<D> {
         self.recovers_until.get().is_some_and(|until| now < until)
     }
 
-    /// Notices a gap that takes up most of a leader's lease, which is the longest election time-out.
+    /// Detects a stall that covers most of a leader's lease, which is the maximum election timeout.
     fn note_running(&self, now: Instant) {
         let ran = self.ran.replace(Some(now));
         if ran.is_some_and(|ran| now.saturating_duration_since(ran) > self.election_max * 2 / 3) {
@@ -215,7 +214,7 @@ impl<D: Disk> Quiescer<D> {
         }
     }
 
-    /// Has the others start their clocks, in place of a replica that has ended.
+    /// Wakes the other replicas on behalf of one that has ended.
     fn speak_for(&self, shard: u16, replica: &Replica<D>, now: Instant) {
         let mut told = 0;
         self.with(shard, now, |still| {
@@ -232,7 +231,7 @@ impl<D: Disk> Quiescer<D> {
         self.act(shard, others.map(|node| Action::Send(node, wake)).collect());
     }
 
-    /// For how long the clock of a shard's replica has not been seen to stand. To be asked now and then.
+    /// Time since a shard's replica was last seen quiesced. Call it periodically.
     fn awake_for(&self, shard: u16, now: Instant) -> Duration {
         let mut awake = Duration::ZERO;
         self.with(shard, now, |still| {
@@ -244,7 +243,7 @@ impl<D: Disk> Quiescer<D> {
         awake
     }
 
-    /// Whether the clock of a shard's replica stands.
+    /// Whether a shard's replica is quiesced.
     pub(crate) fn is_still(&self, shard: u16) -> bool {
         let stills = self.stills.borrow();
         let still = stills.get(&shard);
@@ -302,7 +301,7 @@ impl<D: Disk> Quiescer<D> {
             match action {
                 Action::Send(node, message) => {
                     if let Some(to) = self.transport.at(node, shard) {
-                        // A lost one is a clock that goes on, or one that a heartbeat starts.
+                        // If the message is lost, the replica stays awake or a heartbeat wakes it.
                         let _ = self
                             .peers
                             .send(to, shard, KIND, Bytes::copy_from_slice(&message.to_bytes()));
@@ -322,7 +321,7 @@ impl<D: Disk> Quiescer<D> {
         starts.set(starts.get() + 1);
         let this = starts.get();
         if replica.leads() {
-            // It may have been elected while it was kept from elections, and whoever was to end that has been overtaken.
+            // It may have been elected while its elections were disabled, after the task that would enable them became obsolete.
             replica.allow_elections(self.may_lead.get());
         } else {
             replica.allow_elections(false);

@@ -1,14 +1,14 @@
-//! What has happened to the entries of a shard lately, for those who watch them.
+//! The recent changes of a shard, for watchers.
 //!
-//! A history is filled as the log is applied, so every replica that keeps one has the same changes under the same versions, and who has
-//! watched one goes on at another.
+//! A history is filled as the log is applied, so every replica that keeps one has the same changes under the same versions, and a watcher
+//! can resume at another replica.
 //!
-//! # What holds
-//! - A history knows since which version nothing is missing, and tells of nothing that is older.
-//! - The histories of a core share a bound of bytes ([`Histories`]). Whoever adds to them past it forgets the oldest of its own; no shard is
-//!   ever slowed.
+//! # Invariants
+//! - A history knows the version since which it is complete, and returns nothing older.
+//! - The histories of a core share a byte limit ([`Histories`]). One that exceeds it drops its own oldest changes, so no shard is ever
+//!   slowed.
 //!
-//! Not here: who watches, and when a history is begun and dropped (`service::watches`).
+//! Not here: the watchers, and when a history is created and dropped (`service::watches`).
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -20,23 +20,23 @@ use generation_engine::{Change, ChangeKind, Version};
 /// The peer message kind by which a replica announces that it is watched.
 pub(crate) const WATCHED: u8 = 65;
 
-/// What a change takes beside its key and value, roughly.
+/// Approximate bytes per change, beside its key and value.
 const OVERHEAD: usize = 64;
 
-/// What the histories of a core have in common.
+/// The state shared by the histories of a core.
 pub(crate) struct Histories {
     limit: usize,
     used: Cell<usize>,
     count: Cell<usize>,
-    /// Shards with a history that have applied something.
+    /// Shards with a history that have applied new entries.
     news: RefCell<Vec<u16>>,
-    /// Shards that somebody watches at another replica, as that says.
+    /// Shards that another replica has announced as watched.
     elsewhere: RefCell<Vec<u16>>,
     wake: Box<dyn Fn()>,
 }
 
 impl Histories {
-    /// At most `limit` bytes are remembered; `wake` has the reactor take a turn.
+    /// Retains at most `limit` bytes. `wake` wakes the reactor.
     pub(crate) fn new(limit: usize, wake: impl Fn() + 'static) -> Rc<Self> {
         Rc::new(Self {
             limit,
@@ -48,12 +48,12 @@ impl Histories {
         })
     }
 
-    /// Bytes that are remembered.
+    /// Bytes retained.
     pub(crate) fn used(&self) -> usize {
         self.used.get()
     }
 
-    /// What a history may keep when others need room: all have as much then. `None`: there is room.
+    /// Each history's equal share of the limit; `None` while there is room.
     pub(crate) fn share(&self) -> Option<usize> {
         let is_short = self.used.get() > self.limit - self.limit / 8;
         is_short.then(|| self.limit / 2 / self.count.get().max(1))
@@ -63,12 +63,12 @@ impl Histories {
         !self.news.borrow().is_empty()
     }
 
-    /// Takes the shards that have applied something since this was asked last.
+    /// Takes the shards that have applied entries since the last call.
     pub(crate) fn take_news(&self) -> Vec<u16> {
         self.news.take()
     }
 
-    /// Another replica says that it is watched.
+    /// Records another replica's announcement that it is watched.
     pub(crate) fn watched_elsewhere(&self, shard: u16) {
         let mut shards = self.elsewhere.borrow_mut();
         if !shards.contains(&shard) {
@@ -76,13 +76,13 @@ impl Histories {
         }
     }
 
-    /// Takes the shards that others say are watched.
+    /// Takes the shards that other replicas have announced as watched.
     pub(crate) fn take_watched_elsewhere(&self) -> Vec<u16> {
         self.elsewhere.take()
     }
 }
 
-/// A change as it is remembered.
+/// A retained change.
 #[derive(Debug)]
 pub(crate) struct Remembered {
     pub(crate) kind: ChangeKind,
@@ -107,13 +107,13 @@ impl Remembered {
     }
 }
 
-/// What has happened lately in one shard.
+/// The recent changes of one shard.
 pub(crate) struct History {
     shard: u16,
     histories: Rc<Histories>,
     changes: VecDeque<Remembered>,
     bytes: usize,
-    /// Every change of a later version is here.
+    /// The history has every change after this version.
     since: u64,
     is_news: bool,
 }
@@ -128,13 +128,13 @@ impl std::fmt::Debug for History {
     }
 }
 
-/// The highest version that a log entry can give.
+/// The highest version that a log entry can assign.
 pub(crate) fn end_of(index: u64) -> u64 {
     Version::new(index, u16::MAX).get()
 }
 
 impl History {
-    /// Begins behind the last log entry applied.
+    /// Starts after the last applied log entry.
     pub(crate) fn new(shard: u16, applied: u64, histories: &Rc<Histories>) -> Self {
         histories.count.set(histories.count.get() + 1);
         Self {
@@ -147,7 +147,7 @@ impl History {
         }
     }
 
-    /// The changes after a version, if none of them was forgotten.
+    /// The changes after a version, if none of them was dropped.
     pub(crate) fn after(&self, version: u64) -> Option<impl Iterator<Item = &Remembered>> {
         if version < self.since {
             return None;
@@ -159,7 +159,7 @@ impl History {
         Some(self.changes.range(first..))
     }
 
-    /// Takes in what a command has changed.
+    /// Records a change.
     pub(crate) fn note(&mut self, change: &Change<'_>) {
         let mut bytes = Vec::with_capacity(change.key.len() + change.value.len());
         bytes.extend_from_slice(change.key);
@@ -176,7 +176,7 @@ impl History {
         while self.histories.used.get() > self.histories.limit && self.forget_one() {}
     }
 
-    /// A log entry was applied whole.
+    /// Marks the end of a log entry.
     pub(crate) fn applied(&mut self) {
         if !std::mem::replace(&mut self.is_news, true) {
             self.histories.news.borrow_mut().push(self.shard);
@@ -184,12 +184,12 @@ impl History {
         }
     }
 
-    /// What has happened since was told: the next entry is news again.
+    /// Records that watchers were notified, so that the next entry marks the shard ready again.
     pub(crate) const fn told(&mut self) {
         self.is_news = false;
     }
 
-    /// A snapshot has taken the place of the state: what led to it is not known.
+    /// Restarts the history after a snapshot has replaced the state, because the changes in between are unknown.
     pub(crate) fn replaced(&mut self, applied: u64) {
         if !active(Mutant::SnapshotUntold) {
             while self.forget_one() {}
@@ -198,7 +198,7 @@ impl History {
         self.applied();
     }
 
-    /// Forgets the oldest until no more than so many bytes are left.
+    /// Drops the oldest changes until at most `bytes` are left.
     pub(crate) fn shrink(&mut self, bytes: usize) {
         while self.bytes > bytes && self.forget_one() {}
     }
@@ -256,13 +256,13 @@ mod tests {
         }
         assert_eq!(after(&history, end_of(7)), Some(vec![8, 9, 10, 11]));
         assert_eq!(after(&history, end_of(9)), Some(vec![10, 11]));
-        // Within an entry of the log too.
+        // Also in the middle of a log entry.
         assert_eq!(after(&history, Version::new(10, 0).get()), Some(vec![11]));
         put(&mut history, 12, &[0; 800]);
         assert!(histories.used() <= 1000);
         assert_eq!(after(&history, end_of(7)), None);
         assert_eq!(after(&history, end_of(11)), Some(vec![12]));
-        // What does not fit alone is forgotten at once.
+        // A change that exceeds the limit by itself is dropped at once.
         put(&mut history, 13, &[0; 1000]);
         assert_eq!((after(&history, end_of(12)), histories.used()), (None, 0));
         assert_eq!(after(&history, end_of(13)), Some(vec![]));

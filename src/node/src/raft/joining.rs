@@ -15,7 +15,7 @@
 //! from the start.
 //!
 //! A replica leaves the same way: once every node that is to have a replica has one with a vote, the leader drops the others' votes
-//! (`trimming`). A node that is not to have a replica any more asks about the one it has, and lets it go when it hears `Unknown`.
+//! (`voter_removal`). A node that is not to have a replica any more asks about the one it has, and lets it go when it hears `Unknown`.
 //!
 //! # What holds
 //! - **A group is formed once.** Its founder forms it only if *every* other node that is to have a replica says that it has never had any,
@@ -31,7 +31,7 @@
 //!   node says that it already has. Older replicas are discarded, except the one that a recovered cluster restarts from. Replica ids say
 //!   [how often that was](recoveries_of), and no id of another recovery is accepted.
 //!
-//! Not here: where replicas should be (`view`).
+//! Not here: where replicas should be (`types::view`).
 
 mod deferral;
 mod seeding;

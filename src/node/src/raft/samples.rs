@@ -1,10 +1,10 @@
-//! Which entries a follower has served, as its leader is told: the leader chooses victims by its own recency, and would take for cold what
-//! is read elsewhere.
+//! Access samples that a follower sends to its leader. The leader chooses victims by its own recency data, and would otherwise consider
+//! entries cold that are read only at followers.
 //!
-//! # What holds
-//! - It is a sample, and may be lost: [`MOST`] uses each [`INTERVAL`] at most, every use with the same chance to be among them.
-//! - It leaves with what is said to the leader's node anyway, and only when something is read: nothing is kept, sent or woken where no
-//!   follower serves reads. It never passes through the log and says nothing about what a read may return.
+//! # Invariants
+//! - Samples may be lost. At most [`MOST`] are sent per [`INTERVAL`], and every access is equally likely to be among them.
+//! - They travel with other traffic to the leader's node, and only after reads: a follower that serves none stores, sends and wakes
+//!   nothing. They never enter the log, and do not affect what a read may return.
 
 use std::time::{Duration, Instant};
 
@@ -14,31 +14,31 @@ pub(crate) const MOST: usize = 64;
 /// Time between two messages of a shard.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// The uses of a shard's entries since its leader was told last.
+/// A sample of the accesses to a shard since the last message to its leader.
 #[derive(Debug, Default)]
 pub(crate) struct AccessSamples {
     /// Hashes of keys.
     sample: Vec<u64>,
-    /// How many uses the sample is of.
+    /// The number of accesses that were sampled from.
     seen: u64,
     told: Option<Instant>,
 }
 
 impl AccessSamples {
-    /// Notes a use of the entry whose key has this hash.
+    /// Records an access to the key with this hash.
     pub(crate) fn note(&mut self, hash: impl FnOnce() -> u64) {
         self.seen += 1;
         if self.sample.len() < MOST {
             return self.sample.push(hash());
         }
-        // Reservoir sampling (Vitter's algorithm R). Chance need not be good here: the golden ratio spreads what follows each other.
+        // Reservoir sampling (Vitter's algorithm R). Weak randomness is enough: the golden ratio spreads consecutive counts.
         let place = self.seen.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
         if let Some(replaced) = self.sample.get_mut((place % self.seen) as usize) {
             *replaced = hash();
         }
     }
 
-    /// The sample, if it is time to tell of it.
+    /// Takes the sample if it is due.
     pub(crate) fn take(&mut self, now: Instant) -> Option<Vec<u64>> {
         let due = self
             .told

@@ -1,16 +1,16 @@
-//! What a leader changes about its group's members by itself: it takes the votes of replicas that are to be elsewhere, and ends a change
-//! that another leader began.
+//! The membership changes that a leader makes by itself: it removes voters that are placed elsewhere, and completes a change that another
+//! leader began.
 //!
-//! # What holds
-//! - **One change of a group at a time** begins on this node, and only where none is under way.
-//! - A vote is taken only when every node that is to have a replica has one with a vote. A vote is taken, even in exchange for another, only by records of which a
-//!   keeper knows no newer: what a node has kept may be of the time when the shard had one replica.
-//! - **Votes are left only to those who carry the group.** Right before voters change, whether one comes or one goes, a majority of the new ones
-//!   must take an entry of this leader's. A node that died a moment ago is not missed yet, and a group that is left to it stands still until
-//!   it is back.
-//! - A leader that is to be elsewhere leaves its own vote to the next leader (`leadership` hands over).
+//! # Invariants
+//! - **One change per group at a time** starts on this node, and only if none is in progress.
+//! - A voter is removed only when every target node has a voter. Even in exchange for another voter, it is removed only if a controller
+//!   member knows no newer placement record: this node's persisted one may date from when the shard had one replica.
+//! - **The new voters must be able to commit.** Just before a voter is added or removed, a majority of the new voters must append an entry
+//!   of this leader. The failure detector has not yet noticed a node that just died, and a group that depends on it would stall until it
+//!   returns.
+//! - A leader that is placed elsewhere leaves its own removal to its successor (`cluster::leadership` transfers leadership).
 //!
-//! Not here: how replicas come (`joining`).
+//! Not here: how replicas are added (`joining`).
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -33,16 +33,16 @@ use super::types::ReplicaId;
 use crate::env::disk::Disk;
 use crate::types::view::{CONTROLLER, View, record_key};
 
-/// How long a group may be between two sets of voters before its leader takes it that whoever began the change is gone.
+/// How long a group may be in joint consensus before its leader assumes that the change was abandoned.
 const BETWEEN: Duration = Duration::from_secs(1);
 
-/// How long a majority of the voters that are to be may take to show that they are there.
+/// Timeout for a majority of the new voters to append the probe entry.
 const CARRIED: Duration = Duration::from_secs(1);
 
-/// How often it is looked whether they have.
+/// Polling interval for that.
 const LOOK: Duration = Duration::from_millis(2);
 
-/// A change of a group's members, from the look at who they are to its end.
+/// A membership change in progress, from reading the members to its end.
 pub(super) struct Change<D: Disk, T: Transport> {
     shards: Shards<D, T>,
     shard: u16,
@@ -55,13 +55,13 @@ impl<D: Disk, T: Transport> Drop for Change<D, T> {
 }
 
 impl<D: Disk, T: Transport> Shards<D, T> {
-    /// Begins a change of the members, unless one is under way: what the next looks at would not be what it changes.
+    /// Begins a membership change, unless one is in progress, which would invalidate the members that the new one is based on.
     pub(super) fn begin_change(&self, shard: u16, replica: &Replica<D, T>) -> Option<Change<D, T>> {
         let free = !replica.members().changing;
         if free { self.change(shard) } else { None }
     }
 
-    /// Whether this node is changing a shard's members, or looks whether it may.
+    /// Whether this node is changing a shard's members, or checking whether it may.
     pub(crate) fn is_changing(&self, shard: u16) -> bool {
         self.0.changes.borrow().contains(&shard)
     }
@@ -74,7 +74,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         })
     }
 
-    /// Where a shard of this core is to be.
+    /// The placement of a shard of this core.
     pub(super) fn placement(&self, shard: u16) -> Option<Rc<Placement>> {
         let placed = self.0.placed.borrow();
         Some(Rc::clone(&placed.get(&shard)?.placement))
@@ -86,7 +86,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         Some(placed.placement.views.with(look))
     }
 
-    /// Whether a majority of these replicas takes what this leader appends now, so that the group may be left to them.
+    /// Whether a majority of `voters` appends a new entry of this leader, and so can keep the group available.
     pub(super) async fn is_carried(&self, replica: &Replica<D, T>, voters: &BTreeSet<ReplicaId>) -> bool {
         let own = replica.config().id;
         let all = replica.members().all;
@@ -114,7 +114,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         }
     }
 
-    /// Whether somebody who keeps the cluster's records has no newer one of this group than the one this core goes by.
+    /// Whether a controller member confirms that this core has the newest placement record of the group.
     pub(super) async fn is_up_to_date(&self, shard: u16) -> bool {
         let Some(placement) = self.placement(shard) else {
             return false;
@@ -140,18 +140,18 @@ impl<D: Disk, T: Transport> Shards<D, T> {
             || (newer.iter().any(Option::is_some) && !newer.contains(&Some(true)))
     }
 
-    /// Version of the record by which this core changes a shard's members; 0 where there is none.
+    /// Version of the placement record that this core uses for a shard; 0 if there is none.
     pub(crate) fn record_version(&self, shard: u16) -> u64 {
         self.with_view(shard, |view| view.version_of(shard)).unwrap_or(0)
     }
 
-    /// Whether a node is to have a replica of a shard.
+    /// Whether a node should have a replica of a shard.
     pub(super) fn is_target(&self, shard: u16, node: u64) -> bool {
         let is = self.with_view(shard, |view| view.targets(shard).contains(&node));
         is == Some(true)
     }
 
-    /// Those of `voters` that are to stay, if some are to go and may.
+    /// The `voters` that remain, if some should and may be removed.
     pub(super) fn trimmed(
         &self,
         shard: u16,
@@ -171,7 +171,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         })?
     }
 
-    /// Changes what a leader finds amiss about its group's members, in the background.
+    /// Brings a leader's membership in line with the placement, in the background.
     pub(super) fn trim(&self, shard: u16, placed: &Rc<Placed>, replica: &Replica<D, T>) {
         let leads = replica.leads();
         let between = leads && replica.is_between();
@@ -252,7 +252,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
             }
             match replica.raft().change_membership(change, false).await {
                 Ok(_) => tracing::info!(shard, "{what}"),
-                // It is found amiss again.
+                // The next review retries it.
                 Err(error) => tracing::debug!(shard, %error, "membership change failed"),
             }
         });

@@ -20,7 +20,7 @@ use crate::types::mesh::{ForwardedReplies, ForwardedReply, ForwardedRequest, Mes
 use crate::types::origin::{ChannelRef, Origin};
 use crate::types::stats::{self, NodeStats};
 
-/// Results of a request with several keys, until all are there.
+/// The results of a multi-key request, until all have arrived.
 #[derive(Debug)]
 struct Gather {
     channel: ChannelRef,
@@ -29,7 +29,7 @@ struct Gather {
     left: u32,
     /// Bytes of values that still fit the reply.
     room: usize,
-    /// Encoded results in the order they came, and where each key's is.
+    /// Encoded results in arrival order, and the range of each key's.
     bytes: BytesMut,
     places: Vec<(u32, u32)>,
 }
@@ -54,7 +54,7 @@ const LONG: usize = 64 << 10;
 
 const UNREAD: &str = "too many bytes of unread replies on this core";
 
-/// What goes to one other core.
+/// The output for one other core.
 #[derive(Debug, Default)]
 struct Link {
     requests: Vec<ForwardedRequest>,
@@ -75,11 +75,11 @@ pub(super) struct Replies {
     gathered: usize,
     tickets: Slab<Ticket>,
     links: Vec<Link>,
-    /// Bytes of values and results in one reply of several.
+    /// Maximum bytes of values and results in one multi-key reply.
     reply_bytes: usize,
     stream_reply_bytes: usize,
     forwarded_reply_bytes: usize,
-    /// Bytes of replies that wait to be taken, above which nothing is read.
+    /// Bytes of unread replies above which no reads are served.
     waiting_bytes: usize,
     retry_after_ms: u32,
     /// Requests that one other core may be executing for this one.
@@ -160,7 +160,7 @@ impl Replies {
         }
     }
 
-    /// The fixed part of a reply of no shard.
+    /// The metadata of a reply that concerns no shard.
     pub(super) fn meta(&self, status: Status) -> ReplyMeta {
         ReplyMeta {
             server_time_ms: self.server_time_ms,
@@ -239,8 +239,7 @@ impl Replies {
         (self.channels.unread() + long <= self.waiting_bytes).then_some(long)
     }
 
-    /// Answers a read, unless too much that was answered before is waiting to be taken: then it is `false`, nothing was done, and
-    /// the request is to be executed again later.
+    /// Answers a read. If too much output is unread, it does nothing and returns `false`, and the request must be executed again later.
     #[inline]
     pub(super) fn reply_read(
         &mut self,
@@ -285,7 +284,7 @@ impl Replies {
         true
     }
 
-    /// As [`reply_read`](Self::reply_read), of a reply without options to a request of a channel of this core.
+    /// Like [`reply_read`](Self::reply_read), for a reply without options to a channel of this core.
     #[inline]
     pub(super) fn reply_plainly(
         &mut self,
@@ -309,7 +308,7 @@ impl Replies {
         true
     }
 
-    /// Answers a request of another core that every core answers a part of.
+    /// Sends this core's part of the reply to another core's request that all cores contribute to.
     pub(super) fn reply_part(&mut self, origin: Origin, part: &[u8]) {
         match origin {
             Origin::Gather { gather, position } => {
@@ -436,7 +435,7 @@ impl Replies {
         }
     }
 
-    /// Sends what this turn made for other cores.
+    /// Sends this turn's output to the other cores.
     pub(super) fn flush<E: Env>(&mut self, env: &E, stats: &mut NodeStats) {
         for core in 0..self.links.len() as CoreId {
             let link = &mut self.links[usize::from(core)];
@@ -464,7 +463,7 @@ impl Replies {
         }
     }
 
-    /// Whether anything is under way with other cores, or waits to be sent to them.
+    /// Whether nothing is in flight to other cores, or waits to be sent to them.
     pub(super) fn is_idle(&self) -> bool {
         self.tickets.is_empty()
             && self
@@ -478,7 +477,7 @@ impl Replies {
         self.links[usize::from(core)].outbox.push_back(message);
     }
 
-    /// The other core's queue was full.
+    /// Refuses requests that found the other core's queue full.
     fn not_forwarded(&mut self, core: CoreId, requests: Vec<ForwardedRequest>) {
         const FULL: &str = "the queue to the core that owns the shard is full";
         for request in requests {
@@ -511,7 +510,7 @@ impl Replies {
             return;
         };
         let start = gather.bytes.len();
-        // Totals are short and are not asked for again.
+        // Totals are short, and are never retried.
         let fits = value_len <= gather.room.min(room) || gather.opcode == Opcode::Stats.code();
         if fits {
             gather.room = gather.room.saturating_sub(value_len);

@@ -1,20 +1,20 @@
-//! Who watches which keys, and what they have been told.
+//! The watchers of one core, and their positions in each shard.
 //!
 //! ```text
 //! apply ─▶ history (of a shard) ─▶ notices for each watcher ─┬▶ its channel
 //!                                                            └▶ mesh ─▶ the core that has its channel
 //! ```
 //!
-//! # What holds
-//! - Of each shard a watcher is told every change that it wants, in the order of versions, each once; or it is told that some are missing.
-//! - A watcher is told more only when the transport has taken what it was told before. Until then it costs a mark: changes are remembered for
-//!   the shard, not for each watcher, and one that is too slow finds them forgotten. Nobody else waits for it.
+//! # Invariants
+//! - A watcher gets every matching change of a shard once, in version order, or a notice that changes are missing.
+//! - A watcher gets more only after the transport has accepted its previous notices. Until then it costs only its position: history is kept
+//!   per shard, not per watcher. A watcher that is too slow finds its changes dropped, and delays no other.
 //! - A pass examines a bounded number of changes ([`NodeLimits::watch_scan`]), however far back watchers resume and however few changes
 //!   they want. Those that have more to examine take turns.
-//! - A shard that nobody watches, here or at another replica, and nobody has for [`NodeLimits::watch_linger`], remembers nothing.
-//! - Replicas tell each other that they are watched, so that whoever loses one goes on at another.
+//! - A shard that has not been watched at any replica for [`NodeLimits::watch_linger`] keeps no history.
+//! - Replicas announce to each other that they are watched, so that a watcher can resume at another one.
 //!
-//! Not here: what is remembered and for how long ([`crate::raft::history`]), and where requests come from.
+//! Not here: what history is retained ([`crate::raft::history`]), and where requests come from.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -70,19 +70,19 @@ struct Watcher {
     sink: Sink,
     wanted: Wanted,
     values: bool,
-    /// What it counts for.
+    /// Its weight against the limit of watched shards.
     cost: usize,
     /// The shards of this core that it watches.
     shards: Box<[u16]>,
-    /// Shards of which there may be something to tell.
+    /// Shards that may have changes to send.
     behind: Vec<u16>,
-    /// In the list of those to be told.
+    /// Whether it is in the ready list.
     is_ready: bool,
-    /// Another core has been sent notices and has not said that they were taken.
+    /// Notices sent to another core have not been acknowledged yet.
     is_waiting: bool,
-    /// Notices of other cores that its channel has not had room for.
+    /// Notices from other cores that wait for room in its channel.
     relayed: Vec<(CoreId, Bytes)>,
-    /// Other cores that watch for it.
+    /// Other cores that watch on its behalf.
     helpers: Vec<CoreId>,
 }
 
@@ -101,18 +101,18 @@ impl Watcher {
     }
 }
 
-/// What a watcher has been told of one shard.
+/// A watcher's position in one shard.
 #[derive(Debug)]
 struct Follower {
-    /// Everything up to this version was told; `None`: it is told from now on.
+    /// All changes up to this version were delivered. `None`: it starts at the current version.
     sent: Option<u64>,
-    /// In this epoch.
+    /// The epoch of that version.
     epoch: u32,
-    /// What the watcher knows of that.
+    /// The last position that the watcher was sent.
     marked: u64,
-    /// In the watcher's list of shards.
+    /// Whether the shard is in the watcher's `behind` list.
     is_behind: bool,
-    /// It is to hear how far it has been told, though nothing has happened that it wants to know.
+    /// A progress notice is due, although there is no matching change.
     is_due: bool,
 }
 
@@ -120,7 +120,7 @@ struct Follower {
 struct Watched {
     /// By watcher.
     followers: BTreeMap<u64, Follower>,
-    /// Until when changes are remembered.
+    /// Until when changes are recorded.
     until: Option<Instant>,
 }
 
@@ -134,18 +134,18 @@ pub(super) struct Watches {
     scan: usize,
     scan_left: usize,
     watchers: BTreeMap<u64, Watcher>,
-    /// Those that watch for channels of other cores.
+    /// The watchers on behalf of other cores' channels.
     of_cores: BTreeMap<(CoreId, u64), u64>,
     number: u64,
     cost: usize,
     /// By shard.
     shards: Vec<Watched>,
-    /// Shards that are watched, or were lately.
+    /// Shards that are watched, or were recently.
     remembered: Vec<u16>,
     ready: Vec<u64>,
     next_marks: Option<Instant>,
     next_announcement: Option<Instant>,
-    /// Notices sent, and how many of them were that changes are missing.
+    /// Notices sent, and how many of them reported missing changes.
     notices: u64,
     compacted: u64,
 }
@@ -192,13 +192,12 @@ impl Watches {
         !self.ready.is_empty() || self.histories.has_news() || channels.has_watcher_events()
     }
 
-    /// Whether there is room for a watcher of so many shards.
+    /// Whether this watch fits the limit of watched shards.
     pub(super) fn has_room(&self, watch: &Watch<'_>) -> bool {
         self.cost + cost(watch) <= self.most
     }
 
-    /// Begins to watch the shards that are this core's own; the others are watched by `helpers`, which know the watcher by the number that is
-    /// given back.
+    /// Starts watching this core's shards. `helpers` watch the others, and know the watcher by the returned number.
     pub(super) fn watch(
         &mut self,
         sink: Sink,
@@ -252,7 +251,7 @@ impl Watches {
         number
     }
 
-    /// Has a shard remember what happens, from now on if it does not yet.
+    /// Makes a shard record its changes, if it does not already.
     fn remember(&mut self, shard: u16, now: Instant, shards: &mut LocalShards<impl Disk>) {
         let histories = &self.histories;
         shards.with_history(shard, &mut |history, reached| {
@@ -267,14 +266,14 @@ impl Watches {
         }
     }
 
-    /// Ends what another core has asked for.
+    /// Ends a watch on behalf of another core.
     pub(super) fn unwatch_for(&mut self, core: CoreId, number: u64) {
         if let Some(own) = self.of_cores.remove(&(core, number)) {
             self.forget(own);
         }
     }
 
-    /// Another core's channel has taken what was told it.
+    /// Handles another core's acknowledgement of notices.
     pub(super) fn taken(&mut self, core: CoreId, number: u64) {
         let own = self.of_cores.get(&(core, number)).copied();
         if let Some((own, watcher)) = own.and_then(|own| Some((own, self.watchers.get_mut(&own)?))) {
@@ -283,7 +282,7 @@ impl Watches {
         }
     }
 
-    /// Another core has notices for a channel of this one.
+    /// Queues another core's notices for a channel of this core.
     pub(super) fn relay(&mut self, core: CoreId, number: u64, notices: Bytes) {
         if let Some(watcher) = self.watchers.get_mut(&number) {
             watcher.relayed.push((core, notices));
@@ -291,7 +290,7 @@ impl Watches {
         }
     }
 
-    /// Forgets a watcher; the cores that watch for it.
+    /// Removes a watcher, and returns the cores that watch on its behalf.
     fn forget(&mut self, number: u64) -> Vec<CoreId> {
         let Some(watcher) = self.watchers.remove(&number) else {
             return Vec::new();
@@ -303,7 +302,7 @@ impl Watches {
         watcher.helpers
     }
 
-    /// Tells watchers what has happened, as far as they have room. Says whether anything was written.
+    /// Sends changes to the watchers that have room. Returns whether anything was written.
     pub(super) fn notify(
         &mut self,
         shards: &mut LocalShards<impl Disk>,
@@ -340,7 +339,7 @@ impl Watches {
         {
             wrote |= self.notify_one(number, shards, replies, meta);
         }
-        // Those who had no turn go first in the next pass.
+        // Watchers that were skipped go first in the next pass.
         self.ready.splice(..0, ready);
         wrote
     }
@@ -357,7 +356,7 @@ impl Watches {
         };
         watcher.is_ready = false;
         match watcher.sink {
-            // It comes back when the channel has taken what it has, or is gone.
+            // It becomes ready again when the channel has drained or closed.
             Sink::Channel { channel, .. } if !replies.channels().is_drained(channel) => return false,
             Sink::Core { .. } if watcher.is_waiting => return false,
             _ => {}
@@ -393,7 +392,7 @@ impl Watches {
             let histories = &self.histories;
             let mut is_done = true;
             let is_here = shards.with_history(shard, &mut |history, reached| {
-                // It may have been begun with another replica, which has left since.
+                // The previous history may have belonged to a replica that has left.
                 let history = history.get_or_insert_with(|| History::new(shard, reached.index, histories));
                 is_done = delivery.append(history, reached);
             });
@@ -409,7 +408,7 @@ impl Watches {
         }
         self.scan_left = self.scan_left.saturating_sub(share - scan_left);
         if scan_left == 0 && !watcher.behind.is_empty() {
-            // Its other shards get their turn, and it goes on even if there is nothing to send that would bring it back.
+            // Give its other shards a turn, and keep it ready even if no output would wake it again.
             watcher.behind.rotate_right(1);
             make_ready(&mut self.ready, number, watcher);
         }
@@ -437,8 +436,8 @@ impl Watches {
         true
     }
 
-    /// Has watchers hear now and then how far they have been told, and shards that nobody watches any more forget. The shards whose other
-    /// replicas are to know that this one is watched.
+    /// Schedules progress notices, and drops the histories of unwatched shards. Returns the shards to announce as watched to their other
+    /// replicas.
     pub(super) fn tick(&mut self, now: Instant, shards: &mut LocalShards<impl Disk>) -> Vec<u16> {
         for shard in self.histories.take_watched_elsewhere() {
             if usize::from(shard) < self.shards.len() {
@@ -451,7 +450,7 @@ impl Watches {
         if self.next_marks.is_none_or(|next| next <= now) {
             self.next_marks = Some(now + self.marks);
             for &shard in &self.remembered {
-                // Who watches a replica that has left is told so, though nothing happens here any more.
+                // Watchers of a replica that has left must be notified, although no more changes arrive.
                 let is_gone = !shards.with_history(shard, &mut |_, _| ());
                 for (number, follower) in &mut self.shards[usize::from(shard)].followers {
                     if is_gone || follower.sent.is_none_or(|sent| sent > follower.marked) {
@@ -493,7 +492,7 @@ impl Watches {
     }
 }
 
-/// What a watcher counts for, in shards.
+/// A watcher's weight, in shards.
 fn cost(watch: &Watch<'_>) -> usize {
     watch.places.len() + watch.prefix.len() / PREFIX_BYTES
 }
@@ -504,7 +503,7 @@ fn make_ready(ready: &mut Vec<u64>, number: u64, watcher: &mut Watcher) {
     }
 }
 
-/// Notes that there may be something to tell a watcher of a shard.
+/// Records that a shard may have changes for a watcher.
 fn put_behind(
     watchers: &mut BTreeMap<u64, Watcher>,
     ready: &mut Vec<u64>,
@@ -521,7 +520,7 @@ fn put_behind(
     }
 }
 
-/// Delivery one watcher of one shard.
+/// Delivers one shard's changes to one watcher.
 struct Delivery<'t> {
     watcher: &'t Watcher,
     follower: &'t mut Follower,
@@ -533,7 +532,7 @@ struct Delivery<'t> {
 }
 
 impl Delivery<'_> {
-    /// Appends what there is to tell. `false`: there is more, and no room or scan budget for it.
+    /// Appends the pending notices. Returns `false` if it ran out of room or scan budget.
     fn append(&mut self, history: &History, reached: Reached) -> bool {
         let end = end_of(reached.index);
         if std::mem::replace(&mut self.follower.epoch, reached.epoch) != reached.epoch {
@@ -545,7 +544,7 @@ impl Delivery<'_> {
             return true;
         };
         if sent > end {
-            // This replica has not come as far as the one that was watched before.
+            // This replica is behind the one that was watched before.
             return true;
         }
         let Some(changes) = history.after(sent) else {
@@ -595,7 +594,7 @@ impl Delivery<'_> {
         true
     }
 
-    /// Says that the watcher is at `version` by now.
+    /// Appends a notice that the watcher has reached `version`.
     fn mark(&mut self, kind: NoticeKind, version: u64) {
         self.notice(kind, version);
         self.follower.sent = Some(version);

@@ -1,11 +1,11 @@
-//! Which core of this node has which shard.
+//! The assignment of shards to this node's cores.
 //!
-//! A shard begins on its [home], the core of its number modulo the cores, and an administrator may move it. Where it is is read off the cores'
-//! journals whenever the node starts: the core that has its replica has the shard ([`crate::raft::handover`]), and its home has one that has
-//! none. The cores tell each other what they have before any of them starts a replica.
+//! A shard starts on its [home] core (its number modulo the cores), and an administrator may move it. The assignment is derived from the
+//! journals at every start: a shard belongs to the core that has its replica ([`crate::raft::handover`]), or else to its home. The cores
+//! exchange what they hold before any of them starts a replica.
 //!
-//! Other nodes take a shard to be at its home, or where this node last said it was. They are told when it moves and when they are heard of, and
-//! when they are wrong all the same, which costs them an attempt.
+//! Other nodes assume that a shard is at its home, or where this node last announced it. They are notified when it moves, when they become
+//! alive, and when they address the wrong core, which costs them one attempt.
 //!
 //! Not here: how a shard moves (`relocator`).
 
@@ -22,23 +22,23 @@ use crate::raft::runtime::Runtime;
 use crate::types::ids::home;
 use crate::types::mesh::MeshMessage;
 
-/// How often a core looks whether the others have told what they have.
+/// Polling interval while waiting for the other cores' holdings.
 const LOOK: Duration = Duration::from_micros(500);
 
 /// Messages taken from the mesh at once.
 const MESSAGES: usize = 256;
 
-/// The kind of the message by which a node says on which of its cores a shard is: u16 core.
+/// The peer message kind by which a node announces a shard's core. Payload: u16 core.
 pub(crate) const KIND: u8 = 66;
 
-/// The core of each shard, as one core of the node knows it. Clones are the same.
+/// One core's copy of the assignment. Clones share state.
 #[derive(Debug, Clone)]
 pub(crate) struct Assignment(Rc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
     cores: Box<[Cell<CoreId>]>,
-    /// The shards that are not at home, or were not since the start: others may believe otherwise.
+    /// The shards that have been away from home since the start, and that other nodes may therefore look for on the wrong core.
     moved: RefCell<BTreeSet<u16>>,
     changes: Cell<u64>,
 }
@@ -58,7 +58,7 @@ impl Assignment {
         }))
     }
 
-    /// What follows from what each core has.
+    /// Derives the assignment from each core's holdings.
     pub(crate) fn of(shards: u16, held: &[Held]) -> Result<Self, Ambiguous> {
         let core = |shard| {
             let has = |of: fn(&Held) -> &BTreeSet<u16>| {
@@ -86,7 +86,7 @@ impl Assignment {
         self.0.cores.get(usize::from(shard)).map_or(0, Cell::get)
     }
 
-    /// A shard has moved.
+    /// Records that a shard has moved.
     pub(crate) fn set(&self, shard: u16, core: CoreId) {
         if let Some(place) = self.0.cores.get(usize::from(shard))
             && place.replace(core) != core
@@ -96,7 +96,7 @@ impl Assignment {
         }
     }
 
-    /// The shards of a core of which another node may not know that they are there.
+    /// The shards of a core whose location other nodes may not know.
     pub(crate) fn worth_telling(&self, core: CoreId) -> Vec<u16> {
         let moved = self.0.moved.borrow();
         moved
@@ -106,7 +106,7 @@ impl Assignment {
             .collect()
     }
 
-    /// How often a shard has moved.
+    /// The number of moves so far.
     pub(crate) fn changes(&self) -> u64 {
         self.0.changes.get()
     }
@@ -117,8 +117,8 @@ impl Assignment {
     }
 }
 
-/// Tells the other cores what this one has, and waits until all have told. `None`: the node is stopping, because one of them cannot start.
-/// What else comes meanwhile, from cores that know enough already, is put into `early`.
+/// Sends this core's holdings to the others and waits for theirs. `None`: the node is stopping, because a core cannot start. Other
+/// messages, from cores that have already finished the exchange, are put into `early`.
 pub(crate) async fn exchange<E: Env>(env: &E, own: Held, early: &mut Vec<(CoreId, MeshMessage)>) -> Option<Vec<Held>> {
     let (core, cores) = (env.core(), env.cores());
     for other in (0..cores).filter(|&other| other != core) {
@@ -138,7 +138,7 @@ pub(crate) async fn exchange<E: Env>(env: &E, own: Held, early: &mut Vec<(CoreId
         let mut rest = Vec::new();
         for (from, message) in early.drain(..) {
             match message {
-                // The next of the same core belongs to the next exchange.
+                // A second one from the same core belongs to the next exchange.
                 MeshMessage::Held(held) if told[usize::from(from)].is_none() => told[usize::from(from)] = Some(held),
                 message => rest.push((from, message)),
             }

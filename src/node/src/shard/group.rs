@@ -1,22 +1,22 @@
-//! A shard of this core whose replica belongs to a Raft group: what waits for the group to decide, and for whom.
+//! A replicated shard of this core: the requests that wait for its Raft group.
 //!
 //! ```text
 //! writes of a turn ─▶ leads? room? a majority alive? ─▶ proposer ─▶ … ─▶ outcomes by token ─▶ replies
 //! reads of a turn  ─▶ waiting ─▶ one confirmation ─▶ ready ─▶ the state ─▶ replies
 //! ```
 //!
-//! # What holds
-//! - Whoever reads is answered within the timeout of the replica, twice its longest election time-out, whatever happens to the group;
-//!   whoever writes, within [`WRITE_TIMEOUT`].
-//! - Nothing is acknowledged before a majority of the replicas that the group is to have votes in it.
+//! # Invariants
+//! - Whatever happens to the group, a read is answered within the replica's timeout (twice its maximum election timeout), and a write within
+//!   [`WRITE_TIMEOUT`].
+//! - Nothing is acknowledged until a majority of the group's intended replicas are voters.
 //! - While writers outrun snapshots, entries are held back briefly before they are proposed ([`throttle`]).
-//! - `Moved`, `Busy`, `ReadOnly` and `NoQuorum` are answers to what was not proposed.
-//! - A replica that has ended sends whoever asks to the others, where there are any. One that leaves answers all who wait for it: what was
-//!   proposed is in doubt, and the rest is sent on.
-//! - A read waits for a confirmation that begins after the read has arrived. One that asks for less is served as soon as the state
-//!   here is as fresh as it wants.
+//! - `Moved`, `Busy`, `ReadOnly` and `NoQuorum` mean that nothing was proposed.
+//! - A replica that has ended redirects requests to the others, if there are any. One that leaves answers all waiting requests: proposals are
+//!   in doubt, and the rest is redirected.
+//! - A linearizable read waits for a `ReadIndex` round that begins after it arrived. A weaker read is served as soon as the local state is
+//!   fresh enough.
 //!
-//! Not here: how replies are encoded, and which requests there are.
+//! Not here: the kinds of request, and the encoding of replies.
 
 mod settings;
 
@@ -61,19 +61,19 @@ use crate::types::time::{Reading, ShardClock};
 use crate::types::view::Views;
 use generation_engine::mutants::{Mutant, active};
 
-/// How long a proposal may take before it is in doubt: far longer than any election, for disks that stall.
+/// Timeout after which a proposal is in doubt. It is far longer than an election, to allow for disk stalls.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Reads of a shard that wait, above which more are `Busy`.
+/// Waiting reads of a shard, above which more are `Busy`.
 const READS_WAITING: usize = 16_384;
 
-/// Requests for a snapshot of a shard that wait, above which more are `Busy`.
+/// Waiting snapshot requests of a shard, above which more are `Busy`.
 const SNAPSHOTS_WAITING: usize = 64;
 
-/// Which shards have news for the reactor, and how it is woken.
+/// The shards that have work for the reactor, and its waker.
 pub(crate) struct ReadySet {
     shards: RefCell<Vec<u16>>,
-    /// Some replica knows another leader.
+    /// Some replica has seen a leader change.
     leaders: Cell<bool>,
     wake: Box<dyn Fn()>,
 }
@@ -96,7 +96,7 @@ impl ReadySet {
         (self.wake)();
     }
 
-    /// Has the reactor take a turn.
+    /// Wakes the reactor.
     pub(crate) fn wake(&self) {
         (self.wake)();
     }
@@ -106,12 +106,12 @@ impl ReadySet {
         (self.wake)();
     }
 
-    /// Whether some replica knows another leader than when this was asked last.
+    /// Whether some replica has seen a leader change since the last call.
     pub(crate) fn take_leader_change(&self) -> bool {
         self.leaders.take()
     }
 
-    /// Takes the shards there are news of.
+    /// Takes the ready shards.
     pub(crate) fn take(&self, into: &mut Vec<u16>) {
         into.append(&mut self.shards.borrow_mut());
     }
@@ -121,18 +121,18 @@ impl ReadySet {
     }
 }
 
-/// Who waits for an entry of the log.
+/// What waits for a log entry.
 #[derive(Debug, Clone)]
 pub(crate) enum Token {
-    /// Whoever asked for a write.
+    /// A client's write.
     Write(Origin),
-    /// Nobody: the leader says by what limits the shard works.
+    /// No client: the entry sets the shard's configuration.
     Configured,
-    /// Whoever asked for an entry whose time has come: the key is looked up again when no replica can serve that entry any more.
+    /// A read that found an expired entry. The key is looked up again once no replica can serve that entry.
     Expired(Box<Read>),
 }
 
-/// What is to be read.
+/// The target of a read.
 #[derive(Debug, Clone)]
 pub(crate) enum What {
     Entry(Bytes),
@@ -162,7 +162,7 @@ pub(crate) struct Read {
     pub(crate) origin: Origin,
     pub(crate) what: What,
     pub(crate) consistency: Consistency,
-    /// From when on it is too late.
+    /// Its deadline.
     pub(crate) deadline: Option<Instant>,
 }
 
@@ -174,41 +174,41 @@ struct Behind {
     read: Read,
 }
 
-/// How long handing leadership over may take.
+/// Timeout of a leadership transfer.
 const LEAVING: Duration = Duration::from_secs(1);
 
-/// How often it is looked whether it is done.
+/// Progress polling interval of a leadership transfer.
 const LEAVING_STEP: Duration = Duration::from_millis(5);
 
-/// Leadership that is being handed over.
+/// A leadership transfer in progress.
 #[derive(Debug)]
 struct Leaving {
     transfer_target: ReplicaId,
     until: Instant,
-    /// Everything that was proposed has come to an end, and the transfer target was told.
+    /// All proposals have completed, and the transfer target was notified.
     told: bool,
-    /// Ends with it. `None`: this node would lead on, if the replica were not to change cores.
+    /// Released when the transfer ends. `None` if leadership moves only because the replica changes cores.
     _ticket: Option<Ticket>,
 }
 
-/// Whoever asked for a snapshot, and what came of it.
+/// Completed snapshot requests, with their results.
 pub(crate) type Snapshots = Vec<(Origin, Result<u64, SnapshotError>)>;
 
-/// What a confirmation came to.
+/// The result of a `ReadIndex` round.
 type Confirmed = Rc<RefCell<Option<Result<LogId, ReadError>>>>;
 
 /// Why a request cannot be proposed here now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Refused {
     Moved(Moved),
-    /// Nobody leads at the moment, for not so long that it is worrying.
+    /// There is no leader, but only for as long as an election may take.
     Leaderless,
     NoQuorum,
     Busy,
     /// Writers have outrun the snapshots. The client should wait at least this long.
     Throttled(Duration),
     ReadOnly,
-    /// No state as late as was asked for will come here.
+    /// This replica cannot become as fresh as requested.
     TooStale,
 }
 
@@ -223,19 +223,19 @@ fn age_at(since_boot: Duration, fresh_at: Duration) -> Duration {
 
 /// Whether a read may be served.
 pub(crate) enum Readiness {
-    /// It may; what it reads may be this old, in milliseconds.
+    /// It may be served now, from a state that is at most this many milliseconds old.
     Now(Read, u32),
-    /// It waits here.
+    /// It was queued.
     Later,
-    /// Its turn does not come.
+    /// It is refused.
     Never(Origin, Refused),
 }
 
-/// What became of a read that had to be confirmed.
+/// The outcome of a `ReadIndex` batch.
 pub(crate) enum Outcome {
-    /// They may be served: what is here was the newest after they had come.
+    /// The reads may be served: the local state includes everything committed before they arrived.
     Fresh(Vec<Read>),
-    /// It cannot.
+    /// The round failed.
     Failed(ReadError, Vec<Read>),
 }
 
@@ -244,7 +244,7 @@ pub(crate) struct Group<D: Disk> {
     shard: u16,
     node: u64,
     core: u16,
-    /// The epoch that the shard was founded in.
+    /// The epoch in which the shard was bootstrapped.
     epoch: u32,
     shards: Shards<D, PeerTransport>,
     transport: PeerTransport,
@@ -252,7 +252,7 @@ pub(crate) struct Group<D: Disk> {
     leadership: Rc<Leadership>,
     leaving: Option<Leaving>,
     relocator: Rc<Relocator<D>>,
-    /// Nothing is proposed because the replica is to go on on another core.
+    /// Proposals are stopped because the replica is moving to another core.
     departing: bool,
     pub(crate) proposer: Proposer<Token>,
     gate: Gate,
@@ -262,7 +262,7 @@ pub(crate) struct Group<D: Disk> {
     lease_reads: bool,
     views: Views,
     hints: Hints,
-    /// The replica whose leaders the reactor is told of.
+    /// The replica whose leader changes are reported to the reactor.
     watched: Option<ReplicaId>,
     agreement: Rc<Agreement>,
     /// The replica and the term in which an adjustment is under way.
@@ -270,31 +270,30 @@ pub(crate) struct Group<D: Disk> {
     pub(crate) clock: ShardClock,
     /// The replica's index offset when proposals were last answered. It outlives a replica that leaves.
     pub(crate) index_offset: u64,
-    /// Since when nobody has led, as far as it is known here.
+    /// Since when no leader has been known.
     leaderless_since: Option<Instant>,
-    /// Since when no majority has followed this leader, and for how long that was when it was last looked at.
+    /// Since when this leader has lacked a majority, and for how long at the last check.
     unfollowed_since: Option<Instant>,
     unfollowed_for: Duration,
     waiting: Vec<Read>,
-    /// The reads whose confirmation is under way, with when it was asked for, since the machine was started: the clock that others go by stands
-    /// still while a machine is suspended.
+    /// The `ReadIndex` batch in flight, and its start as time since boot, because the monotonic clock stops while a machine is suspended.
     asked: Option<(Duration, Vec<Read>)>,
     confirmed: Confirmed,
-    /// When, by the same clock, the state at an index was the newest there was.
+    /// A time since boot, and a log index whose state was the newest then.
     fresh: Option<(Duration, u64)>,
     behind: Vec<Behind>,
-    /// How many wait for a snapshot, and those for whom that is over.
+    /// The number of pending snapshot requests, and the completed ones.
     snapshots_waiting: usize,
     snapshots: Rc<RefCell<Snapshots>>,
-    /// Reads that may be served, and whose replies have not found room yet.
+    /// Reads that may be served, and wait for room for their replies.
     pub(crate) unserved: Vec<Read>,
-    /// How old what they may be served was at most when they came, in milliseconds.
+    /// The maximum age of the state when those reads arrived, in milliseconds.
     pub(crate) unserved_age_ms: u32,
-    /// It is among those that something waits for.
+    /// Whether it is in the list of groups with waiting requests.
     pub(crate) is_occupied: bool,
-    /// What is served here while another node leads.
+    /// Access samples of the reads served as a follower.
     pub(crate) samples: AccessSamples,
-    /// What is served here while this node leads, and what that is a second.
+    /// The load served as the leader.
     pub(crate) meter: Meter,
     load: Option<u64>,
 }
@@ -307,7 +306,7 @@ impl<D: Disk> std::fmt::Debug for Group<D> {
     }
 }
 
-/// What the groups of a core have in common.
+/// The state shared by the groups of a core.
 pub(crate) struct GroupContext<D: Disk> {
     pub(crate) node: u64,
     pub(crate) core: u16,
@@ -325,12 +324,12 @@ pub(crate) struct GroupContext<D: Disk> {
     pub(crate) agreement: Rc<Agreement>,
     pub(crate) controller: Option<Rc<Controller<D>>>,
     pub(crate) histories: Rc<Histories>,
-    /// Which core has which shard.
+    /// The core of each shard.
     pub(crate) assignment: Assignment,
     pub(crate) relocator: Rc<Relocator<D>>,
 }
 
-/// By shard: in which epoch and term it is led by which other node, as that node says.
+/// Leader hints from other nodes, by shard: epoch, term and node.
 pub(crate) type Hints = Rc<RefCell<BTreeMap<u16, (u32, u64, u64)>>>;
 
 impl<D: Disk> Group<D> {
@@ -381,12 +380,12 @@ impl<D: Disk> Group<D> {
         }
     }
 
-    /// The replica, unless this node has not been let in yet.
+    /// The replica, unless this node has not been admitted yet.
     pub(crate) fn replica(&self) -> Option<Replica<D>> {
         self.shards.replica(self.shard)
     }
 
-    /// Has the reactor look who leads as soon as the replica here knows another leader.
+    /// Makes the replica wake the reactor when its leader changes.
     pub(crate) fn watch(&mut self) {
         let Some(replica) = self.replica() else { return };
         let id = replica.config().id;
@@ -401,23 +400,23 @@ impl<D: Disk> Group<D> {
         });
     }
 
-    /// What has the reactor come back to this shard.
+    /// A waker that marks this shard ready.
     pub(crate) fn wake(&self) -> Rc<dyn Fn()> {
         Rc::clone(&self.wake)
     }
 
-    /// Has the reactor come back to this shard in its next turn.
+    /// Schedules this shard for the reactor's next turn.
     pub(crate) fn mark_ready(&self) {
         self.ready.mark(self.shard);
     }
 
-    /// Keeps reads that may be served, of what was `age_ms` old when they came, for a turn that has room for them.
+    /// Defers servable reads until a turn has room for their replies. The state was at most `age_ms` old when they arrived.
     pub(crate) fn postpone(&mut self, reads: impl IntoIterator<Item = Read>, age_ms: u32) {
         self.unserved_age_ms = self.unserved_age_ms.max(age_ms);
         self.unserved.extend(reads);
     }
 
-    /// Tells the other replicas that this one is watched.
+    /// Announces to the other replicas that this one is watched.
     pub(crate) fn announce_watched(&self) {
         let Some(replica) = self.replica() else { return };
         let members = replica.members();
@@ -427,7 +426,7 @@ impl<D: Disk> Group<D> {
         }
     }
 
-    /// Proposes what has gathered, if its wait for company has ended.
+    /// Proposes the pending batch if its linger has ended.
     pub(crate) fn propose_gathered(&mut self, now: Instant, reading: &Reading) {
         if self.proposer.next_deadline().is_some_and(|deadline| deadline <= now)
             && let Some(replica) = self.replica()
@@ -437,7 +436,7 @@ impl<D: Disk> Group<D> {
         }
     }
 
-    /// Whether nobody waits for anything.
+    /// Whether no request is waiting.
     pub(crate) fn is_idle(&self) -> bool {
         self.proposer.in_flight() == 0
             && self.waiting.is_empty()
@@ -447,7 +446,7 @@ impl<D: Disk> Group<D> {
             && self.unserved.is_empty()
     }
 
-    /// Where a leader is, in the words of the protocol.
+    /// A redirect to `leader`.
     pub(crate) fn moved(&self, leader: &Leader) -> Moved {
         let node = leader.place.node;
         let core = if node == self.node {
@@ -463,7 +462,7 @@ impl<D: Disk> Group<D> {
         }
     }
 
-    /// The shard's epoch: that of the replica here, as long as there is one.
+    /// The shard's epoch, taken from the local replica if there is one.
     fn epoch(&self) -> u32 {
         self.replica().map_or_else(
             || self.epoch + u32::from(self.views.with(|view| view.recoveries(self.shard))),
@@ -480,7 +479,7 @@ impl<D: Disk> Group<D> {
             return Err(self.not_leading(now, &replica));
         }
         if replica.voters() < self.views.with(|view| view.least_voters(self.shard)) && !active(Mutant::FewVoters) {
-            // What its founder alone has would be lost with it.
+            // A write that only the founder has would be lost with it.
             return Err(self.leaderless(now));
         }
         self.leaderless_since = None;
@@ -494,7 +493,7 @@ impl<D: Disk> Group<D> {
             return Err(Refused::Leaderless);
         }
         if self.shards.space() == Space::Low {
-            // The snapshot that makes room takes a moment, where it can be written.
+            // A snapshot will free space soon, provided that it can be written.
             if self.shards.is_full() {
                 return Err(Refused::ReadOnly);
             }
@@ -512,7 +511,7 @@ impl<D: Disk> Group<D> {
         throttle::refusal(self.shards.debt(now)).map(Refused::Throttled)
     }
 
-    /// Holds the next entry back or releases it, as the throttle says. To be called before the proposer may send.
+    /// Holds back or releases the next entry according to the throttle. Call it before the proposer may send.
     pub(crate) fn throttle(&mut self, now: Instant) {
         let proposed = self.proposer.on_their_way();
         let queued = self.proposer.in_flight() - proposed;
@@ -526,7 +525,7 @@ impl<D: Disk> Group<D> {
             .hold(self.leaving.is_some() || self.departing || is_throttled);
     }
 
-    /// What to say when this replica does not lead.
+    /// The refusal when this replica does not lead.
     pub(crate) fn not_leading(&mut self, now: Instant, replica: &Replica<D>) -> Refused {
         if replica.has_ended() {
             return self.sent_on(replica);
@@ -540,7 +539,7 @@ impl<D: Disk> Group<D> {
         }
     }
 
-    /// What to say for a replica that has ended, or is about to: who leads now is the others' to say, where there are any.
+    /// The refusal for a replica that has ended or is about to: a redirect to the other replicas, if there are any.
     fn sent_on(&self, replica: &Replica<D>) -> Refused {
         if replica.members().all.len() < 2 {
             return Refused::NoQuorum;
@@ -553,7 +552,7 @@ impl<D: Disk> Group<D> {
         }))
     }
 
-    /// What to say where this node has no replica: where the leader is said to be, or, where there is to be none here, that others know.
+    /// The refusal when this node has no replica: a redirect to the hinted leader, or to other nodes if this one should have no replica.
     pub(crate) fn not_here(&mut self, now: Instant) -> Refused {
         if let Some(moved) = self.hinted() {
             return Refused::Moved(moved);
@@ -570,7 +569,7 @@ impl<D: Disk> Group<D> {
         self.leaderless(now)
     }
 
-    /// Who leads the shard on another node that lives.
+    /// The hinted leader, if it is another node and alive.
     fn hinted(&self) -> Option<Moved> {
         let (epoch, term, leader) = *self.hints.borrow().get(&self.shard)?;
         let there = leader != self.node && self.transport.is_alive(leader);
@@ -591,7 +590,8 @@ impl<D: Disk> Group<D> {
         }
     }
 
-    /// Whether a read that arrives now may be served at once. Otherwise it waits. `since_boot` is looked at where it matters, once for all reads.
+    /// Decides whether an arriving read may be served at once, and queues it otherwise. `since_boot` is read only if needed, once for all
+    /// reads.
     pub(crate) fn read_now(&mut self, now: Instant, since_boot: &LazyCell<Duration>, read: Read) -> Readiness {
         let Some(replica) = self.replica() else {
             return Readiness::Never(read.origin, self.not_here(now));
@@ -606,7 +606,7 @@ impl<D: Disk> Group<D> {
         match read.consistency {
             Consistency::Session { shard, epoch, index } => {
                 let own = replica.config().machine.epoch;
-                // A token of another shard asks nothing of this one.
+                // A token of another shard does not constrain this one.
                 let is_applied = (epoch, index) <= (own, replica.machine().shard_index());
                 if shard != self.shard || is_applied || active(Mutant::TokenIgnored) {
                     return Readiness::Now(read, 0);
@@ -620,7 +620,7 @@ impl<D: Disk> Group<D> {
                 if replica.alone().is_some() {
                     return Readiness::Now(read, 0);
                 }
-                // While a leader can be asked, its answer is worth a round trip: it is newer than the last comparison of replicas.
+                // While a leader is reachable, asking it is worth a round trip, because its answer is newer than the last audit.
                 let age = if self.is_cut_off(&replica) {
                     self.age(**since_boot, applied)
                 } else {
@@ -629,7 +629,7 @@ impl<D: Disk> Group<D> {
                 if let Some(age) = age
                     && age <= Duration::from_millis(max_age_ms.into())
                 {
-                    // Rounded up: never younger than it is.
+                    // Rounded up, so that the age is never understated.
                     return Readiness::Now(read, age.as_millis() as u32 + 1);
                 }
                 self.waiting.push(read);
@@ -640,12 +640,12 @@ impl<D: Disk> Group<D> {
         Readiness::Later
     }
 
-    /// Whether a majority of the replicas is out of this node's reach, so that no leader can be asked.
+    /// Whether a majority of the replicas is unreachable, so that no leader can be asked.
     pub(crate) fn is_cut_off(&self, replica: &Replica<D>) -> bool {
         !replica.has_quorum(|node| self.transport.is_alive(node))
     }
 
-    /// For how long what has been applied here may not have been the newest.
+    /// An upper bound on the staleness of the applied state.
     pub(crate) fn age(&self, since_boot: Duration, applied: u64) -> Option<Duration> {
         let compared_at = self.replica().and_then(|replica| replica.fresh_at());
         let at = self.confirmed_at(applied).max(compared_at)?;
@@ -661,7 +661,7 @@ impl<D: Disk> Group<D> {
         let reached = replica.machine().reached_token(index);
         let wake = self.wake();
         self.shards.spawn(async move {
-            // Lost with the replica, which the deadline sees to.
+            // An error means that the replica has stopped, which the read's deadline handles.
             let _ = reached.await;
             wake();
         });
@@ -669,7 +669,7 @@ impl<D: Disk> Group<D> {
         self.behind.push(Behind { index, until, read });
     }
 
-    /// Tells the leader which entries have been served here, now and then.
+    /// Periodically sends the access samples to the leader.
     pub(crate) fn send_samples(&mut self, now: Instant, replica: &Replica<D>) {
         if let Some(leader) = replica.leader()
             && let Some(hashes) = self.samples.take(now)
@@ -679,7 +679,7 @@ impl<D: Disk> Group<D> {
         }
     }
 
-    /// Asks for a confirmation for all that wait for one, unless one is under way.
+    /// Starts a `ReadIndex` round for all waiting reads, unless one is in flight.
     pub(crate) fn confirm(&mut self, now: Instant) {
         if self.waiting.is_empty() || self.asked.is_some() {
             return;
@@ -699,7 +699,7 @@ impl<D: Disk> Group<D> {
         });
     }
 
-    /// What became of the reads whose confirmation was under way.
+    /// The outcome of the `ReadIndex` batch, once it has completed.
     pub(crate) fn confirmed(&mut self) -> Option<Outcome> {
         let result = self.confirmed.take()?;
         let (at, reads) = self.asked.take()?;
@@ -713,7 +713,7 @@ impl<D: Disk> Group<D> {
         })
     }
 
-    /// Takes the reads whose entry has been applied into `served`, and those that have waited too long into `late`.
+    /// Moves the reads whose entry has been applied into `served`, and those that have timed out into `late`.
     pub(crate) fn caught_up(&mut self, now: Instant, served: &mut Vec<Read>, late: &mut Vec<Read>) {
         if self.behind.is_empty() {
             return;
@@ -730,13 +730,13 @@ impl<D: Disk> Group<D> {
         }
     }
 
-    /// The reads that wait, where there is no replica any more that could serve them.
+    /// Takes all waiting reads after the replica has gone.
     pub(crate) fn stranded(&mut self) -> Vec<Read> {
         let behind = self.behind.drain(..).map(|behind| behind.read);
         self.waiting.drain(..).chain(behind).collect()
     }
 
-    /// Has a snapshot of this replica taken for somebody who is told when it is durable. The error says why not now.
+    /// Starts a snapshot, and answers `origin` when it is durable. The error says why it cannot start.
     pub(crate) fn take_snapshot(&mut self, origin: Origin) -> Result<(), &'static str> {
         let Some(replica) = self.replica() else {
             return Err("this node has no replica of the shard yet");
@@ -763,18 +763,18 @@ impl<D: Disk> Group<D> {
         Some(replica)
     }
 
-    /// Those whose snapshot is durable, or was not taken.
+    /// Takes the completed snapshot requests.
     pub(crate) fn snapshots_taken(&mut self) -> Snapshots {
         let taken = self.snapshots.take();
         self.snapshots_waiting -= taken.len();
         taken
     }
 
-    /// Measures how busy the shard is, and whether it is followed. To be called now and then.
+    /// Measures the shard's load, and whether a majority follows this leader. Call it periodically.
     pub(crate) fn measure(&mut self, now: Instant) {
         let replica = self.replica().filter(Replica::leads);
         self.load = self.meter.load(now, replica.is_some());
-        // Where clocks stand nobody is asked.
+        // A quiesced group sends no heartbeats, and so renews no lease.
         let is_unfollowed = |replica: Replica<D>| !replica.is_confirmed() && !self.quiescer.is_still(self.shard);
         self.unfollowed_since = replica
             .is_some_and(is_unfollowed)
@@ -783,12 +783,12 @@ impl<D: Disk> Group<D> {
         self.unfollowed_for = now.saturating_duration_since(since);
     }
 
-    /// What is to be known of the shard where this node leads it, and a majority follows.
+    /// The leader's report, if this node leads the shard and a majority follows.
     pub(crate) fn led(&self) -> Option<Led> {
         let is_followed = self.unfollowed_for < self.timeout;
         let replica = self.replica().filter(|replica| replica.leads() && is_followed)?;
         let bytes = replica.machine().with(|machine| machine.shard().stats().used_bytes);
-        // Roughly, so that it is not told anew with every write.
+        // Rounded, so that the report does not change with every write.
         let bytes = (bytes >> 20) << 20;
         Some(Led {
             load: self.load,
@@ -824,7 +824,7 @@ impl<D: Disk> Group<D> {
         })
     }
 
-    /// The same where this node has no replica: what is said of it.
+    /// The map entry of a shard without a local replica, based on hints.
     fn view_from_afar(&self) -> Option<MapShard> {
         let view = self.views.get();
         if !view.managed {
@@ -844,8 +844,7 @@ impl<D: Disk> Group<D> {
         })
     }
 
-    /// Of all replicas of the core: whether what is acknowledged is on disks, whether the journal has failed, how far the node's clock is
-    /// off the others', in milliseconds, whether leaders trust their leases, and how the journal fares.
+    /// The core's [`stats::Flags`]: durability, journal failure, clock skew in milliseconds, lease reads, and the journal's counters.
     pub(crate) fn flags(&self) -> stats::Flags {
         [
             u64::from(self.shards.journal().is_durable()),
@@ -858,16 +857,16 @@ impl<D: Disk> Group<D> {
         ]
     }
 
-    /// Bytes of the files that the core's journal is in.
+    /// Total size of the core's journal files.
     pub(crate) fn journal_bytes(&self) -> u64 {
         self.shards.journal().used_bytes()
     }
 
-    /// Hands leadership over where another node should have it. To be called now and then.
+    /// Transfers leadership if another node should have it. Call it periodically.
     pub(crate) fn tick_leadership(&mut self, now: Instant) {
         let Some(replica) = self.replica() else {
             if !self.is_idle() {
-                // It has left, and some still wait for it.
+                // The replica has gone, and requests still wait for it.
                 self.mark_ready();
             }
             return;
@@ -898,7 +897,7 @@ impl<D: Disk> Group<D> {
         });
     }
 
-    /// Gets the replica ready to be stopped and to go on on another core: it leads no more where another can, and nothing is under way.
+    /// Prepares the replica to move to another core: transfers leadership if possible, and lets pending proposals complete.
     fn depart(&mut self, now: Instant, replica: &Replica<D>) {
         self.departing = true;
         self.proposer.hold(true);
@@ -911,14 +910,15 @@ impl<D: Disk> Group<D> {
         }
     }
 
-    /// Says that the replica may be stopped, if nothing is under way.
+    /// Reports that the replica may be stopped, if nothing is pending.
     fn rest(&self) {
         if self.proposer.on_their_way() == 0 {
             self.relocator.is_quiet(self.shard);
         }
     }
 
-    /// Tells the transfer target, once everything that was proposed has come to an end, so that nothing is in doubt; ends it when it is done.
+    /// Notifies the transfer target once all proposals have completed, so that none is left in doubt, and ends the transfer when it is
+    /// done.
     pub(crate) fn leave_when_quiet(&mut self, replica: &Replica<D>) {
         let Some(leaving) = &mut self.leaving else { return };
         if leaving.told {
@@ -952,12 +952,12 @@ impl<D: Disk> Group<D> {
         self.departing = self.relocator.is_leaving(self.shard);
         self.update_hold();
         if self.departing && !replica.leads() {
-            // At once: the next leader may have to leave its core too, and hand the shard back.
+            // Without delay: the next leader may be changing cores too, and hand the shard back.
             self.rest();
         }
     }
 
-    /// Appends what is to be known of the replica, beside the state.
+    /// Appends the replica's Raft counters.
     pub(crate) fn encode_stats(&self, out: &mut BytesMut) {
         let Some(replica) = self.replica() else { return };
         let status = replica.status();
@@ -983,7 +983,7 @@ impl<D: Disk> Group<D> {
         stats::encode_of_shard(self.shard, &counters, out);
     }
 
-    /// When something that waits is to be given up, at the latest.
+    /// The earliest deadline of anything that waits.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         let behind = self.behind.iter().map(|behind| behind.until).min();
         [self.proposer.next_deadline(), behind, self.gate.next_check()]

@@ -1,14 +1,14 @@
-//! How long the entries of a core wait for more writes.
+//! Batch linger: how long a core's log entries wait for more writes.
 //!
-//! An entry costs the same with one write or with hundreds, and entries that leave a core in one turn share a frame of its journal, a
-//! datagram to each follower, and a frame and an answer there. Whoever has just been answered usually asks again. So a shard whose entry
-//! has been applied does not propose the next at once: it begins a [`Wait`], or joins the one that its core has, and all that have joined
-//! go on together. Having left together they come back together.
+//! An entry costs the same with one write or with hundreds, and entries that a core proposes in one turn share a journal frame, a datagram
+//! to each follower, and that follower's frame and reply. A client that was just answered usually sends again. So a shard does not propose
+//! at once after an entry is applied: it starts a [`Wait`] or joins its core's, and all shards in it propose together, which keeps them in
+//! step.
 //!
-//! # What holds
-//! - A wait ends when most of those expected have come, to whichever shard of the core: a lone client waits for nobody.
-//! - It ends after half the time that the entry which began it took, and after [`LONGEST`], at the latest. Joining does not prolong it.
-//! - Nobody waits for another shard's entry: one that has no majority holds up no other.
+//! # Invariants
+//! - A wait ends when most of the expected writes have arrived, at any shard of the core, so a lone client never waits.
+//! - It lasts at most half the latency of the entry that started it, and at most [`LONGEST`]. Joining does not extend it.
+//! - No shard waits for another shard's entry, so one without a majority delays no other.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -17,25 +17,25 @@ use std::time::{Duration, Instant};
 /// The longest wait.
 const LONGEST: Duration = Duration::from_millis(3);
 
-/// What the proposers of a core share. Clones are the same.
+/// The linger that the proposers of a core share. Clones share state.
 #[derive(Debug, Clone, Default)]
 pub struct Linger(Rc<RefCell<Option<Rc<Wait>>>>);
 
 /// The released name of [`Linger`].
 pub type Company = Linger;
 
-/// One wait of some shards of a core. Once over it stays so.
+/// One wait of some shards of a core. It never restarts after it ends.
 #[derive(Debug)]
 pub(super) struct Wait {
     until: Cell<Instant>,
-    /// Writes that were under way on those shards when they joined.
+    /// Writes that were pending on those shards when they joined.
     expected: Cell<usize>,
-    /// Writes that had gathered by then, or have come since.
+    /// Writes that were batched by then, or have arrived since.
     present: Cell<usize>,
 }
 
 impl Wait {
-    /// When it ends at the latest, or has ended.
+    /// Its deadline, or the time at which it ended.
     pub(super) fn until(&self) -> Instant {
         self.until.get()
     }
@@ -43,7 +43,7 @@ impl Wait {
     fn add(&self, now: Instant, expected: usize, present: usize) {
         self.expected.update(|writes| writes + expected);
         self.present.update(|writes| writes + present);
-        // Most of those expected will do.
+        // Most of the expected writes are enough.
         if self.present.get() * 8 >= self.expected.get() * 7 {
             self.until.update(|until| until.min(now));
         }
@@ -51,7 +51,7 @@ impl Wait {
 }
 
 impl Linger {
-    /// The wait of a shard whose entry `took` so long and has `answered` so many writes, while others have `gathered`.
+    /// Joins or starts a wait, for a shard whose last entry `took` this long and `answered` this many writes, and that has `gathered` more.
     pub(super) fn join(&self, now: Instant, took: Duration, answered: usize, gathered: usize) -> Rc<Wait> {
         let mut latest = self.0.borrow_mut();
         latest.take_if(|wait| wait.until() <= now);
@@ -66,7 +66,7 @@ impl Linger {
         Rc::clone(wait)
     }
 
-    /// So many writes have come to some shard of the core.
+    /// Records the arrival of writes at any shard of the core.
     pub(super) fn arrive(&self, now: Instant, writes: usize) {
         if let Some(wait) = &*self.0.borrow() {
             wait.add(now, 0, writes);

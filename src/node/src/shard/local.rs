@@ -57,7 +57,7 @@ impl<D: Disk> Member<D> {
         }
     }
 
-    /// Works with the shard's state, if it is here.
+    /// Calls `work` with the shard's state, if it is here.
     pub(crate) fn with<T>(&mut self, work: impl FnOnce(&mut Shard) -> T) -> Option<T> {
         match self {
             Self::Elsewhere => None,

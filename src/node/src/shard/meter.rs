@@ -1,28 +1,28 @@
-//! How much a shard's leader serves, measured so that noise is not told.
+//! Measures the load on a shard's leader, and filters out noise.
 //!
-//! Every [`SAMPLE`] the rate since the last is taken into two moving averages, a quick one and a slow one. The slow one is told while both
-//! agree: so nothing is while a load begins or ends, nor before the shard has been led from here for [`LEAST`] samples.
+//! Every [`SAMPLE`] the current rate enters a fast and a slow moving average. The slow one is reported while both agree, so nothing is
+//! reported while a load begins or ends, or before this node has led the shard for [`LEAST`] samples.
 
 use std::time::{Duration, Instant};
 
 /// Time between two samples.
 const SAMPLE: Duration = Duration::from_secs(1);
 
-/// Samples that the averages are of, roughly.
+/// Approximate windows of the averages, in samples.
 const QUICK: u64 = 4;
 const SLOW: u64 = 12;
 
-/// Samples without which nothing is known.
+/// Minimum samples before a load is reported.
 const LEAST: u64 = 8;
 
-/// The averages agree when they differ by no more than one in so many, and so many operations a second: few come one by one.
+/// The averages agree if they differ by at most this fraction plus a constant rate, because low rates are noisy.
 const AGREED: u64 = 5;
 const FEW: u64 = 32;
 
-/// What is told is told anew when it is off by one in so many.
+/// The reported load is updated when it is off by this fraction.
 const TOLD: u64 = 32;
 
-/// Averages are in so many parts of an operation a second, so that small rates are not rounded away.
+/// Fixed-point scale of the averages, so that low rates are not rounded away.
 const UNIT: u64 = 256;
 
 /// The load of one shard.
@@ -43,14 +43,14 @@ impl Meter {
         self.served += operations;
     }
 
-    /// Operations a second, if they are known. To be called now and then; `leads`: whether the shard is led from here.
+    /// Operations per second, if known. Call it periodically. `leads`: whether this node leads the shard.
     pub(crate) fn load(&mut self, now: Instant, leads: bool) -> Option<u64> {
         if !leads {
             *self = Self::default();
             return None;
         }
         let Some(sampled) = self.sampled else {
-            // What was served on the way here says nothing.
+            // Operations from before this leadership do not count.
             (self.sampled, self.served) = (Some(now), 0);
             return None;
         };
@@ -62,7 +62,7 @@ impl Meter {
         let rate = (served * 1_000_000 / passed.as_micros()) as u64;
         self.sampled = Some(now);
         self.samples += 1;
-        // The plain mean at first, so that no sample counts for more than another.
+        // Start with the arithmetic mean, so that early samples have equal weight.
         let average = |average: u64, of: u64| {
             let of = of.min(self.samples);
             (average * (of - 1) + rate) / of
@@ -85,7 +85,7 @@ impl Meter {
 mod tests {
     use super::*;
 
-    /// What is told after each second of these rates.
+    /// The load reported after each second of these rates.
     fn told(meter: &mut Meter, start: Instant, rates: impl IntoIterator<Item = u64>) -> Vec<Option<u64>> {
         let seconds = 1_u32..;
         let tell = |(second, rate)| {

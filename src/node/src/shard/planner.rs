@@ -28,7 +28,7 @@ pub(crate) trait Log {
     fn append(&mut self, operation: &Operation<'_>);
 }
 
-/// The operation that removes an entry whose time has come.
+/// The operation that removes an expired entry.
 pub(crate) fn expiry(hash: u64, version: Version) -> Operation<'static> {
     Command::Expire { hash, version }.into()
 }
@@ -80,7 +80,7 @@ impl Planner {
         log.with_machine(|machine| {
             let growth = machine.shard().needs(command);
             let (bytes, records) = sum(pending, growth);
-            // What does not fit by itself is refused for good when it is applied.
+            // A write that does not fit by itself is rejected when it is applied.
             (pending == (0, 0) || growth == (0, 0) || machine.shard().has_room(bytes, records)).then_some(growth)
         })
     }

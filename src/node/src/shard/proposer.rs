@@ -1,18 +1,19 @@
-//! A leader's writes: what a turn asks of a shard becomes log entries, and what came of them finds its way back by token.
+//! A leader's writes: turns each turn's writes into log entries, and returns their outcomes by token.
 //!
-//! # What holds
-//! - All writes of one call are one log entry (more than fits one, or half a megabyte, goes on in the next), stamped with the clock or shard time, whichever is
-//!   ahead; victims that make room for them stand before them in the same entry.
-//! - **Every token comes back exactly once**: with its reply, or that nothing was proposed, or in doubt, at the latest when the
-//!   timeout of its entry is over. That counts from when it began to gather, or from when a long append to a voter last made progress.
-//! - What was proposed and not applied yet counts as there when room is made.
-//! - At most [`PIPELINE`] entries are on their way, and on a long path as many full ones as it holds. What comes meanwhile gathers in the next ones, so that entries grow with the load: an
-//!   entry costs the same with one operation or with hundreds. What gathers and does not get to be proposed has not been.
-//! - An entry waits for [company](super::linger) where that is likely to come.
-//! - What the journal would not take is refused before anything of it is proposed.
-//! - A leader that no majority has heard of lately asks one first.
+//! # Invariants
+//! - All writes of one call form one log entry; what exceeds its capacity or half a megabyte continues in the next. It is stamped with the
+//!   later of the clock and shard time. The evictions that make room for the writes precede them in the same entry.
+//! - **Every token comes back exactly once**, with its reply, as not proposed, or in doubt, and no later than its entry's timeout. That
+//!   counts from when the entry was opened, or from when a long append to a voter last made progress.
+//! - Writes that are proposed and not yet applied count as stored when evictions are planned.
+//! - At most [`PIPELINE`] entries are in flight, or as many full ones as a long path holds. Later writes are batched into the next entries,
+//!   so entries grow with the load: an entry costs the same with one operation or with hundreds. A batch that times out unsent was not
+//!   proposed.
+//! - An entry [lingers](super::linger) if more writes are likely.
+//! - What the journal would reject is refused before any of it is proposed.
+//! - A leader without a current lease confirms its leadership first.
 //!
-//! Not here: who asks, what a token means, and whether this replica should be asked at all.
+//! Not here: who sent a write, what a token means, and whether this replica should get writes at all.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -34,32 +35,32 @@ use crate::raft::types::{LogId, Replies};
 use crate::types::failpoints;
 use generation_engine::mutants::{Mutant, active};
 
-/// Bytes of an entry above which what comes goes on in the next: an entry is written whole, and sent whole.
+/// Entry size above which further writes go into the next entry, because an entry is written and sent as a whole.
 const ENTRY_BYTES: usize = 512 << 10;
 
-/// Entries of a shard on their way at once.
+/// Entries of a shard in flight at once.
 pub const PIPELINE: usize = 1;
 
-/// Bytes of entries that may gather.
+/// Maximum bytes of entries that wait to be proposed.
 const GATHERED_BYTES: usize = 32 << 20;
 
-/// A write and who wants to know what came of it.
+/// A write and its token.
 #[derive(Debug, Clone, Copy)]
 pub struct Write<'a, K> {
     /// Comes back with the answer.
     pub token: K,
-    /// What to do.
+    /// The operation.
     pub operation: Operation<'a>,
 }
 
-/// What came of a write.
+/// The outcome of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Answer {
     /// It was applied, by the entry at this index.
     Applied {
-        /// The entry.
+        /// The entry's log index.
         index: u64,
-        /// What it answers.
+        /// The operation's reply.
         reply: Reply,
     },
     /// Nothing of it was appended anywhere.
@@ -79,20 +80,20 @@ struct Flight<K> {
     tokens: Vec<(K, u32)>,
     bytes: u64,
     records: u64,
-    /// Length of the entry, once it is proposed.
+    /// Size of the entry, once it is proposed.
     len_bytes: usize,
     deadline: Instant,
     proposed: Instant,
 }
 
-/// An entry that gathers.
+/// An entry that is being batched.
 #[derive(Debug)]
 struct Gathering<K> {
     batch: BatchWriter,
     flight: Flight<K>,
 }
 
-/// Whether a majority is being asked whether this replica still leads.
+/// The state of a leadership confirmation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Confirmation {
     #[default]
@@ -101,7 +102,7 @@ enum Confirmation {
     Failed,
 }
 
-/// Outcomes that nobody has looked at yet, by number of the entry.
+/// Unprocessed outcomes, by entry number.
 type Outcomes = Rc<RefCell<Vec<(u64, Outcome)>>>;
 
 /// The proposing end of one shard's replica.
@@ -110,34 +111,34 @@ type Outcomes = Rc<RefCell<Vec<(u64, Outcome)>>>;
 pub struct Proposer<K> {
     flights: BTreeMap<u64, Flight<K>>,
     next: u64,
-    /// What is proposed next, in order.
+    /// The entries to propose next, in order.
     gathering: VecDeque<Gathering<K>>,
     gathered_bytes: usize,
-    /// Of everything in flight or gathering.
+    /// Growth of the shard by all entries that are in flight or being batched.
     bytes: u64,
     records: u64,
     outcomes: Outcomes,
     confirmation: Rc<Cell<Confirmation>>,
     linger: Linger,
-    /// What it has joined when an entry was last applied.
+    /// The linger that it joined when its last entry was applied.
     wait: Option<Rc<Wait>>,
     /// Answers that need no entry.
     answers: Vec<(K, Answer)>,
     planner: Planner,
     timeout: Duration,
-    /// The longest entry the journal takes.
+    /// The largest entry that the journal accepts.
     entry_bytes: usize,
-    /// Nothing is proposed for the moment.
+    /// Proposing is paused.
     held: bool,
-    /// No victims are chosen.
+    /// Eviction is suspended.
     spares_all: bool,
     led: bool,
-    /// Something was given up that may have removed entries. They would stay offered, and never go.
+    /// An entry that may contain evictions was abandoned. Its victims would stay marked as offered, and never be evicted.
     gave_up: bool,
 }
 
 impl<K> Proposer<K> {
-    /// What was proposed is in doubt after `timeout`. `company` is that of its core.
+    /// A proposal is in doubt after `timeout`. `linger` is shared with the other proposers of the core.
     pub fn new(timeout: Duration, linger: Linger) -> Self {
         Self {
             flights: BTreeMap::new(),
@@ -161,17 +162,17 @@ impl<K> Proposer<K> {
         }
     }
 
-    /// Entries proposed or gathering, and not answered.
+    /// Unanswered entries, whether proposed or being batched.
     pub fn in_flight(&self) -> usize {
         self.flights.len() + self.gathering.len()
     }
 
-    /// Entries proposed, and not answered.
+    /// Unanswered entries that were proposed.
     pub fn on_their_way(&self) -> usize {
         self.flights.len()
     }
 
-    /// Has what comes gather and nothing be proposed, or goes on: so that nothing is in doubt when leadership is handed over.
+    /// Pauses or resumes proposing, while batching continues. A pause before a leadership transfer leaves no write in doubt.
     pub fn hold(&mut self, held: bool) {
         self.held = held;
     }
@@ -181,7 +182,7 @@ impl<K> Proposer<K> {
         self.spares_all = is_suspended;
     }
 
-    /// Whether so much gathers that nothing more is taken.
+    /// Whether the backlog is too large to accept more writes.
     pub fn is_full(&self) -> bool {
         self.gathered_bytes >= GATHERED_BYTES
     }
@@ -213,7 +214,7 @@ impl<K> Proposer<K> {
         self.send(replica, now, now_ms, wake);
     }
 
-    /// Puts an operation into the entry that gathers; its ordinal there.
+    /// Adds an operation to the current batch, and returns its ordinal there.
     fn push(&mut self, now: Instant, operation: &Operation<'_>) -> Result<u32, PushError> {
         if let Some(last) = self.gathering.back_mut()
             && last.batch.len_bytes() < ENTRY_BYTES
@@ -233,7 +234,7 @@ impl<K> Proposer<K> {
         Ok(pushed)
     }
 
-    /// The same for somebody, who is answered at once if it is no good.
+    /// Like `push`, with a token. An invalid operation is answered at once.
     fn push_for(&mut self, now: Instant, token: K, operation: &Operation<'_>) {
         match (self.push(now, operation), self.gathering.back_mut()) {
             (Ok(ordinal), Some(last)) => last.flight.tokens.push((token, ordinal)),
@@ -242,7 +243,7 @@ impl<K> Proposer<K> {
         }
     }
 
-    /// Proposes that the time of these entries (by hash and version) has come. The tokens come back when that has been applied.
+    /// Proposes the expiry of these entries, given by hash and version. The tokens come back when it has been applied.
     pub fn propose_expiry<D: Disk, T: Transport>(
         &mut self,
         replica: &Replica<D, T>,
@@ -256,7 +257,7 @@ impl<K> Proposer<K> {
             self.push_for(now, token, &expiry(hash, version));
         }
         if self.gathering.is_empty() {
-            // An entry without operations stamps the time.
+            // An empty entry advances shard time.
             let (batch, flight) = (BatchWriter::new(), self.flight(now));
             self.gathered_bytes += batch.len_bytes();
             self.gathering.push_back(Gathering { batch, flight });
@@ -264,7 +265,7 @@ impl<K> Proposer<K> {
         self.send(replica, now, now_ms, wake);
     }
 
-    /// One bounded step of the sweep over entries and sessions whose time has come, if this replica leads.
+    /// One bounded step of the sweep for expired entries and sessions, if this replica leads.
     ///
     /// # Panics
     /// Never: an expiry fits an entry.
@@ -288,10 +289,10 @@ impl<K> Proposer<K> {
         }
     }
 
-    /// Gives back every token whose answer is known, and proposes what has gathered.
+    /// Returns every token whose answer is known, and proposes the pending batches.
     ///
     /// # Panics
-    /// If an entry was applied and not all of its operations were answered, which the state machine never does.
+    /// If an applied entry lacks the reply to an operation, which the state machine never allows.
     pub fn drain<D: Disk, T: Transport>(
         &mut self,
         replica: &Replica<D, T>,
@@ -333,14 +334,14 @@ impl<K> Proposer<K> {
             tokens.for_each(|(token, _)| each(token, Answer::NotProposed(leader)));
         }
         if std::mem::take(&mut self.gave_up) || self.led && !leads {
-            // What was offered for removal may not be removed by us. To offer it twice does no harm.
+            // The offered victims may never be evicted by this leader. Offering one twice is harmless.
             replica.machine().with(|machine| machine.shard_mut().forget_proposals());
         }
         self.led = leads;
         self.send(replica, now, now_ms, wake);
     }
 
-    /// Gives back every token, where there is no replica any more: what was proposed and did not come to an end is in doubt.
+    /// Returns every token after the replica has gone. Proposals without an outcome are in doubt.
     ///
     /// # Panics
     /// As [`Proposer::drain`].
@@ -359,8 +360,8 @@ impl<K> Proposer<K> {
         self.led = false;
     }
 
-    /// Moves deadlines on while a long append makes progress. Entries that gather keep theirs, which sheds load, unless they hold a large
-    /// value: refused, it would cross the client's link again.
+    /// Extends deadlines while a long append makes progress. Unsent entries keep theirs, which sheds load, unless they hold a large value,
+    /// which the client would have to upload again.
     fn follow_progress<D: Disk, T: Transport>(&mut self, replica: &Replica<D, T>, now: Instant) {
         if self.next_deadline().is_none_or(|deadline| now < deadline) {
             return;
@@ -375,20 +376,20 @@ impl<K> Proposer<K> {
         }
     }
 
-    /// Whether another entry may be on its way.
+    /// Whether another entry may be in flight.
     fn has_room_in_flight<D: Disk, T: Transport>(&self, replica: &Replica<D, T>) -> bool {
         let flying_bytes = || self.flights.values().map(|flight| flight.len_bytes).sum::<usize>();
         // An entry with another behind it is full, and gains nothing by waiting.
         self.flights.len() < PIPELINE || (self.gathering.len() > 1 && flying_bytes() < replica.window_bytes())
     }
 
-    /// Gives back the tokens whose answer has come.
+    /// Returns the tokens whose outcome has arrived.
     fn take_outcomes(&mut self, now: Instant, each: &mut impl FnMut(K, Answer)) {
         for (token, answer) in self.answers.drain(..) {
             each(token, answer);
         }
         for (number, outcome) in self.outcomes.take() {
-            // One that was given up is in doubt, whatever comes of it.
+            // An entry that timed out was already answered as in doubt.
             let Some(flight) = self.land(number) else { continue };
             match outcome {
                 Outcome::Applied { log_id, replies } => {
@@ -419,7 +420,7 @@ impl<K> Proposer<K> {
         }
     }
 
-    /// When something in flight is in doubt, or something that gathers is proposed or given up, at the latest.
+    /// The earliest time at which an entry in flight becomes in doubt, or a pending batch is proposed or times out.
     pub fn next_deadline(&self) -> Option<Instant> {
         let flying = self.flights.first_key_value().map(|(_, flight)| flight.deadline);
         let gathering = self.gathering.front().map(|front| front.flight.deadline);
@@ -439,7 +440,7 @@ impl<K> Proposer<K> {
         }
     }
 
-    /// Who was answered by an entry may ask again, and join those who gathered meanwhile.
+    /// Lingers, so that the clients that this entry answered can join the writes batched meanwhile.
     fn start_linger(&mut self, now: Instant, landed: &Flight<K>) {
         let gathered: usize = self
             .gathering
@@ -450,12 +451,12 @@ impl<K> Proposer<K> {
         self.wait = Some(self.linger.join(now, took, landed.tokens.len(), gathered));
     }
 
-    /// Whether what gathers should wait for more.
+    /// Whether the pending batch should wait for more writes.
     fn is_lingering(&self, now: Instant) -> bool {
         self.gathering.len() == 1 && self.wait.as_ref().is_some_and(|wait| now < wait.until())
     }
 
-    /// Proposes what has gathered, as far as it may.
+    /// Proposes as many pending batches as are allowed.
     pub(crate) fn send<D: Disk, T: Transport>(
         &mut self,
         replica: &Replica<D, T>,
@@ -579,7 +580,7 @@ impl<K> Proposer<K> {
     }
 }
 
-/// The entry that gathers, as the planner sees it.
+/// The current batch, as the planner sees it.
 struct Tail<'a, K, D: Disk, T: Transport> {
     proposer: &'a mut Proposer<K>,
     replica: &'a Replica<D, T>,
@@ -597,7 +598,7 @@ impl<K, D: Disk, T: Transport> Log for Tail<'_, K, D, T> {
     }
 }
 
-/// For [`Mutant::ReplyBeforeCommit`]: what an entry that puts without conditions will come to, if it is the next one and is committed.
+/// For [`Mutant::ReplyBeforeCommit`]: the outcome that an entry of unconditional puts would have if it were committed next.
 fn guess<D: Disk, T: Transport>(number: u64, replica: &Replica<D, T>, entry: &[u8]) -> Option<(u64, Outcome)> {
     let batch = Batch::parse(entry).ok()?;
     let index = replica.last_index() + 1;

@@ -1,24 +1,24 @@
-//! Moving a shard from this core to another of the same node, and taking one in.
+//! Moves a shard between two cores of one node.
 //!
 //! ```text
-//! giving core                                                      taking core
-//! Expect ────────────────────────────────────────────────────────▶ a mark: what comes is a part
-//! takes a snapshot; Piece … ─────────────────────────────────────▶ writes it; the shard is served as before
-//! leadership goes to another node, where there is one that can;
-//! what was proposed comes to an end; the replica stops
-//! Log ───────────────────────────────────────────────────────────▶ votes and log, durable; the copy is whole
-//! forgets its own, durably: now the shard is the other core's
-//! Yours(state) ──────────────────────────────────────────────────▶ no mark; starts the replica with the state in memory
-//! tells the other cores
+//! source core                                                      destination core
+//! Expect ────────────────────────────────────────────────────────▶ marks the copy as partial
+//! takes a snapshot; Piece … ─────────────────────────────────────▶ writes it; the shard is still served
+//! transfers leadership to another node, if one can take it;
+//! pending proposals complete; the replica stops
+//! Log ───────────────────────────────────────────────────────────▶ persists votes and log; the copy is complete
+//! removes its replica durably, which commits the move
+//! Yours(state) ──────────────────────────────────────────────────▶ removes the mark; starts the replica from memory
+//! notifies the other cores
 //! ```
 //!
-//! # What holds
-//! - **Never two instances**: the replica keeps its id, votes and log, and runs on one core or on none. What a crash leaves is decided by the
-//!   disks alone ([`crate::raft::handover`]).
-//! - The giving core decides. Where anything fails before it has forgotten its replica, it has the copy dropped, waits until it is, and goes on.
-//! - What is asked meanwhile is refused as not executed, and asked again; other nodes see a replica that is away for a moment.
+//! # Invariants
+//! - **Never two instances**: the replica keeps its id, votes and log, and runs on at most one core. After a crash the disks alone decide
+//!   which ([`crate::raft::handover`]).
+//! - The source core decides. If anything fails before it has removed its replica, it has the copy dropped, waits for that, and resumes.
+//! - Requests during the move are refused as not executed, and retried. Other nodes see a replica that is briefly unavailable.
 //!
-//! Not here: which shard should be where.
+//! Not here: which shard should be on which core.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -47,26 +47,26 @@ use crate::shard::assignment::{self, Assignment};
 use crate::types::failpoints;
 use crate::types::mesh::{MeshMessage, Relocation};
 
-/// How long the other core may take for a step: its disk may be busy, and a log long.
+/// Timeout of one step on the other core, whose disk may be busy with a long log.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// How long leadership may take to go, and what was proposed to come to an end.
+/// Timeout for transferring leadership and completing pending proposals.
 const LEAVING: Duration = Duration::from_secs(5);
 
-/// How often it is looked whether something is over, or a full queue has room.
+/// Polling interval for progress, and for room in a full queue.
 const LOOK: Duration = Duration::from_millis(1);
 
-/// How long to wait before something that must be done is tried again.
+/// Retry delay of a step that must succeed.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Steps that may wait to be taken. Each is answered before the next, but for those that were given up.
+/// Capacity of the step queue. Each step is answered before the next is sent, except for those that timed out.
 const STEPS: usize = 16;
 
-/// What one core says to another about a replica that moves between them.
+/// A message between two cores about a replica that moves between them.
 #[derive(Debug)]
 struct Message {
     shard: u16,
-    /// Of the step; its answer has the same.
+    /// The step's number, which its reply repeats.
     number: u32,
     step: Step,
 }
@@ -78,13 +78,13 @@ enum Step {
     Piece(Piece),
     Log(LogCopy),
     Yours(Box<Carried>),
-    /// The copy is to be dropped.
+    /// Discards the copy.
     Drop,
-    /// The answer to each of them; the error says why it was not done.
+    /// The reply to any step.
     Done(Result<(), String>),
 }
 
-/// Why a shard was not moved. Unless it says otherwise the shard is served where it was.
+/// Why a shard was not moved. Unless stated otherwise, it is still served on its old core.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RelocationError {
     /// The node has fewer cores.
@@ -92,16 +92,16 @@ pub enum RelocationError {
     NoSuchCore {
         /// The core.
         core: CoreId,
-        /// How many there are.
+        /// The number of cores.
         cores: CoreId,
     },
     /// There is nothing to move.
     #[error("this node has no running replica of the shard")]
     NotHere,
-    /// Something else is under way.
+    /// Another change of the shard is in progress.
     #[error("the shard is already being moved, or its replica is being added or removed; try again")]
     Busy,
-    /// Nobody else can lead now.
+    /// No other replica can take over leadership.
     #[error("no other replica can take over leadership now; try again when all replicas are healthy")]
     Leads,
     /// The other core did not take it.
@@ -109,29 +109,29 @@ pub enum RelocationError {
     NotTaken {
         /// The core.
         core: CoreId,
-        /// What it said.
+        /// Its reason.
         reason: String,
     },
-    /// A disk has failed at the moment that decides.
+    /// A disk failed during the commit step.
     #[error("the disk failed while the shard was moving between cores: restart the node to recover it ({0})")]
     Undecided(String),
 }
 
-/// How far a replica is that is to leave this core.
+/// The progress of a replica that leaves this core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     /// It serves.
     Serves,
-    /// Leadership is to go, and what was proposed to come to an end.
+    /// It is transferring leadership and completing pending proposals.
     Leaves,
-    /// Both has happened.
+    /// It is ready to be stopped.
     Quiet,
 }
 
-/// Queues a message for another core; a full queue gives it back.
+/// Queues a message for another core, or returns it if the queue is full.
 type Send = Box<dyn Fn(CoreId, MeshMessage) -> Result<(), MeshMessage>>;
 
-/// What a relocator is made of.
+/// The dependencies of a relocator.
 pub(crate) struct Parts<D: Disk> {
     pub(crate) core: CoreId,
     pub(crate) cores: CoreId,
@@ -139,27 +139,27 @@ pub(crate) struct Parts<D: Disk> {
     pub(crate) shards: Shards<D, PeerTransport>,
     pub(crate) transport: PeerTransport,
     pub(crate) placement: Rc<Placement>,
-    /// What a shard's replica is made with.
+    /// The state machine configuration of a shard.
     pub(crate) machine: Box<dyn Fn(u16) -> MachineConfig>,
     pub(crate) send: Send,
-    /// Has the core take a turn.
+    /// Wakes the reactor.
     pub(crate) wake: Box<dyn Fn()>,
 }
 
-/// Who waits for the answer to a step.
+/// Receives the reply to a step.
 type Asked = OneshotSender<Result<(), String>>;
 
-/// A step, with its number and the core that asks for it.
+/// A step, with its sender and number.
 type Coming = (CoreId, u32, Step);
 
 /// Moves shards from and to one core.
 pub struct Relocator<D: Disk> {
     parts: Parts<D>,
     leaving: RefCell<BTreeMap<u16, Stage>>,
-    /// Who waits for the answer to a step, by shard and number.
+    /// Steps that await a reply, by shard and number.
     asked: RefCell<BTreeMap<(u16, u32), Asked>>,
     number: Cell<u32>,
-    /// By shard on its way here: its steps.
+    /// The step queue of each incoming shard.
     coming: RefCell<BTreeMap<u16, MpscSender<Coming>>>,
 }
 
@@ -182,13 +182,13 @@ impl<D: Disk> Relocator<D> {
         })
     }
 
-    /// Whether the replica of a shard is to be got ready to be stopped: leadership is to go first, and nothing to be proposed any more.
+    /// Whether a shard's replica should prepare to stop, by transferring leadership and proposing nothing more.
     pub(crate) fn is_leaving(&self, shard: u16) -> bool {
         let stage = self.leaving.borrow().get(&shard).copied();
         stage.is_some_and(|stage| stage != Stage::Serves)
     }
 
-    /// It is ready.
+    /// Records that the replica is ready to be stopped.
     pub(crate) fn is_quiet(&self, shard: u16) {
         self.set(shard, Stage::Quiet);
     }
@@ -199,7 +199,7 @@ impl<D: Disk> Relocator<D> {
         }
     }
 
-    /// Tells another node which shards are on this core that it may look for on others.
+    /// Announces to another node the shards of this core that it may look for on other cores.
     pub(crate) fn tell(&self, node: u64) {
         for shard in self.parts.assignment.worth_telling(self.parts.core) {
             self.tell_of(node, shard);
@@ -211,21 +211,21 @@ impl<D: Disk> Relocator<D> {
         self.parts.transport.tell(node, shard, assignment::KIND, core);
     }
 
-    /// Whether a shard is this core's.
+    /// Whether this core owns a shard.
     pub fn has(&self, shard: u16) -> bool {
         self.parts.assignment.core(shard) == self.parts.core
     }
 
-    /// Moves a shard of this core's to another, in the background.
+    /// Moves a shard to another core in the background.
     pub fn begin(self: &Rc<Self>, shard: u16, to: CoreId) {
         let relocator = Rc::clone(self);
         self.parts.shards.spawn(async move {
-            // What came of it was logged.
+            // The result was logged.
             let _ = relocator.relocate(shard, to).await;
         });
     }
 
-    /// Moves a shard of this core's to another. It has started there when this returns.
+    /// Moves a shard to another core. It has started there when this returns.
     pub async fn relocate(self: Rc<Self>, shard: u16, to: CoreId) -> Result<(), RelocationError> {
         let Parts { core, cores, .. } = self.parts;
         if to >= cores {
@@ -240,7 +240,7 @@ impl<D: Disk> Relocator<D> {
         self.leaving.borrow_mut().insert(shard, Stage::Serves);
         let moved = self.try_relocate(shard, to).await;
         self.leaving.borrow_mut().remove(&shard);
-        // Whoever waits for the replica that left is answered.
+        // Lets the reactor answer the requests that wait for the departed replica.
         (self.parts.wake)();
         match &moved {
             Ok(()) => tracing::info!(shard, to, "shard moved to another core"),
@@ -261,7 +261,7 @@ impl<D: Disk> Relocator<D> {
         let prepared = async {
             shards.mark_formed(shard).await.map_err(|error| stays(&error))?;
             self.ask(to, shard, Step::Expect).await?;
-            // So that little is left for the time when nobody serves.
+            // A fresh snapshot leaves little to copy while the shard is not served.
             let taken = replica.take_snapshot().await;
             taken.map_err(|error| stays(&error))?;
             let copied = self.copy_snapshot(&replica, shard, to).await?;
@@ -271,7 +271,7 @@ impl<D: Disk> Relocator<D> {
         let copied = match prepared.await {
             Ok(copied) => copied,
             Err(error) => {
-                // A part of a copy means nothing, whether it is dropped now or at the next start.
+                // A partial copy is ignored, whether it is dropped now or at the next start.
                 let _ = self.ask(to, shard, Step::Drop).await;
                 return Err(error);
             }
@@ -289,7 +289,7 @@ impl<D: Disk> Relocator<D> {
         given.map_err(|error| RelocationError::Undecided(error.to_string()))?;
         let state = Box::new(replica.machine().carry_away());
         drop(replica);
-        // In this order: who is sent on by this core finds that the other knows.
+        // In this order, so that the other core already owns the shard when this one redirects to it.
         let started = self.ask(to, shard, Step::Yours(state));
         self.parts.assignment.set(shard, to);
         (self.parts.wake)();
@@ -298,13 +298,13 @@ impl<D: Disk> Relocator<D> {
             self.queue(other, queued).await;
         }
         if let Err(error) = started.await {
-            // It is the other core's in any case, which goes on trying.
+            // The other core owns it in any case, and keeps trying to start it.
             tracing::warn!(shard, to, %error, "moved shard is slow to start");
         }
         Ok(())
     }
 
-    /// Copies the newest snapshot; the last entry in it.
+    /// Copies the newest snapshot, and returns its last entry.
     async fn copy_snapshot(
         &self,
         replica: &Replica<D>,
@@ -324,7 +324,7 @@ impl<D: Disk> Relocator<D> {
         Ok(copy.index())
     }
 
-    /// Waits until the replica leads nothing that another could lead, and nothing is under way.
+    /// Waits until leadership is transferred, if another replica can take it, and no proposal is pending.
     async fn leave(&self, shard: u16, replica: &Replica<D>) -> Result<(), RelocationError> {
         if replica.leads() && replica.alone().is_none() {
             // Leadership goes to the follower with the longest log. After this, that is not one whose journal has failed.
@@ -345,7 +345,7 @@ impl<D: Disk> Relocator<D> {
         Ok(())
     }
 
-    /// Has the other core's copy of a replica that has stopped be whole.
+    /// Completes the other core's copy of a stopped replica.
     async fn complete(
         &self,
         shard: u16,
@@ -360,14 +360,14 @@ impl<D: Disk> Relocator<D> {
         })?;
         let applied = replica.machine().applied();
         if log.purged_index() > copied || applied.is_some_and(|applied| !log.covers(&applied)) {
-            // A newer snapshot was taken or sent here meanwhile, and the log begins behind it, or was about to.
+            // A newer snapshot was taken or received meanwhile, and the log is or will be purged up to it.
             copied = self.copy_snapshot(replica, shard, to).await?;
         }
         debug_assert!(log.purged_index() <= copied, "what the log lacks is in the snapshot");
         self.ask(to, shard, Step::Log(log)).await
     }
 
-    /// Goes on with a replica that was to leave, once there is no copy of it; the error to be told.
+    /// Aborts a move: has the copy dropped and restarts the replica here. Returns the error to report.
     async fn take_back(
         &self,
         shard: u16,
@@ -375,7 +375,7 @@ impl<D: Disk> Relocator<D> {
         (replica, parted): (&Replica<D>, Parted),
         error: RelocationError,
     ) -> RelocationError {
-        // While the other core may have a whole copy, none of them runs: the next start would not know which is the newer.
+        // Neither may run while the other core may have a complete copy, because the next start could not tell which is newer.
         while let Err(error) = self.ask(to, shard, Step::Drop).await {
             tracing::error!(shard, to, %error, "shard unavailable until the other core drops its copy: restart the node if this persists");
             Runtime::sleep(PAUSE).await;
@@ -387,7 +387,7 @@ impl<D: Disk> Relocator<D> {
         }
     }
 
-    /// Has the other core take a step.
+    /// Sends a step to the other core and awaits its reply.
     fn ask(&self, to: CoreId, shard: u16, step: Step) -> impl Future<Output = Result<(), RelocationError>> {
         let number = self.number.get().wrapping_add(1);
         self.number.set(number);
@@ -409,7 +409,7 @@ impl<D: Disk> Relocator<D> {
         }
     }
 
-    /// Sends a message that a full queue has given back.
+    /// Retries a message that found the queue full.
     async fn queue(&self, to: CoreId, mut queued: Result<(), MeshMessage>) {
         while let Err(message) = queued {
             Runtime::sleep(LOOK).await;
@@ -417,19 +417,19 @@ impl<D: Disk> Relocator<D> {
         }
     }
 
-    /// Takes in what another core says of a replica that moves between it and this one.
+    /// Handles another core's message about a replica that moves between it and this one.
     pub(crate) fn receive(self: &Rc<Self>, from: CoreId, relocation: Relocation) {
         let message = relocation.0.downcast();
         let Message { shard, number, step } = *message.expect("invariant: only relocators send relocations");
         if let Step::Done(done) = step {
             if let Some(sender) = self.asked.borrow_mut().remove(&(shard, number)) {
-                // Whoever asked may have given up.
+                // The requester may have timed out.
                 let _ = sender.send(done);
             }
             return;
         }
         if matches!(step, Step::Yours(_)) {
-            // From this turn on requests for it are this core's.
+            // From this turn on, its requests are routed to this core.
             self.parts.assignment.set(shard, self.parts.core);
         }
         let steps = {
@@ -444,11 +444,11 @@ impl<D: Disk> Relocator<D> {
             });
             steps.clone()
         };
-        // There are no more on their way, unless the other core has given up waiting: then it asks again.
+        // The queue is full only if the other core has timed out, and then it retries.
         let _ = steps.send((from, number, step)).now_or_never();
     }
 
-    /// Takes the steps of a shard's ways here, one after the other for as long as the core runs: a late one must not come between later ones.
+    /// Executes the steps of a shard's incoming moves in order, for the core's lifetime, so that a late step never runs between later ones.
     async fn take(self: Rc<Self>, shard: u16, mut steps: MpscReceiver<Coming>) {
         let mut incoming = None;
         while let Some((from, number, step)) = steps.recv().await {
@@ -493,7 +493,7 @@ impl<D: Disk> Relocator<D> {
         }
     }
 
-    /// Starts a replica that has come.
+    /// Starts a replica that has arrived.
     async fn go_on(&self, shard: u16, state: Carried) {
         let shards = &self.parts.shards;
         while let Err(error) = shards.keep_copy(shard).await {
@@ -506,7 +506,7 @@ impl<D: Disk> Relocator<D> {
             let (placement, machine) = (Rc::clone(&self.parts.placement), (self.parts.machine)(shard));
             match shards.settle_with(placement, machine, state.take()).await {
                 Ok(()) => break,
-                // Without the state in memory it is read back.
+                // The retry reads the state from disk.
                 Err(error) => {
                     tracing::error!(shard, %error, "cannot start a shard moved to this core; retrying");
                     Runtime::sleep(PAUSE).await;

@@ -159,7 +159,7 @@ impl<T> Standalone<T> {
 }
 
 impl State {
-    /// Has the next operation begin an entry.
+    /// Makes the next operation begin a new entry.
     fn next_entry(&mut self, now_ms: u64) {
         (self.position, self.now_ms) = (MAX_ENTRY_COMMANDS, now_ms);
     }

@@ -12,7 +12,7 @@ use crate::raft::audit::Auditor;
 use crate::shard::group::GroupContext;
 use crate::types::mesh::Agreed;
 
-/// How long to wait before marking the journal is tried again.
+/// Retry delay for marking the journal.
 const MARK_RETRY: Duration = Duration::from_secs(10);
 
 /// See the module's documentation.
@@ -34,7 +34,7 @@ impl Upkeep {
         }
     }
 
-    /// Does what is due. On core 0 it returns what the other cores must be told, if that has changed.
+    /// Does what is due. On core 0 it returns the agreed state for the other cores, if that has changed.
     pub(crate) fn tick<D: Disk>(&mut self, context: &GroupContext<D>, peers: &Peers, now: Instant) -> Option<Agreed> {
         let (agreement, view) = (&context.agreement, context.views.get());
         let mut has_changed = false;

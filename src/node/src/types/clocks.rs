@@ -1,41 +1,41 @@
-//! Whether wall clocks are right, by each other: a clock that is far from the median of all of them is wrong, whoever's it is.
+//! Checks wall clocks against each other: any clock that is far from the median of all nodes is wrong.
 //!
-//! A leader stamps what it writes with its clock, and shard time never goes back: one that is ahead ends times to live too early for
-//! everybody, for good. So a node whose clock is off does not lead (`leadership`).
+//! A leader stamps writes with its clock, and shard time never goes back, so a clock that is ahead expires entries early on all replicas,
+//! irreversibly. A node with a wrong clock therefore does not lead (`cluster::leadership`).
 //!
-//! # What holds
-//! - **Two clocks that differ accuse nobody**: a clock is wrong only by the word of more than half of all that are known.
-//! - A clock that was wrong is right again only well within the bound, so that one at the bound does not go back and forth.
+//! # Invariants
+//! - **Two clocks that differ prove nothing**: a clock is wrong only if more than half of all known clocks disagree with it.
+//! - A wrong clock counts as right again only well within the bound, so that one at the bound does not flap.
 //!
-//! Pure: offsets come in, a verdict comes out.
+//! Pure: offsets in, verdict out.
 
 use crate::types::time::Verdict;
 
 /// Milliseconds by which a clock may differ from the median.
 pub(crate) const TOLERATED_MS: u64 = 1_000;
 
-/// Milliseconds within which one that was wrong counts as right again.
+/// Milliseconds within which a wrong clock counts as right again.
 const RIGHT_MS: u64 = 750;
 
-/// What is known of the clocks of a cluster.
+/// The state of a cluster's clocks.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Clocks {
     /// How far this node's clock is ahead of the median (negative: behind), in milliseconds.
     pub skew_ms: i64,
-    /// The nodes whose clocks are wrong, this one's own among them if it is.
+    /// The nodes whose clocks are wrong, which may include this one.
     pub wrong: Vec<u64>,
-    /// Whether a majority of the nodes, this one included, has this node's time.
+    /// Whether a majority of the nodes, this one included, agrees with this node's clock.
     pub is_agreed: bool,
 }
 
 impl Clocks {
-    /// Judges by how far the clocks of other nodes are ahead of that of node `own`, in milliseconds.
+    /// Finds the wrong clocks. `offsets` is how far each other node's clock is ahead of that of node `own`, in milliseconds.
     pub(crate) fn judge(&mut self, own: u64, offsets: &[(u64, i64)]) {
         let mut all: Vec<(u64, i64)> = offsets.to_vec();
         all.push((own, 0));
         let mut sorted: Vec<i64> = all.iter().map(|(_, offset)| *offset).collect();
         sorted.sort_unstable();
-        // Of an even number of clocks either middle one may be right: everybody is judged by the nearer.
+        // With an even number of clocks either middle one may be right, so each clock is compared with the nearer.
         let (low, high) = (sorted[(sorted.len() - 1) / 2], sorted[sorted.len() / 2]);
         let skew = |offset: i64| offset.saturating_sub(offset.clamp(low, high));
         self.skew_ms = skew(0);
@@ -48,7 +48,7 @@ impl Clocks {
         self.wrong.sort_unstable();
     }
 
-    /// Notes whether a majority of `nodes` has this node's time, by the same offsets.
+    /// Records whether a majority of `nodes` agrees with this node's clock, given the same offsets.
     pub(crate) fn count(&mut self, nodes: usize, offsets: &[(u64, i64)]) {
         let close = offsets
             .iter()
@@ -56,7 +56,7 @@ impl Clocks {
         self.is_agreed = nodes > 0 && (close.count() + 1) * 2 > nodes;
     }
 
-    /// What they say about the clock of node `own`.
+    /// The verdict on the clock of node `own`.
     pub(crate) fn verdict(&self, own: u64) -> Verdict {
         match (self.is_agreed, self.wrong.contains(&own)) {
             (_, true) => Verdict::Wrong,
@@ -88,7 +88,7 @@ mod tests {
     #[test]
     fn the_one_that_differs_from_the_others_is_wrong_and_all_of_them_say_so() {
         for off in [5_000, -5_000] {
-            // As the one that is off sees it, and as one of the others does.
+            // From the view of the wrong node, and of another one.
             let accused = judged(&[(2, -off), (3, -off)]);
             assert_eq!(accused, clocks(off, &[1]));
             assert_eq!(judged(&[(2, 0), (3, off)]), clocks(0, &[3]));
@@ -102,7 +102,7 @@ mod tests {
     fn fewer_than_three_clocks_accuse_nobody() {
         assert_eq!(judged(&[]), clocks(0, &[]));
         assert_eq!(judged(&[(2, 90_000)]), clocks(0, &[]));
-        // Nor do two pairs.
+        // Two pairs prove nothing either.
         assert_eq!(judged(&[(2, 0), (3, 9_000), (4, 9_000)]), clocks(0, &[]));
         assert_eq!(judged(&[(2, 0), (3, 0), (4, 9_000), (5, 9_000)]), clocks(0, &[4, 5]));
     }

@@ -1,4 +1,4 @@
-//! What one core is told at its start.
+//! The start-up configuration of one core.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,11 +18,11 @@ use crate::types::peers::PeersConfig;
 /// Returns the state of the node's backup schedule, as the reply to [`generation_proto::backup::Backup::Schedule`]. It must not block.
 pub type ScheduleReport = Arc<dyn Fn() -> Vec<u8> + Send + Sync>;
 
-/// Bounds of one core's queues and patience.
+/// Queue limits and timeouts of one core.
 #[derive(Debug, Clone)]
 pub struct NodeLimits {
-    /// Datagrams taken from the socket in one turn. Few enough that whoever sent a long train of them gets its first answers while the rest
-    /// is worked on: otherwise node and client take turns, and both sleep half of the time.
+    /// Datagrams read from the socket in one turn. Small enough that the sender of a long GSO batch gets its first replies while the rest
+    /// is processed. Otherwise node and client alternate, and each sleeps half of the time.
     pub datagrams_per_turn: usize,
     /// Requests executed in one turn.
     pub requests_per_turn: usize,
@@ -30,47 +30,46 @@ pub struct NodeLimits {
     pub stream_read_bytes: usize,
     /// Encoded reply bytes waiting on one stream, above which its requests wait.
     pub stream_reply_bytes: usize,
-    /// Bytes of requests not yet complete, over all connections of a core. When they become more, the connection that has left
-    /// most is closed.
+    /// Bytes of incomplete requests over all connections of a core. Above it, the connection with the most is closed.
     pub unfinished_bytes: usize,
-    /// Bytes of replies that peers do not take, over all connections of a core. When they have been more for a second, the connections that
-    /// have left most are closed; while they are twice as many, reads are answered `Busy`.
+    /// Bytes of unread replies over all connections of a core. After a second above it, the connections with the most are closed. Above
+    /// twice this, reads are answered `Busy`.
     pub unread_bytes: usize,
-    /// Requests of this core being executed by one other core.
+    /// Requests of this core in flight to one other core.
     pub forwarded: usize,
-    /// Reply bytes made for one other core in one turn, above which its reads are answered `Busy`.
+    /// Reply bytes produced for one other core in one turn, above which its reads are answered `Busy`.
     pub forwarded_reply_bytes: usize,
     /// Bytes of keys and values in one page of keys or entries.
     pub page_bytes: usize,
-    /// Entries looked at for one page of keys or entries.
+    /// Entries examined for one page of keys or entries.
     pub page_work: usize,
-    /// What a `Busy` reply says to wait.
+    /// The retry delay in a `Busy` reply.
     pub retry_after: Duration,
-    /// How long a peer may take to say `Hello`, to begin a request on a stream it opened, and to go on with one it began.
+    /// Timeout for a client to send `Hello`, to begin a request on a stream that it opened, and to continue a partial one.
     pub patience: Duration,
-    /// How long a stop waits for requests under way, and then again for their replies to be acknowledged.
+    /// How long a shutdown waits for pending requests, and then again for their replies to be acknowledged.
     pub drain: Duration,
-    /// How often the expiry sweep takes a step.
+    /// Interval between steps of the expiry sweep.
     pub sweep_interval: Duration,
-    /// In how many steps the sweep goes round a shard.
+    /// Steps in one full sweep of a shard.
     pub sweep_steps: u64,
-    /// Connections of clients of one address to one core; all of a network of 64 bits count as one address in IPv6.
+    /// Client connections from one address to one core. An IPv6 /64 network counts as one address.
     pub connections_per_address: u32,
-    /// From the lowest write of a session without a reply to the newest, as far as a client may go: so many replies are kept. At most
+    /// Maximum distance from a session's oldest unanswered write to its newest, and so the number of replies retained. At most
     /// [`generation_proto::limits::SESSION_WINDOW`].
     pub session_window: u64,
-    /// Bytes of changes that a core remembers for those who watch its shards.
+    /// Bytes of change history that a core retains for watchers.
     pub watch_history_bytes: usize,
-    /// How long a shard remembers what happens after somebody has watched it at any of its replicas.
+    /// How long a shard keeps recording changes after it was last watched at any replica.
     pub watch_linger: Duration,
-    /// How often a watcher is told how far it has been told, where nothing has happened that it wants to know.
+    /// Interval of progress notices to a watcher that has no matching changes.
     pub watch_marks: Duration,
-    /// Remembered changes that are examined for all watchers of a core in one pass, of which a turn has a few. One watcher gets a
-    /// sixteenth of them, and goes on in the next pass.
+    /// Changes examined for all watchers of a core in one pass, of which a turn has a few. One watcher gets a sixteenth of them, and
+    /// continues in the next pass.
     pub watch_scan: usize,
     /// Shards that may be watched on a core, counted for each watcher. A request beyond them is answered `Busy`.
     pub watched_shards: usize,
-    /// How long a session may be idle before it expires. Part of the replicated state: what the node that leads a shard is told counts.
+    /// Idle timeout of a session. It is part of the replicated state, so the value of the shard's leader applies.
     pub session_idle: Duration,
 }
 
@@ -104,32 +103,32 @@ impl Default for NodeLimits {
     }
 }
 
-/// What an acknowledged write has survived.
+/// Where an acknowledged write is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Durability {
     /// It is on the disks of a majority.
     #[default]
     Sync,
-    /// It is in the memory of a majority. A node that restarts has nothing and joins again as another replica.
+    /// It is in the memory of a majority. A node that restarts is empty and rejoins as a new replica.
     Memory,
 }
 
-/// How patient replicas are with each other.
+/// Raft timeouts.
 #[derive(Debug, Clone, Copy)]
 pub struct Timing {
-    /// How often a leader says that it is one.
+    /// The leader's heartbeat interval.
     pub heartbeat: Duration,
-    /// Shortest silence after which a follower becomes a candidate.
+    /// Minimum election timeout.
     pub election_min: Duration,
-    /// Longest silence.
+    /// Maximum election timeout.
     pub election_max: Duration,
-    /// Whether a leader answers reads without asking anybody as long as a majority has promised to elect nobody else. It rests on
-    /// clocks: a machine that stood still without knowing it serves what is out of date. The same on all nodes.
+    /// Whether a leader serves reads without a `ReadIndex` round while it holds a lease from a majority. This relies on clocks: a machine
+    /// that was paused without noticing serves stale data. It must be the same on all nodes.
     pub lease_reads: bool,
 }
 
 impl Timing {
-    /// With this heartbeat, and elections after three to six times as long.
+    /// This heartbeat interval, with election timeouts of three to six times as long.
     pub const fn of(heartbeat: Duration) -> Self {
         Self {
             heartbeat,
@@ -156,12 +155,12 @@ impl Default for Timing {
     }
 }
 
-/// How a node's shards are replicated and kept.
+/// How a node's shards are replicated and stored.
 #[derive(Debug, Clone)]
 pub struct Replication {
-    /// Identity of the cluster, drawn at random when it was made, the same on all its nodes. Shards hash keys by it.
+    /// Identity of the cluster, drawn at random at its creation and the same on all its nodes. It seeds the shards' key hashes.
     pub cluster: u128,
-    /// What an acknowledged write has survived.
+    /// Where an acknowledged write is stored.
     pub durability: Durability,
     /// Length of a segment of a core's journal in bytes, a multiple of 4096, at least [`Replication::MIN_SEGMENT_BYTES`] and longer by
     /// that than the longest value.
@@ -171,20 +170,20 @@ pub struct Replication {
     /// Bytes a shard's log must have grown by before a snapshot is taken, unless the journal needs room. A journal with less data than
     /// this is sized as if it had this much.
     pub snapshot_bytes: u64,
-    /// Patience of replicas with each other.
+    /// Raft timeouts.
     pub timing: Timing,
-    /// Where the nodes of the cluster and the places of its replicas are said.
+    /// The source of the node list and of replica placement.
     pub membership: Membership,
 }
 
-/// Where it is said which nodes a cluster has.
+/// The source of a cluster's node list.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Membership {
-    /// In the configuration of every node: each has a replica of every shard, and that is for good.
+    /// Every node's configuration. Each node has a replica of every shard, permanently.
     #[default]
     Fixed,
-    /// In the records of the controller: nodes come and go, and replicas move. A node without records waits until an administrator has
-    /// it found a cluster or takes it into one.
+    /// The controller's records. Nodes join and leave, and replicas move. A node without records waits until an administrator bootstraps a
+    /// cluster on it or adds it to one.
     Managed {
         /// The node's zone; empty: none.
         zone: String,
@@ -202,14 +201,14 @@ impl NodeLimits {
 }
 
 impl Replication {
-    /// A shorter segment holds too few entries beside what is kept free for votes.
+    /// A shorter segment holds too few entries beside the space reserved for votes.
     pub const MIN_SEGMENT_BYTES: u64 = 1 << 20;
 
     /// A core's journal may grow to this many times the data of its shards, within [`Replication::segments`].
     pub const JOURNAL_PER_DATA: u64 = 4;
 }
 
-/// Everything one core of a node needs to know. All cores of a node are given the same.
+/// The configuration of one core. It is the same for all cores of a node.
 #[derive(Clone)]
 pub struct CoreConfig {
     /// Name of the cluster.
@@ -220,19 +219,19 @@ pub struct CoreConfig {
     pub addr: SocketAddr,
     /// How many shards there are.
     pub shards: u16,
-    /// Epoch of the map and of its shards: larger whenever the shards begin empty. Without replication that is at every start; with it,
-    /// all nodes have the same, as long as the cluster exists.
+    /// Epoch of the map and of its shards, which increases whenever the shards start empty. Without replication that is at every start.
+    /// With it, the epoch is the same on all nodes for the cluster's lifetime.
     pub epoch: u32,
-    /// How shards are replicated. Where [the nodes are fixed](Membership::Fixed) every shard has a replica on this node and on each of
-    /// [`PeersConfig::nodes`]. Without it the node is alone, and its shards are gone when it stops.
+    /// How shards are replicated. With [a fixed node list](Membership::Fixed) every shard has a replica on this node and on each of
+    /// [`PeersConfig::nodes`]. `None`: the node is standalone, and loses its shards when it stops.
     pub replication: Option<Replication>,
     /// Configuration of each shard.
     pub shard: ShardConfig,
     /// Longest key and value accepted.
     pub limits: Limits,
-    /// Bounds of queues and patience.
+    /// Queue limits and timeouts.
     pub node_limits: NodeLimits,
-    /// Bounds of the transport.
+    /// Transport limits.
     pub quic_limits: generation_quic::Limits,
     /// Whether the sockets promise not to fragment, so that the path's MTU can be probed.
     pub mtu_discovery: bool,
@@ -240,17 +239,17 @@ pub struct CoreConfig {
     pub crypto: ServerCrypto,
     /// Key material of address validation and stateless resets, the same on all cores.
     pub secret: [u8; 32],
-    /// Says who a peer is.
+    /// Maps a certificate chain to an identity.
     pub authorize: Authorize,
     /// The other nodes.
     pub peers: PeersConfig,
-    /// What tells the other nodes who leads what, and hears it from them, where the node gossips.
+    /// Exchanges leader hints with other nodes, if gossip is enabled.
     pub gossip: Option<Arc<dyn Gossip>>,
-    /// Name and version of the software, as `Hello` tells it.
+    /// Name and version of the software, for the reply to `Hello`.
     pub software: String,
     /// The node's backup schedule, if it has one.
     pub backup_schedule: Option<ScheduleReport>,
-    /// The way to front ends on other threads, if there are any.
+    /// The bridge to front ends on other threads, if there are any.
     pub bridge: Option<Arc<dyn Bridge>>,
     /// Forwards the requests of native clients too, instead of answering `Moved`. The simulator tests forwarding this way.
     pub forward_native: bool,

@@ -1,16 +1,15 @@
-//! Named points of a node's code at which a simulation strikes: before and after what must be durable, sent, applied or removed
-//! in order.
+//! Failpoints: named places where the simulator injects faults, around steps that must be persisted, sent, applied or removed in order.
 //!
-//! A point is passed by its [`Disk`](crate::env::disk::Disk::point) or [`Env`](crate::env::Env::point): static calls, empty
-//! unless the environment says otherwise. Production's does not, so nothing of them, not even a name, is in its program.
+//! Code passes a failpoint through its [`Disk`](crate::env::disk::Disk::point) or [`Env`](crate::env::Env::point). These are static calls
+//! and empty by default, so the production binary contains nothing of them, not even the names.
 //!
-//! Not here: what happens at a point; the simulator decides.
+//! Not here: what happens at a failpoint, which the simulator decides.
 
 macro_rules! points {
     ($($(#[doc = $about:literal])+ $name:ident = $text:literal,)+) => {
         $($(#[doc = $about])+ pub const $name: &str = $text;)+
 
-        /// All of them.
+        /// All failpoints.
         pub const ALL: &[&str] = &[$($name,)+];
     };
 }
@@ -24,19 +23,19 @@ points! {
     ANSWERED = "peer.answered",
     /// A frame of the journal is written, and not synced.
     FRAME_WRITTEN = "journal.frame.written",
-    /// A frame is durable, and nobody has been told.
+    /// A frame is durable, and its waiters have not been notified.
     FRAME_SYNCED = "journal.frame.synced",
-    /// Whoever waited for a frame has been told.
+    /// A frame's waiters have been notified.
     FRAME_ACKNOWLEDGED = "journal.frame.acknowledged",
-    /// A dead segment's file is about to be written over.
+    /// A dead segment's file is about to be overwritten.
     SEGMENT_RECYCLED = "journal.segment.recycled",
     /// A segment's first block is written, and not synced.
     SEGMENT_OPENED = "journal.segment.opened",
     /// A segment's file is allocated, and its name not durable.
     SEGMENT_ALLOCATED = "journal.segment.allocated",
-    /// A replica's log was cut at its end; the cut is queued.
+    /// A replica's log was truncated; the record of that is queued.
     LOG_TRUNCATED = "log.truncated",
-    /// A replica's log was cut at its beginning; the cut is queued.
+    /// A replica's log was purged; the record of that is queued.
     LOG_PURGED = "log.purged",
     /// An entry is committed, and not applied.
     ENTRY_COMMITTED = "entry.committed",
@@ -44,53 +43,53 @@ points! {
     ENTRY_APPLIED = "entry.applied",
     /// An entry is answered.
     ENTRY_ANSWERED = "entry.answered",
-    /// A leader has taken an entry in.
+    /// A leader has accepted a proposal.
     ENTRY_PROPOSED = "entry.proposed",
-    /// A part of an image is written.
+    /// A part of a snapshot is written.
     SNAPSHOT_SLICE = "snapshot.slice",
-    /// An image is written, and not synced.
+    /// A snapshot is written, and not synced.
     SNAPSHOT_WRITTEN = "snapshot.written",
-    /// An image is durable, and its name says that it is not.
+    /// A snapshot is durable under its temporary name.
     SNAPSHOT_SYNCED = "snapshot.synced",
-    /// An image has its name, which is not durable.
+    /// A snapshot is renamed, and the rename is not durable.
     SNAPSHOT_RENAMED = "snapshot.renamed",
-    /// An image and its name are durable, and the one before it is still there.
+    /// A snapshot and its name are durable, and the previous one still exists.
     SNAPSHOT_DURABLE = "snapshot.durable",
-    /// A part of the leader's image is written.
+    /// A part of the leader's snapshot is written.
     RECEIVED_SLICE = "received.slice",
-    /// The leader's image is durable, and its name says that it is not.
+    /// The leader's snapshot is durable under its temporary name.
     RECEIVED_SYNCED = "received.synced",
-    /// The leader's image has its name, which is not durable.
+    /// The leader's snapshot is renamed, and the rename is not durable.
     RECEIVED_RENAMED = "received.renamed",
-    /// An image was read, and the state is the old one.
+    /// A snapshot was read, and has not replaced the state yet.
     SNAPSHOT_LOADED = "snapshot.loaded",
-    /// An image is kept in the place of an older one, and the state is the old one.
+    /// A snapshot has replaced an older one, and has not replaced the state yet.
     SNAPSHOT_KEPT = "snapshot.kept",
-    /// A shard's group was formed, and may not be durable yet.
+    /// A shard's group was bootstrapped, which may not be durable yet.
     GROUP_FORMED = "join.formed",
-    /// A group was formed, or a replica that was let in begins.
+    /// A group was bootstrapped, or an admitted replica starts.
     REPLICA_BEGUN = "join.begun",
-    /// A replica id was drawn, and nobody has it.
+    /// A replica id was allocated, and no replica uses it yet.
     ID_DRAWN = "join.drawn",
-    /// A learner was added, and whom it is for has not been told.
+    /// A learner was added, and its node has not been notified.
     LEARNER_ADDED = "join.added",
-    /// A learner has caught up, and is about to be given its vote.
+    /// A learner has caught up, and is about to be promoted.
     LEARNER_CAUGHT_UP = "join.caught-up",
-    /// A learner was given its vote.
+    /// A learner was promoted to voter.
     LEARNER_VOTES = "join.votes",
-    /// The journal has forgotten a replica that has left, and its snapshots are still there.
+    /// A replica was removed from the journal, and its snapshots still exist.
     REPLICA_RETIRED = "leave.retired",
     /// A core is about to copy a replica to another, and still runs it.
     COPY_BEGUN = "move.begun",
-    /// A replica that is to go on on another core has stopped.
+    /// A replica that moves to another core has stopped.
     REPLICA_STOPPED = "move.stopped",
-    /// The copy of a replica is durable, and marked as a part.
+    /// The copy of a replica is durable, and marked as partial.
     COPY_DURABLE = "move.copied",
-    /// The copy of a replica is whole, and the original still there.
+    /// The copy of a replica is complete, and the original still exists.
     COPY_WHOLE = "move.whole",
-    /// The original is gone, and the copy still marked as one.
+    /// The original is removed, and the copy is still marked as a copy.
     REPLICA_GIVEN = "move.given",
-    /// The copy is what there is of the replica, which has not started yet.
+    /// The copy has become the replica, which has not started yet.
     COPY_KEPT = "move.kept",
 }
 

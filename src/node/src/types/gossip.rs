@@ -1,15 +1,15 @@
-//! What nodes tell each other by gossip, and the seam to whatever carries it.
+//! What nodes exchange by gossip, and the trait for its transport.
 //!
-//! Gossip carries hints, never an authority: whatever comes out of here may be late, lost or wrong, and costs a redirect or a look at the
-//! cluster's records, nothing else. No vote, no lease and no acknowledgement rests on it.
+//! Gossip carries only hints. They may be late, lost or wrong, at the cost of a redirect or a fetch of the cluster's records. No vote,
+//! lease or acknowledgement depends on them.
 //!
-//! # What holds
-//! - Of each node only the latest of each kind is kept, on both sides, so nothing here grows with time: a reader that comes late
-//!   finds the last word, not the history.
-//! - What is told of a node belongs to one **generation** of it (one of its starts). A higher one voids all hints of lower ones, and of a
-//!   lower one nothing is told any more.
+//! # Invariants
+//! - Both sides keep only the latest fact of each kind per node, so nothing grows with time. A late reader sees the latest state, not the
+//!   history.
+//! - Facts about a node belong to one **generation** (one start) of it. A higher generation voids all hints of lower ones, and lower ones
+//!   are no longer reported.
 //!
-//! Production carries it over UDP (`generation-server`); [`Board`] is the same within one process, for tests.
+//! Production uses UDP (`generation-server`). [`Board`] is an in-process implementation for tests.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -17,10 +17,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::types::ids::CoreId;
 
-/// Most shards a core tells that it leads. A hint that is left out costs a redirect.
+/// Maximum leaderships that a core announces. An omitted hint costs a redirect.
 pub const MAX_LEADS_PER_CORE: usize = 1_024;
 
-/// A shard that the teller leads.
+/// A shard that the announcing node leads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaderHint {
     /// The shard.
@@ -31,88 +31,88 @@ pub struct LeaderHint {
     pub term: u64,
 }
 
-/// How busy a node is.
+/// A node's load.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Load {
     /// The busiest core's time spent working, in thousandths.
     pub busy_permille: u16,
     /// Used part of the memory budget, in thousandths.
     pub memory_permille: u16,
-    /// Clients' connections.
+    /// Client connections.
     pub connections: u32,
 }
 
-/// Where a node is.
+/// A node's location.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Place {
-    /// Where clients and other nodes reach it. (Not where it gossips.)
+    /// The address for clients and peers, not for gossip.
     pub addr: SocketAddr,
-    /// The zone whose failure it shares with others; empty where there are none.
+    /// Its failure zone; empty if there are no zones.
     pub zone: String,
 }
 
-/// Something a node tells of itself.
+/// Something that a node announces about itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Fact {
-    /// The shards that one of its cores leads, all of them: what is not among them the core does not lead.
+    /// The complete list of shards that one of its cores leads.
     Leaders {
         /// The core.
         core: CoreId,
-        /// What it leads, by shard; [`MAX_LEADS_PER_CORE`] at most are told.
+        /// Its leaderships, by shard. At most [`MAX_LEADS_PER_CORE`] are announced.
         leads: Vec<LeaderHint>,
     },
     /// The version of the cluster's records that it knows.
     RecordsVersion(u64),
-    /// How busy it is.
+    /// Its load.
     Load(Load),
-    /// Where it is.
+    /// Its location.
     Place(Place),
     /// Its release.
     Release(String),
 }
 
-/// What this node gives to its gossip.
+/// This node's input to gossip.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Update {
-    /// To be told to everybody, in place of what was told of the same kind before.
+    /// A fact to announce. It replaces the previous one of its kind.
     Tell(Fact),
-    /// Gossip addresses of nodes that ought to be heard of, all of them: who is not heard of is looked for there.
+    /// The gossip addresses of all expected nodes. Missing nodes are contacted there.
     Seeds(Vec<SocketAddr>),
 }
 
-/// What was heard of another node.
+/// A change in what is known about another node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// Whether it is taken to be alive. A start is not before this has said so, whatever it has told.
+    /// Whether it is considered alive. A generation is not alive until this says so, whatever it has announced.
     Liveness(bool),
-    /// What it tells of itself.
+    /// A fact that it announces.
     Told(Fact),
 }
 
-/// A change of what is known of another node.
+/// A gossip event about another node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
     /// The node.
     pub node: u64,
-    /// Its start that this is about; grows with each.
+    /// The generation concerned, which increases with each start of the node.
     pub generation: u64,
     /// What has changed.
     pub change: Change,
 }
 
-/// A node's gossip. Any core may publish; one core polls. Neither waits for anybody.
+/// A node's gossip. Any core may publish; one core polls. Neither blocks.
 pub trait Gossip: Send + Sync {
-    /// Gives it something to tell.
+    /// Publishes an update.
     fn publish(&self, update: Update);
 
-    /// Appends what has changed since the last call: of each kind and node the last only. Cheap where nothing has.
+    /// Appends the changes since the last call, only the latest per kind and node. It is cheap if there are none.
     fn poll(&self, events: &mut Vec<Event>);
 
-    /// Tells its counters by name, for the node's own: lower case, with their unit last. Whoever counts nothing tells none.
+    /// Reports its counters for the node's statistics. Names are lower case, with their unit last. The default reports none.
     fn count(&self, _tell: &mut dyn FnMut(&str, u64)) {}
 }
 
-/// Changes nobody has asked for yet: of each kind and node the last.
+/// Changes that have not been polled yet, only the latest per kind and node.
 #[derive(Debug, Default)]
 pub struct Changes {
     nodes: BTreeMap<u64, Pending>,
@@ -130,7 +130,7 @@ struct Pending {
 }
 
 impl Changes {
-    /// Adds a change. One of a generation lower than what waits already is void.
+    /// Adds a change, unless one of a higher generation is already queued.
     pub fn record(&mut self, event: Event) {
         let pending = self.nodes.entry(event.node).or_default();
         if event.generation < pending.generation {
@@ -185,7 +185,7 @@ impl Changes {
     }
 }
 
-/// Gossip within one process: what one node tells the others hear at once, in one order. For tests.
+/// In-process gossip for tests: updates reach all other nodes at once, in one order.
 #[derive(Debug, Clone, Default)]
 pub struct Board {
     members: Arc<Mutex<BTreeMap<u64, Member>>>,
@@ -208,7 +208,7 @@ pub struct BoardMember {
 }
 
 impl Board {
-    /// Lets a node take part from now on, under a generation larger than any it had. It hears what the others have told so far.
+    /// Adds a node, under a generation higher than any it had. It receives what the others have announced so far.
     pub fn join(&self, node: u64, generation: u64) -> BoardMember {
         let mut members = self.members();
         let mut own = Member {
@@ -241,7 +241,7 @@ impl Board {
         }
     }
 
-    /// Has every other node hear whether `node` is alive.
+    /// Notifies every other node of the liveness of `node`.
     pub fn set_alive(&self, node: u64, alive: bool) {
         let mut members = self.members();
         let Some(member) = members.get_mut(&node) else { return };
@@ -275,11 +275,11 @@ pub fn same_kind(a: &Fact, b: &Fact) -> bool {
 
 impl Gossip for BoardMember {
     fn publish(&self, update: Update) {
-        // Everybody hears of everybody here.
+        // Seeds are not needed, because every node reaches every other.
         let Update::Tell(fact) = update else { return };
         let mut members = self.board.members();
         let Some(own) = members.get_mut(&self.node) else { return };
-        // A start that another has followed is not heard any more.
+        // Ignore a superseded generation.
         if own.generation != self.generation {
             return;
         }
@@ -392,7 +392,7 @@ mod tests {
         );
         board.set_alive(1, false);
         assert_eq!(polled(&three), [alive(1, 1, false)]);
-        // The node comes back; its former start is not heard any more.
+        // The node restarts, and its former generation is ignored.
         let again = board.join(1, 2);
         one.publish(Update::Tell(Fact::RecordsVersion(9)));
         again.publish(Update::Tell(Fact::RecordsVersion(10)));

@@ -20,7 +20,7 @@ impl fmt::Display for PeerId {
     }
 }
 
-/// The core that a shard begins on.
+/// The initial core of a shard.
 pub(crate) const fn home(shard: u16, cores: CoreId) -> CoreId {
     shard % cores
 }

@@ -1,8 +1,7 @@
 //! Messages between the cores of one node.
 //!
-//! A request for another core's shard travels as the frame it came in. Its answer comes back encoded, so that the core which
-//! holds the connection only has to append it to the right stream. Every forwarded request is answered, once: the sender keeps a
-//! ticket until then.
+//! A request for another core's shard travels as its original frame. The reply comes back encoded, so the core that has the connection only
+//! appends it to the right stream. Every forwarded request is answered exactly once, and the sender keeps a ticket until then.
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,17 +25,17 @@ use crate::types::ids::{CoreId, PeerId};
 pub enum MeshMessage {
     /// A datagram of a connection the receiver owns.
     Datagram(Datagram),
-    /// Requests for shards the receiver owns: all that one turn of the sender found.
+    /// All requests of one turn of the sender for shards that the receiver owns.
     Requests(Vec<ForwardedRequest>),
-    /// Answers to requests of the receiver.
+    /// Replies to requests of the receiver.
     Replies(ForwardedReplies),
-    /// The sender is stopping, and none of its requests are under way with the receiver any more.
+    /// The sender is stopping, and has no more requests in flight to the receiver.
     Drained,
-    /// What core 0 has found out about another node.
+    /// From core 0: the liveness of another node.
     Peer(PeerLiveness),
-    /// What has changed about shards of the sender.
+    /// Changes of the sender's shards.
     Shards(Vec<ShardView>),
-    /// What core 0 has found out about the clocks of the cluster.
+    /// From core 0: the state of the cluster's clocks.
     Clocks(Clocks),
     /// From core 0: the format and the settings that are in force.
     Agreed(Box<Agreed>),
@@ -44,32 +43,32 @@ pub enum MeshMessage {
     Failed,
     /// Newer records of the cluster.
     Cluster(Arc<Cluster>),
-    /// Who leads shards on other nodes, as these say.
+    /// Leader hints from other nodes.
     Hints(Vec<(LeaderHint, PeerId)>),
     /// A client of the sender watches shards of the receiver.
     Watch(WatchRequest),
-    /// It does not any more, by the sender's number.
+    /// Ends the watch with this number of the sender.
     Unwatch(u64),
-    /// What has happened in shards of the sender, encoded, for a watcher by the receiver's number. There is no more before these were taken.
+    /// Encoded changes of the sender's shards, for the receiver's watcher of this number. No more follow until they are acknowledged.
     Notices(u64, Bytes),
-    /// The sender's watcher of this number has taken them.
+    /// Acknowledges the notices for the sender's watcher of this number.
     NoticesTaken(u64),
-    /// What the sender's disk has of shards, before it starts any replica.
+    /// The replicas on the sender's disk, sent before it starts any of them.
     Held(Held),
     /// A shard has moved to a core.
     Assigned(u16, CoreId),
-    /// Where a shard is on another node, as that node says: node, shard, core.
+    /// Another node's announcement of a shard's core: node, shard, core.
     AssignedElsewhere(u64, u16, CoreId),
-    /// About a replica that moves between the sender and the receiver.
+    /// A step in moving a replica between the sender and the receiver.
     Relocation(Relocation),
 }
 
-/// A request to watch shards, among them some of another core.
+/// A watch request that includes shards of another core.
 #[derive(Debug)]
 pub struct WatchRequest {
-    /// What the core that has the client's stream calls the watcher.
+    /// The watcher's number on the core that has the client's stream.
     pub number: u64,
-    /// The shards that the receiver is to watch, of those the request names.
+    /// The shards of the request that the receiver is to watch.
     pub shards: Vec<u16>,
     /// The request.
     pub frame: Frame,
@@ -80,53 +79,53 @@ pub struct WatchRequest {
 pub struct ShardView {
     /// Its number.
     pub number: u16,
-    /// Who leads it and who belongs to it, for the map.
+    /// Its leader and members, for the map.
     pub shard: Shard,
-    /// What is to be known of it where this node leads it.
+    /// The leader's report, if this node leads it.
     pub led: Option<Led>,
 }
 
-/// What is known of another node.
+/// The liveness of another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerLiveness {
     /// The node.
     pub node: u64,
     /// Whether it is alive.
     pub alive: bool,
-    /// Which of its starts it lives since, as it said itself; 0: not known.
+    /// Its current incarnation, as it announced it; 0 if unknown.
     pub incarnation: u64,
-    /// Where the process of that start answers, if this node keeps an eye on it itself.
+    /// The address of that incarnation, if this node monitors it directly.
     pub answers_at: Option<SocketAddr>,
 }
 
 /// A request for a shard of another core.
 #[derive(Debug)]
 pub struct ForwardedRequest {
-    /// Names the request to its sender; comes back with every answer.
+    /// Identifies the request to its sender, and comes back with every reply.
     pub ticket: u32,
-    /// From when on it must not be executed any more.
+    /// It must not be executed after this.
     pub deadline: Option<Instant>,
-    /// Of a request with several keys: the places of those that the receiver is to answer, ascending.
+    /// For a multi-key request: the positions of the keys that the receiver is to answer, ascending.
     pub positions: Box<[u32]>,
     /// The request.
     pub frame: Frame,
 }
 
-/// Answers, laid end to end in one buffer.
+/// Replies, concatenated in one buffer.
 #[derive(Debug, Default)]
 pub struct ForwardedReplies {
-    /// What the answers' lengths count off.
+    /// The encoded replies.
     pub bytes: Bytes,
-    /// The answers, in the order of their bytes.
+    /// Their descriptors, in buffer order.
     pub answers: Vec<ForwardedReply>,
 }
 
-/// One answer, or one result of a request with several keys.
+/// One reply, or one result of a multi-key request.
 #[derive(Debug, Clone, Copy)]
 pub struct ForwardedReply {
     /// The request's ticket.
     pub ticket: u32,
-    /// For a result of a request with several keys: the key's place among them.
+    /// For a result of a multi-key request: the key's position.
     pub position: Option<u32>,
     /// Bytes of the encoded reply frame, or of the encoded result.
     pub len: u32,
@@ -156,22 +155,22 @@ pub struct Led {
     pub epoch: u32,
     /// The term it is led in.
     pub term: u64,
-    /// Version of the shard's record that the core goes by.
+    /// Version of the shard's record that the core uses.
     pub record: u64,
-    /// What its entries take, roughly.
+    /// Approximate size of its entries.
     pub bytes: u64,
-    /// Operations it serves a second, once that is known.
+    /// Operations per second, once measured.
     pub load: Option<u64>,
     /// Whether its members are changing, or a change has begun that the log does not show yet.
     pub changing: bool,
     /// The nodes whose replicas vote.
     pub voters: BTreeSet<u64>,
-    /// The nodes whose replicas do not vote yet, and how many log entries these lack, roughly; 0: no more than a voter may.
+    /// The nodes with learners, and the approximate lag of each in log entries; 0 if it is within what a voter may lag.
     pub learners: BTreeMap<u64, u64>,
 }
 
 impl Led {
-    /// What others go by.
+    /// The hint that is announced to other nodes.
     pub(crate) const fn hint(&self) -> LeaderHint {
         LeaderHint {
             shard: self.shard,
@@ -181,12 +180,12 @@ impl Led {
     }
 }
 
-/// What a core's disk has of shards.
+/// The replicas on a core's disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Held {
     /// The shards whose replica it has.
     pub replicas: BTreeSet<u16>,
-    /// The shards of which it has a whole copy of another core's replica.
+    /// The shards for which it has a complete copy of another core's replica.
     pub copies: BTreeSet<u16>,
 }
 

@@ -1,4 +1,4 @@
-//! What a core is told about the other nodes.
+//! A core's configuration of the other nodes.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -17,39 +17,39 @@ pub struct PeerNode {
     pub addr: SocketAddr,
     /// Its cores, from 1 to 256.
     pub cores: CoreId,
-    /// Identity of its data directory, where it is known: who says another is not let in.
+    /// Identity of its data directory, if known. A peer that presents another one is refused.
     pub directory: Option<u128>,
 }
 
-/// Bounds of what is under way with other nodes, and patience with them. Each bound is for one core of one other node.
+/// Limits and timeouts of the peer transport. Each limit applies to one core of one other node.
 #[derive(Debug, Clone)]
 pub struct PeerLimits {
-    /// Calls without an answer; one more is `Busy`.
+    /// Unanswered calls; one more is `Busy`.
     pub calls: usize,
-    /// Bytes of messages on one lane that the transport has not taken; a call or message more is `Busy`.
+    /// Bytes of messages queued on one lane; a further call or message is `Busy`.
     pub queue_bytes: usize,
-    /// Requests of the other side being answered; one more is refused.
+    /// Incoming requests being served; one more is refused.
     pub incoming: usize,
-    /// Bytes of these requests; one that passes them is refused.
+    /// Bytes of these requests; one that exceeds the limit is refused.
     pub incoming_bytes: usize,
-    /// Bytes of replies on one lane that the transport has not taken; past them the connection is closed.
+    /// Bytes of replies queued on one lane; above it the connection is closed.
     pub unread_bytes: usize,
     /// Bytes read from one lane in one turn.
     pub read_bytes: usize,
     /// Longest payload of a message, at most [`MAX_PAYLOAD_LEN`].
     pub message_bytes: usize,
-    /// How long a dial may take, and a peer that dialled to say who it is. On a long path it grows with the round trip.
+    /// Timeout of a dial, and for an incoming peer to identify itself. On a long path it grows with the round trip.
     pub dial_timeout: Duration,
-    /// Pause after a dial that failed. It doubles each time, up to `backoff_most`, and is shortened by chance down to its half.
+    /// Backoff after a failed dial. It doubles each time up to `backoff_most`, and jitter shortens it by up to half.
     pub backoff_least: Duration,
-    /// Longest pause.
+    /// Maximum backoff.
     pub backoff_most: Duration,
-    /// How often a node that is silent otherwise is asked for a sign of life.
+    /// Ping interval for an otherwise silent node.
     pub ping_interval: Duration,
-    /// Silence, as far as this core was running to hear it, after which a node is taken for dead. At least three intervals. On a long
+    /// Silence after which a node is considered dead, counted only while this core was running. At least three ping intervals. On a long
     /// path it grows with the round trip.
     pub suspect_after: Duration,
-    /// Most nodes of a cluster in which each keeps an eye on every other. In a larger one that gossips it does so on its neighbours alone.
+    /// Largest cluster in which every node monitors every other. In a larger one with gossip, each monitors only its neighbours.
     pub mesh_nodes: usize,
 }
 
@@ -73,18 +73,18 @@ impl Default for PeerLimits {
     }
 }
 
-/// The other nodes, and who this one is to them.
+/// The other nodes, and this node's identity towards them.
 #[derive(Debug, Clone, Default)]
 pub struct PeersConfig {
     /// The other nodes. Nodes that are not listed are refused.
     pub nodes: Vec<PeerNode>,
-    /// TLS to dial with, for [`generation_proto::ALPN_PEER`]: it verifies that the other side's certificate is of the cluster's
-    /// authority, whatever name it is asked about. Without it this node only waits to be dialled.
+    /// TLS for dialling, with [`generation_proto::ALPN_PEER`]. It verifies that the peer's certificate is from the cluster's authority,
+    /// whatever the server name. Without it this node only accepts connections.
     pub crypto: Option<ClientCrypto>,
     /// Identity of this node's data directory.
     pub directory: u128,
-    /// Drawn anew at each start, the same for all cores.
+    /// Random for each start, and the same for all cores.
     pub incarnation: u64,
-    /// Bounds and patience.
+    /// Limits and timeouts.
     pub limits: PeerLimits,
 }

@@ -3,7 +3,7 @@
 //! `Stats` answers with every counter of every core and shard. Names are stable: lower case, dotted, with their unit last.
 //! - `node.*`: [`NodeStats::NAMES`] summed over the cores, and `node.cores` and `node.shards`.
 //! - `core.N.*`: the same for core `N`.
-//! - `node.gossip_*`, where the node gossips: what its [`Gossip`] counts.
+//! - `node.gossip_*`, if the node gossips: the counters of its [`Gossip`].
 //! - `core.N.peer.M.*`: [`crate::peers::PeerStats`] of core `N` and the cores of node `M`.
 //! - `shard.N.*`: `records`, `max_records` (0: as many as the bytes allow), `used_bytes`, `budget_bytes`, `resident_bytes`,
 //!   `index_bytes`, `hits`, `misses`, `evictions`, `expirations`, `refused`, `index` (the log index applied), `time_ms` (shard
@@ -49,7 +49,7 @@ pub(crate) use counters;
 counters! {
 /// Counters of one core since its start, and a few gauges.
 NodeStats {
-    /// Turns in which there was something to do.
+    /// Turns that did work.
     turns,
     /// Datagrams received from the socket.
     datagrams_received,
@@ -57,7 +57,7 @@ NodeStats {
     datagrams_forwarded,
     /// Datagrams dropped because that core's queue was full.
     datagrams_dropped,
-    /// Trains of datagrams sent.
+    /// GSO batches sent.
     trains_sent,
     /// Bytes of UDP payload sent.
     sent_bytes,
@@ -67,7 +67,7 @@ NodeStats {
     connections_accepted,
     /// Connections whose handshake completed.
     connections_established,
-    /// Attempts told to prove their address first (Retry).
+    /// Attempts that were asked to validate their address first (Retry).
     connections_retried,
     /// Attempts refused.
     connections_refused,
@@ -75,15 +75,15 @@ NodeStats {
     connections_ignored,
     /// Handshakes that took too long.
     handshake_timeouts,
-    /// Connections closed because the certificate names nobody this node serves, or for a foreign application protocol.
+    /// Connections closed because the certificate names no identity that this node serves, or for a foreign application protocol.
     connections_unauthorized,
-    /// Connections closed because their address had as many as it may have.
+    /// Connections closed because their address had reached its limit.
     connections_crowded,
-    /// Connections closed for not saying `Hello`, or not going on with what they began, in time.
+    /// Connections closed for not sending `Hello`, or the rest of a request, in time.
     connections_timed_out,
     /// Connections closed for leaving too many bytes of requests unfinished, or of replies unread.
     connections_overloading,
-    /// Connections closed because what they sent cannot be read as frames.
+    /// Connections closed for malformed frames.
     connections_malformed,
     /// Gauge: streams being served.
     streams,
@@ -111,23 +111,23 @@ NodeStats {
     requests_to_other_nodes,
     /// Requests that other nodes forwarded here.
     requests_of_other_nodes,
-    /// Times a stream was left unread because its replies were not taken.
+    /// Times a stream was paused because its replies were not read.
     streams_paused,
-    /// Replies that told a client of other leaders without being asked anew.
+    /// Leader announcements pushed to clients.
     leaders_told,
-    /// Gauge: those who watch keys, or watch them for another core.
+    /// Gauge: watchers, including those on behalf of another core.
     watchers,
-    /// Gauge: bytes of changes remembered for them.
+    /// Gauge: bytes of change history retained for them.
     watch_history_bytes,
-    /// What they were told: changes, and how far they have been told.
+    /// Notices sent to watchers: changes and progress marks.
     watch_notices,
-    /// How often a watcher was told that changes are missing.
+    /// Notices that changes are missing.
     watch_compactions,
 }
 }
 
 impl NodeStats {
-    /// What was read and written.
+    /// Reads plus writes.
     pub(crate) fn operations(&self) -> u64 {
         self.reads + self.writes
     }
@@ -143,7 +143,7 @@ impl NodeStats {
     }
 }
 
-/// The counters of a shard with their names' last parts.
+/// The counters of a shard, each with the last part of its name.
 fn of_shard(shard: &Shard, core: u16, (index, hash): (u64, u128)) -> [(&'static str, u64); 16] {
     let stats = shard.stats();
     [
@@ -193,7 +193,7 @@ pub(crate) fn encode_of_shard(number: u16, counters: &[(&str, u64)], out: &mut B
     }
 }
 
-/// What a core says of its replicas as a whole; the node says the most that one of its cores does.
+/// Counters over all replicas of a core. The node's value is the maximum over its cores.
 const FLAGS: [&str; 7] = [
     "durability_sync",
     "journal_failed",
@@ -207,7 +207,7 @@ const FLAGS: [&str; 7] = [
 /// Values in the order of [`FLAGS`].
 pub(crate) type Flags = [u64; FLAGS.len()];
 
-/// Appends what a core says of its replicas as a whole: in the order of [`FLAGS`].
+/// Appends a core's [`FLAGS`].
 pub(crate) fn encode_flags(core: u16, flags: Flags, out: &mut BytesMut) {
     for (name, value) in FLAGS.iter().zip(flags) {
         encode_of_core(core, name, value, out);
@@ -226,7 +226,7 @@ pub(crate) fn encode_of_node(name: &str, value: u64, out: &mut BytesMut) {
     Stat { name, value }.encode(out);
 }
 
-/// Appends what the node's gossip counts.
+/// Appends the gossip counters.
 pub(crate) fn encode_gossip(gossip: &dyn Gossip, out: &mut BytesMut) {
     gossip.count(&mut |name, value| {
         let name = &format!("node.gossip_{name}");

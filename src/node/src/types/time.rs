@@ -1,4 +1,4 @@
-//! The clock that expiry goes by: wall time with sudden steps filtered out, and each shard's time derived from it.
+//! The clock for expiry: wall time with sudden steps filtered out, and each shard's time derived from it.
 //!
 //! # Invariants
 //! - A shard's clock never runs backwards once the node's clock is confirmed, and advances with elapsed time while the wall clock is behind it.
@@ -7,7 +7,7 @@
 //!   wrong clock recovers as soon as that is corrected.
 //! - Expiry times are stored in shard time. [`ShardTime::to_wall`] converts them for clients.
 //!
-//! Pure: clock readings come in as arguments. Not here: comparing the nodes' clocks (`clocks`).
+//! Pure: clock readings come in as arguments. Not here: comparing the nodes' clocks (`types::clocks`).
 
 /// The largest change of the wall clock, relative to elapsed time, that is followed at once.
 const STEP_MS: u64 = 1_000;
@@ -24,7 +24,7 @@ const LOGGED_OFFSET_MS: u64 = 2_000;
 /// A shard clock that leads the wall clock by at most this is not converted, so that all replicas report the same expiry times.
 const UNCONVERTED_MS: i64 = 100;
 
-/// What the other nodes' clocks say about this node's wall clock.
+/// How this node's wall clock compares with the other nodes'.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
     /// A majority of the nodes, this one included, has the same time.
@@ -84,7 +84,7 @@ impl NodeClock {
         }
     }
 
-    /// Takes in the wall clock and the time since boot, suspensions included.
+    /// Filters a reading of the wall clock, given the time since boot including suspensions.
     pub(crate) fn read(&mut self, wall_ms: u64, uptime_ms: u64) -> Reading {
         let uptime_ms = uptime_ms.cast_signed();
         let observed_ms = wall_ms.cast_signed().saturating_sub(uptime_ms);
@@ -115,7 +115,7 @@ impl NodeClock {
         }
     }
 
-    /// Takes in how the wall clock compares with the other nodes'. To be called several times a second.
+    /// Applies a comparison with the other nodes' clocks. Call it several times a second.
     pub(crate) fn judge(&mut self, verdict: Verdict, reading: &Reading) {
         let Some(step) = &mut self.held else {
             if verdict != Verdict::Unknown {

@@ -1,9 +1,9 @@
-//! What this node knows of its cluster: the nodes, and which of them are to have a replica of each shard.
+//! This node's view of its cluster: the nodes, and which of them should have a replica of each shard.
 //!
-//! A view comes from the configuration (`[cluster] nodes`), where it never changes, or from the records of the controller, where every
-//! change makes another. It says where replicas *should* be; where they are, their groups say.
+//! A view comes from the configuration (`[cluster] nodes`) and never changes, or from the controller's records, where every change produces
+//! a new one. It says where replicas *should* be. Only their groups know where they are.
 //!
-//! Not here: who lives (`peers`), who leads, and how replicas get to where they should be (`raft::joining`).
+//! Not here: liveness (`peers`), leaders, and how replicas move (`raft::joining`).
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,10 +19,10 @@ use crate::types::ids::CoreId;
 use crate::types::ids::home;
 use crate::types::peers::PeerNode;
 
-/// The number under which the controller's group goes between nodes. It is none of the shards, and lives on every node's core 0.
+/// The shard number of the controller's group in peer messages. No real shard has it. The controller runs on core 0.
 pub const CONTROLLER: u16 = u16::MAX;
 
-/// The key of the record that says where a shard, or [the controller](CONTROLLER), is to be.
+/// The key of the placement record of a shard, or of [the controller](CONTROLLER).
 pub(crate) const fn record_key(shard: u16) -> RecordKey {
     if shard == CONTROLLER {
         RecordKey::Controller
@@ -34,22 +34,22 @@ pub(crate) const fn record_key(shard: u16) -> RecordKey {
 /// A node of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// Where it is reached.
+    /// Its address.
     pub addr: SocketAddr,
     /// Its cores.
     pub cores: CoreId,
-    /// Its zone; empty: none was said.
+    /// Its zone; empty if it has none.
     pub zone: String,
-    /// Identity of its data directory, where it is known.
+    /// Identity of its data directory, if known.
     pub directory: Option<u128>,
-    /// Whether it may be given leaderships: it is neither drained nor on its way out.
+    /// Whether it may be given leaderships: it is neither drained nor leaving.
     pub may_lead: bool,
 }
 
 /// The cluster as this node knows it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct View {
-    /// Version of the records it was made of; 0: it is the configuration's, or there is none yet.
+    /// Version of the underlying records; 0 if it comes from the configuration, or there are no records yet.
     pub version: u64,
     /// Epoch of the map.
     pub epoch: u32,
@@ -57,22 +57,22 @@ pub struct View {
     pub managed: bool,
     /// The nodes, this one included.
     pub members: BTreeMap<u64, Member>,
-    /// By shard: the nodes that are to have a replica. The first forms the group.
+    /// For each shard, the nodes that should have a replica. The first bootstraps the group.
     pub targets: Vec<Vec<u64>>,
-    /// The nodes that are to have a replica of the controller.
+    /// The nodes that should have a replica of the controller.
     pub controller: Vec<u64>,
-    /// The records it was made of.
+    /// The underlying records.
     pub cluster: Option<Arc<Cluster>>,
-    /// The shards whose replicas were to be on other nodes before: their groups were formed then.
+    /// The shards whose placement has changed, so that their groups already exist.
     pub moved: BTreeSet<u16>,
-    /// The nodes that have come back with another data directory: what they held is lost, and not theirs to begin anew.
+    /// The nodes that came back with another data directory. They have lost their replicas, and must not bootstrap those groups again.
     pub renewed: BTreeSet<u64>,
     /// The shards that were recreated empty and accept no write yet, so that the controller can replace a founder that fails.
     pub forming: BTreeSet<u16>,
 }
 
 impl View {
-    /// The configuration's: every node has a replica of every shard, and each is formed by another in turn.
+    /// The view of a fixed node list: every node has a replica of every shard, and founders rotate.
     pub fn fixed(config: &CoreConfig, cores: CoreId) -> Self {
         let own = PeerNode {
             id: config.node,
@@ -113,7 +113,7 @@ impl View {
         }
     }
 
-    /// What the records say.
+    /// The view of the controller's records.
     pub fn of(cluster: &Arc<Cluster>) -> Self {
         let present = cluster.nodes().filter(|node| node.state != NodeState::Gone);
         let members = present.map(|node| {
@@ -161,7 +161,7 @@ impl View {
         view
     }
 
-    /// The nodes that are to have a replica of a shard, or of [the controller](CONTROLLER).
+    /// The nodes that should have a replica of a shard, or of [the controller](CONTROLLER).
     pub fn targets(&self, shard: u16) -> &[u64] {
         if shard == CONTROLLER {
             return &self.controller;
@@ -169,14 +169,14 @@ impl View {
         self.targets.get(usize::from(shard)).map_or(&[], Vec::as_slice)
     }
 
-    /// Version of the record that says where a shard, or [the controller](CONTROLLER), is to be; 0 where there is none.
+    /// Version of the placement record of a shard, or of [the controller](CONTROLLER); 0 if there is none.
     pub fn version_of(&self, shard: u16) -> u64 {
         let key = record_key(shard);
         self.cluster.as_ref().map_or(0, |cluster| cluster.version_of(key))
     }
 
-    /// The node that forms a shard's group where there is none: the first of those that are to have a replica, as long as they have never
-    /// been others and it is on the disk it began with. Of a shard that had to be created anew it is the one on the disk that was chosen then.
+    /// The node that bootstraps a shard's group: its first target, provided that the placement has never changed and the node has its
+    /// original disk. For a recreated shard it is the node with the disk that was chosen then.
     pub fn founder(&self, shard: u16) -> Option<u64> {
         let targets = self.targets(shard);
         if self.moved.contains(&shard) {
@@ -197,7 +197,7 @@ impl View {
         self.cluster.as_ref()?.shard(shard)?.recovery
     }
 
-    /// How often a shard had lost its majority for good, and was created anew.
+    /// How often a shard was recreated after losing its majority permanently.
     pub fn recoveries(&self, shard: u16) -> u16 {
         self.recovery(shard).map_or(0, |recovery| recovery.times)
     }
@@ -208,9 +208,8 @@ impl View {
         record.is_some_and(|record| record.cause == Cause::Restored) && self.founder(shard) == Some(node)
     }
 
-    /// Voters without which a shard's group is still being formed, and acknowledges nothing: a majority of those listed in the
-    /// configuration. Groups of a cluster that grows begin with one, except that no number is enough while the record says that a
-    /// recreated shard [is forming](Self::forming).
+    /// The number of voters below which a shard's group is still forming and acknowledges nothing. With a fixed node list it is a majority
+    /// of the list. In a managed cluster it is one, except that no number is enough while a recreated shard [is forming](Self::forming).
     pub fn least_voters(&self, shard: u16) -> usize {
         if !self.managed {
             return self.targets(shard).len() / 2 + 1;
@@ -218,7 +217,7 @@ impl View {
         if self.forming.contains(&shard) { usize::MAX } else { 1 }
     }
 
-    /// The nodes but one, as the transport is told of them.
+    /// All nodes except `node`, in the transport's form.
     pub fn others(&self, node: u64) -> Vec<PeerNode> {
         let others = self.members.iter().filter(|(id, _)| **id != node);
         let others = others.map(|(id, member)| PeerNode {
@@ -230,9 +229,8 @@ impl View {
         others.collect()
     }
 
-    /// The nodes that `node` keeps an eye on itself, beside those with which it shares a replica all the same: whoever is to have a replica of a shard
-    /// of its own, and whoever keeps the records. `None`: everybody, as those have to who keep the records, and all do in a cluster of up to
-    /// `mesh` nodes.
+    /// The nodes that `node` monitors directly, in addition to its current replica peers: the targets of its shards and the controller
+    /// members. `None` means all nodes, which applies to controller members and to clusters of up to `mesh` nodes.
     pub fn neighbours(&self, node: u64, mesh: usize) -> Option<BTreeSet<u64>> {
         if !self.managed || self.members.len() <= mesh || self.controller.contains(&node) {
             return None;
@@ -242,7 +240,7 @@ impl View {
         Some(near.filter(|other| *other != node).collect())
     }
 
-    /// By shard: the node that should lead it, of those that are fit.
+    /// For each shard, the preferred leader among the `fit` nodes.
     pub fn leaders(&self, fit: &BTreeSet<u64>) -> Vec<Option<u64>> {
         if let Some(cluster) = &self.cluster {
             return leaders(cluster, fit);
@@ -270,21 +268,21 @@ impl View {
     }
 }
 
-/// The view of one core, replaced whole, and where other nodes have said that shards are. Clones are the same.
+/// A core's current view, which is replaced as a whole, and the cores of shards on other nodes. Clones share state.
 #[derive(Debug, Clone)]
 pub struct Views(Rc<Known>);
 
 #[derive(Debug)]
 struct Known {
     view: RefCell<Arc<View>>,
-    /// By node and shard: its core there, where that is not its [home], or was not.
+    /// By node and shard: the shard's core there, if it is or was away from its [home].
     cores: RefCell<BTreeMap<(u64, u16), CoreId>>,
     /// The wall clock at the core's last turn, in Unix milliseconds.
     unix_ms: Cell<Option<u64>>,
 }
 
 impl Views {
-    /// Begins with one.
+    /// Starts with `view`.
     pub fn new(view: View) -> Self {
         Self(Rc::new(Known {
             view: RefCell::new(Arc::new(view)),
@@ -293,22 +291,22 @@ impl Views {
         }))
     }
 
-    /// The newest.
+    /// The current view.
     pub fn get(&self) -> Arc<View> {
         Arc::clone(&self.0.view.borrow())
     }
 
-    /// Looks something up in the newest.
+    /// Looks something up in the current view.
     pub fn with<T>(&self, look: impl FnOnce(&View) -> T) -> T {
         look(&self.0.view.borrow())
     }
 
-    /// Puts one in the place of whatever there was.
+    /// Replaces the view unconditionally.
     pub fn replace(&self, view: View) {
         self.0.view.replace(Arc::new(view));
     }
 
-    /// Takes in a newer one. `false`: it is not newer.
+    /// Installs `view` if it is newer, and returns whether it was.
     pub fn set(&self, view: Arc<View>) -> bool {
         let newer = view.version > self.0.view.borrow().version;
         if newer {
@@ -322,12 +320,12 @@ impl Views {
         self.0.unix_ms.get()
     }
 
-    /// Notes the wall clock of this turn.
+    /// Records the wall clock of this turn.
     pub(crate) fn set_unix_ms(&self, unix_ms: u64) {
         self.0.unix_ms.set(Some(unix_ms));
     }
 
-    /// The core of another node that has a shard, as far as is known here. Where that is wrong, the node says so when it is asked.
+    /// The last known core of a shard on another node. If it is wrong, that node corrects it on the next request.
     pub fn core(&self, node: u64, shard: u16) -> Option<CoreId> {
         let cores = self.with(|view| view.members.get(&node).map(|member| member.cores))?;
         if shard == CONTROLLER {
@@ -337,7 +335,7 @@ impl Views {
         Some(said.filter(|core| *core < cores).unwrap_or(home(shard, cores)))
     }
 
-    /// Takes in where a node says that a shard is. `false`: that was known, or cannot be.
+    /// Records a node's announcement of a shard's core. Returns `false` if it was already known, or is invalid.
     pub(crate) fn learn(&self, node: u64, shard: u16, core: CoreId) -> bool {
         let has_core = self.with(|view| view.members.get(&node).is_some_and(|member| core < member.cores));
         if !has_core || self.core(node, shard) == Some(core) {

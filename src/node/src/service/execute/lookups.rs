@@ -126,7 +126,7 @@ impl Executor<'_> {
         scan: &Scan<'_>,
     ) -> bool {
         let limits = self.node_limits;
-        // What a page holds beyond its budget of bytes, by its last entry, must still fit a frame.
+        // A page may exceed its byte budget by its last entry, and must still fit a frame.
         let most = self.limits.max_frame_len() - FRAME_OVERHEAD / 2;
         let page = &mut self.scratch.page;
         page.clear();
@@ -152,7 +152,7 @@ impl Executor<'_> {
                     version: entry.version.get(),
                     expires_at_ms: time.to_wall(entry.expires_at_ms),
                 };
-                // One at least: it may have been written when longer values were let in.
+                // At least one entry, which may have been written under a higher value limit.
                 let is_full = count > 0 && page.len() + PageEntry::OVERHEAD + key.len() + value.len() > most;
                 if resume.is_some() || is_full {
                     resume.get_or_insert_with(|| Cursor::from(state.hash(key)));

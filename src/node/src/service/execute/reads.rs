@@ -88,14 +88,14 @@ impl Executor<'_> {
     pub(super) fn resume_reads<D: Disk>(&mut self, shard: u16, group: &mut Group<D>) {
         let now = self.moment.now;
         let channels = self.replies.channels();
-        // Those whose channels are still full are not looked up in vain.
+        // Skip the lookups of reads whose channels are still full.
         let has_room = |read: &mut Read| match read.origin {
             Origin::Channel { channel, .. } => !channels.is_full(channel),
             _ => true,
         };
         let unserved: Vec<Read> = group.unserved.extract_if(.., has_room).collect();
         if !unserved.is_empty() {
-            // They were this old when they came, and no later state is older.
+            // The state was this old when they arrived, and can only have become newer.
             let age_ms = group.unserved_age_ms;
             if group.unserved.is_empty() {
                 group.unserved_age_ms = 0;
@@ -104,7 +104,7 @@ impl Executor<'_> {
         }
         match group.confirmed() {
             None => {}
-            // However long it took: they had come before it was asked for.
+            // The duration of the round does not matter, because they arrived before it began.
             Some(group::Outcome::Fresh(reads)) => self.serve(shard, group, reads, Freshness::AsAsked(0)),
             Some(group::Outcome::Failed(error, reads)) => {
                 for read in reads {
@@ -171,7 +171,7 @@ impl Executor<'_> {
         let mut page_is_late = false;
         let mut undecided = Vec::new();
         let leads = replica.leads();
-        // Where no leader can be asked, a read that accepts an old state goes by this node's clock.
+        // If no leader is reachable, a stale read uses this node's clock for expiry.
         let is_stale = |read: &Read| matches!(read.consistency, Consistency::Stale { .. });
         let is_cut_off = matches!(freshness, Freshness::Unconfirmed(_))
             || (reads.iter().any(is_stale) && group.is_cut_off(&replica));
@@ -226,7 +226,7 @@ impl Executor<'_> {
         let unserved = left.drain(..).map(|place| (place, None));
         let expired = expired.into_iter().map(|(place, what)| (place, Some(what)));
         let mut taken: Vec<_> = unserved.chain(expired).collect();
-        // From the last on, so that the others stay in their places.
+        // In reverse order, so that the remaining positions stay valid.
         taken.sort_unstable_by_key(|(place, _)| std::cmp::Reverse(*place));
         let mut expired = Vec::new();
         for (place, what) in taken {
@@ -242,7 +242,7 @@ impl Executor<'_> {
             if let (What::Page { .. }, Origin::Channel { channel, .. }) = (&read.what, read.origin)
                 && let Some(channel) = self.replies.channels_mut().get_mut(channel)
             {
-                // It stays, and so it goes on counting.
+                // It is still pending, so it still counts as heavy.
                 channel.begin_heavy();
             }
             group.postpone([read], freshness.age_ms());
@@ -318,7 +318,7 @@ impl Executor<'_> {
             let (now, now_ms) = (self.moment.now, self.time.now_ms);
             group.proposer.propose_expiry(replica, now, now_ms, expired, &wake);
         } else {
-            // The leader's clock decides whether it is over.
+            // Only the leader's clock decides on expiry.
             for (read, _) in expired {
                 let refused = group.not_leading(self.moment.now, replica);
                 self.replies.not_executed(shard, read.origin, refused);

@@ -79,7 +79,7 @@ impl Executor<'_> {
             Token::Write(origin) => (origin, true),
             Token::Expired(read) => {
                 if let Answer::Applied { .. } = answer {
-                    // It is looked up again, for the same entry of the log may have written the key anew.
+                    // Look it up again, because the same log entry may have rewritten the key.
                     return self.serve(shard, group, vec![*read], Freshness::AsAsked(0));
                 }
                 (read.origin, false)
@@ -91,7 +91,7 @@ impl Executor<'_> {
             Answer::NotProposed(_) => {
                 let replica = group.replica();
                 let refused = match replica {
-                    // It is the leader and took nothing: its queue is full, or what is in flight takes all room there is.
+                    // The leader proposed nothing: its queue is full, or the writes in flight take up all the room.
                     Some(replica) if replica.leads() => Refused::Busy,
                     Some(replica) => group.not_leading(now, &replica),
                     None => group.not_here(now),
@@ -154,7 +154,7 @@ impl Executor<'_> {
             Err(error @ SnapshotError::NotWritten(_)) => {
                 self.replies.fail(shard, origin, Status::DiskFailed, &error.to_string());
             }
-            // Another comes in its place, or the node is restarted.
+            // A new replica replaces it, or the node restarts.
             Err(error @ SnapshotError::Stopped) => self.replies.fail(shard, origin, Status::Busy, &error.to_string()),
         }
     }

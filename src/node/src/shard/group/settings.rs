@@ -28,7 +28,7 @@ impl<D: Disk> Group<D> {
         !self.agreement.get().is_informed && replica.machine().with(|machine| machine.shard().shard_time_ms() == 0)
     }
 
-    /// What must stand in front of the next writes of this leader, if anything. It is handed out once, until [`Group::adjusted`].
+    /// The operation that must precede this leader's next writes, if any. It is returned once, until [`Group::adjusted`].
     pub(crate) fn adjustment(&mut self, replica: &Replica<D>, reading: &Reading) -> Option<Write<'static, Token>> {
         let operation = self.next_adjustment(replica, reading)?;
         self.adjusting = Some((replica.config().id, replica.term()));
@@ -43,7 +43,7 @@ impl<D: Disk> Group<D> {
         self.adjusting = None;
     }
 
-    /// Proposes an adjustment without waiting for a write. To be called now and then, after [`Group::time`].
+    /// Proposes an adjustment without waiting for a write. Call it periodically, after [`Group::time`].
     pub(crate) fn adjust(&mut self, now: Instant, reading: &Reading) {
         let has_data = |replica: &Replica<D>| replica.machine().with(|machine| machine.shard().shard_time_ms() > 0);
         let Some(replica) = self.replica().filter(|replica| replica.leads() && has_data(replica)) else {
