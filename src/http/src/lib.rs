@@ -1,3 +1,28 @@
 //! The HTTP front end of a Generation node. It runs on tokio threads, never on a core.
+//!
+//! ```text
+//! server ─▶ connection ─▶ guard ─▶ routes ─▶ handler ─▶ caller ─▶ pipe ─▶ Backend ─▶ a core's request service
+//! ```
+//!
+//! Each thread has a runtime of its own and serves whole connections. A handler acts through a [`Caller`], whose requests the node
+//! authorizes like those of a native client. Nothing here decides who may do what.
 
 #![forbid(unsafe_code)]
+
+mod api;
+pub mod backend;
+mod budget;
+mod caller;
+mod connection;
+mod error;
+mod guard;
+mod pipe;
+mod routes;
+mod server;
+mod state;
+
+pub use caller::Caller;
+pub use error::{ApiError, Outcome};
+pub use pipe::{Answer, Mailbox};
+pub use server::{Listener, Running, Server};
+pub use state::{AppState, Config, Counters, NodeInfo};

@@ -1,0 +1,224 @@
+//! One client connection: its pipes, its requests, and the watchdog that closes it when the client is idle or too slow.
+
+mod body;
+mod socket;
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use axum::Router;
+use axum::response::IntoResponse as _;
+use http::{HeaderValue, Request, Response, Version, header};
+use hyper::body::Incoming;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto::Builder;
+use rustls::pki_types::CertificateDer;
+use subtle::ConstantTimeEq as _;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::watch;
+use tokio::time::{Instant, MissedTickBehavior};
+use tower_service::Service as _;
+
+use self::body::{Active, Metered};
+use self::socket::Socket;
+use crate::backend::Credentials;
+use crate::error::ApiError;
+use crate::guard;
+use crate::pipe::{Exchange, Pipe, lock};
+use crate::state::AppState;
+
+/// The longest request line and headers, in bytes.
+const MAX_HEAD_BYTES: usize = 128 << 10;
+
+/// Concurrent requests of an HTTP/2 connection, and the bytes that it may send ahead.
+const MAX_STREAMS: u32 = 128;
+const RECEIVE_WINDOW_BYTES: u32 = 512 << 10;
+
+/// Credentials whose pipes a connection keeps open. A proxy may send many.
+const MAX_PIPES: usize = 16;
+
+/// The time from connecting to the end of the first request's headers, unless `io_timeout` is shorter.
+pub(crate) const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The bytes that a transfer must advance in every `io_timeout`.
+pub(crate) const MIN_PROGRESS_BYTES: usize = 256 << 10;
+
+/// How often the watchdog looks.
+const TICK: Duration = Duration::from_millis(500);
+
+/// How long a connection that is closing may take to finish.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A pipe, with the token that opened it.
+type TokenPipe = (Option<Arc<str>>, Arc<Pipe>);
+
+/// What the requests of a connection share.
+pub(crate) struct Connection {
+    state: AppState,
+    exchange: Arc<Exchange>,
+    peer: Peer,
+    /// The most recently opened last.
+    pipes: Mutex<Vec<TokenPipe>>,
+    /// Requests that have begun, and those whose response has not ended.
+    requests: AtomicU64,
+    active: AtomicUsize,
+    /// Responses and chunks that wait for the client to read, and whether there was a moment without any.
+    unread: AtomicUsize,
+    was_drained: AtomicBool,
+    written: AtomicUsize,
+}
+
+/// The other end of a connection.
+pub(crate) struct Peer {
+    pub(crate) address: SocketAddr,
+    pub(crate) is_tls: bool,
+    pub(crate) certificates: Option<Vec<CertificateDer<'static>>>,
+    /// It is over the connection limit, so its requests are answered 503.
+    pub(crate) is_refused: bool,
+}
+
+impl Connection {
+    pub(crate) fn new(state: AppState, exchange: Arc<Exchange>, peer: Peer) -> Arc<Self> {
+        Arc::new(Self {
+            state,
+            exchange,
+            peer,
+            pipes: Mutex::default(),
+            requests: AtomicU64::new(0),
+            active: AtomicUsize::new(0),
+            unread: AtomicUsize::new(0),
+            was_drained: AtomicBool::new(false),
+            written: AtomicUsize::new(0),
+        })
+    }
+
+    /// The connection's pipe for a token, or for its certificate. A pipe that the node has closed is replaced, which authenticates again.
+    pub(crate) fn pipe(&self, token: Option<&str>) -> Result<TokenPipe, ApiError> {
+        let mut pipes = lock(&self.pipes);
+        pipes.retain(|(_, pipe)| !pipe.is_closed());
+        let matches = |(known, _): &&TokenPipe| match (known, token) {
+            (Some(known), Some(token)) => known.as_bytes().ct_eq(token.as_bytes()).into(),
+            (known, token) => known.is_none() && token.is_none(),
+        };
+        if let Some(found) = pipes.iter().find(matches) {
+            return Ok(found.clone());
+        }
+        let opened = (token.map(Arc::from), self.open(token)?);
+        if pipes.len() == MAX_PIPES {
+            pipes.remove(0);
+        }
+        pipes.push(opened.clone());
+        Ok(opened)
+    }
+
+    /// Opens a pipe that the connection does not keep. A token takes precedence over the certificate.
+    pub(crate) fn open(&self, token: Option<&str>) -> Result<Arc<Pipe>, ApiError> {
+        let credentials = match (token, &self.peer.certificates) {
+            (Some(token), _) => Credentials::Token(token.to_owned()),
+            (None, Some(chain)) => Credentials::Certificates(chain.clone()),
+            (None, None) => {
+                let message = "send `Authorization: Bearer TOKEN`, or present a client certificate";
+                return Err(ApiError::unauthenticated(message));
+            }
+        };
+        Ok(self.exchange.open(credentials, self.peer.address))
+    }
+
+    /// Serves requests until the client leaves, the watchdog objects or the server stops.
+    pub(crate) async fn serve<S>(self: Arc<Self>, stream: S, router: Router, mut stop: watch::Receiver<bool>)
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        let mut builder = Builder::new(TokioExecutor::new());
+        builder.http1().max_buf_size(MAX_HEAD_BYTES).header_read_timeout(None);
+        builder
+            .http2()
+            .max_concurrent_streams(MAX_STREAMS)
+            .max_header_list_size(MAX_HEAD_BYTES as u32)
+            .initial_connection_window_size(RECEIVE_WINDOW_BYTES)
+            .initial_stream_window_size(RECEIVE_WINDOW_BYTES / 2)
+            .max_send_buf_size(64 << 10);
+        let this = Arc::clone(&self);
+        let service = hyper::service::service_fn(move |request| Arc::clone(&this).respond(router.clone(), request));
+        let socket = TokioIo::new(Socket::new(stream, Arc::clone(&self)));
+        let mut served = std::pin::pin!(builder.serve_connection(socket, service));
+        tokio::select! {
+            result = &mut served => {
+                if let Err(error) = result {
+                    tracing::debug!(remote = %self.peer.address, %error, "HTTP connection failed");
+                }
+                return;
+            }
+            is_idle = self.watchdog() => {
+                if !is_idle {
+                    self.state.counters().connections_timed_out.fetch_add(1, Relaxed);
+                    return tracing::debug!(remote = %self.peer.address, "HTTP client is too slow");
+                }
+            }
+            _ = stop.changed() => {}
+        }
+        served.as_mut().graceful_shutdown();
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, served).await;
+    }
+
+    async fn respond(
+        self: Arc<Self>,
+        mut router: Router,
+        mut request: Request<Incoming>,
+    ) -> Result<Response<Metered>, Infallible> {
+        let active = Active::new(Arc::clone(&self));
+        let hosts = (!self.peer.is_tls).then_some(&self.state.config().hosts[..]);
+        let mut response = if self.peer.is_refused {
+            let message = "the node has too many HTTP connections (`http.max_connections`); retry, or use another node";
+            let mut response = ApiError::unavailable("too_many_connections", message).into_response();
+            if request.version() < Version::HTTP_2 {
+                let close = HeaderValue::from_static("close");
+                response.headers_mut().insert(header::CONNECTION, close);
+            }
+            response
+        } else if let Err(error) = guard::check(&request, hosts) {
+            error.into_response()
+        } else {
+            request.extensions_mut().insert(Arc::clone(&self));
+            router.call(request).await?
+        };
+        self.state.counters().count(response.status());
+        let headers = response.headers_mut();
+        headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+        let cache_control = headers.entry(header::CACHE_CONTROL);
+        cache_control.or_insert(HeaderValue::from_static("no-store"));
+        Ok(response.map(|body| Metered::new(body, active)))
+    }
+
+    /// Returns when the connection must close: `true` if it is idle, `false` if the client is too slow.
+    async fn watchdog(&self) -> bool {
+        let config = self.state.config();
+        let mut ticks = tokio::time::interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let opened = Instant::now();
+        let (mut busy_at, mut requests) = (opened, 0);
+        let (mut progress_at, mut written) = (opened, 0_usize);
+        loop {
+            ticks.tick().await;
+            let now = Instant::now();
+            let is_unread = self.unread.load(Relaxed) > 0;
+            let is_moving = self.written.load(Relaxed).wrapping_sub(written) >= MIN_PROGRESS_BYTES;
+            if self.was_drained.swap(false, Relaxed) || !is_unread || is_moving {
+                (progress_at, written) = (now, self.written.load(Relaxed));
+            }
+            if is_unread || self.active.load(Relaxed) > 0 || self.requests.load(Relaxed) != requests {
+                (busy_at, requests) = (now, self.requests.load(Relaxed));
+            }
+            let is_silent = requests == 0 && now - opened >= FIRST_REQUEST_TIMEOUT.min(config.io_timeout);
+            if is_silent || now - progress_at > config.io_timeout {
+                return false;
+            }
+            if now - busy_at >= config.idle_timeout || (self.peer.is_refused && now - opened >= CLOSE_TIMEOUT) {
+                return true;
+            }
+        }
+    }
+}

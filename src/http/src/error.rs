@@ -1,0 +1,194 @@
+//! Error responses. The body is the command line's error object.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::response::{IntoResponse, Response};
+use generation_proto::reply::ReplyError;
+use generation_proto::{Class, Reply, Status, close_code};
+use http::{HeaderValue, StatusCode, header};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use crate::backend::Closed;
+
+/// Whether a failed request changed anything.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Outcome {
+    /// It was not executed, and may be sent again.
+    NotSent,
+    /// It was refused, and changed nothing.
+    Rejected,
+    /// It may have been executed.
+    InDoubt,
+}
+
+/// A failed request.
+#[derive(Debug, Clone, Serialize, ToSchema, thiserror::Error)]
+#[error("{message}")]
+#[schema(as = Error)]
+pub struct ApiError {
+    /// The response's status.
+    #[serde(skip)]
+    pub status: StatusCode,
+    /// A stable, machine-readable code.
+    pub code: &'static str,
+    /// What went wrong, and what to do about it.
+    pub message: String,
+    /// Whether anything was changed.
+    pub state: Outcome,
+    /// The delay before a retry, if it is known.
+    #[serde(skip)]
+    pub retry_after: Option<Duration>,
+}
+
+/// The body of every error response.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct ErrorBody {
+    pub(crate) error: ApiError,
+}
+
+impl ApiError {
+    /// An error whose state follows from its status: 429 and 503 were not executed, 500 and 504 are in doubt.
+    pub fn new(status: StatusCode, code: &'static str, message: impl Into<String>) -> Self {
+        let state = match status {
+            StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => Outcome::NotSent,
+            StatusCode::INTERNAL_SERVER_ERROR | StatusCode::GATEWAY_TIMEOUT => Outcome::InDoubt,
+            _ => Outcome::Rejected,
+        };
+        Self {
+            status,
+            code,
+            message: message.into(),
+            state,
+            retry_after: None,
+        }
+    }
+
+    /// 400.
+    pub fn invalid(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, "invalid_argument", message)
+    }
+
+    /// 401.
+    pub fn unauthenticated(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::UNAUTHORIZED, "unauthenticated", message)
+    }
+
+    /// 403.
+    pub fn forbidden(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::FORBIDDEN, "permission_denied", message)
+    }
+
+    /// 503: not executed.
+    pub fn unavailable(code: &'static str, message: impl Into<String>) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, code, message)
+    }
+
+    /// 504: it may have been executed.
+    pub fn in_doubt(code: &'static str, message: impl Into<String>) -> Self {
+        Self::new(StatusCode::GATEWAY_TIMEOUT, code, message)
+    }
+
+    /// The error for a reply whose status is not `Ok`.
+    pub fn of_reply(reply: &Reply<'_>) -> Self {
+        use StatusCode as Http;
+        let (status, code, fallback) = match reply.meta.status() {
+            Some(Status::NotFound) => (Http::NOT_FOUND, "not_found", "the key does not exist"),
+            Some(Status::ConditionFailed) => (
+                Http::PRECONDITION_FAILED,
+                "condition_failed",
+                "the condition does not hold; nothing was changed",
+            ),
+            Some(Status::NotANumber) => (
+                Http::CONFLICT,
+                "not_a_number",
+                "the value is not a decimal 64-bit integer",
+            ),
+            Some(Status::Overflow) => (Http::CONFLICT, "overflow", "the result does not fit a 64-bit integer"),
+            Some(Status::OutOfMemory) => (
+                Http::INSUFFICIENT_STORAGE,
+                "out_of_memory",
+                "the shard's memory budget is used up; delete entries or raise the budget",
+            ),
+            Some(Status::KeyTooLarge) => (Http::PAYLOAD_TOO_LARGE, "key_too_large", "the key is too long"),
+            Some(Status::ValueTooLarge | Status::FrameTooLarge) => {
+                (Http::PAYLOAD_TOO_LARGE, "value_too_large", "the value is too long")
+            }
+            Some(Status::PermissionDenied) => (Http::FORBIDDEN, "permission_denied", "permission denied"),
+            Some(Status::SessionExpired) => (
+                Http::SERVICE_UNAVAILABLE,
+                "session_expired",
+                "the record of the idempotency key has expired",
+            ),
+            Some(Status::Busy) => (Http::SERVICE_UNAVAILABLE, "busy", "the node is busy"),
+            Some(Status::NoQuorum) => (Http::SERVICE_UNAVAILABLE, "no_quorum", "the shard has no quorum"),
+            Some(Status::TooStale) => (Http::SERVICE_UNAVAILABLE, "too_stale", "the replica is too stale"),
+            Some(Status::DeadlineExceeded) => (Http::SERVICE_UNAVAILABLE, "timeout", "the deadline has passed"),
+            Some(Status::ShuttingDown) => (Http::SERVICE_UNAVAILABLE, "shutting_down", "the node is stopping"),
+            Some(Status::ReadOnly) => (Http::SERVICE_UNAVAILABLE, "read_only", "the shard is read-only"),
+            Some(Status::DiskFailed) => (Http::SERVICE_UNAVAILABLE, "disk_failed", "the disk has failed"),
+            _ => match Status::class_of_code(reply.meta.status) {
+                Class::NotProposed => (
+                    Http::SERVICE_UNAVAILABLE,
+                    "not_proposed",
+                    "the request was not executed",
+                ),
+                Class::InDoubt => (Http::GATEWAY_TIMEOUT, "in_doubt", "the outcome is unknown"),
+                Class::Ok | Class::Answer | Class::Rejected => {
+                    (Http::BAD_REQUEST, "invalid_argument", "the request was rejected")
+                }
+            },
+        };
+        Self {
+            retry_after: reply.options.retry_after_ms.map(|ms| Duration::from_millis(ms.into())),
+            ..Self::new(status, code, reply.options.message.unwrap_or(fallback))
+        }
+    }
+
+    /// The error for a request that a closed pipe did not execute.
+    pub(crate) fn of_closed(closed: &Closed) -> Self {
+        match closed.code {
+            close_code::UNAUTHORIZED => Self::unauthenticated(&closed.reason),
+            close_code::SHUTTING_DOWN | close_code::STOPPED => Self::unavailable("shutting_down", &closed.reason),
+            _ => Self::unavailable("connection_lost", &closed.reason),
+        }
+    }
+}
+
+impl From<ReplyError> for ApiError {
+    fn from(error: ReplyError) -> Self {
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, "protocol", error.to_string())
+    }
+}
+
+impl From<generation_client::Error> for ApiError {
+    fn from(error: generation_client::Error) -> Self {
+        let status = match error {
+            generation_client::Error::NotSent(_) => StatusCode::SERVICE_UNAVAILABLE,
+            generation_client::Error::Rejected(_) => StatusCode::BAD_REQUEST,
+            _ => StatusCode::GATEWAY_TIMEOUT,
+        };
+        Self {
+            retry_after: error.retry_after(),
+            ..Self::new(status, error.code(), error.to_string())
+        }
+    }
+}
+
+impl IntoResponse for ApiError {
+    fn into_response(self) -> Response {
+        let (status, state, delay) = (self.status, self.state, self.retry_after.unwrap_or_default());
+        let mut response = (status, Json(ErrorBody { error: self })).into_response();
+        let headers = response.headers_mut();
+        if state == Outcome::NotSent {
+            let seconds = delay.as_millis().div_ceil(1_000).max(1) as u64;
+            headers.insert(header::RETRY_AFTER, seconds.into());
+        }
+        if status == StatusCode::UNAUTHORIZED {
+            headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        }
+        response
+    }
+}

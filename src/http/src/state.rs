@@ -1,0 +1,219 @@
+//! The configuration, and what all handlers share.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use generation_client::Client;
+use generation_health::Status;
+use generation_proto::{Map, Operation, SlotTable};
+use http::StatusCode;
+use serde_json::Value;
+use tokio::time::Instant;
+
+use crate::backend::{Backend, Credentials};
+use crate::budget::Budget;
+use crate::caller::Caller;
+use crate::error::ApiError;
+use crate::pipe::{Exchange, Pipe, lock};
+
+/// How long a copy of the cluster map is used while no reply shows that it is outdated.
+const ROUTES_LIFETIME: Duration = Duration::from_secs(1);
+
+/// The server's limits. `docs/http.md` explains them.
+#[derive(Debug, Clone)]
+pub struct Config {
+    /// The number of threads, at least 1.
+    pub threads: usize,
+    /// Names that a plaintext listener accepts as `Host`, besides `localhost` and IP addresses.
+    pub hosts: Vec<String>,
+    /// Open connections of the API listener.
+    pub max_connections: usize,
+    /// The longest request body, in bytes.
+    pub max_body_bytes: usize,
+    /// Bytes of all bodies in transit.
+    pub buffer_bytes: usize,
+    /// The time to execute a request.
+    pub request_timeout: Duration,
+    /// How long a client may stall while it sends or receives.
+    pub io_timeout: Duration,
+    /// How long a connection may stay without a request.
+    pub idle_timeout: Duration,
+}
+
+/// The node that the server runs in.
+#[derive(Debug, Clone)]
+pub struct NodeInfo {
+    /// Its id.
+    pub id: u64,
+    /// Its cluster's name.
+    pub cluster: String,
+    /// The software and its version.
+    pub software: String,
+}
+
+/// Counters of the HTTP server.
+#[derive(Debug)]
+pub struct Counters {
+    /// Open connections.
+    pub connections: AtomicU64,
+    /// Connections refused at the limit.
+    pub connections_refused: AtomicU64,
+    /// Connections closed because the client was too slow.
+    pub connections_timed_out: AtomicU64,
+    /// By status code.
+    responses: [AtomicU64; 600],
+}
+
+impl Counters {
+    /// The number of responses for each status code that has occurred.
+    pub fn responses(&self) -> impl Iterator<Item = (u16, u64)> {
+        let counts = self.responses.iter().map(|count| count.load(Ordering::Relaxed));
+        (0..).zip(counts).filter(|(_, count)| *count > 0)
+    }
+
+    pub(crate) fn count(&self, status: StatusCode) {
+        if let Some(count) = self.responses.get(usize::from(status.as_u16())) {
+            count.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+}
+
+/// A copy of the cluster map.
+#[derive(Debug)]
+pub(crate) struct Routes {
+    pub(crate) map: Map,
+    pub(crate) slots: SlotTable,
+    fetched: Instant,
+}
+
+/// The state of every router. Clones share it.
+#[derive(Clone)]
+pub struct AppState(Arc<Shared>);
+
+type Surveyed = Result<Arc<Value>, ApiError>;
+
+struct Shared {
+    config: Config,
+    node: NodeInfo,
+    backend: Arc<dyn Backend>,
+    /// The first thread's, for the node's own pipe.
+    exchange: Arc<Exchange>,
+    budget: Budget,
+    counters: Counters,
+    local: Mutex<Option<Arc<Pipe>>>,
+    routes: Mutex<Option<Arc<Routes>>>,
+    client: tokio::sync::Mutex<Option<Client>>,
+    /// The latest survey, and when it began.
+    status: tokio::sync::Mutex<Option<(Instant, Surveyed)>>,
+}
+
+impl AppState {
+    pub(crate) fn new(config: Config, node: NodeInfo, backend: Arc<dyn Backend>, exchange: Arc<Exchange>) -> Self {
+        Self(Arc::new(Shared {
+            budget: Budget::new(config.buffer_bytes),
+            config,
+            node,
+            backend,
+            exchange,
+            counters: Counters {
+                connections: AtomicU64::new(0),
+                connections_refused: AtomicU64::new(0),
+                connections_timed_out: AtomicU64::new(0),
+                responses: std::array::from_fn(|_| AtomicU64::new(0)),
+            },
+            local: Mutex::default(),
+            routes: Mutex::default(),
+            client: tokio::sync::Mutex::default(),
+            status: tokio::sync::Mutex::default(),
+        }))
+    }
+
+    /// The server's limits.
+    pub fn config(&self) -> &Config {
+        &self.0.config
+    }
+
+    /// This node.
+    pub fn node(&self) -> &NodeInfo {
+        &self.0.node
+    }
+
+    /// The server's counters.
+    pub fn counters(&self) -> &Counters {
+        &self.0.counters
+    }
+
+    /// Bytes of bodies in transit.
+    pub fn buffered_bytes(&self) -> usize {
+        self.0.budget.used()
+    }
+
+    /// The node as its own client, for metrics and health checks. Never use it for a request that a client supplied.
+    pub async fn local(&self) -> Result<Caller, ApiError> {
+        let pipe = {
+            let mut local = lock(&self.0.local);
+            local.take_if(|pipe| pipe.is_closed());
+            let own = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+            Arc::clone(local.get_or_insert_with(|| self.0.exchange.open(Credentials::Local, own)))
+        };
+        Caller::on(pipe, None, self.0.config.request_timeout).await
+    }
+
+    /// A native client of the whole cluster, with the node's own permissions. Authorize the caller before you use it for them.
+    pub async fn client(&self) -> Result<Client, ApiError> {
+        let mut cached = self.0.client.lock().await;
+        if let Some(client) = &*cached {
+            return Ok(client.clone());
+        }
+        let connected = self.0.backend.client().connect().await;
+        let client = connected.map_err(|error| ApiError::unavailable(error.code(), error.to_string()))?;
+        Ok(cached.insert(client).clone())
+    }
+
+    /// The document of `generation status --json`. Concurrent calls share one survey. Authorize the caller first.
+    pub async fn status(&self) -> Result<Arc<Value>, ApiError> {
+        let asked = Instant::now();
+        let mut latest = self.0.status.lock().await;
+        if let Some((_, status)) = latest.as_ref().filter(|(began, _)| *began >= asked) {
+            return status.clone();
+        }
+        let began = Instant::now();
+        let survey = async { Ok(Arc::new(Status::of(&self.client().await?).await?.json())) };
+        let status: Surveyed = survey.await;
+        *latest = Some((began, status.clone()));
+        status
+    }
+
+    /// Makes the next [`AppState::client`] connect again, with the current certificate files.
+    pub(crate) async fn forget_client(&self) {
+        *self.0.client.lock().await = None;
+    }
+
+    pub(crate) fn budget(&self) -> &Budget {
+        &self.0.budget
+    }
+
+    /// The cluster map, of `epoch` or later if the node has that.
+    pub(crate) async fn routes(&self, caller: &Caller, epoch: u32) -> Result<Arc<Routes>, ApiError> {
+        let cached = lock(&self.0.routes).clone();
+        let is_current = |routes: &Arc<Routes>| routes.map.epoch >= epoch && routes.fetched.elapsed() < ROUTES_LIFETIME;
+        if let Some(routes) = cached.clone().filter(is_current) {
+            return Ok(routes);
+        }
+        let answer = match caller.ask(Operation::Map).await {
+            Ok(answer) => answer,
+            Err(error) => return cached.ok_or(error),
+        };
+        let unreadable = |_| generation_proto::reply::ReplyError("map");
+        let map = Map::decode(answer.reply().body).map_err(unreadable)?;
+        let routes = Arc::new(Routes {
+            slots: SlotTable::new(&map.ranges, map.shards.len()).map_err(unreadable)?,
+            map,
+            fetched: Instant::now(),
+        });
+        *lock(&self.0.routes) = Some(Arc::clone(&routes));
+        Ok(routes)
+    }
+}
