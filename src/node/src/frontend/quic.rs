@@ -485,11 +485,7 @@ impl Connections {
             let stream = self.streams[channel.index as usize].as_ref()?;
             Some(held(stream, channels.get(*channel)?))
         };
-        let open = self
-            .connections
-            .iter()
-            .flatten()
-            .filter(|connection| !connection.is_closing);
+        let open = self.slots.iter().flatten().filter(|connection| !connection.is_closing);
         let mut open: Vec<(usize, ConnectionKey)> = open
             .map(|connection| (connection.streams.iter().filter_map(of_stream).sum(), connection.key))
             .collect();
