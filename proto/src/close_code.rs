@@ -4,7 +4,7 @@
 pub const NONE: u32 = 0;
 /// The peer sent what cannot be read as frames; what follows cannot be trusted.
 pub const PROTOCOL: u32 = 1;
-/// The peer's certificate names nobody this node serves.
+/// The peer's credentials are unknown, revoked or expired, or it has lost the permission for a watch.
 pub const UNAUTHORIZED: u32 = 2;
 /// The peer did not say `Hello`, or did not finish what it began, in time.
 pub const TIMEOUT: u32 = 3;

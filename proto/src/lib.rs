@@ -10,6 +10,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod access;
 mod assembler;
 pub mod backup;
 pub mod close_code;
@@ -43,7 +44,7 @@ pub use watch::{Notice, NoticeKind, Place, PlaceList, Watch};
 pub const MAJOR: u16 = 1;
 
 /// The protocol's minor version. A higher minor only adds opcodes, options that may be ignored, and status codes.
-pub const MINOR: u16 = 8;
+pub const MINOR: u16 = 9;
 
 /// The ALPN identifier clients offer (RFC 7301). It carries the major version, so a mismatch is also seen by TLS.
 pub const ALPN_CLIENT: &[u8] = b"generation/1";

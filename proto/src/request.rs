@@ -61,6 +61,8 @@ pub enum Opcode {
     MoveShard = 0x52,
     /// Reads a shard's image, or prepares a shard for a restore; an administrator's.
     Backup = 0x53,
+    /// Asks about the client's permissions, or reads or replaces the access policy.
+    Access = 0x54,
 }
 
 impl Opcode {
@@ -88,6 +90,7 @@ impl Opcode {
         Self::Cluster,
         Self::MoveShard,
         Self::Backup,
+        Self::Access,
     ];
 
     /// The operation of a code; `None` for one of a later minor version.
@@ -115,6 +118,7 @@ impl Opcode {
             0x51 => Self::Cluster,
             0x52 => Self::MoveShard,
             0x53 => Self::Backup,
+            0x54 => Self::Access,
             _ => return None,
         })
     }
@@ -163,6 +167,7 @@ impl Opcode {
             | Self::TakeSnapshot
             | Self::Cluster
             | Self::MoveShard
+            | Self::Access
             | Self::Backup => ANY,
             Self::Get | Self::MultiGet | Self::Keys | Self::Entries => READ,
             Self::Put => WRITE | CONDITION | bit(tag::TTL),
@@ -263,6 +268,13 @@ pub enum Operation<'a> {
     },
     /// Reads a shard's image, or prepares a shard for a restore.
     Backup(Backup),
+    /// Asks about the client's permissions, or reads or replaces the access policy.
+    Access {
+        /// What is asked.
+        verb: crate::access::Verb,
+        /// What the verb needs.
+        body: &'a [u8],
+    },
     /// Asks about the cluster, or for a change of it ([`crate::cluster`]). Every change can be asked for again: it is made once.
     Cluster {
         /// What is asked.
@@ -380,7 +392,7 @@ pub enum RequestError {
         /// The frame's code.
         code: u8,
     },
-    /// A verb of `Cluster` or `Backup` is not known.
+    /// A verb of `Cluster`, `Backup` or `Access` is not known.
     #[error("unknown verb {0}; this node supports minor version {minor} of the protocol", minor = crate::MINOR)]
     UnknownVerb(u8),
     /// The body ends before what it must hold, or goes on after it.
@@ -602,6 +614,7 @@ impl<'a> Operation<'a> {
             Self::Cluster { .. } => Opcode::Cluster,
             Self::MoveShard { .. } => Opcode::MoveShard,
             Self::Backup(_) => Opcode::Backup,
+            Self::Access { .. } => Opcode::Access,
         }
     }
 
@@ -684,6 +697,12 @@ impl<'a> Operation<'a> {
                 let body = std::mem::take(&mut rest);
                 Self::Cluster { verb, body }
             }
+            Opcode::Access => {
+                let verb: &u8 = take(&mut rest).ok_or(cut)?;
+                let verb = crate::access::Verb::from_code(*verb).ok_or(RequestError::UnknownVerb(*verb))?;
+                let body = std::mem::take(&mut rest);
+                Self::Access { verb, body }
+            }
             Opcode::Backup => {
                 let wire: &BackupWire = take(&mut rest).ok_or(cut)?;
                 let backup = Backup::from_wire(wire).ok_or(RequestError::UnknownVerb(wire.verb))?;
@@ -722,7 +741,7 @@ impl<'a> Operation<'a> {
             Self::Watch(watch) => watch.len(),
             Self::OpenSession(_) | Self::CloseSession(_) => size_of::<SessionBody>(),
             Self::TakeSnapshot { .. } => size_of::<U16>(),
-            Self::Cluster { body, .. } => 1 + body.len(),
+            Self::Cluster { body, .. } | Self::Access { body, .. } => 1 + body.len(),
             Self::MoveShard { .. } => size_of::<[U16; 2]>(),
             Self::Backup(_) => size_of::<BackupWire>(),
         }
@@ -782,6 +801,10 @@ impl<'a> Operation<'a> {
             }
             Self::TakeSnapshot { shard } => out.extend_from_slice(&shard.to_le_bytes()),
             Self::Cluster { verb, body } => {
+                out.extend_from_slice(&[verb.code()]);
+                out.extend_from_slice(body);
+            }
+            Self::Access { verb, body } => {
                 out.extend_from_slice(&[verb.code()]);
                 out.extend_from_slice(body);
             }

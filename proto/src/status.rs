@@ -88,7 +88,7 @@ statuses! {
     FrameTooLarge = 23, Rejected;
     /// The first request on a connection must be `Hello`.
     HelloRequired = 24, Rejected;
-    /// The client's certificate does not permit the operation.
+    /// The access policy does not permit the operation.
     PermissionDenied = 25, Rejected;
     /// The session is unknown or has expired; the request was not executed, now or before under this answer.
     SessionExpired = 26, Rejected;

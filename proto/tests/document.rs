@@ -267,6 +267,10 @@ fn body(opcode: Opcode) -> Vec<u8> {
         Opcode::CloseSession => Operation::CloseSession(ShardSession { id: 1, shard: 0 }),
         Opcode::TakeSnapshot => Operation::TakeSnapshot { shard: 0 },
         Opcode::MoveShard => Operation::MoveShard { shard: 0, core: 0 },
+        Opcode::Access => Operation::Access {
+            verb: generation_proto::access::Verb::Whoami,
+            body: &[],
+        },
         Opcode::Backup => Operation::Backup(generation_proto::backup::Backup::Schedule),
         Opcode::Cluster => Operation::Cluster {
             verb: Verb::Describe,

@@ -99,6 +99,10 @@ impl Owned {
             Opcode::OpenSession => Operation::OpenSession(session),
             Opcode::CloseSession => Operation::CloseSession(session),
             Opcode::TakeSnapshot => Operation::TakeSnapshot { shard: session.shard },
+            Opcode::Access => Operation::Access {
+                verb: generation_proto::access::Verb::Write,
+                body: scan.prefix,
+            },
             Opcode::Backup => Operation::Backup(generation_proto::backup::Backup::Read {
                 shard: session.shard,
                 image: session.id as u64,

@@ -12,14 +12,21 @@ use serde_json::Value;
 const ALLOWED_EDGES: &[(&str, &[&str])] = &[
     ("generation-proto", &[]),
     ("generation-engine", &[]),
+    ("generation-access", &[]),
     ("generation-quic", &[]),
     (
         "generation-node",
-        &["generation-engine", "generation-proto", "generation-quic"],
+        &[
+            "generation-access",
+            "generation-engine",
+            "generation-proto",
+            "generation-quic",
+        ],
     ),
     (
         "generation-server",
         &[
+            "generation-access",
             "generation-backup",
             "generation-client",
             "generation-health",
@@ -48,7 +55,12 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
     // The engine is for reading the snapshot files of a stopped node.
     (
         "generation-backup",
-        &["generation-client", "generation-engine", "generation-proto"],
+        &[
+            "generation-access",
+            "generation-client",
+            "generation-engine",
+            "generation-proto",
+        ],
     ),
     (
         "generation-sim",

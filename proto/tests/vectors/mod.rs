@@ -126,6 +126,8 @@ pub(crate) fn each_request(mut visit: impl FnMut(&str, &Request<'_>)) {
         len: 65_536,
     };
     request("backup-read", plain, Operation::Backup(read));
+    let verb = generation_proto::access::Verb::Whoami;
+    request("access-whoami", plain, Operation::Access { verb, body: &[] });
     request("move-shard", plain, Operation::MoveShard { shard: 5, core: 2 });
     let cluster = |verb, body| Operation::Cluster { verb, body };
     request("cluster-describe", plain, cluster(Verb::Describe, &[]));

@@ -42,4 +42,4 @@ pub use types::clocks::Clocks;
 pub use types::config::{CoreConfig, Durability, Membership, NodeLimits, Replication, ScheduleReport, Timing};
 pub use types::identity::{Authorize, Credentials, Identity, Role};
 pub use types::mesh::{Agreed, Led};
-pub use types::{bridge, failpoints as points, gossip, mesh, stats, view};
+pub use types::{access, bridge, failpoints as points, gossip, mesh, stats, view};

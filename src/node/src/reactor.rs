@@ -188,6 +188,7 @@ impl<E: Env> Core<E> {
             let agreed = control.context().agreement.get();
             core.set_agreed(Some(agreed));
         }
+        core.review_peers(core.env.now(), core.env.unix_ms());
         core
     }
 
@@ -347,6 +348,7 @@ impl<E: Env> Core<E> {
         let agreed = control.and_then(|control| control.tick_agreement(&mut self.service, now));
         self.set_agreed(agreed);
         self.service.tick(now, &clock);
+        self.review_peers(now, clock.wall_ms);
         if let Some(control) = &mut self.control {
             control.tick(&mut self.service, now, stopping);
         }
@@ -355,6 +357,11 @@ impl<E: Env> Core<E> {
         self.clock.judge(verdict, &clock);
         self.service.set_clock_step(self.clock.held_ms());
         self.service.tick_watches(now);
+    }
+
+    fn review_peers(&mut self, now: Instant, now_ms: u64) {
+        self.peers
+            .review(now, now_ms, &mut self.socket.driver, self.service.policy());
     }
 
     fn set_agreed(&mut self, agreed: Option<Agreed>) {

@@ -15,6 +15,7 @@
 //! - Every queue is bounded. What does not fit is answered `Busy`, with a delay.
 //! - Only this layer translates between the protocol and the engine.
 
+mod access;
 mod admin;
 mod admission;
 mod announcer;
@@ -36,11 +37,14 @@ mod watches;
 
 use std::net::SocketAddr;
 use std::rc::Rc;
-use std::time::Instant;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
+use generation_access::Policy;
 use generation_engine::settings::Key;
 use generation_proto::{Limits, Operation, Request, Status};
 
+use self::access::{Access, Principal};
 use self::admin::Admin;
 use self::admission::Admission;
 use self::batcher::Batcher;
@@ -96,6 +100,7 @@ macro_rules! executor {
 pub(crate) struct Service<D: Disk> {
     limits: Limits,
     node_limits: NodeLimits,
+    access: Access,
     clients: Clients,
     inbox: Inbox,
     admission: Admission,
@@ -123,12 +128,8 @@ impl<D: Disk> Service<D> {
         credentials: &Credentials,
         remote: SocketAddr,
     ) -> Result<ClientId, String> {
-        let connected = self.clients.connect(frontend, credentials, remote);
-        if let Err(reason) = &connected {
-            self.counters.stats.connections_unauthorized += 1;
-            tracing::info!(%remote, reason, "connection refused");
-        }
-        connected
+        let principal = self.access.connect(credentials, remote, &mut self.counters.stats)?;
+        Ok(self.clients.connect(frontend, principal, remote))
     }
 
     /// Forgets a client whose channels are closed.
@@ -207,17 +208,20 @@ impl<D: Disk> Service<D> {
                 false,
             ),
         };
+        let has_replicas = context
+            .as_ref()
+            .is_some_and(|context| !context.shards.resident().is_empty());
         let router = Router::new(config.shards, core, cores, assignment);
         let (mut clients, mut replies) = (Clients::new(config), Replies::new(cores, config));
         let forwarder = groups.map(|(context, mailbox)| {
-            let client = clients.connect(Frontend::Forwarder, &Credentials::Local, config.addr);
-            let client = client.expect("invariant: a node accepts itself");
+            let client = clients.connect(Frontend::Forwarder, Principal::forwarder(), config.addr);
             let channel = replies.channels_mut().open(client, Frontend::Forwarder);
             Forwarder::new(context, peers.clone(), channel, mailbox)
         });
         Self {
             limits: config.limits,
             node_limits: config.node_limits.clone(),
+            access: Access::new(config, core, has_replicas),
             clients,
             inbox: Inbox::default(),
             admission: Admission::new(config, core, cores),
@@ -239,6 +243,7 @@ impl<D: Disk> Service<D> {
     /// Prepares a turn. The front ends submit their requests after this.
     pub(crate) fn begin(&mut self, moment: Moment) {
         self.replies.set_time(moment.clock.wall_ms);
+        self.access.set_time(moment.now, moment.clock.wall_ms);
         if self.router.refresh() {
             self.shards.reassign(|shard| self.router.is_local(shard));
         }
@@ -262,6 +267,7 @@ impl<D: Disk> Service<D> {
             limits: self.limits,
             session_window: self.node_limits.session_window,
             admission: &self.admission,
+            access: &mut self.access,
             clients: &mut self.clients,
             router: &self.router,
             batcher: std::mem::take(&mut self.batcher),
@@ -289,7 +295,9 @@ impl<D: Disk> Service<D> {
     /// Whether another turn must follow at once.
     pub(crate) fn has_backlog(&self) -> bool {
         let forwarder = self.forwarder.as_ref();
-        !self.inbox.requests().is_empty() || forwarder.is_some_and(|forwarder| forwarder.has_work(&self.replies))
+        !self.inbox.requests().is_empty()
+            || self.clients.has_closing()
+            || forwarder.is_some_and(|forwarder| forwarder.has_work(&self.replies))
     }
 
     /// Handles a message of another core. Returns it if it is not for the service.
@@ -368,6 +376,7 @@ impl<D: Disk> Service<D> {
 
     /// The periodic work of the shards, and the start of a sweep step.
     pub(crate) fn tick(&mut self, now: Instant, reading: &Reading) {
+        self.access.tick(&mut self.clients, &mut self.counters.stats);
         self.shards.vacate();
         self.admin.tick(&mut self.shards, now);
         let active = self.shards.active();
@@ -416,11 +425,23 @@ impl<D: Disk> Service<D> {
         Some(self.limits.max_value_len)
     }
 
-    /// Applies the membership of a managed cluster.
+    /// Applies the membership and the access policy of a managed cluster.
     pub(crate) fn set_view(&mut self, view: &View) {
         let controller = self.shards.context().and_then(|context| context.controller.as_ref());
         self.map.set_view(view, controller.map(|controller| controller.addr()));
         self.replies.set_map_epoch(view.epoch);
+        self.access.set_view(view);
+        self.access.review(&mut self.clients, &mut self.counters.stats);
+    }
+
+    /// The access policy in force.
+    pub(crate) fn policy(&self) -> &Arc<Policy> {
+        self.access.policy()
+    }
+
+    /// Notes for how long this node may have missed a newer policy of the controller.
+    pub(crate) fn set_policy_age(&mut self, age: Duration) {
+        self.access.set_controller_age(age);
     }
 
     /// Records the leaders that other nodes report.

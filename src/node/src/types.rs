@@ -2,6 +2,7 @@
 //!
 //! Nothing here imports from another layer.
 
+pub mod access;
 pub mod bridge;
 pub(crate) mod clocks;
 pub(crate) mod config;

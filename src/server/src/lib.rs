@@ -13,5 +13,6 @@ pub mod gossip;
 pub mod logging;
 pub mod net;
 pub mod node;
+pub mod policy_file;
 pub mod preflight;
 pub mod tls;

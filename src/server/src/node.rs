@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use generation_backup::destination::Destination;
+use generation_node::access::{AccessConfig, PolicyFile};
 use generation_node::env::CoreId;
 use generation_node::gossip::{Fact, Gossip, Place, Update};
 use generation_node::peers::{PeerLimits, PeerNode, Peers, PeersConfig};
@@ -25,6 +26,7 @@ use crate::executors::{ExecutorError, Executors, StartFailure, core_directory};
 use crate::gossip::keys::{KeyFileError, KeyRing};
 use crate::gossip::{GossipError, UdpGossip};
 use crate::net::port::{self, PortError};
+use crate::policy_file::{self, PolicyFileError, Reloaded};
 use crate::preflight::{self, PreflightError};
 use crate::tls::identity::{Identity, Role};
 use crate::tls::load::{Certificates, LoadError};
@@ -38,6 +40,9 @@ pub enum NodeError {
     /// The certificates.
     #[error(transparent)]
     Tls(#[from] LoadError),
+    /// The access policy's file.
+    #[error("access.policy_file: {0}")]
+    PolicyFile(#[from] PolicyFileError),
     /// TLS refuses its own configuration.
     #[error("TLS cannot be set up: {0}")]
     Crypto(String),
@@ -157,6 +162,9 @@ impl Prepared {
         preflight::check(config, cores)?;
         if let Some(path) = &config.gossip.key_file {
             KeyRing::load(path)?;
+        }
+        if let Some(path) = &config.access.policy_file {
+            policy_file::load(path)?;
         }
         let journal = config
             .is_replicated()
@@ -438,6 +446,7 @@ fn core_config(
         crypto: ServerCrypto::new(Arc::new(tls)).map_err(|error| crypto(&error))?,
         secret: start.secret,
         authorize: authorize(cluster),
+        access: access(config, certificates)?,
         peers: PeersConfig {
             nodes: others,
             crypto: Some(ClientCrypto::new(Arc::new(dialling)).map_err(|error| crypto(&error))?),
@@ -451,6 +460,15 @@ fn core_config(
         backup_schedule: None,
         bridge: None,
         forward_native: false,
+    })
+}
+
+fn access(config: &Config, certificates: &Arc<Certificates>) -> Result<AccessConfig, NodeError> {
+    let file = config.access.policy_file.as_deref().map(Reloaded::start).transpose()?;
+    Ok(AccessConfig {
+        file: file.map(|file| -> Arc<dyn PolicyFile> { file }),
+        bootstrap_token: config.access.bootstrap_token_sha256,
+        certificates: Some(Arc::clone(certificates) as _),
     })
 }
 

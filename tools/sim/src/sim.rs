@@ -349,6 +349,7 @@ impl Sim {
             crypto: self.authority.server(&uri, &[ALPN_CLIENT, ALPN_PEER]),
             secret: self.world.borrow().nodes[node].secret,
             authorize: Arc::new(|certificates| pki::identity(certificates, "sim")),
+            access: generation_node::access::AccessConfig::default(),
             peers: PeersConfig {
                 nodes: others.collect(),
                 crypto: (setup.nodes > 0).then(|| self.authority.node(&uri, ALPN_PEER)),

@@ -331,6 +331,19 @@ impl Client {
         Ok(answer.body())
     }
 
+    /// Asks a node, or any, about this client's permissions or the access policy ([`generation_proto::access`]), and returns the body of
+    /// the reply.
+    pub async fn ask_access(
+        &self,
+        node: Option<u64>,
+        verb: generation_proto::access::Verb,
+        body: &[u8],
+    ) -> Result<Bytes, Error> {
+        let (to, operation) = (node.map_or(To::Any, To::Node), Operation::Access { verb, body });
+        let answer = self.inner.call(to, operation, RequestOptions::default(), None, None);
+        Ok(answer.await?.body())
+    }
+
     /// Sends a request of backup or restore ([`generation_proto::backup`]) to `node`, or else to the leader of the request's shard, and
     /// returns the reply. `timeout` is the time allowed. It needs an administrator's certificate.
     pub async fn ask_backup(

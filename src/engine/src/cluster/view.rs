@@ -11,6 +11,9 @@ use std::collections::BTreeMap;
 use super::records::{Config, Controller, KeyError, Node, Record, RecordError, RecordKey, Shard, key_of, parse_key};
 use crate::version::Version;
 
+/// The key of the access policy's record. Its value has no meaning here.
+pub const ACCESS_POLICY_KEY: &[u8] = b"access";
+
 /// Longest key of a record, in bytes.
 const MAX_KEY_BYTES: usize = 255;
 
@@ -167,6 +170,12 @@ impl Cluster {
     /// What is so of the cluster as a whole; `None` before it is founded.
     pub fn config(&self) -> Option<&Config> {
         self.config.as_ref()
+    }
+
+    /// The value and the version of the access policy's record, if there is one.
+    pub fn access_policy(&self) -> Option<(&[u8], u64)> {
+        let entry = self.entries.get(ACCESS_POLICY_KEY)?;
+        Some((&entry.value, entry.version))
     }
 
     /// Group 0; `None` before the cluster is founded.

@@ -3,6 +3,7 @@
 //! Nothing here calls the replica layer: what has arrived is left in [`Exchange::deliveries`], and calls that have ended leave
 //! their wakers in [`Calls::wakers`].
 
+mod certificates;
 mod connecting;
 mod measuring;
 mod reading;
@@ -140,6 +141,7 @@ pub(super) struct Exchange {
     own: PeerId,
     config: PeersConfig,
     authorize: Authorize,
+    certificates: certificates::Certificates,
     cluster: String,
     /// Of the node's replicas, if it has any.
     timing: Option<Timing>,
@@ -210,6 +212,7 @@ impl Exchange {
         let mut exchange = Self {
             own,
             authorize: config.authorize.clone(),
+            certificates: certificates::Certificates::new(config.access.certificates.clone()),
             cluster: config.cluster.clone(),
             timing: config.replication.as_ref().map(|replication| replication.timing),
             hello: hello.freeze(),

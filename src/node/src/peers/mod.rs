@@ -393,6 +393,17 @@ impl Peers {
         self.with(|exchange| exchange.event(now, driver, key, event))
     }
 
+    /// Closes the connections of nodes whose certificate `policy` revokes, has expired, or has lost its authority.
+    pub(crate) fn review(
+        &self,
+        now: Instant,
+        now_ms: u64,
+        driver: &mut Driver,
+        policy: &std::sync::Arc<generation_access::Policy>,
+    ) {
+        self.with(|exchange| exchange.review(now, now_ms, driver, policy));
+    }
+
     /// Takes in what core 0 says of a node.
     pub(crate) fn liveness(&self, now: Instant, driver: &mut Driver, liveness: PeerLiveness) {
         self.with(|exchange| exchange.told(now, driver, liveness));

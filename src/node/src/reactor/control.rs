@@ -134,6 +134,9 @@ impl<E: Env> Control<E> {
         self.set_neighbours(service);
         self.report_failure(service);
         self.exchange_leaders(service);
+        if let Some(controller) = &self.context.controller {
+            service.set_policy_age(controller.policy_age(now));
+        }
         if self.env.core() == 0 {
             self.compare_clocks(service, now);
         }

@@ -9,11 +9,10 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use generation_proto::Status;
-use generation_proto::cluster::Verb;
 
 pub(super) use self::backup::{BackupContext, Backups};
 use super::replies::Replies;
-use crate::cluster::controller::Answer;
+use crate::cluster::controller::{Answer, Question};
 use crate::env::disk::Disk;
 use crate::shard::local::LocalShards;
 use crate::shard::relocator::RelocationError;
@@ -44,14 +43,15 @@ impl<D: Disk> Admin<D> {
         &mut self.backups
     }
 
-    /// Passes a request to the controller. Only core 0 has it.
-    pub(super) fn cluster(
+    /// Passes a request to the controller. Only core 0 has it. `fallback` is the reply if the controller's is empty.
+    pub(super) fn ask(
         &mut self,
         shards: &LocalShards<D>,
         replies: &mut Replies,
         origin: Origin,
-        verb: Verb,
+        question: Question,
         body: Bytes,
+        fallback: Bytes,
     ) {
         let Some(controller) = shards.context().and_then(|context| context.controller.clone()) else {
             let message = "this node is standalone or has a static node list, so its cluster cannot be changed; for dynamic \
@@ -64,7 +64,8 @@ impl<D: Disk> Admin<D> {
         self.pending += 1;
         let (completed, asked) = (Rc::clone(&self.completed), Rc::clone(&controller));
         controller.shards.spawn(async move {
-            let answer = asked.ask(verb, body).await;
+            let answer = asked.ask(question, body).await;
+            let answer = answer.map(|body| if body.is_empty() { fallback } else { body });
             completed.borrow_mut().push((origin, answer));
             asked.wake();
         });

@@ -1,16 +1,19 @@
 //! Decides whether a channel's request is executed: flow control, `Hello`, shutdown and authorization. Every request of every front end
 //! passes here once, on the core that received it.
 
+use std::rc::Rc;
+
 use bytes::BytesMut;
+use generation_access::{Grants, Permission};
 use generation_proto::reply::HelloReply;
 use generation_proto::request::Hello;
 use generation_proto::{Limits, MAJOR, MINOR, Operation, ReplyOptions, Status, close_code};
 
+use super::access::{Access, Decision};
 use super::channels::is_heavy;
-use super::clients::{ClientId, Clients, Frontend};
+use super::clients::{ClientId, Clients};
 use super::replies::Replies;
 use crate::types::config::CoreConfig;
-use crate::types::identity::Role;
 use crate::types::ids::CoreId;
 use crate::types::origin::{ChannelRef, Origin};
 use crate::types::stats::NodeStats;
@@ -27,8 +30,25 @@ pub(super) enum Verdict {
     Done,
 }
 
+/// A channel whose `Get` and `Put` requests are admitted, but for their keys.
+pub(super) struct Plain {
+    pub(super) channel: ChannelRef,
+    restriction: Option<Rc<Grants>>,
+}
+
+impl Plain {
+    #[inline]
+    pub(super) fn allows(&self, key: &[u8], is_write: bool) -> bool {
+        let permission = if is_write { Permission::Write } else { Permission::Read };
+        self.restriction
+            .as_ref()
+            .is_none_or(|grants| grants.allows(permission, key))
+    }
+}
+
 /// What admission works with.
 pub(super) struct Context<'a> {
+    pub(super) access: &'a mut Access,
     pub(super) clients: &'a mut Clients,
     pub(super) replies: &'a mut Replies,
     pub(super) stats: &'a mut NodeStats,
@@ -58,11 +78,20 @@ impl Admission {
         }
     }
 
-    /// Whether a channel's `Get` and `Put` requests would all be executed locally in this turn. It has no effects.
-    pub(super) fn admits_plain(clients: &Clients, replies: &Replies, channel: ChannelRef, stopping: bool) -> bool {
+    /// Admits a channel's `Get` and `Put` requests for this turn, if they would be executed locally. It has no effects.
+    pub(super) fn admit_plain(
+        clients: &Clients,
+        replies: &Replies,
+        channel: ChannelRef,
+        stopping: bool,
+    ) -> Option<Plain> {
         let channels = replies.channels();
-        let client = channels.get(channel).and_then(|channel| clients.get(channel.client()));
-        !stopping && !channels.is_full(channel) && client.is_some_and(|client| client.is_greeted && !client.forwards)
+        let client = clients.get(channels.get(channel)?.client())?;
+        let is_admitted = !stopping && !channels.is_full(channel) && client.is_greeted && !client.forwards;
+        is_admitted.then(|| Plain {
+            channel,
+            restriction: client.principal.restriction(),
+        })
     }
 
     pub(super) fn admit(
@@ -84,7 +113,7 @@ impl Admission {
             channel.begin_heavy();
         }
         let id = channel.client();
-        let Some(client) = cx.clients.get(id) else {
+        let Some(client) = cx.clients.get_mut(id) else {
             return Verdict::Done;
         };
         if let Operation::Hello(hello) = operation {
@@ -97,16 +126,17 @@ impl Admission {
         } else if cx.stopping {
             cx.stats.requests_shutting_down += 1;
             (Status::ShuttingDown, "the node is stopping")
-        } else if client.frontend != Frontend::Forwarder && !is_permitted(client.identity.role, operation) {
-            cx.stats.requests_rejected += 1;
-            tracing::debug!(client = client.identity.name, remote = %client.remote, "request refused");
-            let message =
-                "this operation requires an administrator certificate; create one with `generation certs admin`";
-            (Status::PermissionDenied, message)
-        } else if client.forwards {
-            return Verdict::Forward;
         } else {
-            return Verdict::Execute;
+            match cx
+                .access
+                .decide((&mut client.principal, client.remote), operation, cx.stats)
+            {
+                Decision::Execute if client.forwards => return Verdict::Forward,
+                Decision::Execute => return Verdict::Execute,
+                Decision::Answer(body) => cx.replies.ok(origin, &body),
+                Decision::Refuse(status, message) => cx.replies.refuse(origin, status, &message),
+            }
+            return Verdict::Done;
         };
         cx.replies.refuse(origin, status, message);
         Verdict::Done
@@ -140,14 +170,5 @@ impl Admission {
         let meta = cx.replies.meta(Status::UnsupportedVersion);
         cx.replies.reply(origin, &meta, &ReplyOptions::message(&reason), &body);
         cx.clients.close(client, close_code::VERSION, &reason);
-    }
-}
-
-/// Whether a certificate permits an operation. Nodes read images for the backup schedule; they hold the data anyway.
-fn is_permitted(role: Role, operation: &Operation<'_>) -> bool {
-    match (role, operation) {
-        (Role::Admin, _) => true,
-        (Role::Node, Operation::Backup(request)) => request.is_read_only(),
-        _ => !operation.opcode().is_administrative(),
     }
 }

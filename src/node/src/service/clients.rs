@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use generation_proto::close_code;
 use slab::Slab;
 
+use super::access::Principal;
 use crate::types::config::CoreConfig;
-use crate::types::identity::{Authorize, Credentials, Identity, Role};
 
 /// The front end that owns a client and its channels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub(crate) struct ClientId {
 pub(crate) struct Client {
     serial: u32,
     pub(crate) frontend: Frontend,
-    pub(crate) identity: Identity,
+    pub(crate) principal: Principal,
     pub(crate) remote: SocketAddr,
     /// It has sent `Hello`, or needs none.
     pub(crate) is_greeted: bool,
@@ -66,8 +66,6 @@ impl Closing {
 pub(crate) struct Clients {
     slab: Slab<Client>,
     serial: u32,
-    node: u64,
-    authorize: Authorize,
     /// Whether there are other nodes to forward to, and whether native clients' requests go there too.
     is_replicated: bool,
     forward_native: bool,
@@ -79,29 +77,14 @@ impl Clients {
         Self {
             slab: Slab::new(),
             serial: 0,
-            node: config.node,
-            authorize: config.authorize.clone(),
             is_replicated: config.replication.is_some(),
             forward_native: config.forward_native,
             closing: Default::default(),
         }
     }
 
-    /// Authenticates a client. The error is the reason for refusing it.
-    pub(crate) fn connect(
-        &mut self,
-        frontend: Frontend,
-        credentials: &Credentials,
-        remote: SocketAddr,
-    ) -> Result<ClientId, String> {
-        let identity = match credentials {
-            Credentials::Certificates(chain) => (self.authorize)(chain)?,
-            Credentials::Token(_) => return Err("unknown token".to_owned()),
-            Credentials::Local => Identity {
-                role: Role::Node,
-                name: self.node.to_string(),
-            },
-        };
+    /// Adds an authenticated client.
+    pub(crate) fn connect(&mut self, frontend: Frontend, principal: Principal, remote: SocketAddr) -> ClientId {
         self.serial = self.serial.wrapping_add(1);
         let serial = self.serial;
         let forwards = match frontend {
@@ -112,12 +95,12 @@ impl Clients {
         let index = self.slab.insert(Client {
             serial,
             frontend,
-            identity,
+            principal,
             remote,
             is_greeted: frontend != Frontend::Quic,
             forwards: forwards && self.is_replicated,
         }) as u32;
-        Ok(ClientId { index, serial })
+        ClientId { index, serial }
     }
 
     pub(crate) fn disconnect(&mut self, id: ClientId) {
@@ -130,6 +113,24 @@ impl Clients {
         self.slab
             .get(id.index as usize)
             .filter(|client| client.serial == id.serial)
+    }
+
+    pub(crate) fn get_mut(&mut self, id: ClientId) -> Option<&mut Client> {
+        let client = self.slab.get_mut(id.index as usize);
+        client.filter(|client| client.serial == id.serial)
+    }
+
+    pub(crate) fn ids(&self) -> Vec<ClientId> {
+        let id = |(index, client): (usize, &Client)| ClientId {
+            index: index as u32,
+            serial: client.serial,
+        };
+        self.slab.iter().map(id).collect()
+    }
+
+    /// Whether a front end has orders to take.
+    pub(crate) fn has_closing(&self) -> bool {
+        self.closing.iter().any(|orders| !orders.is_empty())
     }
 
     /// Notes that a client has sent `Hello`.

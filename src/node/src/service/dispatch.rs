@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use generation_engine::session::{self, SessionWrite};
 use generation_engine::{Command, Condition, Version, batch};
+use generation_proto::access::Verb as AccessVerb;
 use generation_proto::backup::Backup;
 use generation_proto::limits::SESSION_WINDOW;
 use generation_proto::request::{Scan, ShardSession, put_parts};
@@ -16,8 +17,9 @@ use generation_proto::{
     Condition as WireCondition, Consistency, Limits, Opcode, Operation, Request, Session, Side, Status, Watch,
 };
 
+use super::access::Access;
 use super::admin::{Admin, BackupContext, Backups};
-use super::admission::{self, Admission, Verdict};
+use super::admission::{self, Admission, Plain, Verdict};
 use super::batcher::{Batcher, Reader};
 use super::channels::is_heavy;
 use super::clients::Clients;
@@ -29,12 +31,13 @@ use super::parts::Parts;
 use super::replies::Replies;
 use super::router::Router;
 use super::watches::{Sink, Watches};
+use crate::cluster::controller::Question;
 use crate::env::disk::Disk;
 use crate::shard::group::{Read, What};
 use crate::shard::local::LocalShards;
 use crate::types::ids::CoreId;
 use crate::types::mesh::{MeshMessage, WatchRequest};
-use crate::types::origin::{ChannelRef, Origin};
+use crate::types::origin::Origin;
 
 const _: () = assert!(
     SESSION_WINDOW == session::SESSION_WINDOW,
@@ -58,6 +61,7 @@ pub(super) struct Dispatcher<'s, 't, D: Disk> {
     pub(super) limits: Limits,
     pub(super) session_window: u64,
     pub(super) admission: &'s Admission,
+    pub(super) access: &'s mut Access,
     pub(super) clients: &'s mut Clients,
     pub(super) router: &'s Router,
     pub(super) batcher: Batcher<'t>,
@@ -87,7 +91,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
     /// The fast path, for a `Get` or `Put` without options on a shard of this core. Returns `false`, with nothing done, for any other.
     /// `admitted` is the channel that last passed admission: requests come in runs, and the verdict holds while they are dispatched.
     #[inline]
-    fn plain(&mut self, place: u32, incoming: &'t Incoming, admitted: &mut Option<ChannelRef>) -> bool {
+    fn plain(&mut self, place: u32, incoming: &'t Incoming, admitted: &mut Option<Plain>) -> bool {
         const GET: u8 = Opcode::Get.code();
         const PUT: u8 = Opcode::Put.code();
         let payload = &incoming.frame.payload[..];
@@ -106,13 +110,16 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         {
             return false;
         }
-        if let Source::Channel(channel) = incoming.source
-            && *admitted != Some(channel)
-        {
-            if !Admission::admits_plain(self.clients, self.replies, channel, self.moment.stopping) {
+        if let Source::Channel(channel) = incoming.source {
+            if admitted.as_ref().is_none_or(|plain| plain.channel != channel) {
+                *admitted = Admission::admit_plain(self.clients, self.replies, channel, self.moment.stopping);
+            }
+            if !admitted
+                .as_ref()
+                .is_some_and(|plain| plain.allows(key, value.is_some()))
+            {
                 return false;
             }
-            *admitted = Some(channel);
         }
         let shard = self.router.shard_of(key);
         if !self.router.is_local(shard) {
@@ -157,6 +164,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         let verdict = match incoming.source {
             Source::Channel(channel) => {
                 let cx = &mut admission::Context {
+                    access: self.access,
                     clients: self.clients,
                     replies: self.replies,
                     stats: &mut self.counters.stats,
@@ -225,10 +233,36 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
             Operation::Map => self.map(origin),
             Operation::Leaders => self.leaders(admitted),
             Operation::Stats => self.stats(admitted),
-            Operation::Cluster { .. } if self.router.core() != 0 => self.send_to_core(admitted, 0),
+            Operation::Cluster { .. } | Operation::Access { .. } if self.router.core() != 0 => {
+                self.send_to_core(admitted, 0);
+            }
             Operation::Cluster { verb, body } => {
                 let body = admitted.incoming.frame.payload.slice_ref(body);
-                self.admin.cluster(self.shards, self.replies, origin, verb, body);
+                self.admin.ask(
+                    self.shards,
+                    self.replies,
+                    origin,
+                    Question::Cluster(verb),
+                    body,
+                    Bytes::new(),
+                );
+            }
+            // Admission answers the verbs that do not need the controller.
+            Operation::Access { verb, body } => {
+                let body = admitted.incoming.frame.payload.slice_ref(body);
+                let question = if verb == AccessVerb::Write {
+                    Question::WritePolicy
+                } else {
+                    Question::ReadPolicy
+                };
+                self.admin.ask(
+                    self.shards,
+                    self.replies,
+                    origin,
+                    question,
+                    body,
+                    self.access.enforced(),
+                );
             }
             Operation::TakeSnapshot { .. } => Admin::take_snapshot(self.shards, self.replies, origin, shard),
             Operation::MoveShard { core, .. } => self.admin.move_shard(self.shards, self.replies, origin, shard, core),
@@ -528,6 +562,9 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         self.watches.copy_counters(&mut self.counters.stats);
         let mut own = BytesMut::new();
         self.counters.encode(self.shards, &mut own);
+        if self.router.core() == 0 {
+            self.access.encode_stats(&mut own);
+        }
         self.gather_from_cores(admitted, &own);
     }
 

@@ -10,6 +10,7 @@ use generation_proto::Limits;
 use generation_proto::limits::SESSION_WINDOW;
 use generation_quic::ServerCrypto;
 
+use crate::types::access::AccessConfig;
 use crate::types::bridge::Bridge;
 use crate::types::gossip::Gossip;
 use crate::types::identity::Authorize;
@@ -241,6 +242,8 @@ pub struct CoreConfig {
     pub secret: [u8; 32],
     /// Maps a certificate chain to an identity.
     pub authorize: Authorize,
+    /// What access control needs beside the controller's records.
+    pub access: AccessConfig,
     /// The other nodes.
     pub peers: PeersConfig,
     /// Exchanges leader hints with other nodes, if gossip is enabled.

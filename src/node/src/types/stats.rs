@@ -3,6 +3,8 @@
 //! `Stats` answers with every counter of every core and shard. Names are stable: lower case, dotted, with their unit last.
 //! - `node.*`: [`NodeStats::NAMES`] summed over the cores, and `node.cores` and `node.shards`.
 //! - `core.N.*`: the same for core `N`.
+//! - `node.access_policy_version` (0: the default), `node.access_policy_age_ms` (for how long a newer policy may have been missed) and
+//!   `node.access_policy_error` (0 or 1: the policy's file or record is unusable).
 //! - `node.gossip_*`, if the node gossips: the counters of its [`Gossip`].
 //! - `core.N.peer.M.*`: [`crate::peers::PeerStats`] of core `N` and the cores of node `M`.
 //! - `shard.N.*`: `records`, `max_records` (0: as many as the bytes allow), `used_bytes`, `budget_bytes`, `resident_bytes`,
@@ -77,6 +79,8 @@ NodeStats {
     handshake_timeouts,
     /// Connections closed because the certificate names no identity that this node serves, or for a foreign application protocol.
     connections_unauthorized,
+    /// Connections closed because their credentials were revoked or expired, or they lost the permission for a watch.
+    connections_revoked,
     /// Connections closed because their address had reached its limit.
     connections_crowded,
     /// Connections closed for not sending `Hello`, or the rest of a request, in time.
@@ -97,6 +101,10 @@ NodeStats {
     log_entries,
     /// Requests refused as malformed, out of range, too large or unknown.
     requests_rejected,
+    /// Requests answered `PermissionDenied`. They also count as rejected.
+    requests_denied,
+    /// Audit events that the rate limit kept out of the log.
+    audit_suppressed,
     /// Requests answered `Busy`.
     requests_busy,
     /// Requests answered `DeadlineExceeded`.

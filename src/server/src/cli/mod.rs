@@ -3,6 +3,7 @@
 //! A subcommand is a module with `Args` (clap) and `run(args, globals) -> Result<Exit, Failure>`. It prints results on standard
 //! output and nothing else there; failures go to standard error, once, here.
 
+pub mod access;
 pub mod backup;
 pub mod certs;
 pub mod client_config;
@@ -58,6 +59,8 @@ pub enum Command {
     Serve(serve::Args),
     /// Create a certificate authority and sign certificates for nodes, clients and administrators.
     Certs(certs::Args),
+    /// Manage who may do what: roles, tokens and revocations.
+    Access(access::Args),
     /// Bootstrap a cluster, add and remove nodes, and change its configuration.
     Cluster(cluster::Args),
     /// Show the status of the cluster, its nodes and its shards.
@@ -100,6 +103,7 @@ pub fn main() -> ExitCode {
         Command::Dev(args) => dev::run(&args, &globals),
         Command::Serve(args) => serve::run(&args, &globals),
         Command::Certs(args) => certs::run(&args, &globals),
+        Command::Access(args) => access::run(&args, &globals),
         Command::Cluster(args) => cluster::run(&args, &globals),
         Command::Status(args) => status::run(&args, &globals),
         Command::Stats(args) => stats::run(&args, &globals),

@@ -3,6 +3,7 @@
 //! What is wrong with a file is reported with file and line. Unknown keys are refused, with the key that was probably meant: a
 //! misspelt limit that is silently ignored is a limit that is not there.
 
+mod access;
 mod backup;
 mod check;
 mod cluster;
@@ -17,6 +18,7 @@ use generation_proto::limits::SESSION_WINDOW;
 use serde::Deserialize;
 
 use crate::tls::load::TlsFiles;
+pub use access::Access;
 pub use backup::{Backup, MIN_BACKUP_RATE};
 pub use cluster::{Cluster, Durability, Journal, JournalShare, Member};
 pub use gossip::{Gossip, gossip_port};
@@ -50,6 +52,8 @@ pub struct Config {
     pub gossip: Gossip,
     /// `[tls]`.
     pub tls: Tls,
+    /// `[access]`.
+    pub access: Access,
     /// `[memory]`.
     pub memory: Memory,
     /// `[journal]`.
@@ -175,6 +179,7 @@ impl Default for Config {
             cluster: Cluster::default(),
             gossip: Gossip::default(),
             tls: Tls::default(),
+            access: Access::default(),
             memory: Memory::default(),
             journal: Journal::default(),
             sessions: Sessions::default(),
@@ -307,6 +312,7 @@ impl Config {
         for file in [&mut config.data_dir, ca, certificate, key]
             .into_iter()
             .chain(gossip_keys)
+            .chain(&mut config.access.policy_file)
         {
             *file = directory.join(&*file);
         }

@@ -7,6 +7,7 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -280,11 +281,12 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(provider)
 }
 
-/// The certificates in use. Handshakes take whatever is current; connections that exist keep what they began with.
+/// The certificates in use. Handshakes take whatever is current; connections that exist are checked again if an authority is removed.
 #[derive(Debug)]
 pub struct Certificates {
     files: TlsFiles,
     current: RwLock<Arc<Material>>,
+    removals: AtomicU64,
 }
 
 impl Certificates {
@@ -294,6 +296,7 @@ impl Certificates {
         Ok(Arc::new(Self {
             files,
             current: RwLock::new(material),
+            removals: AtomicU64::new(0),
         }))
     }
 
@@ -309,8 +312,16 @@ impl Certificates {
                 old: Box::new(old),
             });
         }
+        let is_kept = |root| material.roots.roots.contains(root);
+        let keeps_all = self.material().roots.roots.iter().all(is_kept);
         *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(material);
+        self.removals.fetch_add(u64::from(!keeps_all), Ordering::Release);
         Ok(())
+    }
+
+    /// How many reloads have removed an authority.
+    pub(super) fn removed_authorities(&self) -> u64 {
+        self.removals.load(Ordering::Acquire)
     }
 
     /// Who this node is.

@@ -39,6 +39,32 @@ const ASK_HEAD: usize = 9;
 /// What is said to an administrator: a body, or why not.
 pub(crate) type Answer = Result<Bytes, (Status, String)>;
 
+/// What an administrator asks.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Question {
+    Cluster(Verb),
+    ReadPolicy,
+    WritePolicy,
+}
+
+impl Question {
+    /// Between nodes. The codes below 128 are the cluster's verbs.
+    const fn code(self) -> u8 {
+        match self {
+            Self::Cluster(verb) => verb.code(),
+            Self::ReadPolicy => 128,
+            Self::WritePolicy => 129,
+        }
+    }
+
+    fn from_code(code: u8) -> Option<Self> {
+        let mut of_policy = [Self::ReadPolicy, Self::WritePolicy].into_iter();
+        of_policy
+            .find(|question| question.code() == code)
+            .or(Verb::from_code(code).map(Self::Cluster))
+    }
+}
+
 pub(super) fn refused(message: impl Into<String>) -> (Status, String) {
     (Status::InvalidArgument, message.into())
 }
@@ -49,7 +75,10 @@ pub(super) fn malformed(verb: Verb) -> (Status, String) {
 
 impl<D: Disk> Controller<D> {
     /// Answers an administrator.
-    pub(crate) async fn ask(&self, verb: Verb, body: Bytes) -> Answer {
+    pub(crate) async fn ask(&self, question: Question, body: Bytes) -> Answer {
+        let Question::Cluster(verb) = question else {
+            return self.ask_controller(question, body).await;
+        };
         match verb {
             Verb::Describe => {
                 let mut out = BytesMut::new();
@@ -62,7 +91,7 @@ impl<D: Disk> Controller<D> {
                 None => self.found(&body).await,
             },
             Verb::Adopt => self.adopt(&body).await,
-            _ => self.ask_controller(verb, body).await,
+            _ => self.ask_controller(question, body).await,
         }
     }
 
@@ -74,7 +103,7 @@ impl<D: Disk> Controller<D> {
     }
 
     /// Asks whoever leads the controller.
-    pub(super) async fn ask_controller(&self, verb: Verb, body: Bytes) -> Answer {
+    pub(super) async fn ask_controller(&self, question: Question, body: Bytes) -> Answer {
         if self.cluster.borrow().config().is_none() {
             return Err(refused(
                 "this node is not in a cluster yet: bootstrap one with `generation cluster init`, or add the \
@@ -86,7 +115,7 @@ impl<D: Disk> Controller<D> {
         let mut known = self.cluster.borrow().version();
         loop {
             if self.leads() {
-                match self.decide(verb, &body, u64::MAX).await {
+                match self.decide(question, &body, u64::MAX).await {
                     Err((Status::Moved, _)) => {}
                     answer => return answer,
                 }
@@ -97,7 +126,7 @@ impl<D: Disk> Controller<D> {
                 .filter(|node| *node != own && self.peers.is_alive(*node));
             for node in others {
                 let mut payload = BytesMut::with_capacity(ASK_HEAD + body.len());
-                payload.put_u8(verb.code());
+                payload.put_u8(question.code());
                 payload.put_u64_le(known);
                 payload.extend_from_slice(&body);
                 let to = PeerId { node, core: 0 };
@@ -126,10 +155,11 @@ impl<D: Disk> Controller<D> {
             return write_answer(&Err((Status::Malformed, "the request is truncated".to_owned())));
         };
         let [code, known @ ..] = *head;
-        let answer = match Verb::from_code(code) {
-            Some(verb) if !verb.is_of_node() && self.leads() => {
+        let answer = match Question::from_code(code) {
+            Some(Question::Cluster(verb)) if verb.is_of_node() => Err((Status::Moved, String::new())),
+            Some(question) if self.leads() => {
                 let body = payload.slice(ASK_HEAD..);
-                self.decide(verb, &body, u64::from_le_bytes(known)).await
+                self.decide(question, &body, u64::from_le_bytes(known)).await
             }
             Some(_) => Err((Status::Moved, String::new())),
             None => Err((
@@ -285,11 +315,11 @@ impl<D: Disk> Controller<D> {
 
     /// Changes what a request asks for, as the leader of the controller. `Moved`: it does not lead any more. `ConditionFailed`: something that
     /// it would change is newer than `known`; the message is the version of the newest record.
-    async fn decide(&self, verb: Verb, body: &[u8], known: u64) -> Answer {
+    async fn decide(&self, question: Question, body: &[u8], known: u64) -> Answer {
         for _ in 0..ATTEMPTS {
             // Whether a node may go depends on who else goes, which its own record does not say. Nodes that come do not wait for each other.
-            let alone = match verb {
-                Verb::Join | Verb::Progress => None,
+            let alone = match question {
+                Question::Cluster(Verb::Join | Verb::Progress) | Question::ReadPolicy => None,
                 _ => Some(self.deciding.lock().await),
             };
             let Some(replica) = self.replica() else { break };
@@ -297,7 +327,11 @@ impl<D: Disk> Controller<D> {
                 break;
             }
             self.read_group();
-            let (changes, answer) = self.changes(verb, body)?;
+            let (changes, answer) = match question {
+                Question::Cluster(verb) => self.changes(verb, body)?,
+                Question::ReadPolicy => (Vec::new(), self.read_policy()?),
+                Question::WritePolicy => self.write_policy(body)?,
+            };
             if changes.iter().any(|change| change.expected_version > known) {
                 return Err((Status::ConditionFailed, self.cluster.borrow().version().to_string()));
             }

@@ -14,6 +14,7 @@
 //!
 //! Not here: what to change (`generation_engine::cluster`), how replicas get to where records say (`raft::joining`).
 
+mod access;
 mod asking;
 mod gossiping;
 pub(crate) mod persisted;
@@ -57,7 +58,7 @@ use crate::types::clocks::Clocks;
 use crate::types::config::{CoreConfig, Replication};
 use crate::types::gossip::LeaderHint;
 use crate::types::view::{CONTROLLER, View, Views};
-pub(crate) use asking::Answer;
+pub(crate) use asking::{Answer, Question};
 use gossiping::Gossiping;
 use report::{Led, Report};
 
@@ -101,7 +102,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// What is asked of another node's core 0 under the controller's number, beside what replicas say.
 pub(crate) mod kind {
     pub(crate) use crate::raft::wire::kind::RECORDS;
-    /// u8 verb, u64 version, body: what an administrator asks, unless a record that it would change is newer than that.
+    /// u8 question, u64 version, body: what an administrator asks, unless a record that it would change is newer than that.
     pub(crate) const ASK: u8 = 71;
     /// A report. A message without an answer.
     pub(crate) const REPORT: u8 = 72;
@@ -191,6 +192,10 @@ pub(crate) struct Controller<D: Disk> {
     leaderless: RefCell<BTreeMap<u16, (u32, Instant)>>,
     /// While this node leads the controller: the outdated version of the records that a node reports, and since when.
     outdated: RefCell<BTreeMap<u64, (u64, Instant)>>,
+    /// When its copy of the records was last known to be current.
+    confirmed: Cell<Instant>,
+    /// The version of the access policy's record that the other nodes were notified of.
+    announced_policy: Cell<u64>,
     wake: Box<dyn Fn()>,
 }
 
@@ -301,6 +306,8 @@ impl<D: Disk> Controller<D> {
             silent: RefCell::default(),
             leaderless: RefCell::default(),
             outdated: RefCell::default(),
+            confirmed: Cell::new(now),
+            announced_policy: Cell::new(0),
             wake,
         });
         if !controller.shards.resident().is_empty() && controller.cluster.borrow().controller().is_none() {
@@ -542,13 +549,14 @@ impl<D: Disk> Controller<D> {
     fn report(&self, now: Instant) {
         let report = self.own_report();
         let mut reported = self.reported.borrow_mut();
-        if reported.1 == report && now.saturating_duration_since(reported.0) < REPORT {
+        let is_urgent = self.take_policy_change();
+        if !is_urgent && reported.1 == report && now.saturating_duration_since(reported.0) < REPORT {
             return;
         }
         let bytes = report.encode();
         *reported = (now, report);
         // Where nodes gossip, the others hear there what they need.
-        let listeners = if self.gossiping.is_on() {
+        let listeners = if self.gossiping.is_on() && !is_urgent {
             self.others_in_controller()
         } else {
             self.others()

@@ -14,7 +14,7 @@ use generation_proto::Status;
 use generation_proto::cluster::{NodeInfo, Progress, Verb, decode_nodes, decode_setting, decode_shards, encode_shards};
 use openraft_rt::Instant as _;
 
-use super::asking::{malformed, refused};
+use super::asking::{Question, malformed, refused};
 use super::report::Led;
 use super::{Controller, Heard};
 use crate::env::disk::Disk;
@@ -156,7 +156,7 @@ impl<D: Disk> Controller<D> {
         info.encode(&mut body);
         let this = Rc::clone(self);
         self.shards.spawn(async move {
-            if let Err((_, message)) = this.ask_controller(Verb::Join, body.freeze()).await {
+            if let Err((_, message)) = this.ask_controller(Question::Cluster(Verb::Join), body.freeze()).await {
                 tracing::warn!(
                     message,
                     "cannot update this node's address, cores or zone in the cluster metadata"

@@ -93,12 +93,16 @@ impl Exchange {
 
     /// The id of the node a connection's certificate names.
     pub(super) fn named(&self, driver: &mut Driver, key: ConnectionKey) -> Result<u64, String> {
-        let identity = (self.authorize)(&driver.peer_certificates(key))?;
+        let chain = driver.peer_certificates(key);
+        let identity = (self.authorize)(&chain)?;
         match identity.role {
-            Role::Node => identity
-                .name
-                .parse()
-                .map_err(|_| format!("`{}` is not a node id", identity.name)),
+            Role::Node => {
+                self.certificates.admit(&identity.name, &chain)?;
+                identity
+                    .name
+                    .parse()
+                    .map_err(|_| format!("`{}` is not a node id", identity.name))
+            }
             Role::Client | Role::Admin => Err(format!(
                 "the peer protocol is for nodes only, and {} is not a node: use {}",
                 identity.name,

@@ -119,6 +119,7 @@ fn write_node(
         config: data.join(format!("{name}.toml")),
     };
     let text = node_config(&plan, args, founding, zone, &processors(id, args, cpus));
+    let text = text + &super::access::section(data, args.is_alone())?;
     write_file(&plan.config, text.as_bytes(), 0o644, true)?;
     Ok(plan)
 }

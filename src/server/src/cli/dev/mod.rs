@@ -4,6 +4,7 @@
 //! tried on it is what runs elsewhere, and any of them can be killed. This process holds the directory, watches them, and takes
 //! requests of other commands ([`control`]).
 
+mod access;
 mod control;
 mod files;
 mod founding;
@@ -330,6 +331,7 @@ impl Supervisor<'_> {
             &shown,
             args,
             self.founding.shards,
+            &access::token(&args.data)?,
             globals.json,
         ))
         .map(drop)
@@ -486,7 +488,14 @@ impl Supervisor<'_> {
     }
 }
 
-fn announcement(running: &[&Running], client_config: &Path, args: &Args, shards: u16, json: bool) -> String {
+fn announcement(
+    running: &[&Running],
+    client_config: &Path,
+    args: &Args,
+    shards: u16,
+    token: &str,
+    json: bool,
+) -> String {
     if json {
         let nodes: Vec<_> = running
             .iter()
@@ -494,7 +503,7 @@ fn announcement(running: &[&Running], client_config: &Path, args: &Args, shards:
             .collect();
         return format!(
             "{}\n",
-            serde_json::json!({ "ready": true, "client_config": client_config, "nodes": nodes })
+            serde_json::json!({ "ready": true, "client_config": client_config, "nodes": nodes, "token": token })
         );
     }
     // The configuration is found by itself in the default place only.
@@ -509,7 +518,8 @@ fn announcement(running: &[&Running], client_config: &Path, args: &Args, shards:
     format!(
         "Generation is listening on {} (UDP, QUIC): cores {cores}, shards {shards}, memory {memory}, durability \
          {durability}. Press Ctrl-C to stop.\n\
-         Client configuration: {}\n\n\
+         Client configuration: {}\n\
+         Administrator's token: {token}\n\n\
          Try, in another terminal:\n  \
          generation kv put{option} greeting hello\n  \
          generation kv get{option} greeting\n  \

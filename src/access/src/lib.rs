@@ -1,0 +1,33 @@
+//! The access policy: who may do what to which keys.
+//!
+//! ```text
+//! certificate name ─▶ bindings ─┐
+//!                               ├─▶ roles ─▶ grants: permissions on a key prefix
+//! token ────────────────────────┘
+//! ```
+//! Grants only add up; the only denial is a revocation. A [`Policy`] is the document, and [`Grants`] is one identity's part of it, compiled
+//! for the request path.
+//!
+//! Not here: storing a policy, enforcing it, clocks, randomness and certificates.
+
+#![forbid(unsafe_code)]
+
+mod changes;
+mod explain;
+mod grants;
+pub mod messages;
+mod names;
+mod policy;
+mod prefixes;
+mod token;
+
+pub use explain::{Explanation, Question};
+pub use grants::{Grant, Grants, Permission};
+pub use names::{Kind, Name, Serial, Subject};
+pub use policy::{BOOTSTRAP, Entitlement, MAX_POLICY_BYTES, MAX_PREFIX_BYTES, Policy, Revoked};
+pub use token::{Expiry, Token, TokenHash, token_text};
+
+/// What is wrong with a policy or a part of one, and what would be right.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct Invalid(pub String);

@@ -1,0 +1,86 @@
+//! The controller's part in access control: it stores the policy as one record, and every node knows how old its copy may be.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use generation_access::messages::{self, Current, Source, Versioned, Written};
+use generation_engine::cluster::{ACCESS_POLICY_KEY, Step};
+use generation_engine::format;
+use generation_proto::Status;
+
+use super::asking::refused;
+use super::{Controller, MAX_RECORD_BYTES};
+use crate::env::disk::Disk;
+
+const _: () = assert!(
+    generation_access::MAX_POLICY_BYTES + 64 <= MAX_RECORD_BYTES,
+    "a policy and its version fit one record"
+);
+
+impl<D: Disk> Controller<D> {
+    /// The reply to `Read`. It is empty if no policy is stored.
+    pub(super) fn read_policy(&self) -> Result<Bytes, (Status, String)> {
+        let current = self.stored_policy()?.map(|Versioned { version, policy }| Current {
+            version,
+            source: Source::Controller,
+            has_controller: true,
+            policy,
+        });
+        Ok(current.as_ref().map(messages::encode).unwrap_or_default().into())
+    }
+
+    /// The change that `Write` asks for, and its reply. The node that received the request has validated the policy.
+    pub(super) fn write_policy(&self, body: &[u8]) -> Result<(Vec<Step>, Bytes), (Status, String)> {
+        let cluster = self.cluster.borrow();
+        if cluster.config().is_none_or(|config| config.format < format::SERVICE) {
+            return Err(refused(
+                "an access policy needs every node to run this release: start the nodes that are down, and upgrade the older ones",
+            ));
+        }
+        let wanted: Versioned = messages::decode(body).map_err(|error| refused(error.0))?;
+        let reply = |stored, version| Bytes::from(messages::encode(&Written { stored, version }));
+        let version = match self.stored_policy()? {
+            Some(stored) if stored.policy == wanted.policy => return Ok((Vec::new(), reply(true, stored.version))),
+            Some(stored) if stored.version != wanted.version => return Ok((Vec::new(), reply(false, stored.version))),
+            Some(stored) => stored.version + 1,
+            None => 1,
+        };
+        let step = Step {
+            key: ACCESS_POLICY_KEY.to_vec(),
+            expected_version: cluster.access_policy().map_or(0, |(_, record)| record),
+            value: messages::encode(&Versioned { version, ..wanted }),
+            text: format!("access policy version {version}"),
+        };
+        Ok((vec![step], reply(true, version)))
+    }
+
+    /// For how long this node has been behind, or out of contact with a majority of the controller.
+    pub(crate) fn policy_age(&self, now: Instant) -> Duration {
+        let own = self.own.info.node;
+        let in_contact = self.views.with(|view| {
+            let members = view.controller.iter();
+            let alive = members.filter(|node| **node == own || self.peers.is_alive(**node));
+            view.controller.is_empty() || alive.count() > view.controller.len() / 2
+        });
+        if in_contact && self.newest_told() <= self.told.get().max(self.sought.get()) {
+            self.confirmed.set(now);
+        }
+        now.saturating_duration_since(self.confirmed.get())
+    }
+
+    /// Whether the persisted policy has changed since the last call. Every node must then be notified at once: gossip takes too long
+    /// for a revocation.
+    pub(super) fn take_policy_change(&self) -> bool {
+        let record = self.cluster.borrow().access_policy().map_or(0, |(_, record)| record);
+        let is_member = self.views.with(|view| view.controller.contains(&self.own.info.node));
+        record <= self.told.get() && self.announced_policy.replace(record) != record && is_member
+    }
+
+    fn stored_policy(&self) -> Result<Option<Versioned>, (Status, String)> {
+        let cluster = self.cluster.borrow();
+        let stored = cluster.access_policy().map(|(value, _)| messages::decode(value));
+        stored
+            .transpose()
+            .map_err(|error| refused(format!("cannot read the stored policy: {error}")))
+    }
+}

@@ -1,0 +1,345 @@
+//! Access control on one core: the policy in force, authentication, and the review of connected clients. [`super::admission`] asks it about
+//! every request.
+//!
+//! # Invariants
+//! - A client's grants are those of the policy in force. They are replaced between turns, in the step that replaces the policy.
+//! - A client whose credentials have ended has no grants from then on, and is ordered closed.
+//! - Where the policy is unreadable or lost, only administrators are served.
+
+mod audit;
+mod requests;
+mod review;
+mod rules;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::{Bytes, BytesMut};
+use generation_access::messages::{self, Current, Source, Versioned};
+use generation_access::{BOOTSTRAP, Entitlement, Expiry, Grants, Permission, Policy, Serial, TokenHash};
+use rustls::pki_types::CertificateDer;
+
+use self::audit::Audit;
+pub(super) use self::requests::Decision;
+use self::review::{Reverification, Watched};
+use crate::types::access::AccessConfig;
+use crate::types::config::{CoreConfig, Membership};
+use crate::types::identity::{Authorize, Credentials, Role};
+use crate::types::ids::CoreId;
+use crate::types::stats::{self, NodeStats};
+use crate::types::view::View;
+
+/// An authenticated client, and what it may do.
+#[derive(Debug)]
+pub(crate) struct Principal {
+    /// Such as `client/web`.
+    name: String,
+    proof: Proof,
+    expires_ms: Option<u64>,
+    grants: Rc<Grants>,
+    watched: Watched,
+    /// Why its credentials have ended, once they have.
+    ended: Option<String>,
+}
+
+#[derive(Debug)]
+enum Proof {
+    Certificate {
+        chain: Vec<CertificateDer<'static>>,
+        serial: Option<Serial>,
+        /// The id, if it is a node's.
+        node: Option<u64>,
+    },
+    Token(TokenHash),
+    /// The node's own process.
+    Local,
+    /// The forwarder, whose requests were authorized on another channel.
+    Forwarder,
+}
+
+impl Principal {
+    fn new(name: String, proof: Proof, grants: Rc<Grants>) -> Self {
+        Self {
+            name,
+            proof,
+            expires_ms: None,
+            grants,
+            watched: Watched::default(),
+            ended: None,
+        }
+    }
+
+    /// The forwarder's.
+    pub(super) fn forwarder() -> Self {
+        let everything = generation_access::Grant::new([Permission::Admin], []);
+        let grants = Grants::new(&[everything.expect("invariant: it has no prefix")]);
+        Self::new("forwarder".to_owned(), Proof::Forwarder, Rc::new(grants))
+    }
+
+    /// Its grants, unless it may read and write every key.
+    #[inline]
+    pub(super) fn restriction(&self) -> Option<Rc<Grants>> {
+        (!self.grants.is_unrestricted()).then(|| Rc::clone(&self.grants))
+    }
+
+    /// Whether it is a member of the cluster, or this node's own process.
+    fn is_node(&self) -> bool {
+        self.ended.is_none() && matches!(self.proof, Proof::Local | Proof::Certificate { node: Some(_), .. })
+    }
+
+    fn serial(&self) -> Option<&Serial> {
+        match &self.proof {
+            Proof::Certificate { serial, .. } => serial.as_ref(),
+            Proof::Token(_) | Proof::Local | Proof::Forwarder => None,
+        }
+    }
+}
+
+/// See the module.
+pub(super) struct Access {
+    node: u64,
+    config: AccessConfig,
+    authorize: Authorize,
+    policy: Arc<Policy>,
+    version: u64,
+    source: Source,
+    /// The version of the controller's record that was read last; 0: there is none.
+    record: u64,
+    /// That record could not be decoded.
+    is_record_unreadable: bool,
+    has_controller: bool,
+    /// This core has replicas but not the cluster's records, so it cannot know whether there is a policy.
+    has_lost_records: bool,
+    members: BTreeSet<u64>,
+    compiled: BTreeMap<Entitlement, Rc<Grants>>,
+    no_grants: Rc<Grants>,
+    /// The policy or the members have changed since the clients were reviewed.
+    is_review_due: bool,
+    /// No client expires before this.
+    next_expiry_ms: u64,
+    reverification: Reverification,
+    /// For how long this node has not known that the controller has no newer policy.
+    controller_age: Duration,
+    now: Option<Instant>,
+    now_ms: u64,
+    audit: Audit,
+    core: CoreId,
+}
+
+impl Access {
+    pub(super) fn new(config: &CoreConfig, core: CoreId, has_replicas: bool) -> Self {
+        let membership = config.replication.as_ref().map(|replication| &replication.membership);
+        let has_controller = matches!(membership, Some(Membership::Managed { .. }));
+        let listed = config.peers.nodes.iter().map(|node| node.id).chain([config.node]);
+        let mut access = Self {
+            node: config.node,
+            config: config.access.clone(),
+            authorize: config.authorize.clone(),
+            policy: Arc::default(),
+            version: 0,
+            source: Source::Default,
+            record: 0,
+            is_record_unreadable: false,
+            has_controller,
+            has_lost_records: has_controller && has_replicas,
+            members: listed.filter(|_| !has_controller).collect(),
+            compiled: BTreeMap::new(),
+            no_grants: Rc::new(Grants::new(&[])),
+            is_review_due: false,
+            next_expiry_ms: u64::MAX,
+            reverification: Reverification::default(),
+            controller_age: Duration::ZERO,
+            now: None,
+            now_ms: 0,
+            audit: Audit::default(),
+            core,
+        };
+        access.follow_file();
+        access
+    }
+
+    /// Notes the time of this turn.
+    #[inline]
+    pub(super) fn set_time(&mut self, now: Instant, now_ms: u64) {
+        (self.now, self.now_ms) = (Some(now), now_ms);
+    }
+
+    /// Authenticates a client. The error is the reason for refusing it.
+    pub(super) fn connect(
+        &mut self,
+        credentials: &Credentials,
+        remote: SocketAddr,
+        stats: &mut NodeStats,
+    ) -> Result<Principal, String> {
+        let mut name = None;
+        let principal = self.authenticate(credentials).and_then(|mut principal| {
+            let verdict = self.renew(&mut principal);
+            name = verdict.is_err().then(|| principal.name.clone());
+            verdict.map(|()| principal)
+        });
+        if let Err(reason) = &principal {
+            stats.connections_unauthorized += 1;
+            let name = name.as_deref().unwrap_or("unknown");
+            self.audit.refusal(self.now, (name, remote), "connect", reason, stats);
+        }
+        principal
+    }
+
+    /// Takes the members and the policy from the controller's records. The clients must be [reviewed](Self::review) next.
+    pub(super) fn set_view(&mut self, view: &View) {
+        let Some(cluster) = view.cluster.as_ref().filter(|cluster| cluster.config().is_some()) else {
+            return;
+        };
+        self.is_review_due |= std::mem::take(&mut self.has_lost_records);
+        if !self.members.iter().eq(view.members.keys()) {
+            self.members = view.members.keys().copied().collect();
+            self.is_review_due = true;
+        }
+        let Some((value, record)) = cluster.access_policy().filter(|(_, record)| *record != self.record) else {
+            return;
+        };
+        self.record = record;
+        let stored = messages::decode::<Versioned>(value);
+        (self.is_record_unreadable, self.is_review_due) = (stored.is_err(), true);
+        match stored {
+            Ok(stored) => self.enforce(Arc::new(stored.policy), stored.version, Source::Controller),
+            Err(error) => tracing::error!(%error, "cannot read the access policy; serving administrators only"),
+        }
+    }
+
+    pub(super) fn set_controller_age(&mut self, age: Duration) {
+        self.controller_age = age;
+    }
+
+    pub(super) fn policy(&self) -> &Arc<Policy> {
+        &self.policy
+    }
+
+    /// The policy in force, as the body of a reply.
+    pub(super) fn enforced(&self) -> Bytes {
+        let current = Current {
+            version: self.version,
+            source: self.source,
+            has_controller: self.has_controller,
+            policy: Policy::clone(&self.policy),
+        };
+        messages::encode(&current).into()
+    }
+
+    /// Appends the node's gauges.
+    pub(super) fn encode_stats(&self, out: &mut BytesMut) {
+        let file = self.config.file.as_ref().filter(|_| self.record == 0);
+        let unusable_for = file.and_then(|file| file.current().unusable_for);
+        let age = unusable_for.unwrap_or_default().max(self.controller_age);
+        stats::encode_of_node("access_policy_version", self.version, out);
+        stats::encode_of_node("access_policy_age_ms", age.as_millis() as u64, out);
+        let has_error = unusable_for.is_some() || self.is_policy_unknown();
+        stats::encode_of_node("access_policy_error", has_error.into(), out);
+    }
+
+    fn is_policy_unknown(&self) -> bool {
+        self.is_record_unreadable || (self.has_lost_records && self.source == Source::Default)
+    }
+
+    fn follow_file(&mut self) {
+        if let Some(file) = self.config.file.as_ref().filter(|_| self.record == 0)
+            && let loaded = file.current()
+            && loaded.version != self.version
+        {
+            self.enforce(loaded.policy, loaded.version, Source::File);
+        }
+    }
+
+    fn enforce(&mut self, policy: Arc<Policy>, version: u64, source: Source) {
+        if self.core == 0 {
+            // What is loaded at the start is no change.
+            let changes = self.now.map(|_| self.policy.changes(&policy));
+            audit::enforcing(version, source, &changes.unwrap_or_default());
+        }
+        (self.policy, self.version, self.source) = (policy, version, source);
+        self.compiled.clear();
+        self.is_review_due = true;
+    }
+
+    /// Finds out who presents these credentials.
+    fn authenticate(&self, credentials: &Credentials) -> Result<Principal, String> {
+        let principal = |name, proof| Principal::new(name, proof, Rc::clone(&self.no_grants));
+        match credentials {
+            Credentials::Local => Ok(principal(format!("node/{}", self.node), Proof::Local)),
+            Credentials::Token(token) => {
+                let hash = TokenHash::of(token);
+                let name = match self.policy.token(&hash) {
+                    Some((name, _)) => format!("token/{name}"),
+                    None if self.config.bootstrap_token == Some(hash) => BOOTSTRAP.to_owned(),
+                    None => return Err("unknown token".to_owned()),
+                };
+                Ok(principal(name, Proof::Token(hash)))
+            }
+            Credentials::Certificates(chain) => {
+                let identity = (self.authorize)(chain)?;
+                let check = self.config.certificates.as_ref();
+                // A front end may keep a TLS connection from before an authority was removed.
+                if let Some(check) = check.filter(|check| check.removals() > 0) {
+                    check.verify(chain)?;
+                }
+                let facts = check.map(|check| check.inspect(chain)).transpose()?;
+                let (serial, expires_ms) = facts.map(|facts| (facts.serial, facts.expires_ms)).unzip();
+                let (kind, node) = match identity.role {
+                    Role::Client => ("client", None),
+                    Role::Admin => ("admin", None),
+                    Role::Node => ("node", Some(identity.name.parse().unwrap_or(0))),
+                };
+                let chain = chain.clone();
+                let name = format!("{kind}/{}", identity.name);
+                Ok(Principal {
+                    expires_ms,
+                    ..principal(name, Proof::Certificate { chain, serial, node })
+                })
+            }
+        }
+    }
+
+    /// Gives a principal the grants of the policy in force. The error says why its credentials are not valid.
+    fn renew(&mut self, principal: &mut Principal) -> Result<(), String> {
+        let name = principal.name.as_str();
+        match &principal.proof {
+            Proof::Forwarder => return Ok(()),
+            Proof::Token(hash) if name != BOOTSTRAP => {
+                let token = name
+                    .strip_prefix("token/")
+                    .and_then(|name| self.policy.tokens.get(name));
+                let token = token.filter(|token| token.sha256 == *hash);
+                let token = token.ok_or_else(|| format!("{name} is revoked"))?;
+                principal.expires_ms = token.expires.map(Expiry::unix_ms);
+            }
+            Proof::Certificate { node: Some(id), .. } if !self.members.contains(id) => {
+                return Err(format!(
+                    "{name} is not a member of the cluster: it has not joined, or was removed"
+                ));
+            }
+            Proof::Token(_) | Proof::Certificate { .. } | Proof::Local => {}
+        }
+        if let Some(reason) = self.policy.revocation(name, principal.serial()) {
+            return Err(reason);
+        }
+        if let Some(expires_ms) = principal.expires_ms {
+            if expires_ms <= self.now_ms {
+                return Err(format!(
+                    "the credentials of {name} expired at {}",
+                    Expiry::at_ms(expires_ms)
+                ));
+            }
+            self.next_expiry_ms = self.next_expiry_ms.min(expires_ms);
+        }
+        let is_policy_unknown = self.is_policy_unknown();
+        let compile = |entitlement: &Entitlement| Rc::new(Grants::new(&self.policy.grants(entitlement)));
+        let entitlement = self.policy.entitlement(name);
+        let grants = self.compiled.entry(entitlement).or_insert_with_key(compile);
+        let is_served = !is_policy_unknown || grants.has(Permission::Admin);
+        principal.grants = Rc::clone(if is_served { grants } else { &self.no_grants });
+        Ok(())
+    }
+}

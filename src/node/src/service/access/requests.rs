@@ -1,0 +1,136 @@
+//! The decision about one request, and the `Access` requests that a core answers by itself.
+
+use std::net::SocketAddr;
+
+use bytes::Bytes;
+use generation_access::Permission;
+use generation_access::messages::{self, Versioned, Whoami};
+use generation_proto::access::Verb;
+use generation_proto::{Operation, Status};
+
+use super::rules::{self, Lack};
+use super::{Access, Principal, Proof};
+use crate::types::stats::NodeStats;
+
+/// What access control makes of a request.
+pub(in crate::service) enum Decision {
+    Execute,
+    /// This is the body of its reply.
+    Answer(Bytes),
+    Refuse(Status, String),
+}
+
+impl Access {
+    /// Authorizes a request, and writes it to the audit log if it is refused or administrative.
+    #[inline]
+    pub(in crate::service) fn decide(
+        &mut self,
+        (principal, remote): (&mut Principal, SocketAddr),
+        operation: &Operation<'_>,
+        stats: &mut NodeStats,
+    ) -> Decision {
+        if let Err(lack) = rules::check(principal, operation) {
+            return self.deny((principal, remote), operation, &lack, stats);
+        }
+        if let Some((start, _)) = rules::watched(operation) {
+            principal.watched.add(start, &principal.grants);
+        }
+        match *operation {
+            Operation::Access { verb, body } => self.answer((principal, remote), verb, body, stats),
+            _ if operation.opcode().is_administrative() => {
+                if let Some(detail) = rules::audited(operation) {
+                    let who = (principal.name.as_str(), remote);
+                    self.audit
+                        .change(self.now, who, &rules::name(operation), &detail, stats);
+                }
+                Decision::Execute
+            }
+            _ => Decision::Execute,
+        }
+    }
+
+    #[cold]
+    fn deny(
+        &mut self,
+        (principal, remote): (&Principal, SocketAddr),
+        operation: &Operation<'_>,
+        lack: &Lack<'_>,
+        stats: &mut NodeStats,
+    ) -> Decision {
+        if self.is_policy_unknown() && principal.ended.is_none() {
+            let message = "this node does not have the cluster's access policy yet";
+            return Decision::Refuse(Status::NoQuorum, message.to_owned());
+        }
+        stats.requests_rejected += 1;
+        stats.requests_denied += 1;
+        let name = principal.name.as_str();
+        let message = principal.ended.clone().unwrap_or_else(|| lack.message(name));
+        self.audit
+            .refusal(self.now, (name, remote), &rules::name(operation), &message, stats);
+        Decision::Refuse(Status::PermissionDenied, message)
+    }
+
+    fn answer(&mut self, who: (&Principal, SocketAddr), verb: Verb, body: &[u8], stats: &mut NodeStats) -> Decision {
+        match verb {
+            Verb::Whoami => Decision::Answer(messages::encode(&self.whoami(who.0)).into()),
+            Verb::AuthorizeWatch => Decision::Answer(Bytes::new()),
+            Verb::Read if self.has_controller => Decision::Execute,
+            Verb::Read | Verb::Enforced => Decision::Answer(self.enforced()),
+            _ => {
+                let (name, operation) = ((who.0.name.as_str(), who.1), "Access.Write");
+                match self.check_write(who.0, body) {
+                    Ok(changes) => {
+                        self.audit.change(self.now, name, operation, &changes, stats);
+                        Decision::Execute
+                    }
+                    Err(reason) => {
+                        stats.requests_rejected += 1;
+                        self.audit.refusal(self.now, name, operation, &reason, stats);
+                        Decision::Refuse(Status::InvalidArgument, reason)
+                    }
+                }
+            }
+        }
+    }
+
+    fn whoami(&self, principal: &Principal) -> Whoami {
+        let entitlement = self.policy.entitlement(&principal.name);
+        Whoami {
+            identity: principal.name.clone(),
+            grants: self.policy.grants(&entitlement),
+            roles: entitlement.roles.into_iter().collect(),
+            admin: principal.grants.has(Permission::Admin),
+            backup: principal.grants.has(Permission::Backup),
+            expires_ms: principal.expires_ms,
+            policy_version: self.version,
+        }
+    }
+
+    /// Checks a new policy, and describes what it changes. Its author must remain an administrator: nothing else proves that somebody
+    /// holds credentials that the policy accepts.
+    fn check_write(&self, author: &Principal, body: &[u8]) -> Result<String, String> {
+        if !self.has_controller {
+            return Err("this cluster has no controller, so its policy is a file: set `access.policy_file` on every node, and edit \
+                 that file with `generation access --file FILE`"
+                .to_owned());
+        }
+        let Versioned { policy, .. } = messages::decode(body).map_err(|error| error.0)?;
+        policy.validate().map_err(|error| error.0)?;
+        let name = match &author.proof {
+            Proof::Token(hash) if author.name != generation_access::BOOTSTRAP => {
+                let token = policy.token(hash);
+                let token =
+                    token.filter(|(_, token)| token.expires.is_none_or(|expiry| expiry.unix_ms() > self.now_ms));
+                token.map(|(name, _)| format!("token/{name}"))
+            }
+            _ => Some(author.name.clone()),
+        };
+        if !name.is_some_and(|name| policy.is_administrator(&name, author.serial())) {
+            return Err(format!(
+                "the change would lock out {}, who may be the last administrator: make it as an administrator who remains one",
+                author.name
+            ));
+        }
+        Ok(self.policy.changes(&policy).join("; "))
+    }
+}

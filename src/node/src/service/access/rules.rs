@@ -1,0 +1,156 @@
+//! What each operation requires. The match is exhaustive, so a new operation does not compile until it is listed.
+
+use generation_access::{Grants, Permission};
+use generation_proto::access::Verb as AccessVerb;
+use generation_proto::cluster::Verb;
+use generation_proto::{Operation, Watch};
+
+use super::Principal;
+
+/// Bytes of a key that a refusal shows.
+const SHOWN_BYTES: usize = 64;
+
+/// The first permission that an operation needs and does not have.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Lack<'a> {
+    permission: Permission,
+    scope: Scope<'a>,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Scope<'a> {
+    Key(&'a [u8]),
+    Prefix(&'a [u8]),
+    /// Any keys would do.
+    Any,
+}
+
+/// Checks an operation. One that names several keys, or a prefix, needs the permission for all of them.
+#[inline]
+pub(super) fn check<'a>(principal: &Principal, operation: &Operation<'a>) -> Result<(), Lack<'a>> {
+    use Permission::{Admin, Backup, Read, Write};
+    let grants = &*principal.grants;
+    let on_key = |permission, key| need(grants, permission, Scope::Key(key));
+    let any = |permission| need(grants, permission, Scope::Any);
+    match *operation {
+        Operation::Hello(_) | Operation::Ping { .. } | Operation::Map | Operation::Stats | Operation::Leaders => Ok(()),
+        Operation::Get { key } => on_key(Read, key),
+        Operation::Put { key, .. } | Operation::Delete { key } | Operation::Touch { key } => on_key(Write, key),
+        // The reply is the value.
+        Operation::Incr { key, .. } => on_key(Write, key).and_then(|()| on_key(Read, key)),
+        Operation::MultiGet(_) | Operation::MultiPut(_) | Operation::MultiDelete(_) if grants.is_unrestricted() => {
+            Ok(())
+        }
+        Operation::MultiGet(keys) => keys.iter().try_for_each(|key| on_key(Read, key)),
+        Operation::MultiPut(items) => items.iter().try_for_each(|item| on_key(Write, item.key)),
+        Operation::MultiDelete(keys) => keys.iter().try_for_each(|key| on_key(Write, key)),
+        Operation::Keys(scan) | Operation::Entries(scan) => need(grants, Read, Scope::Prefix(scan.prefix)),
+        Operation::OpenSession(_) | Operation::CloseSession(_) => any(Write),
+        Operation::Watch(_)
+        | Operation::Access {
+            verb: AccessVerb::AuthorizeWatch,
+            ..
+        } => match watched(operation) {
+            Some((key, true)) => on_key(Permission::Watch, key),
+            Some((prefix, false)) => need(grants, Permission::Watch, Scope::Prefix(prefix)),
+            None => any(Admin),
+        },
+        Operation::Backup(request) if request.is_read_only() => any(Backup),
+        // A node reports on the cluster for its console.
+        Operation::Cluster {
+            verb: Verb::Records | Verb::Progress,
+            ..
+        } if principal.is_node() => Ok(()),
+        Operation::Access { verb, .. } => match verb {
+            AccessVerb::Whoami => Ok(()),
+            AccessVerb::Enforced | AccessVerb::Read => any(Backup),
+            _ => any(Admin),
+        },
+        Operation::Backup(_)
+        | Operation::TakeSnapshot { .. }
+        | Operation::MoveShard { .. }
+        | Operation::Cluster { .. } => any(Admin),
+    }
+}
+
+/// What an operation watches, and whether that is a key as opposed to a prefix.
+#[inline]
+pub(super) fn watched<'a>(operation: &Operation<'a>) -> Option<(&'a [u8], bool)> {
+    match *operation {
+        Operation::Watch(Watch { prefix, is_key, .. }) => Some((prefix, is_key)),
+        Operation::Access {
+            verb: AccessVerb::AuthorizeWatch,
+            body: [is_key, prefix @ ..],
+        } => Some((prefix, *is_key != 0)),
+        _ => None,
+    }
+}
+
+/// The details of an administrative operation that the audit log records. `None` for one that only reads state.
+pub(super) fn audited(operation: &Operation<'_>) -> Option<String> {
+    use generation_proto::backup::Backup;
+    use generation_proto::cluster::{NodeInfo, decode_nodes, decode_setting, decode_shards};
+    match *operation {
+        Operation::TakeSnapshot { shard } => Some(format!("shard {shard}")),
+        Operation::MoveShard { shard, core } => Some(format!("shard {shard} to core {core}")),
+        Operation::Backup(Backup::RaiseVersions { shard, .. }) => Some(format!("restore into shard {shard}")),
+        Operation::Backup(Backup::Describe { shard: 0 }) => Some("start of a backup or a restore".to_owned()),
+        Operation::Cluster { verb, body } => match verb {
+            Verb::Describe | Verb::Records | Verb::Progress => return None,
+            Verb::Found | Verb::Adopt | Verb::Rebalance => None,
+            Verb::Join => NodeInfo::decode(body).map(|info| format!("node {} at {}", info.node, info.addr)),
+            Verb::Drain | Verb::Resume | Verb::Decommission => decode_nodes(body).map(|[node]| format!("node {node}")),
+            Verb::Replace => decode_nodes(body).map(|[dead, with]| format!("node {dead} with node {with}")),
+            Verb::Configure => decode_setting(body).map(|(name, value)| format!("{name} = {value}")),
+            Verb::Recover => decode_shards(body).map(|shards| format!("shards {shards:?}")),
+        }
+        .or_else(|| Some(String::new())),
+        _ => None,
+    }
+}
+
+/// An operation's name in the audit log.
+pub(super) fn name(operation: &Operation<'_>) -> String {
+    match operation {
+        Operation::Cluster { verb, .. } => format!("Cluster.{verb:?}"),
+        Operation::Access { verb, .. } => format!("Access.{verb:?}"),
+        _ => format!("{:?}", operation.opcode()),
+    }
+}
+
+#[inline]
+fn need<'a>(grants: &Grants, permission: Permission, scope: Scope<'a>) -> Result<(), Lack<'a>> {
+    let is_allowed = match scope {
+        Scope::Key(start) | Scope::Prefix(start) => grants.allows(permission, start),
+        Scope::Any => grants.has(permission),
+    };
+    if is_allowed {
+        Ok(())
+    } else {
+        Err(Lack { permission, scope })
+    }
+}
+
+impl Lack<'_> {
+    /// The message for `identity`. It repeats only what the request itself holds.
+    pub(super) fn message(&self, identity: &str) -> String {
+        let permission = self.permission;
+        let show = |bytes: &[u8]| {
+            let more = if bytes.len() > SHOWN_BYTES { "..." } else { "" };
+            format!("\"{}{more}\"", bytes[..bytes.len().min(SHOWN_BYTES)].escape_ascii())
+        };
+        match self.scope {
+            Scope::Key(key) => format!("{identity} may not {permission} the key {}", show(key)),
+            Scope::Prefix([]) => format!("{identity} may not {permission} every key: name a prefix that it is granted"),
+            Scope::Prefix(prefix) => format!(
+                "{identity} may not {permission} every key with the prefix {}",
+                show(prefix)
+            ),
+            Scope::Any if permission.takes_prefix() => format!("{identity} may not {permission} any key"),
+            Scope::Any => format!(
+                "{identity} lacks the `{permission}` permission: this operation requires an administrator certificate \
+                 (`generation certs admin`), or a role that grants it"
+            ),
+        }
+    }
+}

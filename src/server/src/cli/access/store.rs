@@ -1,0 +1,215 @@
+//! Where a policy is read and changed: the cluster's controller, by compare-and-swap, or a file, under a lock.
+
+use std::fs::{self, File};
+use std::os::unix::fs::{MetadataExt as _, chown};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use generation_access::messages::{self, Current, Source, Versioned, Whoami, Written};
+use generation_access::{Explanation, Kind, Policy, Question, Subject};
+use generation_client::{Client, Error, Rejected};
+use generation_proto::access::Verb;
+use serde::de::DeserializeOwned;
+use tokio::time::{sleep, timeout};
+
+use crate::cli::certs::write_file;
+use crate::cli::{Exit, Failure, State};
+use crate::policy_file;
+
+/// How often a change is made again after another one came first.
+const ATTEMPTS: u32 = 50;
+
+/// How long the nodes may take to confirm a change, and how often they are asked.
+const CONFIRMATION: Duration = Duration::from_secs(3);
+const POLL: Duration = Duration::from_millis(25);
+
+pub(super) enum Store {
+    Cluster(Client),
+    File(PathBuf),
+}
+
+/// A change that was made.
+#[derive(Debug)]
+pub(super) struct Outcome {
+    pub(super) policy: Policy,
+    pub(super) version: u64,
+    pub(super) changes: Vec<String>,
+    /// The nodes that have not confirmed it.
+    pub(super) pending: Vec<u64>,
+}
+
+impl Store {
+    pub(super) async fn read(&self) -> Result<Current, Failure> {
+        match self {
+            Self::File(path) => {
+                let policy = policy_file::load(path).map_err(|error| Failure::usage(error.to_string()))?;
+                Ok(Current {
+                    version: policy.fingerprint(),
+                    source: Source::File,
+                    has_controller: false,
+                    policy,
+                })
+            }
+            Self::Cluster(client) => match ask(client, None, Verb::Read, &[]).await {
+                Err(failure) if failure.exit == Exit::Unavailable => {
+                    let current = ask(client, None, Verb::Enforced, &[]).await.map_err(|_| failure)?;
+                    super::note("the controller does not answer; this is the last policy of one node");
+                    Ok(current)
+                }
+                result => result,
+            },
+        }
+    }
+
+    pub(super) async fn whoami(&self) -> Result<Whoami, Failure> {
+        match self {
+            Self::Cluster(client) => ask(client, None, Verb::Whoami, &[]).await,
+            Self::File(_) => Err(Failure::usage("`whoami` asks a node: leave out --file")),
+        }
+    }
+
+    pub(super) async fn explain(&self, identity: &Subject, question: &Question<'_>) -> Result<Explanation, Failure> {
+        if identity.is_pattern() {
+            return Err(Failure::usage(format!("{identity} is a pattern: name one identity")));
+        }
+        let policy = self.read().await?.policy;
+        if let Self::Cluster(client) = self
+            && identity.kind() == Kind::Node
+            && !client
+                .known_map()
+                .nodes
+                .iter()
+                .any(|node| node.id.to_string() == identity.name())
+        {
+            return Ok(Explanation {
+                allowed: false,
+                reasons: vec![format!("{identity} is not a member of the cluster")],
+            });
+        }
+        Ok(policy.explain(question))
+    }
+
+    /// Applies `edit` to the newest policy. It may be called more than once.
+    pub(super) async fn change(&self, edit: impl Fn(&mut Policy) -> Result<(), String>) -> Result<Outcome, Failure> {
+        match self {
+            Self::Cluster(client) => change_cluster(client, edit).await,
+            Self::File(path) => change_file(path, edit),
+        }
+    }
+
+    pub(super) async fn close(self) {
+        if let Self::Cluster(client) = self {
+            client.close().await;
+        }
+    }
+}
+
+/// Replaces a policy file atomically, with the mode and the owner that it had.
+pub(in crate::cli) fn write_policy_file(path: &Path, policy: &Policy) -> Result<(), Failure> {
+    let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+    let old = fs::metadata(&path).ok();
+    let mode = old.as_ref().map_or(0o644, |old| old.mode() & 0o777);
+    write_file(&path, policy_file::render(policy).as_bytes(), mode, true)?;
+    if let Some(old) = old
+        && let Err(error) = chown(&path, Some(old.uid()), Some(old.gid()))
+    {
+        super::note(&format!(
+            "{} has a new owner ({error}); the node must be able to read it",
+            path.display()
+        ));
+    }
+    Ok(())
+}
+
+fn edited(old: &Policy, edit: impl Fn(&mut Policy) -> Result<(), String>) -> Result<Outcome, Failure> {
+    let mut policy = old.clone();
+    let checked = edit(&mut policy).and_then(|()| policy.validate().map_err(|error| error.0));
+    checked.map_err(|message| Failure::new(Exit::Rejected, message))?;
+    Ok(Outcome {
+        version: policy.fingerprint(),
+        changes: old.changes(&policy),
+        policy,
+        pending: Vec::new(),
+    })
+}
+
+fn change_file(path: &Path, edit: impl Fn(&mut Policy) -> Result<(), String>) -> Result<Outcome, Failure> {
+    // The file itself is replaced, so its directory is what commands can lock.
+    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+    let directory = directory.unwrap_or(Path::new("."));
+    let lock = File::open(directory).and_then(|lock| lock.lock().map(|()| lock));
+    let _lock = lock.map_err(|error| Failure::usage(format!("{}: {error}", directory.display())))?;
+    let old = path.exists().then(|| policy_file::load(path)).transpose();
+    let old = old.map_err(|error| Failure::usage(error.to_string()))?;
+    let outcome = edited(&old.clone().unwrap_or_default(), edit)?;
+    if old.as_ref() != Some(&outcome.policy) {
+        write_policy_file(path, &outcome.policy)?;
+    }
+    Ok(outcome)
+}
+
+async fn change_cluster(client: &Client, edit: impl Fn(&mut Policy) -> Result<(), String>) -> Result<Outcome, Failure> {
+    for attempt in 0..ATTEMPTS {
+        let current: Current = ask(client, None, Verb::Read, &[]).await?;
+        let outcome = edited(&current.policy, &edit)?;
+        let body = messages::encode(&Versioned {
+            version: current.version,
+            policy: outcome.policy.clone(),
+        });
+        let Written { stored, version } = ask(client, None, Verb::Write, &body).await.map_err(in_doubt)?;
+        if stored {
+            return Ok(Outcome {
+                version,
+                pending: pending(client, version).await,
+                ..outcome
+            });
+        }
+        sleep(POLL * attempt.min(10)).await;
+    }
+    Err(Failure::new(
+        Exit::Unavailable,
+        "other changes of the policy keep coming first; try again",
+    ))
+}
+
+/// A change whose reply is missing may have been stored, though the client takes the request for one that can be repeated.
+fn in_doubt(failure: Failure) -> Failure {
+    if failure.exit != Exit::Unavailable {
+        return failure;
+    }
+    let message = format!(
+        "{}; `generation access show` says whether the change was stored",
+        failure.message
+    );
+    Failure::new(Exit::InDoubt, message).with_state(State::InDoubt)
+}
+
+/// Waits until the nodes enforce `version` or a newer one, and returns those that have not said so.
+async fn pending(client: &Client, version: u64) -> Vec<u64> {
+    let confirm = async |node: u64| loop {
+        match ask::<Current>(client, Some(node), Verb::Enforced, &[]).await {
+            Ok(current) if current.source == Source::Controller && current.version >= version => return true,
+            Ok(_) => sleep(POLL).await,
+            Err(_) => return false,
+        }
+    };
+    let map = client.known_map();
+    let nodes = map.nodes.iter().map(async |node| {
+        let is_confirmed = timeout(CONFIRMATION, confirm(node.id)).await == Ok(true);
+        (!is_confirmed).then_some(node.id)
+    });
+    join_all(nodes).await.into_iter().flatten().collect()
+}
+
+async fn ask<T: DeserializeOwned>(client: &Client, node: Option<u64>, verb: Verb, body: &[u8]) -> Result<T, Failure> {
+    let reply = client.ask_access(node, verb, body).await.map_err(|error| match error {
+        Error::Rejected(Rejected::Other { status, .. }) if status == "UnknownOperation" => Failure::new(
+            Exit::Rejected,
+            "a node's release has no access control: upgrade all nodes first",
+        ),
+        error => error.into(),
+    })?;
+    messages::decode(&reply)
+        .map_err(|error| Failure::new(Exit::Rejected, format!("cannot read the node's reply: {error}")))
+}

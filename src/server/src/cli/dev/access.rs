@@ -1,0 +1,41 @@
+//! Access control of `generation dev`: an administrator's token, and a policy file where there is no controller. Both outlive a restart.
+
+use std::fs;
+use std::path::Path;
+
+use generation_access::{Policy, TokenHash};
+
+use crate::cli::Failure;
+use crate::cli::access::new_token;
+use crate::cli::certs::write_file;
+use crate::policy_file;
+
+const TOKEN_FILE: &str = "token";
+const POLICY_FILE: &str = "policy.toml";
+
+/// The directory's token. The first call creates it.
+pub(super) fn token(data: &Path) -> Result<String, Failure> {
+    let path = data.join(TOKEN_FILE);
+    match fs::read_to_string(&path) {
+        Ok(kept) if !kept.trim().is_empty() => Ok(kept.trim().to_owned()),
+        _ => {
+            let token = new_token()?;
+            write_file(&path, format!("{token}\n").as_bytes(), 0o600, true)?;
+            Ok(token)
+        }
+    }
+}
+
+/// The `[access]` section of a node's configuration. It creates the files that the section needs.
+pub(super) fn section(data: &Path, is_alone: bool) -> Result<String, Failure> {
+    let hash = TokenHash::of(&token(data)?).to_hex();
+    let section = format!("\n[access]\nbootstrap_token_sha256 = \"{hash}\"\n");
+    if !is_alone {
+        return Ok(section);
+    }
+    let path = data.join(POLICY_FILE);
+    if !path.exists() {
+        write_file(&path, policy_file::render(&Policy::default()).as_bytes(), 0o644, false)?;
+    }
+    Ok(format!("{section}policy_file = \"{POLICY_FILE}\"\n"))
+}
