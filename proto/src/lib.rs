@@ -15,6 +15,7 @@ mod assembler;
 pub mod backup;
 pub mod close_code;
 pub mod cluster;
+pub mod diagnostics;
 pub mod frame;
 pub mod leaders;
 pub mod limits;
@@ -25,6 +26,7 @@ pub mod reply;
 pub mod request;
 pub mod slot;
 pub mod status;
+pub mod trace;
 pub mod watch;
 mod wire;
 

@@ -31,6 +31,8 @@ pub mod request_tag {
     pub const SESSION: u8 = 0x06;
     /// `u32`: epoch of the client's map. May be ignored.
     pub const MAP_EPOCH: u8 = 0x81;
+    /// 16 bytes trace id, 8 bytes span id, `u8` flags: see [`crate::trace`]. May be ignored.
+    pub const TRACE: u8 = 0x82;
 }
 
 /// Tags of reply options.
@@ -438,7 +440,7 @@ fn put(out: &mut BytesMut, tag: u8, value: &[u8]) {
     out.extend_from_slice(value);
 }
 
-fn next<'a>(bytes: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
+pub(crate) fn next<'a>(bytes: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
     let head = take_bytes(bytes, 2)?;
     let value = take_bytes(bytes, usize::from(head[1]))?;
     Some((head[0], value))

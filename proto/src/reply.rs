@@ -530,6 +530,13 @@ impl<'a> Stat<'a> {
     }
 }
 
+/// The status code of an encoded reply frame, without decoding the rest.
+#[inline]
+pub fn status_of(encoded: &[u8]) -> Option<u8> {
+    let offset = crate::frame::HEADER_LEN + std::mem::offset_of!(MetaWire, status);
+    encoded.get(offset).copied()
+}
+
 /// A reply that carries nothing but a status and a message, for refusals.
 pub fn refusal(opcode: u8, id: u64, status: Status, message: &str) -> Reply<'_> {
     Reply {

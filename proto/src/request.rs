@@ -6,6 +6,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::backup::{Backup, BackupWire};
 use crate::cluster::Verb;
+use crate::diagnostics::Topic;
 use crate::frame::{self, Frame};
 use crate::limits::{Limits, MAX_BATCH, MAX_NAME_LEN, MAX_PING_LEN, MAX_SHARDS, SESSION_WINDOW};
 use crate::options::{RequestOptions, Session, bit, request_tag as tag};
@@ -63,6 +64,8 @@ pub enum Opcode {
     Backup = 0x53,
     /// Asks about the client's permissions, or reads or replaces the access policy.
     Access = 0x54,
+    /// Slow requests, hot and large keys, spans or readiness of the node; an administrator's.
+    Diagnostics = 0x55,
 }
 
 impl Opcode {
@@ -91,6 +94,7 @@ impl Opcode {
         Self::MoveShard,
         Self::Backup,
         Self::Access,
+        Self::Diagnostics,
     ];
 
     /// The operation of a code; `None` for one of a later minor version.
@@ -119,6 +123,7 @@ impl Opcode {
             0x52 => Self::MoveShard,
             0x53 => Self::Backup,
             0x54 => Self::Access,
+            0x55 => Self::Diagnostics,
             _ => return None,
         })
     }
@@ -145,7 +150,7 @@ impl Opcode {
     pub const fn is_administrative(self) -> bool {
         matches!(
             self,
-            Self::TakeSnapshot | Self::Cluster | Self::MoveShard | Self::Backup
+            Self::TakeSnapshot | Self::Cluster | Self::MoveShard | Self::Backup | Self::Diagnostics
         )
     }
 
@@ -160,6 +165,7 @@ impl Opcode {
             | Self::Ping
             | Self::Map
             | Self::Stats
+            | Self::Diagnostics
             | Self::Leaders
             | Self::Watch
             | Self::OpenSession
@@ -204,6 +210,8 @@ pub enum Operation<'a> {
     Map,
     /// Counters of the node.
     Stats,
+    /// What the node has observed ([`crate::diagnostics`]).
+    Diagnostics(Topic),
     /// Who leads the shards. It is answered again, as long as the stream is open, whenever other leaders are known
     /// ([`crate::ShardLeader`]).
     Leaders,
@@ -596,6 +604,7 @@ impl<'a> Operation<'a> {
             Self::Ping { .. } => Opcode::Ping,
             Self::Map => Opcode::Map,
             Self::Stats => Opcode::Stats,
+            Self::Diagnostics(_) => Opcode::Diagnostics,
             Self::Leaders => Opcode::Leaders,
             Self::Get { .. } => Opcode::Get,
             Self::Put { .. } => Opcode::Put,
@@ -655,6 +664,10 @@ impl<'a> Operation<'a> {
             }
             Opcode::Map => Self::Map,
             Opcode::Stats => Self::Stats,
+            Opcode::Diagnostics => {
+                let topic: &u8 = take(&mut rest).ok_or(cut)?;
+                Self::Diagnostics(Topic::from_code(*topic).ok_or(RequestError::UnknownVerb(*topic))?)
+            }
             Opcode::Leaders => Self::Leaders,
             Opcode::Get => Self::Get {
                 key: last_key(&mut rest, limits)?,
@@ -727,11 +740,12 @@ impl<'a> Operation<'a> {
 
     /// Bytes that [`Self::encode`] appends.
     #[inline]
-    const fn body_len(&self) -> usize {
+    pub(crate) const fn body_len(&self) -> usize {
         match *self {
             Self::Hello(hello) => size_of::<HelloHead>() + hello.name.len(),
             Self::Ping { payload } => payload.len(),
             Self::Map | Self::Stats | Self::Leaders => 0,
+            Self::Diagnostics(_) => 1,
             Self::Get { key } | Self::Delete { key } | Self::Touch { key } => key.len(),
             Self::Incr { key, .. } => size_of::<I64>() + key.len(),
             Self::Put { key, value } => size_of::<U16>() + key.len() + value.len(),
@@ -748,7 +762,7 @@ impl<'a> Operation<'a> {
     }
 
     #[inline]
-    fn encode(&self, out: &mut BytesMut) {
+    pub(crate) fn encode(&self, out: &mut BytesMut) {
         match *self {
             Self::Hello(hello) => {
                 let name_len = U16::new(key_len(hello.name.as_bytes()));
@@ -763,6 +777,7 @@ impl<'a> Operation<'a> {
             }
             Self::Ping { payload } => out.extend_from_slice(payload),
             Self::Map | Self::Stats | Self::Leaders => {}
+            Self::Diagnostics(topic) => out.extend_from_slice(&[topic as u8]),
             Self::Get { key } | Self::Delete { key } | Self::Touch { key } => out.extend_from_slice(key),
             Self::Incr { key, delta } => {
                 out.extend_from_slice(&delta.to_le_bytes());

@@ -251,6 +251,7 @@ fn body(opcode: Opcode) -> Vec<u8> {
         Opcode::Ping => Operation::Ping { payload: b"" },
         Opcode::Map => Operation::Map,
         Opcode::Stats => Operation::Stats,
+        Opcode::Diagnostics => Operation::Diagnostics(generation_proto::diagnostics::Topic::Requests),
         Opcode::Leaders => Operation::Leaders,
         Opcode::Get => Operation::Get { key },
         Opcode::Put => Operation::Put { key, value: b"v" },

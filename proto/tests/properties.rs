@@ -58,6 +58,7 @@ impl Owned {
             },
             Opcode::Map => Operation::Map,
             Opcode::Stats => Operation::Stats,
+            Opcode::Diagnostics => Operation::Diagnostics(generation_proto::diagnostics::Topic::Requests),
             Opcode::Leaders => Operation::Leaders,
             Opcode::Get => Operation::Get { key },
             Opcode::Put => Operation::Put { key, value },

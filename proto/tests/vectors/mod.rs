@@ -49,6 +49,11 @@ pub(crate) fn each_request(mut visit: impl FnMut(&str, &Request<'_>)) {
     request("ping", plain, Operation::Ping { payload: b"echo" });
     request("map", plain, Operation::Map);
     request("stats", plain, Operation::Stats);
+    request(
+        "diagnostics",
+        plain,
+        Operation::Diagnostics(generation_proto::diagnostics::Topic::Requests),
+    );
     request("leaders", plain, Operation::Leaders);
     request("get", plain, Operation::Get { key: b"{user1}.name" });
     let options = RequestOptions {
@@ -407,6 +412,13 @@ pub(crate) fn each_reply(mut visit: impl FnMut(&str, &Reply<'_>)) {
     let piece = [&[0; 8][..], &[1, 0, 0, 0, 0, 0, 0, 0], b"GNSC"].concat();
     reply("backup-read", Opcode::Backup, no_version, plain, &piece);
     reply("move-shard", Opcode::MoveShard, no_version, plain, b"");
+    reply(
+        "diagnostics",
+        Opcode::Diagnostics,
+        no_version,
+        plain,
+        b"\x05\x03\0\0\0\x06\x02\0",
+    );
     let mut body = BytesMut::new();
     NodeInfo {
         node: 7,

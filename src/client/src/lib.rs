@@ -99,3 +99,4 @@ pub use self::front::{
     ScanStream, Touch, Watch, WatchEvent, WatchStream,
 };
 pub use generation_proto::Map;
+pub use generation_proto::trace::{ParseTraceError, TraceContext};

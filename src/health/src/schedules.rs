@@ -24,6 +24,15 @@ impl Schedules {
         Self(reports)
     }
 
+    /// The schedule of one node, from the body of its reply to `Backup::Schedule`.
+    pub fn decode(node: u64, body: &[u8]) -> Self {
+        Self(
+            serde_json::from_slice(body)
+                .map(|report| vec![(node, report)])
+                .unwrap_or_default(),
+        )
+    }
+
     /// `null` without a schedule.
     pub fn json(&self) -> Value {
         let Some((node, report)) = self.0.first() else {

@@ -29,6 +29,7 @@ mod expiry;
 mod forward;
 mod inbox;
 mod map;
+mod observe;
 mod parts;
 mod refusals;
 mod replies;
@@ -60,6 +61,7 @@ pub(crate) use self::forward::{KIND as FORWARD_KIND, Mailbox};
 use self::inbox::Inbox;
 pub(crate) use self::inbox::{Intake, Moment};
 use self::map::ShardMap;
+use self::observe::Observer;
 use self::replies::Replies;
 use self::router::Router;
 use self::watches::{Sink, Watches};
@@ -89,6 +91,7 @@ macro_rules! executor {
             node_limits: &$service.node_limits,
             replies: &mut $service.replies,
             stats: &mut $service.counters.stats,
+            observer: &mut $service.observer,
             scratch: &mut $service.scratch,
             work: 0,
             time: ShardTime::default(),
@@ -115,6 +118,7 @@ pub(crate) struct Service<D: Disk> {
     watches: Watches,
     admin: Admin<D>,
     counters: Counters,
+    observer: Observer,
     scratch: Scratch,
     ready: Vec<u16>,
 }
@@ -235,6 +239,7 @@ impl<D: Disk> Service<D> {
             watches: Watches::new(config.shards, &config.node_limits, histories),
             admin: Admin::new(config),
             counters: Counters::new(config, core, peers.clone()),
+            observer: Observer::new(core, &config.node_limits),
             scratch: Scratch::default(),
             ready: Vec::new(),
         }
@@ -253,6 +258,12 @@ impl<D: Disk> Service<D> {
 
     /// Executes the submitted requests, and answers earlier ones that have been decided.
     pub(crate) fn turn(&mut self, moment: Moment) {
+        self.execute(moment);
+        self.observer
+            .collect(&moment, self.replies.channels_mut(), &self.clients);
+    }
+
+    fn execute(&mut self, moment: Moment) {
         self.shards.expire(moment.now);
         if self.inbox.requests().is_empty() && !self.shards.has_ready() && !self.admin.has_completed() {
             return;
@@ -262,6 +273,8 @@ impl<D: Disk> Service<D> {
         stats.streams = (self.replies.channels().len() - usize::from(self.forwarder.is_some())) as u64;
         self.resume(moment);
         self.admin.reply_completed(&mut self.replies);
+        let (requests, channels) = (self.inbox.requests_mut(), self.replies.channels_mut());
+        self.observer.begin(&moment, requests, channels, &self.limits);
         let dispatcher = Dispatcher {
             moment,
             limits: self.limits,
@@ -278,6 +291,7 @@ impl<D: Disk> Service<D> {
             watches: &mut self.watches,
             admin: &mut self.admin,
             counters: &mut self.counters,
+            observer: &mut self.observer,
             deferred: &mut self.scratch.deferred,
         };
         let batcher = dispatcher.run(self.inbox.requests());
@@ -288,6 +302,7 @@ impl<D: Disk> Service<D> {
             self.shards.occupy(shard);
         });
         self.shards.propose_gathered(moment.now, &moment.clock);
+        self.observer.executed(&moment, self.inbox.requests(), &self.router);
         self.inbox.end(&mut self.scratch.deferred, self.replies.channels_mut());
         self.forward(moment.now, Forwarder::has_work, Forwarder::advance);
     }
@@ -391,6 +406,7 @@ impl<D: Disk> Service<D> {
                 }
             }
         }
+        self.observer.tick(now, &mut self.shards, &active);
         self.sweeper.begin(&mut self.shards, &active, self.inbox.submitted());
         self.publish_shards();
         self.forward(now, |_, _| true, Forwarder::tick);
@@ -521,6 +537,7 @@ impl<D: Disk> Service<D> {
                 inbox: &mut self.inbox,
                 replies: &mut self.replies,
                 stats: &mut self.counters.stats,
+                observer: &mut self.observer,
             };
             work(forwarder, cx);
         }

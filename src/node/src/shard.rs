@@ -9,4 +9,5 @@ mod planner;
 pub mod proposer;
 pub(crate) mod relocator;
 pub(crate) mod standalone;
+pub(crate) mod timing;
 pub(crate) mod upkeep;

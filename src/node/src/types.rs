@@ -9,6 +9,7 @@ pub(crate) mod config;
 pub(crate) mod datagram;
 pub mod failpoints;
 pub mod gossip;
+pub(crate) mod histogram;
 pub(crate) mod identity;
 pub(crate) mod ids;
 pub mod mesh;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use generation_proto::backup::Backup;
+use generation_proto::trace::TraceContext;
 use generation_proto::{Class, Consistency as Kind, Frame, Operation, Reply, Request, RequestOptions, Status};
 use tokio::time::Instant;
 
@@ -20,6 +21,11 @@ use crate::core::silence::Hearing;
 
 /// Subtracted from the deadline sent to a node, so that its reply arrives before the client times out.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
+
+tokio::task_local! {
+    /// The trace that the current task's requests belong to.
+    pub(super) static TRACE: TraceContext;
+}
 
 /// The addressee of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,7 +98,11 @@ impl Inner {
         let told = left.saturating_sub((left / 8).min(DEADLINE_MARGIN));
         options.deadline_ms = Some(u32::try_from(told.as_millis()).unwrap_or(u32::MAX).max(1));
         let encode = |id, out: &mut _| {
-            Request { id, options, operation }.encode(out);
+            let request = Request { id, options, operation };
+            match TRACE.try_with(|context| *context) {
+                Ok(context) => context.encode(&request, out),
+                Err(_) => request.encode(out),
+            }
         };
         let has_long_reply = matches!(
             operation,

@@ -237,6 +237,16 @@ impl Client {
         self.background.run(self.client.stats_of(node))?
     }
 
+    /// One node's slow requests and keys; see [`crate::Client::diagnostics_of`].
+    pub fn diagnostics_of(&self, node: u64) -> Result<generation_proto::diagnostics::Report, Error> {
+        self.background.run(self.client.diagnostics_of(node))?
+    }
+
+    /// Calls `work`, and sends `context` with the requests that it makes on this thread; see [`crate::Client::traced`].
+    pub fn traced<T>(context: crate::TraceContext, work: impl FnOnce() -> T) -> T {
+        super::attempt::TRACE.sync_scope(context, work)
+    }
+
     /// Has one node write a snapshot; see [`crate::Client::take_snapshot`].
     pub fn take_snapshot(&self, node: u64, shard: u16, timeout: Duration) -> Result<u64, Error> {
         self.background.run(self.client.take_snapshot(node, shard, timeout))?

@@ -6,11 +6,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use generation_proto::backup::Backup;
 use generation_proto::cluster::Verb;
+use generation_proto::diagnostics::{Report, Topic};
 use generation_proto::reply::Stat;
+use generation_proto::trace::TraceContext;
 use generation_proto::{Map, Operation, RequestOptions};
 
 use super::announcements::listen;
-use super::attempt::To;
+use super::attempt::{TRACE, To};
 use super::config::{ClientConfig, Credential};
 use super::handle::Client;
 use super::maps::refresh_periodically;
@@ -289,6 +291,28 @@ impl Client {
             addr: answer.peer().to_owned(),
             stats: stats.map_err(|error| answer.malformed(&error))?,
         })
+    }
+
+    /// One node's slow requests, and its hottest and largest keys. It takes the certificate of an administrator.
+    pub async fn diagnostics_of(&self, node: u64) -> Result<Report, Error> {
+        let (operation, options) = (Operation::Diagnostics(Topic::Requests), RequestOptions::default());
+        let answer = self.inner.call(To::Node(node), operation, options, None, None).await?;
+        Report::decode(&answer.body()).map_err(|error| answer.malformed(&error))
+    }
+
+    /// Awaits `work`, and sends `context` with the requests that it makes, so that nodes which export traces record them as children of
+    /// that span. Tasks that `work` spawns do not inherit the context.
+    ///
+    /// ```
+    /// # mod fake { include!(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fake/mod.rs")); }
+    /// # fake::example(async |client| {
+    /// let context = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01".parse().unwrap();
+    /// generation_client::Client::traced(context, client.put("greeting", "hello")).await?;
+    /// # Ok(())
+    /// # });
+    /// ```
+    pub async fn traced<F: IntoFuture>(context: TraceContext, work: F) -> F::Output {
+        TRACE.scope(context, work.into_future()).await
     }
 
     /// Has one node write a snapshot of its replica of a shard, or wait for the one it is writing; the last log entry in it, once it is

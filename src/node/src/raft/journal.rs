@@ -49,6 +49,7 @@ use self::log::ShardLog;
 use super::runtime::{Ambient, LocalOneshot};
 use super::types::{LogId, Types, to_journal};
 use crate::env::disk::Disk;
+use crate::types::histogram::Histogram;
 
 pub(crate) use copy::LogCopy;
 pub use generation_engine::journal::RecoveryError;
@@ -210,6 +211,8 @@ struct State<D: Disk> {
     written_bytes: u64,
     /// The longest time that a frame took to become durable.
     slowest_write: Duration,
+    /// The times that frames took to become durable.
+    sync_times: Histogram,
     /// When a segment file was last created.
     grown_at: Option<Instant>,
     /// Whether another file could not be allocated; tried again when the flusher next looks.
@@ -495,6 +498,16 @@ impl<D: Disk> Journal<D> {
         self.0.state.borrow().slowest_write
     }
 
+    /// The times that writes took to become durable.
+    pub(crate) fn sync_times(&self) -> Histogram {
+        self.0.state.borrow().sync_times
+    }
+
+    /// Free space on the journal's disk, if it has one that says.
+    pub(crate) fn available_bytes(&self) -> Option<u64> {
+        self.0.disk.as_ref()?.available_bytes().ok()
+    }
+
     /// What failed, if anything did: nothing is acknowledged any more.
     pub fn failure(&self) -> Option<Rc<str>> {
         self.0.state.borrow().failure.clone()
@@ -582,6 +595,7 @@ impl<D: Disk> State<D> {
             shrinking: false,
             written_bytes: 0,
             slowest_write: Duration::ZERO,
+            sync_times: Histogram::default(),
             grown_at: None,
             logs: BTreeMap::new(),
             queue: VecDeque::new(),

@@ -455,6 +455,7 @@ impl<D: Disk> StateMachine<D> {
             return Err(io::Error::other("the state machine has moved to another core"));
         }
         let index = entry.log_id.index;
+        let began = wants_replies.then(|| self.0.ambient.now());
         let mut replies = Vec::new();
         match &entry.payload {
             Payload::Normal(commands) => {
@@ -465,7 +466,7 @@ impl<D: Disk> StateMachine<D> {
                 })?;
                 if active(Mutant::FollowersSkip) && !wants_replies && index.is_multiple_of(64) {
                     state.machine.skip(index);
-                    return Ok(Replies { replies });
+                    return Ok(Replies::default());
                 }
                 let each = |_, reply| {
                     if wants_replies {
@@ -495,7 +496,8 @@ impl<D: Disk> StateMachine<D> {
             hash: state.machine.state_hash(),
         });
         state.advance(entry.log_id);
-        Ok(Replies { replies })
+        let applying = began.map(|began| (began, self.0.ambient.now()));
+        Ok(Replies { replies, applying })
     }
 }
 
@@ -705,6 +707,7 @@ impl<D: Disk> RaftSnapshotBuilder<Types> for SnapshotBuilder<D> {
                     let kept = shared.keep(built).await;
                     let mut state = shared.state.borrow_mut();
                     state.saved_bytes = state.written_bytes;
+                    shared.pacing.get().inspect(|pacing| pacing.count_snapshot(true));
                     break kept;
                 }
                 Ok(None) => {
@@ -714,6 +717,7 @@ impl<D: Disk> RaftSnapshotBuilder<Types> for SnapshotBuilder<D> {
                 }
                 Err(error) => {
                     tracing::error!(shard = shared.config.shard, %error, "cannot write a snapshot; retrying");
+                    shared.pacing.get().inspect(|pacing| pacing.count_snapshot(false));
                     shared.state.borrow_mut().failed_at = Some(super::runtime::current().now());
                     shared.state.borrow_mut().tell_of_snapshot(&Err(error.to_string()));
                     Runtime::sleep(RETRY).await;

@@ -551,6 +551,11 @@ impl<D: Disk, T: Transport> Replica<D, T> {
             .unwrap_or(0)
     }
 
+    /// When a recent entry, or else the last, became durable here.
+    pub(crate) fn durable_at(&self, index: Option<u64>) -> Option<Instant> {
+        self.0.log.durable_at(index)
+    }
+
     /// What is known of it.
     pub fn status(&self) -> ReplicaStatus {
         let leader = self.leader();
@@ -593,10 +598,16 @@ impl<D: Disk, T: Transport> Replica<D, T> {
     /// Waits until this replica may answer a read with everything that was acknowledged before this call; returns the entry up to
     /// which it has applied at least. One that is far behind (a snapshot may be on its way) sends readers to its leader.
     pub async fn linearize(&self) -> Confirmed {
+        self.linearize_noting(|| ()).await
+    }
+
+    /// The same, and calls `on_confirmed` when only applying is left.
+    pub(crate) async fn linearize_noting(&self, on_confirmed: impl FnOnce()) -> Confirmed {
         if let Some(applied) = self.alone() {
             return Ok(applied);
         }
         let confirmed = self.confirmation().await.map_err(|_| ReadError::Stopped)??;
+        on_confirmed();
         if !active(Mutant::ReadUnapplied) {
             let reached = self.0.machine.reached(confirmed.index);
             match Runtime::timeout(self.patience(), reached).await {

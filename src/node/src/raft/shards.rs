@@ -304,6 +304,11 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         self.0.rebuilt.get()
     }
 
+    /// Snapshots written since the start, and attempts that failed.
+    pub(crate) fn snapshot_counts(&self) -> (u64, u64) {
+        self.0.pacing.snapshots()
+    }
+
     /// The journal.
     pub fn journal(&self) -> &Journal<D> {
         &self.0.journal

@@ -1,6 +1,7 @@
 //! What openraft's type parameters are here.
 
 use std::fmt;
+use std::time::Instant;
 
 use bytes::Bytes;
 use generation_engine::journal;
@@ -111,6 +112,8 @@ impl fmt::Display for Commands {
 pub struct Replies {
     /// One each.
     pub replies: Vec<Reply>,
+    /// When applying the entry began and ended, if somebody waits for it.
+    pub applying: Option<(Instant, Instant)>,
 }
 
 /// Called once with what became of a proposal.

@@ -79,6 +79,11 @@ impl Principal {
         Self::new("forwarder".to_owned(), Proof::Forwarder, Rc::new(grants))
     }
 
+    /// Such as `client/web`.
+    pub(super) fn name(&self) -> &str {
+        &self.name
+    }
+
     /// Its grants, unless it may read and write every key.
     #[inline]
     pub(super) fn restriction(&self) -> Option<Rc<Grants>> {

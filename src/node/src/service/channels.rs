@@ -11,6 +11,7 @@ use generation_proto::{Frame, Opcode};
 use slab::Slab;
 
 use super::clients::{ClientId, Frontend};
+use super::observe::tally::{Answered, Tally, Timers};
 use crate::types::origin::ChannelRef;
 
 /// How many buffers the pool keeps, and the largest.
@@ -32,7 +33,8 @@ pub(crate) fn is_heavy(opcode: u8) -> bool {
     const KEYS: u8 = Opcode::Keys.code();
     const ENTRIES: u8 = Opcode::Entries.code();
     const STATS: u8 = Opcode::Stats.code();
-    matches!(opcode, MULTI_GET | KEYS | ENTRIES | STATS)
+    const DIAGNOSTICS: u8 = Opcode::Diagnostics.code();
+    matches!(opcode, MULTI_GET | KEYS | ENTRIES | STATS | DIAGNOSTICS)
 }
 
 /// A deferred request, with its arrival and its deadline.
@@ -80,11 +82,20 @@ pub(crate) struct Channel {
     is_paused: bool,
     subscription: Option<Subscription>,
     watcher: Option<u64>,
+    timers: Timers,
 }
 
 impl Channel {
     pub(crate) fn client(&self) -> ClientId {
         self.client
+    }
+
+    pub(super) fn frontend(&self) -> Frontend {
+        self.frontend
+    }
+
+    pub(super) fn timers(&mut self) -> &mut Timers {
+        &mut self.timers
     }
 
     /// Encoded replies that the front end has not taken.
@@ -164,6 +175,7 @@ pub(crate) struct Channels {
     drained_watchers: Vec<u64>,
     ended_watchers: Vec<u64>,
     pool: Vec<BytesMut>,
+    tally: Tally,
 }
 
 impl Channels {
@@ -176,6 +188,15 @@ impl Channels {
 
     pub(super) fn len(&self) -> usize {
         self.slab.len()
+    }
+
+    #[inline]
+    pub(super) fn tally(&self) -> &Tally {
+        &self.tally
+    }
+
+    pub(super) fn tally_mut(&mut self) -> &mut Tally {
+        &mut self.tally
     }
 
     pub(super) fn open(&mut self, client: ClientId, frontend: Frontend) -> ChannelRef {
@@ -195,6 +216,7 @@ impl Channels {
             is_paused: false,
             subscription: None,
             watcher: None,
+            timers: Timers::default(),
         }) as u32;
         ChannelRef { index, serial }
     }
@@ -240,8 +262,8 @@ impl Channels {
     /// Where a reply is encoded, however much output waits. Counts the request as answered. `long` is the reply's length, if that is to count
     /// at once.
     #[inline]
-    pub(super) fn reply(&mut self, channel: ChannelRef, opcode: u8, long: usize) -> Option<&mut BytesMut> {
-        match self.reply_within(channel, opcode, usize::MAX, long) {
+    pub(super) fn reply(&mut self, channel: ChannelRef, answered: Answered, long: usize) -> Option<&mut BytesMut> {
+        match self.reply_within(channel, answered, usize::MAX, long) {
             Room::Here(output) => Some(output),
             Room::Full | Room::Gone => None,
         }
@@ -253,7 +275,13 @@ impl Channels {
         reason = "it runs once per request, and the compiler does not inline it"
     )]
     #[inline(always)]
-    pub(super) fn reply_within(&mut self, channel: ChannelRef, opcode: u8, limit: usize, long: usize) -> Room<'_> {
+    pub(super) fn reply_within(
+        &mut self,
+        channel: ChannelRef,
+        answered: Answered,
+        limit: usize,
+        long: usize,
+    ) -> Room<'_> {
         let Some(found) = find(&mut self.slab, channel) else {
             return Room::Gone;
         };
@@ -263,7 +291,9 @@ impl Channels {
         self.unwritten += long;
         debug_assert!(found.in_flight > 0, "a reply without a request");
         found.in_flight = found.in_flight.saturating_sub(1);
-        if is_heavy(opcode) {
+        self.tally
+            .note(&mut found.timers, answered, found.frontend != Frontend::Forwarder);
+        if is_heavy(answered.opcode) {
             found.undo_heavy();
         }
         if !found.is_touched {

@@ -11,6 +11,7 @@ use generation_engine::session::{self, SessionWrite};
 use generation_engine::{Command, Condition, Version, batch};
 use generation_proto::access::Verb as AccessVerb;
 use generation_proto::backup::Backup;
+use generation_proto::diagnostics::Topic;
 use generation_proto::limits::SESSION_WINDOW;
 use generation_proto::request::{Scan, ShardSession, put_parts};
 use generation_proto::{
@@ -27,6 +28,7 @@ use super::counters::Counters;
 use super::forward::{Forward, Forwarder, is_forwardable, reframe};
 use super::inbox::{Incoming, Moment, Source};
 use super::map::ShardMap;
+use super::observe::{Observer, TRACED_PARTS};
 use super::parts::Parts;
 use super::replies::Replies;
 use super::router::Router;
@@ -72,6 +74,7 @@ pub(super) struct Dispatcher<'s, 't, D: Disk> {
     pub(super) watches: &'s mut Watches,
     pub(super) admin: &'s mut Admin<D>,
     pub(super) counters: &'s mut Counters,
+    pub(super) observer: &'s mut Observer,
     /// The places of the requests to defer.
     pub(super) deferred: &'s mut Vec<u32>,
 }
@@ -236,6 +239,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
             Operation::Cluster { .. } | Operation::Access { .. } if self.router.core() != 0 => {
                 self.send_to_core(admitted, 0);
             }
+            Operation::Diagnostics(topic) => self.diagnostics(admitted, topic),
             Operation::Cluster { verb, body } => {
                 let body = admitted.incoming.frame.payload.slice_ref(body);
                 self.admin.ask(
@@ -339,9 +343,13 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         };
         let gather = self.replies.gather(channel, id, opcode, parts.len());
         let mut latest: BTreeMap<&[u8], usize> = BTreeMap::new();
+        let trace = self.observer.trace_of(&admitted.incoming.frame);
         parts.for_each(|position, key, part| {
             let mut encoded = BytesMut::new();
-            part.encode(&mut encoded);
+            match trace {
+                Some(trace) if position < TRACED_PARTS => trace.encode(part, &mut encoded),
+                _ => part.encode(&mut encoded),
+            }
             let request = Forward {
                 origin: Origin::Gather { gather, position },
                 shard: self.router.shard_of(key),
@@ -373,6 +381,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
             _ => None,
         };
         let is_late = self.moment.is_past(deadline);
+        let trace = self.observer.trace_of(&incoming.frame);
         let mut elsewhere: BTreeMap<CoreId, Vec<u32>> = BTreeMap::new();
         parts.for_each(|position, key, part| {
             let origin = match (gather, incoming.source) {
@@ -386,6 +395,10 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
             if is_late {
                 self.replies.late(origin);
             } else if self.router.is_local(shard) {
+                if let Some(trace) = trace.filter(|_| position < TRACED_PARTS) {
+                    self.observer
+                        .follow(origin, trace, incoming.frame.opcode, self.moment.now);
+                }
                 self.execute_part(admitted, shard, origin, part);
             } else if gather.is_some() {
                 elsewhere.entry(self.router.core_of(shard)).or_default().push(position);
@@ -565,6 +578,16 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         if self.router.core() == 0 {
             self.access.encode_stats(&mut own);
         }
+        self.observer
+            .encode_stats(self.replies.channels(), self.shards, &mut own);
+        self.gather_from_cores(admitted, &own);
+    }
+
+    /// Gathers what all cores have observed.
+    fn diagnostics(&mut self, admitted: &Admitted<'t>, topic: Topic) {
+        let mut own = BytesMut::new();
+        self.observer
+            .encode(topic, self.moment.now, self.shards, self.router, &mut own);
         self.gather_from_cores(admitted, &own);
     }
 

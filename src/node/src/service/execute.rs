@@ -5,6 +5,7 @@
 
 mod lookups;
 mod reads;
+mod timings;
 mod writes;
 
 use bytes::BytesMut;
@@ -14,6 +15,7 @@ use generation_proto::Limits;
 use self::lookups::Freshness;
 use super::batcher::Batch;
 use super::inbox::{Incoming, Moment};
+use super::observe::Observer;
 use super::replies::Replies;
 use crate::env::disk::Disk;
 use crate::shard::group::Group;
@@ -42,6 +44,7 @@ pub(super) struct Executor<'s> {
     pub(super) node_limits: &'s NodeLimits,
     pub(super) replies: &'s mut Replies,
     pub(super) stats: &'s mut NodeStats,
+    pub(super) observer: &'s mut Observer,
     pub(super) scratch: &'s mut Scratch,
     /// The work of the pages of earlier turns that were served in this one.
     pub(super) work: usize,
@@ -53,6 +56,7 @@ impl Executor<'_> {
     /// Executes a batch.
     pub(super) fn execute<D: Disk>(&mut self, shard: u16, member: &mut Member<D>, batch: &mut Batch<'_>) {
         self.time = member.time(&self.moment.clock);
+        self.observer.note_writes(shard, batch, self.moment.now);
         match member {
             Member::Elsewhere => {}
             Member::Standalone(standalone) => self.execute_standalone(shard, standalone, batch),

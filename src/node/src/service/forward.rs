@@ -31,6 +31,7 @@ use slab::Slab;
 use super::clients::Frontend;
 use super::inbox::{Inbox, Intake};
 use super::map::ShardMap;
+use super::observe::Observer;
 use super::replies::Replies;
 use crate::env::disk::Disk;
 use crate::peers::{Answer, PeerError, PeerId, Peers, Request};
@@ -92,6 +93,8 @@ struct Ticket {
     shard: u16,
     frame: Frame,
     deadline: Option<Instant>,
+    /// When it was submitted.
+    since: Instant,
     /// When its current attempt was queued.
     queued: Instant,
     /// Identifies the current attempt.
@@ -142,6 +145,7 @@ pub(super) struct Context<'a> {
     pub(super) inbox: &'a mut Inbox,
     pub(super) replies: &'a mut Replies,
     pub(super) stats: &'a mut NodeStats,
+    pub(super) observer: &'a mut Observer,
 }
 
 /// See the module.
@@ -258,6 +262,7 @@ impl<D: Disk> Forwarder<D> {
             shard,
             frame,
             deadline,
+            since: now,
             queued: now,
             serial: 0,
             nodes: Vec::new(),
@@ -452,6 +457,10 @@ impl<D: Disk> Forwarder<D> {
         let ticket = self.remove(key);
         if let Recipient::Client(origin) = ticket.recipient {
             reply(cx.replies, ticket.shard, origin);
+            if ticket.nodes.iter().any(|node| *node != self.context.node) {
+                cx.observer
+                    .forwarded(origin, ticket.shard, &ticket.frame, ticket.since, cx.now);
+            }
         }
     }
 

@@ -82,7 +82,7 @@ impl Incoming {
     }
 
     #[inline]
-    fn work(&self) -> usize {
+    pub(super) fn work(&self) -> usize {
         let bytes = self.frame.payload.len();
         if is_heavy(self.frame.opcode) {
             // A key takes as few as three bytes.
@@ -213,6 +213,10 @@ impl Inbox {
 
     pub(super) fn requests(&self) -> &[Incoming] {
         &self.requests
+    }
+
+    pub(super) fn requests_mut(&mut self) -> &mut [Incoming] {
+        &mut self.requests
     }
 
     /// Ends the turn. The requests at the places `deferred` go back to the front of their channels.

@@ -9,11 +9,12 @@ use std::time::Instant;
 
 use bytes::BytesMut;
 use generation_proto::limits::FRAME_OVERHEAD;
-use generation_proto::reply::{MultiResult, ReplyTemplate, ReplyWriter};
+use generation_proto::reply::{MultiResult, ReplyTemplate, ReplyWriter, status_of};
 use generation_proto::{Frame, Opcode, Reply, ReplyMeta, ReplyOptions, Status};
 use slab::Slab;
 
 use super::channels::{Channels, Room};
+use super::observe::tally::Answered;
 use crate::env::{CoreId, Env};
 use crate::types::config::CoreConfig;
 use crate::types::mesh::{ForwardedReplies, ForwardedReply, ForwardedRequest, MeshMessage};
@@ -152,7 +153,11 @@ impl Replies {
         match origin {
             _ if long.is_none() && !is_write => self.refuse(origin, Status::Busy, UNREAD),
             Origin::Channel { channel, id, opcode } => {
-                if let Some(out) = self.channels.reply(channel, opcode, long.unwrap_or(0)) {
+                let status = reply.meta.status;
+                if let Some(out) = self
+                    .channels
+                    .reply(channel, Answered { id, opcode, status }, long.unwrap_or(0))
+                {
                     Reply { id, opcode, ..*reply }.encode(out);
                 }
             }
@@ -174,7 +179,8 @@ impl Replies {
     pub(super) fn reply(&mut self, origin: Origin, meta: &ReplyMeta, options: &ReplyOptions<'_>, body: &[u8]) {
         match origin {
             Origin::Channel { channel, id, opcode } => {
-                if let Some(out) = self.channels.reply(channel, opcode, 0) {
+                let status = meta.status;
+                if let Some(out) = self.channels.reply(channel, Answered { id, opcode, status }, 0) {
                     Reply {
                         id,
                         opcode,
@@ -254,10 +260,13 @@ impl Replies {
                     self.refuse(origin, Status::Busy, UNREAD);
                     return true;
                 };
-                match self
-                    .channels
-                    .reply_within(channel, opcode, self.stream_reply_bytes, long)
-                {
+                let status = meta.status;
+                match self.channels.reply_within(
+                    channel,
+                    Answered { id, opcode, status },
+                    self.stream_reply_bytes,
+                    long,
+                ) {
                     Room::Here(out) => Reply {
                         id,
                         opcode,
@@ -297,11 +306,12 @@ impl Replies {
             self.refuse(Origin::Channel { channel, id, opcode }, Status::Busy, UNREAD);
             return true;
         };
+        let status = status.code();
         match self
             .channels
-            .reply_within(channel, opcode, self.stream_reply_bytes, long)
+            .reply_within(channel, Answered { id, opcode, status }, self.stream_reply_bytes, long)
         {
-            Room::Here(out) => template.append(out, id, opcode, status.code(), version, value),
+            Room::Here(out) => template.append(out, id, opcode, status, version, value),
             Room::Full => return false,
             Room::Gone => {}
         }
@@ -409,9 +419,10 @@ impl Replies {
             let encoded = bytes.split_to((answer.len as usize).min(bytes.len()));
             let key = answer.ticket as usize;
             match (self.tickets.get_mut(key), answer.position) {
-                (Some(&mut Ticket::Whole { channel, opcode, .. }), None) => {
+                (Some(&mut Ticket::Whole { channel, id, opcode }), None) => {
                     self.close_ticket(core, key);
-                    if let Some(out) = self.channels.reply(channel, opcode, 0) {
+                    let status = status_of(&encoded).unwrap_or(Status::Internal.code());
+                    if let Some(out) = self.channels.reply(channel, Answered { id, opcode, status }, 0) {
                         out.extend_from_slice(&encoded);
                     }
                 }
@@ -511,7 +522,8 @@ impl Replies {
         };
         let start = gather.bytes.len();
         // Totals are short, and are never retried.
-        let fits = value_len <= gather.room.min(room) || gather.opcode == Opcode::Stats.code();
+        let is_report = [Opcode::Stats.code(), Opcode::Diagnostics.code()].contains(&gather.opcode);
+        let fits = value_len <= gather.room.min(room) || is_report;
         if fits {
             gather.room = gather.room.saturating_sub(value_len);
         }
@@ -527,7 +539,12 @@ impl Replies {
         let gather = self.gathers.remove(key as usize);
         self.gathered -= gather.bytes.len();
         let meta = self.meta(Status::Ok);
-        let Some(out) = self.channels.reply(gather.channel, gather.opcode, gather.bytes.len()) else {
+        let answered = Answered {
+            id: gather.id,
+            opcode: gather.opcode,
+            status: meta.status,
+        };
+        let Some(out) = self.channels.reply(gather.channel, answered, gather.bytes.len()) else {
             return;
         };
         out.reserve(gather.bytes.len());

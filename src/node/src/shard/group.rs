@@ -55,6 +55,7 @@ use crate::shard::linger::Linger;
 use crate::shard::meter::Meter;
 use crate::shard::proposer::Proposer;
 use crate::shard::relocator::Relocator;
+use crate::shard::timing::Timeline;
 use crate::types::origin::Origin;
 use crate::types::stats;
 use crate::types::time::{Reading, ShardClock};
@@ -75,6 +76,8 @@ pub(crate) struct ReadySet {
     shards: RefCell<Vec<u16>>,
     /// Some replica has seen a leader change.
     leaders: Cell<bool>,
+    /// Elections that this core's replicas have won.
+    elections: Cell<u64>,
     wake: Box<dyn Fn()>,
 }
 
@@ -83,6 +86,7 @@ impl ReadySet {
         Rc::new(Self {
             shards: RefCell::default(),
             leaders: Cell::new(false),
+            elections: Cell::new(0),
             wake: Box::new(wake),
         })
     }
@@ -109,6 +113,10 @@ impl ReadySet {
     /// Whether some replica has seen a leader change since the last call.
     pub(crate) fn take_leader_change(&self) -> bool {
         self.leaders.take()
+    }
+
+    pub(crate) fn elections(&self) -> u64 {
+        self.elections.get()
     }
 
     /// Takes the ready shards.
@@ -195,7 +203,7 @@ struct Leaving {
 pub(crate) type Snapshots = Vec<(Origin, Result<u64, SnapshotError>)>;
 
 /// The result of a `ReadIndex` round.
-type Confirmed = Rc<RefCell<Option<Result<LogId, ReadError>>>>;
+type Confirmed = Rc<RefCell<Option<(Result<LogId, ReadError>, Timeline)>>>;
 
 /// Why a request cannot be proposed here now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -276,6 +284,7 @@ pub(crate) struct Group<D: Disk> {
     unfollowed_since: Option<Instant>,
     unfollowed_for: Duration,
     waiting: Vec<Read>,
+    waiting_since: Option<Instant>,
     /// The `ReadIndex` batch in flight, and its start as time since boot, because the monotonic clock stops while a machine is suspended.
     asked: Option<(Duration, Vec<Read>)>,
     confirmed: Confirmed,
@@ -365,6 +374,7 @@ impl<D: Disk> Group<D> {
             unfollowed_since: None,
             unfollowed_for: Duration::ZERO,
             waiting: Vec::new(),
+            waiting_since: None,
             asked: None,
             confirmed: Confirmed::default(),
             fresh: None,
@@ -394,7 +404,18 @@ impl<D: Disk> Group<D> {
         }
         let (mut changes, ready) = (replica.changes(), Rc::clone(&self.ready));
         self.shards.spawn(async move {
-            while changes.changed().await.is_ok() {
+            let mut won = None;
+            loop {
+                let (state, term) = {
+                    let metrics = changes.borrow_watched();
+                    (metrics.state, metrics.vote.leader_id.term)
+                };
+                if state.is_leader() && won.replace(term) != Some(term) {
+                    ready.elections.update(|count| count + 1);
+                }
+                if changes.changed().await.is_err() {
+                    return;
+                }
                 ready.mark_leader_change();
             }
         });
@@ -681,43 +702,61 @@ impl<D: Disk> Group<D> {
 
     /// Starts a `ReadIndex` round for all waiting reads, unless one is in flight.
     pub(crate) fn confirm(&mut self, now: Instant) {
-        if self.waiting.is_empty() || self.asked.is_some() {
+        if self.waiting.is_empty() {
+            self.waiting_since = None;
+            return;
+        }
+        let since = *self.waiting_since.get_or_insert(now);
+        if self.asked.is_some() {
             return;
         }
         let Some(replica) = self.replica() else { return };
+        self.waiting_since = None;
         self.quiescer.asked(self.shard, now);
         self.asked = Some((current().since_boot(), std::mem::take(&mut self.waiting)));
         let (confirmed, wake) = (Rc::clone(&self.confirmed), self.wake());
         self.shards.spawn(async move {
             let unconfirmed = replica.machine().applied().filter(|_| active(Mutant::ReadUnconfirmed));
+            let mut decided = None;
             let result = match unconfirmed {
                 Some(applied) => Ok(applied),
-                None => replica.linearize().await,
+                None => replica.linearize_noting(|| decided = Some(current().now())).await,
             };
-            confirmed.replace(Some(result));
+            let applied = current().now();
+            let timeline = Timeline {
+                since,
+                started: now,
+                durable: now,
+                decided: decided.unwrap_or(applied),
+                applied,
+            };
+            confirmed.replace(Some((result, timeline)));
             wake();
         });
     }
 
     /// The outcome of the `ReadIndex` batch, once it has completed.
-    pub(crate) fn confirmed(&mut self) -> Option<Outcome> {
-        let result = self.confirmed.take()?;
+    pub(crate) fn confirmed(&mut self) -> Option<(Outcome, Timeline)> {
+        let (result, timeline) = self.confirmed.take()?;
         let (at, reads) = self.asked.take()?;
-        Some(match result {
+        let outcome = match result {
             Ok(log_id) => {
                 self.leaderless_since = None;
                 self.fresh = Some((at, log_id.index));
                 Outcome::Fresh(reads)
             }
             Err(error) => Outcome::Failed(error, reads),
-        })
+        };
+        Some((outcome, timeline))
     }
 
-    /// Moves the reads whose entry has been applied into `served`, and those that have timed out into `late`.
-    pub(crate) fn caught_up(&mut self, now: Instant, served: &mut Vec<Read>, late: &mut Vec<Read>) {
+    /// Moves the reads whose entry has been applied into `served`, and those that have timed out into `late`. Returns when the first of
+    /// them began to wait.
+    pub(crate) fn caught_up(&mut self, now: Instant, served: &mut Vec<Read>, late: &mut Vec<Read>) -> Option<Instant> {
         if self.behind.is_empty() {
-            return;
+            return None;
         }
+        let mut since = None;
         let applied = self.replica().map_or(0, |replica| replica.machine().shard_index());
         for behind in std::mem::take(&mut self.behind) {
             if behind.index <= applied {
@@ -726,8 +765,11 @@ impl<D: Disk> Group<D> {
                 late.push(behind.read);
             } else {
                 self.behind.push(behind);
+                continue;
             }
+            since = since.or(behind.until.checked_sub(self.timeout));
         }
+        since
     }
 
     /// Takes all waiting reads after the replica has gone.

@@ -23,10 +23,13 @@ use std::time::{Duration, Instant};
 use generation_engine::batch::{Batch, BatchWriter, Operation, PushError};
 use generation_engine::machine::{Machine, Reply};
 use generation_engine::{Command, Condition, Outcome as Executed, Version};
+use generation_proto::Opcode;
+use generation_proto::diagnostics::Key;
 use openraft_rt::AsyncRuntime as _;
 
 use super::linger::{Linger, Wait};
 use super::planner::{Growth, Log, Planner, expiry, sum};
+use super::timing::{Landed, describe};
 use crate::env::disk::Disk;
 use crate::raft::network::Transport;
 use crate::raft::replica::{Leader, Outcome, Replica};
@@ -84,6 +87,9 @@ struct Flight<K> {
     len_bytes: usize,
     deadline: Instant,
     proposed: Instant,
+    /// When it began to gather, and its first request.
+    since: Instant,
+    first: Option<(Opcode, Key)>,
 }
 
 /// An entry that is being batched.
@@ -124,6 +130,9 @@ pub struct Proposer<K> {
     wait: Option<Rc<Wait>>,
     /// Answers that need no entry.
     answers: Vec<(K, Answer)>,
+    /// The entries answered by the last drain, and the number of its answers.
+    landed: Vec<Landed>,
+    answered: usize,
     planner: Planner,
     timeout: Duration,
     /// The largest entry that the journal accepts.
@@ -152,6 +161,8 @@ impl<K> Proposer<K> {
             linger,
             wait: None,
             answers: Vec::new(),
+            landed: Vec::new(),
+            answered: 0,
             planner: Planner::default(),
             timeout,
             entry_bytes: usize::MAX,
@@ -170,6 +181,11 @@ impl<K> Proposer<K> {
     /// Unanswered entries that were proposed.
     pub fn on_their_way(&self) -> usize {
         self.flights.len()
+    }
+
+    /// The entries that the last [`drain`](Self::drain) or [`abandon`](Self::abandon) answered.
+    pub(crate) fn landed(&self) -> &[Landed] {
+        &self.landed
     }
 
     /// Pauses or resumes proposing, while batching continues. A pause before a leadership transfer leaves no write in doubt.
@@ -237,7 +253,12 @@ impl<K> Proposer<K> {
     /// Like `push`, with a token. An invalid operation is answered at once.
     fn push_for(&mut self, now: Instant, token: K, operation: &Operation<'_>) {
         match (self.push(now, operation), self.gathering.back_mut()) {
-            (Ok(ordinal), Some(last)) => last.flight.tokens.push((token, ordinal)),
+            (Ok(ordinal), Some(last)) => {
+                last.flight.tokens.push((token, ordinal));
+                if last.flight.first.is_none() {
+                    last.flight.first = describe(operation);
+                }
+            }
             (Ok(_), None) => self.answers.push((token, Answer::NotProposed(None))),
             (Err(error), _) => self.answers.push((token, Answer::Refused(error))),
         }
@@ -316,9 +337,9 @@ impl<K> Proposer<K> {
         let leads = replica.leads();
         if self.confirmation.get() == Confirmation::Failed {
             self.confirmation.set(Confirmation::None);
-            while leads && let Some(never) = self.take_gathered() {
+            while leads && let Some(mut never) = self.take_gathered() {
                 self.gave_up = true;
-                self.release(&never.flight);
+                self.release(&mut never.flight, false);
                 let tokens = never.flight.tokens.into_iter();
                 tokens.for_each(|(token, _)| each(token, Answer::NoQuorum));
             }
@@ -326,9 +347,9 @@ impl<K> Proposer<K> {
         while let Some(front) = self.gathering.front()
             && (!leads || front.flight.deadline <= now)
         {
-            let Some(never) = self.take_gathered() else { break };
+            let Some(mut never) = self.take_gathered() else { break };
             self.gave_up = true;
-            self.release(&never.flight);
+            self.release(&mut never.flight, false);
             let leader = replica.leader();
             let tokens = never.flight.tokens.into_iter();
             tokens.for_each(|(token, _)| each(token, Answer::NotProposed(leader)));
@@ -352,8 +373,8 @@ impl<K> Proposer<K> {
             let tokens = flight.tokens.into_iter();
             tokens.for_each(|(token, _)| each(token, Answer::InDoubt));
         }
-        while let Some(never) = self.take_gathered() {
-            self.release(&never.flight);
+        while let Some(mut never) = self.take_gathered() {
+            self.release(&mut never.flight, false);
             let tokens = never.flight.tokens.into_iter();
             tokens.for_each(|(token, _)| each(token, Answer::NotProposed(None)));
         }
@@ -385,6 +406,8 @@ impl<K> Proposer<K> {
 
     /// Returns the tokens whose outcome has arrived.
     fn take_outcomes(&mut self, now: Instant, each: &mut impl FnMut(K, Answer)) {
+        self.landed.clear();
+        self.answered = self.answers.len();
         for (token, answer) in self.answers.drain(..) {
             each(token, answer);
         }
@@ -395,6 +418,9 @@ impl<K> Proposer<K> {
                 Outcome::Applied { log_id, replies } => {
                     self.start_linger(now, &flight);
                     let index = log_id.index;
+                    if let Some(landed) = self.landed.last_mut() {
+                        landed.applied = replies.applying.map(|(began, ended)| (index, began, ended));
+                    }
                     for (token, ordinal) in flight.tokens {
                         let place = if active(Mutant::AnswersSwapped) {
                             replies.replies.len() - 1 - ordinal as usize
@@ -437,6 +463,8 @@ impl<K> Proposer<K> {
             len_bytes: 0,
             deadline: now + self.timeout,
             proposed: now,
+            since: now,
+            first: None,
         }
     }
 
@@ -517,12 +545,22 @@ impl<K> Proposer<K> {
     }
 
     fn land(&mut self, number: u64) -> Option<Flight<K>> {
-        let flight = self.flights.remove(&number)?;
-        self.release(&flight);
+        let mut flight = self.flights.remove(&number)?;
+        self.release(&mut flight, true);
         Some(flight)
     }
 
-    fn release(&mut self, flight: &Flight<K>) {
+    /// Ends an entry. The caller answers its tokens next.
+    fn release(&mut self, flight: &mut Flight<K>, was_proposed: bool) {
+        let start = self.answered;
+        self.answered += flight.tokens.len();
+        self.landed.push(Landed {
+            answers: start..self.answered,
+            first: flight.first.take(),
+            since: flight.since,
+            proposed: was_proposed.then_some(flight.proposed),
+            applied: None,
+        });
         self.bytes -= flight.bytes;
         self.records -= flight.records;
     }
@@ -620,6 +658,7 @@ fn guess<D: Disk, T: Transport>(number: u64, replica: &Replica<D, T>, entry: &[u
         });
     let replies = Replies {
         replies: replies.collect::<Option<_>>()?,
+        applying: None,
     };
     let log_id = LogId {
         index,

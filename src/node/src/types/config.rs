@@ -72,6 +72,10 @@ pub struct NodeLimits {
     pub watched_shards: usize,
     /// Idle timeout of a session. It is part of the replicated state, so the value of the shard's leader applies.
     pub session_idle: Duration,
+    /// Requests that take at least this long enter the slow-request log.
+    pub slow_request: Duration,
+    /// The share of the callers' sampled traces that spans are recorded for, from 0 to 1. `None`: tracing is off.
+    pub trace_ratio: Option<f64>,
 }
 
 impl Default for NodeLimits {
@@ -99,6 +103,8 @@ impl Default for NodeLimits {
             watch_scan: 64 << 10,
             watched_shards: 1 << 20,
             session_window: SESSION_WINDOW,
+            slow_request: Duration::from_millis(50),
+            trace_ratio: None,
             session_idle: Duration::from_millis(SessionLimits::default().idle_ms),
         }
     }

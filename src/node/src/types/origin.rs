@@ -10,7 +10,7 @@ pub(crate) struct ChannelRef {
 }
 
 /// The recipient of a reply.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin {
     /// A request on a channel of this core.
     Channel { channel: ChannelRef, id: u64, opcode: u8 },

@@ -19,6 +19,13 @@
 //! - `core.N.journal_bytes`: of the files of the core's journal that a restart would read.
 //! - `core.N.journal_limit_bytes` (what the journal may grow to at present), `core.N.journal_throttled_ms` (for how long writers have
 //!   been held back because snapshots were behind) and `core.N.journal_slowest_write_ms`. The node's are the highest of its cores'.
+//! - Of each core, and summed for the node: `requests.OPERATION.OUTCOME`, the histograms `latency.OPERATION` and `journal_sync`,
+//!   `slow_requests`, `spans_dropped`, `elections`, `snapshots`, `snapshot_failures`, `shards_led`, `shards_leaderless` and
+//!   `shards_under_replicated`. A histogram is `sum_us` and one `le_MICROSECONDS` for each bucket, not cumulative. Outcomes and buckets
+//!   that count 0 are left out.
+//! - `node.disk_available_bytes`, and on a leader `shard.N.follower.NODE.lag`, in log entries.
+
+use std::collections::BTreeMap;
 
 use bytes::BytesMut;
 use generation_engine::Shard;
@@ -212,6 +219,21 @@ const FLAGS: [&str; 7] = [
     "journal_slowest_write_ms",
 ];
 
+/// The other counters of cores that the node sums, by the first part of their names.
+const SUMMED: [&str; 11] = [
+    "requests",
+    "latency",
+    "journal_sync",
+    "slow_requests",
+    "spans_dropped",
+    "elections",
+    "snapshots",
+    "snapshot_failures",
+    "shards_led",
+    "shards_leaderless",
+    "shards_under_replicated",
+];
+
 /// Values in the order of [`FLAGS`].
 pub(crate) type Flags = [u64; FLAGS.len()];
 
@@ -246,6 +268,7 @@ pub(crate) fn encode_gossip(gossip: &dyn Gossip, out: &mut BytesMut) {
 pub(crate) fn encode_totals(parts: &[u8], out: &mut BytesMut) {
     let mut flags = [None; FLAGS.len()];
     let mut totals = vec![0_u64; NodeStats::NAMES.len()];
+    let mut sums: BTreeMap<&str, u64> = BTreeMap::new();
     let mut cores = 0;
     let mut shards = 0;
     for stat in Stat::decode_all(parts).flatten() {
@@ -258,6 +281,9 @@ pub(crate) fn encode_totals(parts: &[u8], out: &mut BytesMut) {
                 if let Some(place) = NodeStats::NAMES.iter().position(|name| *name == last) {
                     totals[place] += stat.value;
                     cores += u64::from(place == 0);
+                } else if last.split('.').next().is_some_and(|first| SUMMED.contains(&first)) {
+                    let sum = sums.entry(last).or_default();
+                    *sum = sum.wrapping_add(stat.value);
                 }
             }
             (Some("shard"), Some("index")) => shards += 1,
@@ -270,6 +296,9 @@ pub(crate) fn encode_totals(parts: &[u8], out: &mut BytesMut) {
             value,
         }
         .encode(out);
+    }
+    for (name, sum) in sums {
+        encode_of_node(name, sum, out);
     }
     for (name, flag) in FLAGS.iter().zip(flags) {
         if let Some(value) = flag {

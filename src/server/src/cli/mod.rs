@@ -11,6 +11,7 @@ pub mod cluster;
 pub mod completions;
 pub mod connection;
 pub mod dev;
+pub mod diagnostics;
 pub mod exit;
 pub mod kv;
 pub mod repair;
@@ -67,6 +68,8 @@ pub enum Command {
     Status(status::Args),
     /// Show each node's counters.
     Stats(stats::Args),
+    /// Show slow requests, and the hottest and largest keys.
+    Diagnostics(diagnostics::Args),
     /// Take, list and verify snapshots.
     Snapshot(snapshot::Args),
     /// Create, list, verify, restore and prune backups.
@@ -107,6 +110,7 @@ pub fn main() -> ExitCode {
         Command::Cluster(args) => cluster::run(&args, &globals),
         Command::Status(args) => status::run(&args, &globals),
         Command::Stats(args) => stats::run(&args, &globals),
+        Command::Diagnostics(args) => diagnostics::run(&args, &globals),
         Command::Snapshot(args) => snapshot::run(&args, &globals),
         Command::Backup(args) => backup::run(&args, &globals),
         Command::Repair(args) => repair::run(&args, &globals),

@@ -360,7 +360,7 @@ impl<D: Disk> Controller<D> {
     }
 
     /// The replica here, if this node is a member.
-    fn replica(&self) -> Option<Replica<Rooted<D>, PeerTransport>> {
+    pub(crate) fn replica(&self) -> Option<Replica<Rooted<D>, PeerTransport>> {
         self.shards.replica(CONTROLLER)
     }
 

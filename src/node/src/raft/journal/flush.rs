@@ -397,6 +397,7 @@ async fn finish<D: Disk>(journal: Journal<D>, write: Write<D>) {
     let mut state = journal.0.state.borrow_mut();
     state.in_flight -= 1;
     state.slowest_write = state.slowest_write.max(took);
+    state.sync_times.record(took, 1);
     if state.failure.is_some() {
         return;
     }
@@ -415,6 +416,7 @@ async fn finish<D: Disk>(journal: Journal<D>, write: Write<D>) {
     }
     let kept_bytes = journal.0.config.kept_bytes;
     for log in state.logs.values_mut() {
+        log.note_durable(durable, began + took);
         log.shrink(kept_bytes, durable);
     }
     state.wake();

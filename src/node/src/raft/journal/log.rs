@@ -1,6 +1,7 @@
 //! A shard's log as its replica sees it: everything it has asked for, durable or not, with the newest entries in memory.
 
 use std::collections::VecDeque;
+use std::time::Instant;
 
 use generation_engine::journal::{EntryKind, LogId as DiskLogId, Record, ShardState, Vote as DiskVote};
 
@@ -13,6 +14,9 @@ const ENTRY_BYTES: usize = 96;
 
 /// How exactly it is known how much of the log a purge removes, in bytes.
 const MARK_BYTES: u64 = 64 << 10;
+
+/// Writes of a log whose times are remembered.
+const SYNCS: usize = 8;
 
 /// The sequence of what is in no frame yet.
 const UNSEALED: u64 = u64::MAX;
@@ -50,6 +54,8 @@ pub(super) struct ShardLog {
     purged_bytes: u64,
     /// Indexes, and what had been appended up to them.
     marks: VecDeque<(u64, u64)>,
+    /// Indexes, and when the log became durable up to them.
+    syncs: VecDeque<(u64, Instant)>,
 }
 
 impl ShardLog {
@@ -68,6 +74,7 @@ impl ShardLog {
             appended: 0,
             purged_bytes: 0,
             marks: VecDeque::new(),
+            syncs: VecDeque::new(),
         }
     }
 
@@ -164,6 +171,30 @@ impl ShardLog {
         self.kept = again.collect();
     }
 
+    /// Notes that the frames up to `sequence` have become durable.
+    pub(super) fn note_durable(&mut self, sequence: u64, now: Instant) {
+        let noted = self.syncs.back().map(|&(index, _)| index);
+        if noted == self.last.map(|last| last.index) {
+            return;
+        }
+        let pending = self.kept.iter().rev().take_while(|kept| kept.sequence > sequence);
+        let last = self
+            .last
+            .and_then(|last| last.index.checked_sub(pending.count() as u64));
+        if let Some(last) = last.filter(|last| Some(*last) > noted) {
+            if self.syncs.len() == SYNCS {
+                self.syncs.pop_front();
+            }
+            self.syncs.push_back((last, now));
+        }
+    }
+
+    /// When a recent entry, or else the last, became durable.
+    pub(super) fn durable_at(&self, index: Option<u64>) -> Option<Instant> {
+        let index = index.or(self.last.map(|last| last.index))?;
+        self.syncs.iter().find(|(last, _)| *last >= index).map(|&(_, at)| at)
+    }
+
     /// Forgets the oldest entries beyond `limit` bytes, as far as they are durable.
     pub(super) fn shrink(&mut self, limit: usize, durable_up_to: u64) {
         while self.kept_bytes > limit
@@ -188,6 +219,7 @@ impl ShardLog {
         while self.marks.back().is_some_and(|&(index, _)| index >= end) {
             self.marks.pop_back();
         }
+        self.syncs.retain(|&(index, _)| index < end);
         self.last = after;
     }
 

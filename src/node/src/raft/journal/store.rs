@@ -54,6 +54,14 @@ impl<D: Disk> LogStore<D> {
         })
     }
 
+    /// When a recent entry, or else the last, became durable. Without a disk that is as early as can be.
+    pub(crate) fn durable_at(&self, index: Option<u64>) -> Option<std::time::Instant> {
+        if !self.journal.is_durable() {
+            return Some(self.journal.0.ambient.origin());
+        }
+        self.journal.0.state.borrow().logs.get(&self.shard)?.durable_at(index)
+    }
+
     /// Index of the last entry that is marked as committed.
     pub(crate) fn committed_index(&self) -> Option<u64> {
         let state = self.journal.0.state.borrow();

@@ -25,6 +25,8 @@ const LONGEST_REST: Duration = Duration::from_millis(10);
 pub(crate) struct Pacing {
     leisure: Cell<f64>,
     work_bytes: Cell<u64>,
+    /// Snapshots written, and attempts that failed.
+    snapshots: Cell<(u64, u64)>,
 }
 
 impl Default for Pacing {
@@ -32,6 +34,7 @@ impl Default for Pacing {
         Self {
             leisure: Cell::new(1.0),
             work_bytes: Cell::new(0),
+            snapshots: Cell::default(),
         }
     }
 }
@@ -52,6 +55,15 @@ impl Pacing {
     /// Bytes that snapshots have written since the start, and the fixed cost of those that are complete.
     pub(crate) fn work_bytes(&self) -> u64 {
         self.work_bytes.get()
+    }
+
+    pub(crate) fn snapshots(&self) -> (u64, u64) {
+        self.snapshots.get()
+    }
+
+    pub(crate) fn count_snapshot(&self, is_written: bool) {
+        self.snapshots
+            .update(|(written, failed)| (written + u64::from(is_written), failed + u64::from(!is_written)));
     }
 
     pub(crate) fn count(&self, work_bytes: u64) {

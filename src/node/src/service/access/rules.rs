@@ -3,9 +3,10 @@
 use generation_access::{Grants, Permission};
 use generation_proto::access::Verb as AccessVerb;
 use generation_proto::cluster::Verb;
+use generation_proto::diagnostics::Topic;
 use generation_proto::{Operation, Watch};
 
-use super::Principal;
+use super::{Principal, Proof};
 
 /// Bytes of a key that a refusal shows.
 const SHOWN_BYTES: usize = 64;
@@ -61,12 +62,15 @@ pub(super) fn check<'a>(principal: &Principal, operation: &Operation<'a>) -> Res
             verb: Verb::Records | Verb::Progress,
             ..
         } if principal.is_node() => Ok(()),
+        Operation::Diagnostics(Topic::Spans) if matches!(principal.proof, Proof::Local) => Ok(()),
+        Operation::Diagnostics(Topic::Requests | Topic::Readiness) if principal.is_node() => Ok(()),
         Operation::Access { verb, .. } => match verb {
             AccessVerb::Whoami => Ok(()),
             AccessVerb::Enforced | AccessVerb::Read => any(Backup),
             _ => any(Admin),
         },
         Operation::Backup(_)
+        | Operation::Diagnostics(_)
         | Operation::TakeSnapshot { .. }
         | Operation::MoveShard { .. }
         | Operation::Cluster { .. } => any(Admin),

@@ -105,15 +105,25 @@ impl Executor<'_> {
         match group.confirmed() {
             None => {}
             // The duration of the round does not matter, because they arrived before it began.
-            Some(group::Outcome::Fresh(reads)) => self.serve(shard, group, reads, Freshness::AsAsked(0)),
-            Some(group::Outcome::Failed(error, reads)) => {
+            Some((group::Outcome::Fresh(reads), timeline)) => {
+                self.observe_reads(shard, timeline, &reads, None);
+                self.serve(shard, group, reads, Freshness::AsAsked(0));
+            }
+            Some((group::Outcome::Failed(error, reads), timeline)) => {
+                let status = match error {
+                    ReadError::NotLeader(_) => Status::Moved,
+                    ReadError::NoQuorum | ReadError::Stopped => Status::NoQuorum,
+                };
+                self.observe_reads(shard, timeline, &reads, Some(status));
                 for read in reads {
                     self.not_confirmed(shard, group, read, error);
                 }
             }
         }
         let (mut served, mut late) = (Vec::new(), Vec::new());
-        group.caught_up(now, &mut served, &mut late);
+        if let Some(since) = group.caught_up(now, &mut served, &mut late) {
+            self.observe_catch_up(shard, since, &served, &late);
+        }
         if !served.is_empty() {
             self.serve(shard, group, served, Freshness::AsAsked(0));
         }

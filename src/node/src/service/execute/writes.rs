@@ -68,6 +68,7 @@ impl Executor<'_> {
                 self.replies.not_executed(shard, read.origin, refused);
             }
         }
+        self.observe_entries(shard, group, &answers);
         for (token, answer) in answers {
             self.settled(shard, group, token, answer);
         }

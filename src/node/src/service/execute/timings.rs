@@ -1,0 +1,86 @@
+//! Reports to the observer how long log entries and reads have waited.
+
+use std::time::Instant;
+
+use generation_proto::diagnostics::Key;
+use generation_proto::{Opcode, Status};
+
+use super::Executor;
+use crate::env::disk::Disk;
+use crate::service::observe::Waited;
+use crate::shard::group::{Group, Read, Token, What};
+use crate::shard::proposer::Answer;
+use crate::shard::timing::Timeline;
+
+impl Executor<'_> {
+    /// Reports the entries of the proposer's last drain, which gave `answers`.
+    pub(super) fn observe_entries<D: Disk>(&mut self, shard: u16, group: &Group<D>, answers: &[(Token, Answer)]) {
+        let now = self.moment.now;
+        for landed in group.proposer.landed() {
+            let Some((opcode, key)) = landed.first.as_ref().filter(|_| self.observer.wants(landed.since, now)) else {
+                continue;
+            };
+            let answers = &answers[landed.answers.clone()];
+            let index = landed.applied.map(|(index, ..)| index);
+            let durable = group.replica().and_then(|replica| replica.durable_at(index));
+            let waited = Waited {
+                shard,
+                timeline: landed.timeline(durable, now),
+                origins: answers.iter().filter_map(|(token, _)| match token {
+                    Token::Write(origin) => Some(*origin),
+                    Token::Expired(read) => Some(read.origin),
+                    Token::Configured => None,
+                }),
+                opcode: *opcode,
+                key,
+                failure: answers.first().and_then(|(_, answer)| match answer {
+                    Answer::Applied { .. } => None,
+                    Answer::InDoubt => Some(Status::InDoubt),
+                    Answer::NoQuorum => Some(Status::NoQuorum),
+                    Answer::NotProposed(_) | Answer::Refused(_) => Some(Status::Busy),
+                }),
+            };
+            self.observer.waited(&self.moment, waited);
+        }
+    }
+
+    /// Reports reads that have waited together.
+    pub(super) fn observe_reads(&mut self, shard: u16, timeline: Timeline, reads: &[Read], failure: Option<Status>) {
+        let Some(first) = reads.first() else { return };
+        if !self.observer.wants(timeline.since, self.moment.now) {
+            return;
+        }
+        let (opcode, key) = match &first.what {
+            What::Entry(key) => (Opcode::Get, key),
+            What::Page {
+                values: true, prefix, ..
+            } => (Opcode::Entries, prefix),
+            What::Page { prefix, .. } => (Opcode::Keys, prefix),
+        };
+        let waited = Waited {
+            shard,
+            timeline,
+            origins: reads.iter().map(|read| read.origin),
+            opcode,
+            key: &Key::new(key),
+            failure,
+        };
+        self.observer.waited(&self.moment, waited);
+    }
+
+    /// Reports session reads that have waited since `since` for this replica to apply their index.
+    pub(super) fn observe_catch_up(&mut self, shard: u16, since: Instant, served: &[Read], late: &[Read]) {
+        let timeline = Timeline {
+            since,
+            started: since,
+            durable: since,
+            decided: since,
+            applied: self.moment.now,
+        };
+        if late.is_empty() {
+            self.observe_reads(shard, timeline, served, None);
+        } else {
+            self.observe_reads(shard, timeline, late, Some(Status::TooStale));
+        }
+    }
+}

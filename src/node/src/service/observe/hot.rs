@@ -1,0 +1,144 @@
+//! The keys that one core's clients use most, from weighted samples.
+//!
+//! The algorithm is Space-Saving (Metwally, Agrawal and El Abbadi, 2005): a new key replaces the lightest and inherits its weight, so every
+//! key with more than 1/[`SLOTS`] of the samples stays. Weights halve every [`HALF_LIFE`], and so does the time that they cover.
+
+use std::time::{Duration, Instant};
+
+use bytes::BytesMut;
+use generation_proto::diagnostics::{HotKey, Key};
+
+const SLOTS: usize = 128;
+const HALF_LIFE: Duration = Duration::from_secs(10);
+
+/// Keys that a core reports.
+const REPORTED: usize = 32;
+
+/// Weights are fixed-point numbers, so that halving keeps small ones for a while.
+const ONE: u64 = 1_000;
+
+#[derive(Debug, Default)]
+struct Slot {
+    key: Vec<u8>,
+    /// The weights of this key's own samples.
+    reads: u64,
+    writes: u64,
+    /// It was sampled twice, or while every request was. Any key of a busy core can be sampled once.
+    is_confirmed: bool,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct HotKeys {
+    /// For each slot: its key's fingerprint, and its weight with what it inherited. Apart from the slots, so that a search is short.
+    fingerprints: Vec<u64>,
+    weights: Vec<u64>,
+    slots: Vec<Slot>,
+    /// The last halving, and the time that the weights covered after it.
+    halved: Option<(Instant, Duration)>,
+}
+
+impl HotKeys {
+    pub(super) fn count(&mut self, key: &[u8], weight: u64, is_write: bool) {
+        let fingerprint = fingerprint(key);
+        let mut known = self.fingerprints.iter().zip(&self.slots);
+        let found = known.position(|(other, slot)| *other == fingerprint && slot.key == key);
+        let place = found.unwrap_or_else(|| self.replace(key, fingerprint));
+        let slot = &mut self.slots[place];
+        slot.is_confirmed = found.is_some() || weight == 1;
+        *(if is_write { &mut slot.writes } else { &mut slot.reads }) += weight * ONE;
+        self.weights[place] += weight * ONE;
+    }
+
+    fn replace(&mut self, key: &[u8], fingerprint: u64) -> usize {
+        if self.slots.len() < SLOTS {
+            self.fingerprints.push(0);
+            self.weights.push(0);
+            self.slots.push(Slot::default());
+        }
+        let lightest = self.weights.iter().enumerate().rev().min_by_key(|(_, weight)| **weight);
+        let place = lightest.map_or(0, |(place, _)| place);
+        let slot = &mut self.slots[place];
+        slot.key.clear();
+        slot.key.extend_from_slice(key);
+        (slot.reads, slot.writes, self.fingerprints[place]) = (0, 0, fingerprint);
+        place
+    }
+
+    pub(super) fn tick(&mut self, now: Instant) {
+        let (at, _) = *self.halved.get_or_insert((now, Duration::ZERO));
+        if now.saturating_duration_since(at) < HALF_LIFE {
+            return;
+        }
+        self.halved = Some((now, self.covered(now) / 2));
+        for (slot, weight) in self.slots.iter_mut().zip(&mut self.weights) {
+            (slot.reads, slot.writes, *weight) = (slot.reads / 2, slot.writes / 2, *weight / 2);
+        }
+    }
+
+    fn covered(&self, now: Instant) -> Duration {
+        let covered = |(at, before)| now.saturating_duration_since(at) + before;
+        self.halved.map_or(Duration::ZERO, covered)
+    }
+
+    pub(super) fn encode(&self, now: Instant, shard_of: impl Fn(&[u8]) -> u16, out: &mut BytesMut) {
+        let is_reported = |slot: &&Slot| slot.is_confirmed && slot.reads + slot.writes >= ONE / 2;
+        let mut slots: Vec<&Slot> = self.slots.iter().filter(is_reported).collect();
+        slots.sort_by_key(|slot| std::cmp::Reverse(slot.reads + slot.writes));
+        let covered_ms = (self.covered(now).as_millis() as u64).max(1_000);
+        let per_ks = |weight: u64| weight.saturating_mul(1_000_000 / ONE) / covered_ms;
+        for slot in slots.into_iter().take(REPORTED) {
+            HotKey {
+                shard: shard_of(&slot.key),
+                reads_per_ks: per_ks(slot.reads),
+                writes_per_ks: per_ks(slot.writes),
+                key: Key::new(&slot.key),
+            }
+            .encode(out);
+        }
+    }
+}
+
+/// FNV-1a of a key's end, where keys usually differ. A collision costs one comparison.
+fn fingerprint(key: &[u8]) -> u64 {
+    let tail = key.iter().rev().take(32);
+    tail.fold(key.len() as u64, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use generation_proto::diagnostics::Report;
+
+    use super::*;
+    use crate::raft::testing::Bench;
+
+    #[test]
+    fn a_hot_key_stands_out_of_a_scan_and_fades_when_it_is_left_alone() {
+        let start = Bench::new().ambient().now();
+        let at = |second| start + Duration::from_secs(second);
+        let report = |hot: &HotKeys, second| {
+            let mut out = BytesMut::new();
+            hot.encode(at(second), |_| 0, &mut out);
+            Report::decode(&out).unwrap().hot
+        };
+        let mut hot = HotKeys::default();
+        for second in 0..35 {
+            hot.tick(at(second));
+            for number in 0..250 {
+                match number % 50 {
+                    0 => hot.count(b"hot", 100, number == 0),
+                    _ => hot.count(format!("{second}/{number}").as_bytes(), 100, false),
+                }
+            }
+        }
+        let [key] = &report(&hot, 35)[..] else { panic!() };
+        assert_eq!(
+            (&key.key.head[..], key.reads_per_ks, key.writes_per_ks),
+            (&b"hot"[..], 400_000, 100_000)
+        );
+        (35..200).for_each(|second| hot.tick(at(second)));
+        assert_eq!(report(&hot, 200), []);
+    }
+}

@@ -1,0 +1,113 @@
+//! Whether this core's replicas vote and have caught up.
+//!
+//! A follower cannot tell from its own log that it has caught up. So each replica is probed like a linearizable read: a majority confirms
+//! the leader's commit index, and the replica applies up to there. Probes run only while somebody asks, and do not wake a quiesced group.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use bytes::BytesMut;
+use generation_proto::diagnostics::{Reason, Unready};
+
+use crate::env::disk::Disk;
+use crate::raft::network::Transport as _;
+use crate::raft::types::ReplicaId;
+use crate::service::router::Router;
+use crate::shard::group::{GroupContext, Replica};
+use crate::types::view::CONTROLLER;
+
+/// The age of a successful probe at which the next begins, and at which it no longer counts. The difference covers an election.
+const REFRESH: Duration = Duration::from_millis(500);
+const VALID: Duration = Duration::from_secs(3);
+
+#[derive(Debug, Default)]
+struct Probe {
+    is_running: Cell<bool>,
+    /// When the last successful one began.
+    confirmed: Cell<Option<Instant>>,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct Readiness {
+    probes: BTreeMap<u16, (ReplicaId, Rc<Probe>)>,
+}
+
+impl Readiness {
+    /// Appends the reasons why this core is not ready, and starts the probes that are due.
+    pub(super) fn encode<D: Disk>(
+        &mut self,
+        context: &GroupContext<D>,
+        router: &Router,
+        now: Instant,
+        out: &mut BytesMut,
+    ) {
+        let view = context.views.get();
+        let mut report = |shard, reason: Option<Reason>| {
+            reason.inspect(|&reason| Unready { reason, shard }.encode(out));
+        };
+        if view.targets.is_empty() {
+            return report(None, (context.core == 0).then_some(Reason::Uninitialised));
+        }
+        let is_wanted = |shard| view.targets(shard).contains(&context.node);
+        for shard in (0..router.shards() as u16).filter(|shard| router.is_local(*shard)) {
+            let (replica, has_failed) = (context.shards.replica(shard), context.shards.failure().is_some());
+            let reason = self.check(context, (shard, is_wanted(shard)), replica, has_failed, now);
+            report(Some(shard), reason);
+        }
+        if context.core != 0 {
+            return;
+        }
+        if let Some(controller) = &context.controller {
+            let (replica, has_failed) = (controller.replica(), controller.shards.failure().is_some());
+            let reason = self.check(context, (CONTROLLER, is_wanted(CONTROLLER)), replica, has_failed, now);
+            report(None, reason);
+        }
+        let is_empty = !view.targets.iter().any(|nodes| nodes.contains(&context.node));
+        let mut others = view.members.keys().filter(|node| **node != context.node);
+        if is_empty && !others.any(|node| context.transport.is_alive(*node)) {
+            report(None, Some(Reason::Isolated));
+        }
+    }
+
+    fn check<D: Disk, R: Disk>(
+        &mut self,
+        context: &GroupContext<D>,
+        (shard, is_wanted): (u16, bool),
+        replica: Option<Replica<R>>,
+        has_failed: bool,
+        now: Instant,
+    ) -> Option<Reason> {
+        // One that is being moved away no longer counts: its group adds the new voter first, and may have forgotten this one.
+        let Some(replica) = replica.filter(|_| is_wanted) else {
+            self.probes.remove(&shard);
+            return is_wanted.then_some(Reason::Joining);
+        };
+        if has_failed || replica.has_ended() || !replica.is_sound() {
+            return Some(Reason::Failed);
+        }
+        if !replica.votes_for_good() {
+            return Some(Reason::Joining);
+        }
+        if !replica.has_quorum(|node| context.transport.is_alive(node)) {
+            return Some(Reason::NoMajority);
+        }
+        let (id, probe) = self.probes.entry(shard).or_default();
+        if *id != replica.config().id {
+            (*id, *probe) = (replica.config().id, Rc::default());
+        }
+        let is_within = |age| probe.confirmed.get().is_some_and(|at| now < at + age);
+        if !is_within(REFRESH) && !probe.is_running.replace(true) {
+            let probe = Rc::clone(probe);
+            context.shards.spawn(async move {
+                if replica.linearize().await.is_ok() {
+                    probe.confirmed.set(Some(now));
+                }
+                probe.is_running.set(false);
+            });
+        }
+        (!is_within(VALID)).then_some(Reason::Behind)
+    }
+}

@@ -1,0 +1,50 @@
+//! The counters and gauges of one core's replicas and journal.
+
+use bytes::BytesMut;
+
+use crate::env::disk::Disk;
+use crate::raft::network::Transport as _;
+use crate::shard::group::GroupContext;
+use crate::types::stats;
+
+/// Appends them to the core's part of `Stats`.
+pub(super) fn encode<D: Disk>(context: &GroupContext<D>, out: &mut BytesMut) {
+    let is_alive = |node| node == context.node || context.transport.is_alive(node);
+    let (mut led, mut leaderless, mut under_replicated) = (0, 0, 0);
+    for (shard, replica) in context.shards.replicas() {
+        let has_leader = replica.leader().is_some_and(|leader| is_alive(leader.place.node));
+        leaderless += u64::from(!has_leader || !replica.has_quorum(is_alive));
+        if !replica.leads() {
+            continue;
+        }
+        let members = replica.members();
+        let voters = members.all.iter().filter(|(id, _)| members.voters.contains(id));
+        let available = voters.filter(|(_, place)| is_alive(place.node)).count();
+        led += 1;
+        under_replicated += u64::from(available < context.views.with(|view| view.targets(shard).len()));
+        // A node that is being given a new replica is listed with the old one too. Ids ascend.
+        let followers = members.all.iter().filter(|(_, place)| place.node != context.node);
+        let newest: std::collections::BTreeMap<u64, u64> = followers.map(|(id, place)| (place.node, *id)).collect();
+        for (node, id) in newest {
+            stats::encode_of_shard(shard, &[(&format!("follower.{node}.lag"), replica.lag(id))], out);
+        }
+    }
+    let (snapshots, snapshot_failures) = context.shards.snapshot_counts();
+    for (name, value) in [
+        ("shards_led", led),
+        ("shards_leaderless", leaderless),
+        ("shards_under_replicated", under_replicated),
+        ("elections", context.ready.elections()),
+        ("snapshots", snapshots),
+        ("snapshot_failures", snapshot_failures),
+    ] {
+        stats::encode_of_core(context.core, name, value, out);
+    }
+    let journal = context.shards.journal();
+    journal.sync_times().encode(context.core, "journal_sync", out);
+    if context.core == 0
+        && let Some(bytes) = journal.available_bytes()
+    {
+        stats::encode_of_node("disk_available_bytes", bytes, out);
+    }
+}

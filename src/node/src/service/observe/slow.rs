@@ -1,0 +1,76 @@
+//! The slow-request log of one core.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use bytes::BytesMut;
+use generation_proto::diagnostics::SlowRequest;
+
+use crate::types::ids::CoreId;
+use crate::types::origin::Origin;
+
+/// Entries that a core keeps.
+const KEPT: usize = 64;
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct SlowLog {
+    threshold: Duration,
+    /// Oldest first.
+    kept: VecDeque<SlowRequest>,
+    /// This turn's entries, which lack their time and client.
+    new: Vec<(SlowRequest, Option<Origin>)>,
+    total: u64,
+}
+
+impl SlowLog {
+    pub(super) fn new(threshold: Duration) -> Self {
+        Self {
+            threshold,
+            kept: VecDeque::new(),
+            new: Vec::new(),
+            total: 0,
+        }
+    }
+
+    #[inline]
+    pub(super) fn is_slow(&self, since: Instant, now: Instant) -> bool {
+        now.saturating_duration_since(since) >= self.threshold
+    }
+
+    pub(super) fn add(&mut self, request: SlowRequest, origin: Option<Origin>) {
+        self.total += 1;
+        if self.new.len() < KEPT {
+            self.new.push((request, origin));
+        }
+    }
+
+    #[inline]
+    pub(super) fn has_new(&self) -> bool {
+        !self.new.is_empty()
+    }
+
+    /// Completes the new entries, which displace the oldest.
+    pub(super) fn complete(&mut self, core: CoreId, time_ms: u64, client_of: impl Fn(Origin) -> Option<String>) {
+        for (request, origin) in self.new.drain(..) {
+            if self.kept.len() == KEPT {
+                self.kept.pop_front();
+            }
+            self.kept.push_back(SlowRequest {
+                time_ms,
+                core,
+                client: origin.and_then(&client_of).unwrap_or_default(),
+                ..request
+            });
+        }
+    }
+
+    /// Entries since the start.
+    pub(super) fn total(&self) -> u64 {
+        self.total
+    }
+
+    pub(super) fn encode(&self, out: &mut BytesMut) {
+        self.kept.iter().for_each(|request| request.encode(out));
+    }
+}
