@@ -301,6 +301,17 @@ pub struct ShardSession {
     pub shard: u16,
 }
 
+impl ShardSession {
+    /// The top 32 bits of the id of a *low-priority* session, such as one for an HTTP idempotency key. A shard answers `Busy` to a new one
+    /// while its session table is nearly full, so that the rest stays free for other clients.
+    pub const LOW_PRIORITY: u32 = 0x4944_454d;
+
+    /// Whether the id marks a low-priority session.
+    pub const fn is_low_priority(&self) -> bool {
+        (self.id >> 96) as u32 == Self::LOW_PRIORITY
+    }
+}
+
 /// Body of `Hello`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hello<'a> {

@@ -187,6 +187,17 @@ impl SessionTable {
         self.sessions.is_empty()
     }
 
+    /// Whether a session is in the table. It may have expired.
+    pub fn contains(&self, id: u128) -> bool {
+        self.sessions.contains_key(&id)
+    }
+
+    /// Whether three quarters of the sessions or half of the bytes are taken.
+    pub fn is_nearly_full(&self) -> bool {
+        self.sessions.len() >= self.limits.max_sessions as usize / 4 * 3
+            || self.used_bytes() >= self.limits.max_bytes / 2
+    }
+
     /// How many replies are kept.
     pub fn replies(&self) -> u64 {
         self.replies

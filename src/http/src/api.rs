@@ -1,17 +1,38 @@
-//! The routes under `/v1`.
+//! The routes under `/v1`, and their description at `/openapi.json`.
 
-use axum::extract::State;
-use axum::routing::get;
-use axum::{Json, Router};
-use generation_proto::Operation;
+mod batch;
+mod body;
+mod idempotency;
+mod kv;
+mod openapi;
+mod params;
+mod row;
+mod scan;
+mod status;
+mod watch;
 
-use crate::{ApiError, AppState, Caller};
+use axum::Router;
+use axum::routing::{get, post};
+
+use crate::state::AppState;
 
 pub(crate) fn routes() -> Router<AppState> {
-    Router::new().route("/v1/status", get(status))
-}
-
-async fn status(State(state): State<AppState>, caller: Caller) -> Result<Json<serde_json::Value>, ApiError> {
-    caller.ask(Operation::Stats).await?;
-    Ok(Json((*state.status().await?).clone()))
+    let keyed = [
+        ("/v1/kv", get(kv::get).put(kv::put).delete(kv::delete)),
+        ("/v1/incr", post(kv::incr)),
+        ("/v1/touch", post(kv::touch)),
+    ];
+    let mut router = Router::new();
+    for (path, methods) in keyed {
+        for suffix in ["", "/", "/{*key}"] {
+            router = router.route(&format!("{path}{suffix}"), methods.clone());
+        }
+    }
+    router
+        .route("/v1/batch", post(batch::batch))
+        .route("/v1/keys", get(scan::keys))
+        .route("/v1/entries", get(scan::entries))
+        .route("/v1/watch", get(watch::watch))
+        .route("/v1/status", get(status::status))
+        .route("/openapi.json", get(openapi::serve))
 }

@@ -49,37 +49,6 @@ impl fmt::Debug for Credentials {
     }
 }
 
-/// The kind of an identity.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Role {
-    /// Reads and writes entries.
-    Client,
-    /// Also administers the cluster.
-    Admin,
-    /// A node of the cluster.
-    Node,
-}
-
-impl Role {
-    /// The name, as in a certificate's URI.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Client => "client",
-            Self::Admin => "admin",
-            Self::Node => "node",
-        }
-    }
-}
-
-/// Whom credentials belong to.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Identity {
-    /// Its kind.
-    pub role: Role,
-    /// Its name.
-    pub name: String,
-}
-
 /// A message to a core, with the number of its pipe.
 #[derive(Debug)]
 pub enum ToCore {
@@ -96,8 +65,8 @@ pub enum ToCore {
 /// A message from a core, with the number of its pipe.
 #[derive(Debug)]
 pub enum FromCore {
-    /// The credentials were accepted.
-    Opened(u64, Identity),
+    /// The credentials were accepted, as this identity.
+    Opened(u64, String),
     /// Reply frames.
     Output(u64, Bytes),
     /// The pipe was refused or closed.

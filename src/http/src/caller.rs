@@ -9,7 +9,6 @@ use http::request::Parts;
 use http::{HeaderMap, StatusCode, header};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::backend::Identity;
 use crate::connection::Connection;
 use crate::error::{ApiError, Outcome};
 use crate::pipe::{Answer, Pipe};
@@ -32,7 +31,7 @@ const WRITE_GRACE: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub struct Caller {
     pipe: Arc<Pipe>,
-    identity: Arc<Identity>,
+    identity: Arc<str>,
     /// `None` for the node itself.
     origin: Option<(Arc<Connection>, Option<Arc<str>>)>,
     timeout: Duration,
@@ -78,8 +77,8 @@ impl Caller {
         }
     }
 
-    /// Who the client is.
-    pub fn identity(&self) -> &Identity {
+    /// Who the client is, such as `client/web` or `token/ci`.
+    pub fn identity(&self) -> &str {
         &self.identity
     }
 
@@ -89,7 +88,7 @@ impl Caller {
         Self { timeout, ..self }
     }
 
-    /// The same client on a pipe of its own. A `Watch` or `Leaders` request needs one, since it lasts as long as its pipe.
+    /// The same client on a pipe of its own. A watch needs one, since it lasts as long as its pipe.
     pub async fn fork(&self) -> Result<Self, ApiError> {
         let Some((connection, token)) = &self.origin else {
             return Err(ApiError::forbidden("the node's own pipe is shared"));
@@ -142,12 +141,11 @@ impl Caller {
             };
             let reply = answer.reply();
             match reply.meta.status() {
-                Some(Status::Busy | Status::NoQuorum | Status::Moved) => {}
                 // A linearizable read satisfies every staleness bound.
                 Some(Status::TooStale) if matches!(request.options.consistency, Consistency::Stale { .. }) => {
                     request.options.consistency = Consistency::Linearizable;
                 }
-                Some(Status::TooStale) => {}
+                Some(Status::Busy | Status::NoQuorum | Status::Moved | Status::TooStale) => {}
                 Some(Status::InDoubt) if is_repeatable => {
                     doubt = may_change(&operation).then(|| ApiError::of_reply(&reply));
                 }

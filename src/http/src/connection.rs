@@ -35,7 +35,7 @@ const MAX_HEAD_BYTES: usize = 128 << 10;
 
 /// Concurrent requests of an HTTP/2 connection, and the bytes that it may send ahead.
 const MAX_STREAMS: u32 = 128;
-const RECEIVE_WINDOW_BYTES: u32 = 512 << 10;
+const RECEIVE_WINDOW_BYTES: u32 = 2 << 20;
 
 /// Credentials whose pipes a connection keeps open. A proxy may send many.
 const MAX_PIPES: usize = 16;
@@ -139,7 +139,7 @@ impl Connection {
             .max_concurrent_streams(MAX_STREAMS)
             .max_header_list_size(MAX_HEAD_BYTES as u32)
             .initial_connection_window_size(RECEIVE_WINDOW_BYTES)
-            .initial_stream_window_size(RECEIVE_WINDOW_BYTES / 2)
+            .initial_stream_window_size(RECEIVE_WINDOW_BYTES / 16)
             .max_send_buf_size(64 << 10);
         let this = Arc::clone(&self);
         let service = hyper::service::service_fn(move |request| Arc::clone(&this).respond(router.clone(), request));

@@ -177,6 +177,12 @@ impl From<generation_client::Error> for ApiError {
     }
 }
 
+impl From<generation_client::ConnectError> for ApiError {
+    fn from(error: generation_client::ConnectError) -> Self {
+        Self::unavailable(error.code(), error.to_string())
+    }
+}
+
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let (status, state, delay) = (self.status, self.state, self.retry_after.unwrap_or_default());

@@ -20,6 +20,7 @@ mod pipe;
 mod routes;
 mod server;
 mod state;
+mod watchers;
 
 pub use caller::Caller;
 pub use error::{ApiError, Outcome};

@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use generation_proto::{Decoder, Frame, Reply, Request, Side, Status};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
-use crate::backend::{Backend, CONSUMED_STEP_BYTES, Closed, Credentials, FromCore, Identity, MAX_PENDING, ToCore};
+use crate::backend::{Backend, CONSUMED_STEP_BYTES, Closed, Credentials, FromCore, MAX_PENDING, ToCore};
 use crate::error::ApiError;
 
 /// Locks a mutex whose contents stay valid if a holder panics.
@@ -147,7 +147,7 @@ impl Exchange {
 #[derive(Debug, Clone)]
 enum Phase {
     Opening,
-    Open(Arc<Identity>),
+    Open(Arc<str>),
     Closed(Closed),
 }
 
@@ -172,7 +172,7 @@ pub(crate) struct Pipe {
 
 impl Pipe {
     /// Waits until the credentials are accepted or refused.
-    pub(crate) async fn identity(&self) -> Result<Arc<Identity>, Closed> {
+    pub(crate) async fn identity(&self) -> Result<Arc<str>, Closed> {
         if let Phase::Open(identity) = &*self.phase.borrow() {
             return Ok(Arc::clone(identity));
         }
@@ -235,7 +235,7 @@ impl Pipe {
     fn receive(&self, message: FromCore) {
         match message {
             FromCore::Opened(_, identity) => {
-                self.phase.send_replace(Phase::Open(Arc::new(identity)));
+                self.phase.send_replace(Phase::Open(identity.into()));
             }
             FromCore::Output(_, bytes) => self.output(bytes),
             FromCore::Closed(_, closed) => {

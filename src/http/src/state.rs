@@ -17,6 +17,7 @@ use crate::budget::Budget;
 use crate::caller::Caller;
 use crate::error::ApiError;
 use crate::pipe::{Exchange, Pipe, lock};
+use crate::watchers::{Lease, Watchers};
 
 /// How long a copy of the cluster map is used while no reply shows that it is outdated.
 const ROUTES_LIFETIME: Duration = Duration::from_secs(1);
@@ -101,6 +102,7 @@ struct Shared {
     /// The first thread's, for the node's own pipe.
     exchange: Arc<Exchange>,
     budget: Budget,
+    watchers: Watchers,
     counters: Counters,
     local: Mutex<Option<Arc<Pipe>>>,
     routes: Mutex<Option<Arc<Routes>>>,
@@ -113,6 +115,7 @@ impl AppState {
     pub(crate) fn new(config: Config, node: NodeInfo, backend: Arc<dyn Backend>, exchange: Arc<Exchange>) -> Self {
         Self(Arc::new(Shared {
             budget: Budget::new(config.buffer_bytes),
+            watchers: Watchers::new(),
             config,
             node,
             backend,
@@ -167,8 +170,7 @@ impl AppState {
         if let Some(client) = &*cached {
             return Ok(client.clone());
         }
-        let connected = self.0.backend.client().connect().await;
-        let client = connected.map_err(|error| ApiError::unavailable(error.code(), error.to_string()))?;
+        let client = self.0.backend.client().connect().await?;
         Ok(cached.insert(client).clone())
     }
 
@@ -189,6 +191,11 @@ impl AppState {
     /// Makes the next [`AppState::client`] connect again, with the current certificate files.
     pub(crate) async fn forget_client(&self) {
         *self.0.client.lock().await = None;
+        self.0.watchers.forget().await;
+    }
+
+    pub(crate) async fn lease_watch(&self) -> Result<Lease, ApiError> {
+        self.0.watchers.lease(&*self.0.backend).await
     }
 
     pub(crate) fn budget(&self) -> &Budget {

@@ -141,6 +141,11 @@ impl<D: Disk> Service<D> {
         self.clients.disconnect(client);
     }
 
+    /// Who a client is.
+    pub(crate) fn identity(&self, client: ClientId) -> Option<&str> {
+        self.clients.get(client).map(|client| client.principal.name())
+    }
+
     /// Whether a client has sent `Hello`.
     pub(crate) fn is_greeted(&self, client: ClientId) -> bool {
         self.clients.get(client).is_some_and(|client| client.is_greeted)

@@ -7,7 +7,7 @@ use std::time::Duration;
 use generation_backup::CreateOptions;
 use generation_backup::destination::Destination;
 use generation_backup::schedule::{Schedule, State};
-use generation_client::Client;
+use generation_client::{Client, ClientBuilder};
 use generation_node::{CoreConfig, ScheduleReport};
 use tokio::sync::oneshot;
 
@@ -29,22 +29,10 @@ pub(crate) struct Backups {
 pub(crate) fn schedule(
     config: &Config,
     core: &CoreConfig,
-    mut address: SocketAddr,
+    address: SocketAddr,
     destination: Arc<dyn Destination>,
 ) -> (Schedule, ScheduleReport) {
-    match address.ip() {
-        IpAddr::V4(Ipv4Addr::UNSPECIFIED) => address.set_ip(Ipv4Addr::LOCALHOST.into()),
-        IpAddr::V6(Ipv6Addr::UNSPECIFIED) => address.set_ip(Ipv6Addr::LOCALHOST.into()),
-        _ => {}
-    }
-    let files = config.tls_files();
-    let client = Client::builder()
-        .cluster(&core.cluster)
-        .seed(address.to_string())
-        .ca(files.ca)
-        .certificate(files.certificate)
-        .key(files.key)
-        .name("generation-backup");
+    let client = own_client(config, core, address).name("generation-backup");
     let state = State::default();
     let schedule = Schedule {
         node: core.node,
@@ -59,6 +47,22 @@ pub(crate) fn schedule(
         state: state.clone(),
     };
     (schedule, Arc::new(move || state.encode()))
+}
+
+/// A client of the node that listens on `address`, with that node's certificate.
+pub(crate) fn own_client(config: &Config, core: &CoreConfig, mut address: SocketAddr) -> ClientBuilder {
+    match address.ip() {
+        IpAddr::V4(Ipv4Addr::UNSPECIFIED) => address.set_ip(Ipv4Addr::LOCALHOST.into()),
+        IpAddr::V6(Ipv6Addr::UNSPECIFIED) => address.set_ip(Ipv6Addr::LOCALHOST.into()),
+        _ => {}
+    }
+    let files = config.tls_files();
+    Client::builder()
+        .cluster(&core.cluster)
+        .seed(address.to_string())
+        .ca(files.ca)
+        .certificate(files.certificate)
+        .key(files.key)
 }
 
 impl Backups {

@@ -10,6 +10,7 @@ pub mod directory;
 pub mod env;
 pub mod executors;
 pub mod gossip;
+pub mod http;
 pub mod logging;
 pub mod net;
 pub mod node;

@@ -25,9 +25,11 @@ use crate::env::Shared;
 use crate::executors::{ExecutorError, Executors, StartFailure, core_directory};
 use crate::gossip::keys::{KeyFileError, KeyRing};
 use crate::gossip::{GossipError, UdpGossip};
+use crate::http::{Http, HttpError, Unstarted};
 use crate::net::port::{self, PortError};
 use crate::policy_file::{self, PolicyFileError, Reloaded};
 use crate::preflight::{self, PreflightError};
+use crate::tls::https::Https;
 use crate::tls::identity::{Identity, Role};
 use crate::tls::load::{Certificates, LoadError};
 
@@ -64,6 +66,9 @@ pub enum NodeError {
     /// The thread of the backup schedule.
     #[error("cannot start the backup schedule: {0}")]
     Backups(std::io::Error),
+    /// The HTTP server.
+    #[error(transparent)]
+    Http(#[from] HttpError),
     /// The executors.
     #[error(transparent)]
     Executors(#[from] ExecutorError),
@@ -148,6 +153,7 @@ pub struct Prepared {
     journal: Option<JournalShare>,
     /// Where its backups go, if it takes any.
     destination: Option<Arc<dyn Destination>>,
+    https: Arc<Https>,
 }
 
 impl Prepared {
@@ -171,6 +177,7 @@ impl Prepared {
             .then(|| config.journal_share(cores, preflight::raise_open_files()))
             .transpose()?;
         Ok(Self {
+            https: Https::load(&config.http, &certificates)?,
             certificates,
             warning: journal
                 .and_then(|share| config.journal_warning(&share, cores))
@@ -201,6 +208,7 @@ pub struct Node {
     pub certificates: Arc<Certificates>,
     gossip: Option<Arc<UdpGossip>>,
     backups: Option<Backups>,
+    http: Option<Http>,
     executors: Executors<()>,
     _directory: DataDirectory,
 }
@@ -220,6 +228,7 @@ impl Node {
             cores,
             journal,
             destination,
+            https,
         } = Prepared::new(config)?;
         if let Some(warning) = warning {
             tracing::warn!("{warning}");
@@ -250,6 +259,7 @@ impl Node {
         let schedule = destination.map(|destination| backups::schedule(config, &core, address, destination));
         let (schedule, report) = schedule.unzip();
         core.backup_schedule = report;
+        let http = Unstarted::bind(config, &mut core, address, cores, https)?;
         let cpus: Option<Vec<usize>> = config.pin.then(|| {
             let cpus = config.cpus.clone().unwrap_or_else(preflight::cpus);
             cpus.into_iter().take(cores.into()).collect()
@@ -279,6 +289,7 @@ impl Node {
             address,
             certificates,
             gossip,
+            http: http.map(|http| http.start(executors.shared())).transpose()?,
             backups: schedule.map(Backups::start).transpose().map_err(NodeError::Backups)?,
             executors,
             _directory: directory,
@@ -295,6 +306,22 @@ impl Node {
         self.gossip.as_ref()
     }
 
+    /// The URL of its HTTP API, if it serves one.
+    pub fn http_url(&self) -> Option<&str> {
+        self.http.as_ref()?.urls.api.as_deref()
+    }
+
+    /// The URL of its metrics listener, if it has one.
+    pub fn metrics_url(&self) -> Option<&str> {
+        self.http.as_ref()?.urls.metrics.as_deref()
+    }
+
+    /// Reads its certificates again. On an error those in use stay in use.
+    pub fn reload_certificates(&self) -> Result<(), LoadError> {
+        self.certificates.reload()?;
+        self.http.as_ref().map_or(Ok(()), Http::reload_certificates)
+    }
+
     /// A handle to stop it from any thread.
     pub fn shared(&self) -> Arc<Shared> {
         self.executors.shared()
@@ -304,6 +331,8 @@ impl Node {
     pub fn join(self) -> Result<(), NodeError> {
         drop(self.backups);
         self.executors.join()?;
+        // After the cores, whose last replies it delivers.
+        drop(self.http);
         Ok(())
     }
 }

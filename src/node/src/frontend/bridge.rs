@@ -135,6 +135,9 @@ impl Pipes {
                     };
                     self.open.insert(number, pipe);
                     self.by_client.insert(client, number);
+                    let opened = |identity| Outbound::Opened { pipe: number, identity };
+                    self.outbound
+                        .extend(service.identity(client).map(str::to_owned).map(opened));
                 }
                 Err(reason) => self.refuse(number, close_code::UNAUTHORIZED, reason),
             },

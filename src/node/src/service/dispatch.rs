@@ -224,10 +224,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
             Operation::Keys(scan) => self.page(admitted, scan, false),
             Operation::Entries(scan) => self.page(admitted, scan, true),
             Operation::Watch(watch) => self.watch(admitted, &watch),
-            Operation::OpenSession(ShardSession { id: session, .. }) => {
-                self.batcher
-                    .add_operation(shard, origin, batch::Operation::OpenSession { session });
-            }
+            Operation::OpenSession(session) => self.open_session(origin, session),
             Operation::CloseSession(ShardSession { id: session, .. }) => {
                 self.batcher
                     .add_operation(shard, origin, batch::Operation::CloseSession { session });
@@ -454,6 +451,16 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         }
         let message = format!("the session has {window} unacknowledged writes; wait for their replies");
         self.replies.refuse(origin, Status::Busy, &message);
+    }
+
+    fn open_session(&mut self, origin: Origin, request: ShardSession) {
+        let ShardSession { id: session, shard } = request;
+        let is_crowded = |table: &session::SessionTable| table.is_nearly_full() && !table.contains(session);
+        if request.is_low_priority() && self.shards.member_mut(shard).with_sessions(is_crowded) == Some(true) {
+            return self.replies.sessions_crowded(shard, origin);
+        }
+        self.batcher
+            .add_operation(shard, origin, batch::Operation::OpenSession { session });
     }
 
     fn read(&mut self, admitted: &Admitted<'t>, shard: u16, origin: Origin, key: &'t [u8]) {

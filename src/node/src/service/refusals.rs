@@ -11,6 +11,9 @@ use crate::types::origin::Origin;
 /// How long a client waits before it retries a shard without a leader.
 const LEADERLESS_RETRY: Duration = Duration::from_millis(50);
 
+/// How long a client waits for sessions to expire.
+const CROWDED_RETRY: Duration = Duration::from_secs(10);
+
 impl Replies {
     /// Answers for a shard that cannot take the request.
     pub(super) fn not_executed(&mut self, shard: u16, origin: Origin, refused: Refused) {
@@ -71,6 +74,12 @@ impl Replies {
     /// Refuses another core's request for a shard that this core does not own. Passing it on could make it circle.
     pub(super) fn moving(&mut self, origin: Origin) {
         self.refuse(origin, Status::Busy, "the shard is moving to another core of the node");
+    }
+
+    /// Refuses a new low-priority session.
+    pub(super) fn sessions_crowded(&mut self, shard: u16, origin: Origin) {
+        let message = "the shard remembers too many idempotency keys: retry later, or lower `sessions.idle_timeout`";
+        self.retry_after(shard, origin, CROWDED_RETRY, message);
     }
 
     /// `age` bounds how old this replica's state is.

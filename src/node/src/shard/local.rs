@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use generation_engine::Shard;
+use generation_engine::session::SessionTable;
 
 use super::group::{Group, GroupContext};
 use super::standalone::Standalone;
@@ -54,6 +55,15 @@ impl<D: Disk> Member<D> {
             Self::Elsewhere => ShardTime::default(),
             Self::Standalone(standalone) => standalone.time(reading),
             Self::Group(group) => group.time(reading),
+        }
+    }
+
+    /// Calls `look` with the shard's sessions, if it is here.
+    pub(crate) fn with_sessions<T>(&mut self, look: impl FnOnce(&SessionTable) -> T) -> Option<T> {
+        match self {
+            Self::Elsewhere => None,
+            Self::Standalone(standalone) => Some(look(standalone.machine_mut().sessions())),
+            Self::Group(group) => Some(group.replica()?.machine().with(|machine| look(machine.sessions()))),
         }
     }
 

@@ -57,6 +57,13 @@ pub enum Inbound {
 /// A message from a core.
 #[derive(Debug)]
 pub enum Outbound {
+    /// A pipe's credentials were accepted.
+    Opened {
+        /// The pipe.
+        pipe: u64,
+        /// Whom they belong to, such as `client/web` or `token/ci`.
+        identity: String,
+    },
     /// Whole reply frames.
     Output {
         /// Their pipe.

@@ -99,7 +99,7 @@ pub(super) fn run(
     let shared = node.shared();
     loop {
         match happened.recv() {
-            Ok(Happened::Signal(SIGHUP)) => match node.certificates.reload() {
+            Ok(Happened::Signal(SIGHUP)) => match node.reload_certificates() {
                 Ok(()) => tracing::info!("certificates reloaded"),
                 Err(error) => tracing::error!("certificate reload failed, keeping the current certificates: {error}"),
             },

@@ -36,6 +36,9 @@ pub struct Args {
     /// Address and port advertised to clients.
     #[arg(long, value_name = "ADDR:PORT")]
     advertise: Option<SocketAddr>,
+    /// Address and TCP port of the HTTP API.
+    #[arg(long, value_name = "ADDR:PORT")]
+    http_listen: Option<SocketAddr>,
     /// Directory for persistent data.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
@@ -79,7 +82,13 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     running::run(handlers, &config, directory, |node| {
         if json {
             let (id, address) = (node.id(), node.address.to_string());
-            let nodes = [serde_json::json!({ "id": id, "addr": address, "pid": std::process::id() })];
+            let mut own = serde_json::json!({ "id": id, "addr": address, "pid": std::process::id() });
+            for (name, url) in [("http", node.http_url()), ("metrics", node.metrics_url())] {
+                if let Some(url) = url {
+                    own[name] = url.into();
+                }
+            }
+            let nodes = [own];
             print(&format!("{}\n", serde_json::json!({ "ready": true, "nodes": nodes })))?;
         }
         Ok(())
@@ -147,6 +156,7 @@ fn override_with(config: &mut Config, args: &Args) {
         config.data_dir.clone_from(data_dir);
     }
     config.advertise = args.advertise.or(config.advertise);
+    config.http.listen = args.http_listen.or(config.http.listen);
     config.cores = args.cores.or(config.cores);
     config.shards = args.shards.unwrap_or(config.shards);
     config.memory.budget = args.memory.unwrap_or(config.memory.budget);

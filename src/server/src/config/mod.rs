@@ -8,6 +8,7 @@ mod backup;
 mod check;
 mod cluster;
 mod gossip;
+mod http;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -22,6 +23,7 @@ pub use access::Access;
 pub use backup::{Backup, MIN_BACKUP_RATE};
 pub use cluster::{Cluster, Durability, Journal, JournalShare, Member};
 pub use gossip::{Gossip, gossip_port};
+pub use http::Http;
 
 /// The documented default configuration, as `--print-default-config` prints it.
 pub const DEFAULT: &str = include_str!("default.toml");
@@ -64,6 +66,8 @@ pub struct Config {
     pub limits: Limits,
     /// `[network]`.
     pub network: Network,
+    /// `[http]`.
+    pub http: Http,
     /// `[backup]`.
     pub backup: Backup,
     /// `[log]`.
@@ -185,6 +189,7 @@ impl Default for Config {
             sessions: Sessions::default(),
             limits: Limits::default(),
             network: Network::default(),
+            http: Http::default(),
             backup: Backup::default(),
             log: Log::default(),
         }
@@ -313,6 +318,8 @@ impl Config {
             .into_iter()
             .chain(gossip_keys)
             .chain(&mut config.access.policy_file)
+            .chain(config.http.certificate.as_mut())
+            .chain(config.http.key.as_mut())
         {
             *file = directory.join(&*file);
         }
@@ -360,6 +367,7 @@ impl Config {
         }
         self.cluster.validate()?;
         self.validate_gossip()?;
+        self.http.validate()?;
         let shard_bytes = self.memory.budget.as_u64() / u64::from(self.shards);
         let max_value = self.limits.max_value.as_u64();
         if !(1..=generation_node::MAX_VALUE_BYTES as u64).contains(&max_value) {

@@ -158,22 +158,8 @@ pub fn load(files: &TlsFiles) -> Result<Material, LoadError> {
             reason: format!("it is not a CA certificate ({error})"),
         })?;
     }
-    let chain = certificates(&files.certificate)?;
-    let key = private_key(&files.key)?;
-    let certified = CertifiedKey::from_der(chain.clone(), key, &provider).map_err(|error| match error {
-        rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => LoadError::KeyMismatch {
-            key: files.key.clone(),
-            certificate: files.certificate.clone(),
-        },
-        rustls::Error::InvalidCertificate(_) => LoadError::Unusable {
-            path: files.certificate.clone(),
-            reason: error.to_string(),
-        },
-        _ => LoadError::Key {
-            path: files.key.clone(),
-            reason: error.to_string(),
-        },
-    })?;
+    let certified = certified_key(&files.certificate, &files.key)?;
+    let chain = certified.cert.clone();
     let roots = Arc::new(roots);
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
         .build()
@@ -209,6 +195,25 @@ pub fn load(files: &TlsFiles) -> Result<Material, LoadError> {
         verifier,
         roots,
         provider,
+    })
+}
+
+/// Reads a certificate chain and its private key, and checks that they belong together.
+pub(super) fn certified_key(certificate: &Path, key: &Path) -> Result<CertifiedKey, LoadError> {
+    let chain = certificates(certificate)?;
+    CertifiedKey::from_der(chain, private_key(key)?, &provider()).map_err(|error| match error {
+        rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => LoadError::KeyMismatch {
+            key: key.to_owned(),
+            certificate: certificate.to_owned(),
+        },
+        rustls::Error::InvalidCertificate(_) => LoadError::Unusable {
+            path: certificate.to_owned(),
+            reason: error.to_string(),
+        },
+        _ => LoadError::Key {
+            path: key.to_owned(),
+            reason: error.to_string(),
+        },
     })
 }
 
@@ -273,7 +278,7 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, LoadError> {
 }
 
 /// The ring provider, AES-128 first: it is the fastest where the processor has AES, and as strong as the P-256 keys beside it.
-fn provider() -> Arc<CryptoProvider> {
+pub(super) fn provider() -> Arc<CryptoProvider> {
     let mut provider = rustls::crypto::ring::default_provider();
     provider
         .cipher_suites

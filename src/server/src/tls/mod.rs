@@ -4,6 +4,7 @@
 //! URI in that certificate ([`identity`]), never from an address or a common name.
 
 pub mod check;
+pub(crate) mod https;
 pub mod identity;
 pub mod issue;
 pub mod load;

@@ -220,6 +220,7 @@ fn node_config(plan: &NodePlan, args: &Args, founding: &Founding, zone: &str, cp
         "\n[journal]\nsegment = {SEGMENT_BYTES}\nsnapshot_after = {snapshot_after}\n"
     );
     text += &gossip_section(founding, args, plan.listen);
+    let _ = write!(text, "\n[http]\nlisten = \"{}\"\ntls = false\n", plan.listen);
     // A filter is a free text; Rust's escapes are TOML's for what can stand on a command line.
     let _ = write!(text, "\n[log]\nfilter = {:?}\n", args.log);
     text

@@ -91,8 +91,8 @@ pub struct Args {
     /// Directory for data, certificates and configuration.
     #[arg(long, value_name = "DIR", default_value = ".generation")]
     data: PathBuf,
-    /// UDP port of the first node; the other nodes use the following ports, and gossip uses port + 10,000. 0 picks
-    /// free ports.
+    /// UDP port of the first node; the other nodes use the following ports, and gossip uses port + 10,000. HTTP uses
+    /// the TCP port of the same number, if it is free. 0 picks free ports.
     #[arg(long, value_name = "P", default_value_t = 7400)]
     port: u16,
     /// Log filter, such as `info` or `info,generation_node=debug`.
@@ -499,7 +499,7 @@ fn announcement(
     if json {
         let nodes: Vec<_> = running
             .iter()
-            .map(|node| serde_json::json!({ "id": node.id, "addr": node.addr.to_string(), "pid": node.pid }))
+            .map(|node| serde_json::json!({ "id": node.id, "addr": node.addr.to_string(), "pid": node.pid, "http": node.http }))
             .collect();
         return format!(
             "{}\n",
@@ -515,11 +515,13 @@ fn announcement(
     let addresses: Vec<String> = running.iter().map(|node| node.addr.to_string()).collect();
     let (cores, memory) = (args.cores, args.memory.display().iec());
     let durability = args.durability.name();
+    let http = running.iter().find_map(|node| node.http.as_deref()).unwrap_or_default();
     format!(
         "Generation is listening on {} (UDP, QUIC): cores {cores}, shards {shards}, memory {memory}, durability \
          {durability}. Press Ctrl-C to stop.\n\
          Client configuration: {}\n\
-         Administrator's token: {token}\n\n\
+         Administrator's token: {token}\n\
+         HTTP API: {http}/v1, web console: {http}/console/\n\n\
          Try, in another terminal:\n  \
          generation kv put{option} greeting hello\n  \
          generation kv get{option} greeting\n  \

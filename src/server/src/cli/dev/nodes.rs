@@ -3,7 +3,7 @@
 //! Nothing is started again by itself: a node that ended stays ended until somebody asks for it.
 
 use std::io::{BufRead as _, BufReader};
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::os::fd::OwnedFd;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -27,6 +27,8 @@ pub(super) struct Running {
     pub(super) id: u64,
     /// Where it listens.
     pub(super) addr: SocketAddr,
+    /// The URL of its HTTP API.
+    pub(super) http: Option<String>,
     /// Its process.
     pub(super) pid: u32,
     /// The process itself: its number may be another's once it has ended.
@@ -44,6 +46,7 @@ struct Ready {
 #[derive(Debug, Deserialize)]
 struct ReadyNode {
     addr: SocketAddr,
+    http: Option<String>,
 }
 
 /// A process that was started and does not serve yet.
@@ -53,7 +56,7 @@ pub(super) struct Starting {
     listen: SocketAddr,
     pid: u32,
     process: OwnedFd,
-    ready: mpsc::Receiver<Option<SocketAddr>>,
+    ready: mpsc::Receiver<Option<ReadyNode>>,
     ended: mpsc::Receiver<ExitStatus>,
 }
 
@@ -68,6 +71,8 @@ pub(super) fn start(plan: &NodePlan, on_end: impl FnOnce(u64) + Send + 'static) 
         )
     };
     let program = std::env::current_exe().map_err(|error| failed(&error))?;
+    // HTTP has the TCP port with the number of the node's UDP port, or any free one.
+    let is_taken = TcpListener::bind(plan.listen).is_err();
     let mut child = Command::new(program)
         .args([
             "serve",
@@ -77,6 +82,7 @@ pub(super) fn start(plan: &NodePlan, on_end: impl FnOnce(u64) + Send + 'static) 
             "--config",
         ])
         .arg(&plan.config)
+        .args(is_taken.then_some("--http-listen=127.0.0.1:0"))
         // The filter is in the file; the environment's would win over it.
         .env_remove("GENERATION_LOG")
         .stdin(Stdio::null())
@@ -119,17 +125,17 @@ pub(super) fn start(plan: &NodePlan, on_end: impl FnOnce(u64) + Send + 'static) 
 /// Reads what a node prints and waits for its end.
 fn watch(
     mut child: Child,
-    ready: &mpsc::Sender<Option<SocketAddr>>,
+    ready: &mpsc::Sender<Option<ReadyNode>>,
     ended: &mpsc::Sender<ExitStatus>,
     on_end: impl FnOnce(),
 ) {
     if let Some(output) = child.stdout.take() {
         for line in BufReader::new(output).lines().map_while(Result::ok) {
-            let addr = serde_json::from_str::<Ready>(&line)
+            let node = serde_json::from_str::<Ready>(&line)
                 .ok()
-                .and_then(|ready| ready.nodes.first().map(|node| node.addr));
+                .and_then(|ready| ready.nodes.into_iter().next());
             // Only the first line has a reader.
-            let _ = ready.send(addr);
+            let _ = ready.send(node);
         }
     }
     if let Ok(status) = child.wait() {
@@ -144,10 +150,10 @@ impl Starting {
     /// as it is, to be stopped with the others.
     pub(super) fn wait(self, interrupt: &Interrupt) -> Result<Running, Failure> {
         let until = Instant::now() + START;
-        let addr = loop {
+        let (addr, http) = loop {
             match self.ready.recv_timeout(POLL) {
-                Ok(Some(addr)) => break addr,
-                Err(mpsc::RecvTimeoutError::Timeout) if interrupt.is_set() => break self.listen,
+                Ok(Some(node)) => break (node.addr, node.http),
+                Err(mpsc::RecvTimeoutError::Timeout) if interrupt.is_set() => break (self.listen, None),
                 Err(mpsc::RecvTimeoutError::Timeout) if Instant::now() < until => {}
                 Ok(None) | Err(mpsc::RecvTimeoutError::Timeout) => {
                     signal(&self.process, Signal::KILL);
@@ -171,6 +177,7 @@ impl Starting {
         Ok(Running {
             id: self.id,
             addr,
+            http,
             pid: self.pid,
             process: self.process,
             ended: self.ended,

@@ -1,0 +1,274 @@
+//! Changes as server-sent events.
+//!
+//! A pipe sees only this node's replicas, so the events come from the node's own native client. The caller's permission is checked on a
+//! pipe that stays open: when the node closes it, the stream ends.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::response::{IntoResponse as _, Response};
+use futures_util::{FutureExt as _, StreamExt as _, stream};
+use generation_client::{WatchEvent, WatchStream, WatchToken};
+use generation_proto::access::Verb;
+use generation_proto::{Operation, RequestOptions, Scan, Status};
+use http::{HeaderMap, Uri, header};
+use serde::Serialize;
+use serde_json::json;
+use tokio::time::{sleep, timeout_at};
+
+use super::params::{self, KEY, KEY_B64, Kind, POSITIONS, PREFIX, PREFIX_B64, Param, Query, TIMEOUT};
+use super::row::{self, Content, Key};
+use crate::caller::Caller;
+use crate::error::ApiError;
+use crate::state::AppState;
+use crate::watchers::Lease;
+
+/// The silence after which a comment is sent, so that proxies keep the stream and a lost client is noticed.
+const HEARTBEAT: Duration = Duration::from_secs(15);
+
+/// Events that are ready are gathered into chunks of about this size.
+const CHUNK_BYTES: usize = 32 << 10;
+
+/// A resume token up to this length goes with every event, a longer one with the last of a chunk.
+const SHORT_TOKEN_BYTES: usize = 2 << 10;
+
+const ENTRIES: Param = Param::query("entries", Kind::Flag, "List the existing entries first.");
+const KEYS_ONLY: Param = Param::query("keys_only", Kind::Flag, "Omit values.");
+const FROM: Param = Param::query("from", Kind::Pattern(POSITIONS), "Resume after the event with this id.");
+const LAST_EVENT_ID: Param = Param::header("Last-Event-ID", POSITIONS, "As `from`, which it overrides.");
+
+pub(super) const PARAMS: &[Param] = &[
+    PREFIX,
+    PREFIX_B64,
+    KEY,
+    KEY_B64,
+    ENTRIES,
+    KEYS_ONLY,
+    FROM,
+    TIMEOUT,
+    LAST_EVENT_ID,
+];
+
+/// Watch a prefix or one key.
+///
+/// Each event's data is a JSON object whose `event` is `started`, `put`, `delete`, `evict`, `expire`, `compacted`, `listed` or `error`.
+#[utoipa::path(get, path = "/v1/watch", responses(
+    (status = 200, description = "Server-sent events, until the client leaves.", content_type = "text/event-stream"),
+))]
+pub(super) async fn watch(
+    State(state): State<AppState>,
+    caller: Caller,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    let query = Query::parse(&uri, PARAMS)?;
+    let (prefix, is_key) = match (query.binary(PREFIX, PREFIX_B64)?, query.binary(KEY, KEY_B64)?) {
+        (Some(_), Some(_)) => return Err(ApiError::invalid("give a prefix or a key, not both")),
+        (None, Some(key)) => params::check_key(&key).map(|()| (key, true))?,
+        (prefix, None) => (prefix.unwrap_or_default(), false),
+    };
+    let target = Target {
+        prefix: prefix.into_owned(),
+        is_key,
+        with_values: !query.flag(KEYS_ONLY)?,
+        with_entries: query.flag(ENTRIES)?,
+    };
+    let from = query.get::<WatchToken>(FROM, "the id of an event")?;
+    let last = params::single(&headers, "last-event-id")?.map(str::parse).transpose();
+    let last = last.map_err(|_| ApiError::invalid("Last-Event-ID must be the id of an event"))?;
+    let caller = query.timed(caller)?.fork().await?;
+    target.authorize(&caller).await?;
+    let start = async {
+        let lease = state.lease_watch().await?;
+        let mut watch = if is_key {
+            lease.client.watch_key(&target.prefix)
+        } else {
+            lease.client.watch(&target.prefix)
+        };
+        if target.with_entries {
+            watch = watch.with_entries();
+        }
+        if !target.with_values {
+            watch = watch.keys_only();
+        }
+        Ok::<_, ApiError>((watch.resume(last.or(from).unwrap_or_default()).start().await?, lease))
+    };
+    let late = |_| ApiError::unavailable("timeout", "not every shard could be watched in time");
+    let (changes, lease) = timeout_at(caller.deadline(), start).await.map_err(late)??;
+    let mut events = Events {
+        caller,
+        target,
+        changes,
+        has_short_token: true,
+        is_over: false,
+        _lease: lease,
+    };
+    let mut first = Vec::new();
+    let started = json!({ "event": "started", "token": events.changes.token().to_string() });
+    data(&mut first, &started);
+    events.end_with_id(&mut first);
+    let rest = stream::unfold(events, |mut events| async { Some((events.next().await?, events)) });
+    let body = Body::from_stream(stream::iter([first]).chain(rest).map(Ok::<_, Infallible>));
+    let headers = [
+        (header::CONTENT_TYPE.as_str(), "text/event-stream"),
+        ("x-accel-buffering", "no"),
+    ];
+    Ok((headers, body).into_response())
+}
+
+/// What is watched.
+struct Target {
+    prefix: Vec<u8>,
+    is_key: bool,
+    with_values: bool,
+    with_entries: bool,
+}
+
+impl Target {
+    async fn authorize(&self, caller: &Caller) -> Result<(), ApiError> {
+        let (verb, body) = (
+            Verb::AuthorizeWatch,
+            &[&[u8::from(self.is_key)], &self.prefix[..]].concat(),
+        );
+        caller.ask(Operation::Access { verb, body }).await?;
+        self.authorize_listing(caller).await
+    }
+
+    /// Listing is reading, which is a permission of its own.
+    async fn authorize_listing(&self, caller: &Caller) -> Result<(), ApiError> {
+        if !self.with_entries {
+            return Ok(());
+        }
+        let operation = if self.is_key {
+            Operation::Get { key: &self.prefix }
+        } else {
+            Operation::Keys(Scan {
+                shard: 0,
+                limit: 1,
+                cursor: 0,
+                prefix: &self.prefix,
+            })
+        };
+        let answer = caller.call(operation, RequestOptions::default()).await?;
+        if answer.status() == Some(Status::NotFound) {
+            return Ok(());
+        }
+        answer.ok().map(drop)
+    }
+}
+
+/// A change, as `generation kv watch --json` prints it.
+#[derive(Serialize)]
+struct ChangeData<'a> {
+    event: &'static str,
+    #[serde(flatten)]
+    key: Key<'a>,
+    #[serde(flatten)]
+    content: Content<'a>,
+    version: String,
+    expires_at_ms: Option<u64>,
+    shard: u16,
+    at: String,
+}
+
+struct Events {
+    caller: Caller,
+    target: Target,
+    changes: WatchStream,
+    has_short_token: bool,
+    is_over: bool,
+    _lease: Lease,
+}
+
+impl Events {
+    async fn next(&mut self) -> Option<Vec<u8>> {
+        if self.is_over {
+            return None;
+        }
+        let mut out = Vec::new();
+        if let Err(error) = self.fill(&mut out).await {
+            self.is_over = true;
+            data(&mut out, &json!({ "event": "error", "error": error }));
+            out.push(b'\n');
+        }
+        Some(out)
+    }
+
+    /// Waits for an event, and appends it with all others that are ready.
+    async fn fill(&mut self, out: &mut Vec<u8>) -> Result<(), ApiError> {
+        let mut next = tokio::select! {
+            biased;
+            error = self.caller.closed() => return Err(error),
+            next = self.changes.next() => next,
+            () = sleep(HEARTBEAT) => {
+                out.extend_from_slice(b": heartbeat\n");
+                self.end_with_id(out);
+                return Ok(());
+            }
+        };
+        loop {
+            let event = next.ok_or_else(|| ApiError::unavailable("connection_lost", "the watch has ended"))??;
+            self.append(out, &event).await?;
+            let is_last = out.len() >= CHUNK_BYTES;
+            // The token must be read before the next event is taken.
+            let has_id = self.has_short_token || is_last;
+            if has_id {
+                self.end_with_id(out);
+            }
+            let ready = if is_last {
+                None
+            } else {
+                self.changes.next().now_or_never()
+            };
+            match ready {
+                None if has_id => return Ok(()),
+                None => {
+                    self.end_with_id(out);
+                    return Ok(());
+                }
+                Some(ready) => next = ready,
+            }
+            out.extend((!has_id).then_some(b'\n'));
+        }
+    }
+
+    async fn append(&mut self, out: &mut Vec<u8>, event: &WatchEvent) -> Result<(), ApiError> {
+        match event {
+            WatchEvent::Change(change) => {
+                let (epoch, version) = self.changes.token().at(change.shard);
+                let change = ChangeData {
+                    event: change.kind.name(),
+                    key: Key::new(&change.key),
+                    content: Content::new(&change.value),
+                    version: change.version.to_string(),
+                    expires_at_ms: change.expires_at_ms,
+                    shard: change.shard,
+                    at: format!("{}.{epoch}.{version}", change.shard),
+                };
+                data(out, &change);
+            }
+            WatchEvent::Compacted { shard } => {
+                self.target.authorize_listing(&self.caller).await?;
+                data(out, &json!({ "event": "compacted", "shard": shard }));
+            }
+            WatchEvent::Listed { shard } => data(out, &json!({ "event": "listed", "shard": shard })),
+        }
+        Ok(())
+    }
+
+    /// Ends an event with the token that resumes after it.
+    fn end_with_id(&mut self, out: &mut Vec<u8>) {
+        let id = format!("id: {}\n\n", self.changes.token());
+        self.has_short_token = id.len() <= SHORT_TOKEN_BYTES;
+        out.extend_from_slice(id.as_bytes());
+    }
+}
+
+/// Appends a data line. JSON escapes line breaks, so a value cannot forge an event.
+fn data(out: &mut Vec<u8>, value: &impl Serialize) {
+    out.extend_from_slice(b"data: ");
+    row::append(out, value);
+    out.push(b'\n');
+}

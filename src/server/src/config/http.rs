@@ -1,0 +1,171 @@
+//! `[http]`: the listeners and limits of the HTTP server.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bytesize::ByteSize;
+use serde::Deserialize;
+
+use super::{ConfigError, duration, wrong};
+
+/// `[http]`.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Http {
+    /// The listener of the API and the console.
+    pub listen: Option<SocketAddr>,
+    /// Whether it uses TLS.
+    pub tls: bool,
+    /// Whether it may go without TLS on an address other than loopback.
+    pub allow_plaintext: bool,
+    /// The certificate chain that clients see; `None` = the node's.
+    pub certificate: Option<PathBuf>,
+    /// Its private key.
+    pub key: Option<PathBuf>,
+    /// Host names that plaintext listeners serve.
+    pub hosts: Vec<String>,
+    /// A listener for metrics and health checks only.
+    pub metrics_listen: Option<SocketAddr>,
+    /// Whether that one uses TLS.
+    pub metrics_tls: bool,
+    /// The number of threads; `None` = one for each core.
+    pub threads: Option<usize>,
+    /// Open connections.
+    pub max_connections: usize,
+    /// The longest request body.
+    pub max_body: ByteSize,
+    /// All bodies in transit.
+    pub buffer: ByteSize,
+    /// The time to execute a request.
+    #[serde(deserialize_with = "duration")]
+    pub request_timeout: Duration,
+    /// How long a client may stall.
+    #[serde(deserialize_with = "duration")]
+    pub io_timeout: Duration,
+    /// How long a connection may stay without a request.
+    #[serde(deserialize_with = "duration")]
+    pub idle_timeout: Duration,
+}
+
+impl Default for Http {
+    fn default() -> Self {
+        Self {
+            listen: None,
+            tls: true,
+            allow_plaintext: false,
+            certificate: None,
+            key: None,
+            hosts: Vec::new(),
+            metrics_listen: None,
+            metrics_tls: true,
+            threads: None,
+            max_connections: 4_096,
+            max_body: ByteSize::mib(16),
+            buffer: ByteSize::mib(32),
+            request_timeout: Duration::from_secs(5),
+            io_timeout: Duration::from_secs(30),
+            idle_timeout: Duration::from_secs(75),
+        }
+    }
+}
+
+impl Http {
+    pub(super) fn validate(&self) -> Result<(), ConfigError> {
+        let is_exposed = |address: &SocketAddr| !address.ip().to_canonical().is_loopback();
+        if let Some(address) = self.listen.filter(is_exposed)
+            && !self.tls
+            && !self.allow_plaintext
+        {
+            let message = format!(
+                "without TLS, tokens and data on {address} cross the network in clear text; use TLS or a loopback \
+                 address, or set `allow_plaintext = true`"
+            );
+            return wrong("http.tls", message);
+        }
+        if self.certificate.is_some() != self.key.is_some() {
+            return wrong("http.certificate", "`certificate` and `key` must be set together");
+        }
+        let is_name = |host: &&String| {
+            !host.is_empty()
+                && host
+                    .bytes()
+                    .all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte))
+        };
+        if let Some(host) = self.hosts.iter().find(|host| !is_name(host)) {
+            let message = format!("{host:?} is not a host name; write it without scheme, port or wildcard");
+            return wrong("http.hosts", message);
+        }
+        if self.metrics_listen.is_some_and(|address| address.port() != 0) && self.metrics_listen == self.listen {
+            let message = "must differ from `listen`; leave it out to serve metrics there";
+            return wrong("http.metrics_listen", message);
+        }
+        if self.threads.is_some_and(|threads| !(1..=256).contains(&threads)) {
+            return wrong(
+                "http.threads",
+                "must be 1 to 256; leave it out for one thread for each core",
+            );
+        }
+        if !(1..=1_000_000).contains(&self.max_connections) {
+            return wrong("http.max_connections", "must be 1 to 1000000");
+        }
+        if !(ByteSize::kib(4)..=ByteSize::gib(1)).contains(&self.max_body) {
+            return wrong("http.max_body", "must be \"4KiB\" to \"1GiB\"");
+        }
+        if !(ByteSize::mib(1)..=ByteSize::gib(64)).contains(&self.buffer) {
+            return wrong("http.buffer", "must be \"1MiB\" to \"64GiB\"");
+        }
+        if !(Duration::from_millis(10)..=Duration::from_mins(1)).contains(&self.request_timeout) {
+            return wrong("http.request_timeout", "must be \"10ms\" to \"1m\"");
+        }
+        for (key, timeout) in [
+            ("http.io_timeout", self.io_timeout),
+            ("http.idle_timeout", self.idle_timeout),
+        ] {
+            if !(Duration::from_secs(1)..=Duration::from_hours(1)).contains(&timeout) {
+                return wrong(key, "must be \"1s\" to \"1h\"");
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use crate::config::Config;
+
+    fn verdict(section: &str) -> String {
+        let config = Config::parse(Path::new("node.toml"), &format!("[http]\n{section}"));
+        let checked = config.and_then(|config| config.validate());
+        checked.map_or_else(|error| error.to_string(), |()| "ok".to_owned())
+    }
+
+    #[test]
+    fn plaintext_needs_loopback_or_consent() {
+        assert_eq!(verdict("listen = \"[::1]:80\"\ntls = false"), "ok");
+        assert_eq!(verdict("listen = \"0.0.0.0:80\""), "ok");
+        let open = "listen = \"0.0.0.0:80\"\ntls = false";
+        assert!(verdict(open).starts_with("http.tls: without TLS"));
+        assert_eq!(verdict(&format!("{open}\nallow_plaintext = true")), "ok");
+    }
+
+    #[test]
+    fn mistakes_name_their_key() {
+        for (section, key) in [
+            ("certificate = \"a.pem\"", "http.certificate"),
+            ("hosts = [\"cache:80\"]", "http.hosts"),
+            (
+                "listen = \"127.0.0.1:1\"\nmetrics_listen = \"127.0.0.1:1\"",
+                "http.metrics_listen",
+            ),
+            ("threads = 0", "http.threads"),
+            ("buffer = 1", "http.buffer"),
+            ("io_timeout = \"0s\"", "http.io_timeout"),
+            ("max_conections = 1", "did you mean `max_connections`"),
+        ] {
+            assert!(verdict(section).contains(key), "{}", verdict(section));
+        }
+    }
+}

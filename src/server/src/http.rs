@@ -1,0 +1,245 @@
+//! Runs the HTTP server in a node, and connects it to the cores.
+//!
+//! The HTTP threads have a lower priority than the cores and may be preempted at any point, so a core never waits for a lock of theirs.
+
+use std::collections::VecDeque;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, PoisonError, TryLockError};
+
+use generation_client::ClientBuilder;
+use generation_http::backend::{self, Backend, Closed, FromCore, ToCore};
+use generation_http::{Listener, Mailbox, NodeInfo, Running, Server};
+use generation_node::bridge::{self, Bridge, Inbound, Outbound};
+use generation_node::env::CoreId;
+use generation_node::{CoreConfig, Credentials};
+
+use crate::backups::own_client;
+use crate::config::Config;
+use crate::env::Shared;
+use crate::preflight;
+use crate::tls::https::Https;
+use crate::tls::load::LoadError;
+
+/// What the HTTP threads add to the process's nice value.
+const NICE: i32 = 3;
+
+const _: () = assert!(
+    backend::MAX_PENDING <= bridge::MAX_PENDING && backend::CONSUMED_STEP_BYTES <= bridge::WINDOW_BYTES / 2,
+    "the HTTP server must keep to the bridge's flow control"
+);
+
+/// Why the HTTP server did not start.
+#[derive(Debug, thiserror::Error)]
+pub enum HttpError {
+    /// A port.
+    #[error("{key}: cannot listen on {address} (TCP): {error}; choose another address or port")]
+    Listen {
+        /// The configuration key.
+        key: &'static str,
+        /// Its value.
+        address: SocketAddr,
+        /// What the system said.
+        error: io::Error,
+    },
+    /// Its threads.
+    #[error("cannot start the HTTP server: {0}")]
+    Start(#[from] io::Error),
+}
+
+/// Where the server listens.
+#[derive(Debug, Default)]
+pub(crate) struct Urls {
+    pub(crate) api: Option<String>,
+    pub(crate) metrics: Option<String>,
+}
+
+/// A server that has its ports, and waits for the cores.
+pub(crate) struct Unstarted {
+    server: Server,
+    queues: Arc<Queues>,
+    node: NodeInfo,
+    client: ClientBuilder,
+    https: Arc<Https>,
+    urls: Urls,
+}
+
+/// A server that runs until this is dropped.
+pub(crate) struct Http {
+    running: Running,
+    https: Arc<Https>,
+    pub(crate) urls: Urls,
+}
+
+impl Unstarted {
+    /// Binds the configured listeners, if there are any, and gives `core` its bridge. `address` is the node's QUIC address.
+    pub(crate) fn bind(
+        config: &Config,
+        core: &mut CoreConfig,
+        address: SocketAddr,
+        cores: CoreId,
+        https: Arc<Https>,
+    ) -> Result<Option<Self>, HttpError> {
+        let http = &config.http;
+        if http.listen.is_none() && http.metrics_listen.is_none() {
+            return Ok(None);
+        }
+        let mut server = Server::new(limits(config, cores))?;
+        let tls = https.server_config().map_err(io::Error::other)?;
+        let mut listen = |key, address, is_tls: bool, bind: fn(&mut Server, Listener) -> io::Result<SocketAddr>| {
+            let tls = is_tls.then(|| Arc::clone(&tls));
+            let bound = bind(&mut server, Listener { address, tls });
+            let bound = bound.map_err(|error| HttpError::Listen { key, address, error })?;
+            let url = format!("{}://{bound}", if is_tls { "https" } else { "http" });
+            tracing::info!(url, "{key}");
+            Ok::<_, HttpError>(Some(url))
+        };
+        let mut urls = Urls::default();
+        if let Some(address) = http.listen {
+            urls.api = listen("http.listen", address, http.tls, Server::bind_api)?;
+        }
+        if let Some(address) = http.metrics_listen {
+            urls.metrics = listen("http.metrics_listen", address, http.metrics_tls, Server::bind_metrics)?;
+        }
+        let queues = Arc::new(Queues {
+            inbound: (0..cores).map(|_| Mutex::default()).collect(),
+            mailbox: server.mailbox(),
+        });
+        core.bridge = Some(Arc::clone(&queues) as _);
+        Ok(Some(Self {
+            server,
+            queues,
+            node: NodeInfo {
+                id: core.node,
+                cluster: core.cluster.clone(),
+                software: core.software.clone(),
+            },
+            client: own_client(config, core, address).name("generation-http"),
+            https,
+            urls,
+        }))
+    }
+
+    pub(crate) fn start(self, shared: Arc<Shared>) -> Result<Http, HttpError> {
+        let backend: Arc<dyn Backend> = Arc::new(Cores {
+            queues: self.queues,
+            shared,
+            client: self.client,
+        });
+        Ok(Http {
+            running: self.server.start(self.node, &backend, lower_priority)?,
+            https: self.https,
+            urls: self.urls,
+        })
+    }
+}
+
+impl Http {
+    pub(crate) fn reload_certificates(&self) -> Result<(), LoadError> {
+        self.running.certificates_changed();
+        self.https.reload()
+    }
+}
+
+fn limits(config: &Config, cores: CoreId) -> generation_http::Config {
+    let http = &config.http;
+    // The journals may take half of the open files, and snapshots need some.
+    let files = usize::try_from(preflight::raise_open_files() / 4).unwrap_or(usize::MAX);
+    if files < http.max_connections {
+        tracing::warn!("the limit on open files (`ulimit -n`) lowers `http.max_connections` to {files}");
+    }
+    generation_http::Config {
+        threads: http
+            .threads
+            .unwrap_or(if http.listen.is_some() { cores.into() } else { 1 }),
+        hosts: http.hosts.clone(),
+        max_connections: http.max_connections.min(files),
+        max_body_bytes: http.max_body.as_u64() as usize,
+        buffer_bytes: http.buffer.as_u64() as usize,
+        request_timeout: http.request_timeout,
+        io_timeout: http.io_timeout,
+        idle_timeout: http.idle_timeout,
+    }
+}
+
+fn lower_priority() {
+    // Linux keeps the value for each thread.
+    if let Err(error) = rustix::process::nice(NICE) {
+        tracing::debug!(%error, "cannot lower the priority of HTTP");
+    }
+}
+
+/// The cores' side.
+struct Queues {
+    /// By core.
+    inbound: Vec<Mutex<VecDeque<Inbound>>>,
+    mailbox: Mailbox,
+}
+
+impl Bridge for Queues {
+    fn receive(&self, core: CoreId, limit: usize, messages: &mut Vec<Inbound>) {
+        let mut queue = match self.inbound[usize::from(core)].try_lock() {
+            Ok(queue) => queue,
+            Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
+            // The holder wakes the core when it is done.
+            Err(TryLockError::WouldBlock) => return,
+        };
+        let count = queue.len().min(limit);
+        messages.extend(queue.drain(..count));
+    }
+
+    fn send(&self, _: CoreId, messages: &mut Vec<Outbound>) {
+        self.mailbox.deliver(messages.drain(..).map(from_core));
+    }
+}
+
+/// The HTTP server's side.
+struct Cores {
+    queues: Arc<Queues>,
+    shared: Arc<Shared>,
+    client: ClientBuilder,
+}
+
+impl Backend for Cores {
+    fn cores(&self) -> u16 {
+        self.queues.inbound.len() as u16
+    }
+
+    fn send(&self, core: u16, messages: &mut Vec<ToCore>) {
+        let mut queue = self.queues.inbound[usize::from(core)]
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        queue.extend(messages.drain(..).map(to_core));
+        drop(queue);
+        self.shared.notify(core);
+    }
+
+    fn client(&self) -> ClientBuilder {
+        self.client.clone()
+    }
+}
+
+fn to_core(message: ToCore) -> Inbound {
+    match message {
+        ToCore::Open(pipe, credentials, remote) => Inbound::Open {
+            pipe,
+            credentials: match credentials {
+                backend::Credentials::Certificates(chain) => Credentials::Certificates(chain),
+                backend::Credentials::Token(token) => Credentials::Token(token),
+                backend::Credentials::Local => Credentials::Local,
+            },
+            remote,
+        },
+        ToCore::Request(pipe, frame) => Inbound::Request { pipe, frame },
+        ToCore::Consumed(pipe, bytes) => Inbound::Consumed { pipe, bytes },
+        ToCore::Close(pipe) => Inbound::Close { pipe },
+    }
+}
+
+fn from_core(message: Outbound) -> FromCore {
+    match message {
+        Outbound::Opened { pipe, identity } => FromCore::Opened(pipe, identity),
+        Outbound::Output { pipe, bytes } => FromCore::Output(pipe, bytes),
+        Outbound::Closed { pipe, code, reason, .. } => FromCore::Closed(pipe, Closed { code, reason }),
+    }
+}
