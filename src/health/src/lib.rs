@@ -3,6 +3,7 @@
 //! It reaches nodes only as a client, and needs one live node, not a majority.
 
 pub mod diagnostics;
+pub mod monitor;
 mod schedules;
 mod status;
 pub mod survey;

@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 use crate::now_ms;
 
 /// The reports of the nodes that have a schedule, by ascending id. Only an administrator gets any.
-#[derive(Debug, Default)]
-pub struct Schedules(Vec<(u64, Report)>);
+#[derive(Debug, Clone, Default)]
+pub struct Schedules(pub(crate) Vec<(u64, Report)>);
 
 impl Schedules {
     /// Asks `nodes`. One that does not answer is left out.
@@ -66,8 +66,7 @@ impl Schedules {
             let _ = write!(text, "; one is running on node {node}");
         }
         if let Some((at_ms, node, message)) = self.last_error() {
-            let is_resolved = self.last_good().is_some_and(|id| id.started_ms() > at_ms);
-            let label = if is_resolved {
+            let label = if self.unresolved_error().is_none() {
                 "  earlier backup error"
             } else {
                 "WARNING: last backup error"
@@ -77,6 +76,12 @@ impl Schedules {
         text + "\n"
     }
 
+    /// The last error, unless a backup has succeeded since.
+    pub(crate) fn unresolved_error(&self) -> Option<(u64, u64, &str)> {
+        let error = self.last_error();
+        error.filter(|(at_ms, ..)| self.last_good().is_none_or(|id| id.started_ms() <= *at_ms))
+    }
+
     fn running(&self) -> Option<u64> {
         self.0
             .iter()
@@ -84,11 +89,11 @@ impl Schedules {
             .map(|(node, _)| *node)
     }
 
-    fn last_good(&self) -> Option<&BackupId> {
+    pub(crate) fn last_good(&self) -> Option<&BackupId> {
         self.0.iter().filter_map(|(_, report)| report.last_good.as_ref()).max()
     }
 
-    fn last_error(&self) -> Option<(u64, u64, &str)> {
+    pub(crate) fn last_error(&self) -> Option<(u64, u64, &str)> {
         let errors = self.0.iter().filter_map(|(node, report)| {
             let (at_ms, message) = report.last_error.as_ref()?;
             Some((*at_ms, *node, message.as_str()))

@@ -13,11 +13,11 @@ use crate::{Schedules, warnings};
 /// The nodes, shards and backups of a cluster at one moment.
 #[derive(Debug)]
 pub struct Status {
-    pub(crate) map: Map,
-    pub(crate) survey: Survey,
+    map: Map,
+    survey: Survey,
     /// By number.
-    pub(crate) shards: Vec<Health>,
-    pub(crate) backups: Schedules,
+    shards: Vec<Health>,
+    backups: Schedules,
 }
 
 impl Status {
@@ -55,18 +55,6 @@ impl Status {
             node.state.name()
         } else {
             "unreachable"
-        }
-    }
-
-    /// What an acknowledged write has survived, as the nodes that answered say. One that is not replicated does not say it.
-    fn durability(&self) -> &'static str {
-        let nodes = self.survey.nodes();
-        let told = nodes.map(|node| self.survey.get(node, "node.durability_sync") == Some(1));
-        let (sync, memory): (Vec<bool>, Vec<bool>) = told.partition(|sync| *sync);
-        match (sync.is_empty(), memory.is_empty()) {
-            (false, false) => "mixed",
-            (false, true) => "sync",
-            (true, _) => "memory",
         }
     }
 
@@ -138,7 +126,7 @@ impl Status {
         let shards: Vec<Value> = shards.map(|(id, shard)| self.shard_json(id, shard)).collect();
         json!({
             "cluster": self.map.cluster,
-            "durability": self.durability(),
+            "durability": self.survey.durability(),
             "epoch": self.map.epoch,
             "nodes": nodes,
             "shards": shards,
@@ -193,7 +181,7 @@ impl Status {
             text,
             "cluster {}, durability {}, {} shards, map epoch {}",
             map.cluster,
-            self.durability(),
+            self.survey.durability(),
             map.shards.len(),
             map.epoch
         );

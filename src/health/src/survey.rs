@@ -20,6 +20,11 @@ const CATCH_UP: Duration = Duration::from_secs(1);
 /// How often followers are asked meanwhile.
 const CATCH_UP_POLL: Duration = Duration::from_millis(50);
 
+/// What to do about groups without a majority.
+pub(crate) const RESTORE_MAJORITY: &str = "to restore the majority, start the missing nodes with their data directories; if \
+    their data is permanently lost, see `generation cluster recover --help` to continue from one node's data, or \
+    `generation cluster recover-shard --help` to recreate shards empty";
+
 /// A Raft group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Group {
@@ -124,13 +129,32 @@ impl Survey {
         Ok(survey)
     }
 
+    /// A survey of answers that the caller has collected. Nobody counts as behind until [`Survey::expect_applied`].
+    pub(crate) fn of_answers(map: &Map, counters: BTreeMap<u64, BTreeMap<String, u64>>) -> Self {
+        let nodes = map.nodes.iter().map(|node| node.id);
+        Self {
+            silent: nodes.filter(|node| !counters.contains_key(node)).collect(),
+            counters,
+            applied: BTreeMap::new(),
+        }
+    }
+
+    /// Counts followers as behind only if they lack what their leaders had applied at an `earlier` survey.
+    pub(crate) fn expect_applied(&mut self, earlier: &Self, map: &Map) {
+        self.applied = earlier.applied_by_leaders(map);
+    }
+
     /// Notes who is silent, and how far each leader is.
     fn complete(&mut self, map: &Map) {
         let nodes = map.nodes.iter().map(|node| node.id);
         self.silent = nodes.filter(|node| !self.responds(*node)).collect();
+        self.applied = self.applied_by_leaders(map);
+    }
+
+    fn applied_by_leaders(&self, map: &Map) -> BTreeMap<Group, u64> {
         let groups = (0..map.shards.len()).map(Group::Shard).chain([Group::Controller]);
         let applied = groups.filter_map(|group| Some((group, self.of_group(self.claimant(group)?, group, "index")?)));
-        self.applied = applied.collect();
+        applied.collect()
     }
 
     /// Gives followers a moment to apply what their leaders had, so that those of a busy shard do not count as behind.
@@ -283,23 +307,35 @@ impl Survey {
         if !self.silent.is_empty() {
             problems.push(format!("no response from {}", nodes(self.silent.iter().copied())));
         }
-        let lost = summarise(groups.iter().filter(|health| !health.has_majority()).map(|health| {
-            let (available, voters) = (health.available(), health.voters);
-            let text = format!("no majority, with {available} of {voters} voting replicas available");
-            (health.group, text)
-        }));
-        if lost.is_empty() {
-            return problems;
+        let lost = without_majority(groups);
+        if !lost.is_empty() {
+            problems.extend(lost);
+            problems.push(RESTORE_MAJORITY.to_owned());
         }
-        problems.extend(lost);
-        problems.push(
-            "to restore the majority, start the missing nodes with their data directories; if their data is \
-             permanently lost, see `generation cluster recover --help` to continue from one node's data, or \
-             `generation cluster recover-shard --help` to recreate shards empty"
-                .to_owned(),
-        );
         problems
     }
+
+    /// What an acknowledged write has survived, as the nodes that answered say. One that is not replicated does not say it.
+    pub(crate) fn durability(&self) -> &'static str {
+        let told = self
+            .nodes()
+            .map(|node| self.get(node, "node.durability_sync") == Some(1));
+        let (sync, memory): (Vec<bool>, Vec<bool>) = told.partition(|sync| *sync);
+        match (sync.is_empty(), memory.is_empty()) {
+            (false, false) => "mixed",
+            (false, true) => "sync",
+            (true, _) => "memory",
+        }
+    }
+}
+
+/// The groups that have no majority, one line for each count of replicas.
+pub(crate) fn without_majority(groups: &[Health]) -> Vec<String> {
+    summarise(groups.iter().filter(|health| !health.has_majority()).map(|health| {
+        let (available, voters) = (health.available(), health.voters);
+        let text = format!("no majority, with {available} of {voters} voting replicas available");
+        (health.group, text)
+    }))
 }
 
 /// What keeps groups from being fully replicated, one line each.
@@ -327,18 +363,23 @@ pub fn summarise(texts: impl Iterator<Item = (Group, String)>) -> Vec<String> {
     for (group, text) in texts {
         by_text.entry(text).or_default().insert(group);
     }
-    let lines = by_text.into_iter().map(|(text, groups)| {
-        let numbers = groups.iter().filter_map(|group| match group {
-            Group::Controller => None,
-            Group::Shard(shard) => Some(*shard as u64),
-        });
-        let numbers: Vec<u64> = numbers.collect();
-        let controller = groups.contains(&Group::Controller).then(|| "the controller".to_owned());
-        let shards = (!numbers.is_empty()).then(|| shards(numbers));
-        let names: Vec<String> = controller.into_iter().chain(shards).collect();
-        format!("{}: {text}", names.join(" and "))
+    let lines = by_text.into_iter();
+    lines
+        .map(|(text, named)| format!("{}: {text}", groups(&named)))
+        .collect()
+}
+
+/// `shard 2`, or `the controller and shards 0-3, 5`.
+fn groups(groups: &BTreeSet<Group>) -> String {
+    let numbers = groups.iter().filter_map(|group| match group {
+        Group::Controller => None,
+        Group::Shard(shard) => Some(*shard as u64),
     });
-    lines.collect()
+    let numbers: Vec<u64> = numbers.collect();
+    let controller = groups.contains(&Group::Controller).then(|| "the controller".to_owned());
+    let shards = (!numbers.is_empty()).then(|| shards(numbers));
+    let names: Vec<String> = controller.into_iter().chain(shards).collect();
+    names.join(" and ")
 }
 
 /// `node 2`, or `nodes 1-3, 5`, of ascending ids.

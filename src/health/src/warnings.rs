@@ -10,6 +10,10 @@ use crate::survey::{self, Group, Survey};
 /// A clock that is off the others' by more is worth a warning, in milliseconds.
 const TOLERATED_SKEW_MS: u64 = 1_000;
 
+/// The one warning that is about a setting, not a fault.
+pub(crate) const LEASE_READS: &str =
+    "lease reads are enabled (cluster.lease_reads); reads can be stale after an undetected machine pause";
+
 /// All warnings about a node of a cluster with `shards` shards.
 pub fn of_node(survey: &Survey, node: u64, shards: usize) -> Vec<String> {
     let get = |counter| survey.get(node, counter).filter(|value| *value != 0);
@@ -30,10 +34,7 @@ pub fn of_node(survey: &Survey, node: u64, shards: usize) -> Vec<String> {
         ));
     }
     if get("node.lease_reads").is_some() {
-        warnings.push(
-            "lease reads are enabled (cluster.lease_reads); reads can be stale after an undetected machine pause"
-                .to_owned(),
-        );
+        warnings.push(LEASE_READS.to_owned());
     }
     if let Some(bits) = get("node.differing_settings") {
         let keys = Key::ALL.into_iter().filter(|key| bits & key.bit() != 0);

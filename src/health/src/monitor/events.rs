@@ -1,0 +1,234 @@
+//! Events: the differences between one observation and the last known state. Shards that change alike share one event.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use serde::Serialize;
+
+use super::Level;
+use super::findings::{nodes_are, shards, shards_are};
+use super::observation::Observation;
+use super::series::Interval;
+use super::topology::{Direction, NodeState, ShardState, Topology};
+use crate::survey::{self, Group};
+
+/// The number of events that are kept.
+pub(super) const MAX_EVENTS: usize = 200;
+
+#[derive(Debug, Clone, Serialize)]
+pub(super) struct Event {
+    at_ms: u64,
+    pub(super) kind: Kind,
+    level: Level,
+    text: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Kind {
+    Node,
+    Election,
+    Shard,
+    Move,
+    Backup,
+}
+
+/// The newest events, and the state that they have led to.
+#[derive(Debug, Default)]
+pub(super) struct EventLog {
+    /// Oldest first.
+    events: VecDeque<Event>,
+    now_ms: u64,
+    nodes: BTreeMap<u64, NodeState>,
+    /// The last leader of each group, and its term.
+    leaders: BTreeMap<Group, (u64, u64)>,
+    /// The shards that are under-replicated or unavailable.
+    troubled: BTreeMap<usize, ShardState>,
+    moving: BTreeSet<usize>,
+    /// The times of the last good backup and of the last failure.
+    backups: (u64, u64),
+}
+
+impl EventLog {
+    pub(super) fn update(&mut self, now: &Observation, topology: &Topology, interval: &Interval) {
+        self.now_ms = now.at_ms;
+        self.compare_backups(now);
+        self.compare_nodes(topology, interval);
+        self.compare_leaders(now, topology);
+        self.compare_moves(topology);
+        self.compare_shards(topology);
+    }
+
+    pub(super) fn newest_first(&self) -> Vec<Event> {
+        self.events.iter().rev().cloned().collect()
+    }
+
+    fn push(&mut self, kind: Kind, level: Level, text: String) {
+        self.insert(self.now_ms, kind, level, text);
+    }
+
+    fn insert(&mut self, at_ms: u64, kind: Kind, level: Level, text: String) {
+        let place = self.events.partition_point(|event| event.at_ms <= at_ms);
+        self.events.insert(
+            place,
+            Event {
+                at_ms,
+                kind,
+                level,
+                text,
+            },
+        );
+        if self.events.len() > MAX_EVENTS {
+            self.events.pop_front();
+        }
+    }
+
+    fn compare_nodes(&mut self, topology: &Topology, interval: &Interval) {
+        let mut known = std::mem::take(&mut self.nodes);
+        let is_first = known.is_empty();
+        let mut changes: BTreeMap<(Level, &str), Vec<u64>> = BTreeMap::new();
+        for node in &topology.nodes {
+            let id = node.id.0;
+            self.nodes.insert(id, node.state);
+            let before = known.remove(&id);
+            if before.is_none() && !is_first {
+                self.push(Kind::Node, Level::Ok, format!("node {id} joined at {}", node.addr));
+            }
+            if interval.nodes.get(&id).is_some_and(|activity| activity.has_restarted) {
+                self.push(Kind::Node, Level::Notice, format!("node {id} restarted"));
+            }
+            let change = match (before.unwrap_or(NodeState::Up), node.state) {
+                (before, state) if before == state => continue,
+                // It is starting, and its peers have reached it first.
+                (NodeState::Down, NodeState::Unreachable) => continue,
+                (_, NodeState::Down) => (Level::Warning, "down"),
+                (_, NodeState::Unreachable) => (Level::Warning, "not responding"),
+                (before, _) if before.is_silent() => (Level::Ok, "up again"),
+                (_, NodeState::Draining) => (Level::Notice, "draining"),
+                (_, NodeState::Leaving) => (Level::Notice, "leaving"),
+                (_, NodeState::Up) => (Level::Ok, "back in service"),
+            };
+            changes.entry(change).or_default().push(id);
+        }
+        for ((level, what), ids) in changes {
+            self.push(Kind::Node, level, format!("{} {what}", nodes_are(&ids)));
+        }
+        if !known.is_empty() {
+            self.push(
+                Kind::Node,
+                Level::Notice,
+                format!("{} left the cluster", survey::nodes(known.into_keys())),
+            );
+        }
+    }
+
+    fn compare_leaders(&mut self, now: &Observation, topology: &Topology) {
+        let controller = topology.controller.iter().map(|controller| &controller.health);
+        let mut won: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
+        for health in topology.shards.iter().map(|shard| &shard.health).chain(controller) {
+            let Some(leader) = health.leader else { continue };
+            let Some(term) = now.survey.of_group(leader, health.group, "term") else {
+                continue;
+            };
+            if self
+                .leaders
+                .insert(health.group, (leader, term))
+                .is_none_or(|before| before == (leader, term))
+            {
+                continue;
+            }
+            match health.group {
+                Group::Shard(shard) => won.entry(leader).or_default().push(shard as u64),
+                Group::Controller => self.push(
+                    Kind::Election,
+                    Level::Notice,
+                    format!("node {leader} became leader of the controller"),
+                ),
+            }
+        }
+        for (leader, ids) in won {
+            self.push(
+                Kind::Election,
+                Level::Notice,
+                format!("node {leader} became leader of {}", shards(&ids)),
+            );
+        }
+    }
+
+    fn compare_moves(&mut self, topology: &Topology) {
+        let mut begun: BTreeMap<String, Vec<u64>> = BTreeMap::new();
+        let mut finished = Vec::new();
+        for shard in &topology.shards {
+            match shard.move_cause {
+                Some(cause) if self.moving.insert(shard.id) => {
+                    let arriving = shard
+                        .replicas
+                        .iter()
+                        .filter(|replica| replica.direction == Some(Direction::In));
+                    let targets: Vec<u64> = arriving.map(|replica| replica.node.0).collect();
+                    let to = if targets.is_empty() {
+                        String::new()
+                    } else {
+                        format!(" to {}", survey::nodes(targets))
+                    };
+                    begun
+                        .entry(format!("began to move{to} ({cause})"))
+                        .or_default()
+                        .push(shard.id as u64);
+                }
+                None if self.moving.remove(&shard.id) => finished.push(shard.id as u64),
+                _ => {}
+            }
+        }
+        if !finished.is_empty() {
+            self.push(Kind::Move, Level::Ok, format!("{} finished moving", shards(&finished)));
+        }
+        for (what, ids) in begun {
+            self.push(Kind::Move, Level::Notice, format!("{} {what}", shards(&ids)));
+        }
+    }
+
+    fn compare_shards(&mut self, topology: &Topology) {
+        let mut changes: BTreeMap<(Level, &str), Vec<u64>> = BTreeMap::new();
+        for shard in &topology.shards {
+            let before = match shard.state {
+                ShardState::Electing => continue,
+                ShardState::Healthy | ShardState::Moving => self.troubled.remove(&shard.id),
+                state => self.troubled.insert(shard.id, state),
+            };
+            let change = match (before, shard.state) {
+                (Some(before), state) if before == state => continue,
+                (_, ShardState::Unavailable) => (Level::Critical, "unavailable"),
+                (Some(_), ShardState::UnderReplicated) => (Level::Warning, "available again, but under-replicated"),
+                (None, ShardState::UnderReplicated) => (Level::Warning, "under-replicated"),
+                (Some(_), _) => (Level::Ok, "fully replicated again"),
+                (None, _) => continue,
+            };
+            changes.entry(change).or_default().push(shard.id as u64);
+        }
+        for ((level, what), ids) in changes {
+            self.push(Kind::Shard, level, format!("{} {what}", shards_are(&ids)));
+        }
+    }
+
+    /// Backups carry their own times, so those before the first observation are listed too.
+    fn compare_backups(&mut self, now: &Observation) {
+        if let Some(id) = now.backups.last_good().filter(|id| id.started_ms() > self.backups.0) {
+            self.backups.0 = id.started_ms();
+            self.insert(
+                id.started_ms(),
+                Kind::Backup,
+                Level::Ok,
+                format!("backup {id} was taken"),
+            );
+        }
+        if let Some((at_ms, node, message)) = now.backups.last_error().filter(|(at_ms, ..)| *at_ms > self.backups.1) {
+            self.backups.1 = at_ms;
+            self.insert(
+                at_ms,
+                Kind::Backup,
+                Level::Warning,
+                format!("a backup failed on node {node}: {message}"),
+            );
+        }
+    }
+}
