@@ -14,6 +14,7 @@ pub mod backend;
 mod budget;
 mod caller;
 mod connection;
+mod console;
 mod error;
 mod guard;
 mod pipe;

@@ -13,7 +13,7 @@ pub(crate) fn build(state: &AppState, has_metrics_listener: bool) -> (Router, Ro
     let health = Router::new();
     // Served by the metrics listener if there is one, without credentials.
     let metrics = Router::new();
-    let mut main = api::routes().merge(health.clone());
+    let mut main = api::routes().merge(crate::console::routes(state)).merge(health.clone());
     if !has_metrics_listener {
         main = main.merge(metrics.clone());
     }

@@ -1,0 +1,264 @@
+// The node's HTTP API. The token stays in this tab's session storage and travels only in the Authorization header, never in a cookie.
+
+import { fromBase64, fromText, percentEncode } from "./bytes.js";
+import { sleep } from "./dom.js";
+
+const TOKEN = "generation.token";
+
+/** The time for a request that is not a stream. The node gives up earlier. */
+const TIMEOUT_MS = 30_000;
+const RECONNECT_MS = 1000;
+
+/** The node's refusal, or status 0 if it did not answer. */
+export class ApiError extends Error {
+  /**
+   * @param {number} status
+   * @param {string} message
+   */
+  constructor(status, message) {
+    super(message);
+    this.status = status;
+  }
+}
+
+/**
+ * @param {unknown} error
+ * @param {...number} statuses
+ */
+export function hasStatus(error, ...statuses) {
+  return error instanceof ApiError && statuses.includes(error.status);
+}
+
+export function hasToken() {
+  return sessionStorage.getItem(TOKEN) !== null;
+}
+
+/** @param {string | null} token */
+export function setToken(token) {
+  if (token === null) sessionStorage.removeItem(TOKEN);
+  else sessionStorage.setItem(TOKEN, token);
+}
+
+/**
+ * Sends a request. A 401 also raises the window's event `unauthenticated`.
+ * @param {string} path below /v1/
+ * @param {Record<string, Bytes | string | number | null | undefined>} query
+ * @param {RequestInit & { isStream?: boolean }} [options]
+ * @throws {ApiError} unless the status is 2xx
+ */
+async function request(path, query, { isStream, ...options } = {}) {
+  const pairs = Object.entries(query).flatMap(([name, value]) => {
+    if (value == null) return [];
+    return `${name}=${percentEncode(value instanceof Uint8Array ? value : fromText(String(value)))}`;
+  });
+  const headers = new Headers(options.headers);
+  const token = sessionStorage.getItem(TOKEN);
+  if (token !== null) headers.set("Authorization", `Bearer ${token}`);
+  const signals = [options.signal, isStream ? null : AbortSignal.timeout(TIMEOUT_MS)].filter(
+    (signal) => signal != null,
+  );
+  let response;
+  try {
+    // A relative address also works behind a proxy that adds a prefix.
+    const url = `../v1/${path}${pairs.length ? "?" : ""}${pairs.join("&")}`;
+    response = await fetch(url, {
+      ...options,
+      headers,
+      signal: AbortSignal.any(signals),
+      cache: "no-store",
+      redirect: "error",
+    });
+  } catch {
+    const doubt = options.method ? "; the change may or may not have been made" : "";
+    throw new ApiError(0, `the node at ${location.host} does not respond${doubt}`);
+  }
+  if (response.ok) return response;
+  const body = await response.json().catch(() => null);
+  const error = new ApiError(
+    response.status,
+    body?.error?.message ?? `the node answered with status ${response.status}`,
+  );
+  if (response.status === 401) window.dispatchEvent(new CustomEvent("unauthenticated", { detail: error }));
+  throw error;
+}
+
+/**
+ * The lines of a streamed body.
+ * @param {Response} response
+ */
+async function* lines(response) {
+  if (!response.body) return;
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+  let rest = "";
+  try {
+    for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {
+      const parts = chunk.value.split("\n");
+      parts[0] = rest + parts[0];
+      rest = parts.pop() ?? "";
+      yield* parts;
+    }
+  } catch {
+    throw new ApiError(0, `the connection to ${location.host} broke`);
+  } finally {
+    reader.cancel().catch(() => {});
+  }
+}
+
+/**
+ * A field that is text under `name`, or base64 under `name_b64`.
+ * @param {object} object
+ * @param {string} name
+ * @returns {Bytes | null}
+ */
+export function bytesOf(object, name) {
+  const [text, encoded] = [Reflect.get(object, name), Reflect.get(object, `${name}_b64`)];
+  if (typeof text === "string") return fromText(text);
+  return typeof encoded === "string" ? fromBase64(encoded) : null;
+}
+
+/** @returns {Promise<Identity>} */
+export async function whoami() {
+  return (await request("console/session", {})).json();
+}
+
+/**
+ * Waits for an overview that is newer than `afterMs`. It has only the samples since then.
+ * @param {number} afterMs
+ * @param {AbortSignal} signal
+ * @returns {Promise<Overview>}
+ */
+export async function overview(afterMs, signal) {
+  return (await request("console/overview", { after: afterMs }, { signal })).json();
+}
+
+/**
+ * @param {AbortSignal} signal
+ * @returns {Promise<Diagnostics>}
+ */
+export async function diagnostics(signal) {
+  return (await request("diagnostics", {}, { signal })).json();
+}
+
+/**
+ * One page of keys, in no order.
+ * @param {Bytes} prefix
+ * @param {string | null} cursor
+ * @param {number} limit
+ * @param {AbortSignal} signal
+ * @param {(key: Bytes) => void} found
+ * @returns {Promise<string | null>} the cursor of the next page
+ */
+export async function scan(prefix, cursor, limit, signal, found) {
+  for await (const text of lines(await request("keys", { prefix, cursor, limit }, { signal, isStream: true }))) {
+    const line = text ? JSON.parse(text) : {};
+    const key = bytesOf(line, "key");
+    if (key) found(key);
+    else if (line.error) throw new ApiError(503, line.error.message);
+    else if (line.end) return line.cursor;
+  }
+  throw new ApiError(0, "the list of keys was cut short");
+}
+
+/**
+ * @param {Bytes} key
+ * @param {AbortSignal} signal
+ * @returns {Promise<Entry | null>}
+ */
+export async function get(key, signal) {
+  try {
+    const response = await request("kv", { key }, { signal });
+    const ttl = response.headers.get("Generation-Ttl-Ms");
+    return {
+      value: new Uint8Array(await response.arrayBuffer()),
+      version: response.headers.get("ETag")?.replace(/\D/g, "") ?? "",
+      expiresAt: ttl === null ? null : Date.now() + Number(ttl),
+      shard: response.headers.get("Generation-Session-Token")?.split(".")[0] ?? null,
+    };
+  } catch (error) {
+    if (hasStatus(error, 404)) return null;
+    throw error;
+  }
+}
+
+/**
+ * Writes only if the key has `version`, or with `null` only if it is absent. Otherwise the status is 412.
+ * @param {Bytes} key
+ * @param {Bytes} value
+ * @param {string | null} version
+ * @param {string | null} ttl
+ */
+export async function put(key, value, version, ttl) {
+  await request("kv", { key, ttl }, { method: "PUT", body: value, headers: condition(version) });
+}
+
+/**
+ * Deletes only if the key has `version`.
+ * @param {Bytes} key
+ * @param {string} version
+ */
+export async function remove(key, version) {
+  await request("kv", { key }, { method: "DELETE", headers: condition(version) });
+}
+
+/**
+ * The browser repeats a request whose connection broke. The idempotency key makes the repeat return the first outcome.
+ * @param {string | null} version
+ */
+function condition(version) {
+  const once = { "Idempotency-Key": crypto.getRandomValues(new Uint32Array(4)).join("-") };
+  return version === null ? { ...once, "If-None-Match": "*" } : { ...once, "If-Match": `"${version}"` };
+}
+
+/**
+ * @typedef {object} Watcher
+ * @property {() => void} started every change from here on is reported
+ * @property {(change: Change) => void} changed
+ * @property {(shard: number) => void} missed changes to a shard were lost
+ * @property {(error: unknown, isFinal: boolean) => void} failed
+ */
+
+/**
+ * Reports changes until `signal` is aborted or the node refuses, and resumes after a broken connection. `EventSource` cannot send a token.
+ * @param {Bytes} prefix
+ * @param {{ keysOnly: boolean, signal: AbortSignal }} options
+ * @param {Watcher} watcher
+ */
+export async function watch(prefix, { keysOnly, signal }, watcher) {
+  const query = { prefix, keys_only: keysOnly ? "true" : null };
+  /** @type {Record<string, string>} */
+  const headers = {};
+  while (!signal.aborted) {
+    try {
+      let [data, id] = ["", ""];
+      for await (const line of lines(await request("watch", query, { headers, signal, isStream: true }))) {
+        if (signal.aborted) return;
+        if (line.startsWith("data:")) data += line.slice(5);
+        else if (line.startsWith("id:")) id = line.slice(3).trim();
+        else if (line === "") {
+          if (id) headers["Last-Event-ID"] = id;
+          if (data) dispatch(JSON.parse(data), watcher);
+          data = "";
+        }
+      }
+      throw new ApiError(0, "the node ended the watch");
+    } catch (error) {
+      if (signal.aborted) return;
+      const isFinal = hasStatus(error, 400, 401, 403, 414);
+      watcher.failed(error, isFinal);
+      if (isFinal) return;
+    }
+    await sleep(RECONNECT_MS, signal);
+  }
+}
+
+/**
+ * @param {Omit<Change, "key" | "value"> & { error?: { message: string } }} line
+ * @param {Watcher} watcher
+ */
+function dispatch(line, watcher) {
+  const key = bytesOf(line, "key");
+  if (line.error) throw new ApiError(503, line.error.message);
+  if (key) watcher.changed({ ...line, key, value: bytesOf(line, "value") });
+  else if (line.event === "started") watcher.started();
+  else if (line.event === "compacted") watcher.missed(line.shard);
+}

@@ -1,0 +1,143 @@
+// The replies of the node, and the interface between the shell and its views.
+
+type Bytes = Uint8Array<ArrayBuffer>;
+type Level = "ok" | "notice" | "warning" | "critical";
+type ShardState = "healthy" | "moving" | "electing" | "under_replicated" | "unavailable";
+type Role = "leader" | "follower" | "behind" | "learner" | "planned" | "failed" | "down";
+
+interface Finding {
+  level: Level;
+  summary: string;
+  details: string[];
+  remedy: string | null;
+}
+
+interface ClusterNode {
+  id: string;
+  addr: string;
+  zone: string;
+  cores: number;
+  state: "up" | "draining" | "leaving" | "unreachable" | "down";
+  replicas: number;
+  leads: number;
+  lag: number | null;
+  used_bytes: number | null;
+  budget_bytes: number | null;
+  connections: number | null;
+  operations_per_s: number | null;
+  warnings: string[];
+}
+
+interface Replica {
+  node: string;
+  role: Role;
+  lag: number | null;
+  move?: "in" | "out";
+}
+
+interface Shard {
+  id: number;
+  state: ShardState;
+  leader: string | null;
+  term: number;
+  records: number | null;
+  used_bytes: number | null;
+  budget_bytes: number | null;
+  move_cause?: string;
+  replicas: Replica[];
+}
+
+interface Sample {
+  at_ms: number;
+  reads_per_s: number | null;
+  writes_per_s: number | null;
+  read_p50_us: number | null;
+  read_p99_us: number | null;
+  write_p50_us: number | null;
+  write_p99_us: number | null;
+  hit_ratio: number | null;
+  used_bytes: number | null;
+  budget_bytes: number | null;
+}
+
+interface ClusterEvent {
+  at_ms: number;
+  kind: "node" | "election" | "shard" | "move" | "backup";
+  level: Level;
+  text: string;
+}
+
+interface Overview {
+  cluster: string;
+  durability: string;
+  taken_ms: number;
+  observed_since_ms: number;
+  health: "healthy" | "degraded" | "unavailable";
+  findings: Finding[];
+  controller: { leader: string | null; nodes: string[] } | null;
+  backup: { destination: string; running: boolean; last_good: { age_ms: number } | null } | null;
+  nodes: ClusterNode[];
+  shards: Shard[];
+  /** Oldest first. */
+  samples: Sample[];
+  /** Newest first. */
+  events: ClusterEvent[];
+}
+
+interface Identity {
+  identity: string;
+  admin: boolean;
+  /** A prefix is under `prefix` or `prefix_b64`. */
+  grants: { allow: string[] }[];
+}
+
+/** The start of a key is under `key` or `key_b64`. */
+interface SampledKey {
+  key_bytes: number;
+  shard: number | null;
+}
+
+type Phase = "queue" | "journal" | "quorum" | "apply" | "forward";
+
+interface SlowRequest extends SampledKey, Record<`${Phase | "total"}_us`, number> {
+  time_ms: number;
+  node: number;
+  operation: string;
+  requests: number;
+  client: string | null;
+  failure: string | null;
+}
+
+interface Diagnostics {
+  slow: SlowRequest[];
+  hot: (SampledKey & { reads_per_s: number; writes_per_s: number })[];
+  large: (SampledKey & { value_bytes: number })[];
+  unreachable: { node: number; error: string }[];
+}
+
+interface Entry {
+  value: Bytes;
+  version: string;
+  /** By the browser's clock. */
+  expiresAt: number | null;
+  shard: string | null;
+}
+
+interface Change {
+  event: string;
+  key: Bytes;
+  value: Bytes | null;
+  version: string;
+  shard: number;
+}
+
+interface View {
+  element: HTMLElement;
+  /** Takes the parameters of the address, at first and whenever they change. */
+  navigate?(parameters: URLSearchParams): void;
+  /** Takes every new state of the cluster. */
+  update?(overview: Overview): void;
+}
+
+/** Makes a view. The signal is aborted when the user leaves it. */
+type ViewFactory = (signal: AbortSignal, identity: Identity) => View;

@@ -1,0 +1,150 @@
+// Edits an entry or creates one. Every write is conditional, so it never replaces a value that the user has not seen.
+
+import * as api from "../api.js";
+import { escape, fromHex, fromText, preview, toEditableText, toHex, unescape } from "../bytes.js";
+import { h, patch } from "../dom.js";
+import * as format from "../format.js";
+import { choice, failure, message } from "../widgets.js";
+
+export const MAX_EDITED_BYTES = 1 << 20;
+
+/** Bytes of the other writer's value in the notice of a conflict. */
+const MAX_CONFLICT_PREVIEW = 400;
+
+/**
+ * @param {string} name the escaped key, or the start of a new one
+ * @param {Entry | null} base the entry that is edited; `null` for a new key
+ * @param {AbortSignal} signal
+ * @param {{ saved: (key: string) => void, cancelled: () => void }} listener
+ */
+export function editor(name, base, signal, listener) {
+  const plain = { class: "mono", spellcheck: "false", autocomplete: "off" };
+  const key = h("input", { ...plain, required: true, value: name, oninput: () => patch(notice) });
+  const value = h("textarea", { ...plain, rows: 12, "aria-label": "Value" });
+  const expiry = base?.expiresAt ? `Unchanged: at ${format.clock(base.expiresAt)}` : "Never";
+  const ttl = h("input", { ...plain, placeholder: expiry, "aria-describedby": "ttl-hint" });
+  const [forms, notice] = [h("div", { class: "toolbar" }), h("div")];
+  const text = base ? toEditableText(base.value) : "";
+  /** @type {"text" | "hex"} */
+  let form = text === null ? "hex" : "text";
+  let isSaving = false;
+  value.value = text ?? toHex(base?.value ?? new Uint8Array());
+
+  const bytes = () => (form === "hex" ? fromHex(value.value) : fromText(value.value));
+  const showForms = () =>
+    patch(
+      forms,
+      choice(
+        "Edit as",
+        [
+          ["text", "Text"],
+          ["hex", "Hex"],
+        ],
+        form,
+        convert,
+      ),
+    );
+
+  /** @param {"text" | "hex"} next */
+  function convert(next) {
+    try {
+      const converted = next === "hex" ? toHex(bytes()) : toEditableText(bytes());
+      if (converted === null) throw new Error("these bytes are not plain text, so they can only be edited as hex");
+      [form, value.value] = [next, converted];
+      patch(notice);
+      showForms();
+    } catch (error) {
+      patch(notice, failure(error));
+    }
+  }
+
+  /**
+   * A write replaces the expiry, so the remaining time is sent to keep it.
+   * @param {Entry | null} replaced
+   */
+  function timeToLive(replaced) {
+    const typed = ttl.value.trim();
+    if (typed) return typed.toLowerCase() === "never" ? null : typed;
+    const expiresAt = replaced ? replaced.expiresAt : base?.expiresAt;
+    if (!expiresAt) return null;
+    if (expiresAt <= Date.now()) throw new Error("the key has expired meanwhile; enter a time to live, or “never”");
+    return `${Math.max(1, expiresAt - Date.now())}ms`;
+  }
+
+  /** @param {Entry | null} replaced */
+  async function save(replaced) {
+    if (isSaving) return;
+    isSaving = true;
+    const target = unescape(base ? name : key.value);
+    try {
+      await api.put(target, bytes(), replaced?.version ?? null, timeToLive(replaced));
+      if (element.isConnected) listener.saved(escape(target));
+    } catch (error) {
+      patch(notice, api.hasStatus(error, 412) ? await conflict(target).catch(failure) : failure(error));
+    }
+    isSaving = false;
+  }
+
+  /**
+   * Shows what the key holds instead, and offers to replace exactly that.
+   * @param {Bytes} target
+   */
+  async function conflict(target) {
+    const current = await api.get(target, signal);
+    const what = !base
+      ? "this key already exists"
+      : current
+        ? "the key has changed since you opened it"
+        : "the key no longer exists";
+    const action = current ? "Overwrite" : "Create it";
+    return message(
+      "warning",
+      `Not saved: ${what}.`,
+      current &&
+        h("p", {}, `Version ${current.version} holds `, h("code", {}, preview(current.value, MAX_CONFLICT_PREVIEW))),
+      h("div", { class: "actions" }, h("button", { type: "button", onclick: () => save(current) }, action)),
+    );
+  }
+
+  /** @param {SubmitEvent} event */
+  function onsubmit(event) {
+    event.preventDefault();
+    save(base);
+  }
+
+  /** @param {KeyboardEvent} event */
+  function onkeydown(event) {
+    if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) element.requestSubmit();
+  }
+
+  const cancel = h("button", { type: "button", onclick: listener.cancelled }, "Cancel");
+  const element = h(
+    "form",
+    { class: "card entry", "aria-label": "Editor", onsubmit, onkeydown },
+    h(
+      "header",
+      {},
+      h("h2", {}, base ? name : "New key"),
+      base && h("small", { class: "muted" }, `Replaces version ${base.version}`),
+    ),
+    h(
+      "div",
+      { class: "body" },
+      !base && h("label", {}, "Key", key),
+      forms,
+      value,
+      h("label", {}, "Time to live", ttl),
+      h("small", { id: "ttl-hint", class: "muted" }, "A duration such as 90s, 15m or 7d, or “never”."),
+      notice,
+      h("div", { class: "actions" }, cancel, h("button", { class: "primary" }, "Save")),
+    ),
+  );
+  showForms();
+
+  function focus() {
+    (base ? value : key).focus();
+    key.setSelectionRange(name.length, name.length);
+  }
+
+  return { element, focus };
+}

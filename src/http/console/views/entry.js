@@ -1,0 +1,204 @@
+// One entry: its value as text, JSON or hex, and the ways to the editor and to deletion.
+
+import * as api from "../api.js";
+import { head, hexDump, jsonTokens, toEditableText, toText, unescape } from "../bytes.js";
+import { coalesce, h, href, patch } from "../dom.js";
+import * as format from "../format.js";
+import { may } from "../grants.js";
+import { choice, confirm, empty, facts, failure, message } from "../widgets.js";
+import { MAX_EDITED_BYTES, editor } from "./editor.js";
+
+/** @import { Child } from "../dom.js" */
+/** @typedef {"text" | "json" | "hex"} Form */
+
+/** The most bytes that are shown in each form. A download has them all. */
+const MAX_SHOWN = { text: 256 << 10, json: 256 << 10, hex: 32 << 10 };
+
+/** @type {[Form, string][]} */
+const FORMS = [
+  ["text", "Text"],
+  ["json", "JSON"],
+  ["hex", "Hex"],
+];
+
+/**
+ * Keys are passed in their escaped form.
+ * @param {AbortSignal} signal
+ * @param {Identity} identity
+ * @param {{ saved: (key: string) => void, deleted: (key: string) => void }} listener
+ */
+export function entryPanel(signal, identity, listener) {
+  const viewer = h("section", { class: "card entry", "aria-label": "Entry", tabindex: -1 });
+  const element = h("div", {}, viewer);
+  /** @type {string | null} */
+  let key = null;
+  /** `null` if the key is absent, `undefined` if that is not known. @type {Entry | null | undefined} */
+  let entry;
+  /** The user's choice. @type {Form | null} */
+  let chosen = null;
+  /** @type {Child} */
+  let notice = null;
+  let reading = new AbortController();
+
+  /** @param {string | null} next */
+  function open(next) {
+    [key, entry, chosen, notice] = [next, undefined, null, null];
+    closeEditor();
+    render();
+    read();
+  }
+
+  async function read() {
+    reading.abort();
+    reading = new AbortController();
+    const mine = AbortSignal.any([signal, reading.signal]);
+    if (key === null) return;
+    try {
+      const found = await api.get(unescape(key), mine);
+      if (!mine.aborted) entry = found;
+    } catch (error) {
+      if (!mine.aborted) notice = failure(error);
+    }
+    if (!mine.aborted) render();
+  }
+
+  function closeEditor() {
+    if (viewer.isConnected || element.contains(viewer)) return;
+    const hadFocus = element.contains(document.activeElement);
+    element.replaceChildren(viewer);
+    if (hadFocus) viewer.focus();
+  }
+
+  /**
+   * @param {string} name
+   * @param {Entry | null} base `null` for a new key
+   */
+  function edit(name, base) {
+    const form = editor(name, base, signal, {
+      saved: listener.saved,
+      cancelled() {
+        closeEditor();
+        read();
+      },
+    });
+    element.replaceChildren(form.element);
+    form.focus();
+  }
+
+  /**
+   * @param {string} name
+   * @param {Entry} shown
+   */
+  async function remove(name, shown) {
+    if (!(await confirm("Delete this key?", h("p", { class: "mono" }, name), "Delete"))) return;
+    let outcome;
+    try {
+      await api.remove(unescape(name), shown.version);
+      listener.deleted(name);
+      outcome = message("ok", "The key was deleted.");
+    } catch (error) {
+      outcome = api.hasStatus(error, 412, 404)
+        ? message("warning", "Not deleted: the key has changed since it was shown.")
+        : failure(error);
+    }
+    if (key !== name) return;
+    notice = outcome;
+    viewer.focus();
+    await read();
+  }
+
+  function render() {
+    if (key === null) return patch(viewer, h("header", {}, h("h2", {})), empty("Select a key to see its value."));
+    const [name, shown] = [key, entry];
+    const isLarge = Boolean(shown && shown.value.length > MAX_EDITED_BYTES);
+    const title = isLarge && `Values above ${format.bytes(MAX_EDITED_BYTES)} cannot be edited here`;
+    const actions = shown && [
+      h("button", { type: "button", onclick: () => download(name, shown.value) }, "Download"),
+      ...(may(identity, "write", unescape(name))
+        ? [
+            h("button", { type: "button", onclick: () => remove(name, shown) }, "Delete"),
+            h("button", { type: "button", disabled: isLarge, title, onclick: () => edit(name, shown) }, "Edit"),
+          ]
+        : []),
+    ];
+    const absent = shown === null ? "This key does not exist." : !notice && "Loading…";
+    patch(
+      viewer,
+      h("header", {}, h("h2", {}, name), h("div", { class: "actions" }, actions)),
+      h("div", {}, notice instanceof Node && notice.cloneNode(true)),
+      shown ? details(shown) : absent && empty(absent),
+    );
+  }
+
+  /** @param {Entry} shown */
+  function details({ value, version, expiresAt, shard }) {
+    const form = chosen ?? bestForm(value);
+    const choose = (/** @type {Form} */ next) => {
+      chosen = next;
+      render();
+    };
+    const cut =
+      value.length > MAX_SHOWN[form] && `The first ${format.bytes(MAX_SHOWN[form])} are shown; the download has all.`;
+    return [
+      facts([
+        ["Size", format.bytes(value.length)],
+        ["Version", version],
+        ["Expires", expiresAt === null ? "Never" : format.clock(expiresAt)],
+        ["Shard", shard === null ? format.count(null) : h("a", { href: href("shards", { shard }) }, shard)],
+      ]),
+      h(
+        "div",
+        { class: "body" },
+        h("div", { class: "toolbar" }, choice("Show as", FORMS, form, choose), h("small", { class: "muted" }, cut)),
+        valueAs(form, value),
+      ),
+    ];
+  }
+
+  return { element, open, refresh: coalesce(300, read), create: (/** @type {string} */ prefix) => edit(prefix, null) };
+}
+
+/**
+ * @param {Bytes} value
+ * @returns {Form}
+ */
+function bestForm(value) {
+  const start = head(value, MAX_SHOWN.text);
+  const text = toText(start);
+  if (text === null || toEditableText(start.filter((byte) => byte !== 0x0d)) === null) return "hex";
+  return /^\s*[[{]/.test(text) && jsonTokens(text) ? "json" : "text";
+}
+
+/**
+ * @param {Form} form
+ * @param {Bytes} value
+ */
+function valueAs(form, value) {
+  const block = (/** @type {Child | Child[]} */ content) =>
+    h("pre", { class: `value ${form}`, tabindex: 0, role: "group", "aria-label": "Value" }, content);
+  if (value.length === 0) return message("notice", "The value is empty.");
+  if (form === "hex") return block(hexDump(value.subarray(0, MAX_SHOWN.hex)));
+  const text = toText(head(value, MAX_SHOWN[form]));
+  if (text === null) return message("notice", "The value is not UTF-8 text. Hex shows its bytes.");
+  if (form === "text") return block(text);
+  const tokens = jsonTokens(text);
+  if (!tokens)
+    return message(
+      "notice",
+      value.length > MAX_SHOWN.json ? "The value is too large to format." : "The value is not JSON.",
+    );
+  return block(
+    tokens.map((token) => (token.kind === "syntax" ? token.text : h("span", { class: token.kind }, token.text))),
+  );
+}
+
+/**
+ * @param {string} key
+ * @param {Bytes} value
+ */
+function download(key, value) {
+  const url = URL.createObjectURL(new Blob([value], { type: "application/octet-stream" }));
+  // Whoever wrote the key does not choose the file's type.
+  h("a", { href: url, download: `${key.replace(/[^\w-]+/g, "_").slice(0, 100)}.bin` }).click();
+  setTimeout(() => URL.revokeObjectURL(url), 60_000);
+}

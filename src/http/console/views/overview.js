@@ -1,0 +1,208 @@
+// Health with reasons and remedies, the main figures, live charts and the latest events.
+
+import { chart } from "../chart.js";
+import { h, href, patch } from "../dom.js";
+import * as format from "../format.js";
+import { card, choice, icon, prose } from "../widgets.js";
+import { eventList } from "./events.js";
+
+/** @import { ChartOptions } from "../chart.js" */
+
+/** @type {Record<Overview["health"], { level: Level, label: string, title: string }>} */
+export const HEALTH = {
+  healthy: { level: "ok", label: "Healthy", title: "The cluster is healthy" },
+  degraded: { level: "warning", label: "Degraded", title: "The cluster serves all keys, but needs attention" },
+  unavailable: { level: "critical", label: "Unavailable", title: "Keys are unavailable" },
+};
+
+/** @type {ChartOptions[]} */
+const CHARTS = [
+  {
+    title: "Throughput",
+    format: (value) => (value === null ? format.compact(value) : `${format.compact(value)}/s`),
+    idle: "Collecting samples",
+    series: [
+      { field: "reads_per_s", label: "Reads", color: "blue", filled: true },
+      { field: "writes_per_s", label: "Writes", color: "teal", filled: true },
+    ],
+  },
+  {
+    title: "Latency",
+    format: format.micros,
+    idle: "No requests in this period",
+    series: [
+      { field: "read_p50_us", label: "Read p50", color: "blue", dashed: true },
+      { field: "read_p99_us", label: "p99", color: "blue" },
+      { field: "write_p50_us", label: "Write p50", color: "teal", dashed: true },
+      { field: "write_p99_us", label: "p99", color: "teal" },
+    ],
+  },
+  {
+    title: "Hit ratio",
+    format: format.percent,
+    idle: "No reads in this period",
+    max: 1,
+    steps: [0.25],
+    series: [{ field: "hit_ratio", label: "Hits", color: "blue", filled: true }],
+  },
+  {
+    title: "Memory",
+    format: format.bytes,
+    idle: "Collecting samples",
+    steps: Array.from({ length: 56 }, (_, power) => 2 ** power),
+    series: [
+      { field: "used_bytes", label: "Used", color: "violet", filled: true },
+      { field: "budget_bytes", label: "Budget", color: "grey", dashed: true },
+    ],
+  },
+];
+
+/** @type {[string, string][]} */
+const PERIODS = [
+  ["1", "1 min"],
+  ["5", "5 min"],
+  ["15", "15 min"],
+  ["60", "1 h"],
+];
+
+/** @type {ViewFactory} */
+export function overviewView(signal) {
+  const [health, figures, periods, events] = [h("div"), h("div", { class: "figures" }), h("div"), h("div")];
+  const charts = CHARTS.map((options) => chart(options, signal));
+  let minutes = "5";
+  /** @type {Overview | undefined} */
+  let current;
+
+  function render() {
+    patch(
+      periods,
+      choice("Period", PERIODS, minutes, (period) => (location.hash = href("overview", { minutes: period }))),
+    );
+    if (!current) return;
+    patch(health, healthPanel(current));
+    patch(figures, figureTiles(current));
+    patch(events, eventList(current, current.events.slice(0, 5)));
+    const from = current.taken_ms - Number(minutes) * 60_000;
+    const first = current.samples.findLastIndex((sample) => sample.at_ms <= from);
+    for (const { draw } of charts) draw(current.samples.slice(Math.max(first, 0)), from, current.taken_ms);
+  }
+
+  return {
+    element: h(
+      "div",
+      { class: "stack" },
+      health,
+      figures,
+      h("div", { class: "toolbar" }, h("h2", {}, "Metrics"), periods),
+      h(
+        "div",
+        { class: "charts" },
+        charts.map(({ element }) => element),
+      ),
+      card("Recent events", h("a", { href: href("events") }, "All events"), events),
+    ),
+    navigate(parameters) {
+      minutes = PERIODS.find(([period]) => period === parameters.get("minutes"))?.[0] ?? "5";
+      render();
+    },
+    update(overview) {
+      current = overview;
+      render();
+    },
+  };
+}
+
+/** @param {Overview} overview */
+function healthPanel({ health, findings }) {
+  const { level, title } = HEALTH[health];
+  const items = findings.map((finding) =>
+    h(
+      "li",
+      { class: finding.level },
+      icon(finding.level),
+      h(
+        "div",
+        {},
+        h("strong", {}, format.capital(finding.summary)),
+        finding.details.map((line) => h("p", { class: "muted" }, format.capital(line))),
+      ),
+      h("p", {}, finding.remedy !== null && prose(format.sentence(finding.remedy))),
+    ),
+  );
+  return h(
+    "section",
+    { class: `health ${level}`, "aria-label": "Health" },
+    h(
+      "header",
+      {},
+      icon(level),
+      h("h2", {}, title),
+      findings.length === 0 &&
+        h("span", { class: "muted" }, "Every node responds, and every shard is fully replicated."),
+    ),
+    findings.length > 0 && h("ul", {}, items),
+  );
+}
+
+/** @param {Overview} overview */
+function figureTiles({ nodes, shards, samples, durability, backup }) {
+  const sum = (/** @type {"records" | "used_bytes" | "budget_bytes"} */ field) =>
+    shards.reduce((total, shard) => total + (shard[field] ?? 0), 0);
+  const inState = (/** @type {ShardState} */ state) => shards.filter((shard) => shard.state === state).length;
+  const silent = nodes.filter((node) => node.state === "down" || node.state === "unreachable").length;
+  const [lost, weak, moving] = [inState("unavailable"), inState("under_replicated"), inState("moving")];
+  const last = samples.at(-1);
+  const rate = last?.reads_per_s == null ? null : last.reads_per_s + (last.writes_per_s ?? 0);
+  const cores = nodes.reduce((total, node) => total + node.cores, 0);
+  const shardNote = weak
+    ? `${format.count(weak)} under-replicated`
+    : moving
+      ? `${format.count(moving)} moving`
+      : "fully replicated";
+  const backupNote = backup?.last_good ? `backup ${format.duration(backup.last_good.age_ms)} ago` : "no backup yet";
+  const syncNote = durability === "sync" ? "writes are synced to disk" : "writes are not all synced";
+  return [
+    tile(
+      "Nodes up",
+      `${nodes.length - silent} / ${nodes.length}`,
+      silent ? `${silent} not responding` : format.plural(cores, "core"),
+      {
+        level: silent ? "warning" : undefined,
+        view: "nodes",
+      },
+    ),
+    tile(
+      "Shards available",
+      `${format.count(shards.length - lost)} / ${format.count(shards.length)}`,
+      lost ? `${format.count(lost)} unavailable` : shardNote,
+      {
+        level: lost ? "critical" : weak ? "warning" : undefined,
+        view: "shards",
+      },
+    ),
+    tile("Operations", format.compact(rate), "per second"),
+    tile("Keys", format.compact(sum("records")), "without replicas", { view: "keys" }),
+    tile(
+      "Memory",
+      format.bytes(sum("used_bytes")),
+      `${format.percent(sum("used_bytes") / (sum("budget_bytes") || 1))} of ${format.bytes(sum("budget_bytes"))}`,
+    ),
+    tile("Durability", format.capital(durability), backup ? backupNote : syncNote),
+  ];
+}
+
+/**
+ * @param {string} label
+ * @param {string} value
+ * @param {string} note
+ * @param {{ level?: Level, view?: string }} [options]
+ */
+function tile(label, value, note, { level, view } = {}) {
+  return h(
+    view ? "a" : "div",
+    { href: view && href(view) },
+    h("span", {}, label),
+    h("b", {}, value),
+    h("small", { class: level }, note),
+  );
+}

@@ -1,0 +1,119 @@
+// A live feed of the changes under a prefix.
+
+import * as api from "../api.js";
+import { escape, preview, unescape } from "../bytes.js";
+import { coalesce, h, href, patch } from "../dom.js";
+import * as format from "../format.js";
+import { badge, card, empty, failure, table, time } from "../widgets.js";
+import { prefixForm } from "./prefix.js";
+
+/** @import { Column } from "../widgets.js" */
+/** @typedef {{ atMs: number, event: string, key: Bytes | null, value: Bytes, size: number | null, version: string, shard: number }} Row */
+
+const MAX_ROWS = 200;
+
+/** Bytes of a value that are kept. */
+const PREVIEW = 160;
+
+/** @type {Record<string, Level>} */
+const LEVELS = { put: "notice", delete: "critical", missed: "warning" };
+
+/** @type {Column<Row>[]} */
+const COLUMNS = [
+  { title: "Received", class: "muted", cell: (row) => time(row.atMs) },
+  { title: "Event", cell: (row) => badge(LEVELS[row.event] ?? "neutral", row.event) },
+  {
+    title: "Key",
+    class: "mono fill",
+    cell: ({ key }) =>
+      key
+        ? h("a", { href: href("keys", { key: escape(key) }) }, preview(key, PREVIEW))
+        : "Changes to this shard were missed",
+  },
+  { title: "Value", class: "mono fill", cell: (row) => preview(row.value, PREVIEW) },
+  { title: "Size", class: "number", cell: (row) => format.bytes(row.size) },
+  { title: "Version", class: "number", cell: (row) => row.version },
+  { title: "Shard", class: "number", cell: (row) => row.shard },
+];
+
+/** @type {ViewFactory} */
+export function watchView(signal, identity) {
+  const pause = h("input", { type: "checkbox", onchange: render });
+  const form = prefixForm(
+    { view: "watch", identity, action: "Watch", again: start },
+    h("label", { class: "check" }, pause, "Pause"),
+  );
+  const feed = h("div");
+  const renderSoon = coalesce(250, render);
+  /** Oldest first. @type {Row[]} */
+  let rows = [];
+  /** What is displayed; it stands still during a pause. @type {Row[]} */
+  let shown = [];
+  let [prefix, total, state] = ["", 0, "Connecting"];
+  /** @type {unknown} */
+  let error;
+  let watching = new AbortController();
+
+  /** @param {Omit<Row, "atMs">} row */
+  function add(row) {
+    rows.push({ ...row, atMs: Date.now() });
+    if (rows.length > MAX_ROWS) rows.shift();
+    renderSoon();
+  }
+
+  /**
+   * @param {string} next
+   * @param {unknown} [reason]
+   */
+  function enter(next, reason) {
+    [state, error] = [next, reason];
+    render();
+  }
+
+  function start() {
+    watching.abort();
+    watching = new AbortController();
+    [rows, shown, total] = [[], [], 0];
+    enter("Connecting");
+    api.watch(
+      unescape(prefix),
+      { keysOnly: false, signal: AbortSignal.any([signal, watching.signal]) },
+      {
+        started: () => enter("Live"),
+        failed: (reason, isFinal) => enter(isFinal ? "Stopped" : "Reconnecting", reason),
+        missed: (shard) => add({ event: "missed", key: null, value: new Uint8Array(), size: null, version: "", shard }),
+        changed({ event, key, value, version, shard }) {
+          total += 1;
+          const size = event === "put" ? (value?.length ?? null) : null;
+          add({ event, key, version, shard, size, value: value?.slice(0, PREVIEW + 4) ?? new Uint8Array() });
+        },
+      },
+    );
+  }
+
+  function render() {
+    if (!pause.checked) shown = rows.toReversed();
+    const title =
+      format.plural(total, "change") + (total > MAX_ROWS ? `, of which the last ${MAX_ROWS} are shown` : "");
+    const status =
+      state === "Live" && !pause.checked ? badge("ok", state) : badge("neutral", state === "Live" ? "Paused" : state);
+    const waiting = state === "Live" && empty("Writes, deletions, evictions and expiries appear here as they happen.");
+    patch(
+      feed,
+      card(
+        title,
+        status,
+        h("div", {}, Boolean(error) && failure(error)),
+        shown.length ? table(COLUMNS, shown) : waiting,
+      ),
+    );
+  }
+
+  return {
+    element: h("div", { class: "stack" }, form.element, feed),
+    navigate(parameters) {
+      prefix = form.take(parameters);
+      start();
+    },
+  };
+}

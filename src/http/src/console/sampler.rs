@@ -1,0 +1,113 @@
+//! The one task of a node that observes the cluster, however many consoles are open.
+//!
+//! Each round asks every node. If every node did that all the time, the work would grow with the square of the cluster. So a large
+//! cluster is observed only on demand, and a small one also slowly in between, to have a history when somebody looks.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use generation_health::monitor::{Monitor, Overview};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep_until, timeout};
+
+use crate::error::ApiError;
+use crate::state::AppState;
+
+/// The time between rounds on demand: this much for each node, within these bounds.
+const INTERVAL_PER_NODE: Duration = Duration::from_millis(50);
+const MIN_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The time between rounds without demand, and the largest cluster that gets them.
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
+const MAX_IDLE_NODES: usize = 10;
+
+/// How long a request waits for a round. It covers the longest interval and a round with dead nodes.
+const MAX_WAIT: Duration = Duration::from_secs(15);
+
+/// The outcome of a round.
+#[derive(Clone)]
+struct Round {
+    /// It is served until then; a later request waits for the next.
+    fresh_until: Instant,
+    result: Result<Arc<Overview>, ApiError>,
+}
+
+/// The handle of the task.
+pub(super) struct Sampler {
+    latest: watch::Sender<Option<Round>>,
+    demand: Notify,
+}
+
+impl Sampler {
+    /// Spawns the task, which ends with its runtime.
+    pub(super) fn start(state: AppState) -> Arc<Self> {
+        let sampler = Arc::new(Self {
+            latest: watch::Sender::new(None),
+            demand: Notify::new(),
+        });
+        tokio::spawn(Arc::clone(&sampler).run(state));
+        sampler
+    }
+
+    /// Waits for a current overview that was not taken at `after_ms`, which the caller already has.
+    pub(super) async fn newer_than(&self, after_ms: u64) -> Result<Arc<Overview>, ApiError> {
+        let mut latest = self.latest.subscribe();
+        let is_new = |round: &Round| {
+            !round
+                .result
+                .as_ref()
+                .is_ok_and(|overview| overview.taken_ms() == after_ms)
+        };
+        let current = latest.borrow_and_update().clone();
+        if let Some(round) = current.filter(|round| Instant::now() < round.fresh_until && is_new(round)) {
+            return round.result;
+        }
+        self.demand.notify_one();
+        let has_changed = timeout(MAX_WAIT, latest.changed()).await.is_ok();
+        let round = latest.borrow().clone().filter(|_| has_changed);
+        round
+            .ok_or_else(|| ApiError::unavailable("timeout", "the node is too busy to observe the cluster"))?
+            .result
+    }
+
+    async fn run(self: Arc<Self>, state: AppState) {
+        let (mut monitor, mut nodes, mut began) = (Monitor::default(), 0, Instant::now());
+        loop {
+            tokio::select! {
+                () = self.demand.notified() => {}
+                () = sleep_until(began + IDLE_INTERVAL), if nodes <= MAX_IDLE_NODES => {}
+            }
+            began = Instant::now();
+            let result;
+            (monitor, result) = observe(monitor, &state).await;
+            nodes = result.as_ref().map_or(nodes, |overview| overview.node_count());
+            let interval = INTERVAL_PER_NODE
+                .saturating_mul(nodes as u32)
+                .clamp(MIN_INTERVAL, MAX_INTERVAL);
+            let fresh_until = Instant::now() + interval;
+            self.latest.send_replace(Some(Round { fresh_until, result }));
+            sleep_until(began + interval).await;
+        }
+    }
+}
+
+async fn observe(mut monitor: Monitor, state: &AppState) -> (Monitor, Result<Arc<Overview>, ApiError>) {
+    let observation = async { Ok(monitor.observe(&state.client().await?).await?) };
+    let observation = match observation.await {
+        Ok(observation) => observation,
+        Err(error) => return (monitor, Err(error)),
+    };
+    // In a large cluster this takes long enough to delay the requests of this thread.
+    let recorded = tokio::task::spawn_blocking(move || {
+        let overview = monitor.record(observation);
+        (monitor, Ok(Arc::new(overview)))
+    });
+    let lost = |_| {
+        (
+            Monitor::default(),
+            Err(ApiError::unavailable("internal", "the observation was lost; try again")),
+        )
+    };
+    recorded.await.unwrap_or_else(lost)
+}
