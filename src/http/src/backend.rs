@@ -26,6 +26,9 @@ pub trait Backend: Send + Sync + 'static {
 
     /// A native client of the cluster that presents the node's own certificate.
     fn client(&self) -> ClientBuilder;
+
+    /// The kinds of certificate in use, and when each expires, in seconds since the Unix epoch.
+    fn certificate_expiries(&self) -> Vec<(&'static str, u64)>;
 }
 
 /// What a client presents.

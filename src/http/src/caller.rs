@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::FromRequestParts;
+use generation_proto::trace::TraceContext;
 use generation_proto::{Consistency, Operation, Request, RequestOptions, Status, close_code};
 use http::request::Parts;
 use http::{HeaderMap, StatusCode, header};
@@ -35,6 +36,8 @@ pub struct Caller {
     /// `None` for the node itself.
     origin: Option<(Arc<Connection>, Option<Arc<str>>)>,
     timeout: Duration,
+    /// From the `traceparent` header, if tracing is on.
+    trace: Option<TraceContext>,
 }
 
 impl FromRequestParts<AppState> for Caller {
@@ -44,12 +47,10 @@ impl FromRequestParts<AppState> for Caller {
         let connection = parts.extensions.get::<Arc<Connection>>();
         let connection = connection.expect("invariant: every request carries its connection");
         let (token, pipe) = connection.pipe(bearer_token(&parts.headers)?)?;
-        Self::on(
-            pipe,
-            Some((Arc::clone(connection), token)),
-            state.config().request_timeout,
-        )
-        .await
+        let config = state.config();
+        let caller = Self::on(pipe, Some((Arc::clone(connection), token)), config.request_timeout).await?;
+        let trace = config.collector.as_ref().and_then(|_| trace_context(&parts.headers));
+        Ok(Self { trace, ..caller })
     }
 }
 
@@ -66,6 +67,7 @@ impl Caller {
                 identity,
                 origin,
                 timeout,
+                trace: None,
             }),
             Ok(Err(closed)) => {
                 if closed.code == close_code::UNAUTHORIZED {
@@ -177,7 +179,7 @@ impl Caller {
         if is_write {
             request.options.deadline_ms = Some(u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1));
         }
-        let sent = timeout_at(deadline, self.pipe.send(request)).await;
+        let sent = timeout_at(deadline, self.pipe.send(request, self.trace)).await;
         let sent = sent.map_err(|_| timed_out(self.timeout))?;
         let reply = sent.map_err(|closed| ApiError::of_closed(&closed))?;
         match timeout_at(if is_write { deadline + WRITE_GRACE } else { deadline }, reply).await {
@@ -213,6 +215,14 @@ fn is_executed(status: Status) -> bool {
 
 fn timed_out(timeout: Duration) -> ApiError {
     ApiError::unavailable("timeout", format!("the request was not executed within {timeout:?}"))
+}
+
+/// A header that is malformed or repeated is ignored, as W3C Trace Context requires.
+fn trace_context(headers: &HeaderMap) -> Option<TraceContext> {
+    let mut values = headers.get_all("traceparent").iter();
+    let only = values.next().filter(|_| values.next().is_none())?;
+    let context: TraceContext = only.to_str().ok()?.parse().ok()?;
+    context.is_sampled.then_some(context)
 }
 
 fn bearer_token(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {

@@ -12,15 +12,20 @@
 mod api;
 pub mod backend;
 mod budget;
+mod cached;
 mod caller;
 mod connection;
 mod console;
+mod diagnostics;
 mod error;
 mod guard;
+mod health;
+mod metrics;
 mod pipe;
 mod routes;
 mod server;
 mod state;
+mod trace;
 mod watchers;
 
 pub use caller::Caller;
@@ -28,3 +33,4 @@ pub use error::{ApiError, Outcome};
 pub use pipe::{Answer, Mailbox};
 pub use server::{Listener, Running, Server};
 pub use state::{AppState, Config, Counters, NodeInfo};
+pub use trace::Collector;

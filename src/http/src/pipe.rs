@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use bytes::{Bytes, BytesMut};
+use generation_proto::trace::TraceContext;
 use generation_proto::{Decoder, Frame, Reply, Request, Side, Status};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
@@ -199,12 +200,19 @@ impl Pipe {
 
     /// Sends a request under an id of the pipe's choice. The receiver gets its first reply, or fails if the pipe closes. An error means
     /// that nothing was sent.
-    pub(crate) async fn send(&self, request: &Request<'_>) -> Result<oneshot::Receiver<Answer>, Closed> {
+    pub(crate) async fn send(
+        &self,
+        request: &Request<'_>,
+        trace: Option<TraceContext>,
+    ) -> Result<oneshot::Receiver<Answer>, Closed> {
         let Ok(slot) = Arc::clone(&self.slots).acquire_owned().await else {
             return Err(self.closed().await);
         };
         let mut encoded = BytesMut::new();
-        request.encode(&mut encoded);
+        match trace {
+            Some(trace) => trace.encode(request, &mut encoded),
+            None => request.encode(&mut encoded),
+        }
         let mut decoder = Decoder::new(Side::Server, usize::MAX);
         decoder.feed(encoded.freeze());
         let frame = decoder.next_frame().ok().flatten();

@@ -5,15 +5,21 @@ use http::{Method, StatusCode};
 
 use crate::api;
 use crate::error::ApiError;
+use crate::health::Health;
 use crate::state::AppState;
+use crate::{diagnostics, metrics, trace};
 
 /// The routers of the API listener and of the metrics listener.
 pub(crate) fn build(state: &AppState, has_metrics_listener: bool) -> (Router, Router) {
     // Served by both listeners, without credentials.
-    let health = Router::new();
+    let checks = Health::new(state);
+    let health = checks.routes();
     // Served by the metrics listener if there is one, without credentials.
-    let metrics = Router::new();
-    let mut main = api::routes().merge(crate::console::routes(state)).merge(health.clone());
+    let metrics = metrics::routes(state, &checks, trace::start(state));
+    let mut main = api::routes()
+        .merge(crate::console::routes(state))
+        .merge(diagnostics::routes())
+        .merge(health.clone());
     if !has_metrics_listener {
         main = main.merge(metrics.clone());
     }

@@ -17,6 +17,7 @@ use crate::budget::Budget;
 use crate::caller::Caller;
 use crate::error::ApiError;
 use crate::pipe::{Exchange, Pipe, lock};
+use crate::trace::Collector;
 use crate::watchers::{Lease, Watchers};
 
 /// How long a copy of the cluster map is used while no reply shows that it is outdated.
@@ -41,6 +42,8 @@ pub struct Config {
     pub io_timeout: Duration,
     /// How long a connection may stay without a request.
     pub idle_timeout: Duration,
+    /// Where trace spans are exported; `None` turns tracing off.
+    pub collector: Option<Collector>,
 }
 
 /// The node that the server runs in.
@@ -196,6 +199,10 @@ impl AppState {
 
     pub(crate) async fn lease_watch(&self) -> Result<Lease, ApiError> {
         self.0.watchers.lease(&*self.0.backend).await
+    }
+
+    pub(crate) fn certificate_expiries(&self) -> Vec<(&'static str, u64)> {
+        self.0.backend.certificate_expiries()
     }
 
     pub(crate) fn budget(&self) -> &Budget {

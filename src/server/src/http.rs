@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError, TryLockError};
 
 use generation_client::ClientBuilder;
 use generation_http::backend::{self, Backend, Closed, FromCore, ToCore};
-use generation_http::{Listener, Mailbox, NodeInfo, Running, Server};
+use generation_http::{Collector, Listener, Mailbox, NodeInfo, Running, Server};
 use generation_node::bridge::{self, Bridge, Inbound, Outbound};
 use generation_node::env::CoreId;
 use generation_node::{CoreConfig, Credentials};
@@ -42,6 +42,9 @@ pub enum HttpError {
         /// What the system said.
         error: io::Error,
     },
+    /// The trace exporter.
+    #[error("monitoring.otlp_endpoint: {0}")]
+    Collector(String),
     /// Its threads.
     #[error("cannot start the HTTP server: {0}")]
     Start(#[from] io::Error),
@@ -80,11 +83,11 @@ impl Unstarted {
         cores: CoreId,
         https: Arc<Https>,
     ) -> Result<Option<Self>, HttpError> {
-        let http = &config.http;
-        if http.listen.is_none() && http.metrics_listen.is_none() {
+        let (http, collector) = (&config.http, collector(config)?);
+        if http.listen.is_none() && http.metrics_listen.is_none() && collector.is_none() {
             return Ok(None);
         }
-        let mut server = Server::new(limits(config, cores))?;
+        let mut server = Server::new(limits(config, cores, collector))?;
         let tls = https.server_config().map_err(io::Error::other)?;
         let mut listen = |key, address, is_tls: bool, bind: fn(&mut Server, Listener) -> io::Result<SocketAddr>| {
             let tls = is_tls.then(|| Arc::clone(&tls));
@@ -125,6 +128,7 @@ impl Unstarted {
             queues: self.queues,
             shared,
             client: self.client,
+            https: Arc::clone(&self.https),
         });
         Ok(Http {
             running: self.server.start(self.node, &backend, lower_priority)?,
@@ -141,7 +145,14 @@ impl Http {
     }
 }
 
-fn limits(config: &Config, cores: CoreId) -> generation_http::Config {
+fn collector(config: &Config) -> Result<Option<Collector>, HttpError> {
+    let headers = std::env::var("OTEL_EXPORTER_OTLP_HEADERS").unwrap_or_default();
+    let url = config.monitoring.otlp_endpoint.as_deref();
+    url.map(|url| Collector::new(url, &headers).map_err(HttpError::Collector))
+        .transpose()
+}
+
+fn limits(config: &Config, cores: CoreId, collector: Option<Collector>) -> generation_http::Config {
     let http = &config.http;
     // The journals may take half of the open files, and snapshots need some.
     let files = usize::try_from(preflight::raise_open_files() / 4).unwrap_or(usize::MAX);
@@ -159,6 +170,7 @@ fn limits(config: &Config, cores: CoreId) -> generation_http::Config {
         request_timeout: http.request_timeout,
         io_timeout: http.io_timeout,
         idle_timeout: http.idle_timeout,
+        collector,
     }
 }
 
@@ -198,6 +210,7 @@ struct Cores {
     queues: Arc<Queues>,
     shared: Arc<Shared>,
     client: ClientBuilder,
+    https: Arc<Https>,
 }
 
 impl Backend for Cores {
@@ -216,6 +229,10 @@ impl Backend for Cores {
 
     fn client(&self) -> ClientBuilder {
         self.client.clone()
+    }
+
+    fn certificate_expiries(&self) -> Vec<(&'static str, u64)> {
+        self.https.expiries()
     }
 }
 

@@ -456,14 +456,7 @@ fn core_config(
             max_value_len: config.limits.max_value.as_u64() as usize,
             ..generation_proto::Limits::default()
         },
-        node_limits: NodeLimits {
-            drain: config.limits.drain,
-            connections_per_address: config.limits.connections_per_address,
-            watch_history_bytes: usize::try_from(config.limits.watch_history.as_u64()).unwrap_or(usize::MAX),
-            session_window: config.sessions.window,
-            session_idle: config.sessions.idle_timeout,
-            ..NodeLimits::default()
-        },
+        node_limits: node_limits(config),
         quic_limits: generation_quic::Limits {
             connections: config.limits.connections_per_core,
             // Half of the connections that are kept for other nodes.
@@ -490,6 +483,19 @@ fn core_config(
         bridge: None,
         forward_native: false,
     })
+}
+
+fn node_limits(config: &Config) -> NodeLimits {
+    NodeLimits {
+        drain: config.limits.drain,
+        connections_per_address: config.limits.connections_per_address,
+        watch_history_bytes: usize::try_from(config.limits.watch_history.as_u64()).unwrap_or(usize::MAX),
+        session_window: config.sessions.window,
+        session_idle: config.sessions.idle_timeout,
+        slow_request: config.monitoring.slow_request,
+        trace_ratio: config.monitoring.tracing(),
+        ..NodeLimits::default()
+    }
 }
 
 fn access(config: &Config, certificates: &Arc<Certificates>) -> Result<AccessConfig, NodeError> {

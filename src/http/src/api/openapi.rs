@@ -54,7 +54,8 @@ const WRITE_ERRORS: &[(&str, &str)] = &[
         scan::keys,
         scan::entries,
         watch::watch,
-        status::status
+        status::status,
+        crate::diagnostics::diagnostics
     )
 )]
 struct Annotated;

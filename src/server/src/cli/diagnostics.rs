@@ -26,15 +26,15 @@ pub struct Args {
 #[derive(Debug, clap::Subcommand)]
 enum Command {
     /// Show the latest requests that exceeded `monitoring.slow_request`, and where their time went.
-    Slow(Selection),
+    Slow(Listing),
     /// Show the most used keys, with rates estimated from samples.
-    HotKeys(Selection),
+    HotKeys(Listing),
     /// Show the keys with the largest values.
-    LargeKeys(Selection),
+    LargeKeys(Listing),
 }
 
 #[derive(Debug, clap::Args)]
-struct Selection {
+struct Listing {
     #[command(flatten)]
     connection: Connection,
     /// Ask only this node.
@@ -50,21 +50,21 @@ type Table = Vec<Vec<String>>;
 
 /// Runs `generation diagnostics`.
 pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
-    let (selection, list, table): (_, _, fn(&Diagnostics) -> Table) = match &args.command {
-        Command::Slow(selection) => (selection, "slow", slow),
-        Command::HotKeys(selection) => (selection, "hot", hot),
-        Command::LargeKeys(selection) => (selection, "large", large),
+    let (listing, list, table): (_, _, fn(&Diagnostics) -> Table) = match &args.command {
+        Command::Slow(listing) => (listing, "slow", slow),
+        Command::HotKeys(listing) => (listing, "hot", hot),
+        Command::LargeKeys(listing) => (listing, "large", large),
     };
     let mut all = block_on(async {
-        let client = selection.connection.connect().await?;
-        let all = match selection.node {
+        let client = listing.connection.connect().await?;
+        let all = match listing.node {
             Some(node) => Diagnostics::merge([(node, client.diagnostics_of(node).await)]),
             None => Diagnostics::gather(&client).await,
         };
         client.close().await;
         Ok(all)
     })?;
-    all.truncate(selection.limit.into());
+    all.truncate(listing.limit.into());
     let mut text = String::new();
     if globals.json {
         for item in all.json()[list].as_array().into_iter().flatten() {

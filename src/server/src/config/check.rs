@@ -30,6 +30,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
             "network",
             "http",
             "backup",
+            "monitoring",
             "log",
         ],
     ),
@@ -74,6 +75,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
         ],
     ),
     ("backup", &["destination", "interval", "keep", "keep_for", "rate"]),
+    ("monitoring", &["slow_request", "otlp_endpoint", "trace_ratio"]),
     ("log", &["filter", "format"]),
 ];
 

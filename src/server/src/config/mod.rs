@@ -9,6 +9,7 @@ mod check;
 mod cluster;
 mod gossip;
 mod http;
+mod monitoring;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -24,6 +25,7 @@ pub use backup::{Backup, MIN_BACKUP_RATE};
 pub use cluster::{Cluster, Durability, Journal, JournalShare, Member};
 pub use gossip::{Gossip, gossip_port};
 pub use http::Http;
+pub use monitoring::Monitoring;
 
 /// The documented default configuration, as `--print-default-config` prints it.
 pub const DEFAULT: &str = include_str!("default.toml");
@@ -70,6 +72,8 @@ pub struct Config {
     pub http: Http,
     /// `[backup]`.
     pub backup: Backup,
+    /// `[monitoring]`.
+    pub monitoring: Monitoring,
     /// `[log]`.
     pub log: Log,
 }
@@ -191,6 +195,7 @@ impl Default for Config {
             network: Network::default(),
             http: Http::default(),
             backup: Backup::default(),
+            monitoring: Monitoring::default(),
             log: Log::default(),
         }
     }
@@ -368,6 +373,7 @@ impl Config {
         self.cluster.validate()?;
         self.validate_gossip()?;
         self.http.validate()?;
+        self.monitoring.validate()?;
         let shard_bytes = self.memory.budget.as_u64() / u64::from(self.shards);
         let max_value = self.limits.max_value.as_u64();
         if !(1..=generation_node::MAX_VALUE_BYTES as u64).contains(&max_value) {

@@ -11,7 +11,7 @@ use rustls::sign::CertifiedKey;
 use rustls::{DigitallySignedStruct, DistinguishedName, ServerConfig, SignatureScheme};
 use rustls_pki_types::{CertificateDer, UnixTime};
 
-use super::load::{Certificates, LoadError, certified_key, provider};
+use super::load::{Certificates, LoadError, certified_key, expiry, provider};
 use crate::config::Http;
 
 /// See the module.
@@ -41,6 +41,15 @@ impl Https {
             *self.own.write().unwrap_or_else(PoisonError::into_inner) = Some(loaded);
         }
         Ok(())
+    }
+
+    /// The kinds of certificate in use, and when each expires, in seconds since the Unix epoch.
+    pub(crate) fn expiries(&self) -> Vec<(&'static str, u64)> {
+        let (node, authority) = self.node.expiries();
+        let own = self.own.read().unwrap_or_else(PoisonError::into_inner);
+        let http = own.as_ref().and_then(|own| own.cert.iter().filter_map(expiry).min());
+        let all = [("node", node), ("ca", authority), ("http", http)].into_iter();
+        all.filter_map(|(kind, expiry)| Some((kind, expiry?))).collect()
     }
 
     /// TLS 1.2 and 1.3. Nothing is resumed, since that would skip the verification of the client's certificate.

@@ -145,14 +145,24 @@ pub struct Material {
     certified: Arc<CertifiedKey>,
     verifier: Arc<dyn ClientCertVerifier>,
     roots: Arc<RootCertStore>,
+    /// The latest expiry among the roots. During a rotation the older one does not matter.
+    roots_expiry: Option<u64>,
     provider: Arc<CryptoProvider>,
+}
+
+/// When a certificate expires, in seconds since the Unix epoch.
+pub(super) fn expiry(certificate: &CertificateDer<'_>) -> Option<u64> {
+    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
+    parsed.validity().not_after.timestamp().try_into().ok()
 }
 
 /// Reads and checks a node's certificates.
 pub fn load(files: &TlsFiles) -> Result<Material, LoadError> {
     let provider = provider();
     let mut roots = RootCertStore::empty();
+    let mut roots_expiry = None;
     for certificate in certificates(&files.ca)? {
+        roots_expiry = roots_expiry.max(expiry(&certificate));
         roots.add(certificate).map_err(|error| LoadError::Unusable {
             path: files.ca.clone(),
             reason: format!("it is not a CA certificate ({error})"),
@@ -194,6 +204,7 @@ pub fn load(files: &TlsFiles) -> Result<Material, LoadError> {
         certified: Arc::new(certified),
         verifier,
         roots,
+        roots_expiry,
         provider,
     })
 }
@@ -332,6 +343,15 @@ impl Certificates {
     /// Who this node is.
     pub fn identity(&self) -> Identity {
         self.material().identity.clone()
+    }
+
+    /// When the node's chain expires, and when its authority does.
+    pub(super) fn expiries(&self) -> (Option<u64>, Option<u64>) {
+        let material = self.material();
+        (
+            material.certified.cert.iter().filter_map(expiry).min(),
+            material.roots_expiry,
+        )
     }
 
     fn material(&self) -> Arc<Material> {

@@ -9,6 +9,7 @@ mod disks;
 mod faults;
 mod load;
 mod membership;
+mod monitoring;
 mod processes;
 mod settings;
 mod snapshots;

@@ -61,9 +61,13 @@ pub(super) fn check<'a>(principal: &Principal, operation: &Operation<'a>) -> Res
         Operation::Cluster {
             verb: Verb::Records | Verb::Progress,
             ..
-        } if principal.is_node() => Ok(()),
+        }
+        | Operation::Diagnostics(Topic::Requests | Topic::Readiness)
+            if principal.is_node() =>
+        {
+            Ok(())
+        }
         Operation::Diagnostics(Topic::Spans) if matches!(principal.proof, Proof::Local) => Ok(()),
-        Operation::Diagnostics(Topic::Requests | Topic::Readiness) if principal.is_node() => Ok(()),
         Operation::Access { verb, .. } => match verb {
             AccessVerb::Whoami => Ok(()),
             AccessVerb::Enforced | AccessVerb::Read => any(Backup),

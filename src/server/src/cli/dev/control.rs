@@ -45,6 +45,9 @@ pub(super) enum Answer {
         addr: String,
         /// Its process.
         pid: u32,
+        /// The URL of its HTTP API.
+        #[serde(default)]
+        http: Option<String>,
     },
     /// Why not.
     Refused(String),

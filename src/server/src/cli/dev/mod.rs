@@ -211,8 +211,11 @@ fn durability(text: &str) -> Result<Durability, String> {
 /// Has the `generation dev` that runs on `data` do something.
 fn tell(data: &Path, request: &Request, globals: &Globals) -> Result<Exit, Failure> {
     match control::ask(data, request)? {
-        Answer::Running { id, addr, pid } => serve::print(&if globals.json {
-            format!("{}\n", serde_json::json!({ "id": id, "addr": addr, "pid": pid }))
+        Answer::Running { id, addr, pid, http } => serve::print(&if globals.json {
+            format!(
+                "{}\n",
+                serde_json::json!({ "id": id, "addr": addr, "pid": pid, "http": http })
+            )
         } else {
             format!("node {id} is listening on {addr} with pid {pid}\n")
         }),
@@ -404,6 +407,7 @@ impl Supervisor<'_> {
                     id,
                     addr: running.addr.to_string(),
                     pid: running.pid,
+                    http: running.http.clone(),
                 },
                 None => Answer::Refused(format!("node {id} exited right after starting")),
             },
@@ -459,6 +463,7 @@ impl Supervisor<'_> {
                 id,
                 addr: running.addr.to_string(),
                 pid: running.pid,
+                http: running.http.clone(),
             }),
             None => Ok(Answer::Refused(format!("node {id} exited right after starting"))),
         }

@@ -1,0 +1,290 @@
+//! Translates the names of `Stats` into metrics.
+
+use std::collections::BTreeMap;
+
+use generation_proto::reply::Stat;
+use prometheus_client::metrics::MetricType::{self, Counter, Gauge};
+
+use super::families::{Families, Family};
+
+/// The counters `node.*` that are metrics as they are: name in `Stats`, divisor, type, name of the metric, help.
+#[rustfmt::skip]
+const PLAIN: &[(&str, u64, MetricType, &str, &str)] = &[
+    ("cores", 1, Gauge, "cores", "Cores that serve requests."),
+    ("shards", 1, Gauge, "replicas", "Shard replicas on this node."),
+    ("shards_led", 1, Gauge, "shards_led", "Shards that this node leads."),
+    ("shards_leaderless", 1, Gauge, "shards_leaderless", "Replicas on this node that know no live leader with a majority."),
+    ("shards_under_replicated", 1, Gauge, "shards_under_replicated", "Shards led by this node with fewer live voters than planned."),
+    ("elections", 1, Counter, "elections", "Shard elections won by this node, including leadership transfers."),
+    ("slow_requests", 1, Counter, "slow_requests", "Entries added to the slow-request log."),
+    ("requests_to_other_nodes", 1, Counter, "forwarded_requests", "Attempts to execute a request on another node."),
+    ("connections", 1, Gauge, "connections", "Open QUIC connections, of clients and peers."),
+    ("watchers", 1, Gauge, "watchers", "Active watches, counted on each core that serves one."),
+    ("snapshots", 1, Counter, "snapshots", "Snapshots written."),
+    ("snapshot_failures", 1, Counter, "snapshot_failures", "Failed attempts to write a snapshot."),
+    ("journal_failed", 1, Gauge, "journal_failed", "Whether a journal has failed. The node then needs a restart."),
+    ("journal_throttled_ms", 1_000, Counter, "journal_throttled_seconds", "Time that writes were held back for snapshots, on the worst core."),
+    ("disk_available_bytes", 1, Gauge, "disk_available_bytes", "Free space on the file system of the data directory."),
+    ("clock_skew_ms", 1_000, Gauge, "clock_skew_seconds", "Distance of this node's clock from the median of all nodes."),
+    ("format", 1, Gauge, "cluster_format", "The format version that the cluster uses."),
+    ("access_policy_version", 1, Gauge, "access_policy_version", "The version of the enforced access policy; 0 is the default policy."),
+    ("access_policy_age_ms", 1_000, Gauge, "access_policy_age_seconds", "Time since the access policy was last known to be current."),
+    ("access_policy_error", 1, Gauge, "access_policy_error", "Whether the newest access policy could not be loaded."),
+];
+
+/// The counters `node.*` of refused or closed connections, with their label.
+const REFUSALS: &[(&str, &str)] = &[
+    ("connections_refused", "limit"),
+    ("connections_crowded", "address_limit"),
+    ("connections_unauthorized", "unauthorized"),
+    ("connections_revoked", "revoked"),
+    ("handshake_timeouts", "handshake_timeout"),
+    ("connections_timed_out", "timeout"),
+    ("connections_overloading", "overloading"),
+    ("connections_malformed", "malformed"),
+];
+
+/// The counters `shard.N.*` that are summed, with their help.
+const SHARD_COUNTERS: [(&str, &str); 4] = [
+    ("hits", "Reads that found their key."),
+    ("misses", "Reads that did not find their key."),
+    ("evictions", "Entries evicted from this node's replicas."),
+    ("expirations", "Entries expired in this node's replicas."),
+];
+
+/// Series that exist from the start, because `rate` misses the first events of a new series.
+const OPERATIONS: [&str; 5] = ["get", "put", "delete", "incr", "touch"];
+const OUTCOMES: [&str; 7] = [
+    "ok",
+    "not_found",
+    "busy",
+    "no_quorum",
+    "in_doubt",
+    "out_of_memory",
+    "permission_denied",
+];
+
+type Counters<'a> = BTreeMap<&'a str, u64>;
+
+/// Sums of the shards' counters that never fall, although replicas leave and restart.
+#[derive(Debug, Default)]
+pub(super) struct ShardTotals {
+    last: BTreeMap<String, [u64; SHARD_COUNTERS.len()]>,
+    totals: [u64; SHARD_COUNTERS.len()],
+}
+
+impl ShardTotals {
+    fn update(&mut self, shards: &BTreeMap<&str, Counters<'_>>) {
+        for (shard, counters) in shards {
+            let last = self.last.entry((*shard).to_owned()).or_default();
+            for (((name, _), last), total) in SHARD_COUNTERS.iter().zip(last).zip(&mut self.totals) {
+                let value = counters.get(name).copied().unwrap_or(0);
+                *total += value.checked_sub(*last).unwrap_or(value);
+                *last = value;
+            }
+        }
+    }
+}
+
+pub(super) fn connection_refusals(out: &mut Families) -> &mut Family {
+    out.counter(
+        "connection_refusals",
+        "Connections that the node refused or closed, by reason.",
+    )
+}
+
+pub(super) fn dropped_spans(out: &mut Families) -> &mut Family {
+    out.counter(
+        "spans_dropped",
+        "Trace spans lost to a core's limits, or to a failed export.",
+    )
+}
+
+fn requests(out: &mut Families) -> &mut Family {
+    out.counter("requests", "Requests of this node's clients, by operation and outcome.")
+}
+
+fn durations(out: &mut Families) -> &mut Family {
+    let help = "Time from a request's arrival to its reply, estimated from weighted samples.";
+    out.histogram("request_duration_seconds", help)
+}
+
+pub(super) fn translate(stats: &[Stat<'_>], totals: &mut ShardTotals, out: &mut Families) {
+    for operation in OPERATIONS {
+        for outcome in OUTCOMES {
+            requests(out).set(&[("operation", operation), ("outcome", outcome)], 0);
+        }
+        durations(out).set(&[("operation", operation)], 0);
+    }
+    let mut shards: BTreeMap<&str, Counters<'_>> = BTreeMap::new();
+    for &Stat { name, value } in stats {
+        match name.split('.').collect::<Vec<_>>()[..] {
+            ["node", "requests", operation, outcome] => {
+                requests(out).set(&[("operation", operation), ("outcome", outcome)], value);
+            }
+            ["node", "latency", operation, part] => durations(out).set_part(&[("operation", operation)], part, value),
+            ["node", "journal_sync", part] => {
+                let help = "Time that a write to a journal took to become durable.";
+                out.histogram("journal_sync_duration_seconds", help)
+                    .set_part(&[], part, value);
+            }
+            ["node", name] => of_node(name, value, out),
+            ["core", _, "journal_bytes"] => {
+                out.gauge("journal_used_bytes", "Bytes of journal files in use.")
+                    .add(&[], value);
+            }
+            ["core", _, "journal_limit_bytes"] => {
+                out.gauge("journal_limit_bytes", "The size that the journals may grow to.")
+                    .add(&[], value);
+            }
+            ["core", core, "peer", peer, name] => of_peer(core == "0", peer, name, value, out),
+            ["shard", _, "follower", peer, "lag"] => {
+                let help = "Log entries that a peer lacks, in the worst shard that this node leads.";
+                out.gauge("follower_lag_entries", help)
+                    .raise(&[("peer", peer)], value, 1);
+            }
+            ["shard", shard, name] => _ = shards.entry(shard).or_default().insert(name, value),
+            ["controller", "leads"] => {
+                out.gauge("controller_leader", "Whether this node leads the controller.")
+                    .set(&[], value);
+            }
+            _ => {}
+        }
+    }
+    // The sums exist without a replica too.
+    of_shard(&Counters::new(), out);
+    for shard in shards.values() {
+        of_shard(shard, out);
+    }
+    totals.update(&shards);
+    for ((name, help), total) in SHARD_COUNTERS.into_iter().zip(totals.totals) {
+        out.counter(name, help).set(&[], total);
+    }
+}
+
+fn of_node(name: &str, value: u64, out: &mut Families) {
+    if let Some(&(_, divisor, kind, metric, help)) = PLAIN.iter().find(|plain| plain.0 == name) {
+        out.family(kind, metric, help).set_scaled(&[], value, divisor);
+    } else if let Some((_, reason)) = REFUSALS.iter().find(|refusal| refusal.0 == name) {
+        connection_refusals(out).set(&[("reason", reason)], value);
+    } else if name == "spans_dropped" {
+        dropped_spans(out).set(&[("reason", "limit")], value);
+    }
+}
+
+fn of_peer(is_first_core: bool, peer: &str, name: &str, value: u64, out: &mut Families) {
+    let labels = &[("peer", peer)];
+    match name {
+        // The failure detector runs on core 0.
+        "connections" if is_first_core => {
+            out.gauge("peer_connected", "Whether this node is connected to a peer.")
+                .set(labels, value.min(1));
+        }
+        "round_trip_us" if is_first_core => {
+            let help = "The last round trip measured to a peer.";
+            out.gauge("peer_round_trip_seconds", help)
+                .set_scaled(labels, value, 1_000_000);
+        }
+        "sent_bytes" => out
+            .counter("peer_sent_bytes", "Bytes of messages sent to a peer.")
+            .add(labels, value),
+        "calls_timed_out" | "calls_lost" => {
+            out.counter("peer_call_failures", "Calls to a peer that timed out or were lost.")
+                .add(labels, value);
+        }
+        _ => {}
+    }
+}
+
+fn of_shard(counters: &Counters<'_>, out: &mut Families) {
+    let get = |name| counters.get(name).copied().unwrap_or(0);
+    for (name, help, value) in [
+        (
+            "memory_used_bytes",
+            "Bytes of entries that count against the budget.",
+            get("used_bytes"),
+        ),
+        (
+            "memory_budget_bytes",
+            "The sum of the budgets of this node's replicas.",
+            get("budget_bytes"),
+        ),
+        (
+            "memory_resident_bytes",
+            "Bytes of memory that this node's replicas occupy.",
+            get("resident_bytes"),
+        ),
+        ("snapshots_running", "Snapshots being written.", get("snapshotting")),
+        (
+            "replicas_failed",
+            "Replicas that have stopped or diverged.",
+            (get("ended") + get("diverged")).min(1),
+        ),
+    ] {
+        out.gauge(name, help).add(&[], value);
+    }
+    let help = "The used share of the budget, in the fullest replica.";
+    out.gauge("memory_fullest_shard_ratio", help)
+        .raise(&[], get("used_bytes"), get("budget_bytes").max(1));
+    // A standalone shard does not say that it leads.
+    let role = if counters.get("leads") == Some(&0) {
+        "follower"
+    } else {
+        "leader"
+    };
+    out.gauge("entries", "Entries in this node's replicas, by the replica's role.")
+        .add(&[("role", role)], get("records"));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn scrape(totals: &mut ShardTotals, stats: &[(&str, u64)]) -> String {
+        let stats: Vec<Stat<'_>> = stats.iter().map(|&(name, value)| Stat { name, value }).collect();
+        let mut out = Families::default();
+        translate(&stats, totals, &mut out);
+        out.encode()
+    }
+
+    fn value(text: &str, series: &str) -> f64 {
+        let found = text
+            .lines()
+            .find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
+        found
+            .unwrap_or_else(|| panic!("no {series} in {text}"))
+            .parse()
+            .unwrap()
+    }
+
+    #[test]
+    fn buckets_become_cumulative_and_microseconds_seconds() {
+        let stats = [
+            ("node.journal_sync.le_250", 2),
+            ("node.journal_sync.le_inf", 1),
+            ("node.journal_sync.sum_us", 12_500_000),
+        ];
+        let text = scrape(&mut ShardTotals::default(), &stats);
+        let parts = [
+            "bucket{le=\"0.0001\"}",
+            "bucket{le=\"0.00025\"}",
+            "bucket{le=\"+Inf\"}",
+            "count",
+            "sum",
+        ];
+        let values = parts.map(|part| value(&text, &format!("generation_journal_sync_duration_seconds_{part}")));
+        assert_eq!(values.to_vec(), [0.0, 2.0, 3.0, 3.0, 12.5]);
+    }
+
+    #[test]
+    fn a_counter_does_not_fall_when_a_replica_leaves_or_restarts() {
+        let totals = &mut ShardTotals::default();
+        let scrapes: [&[_]; 3] = [
+            &[("shard.0.hits", 10), ("shard.1.hits", 5)],
+            &[("shard.0.hits", 11)],
+            &[("shard.0.hits", 11), ("shard.1.hits", 2)],
+        ];
+        let hits = scrapes.map(|stats| value(&scrape(totals, stats), "generation_hits_total"));
+        assert_eq!(hits.to_vec(), [15.0, 16.0, 18.0]);
+    }
+}

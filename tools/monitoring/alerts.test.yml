@@ -1,0 +1,352 @@
+# Run with `promtool test rules`. Each alert stays silent on healthy series, and fires on failing ones after its delay.
+rule_files: [alerts.yml]
+evaluation_interval: 1m
+tests:
+  - name: NodeDown is silent
+    interval: 1m
+    input_series:
+      - {series: 'up{job="generation",instance="a"}', values: '1x40'}
+      - {series: 'generation_node_info{job="generation",instance="a"}', values: '1x40'}
+      - {series: 'up{job="other",instance="b"}', values: '0x40'}
+    alert_rule_test:
+      - {alertname: GenerationNodeDown, eval_time: 30m}
+  - name: NodeDown fires
+    interval: 1m
+    input_series:
+      - {series: 'up{job="generation",instance="a"}', values: '1 0x40'}
+      - {series: 'generation_node_info{job="generation",instance="a"}', values: '1 stale'}
+    alert_rule_test:
+      - {alertname: GenerationNodeDown, eval_time: 1m}
+      - alertname: GenerationNodeDown
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: generation, instance: a, severity: critical}
+            exp_annotations: {summary: "a cannot be scraped. Check the process, and `generation status`."}
+  - name: NodeNotReady is silent
+    interval: 1m
+    input_series:
+      - {series: 'generation_ready{job="generation",instance="a"}', values: '1x40'}
+    alert_rule_test:
+      - {alertname: GenerationNodeNotReady, eval_time: 30m}
+  - name: NodeNotReady fires
+    interval: 1m
+    input_series:
+      - {series: 'generation_ready{job="generation",instance="a"}', values: '0x40'}
+    alert_rule_test:
+      - {alertname: GenerationNodeNotReady, eval_time: 9m}
+      - alertname: GenerationNodeNotReady
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: generation, instance: a, severity: warning}
+            exp_annotations: {summary: "a is not ready. Its /readyz says why."}
+  - name: ShardsLeaderless is silent
+    interval: 1m
+    input_series:
+      - {series: 'generation_shards_leaderless{job="generation",instance="a"}', values: '0x40'}
+    alert_rule_test:
+      - {alertname: GenerationShardsLeaderless, eval_time: 30m}
+  - name: ShardsLeaderless fires
+    interval: 1m
+    input_series:
+      - {series: 'generation_shards_leaderless{job="generation",instance="a"}', values: '2x40'}
+    alert_rule_test:
+      - {alertname: GenerationShardsLeaderless, eval_time: 0m}
+      - alertname: GenerationShardsLeaderless
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: generation, severity: critical}
+            exp_annotations: {summary: "Shards have no leader and refuse writes. `generation status` names the missing nodes."}
+  - name: ShardsUnderReplicated is silent
+    interval: 1m
+    input_series:
+      - {series: 'generation_shards_under_replicated{job="generation",instance="a"}', values: '0x40'}
+    alert_rule_test:
+      - {alertname: GenerationShardsUnderReplicated, eval_time: 30m}
+  - name: ShardsUnderReplicated fires
+    interval: 1m
+    input_series:
+      - {series: 'generation_shards_under_replicated{job="generation",instance="a"}', values: '1x40'}
+    alert_rule_test:
+      - {alertname: GenerationShardsUnderReplicated, eval_time: 9m}
+      - alertname: GenerationShardsUnderReplicated
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: generation, severity: warning}
+            exp_annotations: {summary: "Shards lack a replica. Start or replace the missing node."}
+  - name: ReplicaFailed is silent
+    interval: 1m
+    input_series:
+      - {series: 'generation_replicas_failed{job="generation",instance="a"}', values: '0x40'}
+      - {series: 'generation_journal_failed{job="generation",instance="a"}', values: '0x40'}
+    alert_rule_test:
+      - {alertname: GenerationReplicaFailed, eval_time: 30m}
+  - name: ReplicaFailed fires
+    interval: 1m
+    input_series:
+      - {series: 'generation_replicas_failed{job="generation",instance="a"}', values: '0x40'}
+      - {series: 'generation_journal_failed{job="generation",instance="a"}', values: '1x40'}
+    alert_rule_test:
+      - {alertname: GenerationReplicaFailed, eval_time: 0m}
+      - alertname: GenerationReplicaFailed
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: generation, instance: a, severity: critical}
+            exp_annotations: {summary: "A replica or journal on a has failed. Check its log and disk, then restart it."}
+  - name: FrequentElections is silent
+    interval: 1m
+    input_series:
+      - {series: 'generation_elections_total{job="generation",instance="a"}', values: '0x10 8x40'}
+      - {series: 'generation_shards_led{job="generation",instance="a"}', values: '4x40'}
+    alert_rule_test:
+      - {alertname: GenerationFrequentElections, eval_time: 30m}
+  - name: FrequentElections fires
+    interval: 1m
+    input_series:
+      - {series: 'generation_elections_total{job="generation",instance="a"}', values: '0+2x40'}
+      - {series: 'generation_shards_led{job="generation",instance="a"}', values: '4x40'}
+    alert_rule_test:
+      - {alertname: GenerationFrequentElections, eval_time: 14m}
+      - alertname: GenerationFrequentElections
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: generation, severity: warning}
+            exp_annotations: {summary: "Leaders keep changing. Look for stalls of the network, disks or processors."}
+  - name: FollowerLagging is silent
+    interval: 1m
+    input_series:
+      - {series: 'generation_follower_lag_entries{job="generation",instance="a",peer="2"}', values: '3x40'}
+    alert_rule_test:
+      - {alertname: GenerationFollowerLagging, eval_time: 30m}
+  - name: FollowerLagging fires
+    interval: 1m
+    input_series:
+      - {series: 'generation_follower_lag_entries{job="generation",instance="a",peer="2"}', values: '5000x40'}
+    alert_rule_test:
+      - {alertname: GenerationFollowerLagging, eval_time: 9m}
+      - alertname: GenerationFollowerLagging
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: generation, peer: "2", severity: warning}
+            exp_annotations: {summary: "Node 2 does not keep up with its leaders."}
+  - name: PeerDisconnected is silent
+    interval: 1m
+    input_series:
+      - {series: 'generation_peer_connected{job="generation",instance="a",peer="2"}', values: '0x40'}
+    alert_rule_test:
+      - {alertname: GenerationPeerDisconnected, eval_time: 30m}
+  - name: PeerDisconnected fires
+    interval: 1m
+    input_series:
+      - {series: 'generation_peer_connected{job="generation",instance="a",peer="2"}', values: '0x40'}
+      - {series: 'generation_follower_lag_entries{job="generation",instance="a",peer="2"}', values: '0x40'}
+    alert_rule_test:
+      - {alertname: GenerationPeerDisconnected, eval_time: 4m}
+      - alertname: GenerationPeerDisconnected
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: generation, instance: a, peer: "2", severity: warning}
+            exp_annotations: {summary: "a cannot reach its follower, node 2."}
+  - name: RequestsFailing is silent
+    interval: 1m
+    input_series:
+      - {series: 'generation_requests_total{job="generation",instance="a",operation="put",outcome="ok"}', values: '0+100x40'}
+      - {series: 'generation_requests_total{job="generation",instance="a",operation="put",outcome="not_found"}', values: '0+100x40'}
+      - {series: 'generation_requests_total{job="generation",instance="a",operation="put",outcome="busy"}', values: '0+1x40'}
+    alert_rule_test:
+      - {alertname: GenerationRequestsFailing, eval_time: 30m}
+  - name: RequestsFailing fires
+    interval: 1m
+    input_series:
+      - {series: 'generation_requests_total{job="generation",instance="a",operation="put",outcome="ok"}', values: '0+100x40'}
+      - {series: 'generation_requests_total{job="generation",instance="a",operation="put",outcome="no_quorum"}', values: '0+20x40'}
+    alert_rule_test:
+      - {alertname: GenerationRequestsFailing, eval_time: 4m}
+      - alertname: GenerationRequestsFailing
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: generation, severity: critical}
+            exp_annotations: {summary: "More than 5 % of the requests fail. The dashboard shows their outcomes."}
+  - name: MemoryFull is silent
+    interval: 1m
+    input_series:
+      - {series: 'generation_requests_total{job="generation",instance="a",operation="put",outcome="out_of_memory"}', values: '0+0x40'}
+    alert_rule_test:
+      - {alertname: GenerationMemoryFull, eval_time: 30m}
+  - name: MemoryFull fires
+    interval: 1m
+    input_series:
+      - {series: 'generation_requests_total{job="generation",instance="a",operation="put",outcome="out_of_memory"}', values: '0+5x40'}
+    alert_rule_test:
+      - {alertname: GenerationMemoryFull, eval_time: 4m}
+      - alertname: GenerationMemoryFull
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: generation, severity: warning}
+            exp_annotations: {summary: "Writes are refused for lack of memory. Raise the budget, or delete keys."}
+  - name: HighLatency is silent
+    interval: 1m
+    input_series:
+      - {series: 'generation_request_duration_seconds_bucket{job="generation",instance="a",operation="get",le="0.01"}', values: '0+100x40'}
+      - {series: 'generation_request_duration_seconds_bucket{job="generation",instance="a",operation="get",le="1.0"}', values: '0+100x40'}
+      - {series: 'generation_request_duration_seconds_bucket{job="generation",instance="a",operation="get",le="+Inf"}', values: '0+100x40'}
+    alert_rule_test:
+      - {alertname: GenerationHighLatency, eval_time: 30m}
+  - name: HighLatency fires
+    interval: 1m
+    input_series:
+      - {series: 'generation_request_duration_seconds_bucket{job="generation",instance="a",operation="get",le="0.01"}', values: '0+0x40'}
+      - {series: 'generation_request_duration_seconds_bucket{job="generation",instance="a",operation="get",le="1.0"}', values: '0+100x40'}
+      - {series: 'generation_request_duration_seconds_bucket{job="generation",instance="a",operation="get",le="+Inf"}', values: '0+100x40'}
+    alert_rule_test:
+      - {alertname: GenerationHighLatency, eval_time: 9m}
+      - alertname: GenerationHighLatency
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: generation, severity: warning}
+            exp_annotations: {summary: "1 % of the requests take over 250 ms. See `generation diagnostics slow`."}
+  - name: JournalSlow is silent
+    interval: 1m
+    input_series:
+      - {series: 'generation_journal_sync_duration_seconds_bucket{job="generation",instance="a",le="0.01"}', values: '0+100x40'}
+      - {series: 'generation_journal_sync_duration_seconds_bucket{job="generation",instance="a",le="1.0"}', values: '0+100x40'}
+      - {series: 'generation_journal_sync_duration_seconds_bucket{job="generation",instance="a",le="+Inf"}', values: '0+100x40'}
+    alert_rule_test:
+      - {alertname: GenerationJournalSlow, eval_time: 30m}
+  - name: JournalSlow fires
+    interval: 1m
+    input_series:
+      - {series: 'generation_journal_sync_duration_seconds_bucket{job="generation",instance="a",le="0.01"}', values: '0+0x40'}
+      - {series: 'generation_journal_sync_duration_seconds_bucket{job="generation",instance="a",le="1.0"}', values: '0+100x40'}
+      - {series: 'generation_journal_sync_duration_seconds_bucket{job="generation",instance="a",le="+Inf"}', values: '0+100x40'}
+    alert_rule_test:
+      - {alertname: GenerationJournalSlow, eval_time: 9m}
+      - alertname: GenerationJournalSlow
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: generation, instance: a, severity: warning}
+            exp_annotations: {summary: "The disk of a takes over 100 ms for 1 % of its writes."}
+  - name: DiskLow is silent
+    interval: 1m
+    input_series:
+      - {series: 'generation_disk_available_bytes{job="generation",instance="a"}', values: '9000000000x40'}
+      - {series: 'generation_memory_used_bytes{job="generation",instance="a"}', values: '1000000000x40'}
+    alert_rule_test:
+      - {alertname: GenerationDiskLow, eval_time: 30m}
+  - name: DiskLow fires
+    interval: 1m
+    input_series:
+      - {series: 'generation_disk_available_bytes{job="generation",instance="a"}', values: '1100000000x40'}
+      - {series: 'generation_memory_used_bytes{job="generation",instance="a"}', values: '1000000000x40'}
+    alert_rule_test:
+      - {alertname: GenerationDiskLow, eval_time: 4m}
+      - alertname: GenerationDiskLow
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: generation, instance: a, severity: warning}
+            exp_annotations: {summary: "The disk of a may have no room for new snapshots."}
+  - name: SnapshotsFailing is silent
+    interval: 1m
+    input_series:
+      - {series: 'generation_snapshot_failures_total{job="generation",instance="a"}', values: '0+0x40'}
+    alert_rule_test:
+      - {alertname: GenerationSnapshotsFailing, eval_time: 30m}
+  - name: SnapshotsFailing fires
+    interval: 1m
+    input_series:
+      - {series: 'generation_snapshot_failures_total{job="generation",instance="a"}', values: '0+60x40'}
+    alert_rule_test:
+      - {alertname: GenerationSnapshotsFailing, eval_time: 4m}
+      - alertname: GenerationSnapshotsFailing
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: generation, instance: a, severity: critical}
+            exp_annotations: {summary: "a cannot write snapshots, and will refuse writes when its journal is full."}
+  - name: BackupOverdue is silent
+    interval: 1m
+    input_series:
+      - {series: 'generation_backup_age_seconds{job="generation",instance="a"}', values: '600x40'}
+      - {series: 'generation_backup_age_seconds{job="generation",instance="b"}', values: '90000x40'}
+      - {series: 'generation_backup_interval_seconds{job="generation",instance="a"}', values: '3600x40'}
+    alert_rule_test:
+      - {alertname: GenerationBackupOverdue, eval_time: 30m}
+  - name: BackupOverdue fires
+    interval: 1m
+    input_series:
+      - {series: 'generation_backup_age_seconds{job="generation",instance="a"}', values: '9000x40'}
+      - {series: 'generation_backup_interval_seconds{job="generation",instance="a"}', values: '3600x40'}
+    alert_rule_test:
+      - {alertname: GenerationBackupOverdue, eval_time: 9m}
+      - alertname: GenerationBackupOverdue
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: generation, severity: warning}
+            exp_annotations: {summary: "The newest backup is older than two intervals. See `generation status`."}
+  - name: BackupFailing is silent
+    interval: 1m
+    input_series:
+      - {series: 'generation_backup_failure_age_seconds{job="generation",instance="a"}', values: '9000x40'}
+      - {series: 'generation_backup_age_seconds{job="generation",instance="b"}', values: '600x40'}
+    alert_rule_test:
+      - {alertname: GenerationBackupFailing, eval_time: 30m}
+  - name: BackupFailing fires
+    interval: 1m
+    input_series:
+      - {series: 'generation_backup_failure_age_seconds{job="generation",instance="a"}', values: '30x40'}
+    alert_rule_test:
+      - {alertname: GenerationBackupFailing, eval_time: 14m}
+      - alertname: GenerationBackupFailing
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: generation, severity: warning}
+            exp_annotations: {summary: "No backup has succeeded since the last failure. `generation status` shows the error."}
+  - name: CertificateExpiring is silent
+    interval: 1m
+    input_series:
+      - {series: 'generation_certificate_expiry_timestamp_seconds{job="generation",instance="a",certificate="node"}', values: '9000000x40'}
+    alert_rule_test:
+      - {alertname: GenerationCertificateExpiring, eval_time: 30m}
+  - name: CertificateExpiring fires
+    interval: 1m
+    input_series:
+      - {series: 'generation_certificate_expiry_timestamp_seconds{job="generation",instance="a",certificate="node"}', values: '900000x40'}
+    alert_rule_test:
+      - {alertname: GenerationCertificateExpiring, eval_time: 9m}
+      - alertname: GenerationCertificateExpiring
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: generation, instance: a, certificate: node, severity: warning}
+            exp_annotations: {summary: "The node certificate of a expires within 14 days."}
+  - name: ClockSkew is silent
+    interval: 1m
+    input_series:
+      - {series: 'generation_clock_skew_seconds{job="generation",instance="a"}', values: '0.01x40'}
+    alert_rule_test:
+      - {alertname: GenerationClockSkew, eval_time: 30m}
+  - name: ClockSkew fires
+    interval: 1m
+    input_series:
+      - {series: 'generation_clock_skew_seconds{job="generation",instance="a"}', values: '0.8x40'}
+    alert_rule_test:
+      - {alertname: GenerationClockSkew, eval_time: 4m}
+      - alertname: GenerationClockSkew
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: generation, instance: a, severity: warning}
+            exp_annotations: {summary: "The clock of a is off. At one second the node is given no leaderships."}
+  - name: AccessPolicyError is silent
+    interval: 1m
+    input_series:
+      - {series: 'generation_access_policy_error{job="generation",instance="a"}', values: '0x40'}
+    alert_rule_test:
+      - {alertname: GenerationAccessPolicyError, eval_time: 30m}
+  - name: AccessPolicyError fires
+    interval: 1m
+    input_series:
+      - {series: 'generation_access_policy_error{job="generation",instance="a"}', values: '1x40'}
+    alert_rule_test:
+      - {alertname: GenerationAccessPolicyError, eval_time: 4m}
+      - alertname: GenerationAccessPolicyError
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: generation, instance: a, severity: warning}
+            exp_annotations: {summary: "a cannot load the newest access policy. Check its log."}

@@ -1,0 +1,123 @@
+# Prometheus alert rules for Generation. Each cluster must be scraped as a job of its own.
+groups:
+  - name: generation
+    rules:
+      - alert: GenerationNodeDown
+        expr: up == 0 and on (job, instance) max_over_time(generation_node_info[1d])
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot be scraped. Check the process, and `generation status`."
+      - alert: GenerationNodeNotReady
+        expr: generation_ready == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is not ready. Its /readyz says why."
+      - alert: GenerationShardsLeaderless
+        expr: max by (job) (generation_shards_leaderless) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Shards have no leader and refuse writes. `generation status` names the missing nodes."
+      - alert: GenerationShardsUnderReplicated
+        expr: sum by (job) (generation_shards_under_replicated) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Shards lack a replica. Start or replace the missing node."
+      - alert: GenerationReplicaFailed
+        expr: generation_replicas_failed + generation_journal_failed > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A replica or journal on {{ $labels.instance }} has failed. Check its log and disk, then restart it."
+      - alert: GenerationFrequentElections
+        expr: sum by (job) (increase(generation_elections_total[10m])) > 2 * sum by (job) (generation_shards_led)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Leaders keep changing. Look for stalls of the network, disks or processors."
+      - alert: GenerationFollowerLagging
+        expr: max by (job, peer) (generation_follower_lag_entries) > 1000
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.peer }} does not keep up with its leaders."
+      - alert: GenerationPeerDisconnected
+        expr: generation_peer_connected == 0 and on (job, instance, peer) generation_follower_lag_entries
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot reach its follower, node {{ $labels.peer }}."
+      - alert: GenerationRequestsFailing
+        expr: >-
+          sum by (job) (rate(generation_requests_total{outcome=~"busy|no_quorum|in_doubt|deadline_exceeded|read_only|disk_failed|internal"}[5m]))
+          / sum by (job) (rate(generation_requests_total[5m])) > 0.05
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "More than 5 % of the requests fail. The dashboard shows their outcomes."
+      - alert: GenerationMemoryFull
+        expr: sum by (job) (rate(generation_requests_total{outcome="out_of_memory"}[5m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Writes are refused for lack of memory. Raise the budget, or delete keys."
+      - alert: GenerationHighLatency
+        expr: >-
+          histogram_quantile(0.99, sum by (job, le) (rate(generation_request_duration_seconds_bucket{operation=~"get|put|delete|incr|touch"}[5m]))) > 0.25
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "1 % of the requests take over 250 ms. See `generation diagnostics slow`."
+      - alert: GenerationJournalSlow
+        expr: histogram_quantile(0.99, rate(generation_journal_sync_duration_seconds_bucket[5m])) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} takes over 100 ms for 1 % of its writes."
+      - alert: GenerationDiskLow
+        expr: generation_disk_available_bytes < generation_memory_used_bytes + 256 * 1024 * 1024
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} may have no room for new snapshots."
+      - alert: GenerationSnapshotsFailing
+        expr: rate(generation_snapshot_failures_total[2m]) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot write snapshots, and will refuse writes when its journal is full."
+      - alert: GenerationBackupOverdue
+        expr: min by (job) (generation_backup_age_seconds) > 2 * max by (job) (generation_backup_interval_seconds)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The newest backup is older than two intervals. See `generation status`."
+      - alert: GenerationBackupFailing
+        expr: >-
+          min by (job) (generation_backup_failure_age_seconds)
+          unless min by (job) (generation_backup_age_seconds) < min by (job) (generation_backup_failure_age_seconds)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "No backup has succeeded since the last failure. `generation status` shows the error."
+      - alert: GenerationCertificateExpiring
+        expr: generation_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires within 14 days."
+      - alert: GenerationClockSkew
+        expr: generation_clock_skew_seconds > 0.5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of {{ $labels.instance }} is off. At one second the node is given no leaderships."
+      - alert: GenerationAccessPolicyError
+        expr: generation_access_policy_error == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot load the newest access policy. Check its log."
