@@ -16,7 +16,7 @@ use crate::destination::{Destination, Upload};
 use crate::download::Download;
 use crate::manifest::{Contents, Image, Manifest};
 use crate::progress::{Limiter, Observer, Progress, Stage};
-use crate::{BackupId, Entry, Error};
+use crate::{BackupId, Entry, Error, access};
 
 /// Shards whose snapshots are written while an earlier one is copied, unless the rate is limited.
 const LOOK_AHEAD: u16 = 3;
@@ -96,6 +96,7 @@ impl Copier<'_> {
             }
             images.push(self.copy(&mut *upload, shard).await?);
         }
+        let policy = access::section(self.client, self.options.patience).await?;
         let manifest = Manifest {
             id: id.clone(),
             cluster: self.client.known_map().cluster,
@@ -103,7 +104,10 @@ impl Copier<'_> {
             finished_ms: now_ms(),
             settings: named(&shards[0].settings, count),
             shards: images,
-            sections: BTreeMap::new(),
+            sections: policy
+                .map(|section| (access::SECTION.to_owned(), section))
+                .into_iter()
+                .collect(),
         };
         upload.commit(manifest.encode()).await?;
         Ok(manifest)

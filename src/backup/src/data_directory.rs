@@ -6,6 +6,9 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 use futures_util::{StreamExt as _, stream};
+use generation_access::Policy;
+use generation_access::messages::{self, Versioned};
+use generation_engine::cluster::Cluster;
 use generation_engine::machine::Head;
 use tokio::io::AsyncReadExt as _;
 
@@ -91,6 +94,30 @@ impl DataDirectory {
             snapshots,
             _lock: lock,
         })
+    }
+
+    /// The access policy in the node's copy of the cluster's records: a u32 length, then the records.
+    pub(crate) fn policy(&self) -> Result<Option<Policy>, Error> {
+        let path = self.path.join("core-0/cluster/records");
+        let bytes = match fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            read => read.map_err(|error| unreadable(&path, &error))?,
+        };
+        let corrupt = |problem: &dyn std::fmt::Display| Error::Corrupt {
+            part: path.display().to_string(),
+            problem: format!("{problem}; pass --policy keep to restore the entries without the access policy"),
+        };
+        let records = bytes
+            .split_first_chunk()
+            .and_then(|(len, rest)| rest.get(..u32::from_le_bytes(*len) as usize));
+        let cluster = Cluster::decode(records.unwrap_or_default()).map_err(|error| corrupt(&error))?;
+        let stored = cluster
+            .access_policy()
+            .map(|(value, _)| messages::decode::<Versioned>(value));
+        Ok(stored
+            .transpose()
+            .map_err(|error| corrupt(&error))?
+            .map(|stored| stored.policy))
     }
 
     /// The shards that have a snapshot.

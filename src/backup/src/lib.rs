@@ -10,6 +10,7 @@
 
 #![forbid(unsafe_code)]
 
+mod access;
 pub mod catalog;
 mod cluster;
 mod create;
@@ -26,6 +27,7 @@ pub mod schedule;
 mod snapshot;
 mod source;
 
+pub use access::{PolicyChoice, PolicyOutcome};
 pub use create::{CreateOptions, create};
 pub use data_directory::DataDirectory;
 pub use entry::Entry;

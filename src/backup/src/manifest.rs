@@ -137,7 +137,11 @@ impl Manifest {
         if !(1..=generation_proto::limits::MAX_SHARDS).contains(&manifest.shards.len()) {
             return Err(corrupt(format!("it lists {} shards", manifest.shards.len())));
         }
-        match manifest.sections.iter().find(|(_, section)| section.required) {
+        let mut unknown = manifest
+            .sections
+            .iter()
+            .filter(|(name, _)| *name != crate::access::SECTION);
+        match unknown.find(|(_, section)| section.required) {
             Some((name, _)) => Err(newer(format!("has a section {name:?} that this release does not know"))),
             None => Ok(manifest),
         }

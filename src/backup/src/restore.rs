@@ -1,7 +1,7 @@
 //! Restores a backup into a cluster of any shape.
 //!
 //! ```text
-//! read and check everything ─▶ check capacity ─▶ raise versions ─▶ delete what is replaced ─▶ write
+//! read and check everything ─▶ check capacity ─▶ apply the policy ─▶ raise versions ─▶ delete what is replaced ─▶ write
 //! ```
 //! Nothing is changed before the third step. Entries are written as ordinary puts, which can be repeated, so a restore that was
 //! interrupted continues with the shards of the source that it had not finished.
@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use self::checkpoint::Checkpoint;
 use self::writer::Writer;
+use crate::access::{Plan, PolicyChoice, PolicyOutcome};
 use crate::cluster::{REQUEST_TIMEOUT, RETRY_PAUSE, Shard, named, persist};
 use crate::progress::Observer;
 use crate::{Error, Source};
@@ -51,6 +52,8 @@ pub struct RestoreOptions {
     pub prefix: Vec<u8>,
     /// What becomes of the cluster's entries.
     pub existing: Existing,
+    /// What becomes of the cluster's access policy.
+    pub policy: PolicyChoice,
     /// Whether a cluster that evicts is given more than it can hold.
     pub allow_eviction: bool,
     /// Whether entries are deleted although the source has none to put in their place.
@@ -78,6 +81,8 @@ pub struct Restored {
     pub deleted: u64,
     /// Whether the entries do not all fit, so that the cluster evicts some.
     pub evicts: bool,
+    /// What became of the access policy.
+    pub policy: PolicyOutcome,
     /// Settings in which the cluster differs from the backup: the name, the backup's value and the cluster's.
     pub differing_settings: Vec<(String, String, String)>,
 }
@@ -116,6 +121,7 @@ pub async fn restore(
             --replace to delete them first, or --resume to continue an interrupted restore";
         return Err(Error::Usage(message.to_owned()).into());
     }
+    let policy = Plan::new(client, source, options.policy, options.patience).await?;
     let mut shards = source.shards();
     shards.retain(|shard| resumed.as_ref().is_none_or(|resumed| !resumed.done.contains(shard)));
     let demand = capacity::measure(client, source, &shards, options, &target, observer).await?;
@@ -142,9 +148,11 @@ pub async fn restore(
                 0
             },
             evicts,
+            policy: policy.outcome,
             differing_settings,
         });
     }
+    policy.apply(client, options.patience).await?;
     let checkpoint = match resumed {
         Some(checkpoint) => checkpoint,
         None => begin(client, source, options).await?,
@@ -157,6 +165,7 @@ pub async fn restore(
     })?;
     Ok(Restored {
         evicts,
+        policy: policy.outcome,
         differing_settings,
         ..writer.counts()
     })

@@ -58,6 +58,12 @@ impl Status {
         }
     }
 
+    /// The version and the age of a node's access policy.
+    fn policy(&self, node: u64) -> Option<(u64, u64)> {
+        let get = |counter| self.survey.get(node, counter);
+        get("node.access_policy_version").zip(get("node.access_policy_age_ms"))
+    }
+
     fn warnings(&self, node: u64) -> Vec<String> {
         warnings::of_node(&self.survey, node, self.map.shards.len())
     }
@@ -111,6 +117,7 @@ impl Status {
                     "addr": node.addr.to_string(),
                     "state": self.state(node),
                     "warnings": self.warnings(node.id),
+                    "access_policy": self.policy(node.id).map(|(version, age_ms)| json!({ "version": version, "age_ms": age_ms })),
                     "cores": node.cores,
                     "records": sum("records"),
                     "used_bytes": sum("used_bytes"),
@@ -202,6 +209,9 @@ impl Status {
                     sum("evictions"),
                     sum("expirations"),
                 );
+            }
+            if let Some((version @ 1.., age_ms)) = self.policy(id) {
+                let _ = writeln!(text, "  access policy {version}, age {} s", age_ms / 1000);
             }
             for warning in self.warnings(id) {
                 let _ = writeln!(text, "  WARNING: {warning}");

@@ -14,6 +14,9 @@ const TOLERATED_SKEW_MS: u64 = 1_000;
 pub(crate) const LEASE_READS: &str =
     "lease reads are enabled (cluster.lease_reads); reads can be stale after an undetected machine pause";
 
+/// An access policy that may be out of date for longer is worth a warning, in milliseconds.
+const TOLERATED_POLICY_AGE_MS: u64 = 2_000;
+
 /// All warnings about a node of a cluster with `shards` shards.
 pub fn of_node(survey: &Survey, node: u64, shards: usize) -> Vec<String> {
     let get = |counter| survey.get(node, counter).filter(|value| *value != 0);
@@ -50,6 +53,7 @@ pub fn of_node(survey: &Survey, node: u64, shards: usize) -> Vec<String> {
             "runs an older release than other nodes; the cluster keeps its format until it is upgraded".to_owned(),
         );
     }
+    warnings.extend(of_access(survey, node));
     warnings.extend(of_replicas(survey, node, shards));
     warnings.extend(of_distance(survey, node));
     warnings
@@ -93,6 +97,32 @@ pub fn ended(survey: &Survey, node: u64, shard: usize) -> Option<&'static str> {
         3 => Some("stopped"),
         _ => Some("defect"),
     }
+}
+
+fn of_access(survey: &Survey, node: u64) -> Option<String> {
+    /// The versions of policy files are at least this. They are hashes, so they have no order.
+    const FILE_VERSIONS: u64 = 1 << 31;
+    let version_of = |node| survey.get(node, "node.access_policy_version");
+    let (version, age_ms) = (version_of(node)?, survey.get(node, "node.access_policy_age_ms")?);
+    let age_s = age_ms / 1000;
+    if survey.get(node, "node.access_policy_error") == Some(1) {
+        return Some(format!(
+            "has not been able to load its access policy for {age_s} s; see its log"
+        ));
+    }
+    if age_ms > TOLERATED_POLICY_AGE_MS {
+        return Some(format!(
+            "has been out of contact with the controller for {age_s} s, so its access policy may be out of date"
+        ));
+    }
+    let differs = |other: &u64| version_of(*other).is_some_and(|other| other != version);
+    let others: Vec<u64> = survey.nodes().filter(differs).collect();
+    (version >= FILE_VERSIONS && !others.is_empty()).then(|| {
+        format!(
+            "its `access.policy_file` differs from the policy of {}",
+            survey::nodes(others)
+        )
+    })
 }
 
 fn of_replicas(survey: &Survey, node: u64, shards: usize) -> Vec<String> {

@@ -455,6 +455,11 @@ impl<D: Disk> Service<D> {
         self.access.review(&mut self.clients, &mut self.counters.stats);
     }
 
+    /// Records that a connection for the peer protocol was refused.
+    pub(crate) fn refused_peer(&mut self, remote: Option<SocketAddr>, reason: &str) {
+        self.access.refused_peer(remote, reason, &mut self.counters.stats);
+    }
+
     /// The access policy in force.
     pub(crate) fn policy(&self) -> &Arc<Policy> {
         self.access.policy()

@@ -187,8 +187,8 @@ pub enum Rejected {
     /// An argument is out of its range.
     #[error("{0}")]
     InvalidArgument(String),
-    /// The certificate does not permit it.
-    #[error("the client's certificate does not permit this: {0}")]
+    /// The access policy does not permit it.
+    #[error("permission denied: {0}")]
     PermissionDenied(String),
     /// The write session expired; the write was not executed.
     #[error("the write session is unknown or has expired; the write was not executed under it")]

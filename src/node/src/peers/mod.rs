@@ -228,12 +228,12 @@ impl fmt::Debug for Answer {
 }
 
 /// Whose an event is.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Routed {
     /// A peer's.
     Peer,
-    /// Somebody's who asked for the peer protocol and was turned away.
-    Refused,
+    /// Somebody's who asked for the peer protocol and was turned away, with its address and the reason.
+    Refused(Option<std::net::SocketAddr>, String),
     /// Not a peer's.
     Other,
 }

@@ -193,6 +193,11 @@ impl Access {
         principal
     }
 
+    pub(super) fn refused_peer(&mut self, remote: Option<SocketAddr>, reason: &str, stats: &mut NodeStats) {
+        stats.connections_unauthorized += 1;
+        self.audit.peer_refusal(self.now, remote, reason, stats);
+    }
+
     /// Takes the members and the policy from the controller's records. The clients must be [reviewed](Self::review) next.
     pub(super) fn set_view(&mut self, view: &View) {
         let Some(cluster) = view.cluster.as_ref().filter(|cluster| cluster.config().is_some()) else {

@@ -1,6 +1,7 @@
 //! Clusters of real processes on the real disk, behind real faults: nodes that are killed, wiped and started again, directories that are
 //! somebody else's, files with a flipped bit, and disks that are full or fail.
 
+mod access;
 mod backups;
 mod clients;
 mod cores;

@@ -1,5 +1,6 @@
 //! A cluster whose nodes come and go: founded by one, joined by others.
 
+mod access;
 mod disks;
 mod recovery;
 

@@ -84,9 +84,9 @@ impl Exchange {
                 Routed::Peer
             }
             Err(reason) => {
-                tracing::info!(remote = ?driver.remote(key), reason, "peer connection refused");
+                let remote = driver.remote(key);
                 driver.close(self.now, key, close_code::UNAUTHORIZED, &reason);
-                Routed::Refused
+                Routed::Refused(remote, reason)
             }
         }
     }

@@ -50,6 +50,20 @@ impl Audit {
         }
     }
 
+    /// Logs a refused peer. It is no warning, because a node that has just joined is refused for a moment.
+    pub(super) fn peer_refusal(
+        &mut self,
+        now: Option<Instant>,
+        address: Option<SocketAddr>,
+        reason: &str,
+        stats: &mut NodeStats,
+    ) {
+        if self.refusals.take(now, REFUSALS, stats) {
+            let address = address.map(tracing::field::display);
+            tracing::info!(target: "audit", address, reason = cut(reason), "peer connection refused");
+        }
+    }
+
     /// Logs an administrative request that is about to be executed.
     pub(super) fn change(
         &mut self,

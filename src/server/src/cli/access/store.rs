@@ -51,13 +51,13 @@ impl Store {
                     policy,
                 })
             }
-            Self::Cluster(client) => match ask(client, None, Verb::Read, &[]).await {
+            Self::Cluster(client) => match newest(client).await {
                 Err(failure) if failure.exit == Exit::Unavailable => {
                     let current = ask(client, None, Verb::Enforced, &[]).await.map_err(|_| failure)?;
                     super::note("the controller does not answer; this is the last policy of one node");
                     Ok(current)
                 }
-                result => result,
+                result => result.map(|(_, current)| current),
             },
         }
     }
@@ -106,7 +106,7 @@ impl Store {
 }
 
 /// Replaces a policy file atomically, with the mode and the owner that it had.
-pub(in crate::cli) fn write_policy_file(path: &Path, policy: &Policy) -> Result<(), Failure> {
+fn write_policy_file(path: &Path, policy: &Policy) -> Result<(), Failure> {
     let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let old = fs::metadata(&path).ok();
     let mode = old.as_ref().map_or(0o644, |old| old.mode() & 0o777);
@@ -151,13 +151,13 @@ fn change_file(path: &Path, edit: impl Fn(&mut Policy) -> Result<(), String>) ->
 
 async fn change_cluster(client: &Client, edit: impl Fn(&mut Policy) -> Result<(), String>) -> Result<Outcome, Failure> {
     for attempt in 0..ATTEMPTS {
-        let current: Current = ask(client, None, Verb::Read, &[]).await?;
+        let (node, current) = newest(client).await?;
         let outcome = edited(&current.policy, &edit)?;
         let body = messages::encode(&Versioned {
             version: current.version,
             policy: outcome.policy.clone(),
         });
-        let Written { stored, version } = ask(client, None, Verb::Write, &body).await.map_err(in_doubt)?;
+        let Written { stored, version } = ask(client, node, Verb::Write, &body).await.map_err(in_doubt)?;
         if stored {
             return Ok(Outcome {
                 version,
@@ -171,6 +171,20 @@ async fn change_cluster(client: &Client, edit: impl Fn(&mut Policy) -> Result<()
         Exit::Unavailable,
         "other changes of the policy keep coming first; try again",
     ))
+}
+
+/// The newest policy, and the node to ask if not every node will do: one that has lost its disk knows no controller.
+async fn newest(client: &Client) -> Result<(Option<u64>, Current), Failure> {
+    let failure = match ask(client, None, Verb::Read, &[]).await {
+        Err(failure) if failure.code == "invalid_argument" => failure,
+        result => return result.map(|current| (None, current)),
+    };
+    for node in client.known_map().nodes {
+        if let Ok(current) = ask(client, Some(node.id), Verb::Read, &[]).await {
+            return Ok((Some(node.id), current));
+        }
+    }
+    Err(failure)
 }
 
 /// A change whose reply is missing may have been stored, though the client takes the request for one that can be repeated.

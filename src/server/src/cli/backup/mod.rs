@@ -28,7 +28,7 @@ use crate::config::MIN_BACKUP_RATE;
     generation backup restore /var/backups/generation --prefix user: --merge\n  \
     generation backup prune /var/backups/generation --keep 7\n\n\
     DESTINATION is a directory, postgres://… (with libpq's PG* variables) or s3://BUCKET/PREFIX (with the AWS_* \
-    variables). `create` and `restore` need an administrator's certificate; the others do not contact a cluster. Each \
+    variables). `create` needs the `backup` permission and `restore` `admin`; the others do not contact a cluster. Each \
     shard is exact at one log index, but a backup is not one instant across shards. A damaged backup is refused with \
     exit code 7, and one of a newer format with 2.")]
 pub struct Args {
@@ -48,6 +48,8 @@ enum Command {
     Verify(inventory::Verify),
     /// Write a backup, or the snapshots of a stopped node, into the cluster.
     Restore(restore::Restore),
+    /// Print the access policy of a backup as a policy file.
+    Policy(ShowPolicy),
     /// Remove old backups. The newest complete one always stays.
     Prune(inventory::Prune),
 }
@@ -81,6 +83,15 @@ struct Create {
     transfer: Transfer,
 }
 
+#[derive(Debug, clap::Args)]
+struct ShowPolicy {
+    #[command(flatten)]
+    address: Address,
+    /// The backup, instead of the newest complete one.
+    #[arg(long)]
+    id: Option<BackupId>,
+}
+
 /// Runs `generation backup`.
 pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     block_on(async {
@@ -89,6 +100,7 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
             Command::List(list) => list.run(globals).await,
             Command::Verify(verify) => verify.run(globals).await,
             Command::Restore(restore) => restore.run(&args.connection, globals).await,
+            Command::Policy(policy) => policy.run(globals).await,
             Command::Prune(prune) => prune.run(globals).await,
         }
     })
@@ -116,6 +128,14 @@ impl Create {
             start.elapsed().as_secs_f64()
         );
         print(globals, &inventory::describe(&manifest), &text)
+    }
+}
+
+impl ShowPolicy {
+    async fn run(&self, globals: &Globals) -> Result<Exit, Failure> {
+        let (source, _) = self.address.source(self.id.as_ref()).await?;
+        let policy = source.policy()?.unwrap_or_default();
+        print(globals, &json!(policy), crate::policy_file::render(&policy).trim_end())
     }
 }
 

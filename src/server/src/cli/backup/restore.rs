@@ -6,7 +6,9 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
 use std::time::Instant;
 
-use generation_backup::{BackupId, Existing, RestoreError, RestoreOptions, Restored, Source};
+use generation_backup::{
+    BackupId, Existing, PolicyChoice, PolicyOutcome, RestoreError, RestoreOptions, Restored, Source,
+};
 use serde_json::{Value, json};
 
 use super::{Address, Bar, Transfer, id_of, print};
@@ -36,6 +38,10 @@ pub(super) struct Restore {
     /// Delete the cluster's entries first; with --prefix, only those with the prefix.
     #[arg(long)]
     replace: bool,
+    /// What to do with the backup's access policy: apply it unless the cluster has its own (auto), apply it (replace),
+    /// or leave the cluster's as it is (keep).
+    #[arg(long, value_name = "auto|replace|keep", default_value = "auto", value_parser = policy_choice)]
+    policy: PolicyChoice,
     /// Restore into a cache that is too small, and let it evict.
     #[arg(long)]
     allow_eviction: bool,
@@ -76,6 +82,7 @@ impl Restore {
                 (_, true) => Existing::Replace,
                 _ => Existing::Refuse,
             },
+            policy: self.policy,
             allow_eviction: self.allow_eviction,
             allow_emptying: self.id.is_some() || matches!(source, Source::Snapshots(_)),
             dry_run: self.dry_run,
@@ -107,6 +114,14 @@ impl Restore {
         if restored.evicts {
             warnings.push("the entries do not all fit: the cluster evicts some".to_owned());
         }
+        let policy = match restored.policy {
+            PolicyOutcome::Unchanged => "unchanged",
+            PolicyOutcome::Applied => "applied",
+            PolicyOutcome::Kept => "kept",
+        };
+        if restored.policy == PolicyOutcome::Kept {
+            warnings.push("the backup's access policy is not applied; --policy replace applies it".to_owned());
+        }
         if matches!(source, Source::Snapshots(_)) {
             warnings
                 .push("writes after each shard's snapshot are only in the journal, and are not restored".to_owned());
@@ -122,7 +137,7 @@ impl Restore {
         } = restored;
         let json: Value = json!({
             "id": id_of(source), "restored": written, "expired": expired, "deleted": deleted,
-            "dry_run": self.dry_run, "warnings": warnings,
+            "dry_run": self.dry_run, "policy": policy, "warnings": warnings,
         });
         let text = if self.dry_run {
             format!(
@@ -134,7 +149,21 @@ impl Restore {
                 "restored {written} entries from {source} in {seconds:.1} s ({expired} had expired, {deleted} deleted first)"
             )
         };
+        let text = match restored.policy {
+            PolicyOutcome::Applied if self.dry_run => text + "\nwould apply its access policy",
+            PolicyOutcome::Applied => text + "\napplied its access policy",
+            _ => text,
+        };
         print(globals, &json, &text)
+    }
+}
+
+fn policy_choice(text: &str) -> Result<PolicyChoice, String> {
+    match text {
+        "auto" => Ok(PolicyChoice::Auto),
+        "replace" => Ok(PolicyChoice::Replace),
+        "keep" => Ok(PolicyChoice::Keep),
+        _ => Err("expected auto, replace or keep".to_owned()),
     }
 }
 

@@ -1,6 +1,7 @@
 //! `generation backup` against real clusters. The destinations themselves are tested in `generation-backup`.
 
 mod interruptions;
+mod policies;
 mod refusals;
 mod round_trips;
 mod schedules;
@@ -25,12 +26,12 @@ fn command(cluster: &Cluster, line: &str) -> Command {
     command
 }
 
-fn run(cluster: &Cluster, line: &str) -> Output {
+pub(crate) fn run(cluster: &Cluster, line: &str) -> Output {
     command(cluster, line).output().unwrap()
 }
 
 /// The objects that a command prints with `--json`. It must succeed.
-fn json(cluster: &Cluster, line: &str) -> Vec<Value> {
+pub(crate) fn json(cluster: &Cluster, line: &str) -> Vec<Value> {
     let output = run(cluster, &format!("{line} --json"));
     assert!(output.status.success(), "{line}: {output:?}");
     let objects = serde_json::Deserializer::from_slice(&output.stdout).into_iter();
@@ -39,7 +40,7 @@ fn json(cluster: &Cluster, line: &str) -> Vec<Value> {
 
 /// The command must exit with `code`, and its message must have `part`.
 #[track_caller]
-fn assert_fails(cluster: &Cluster, line: &str, code: i32, part: &str) {
+pub(crate) fn assert_fails(cluster: &Cluster, line: &str, code: i32, part: &str) {
     let output = run(cluster, line);
     let message = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(code), "{line}: {message}");

@@ -1,0 +1,204 @@
+//! The access policy in a backup. A backup of a cluster with the default policy has none, so that older releases can restore it.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use generation_access::Policy;
+use generation_access::messages::{self, Current, Source as Origin, Versioned, Whoami, Written};
+use generation_client::{Client, Rejected};
+use generation_proto::access::Verb;
+use serde::de::DeserializeOwned;
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::{RETRY_PAUSE, malformed, persist};
+use crate::manifest::Section;
+use crate::{Error, Source};
+
+/// The name of the manifest's section.
+pub(crate) const SECTION: &str = "access";
+
+/// What a restore does with the policy of a backup that has one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PolicyChoice {
+    /// Applies it, unless the cluster has a policy of its own.
+    Auto,
+    /// Applies it. The cluster's revocations are kept.
+    Replace,
+    /// Leaves the cluster's policy as it is.
+    Keep,
+}
+
+/// What a restore did with the policy, or would do.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum PolicyOutcome {
+    /// The source has no policy, or the cluster has the same.
+    #[default]
+    Unchanged,
+    /// The cluster has been given the source's policy.
+    Applied,
+    /// The cluster keeps a policy that may differ from the source's.
+    Kept,
+}
+
+/// The policy that a restore is to write, and the version that it replaces.
+pub(crate) struct Plan {
+    pub(crate) outcome: PolicyOutcome,
+    write: Option<Versioned>,
+}
+
+/// The section for a backup of `client`'s cluster.
+pub(crate) async fn section(client: &Client, patience: Duration) -> Result<Option<Section>, Error> {
+    let policy = current(client, patience).await?.map(|current| current.policy);
+    Ok(policy.filter(|policy| !policy.is_default()).map(|policy| Section {
+        required: true,
+        data: serde_json::json!(policy),
+    }))
+}
+
+impl Source {
+    /// Its access policy, unless that is the default.
+    pub fn policy(&self) -> Result<Option<Policy>, Error> {
+        let policy = match self {
+            Self::Backup(destination, manifest) => {
+                let section = manifest.sections.get(SECTION);
+                let policy = section.map(|section| serde_json::from_value(section.data.clone()));
+                policy.transpose().map_err(|error| {
+                    Error::Usage(format!(
+                        "cannot read the access policy in {} ({error}): use the release that wrote it, or a newer one",
+                        destination.part(&manifest.id, None)
+                    ))
+                })?
+            }
+            Self::Snapshots(directory) => directory.policy()?,
+        };
+        Ok(policy.filter(|policy| !policy.is_default()))
+    }
+}
+
+impl Plan {
+    /// Decides, and changes nothing.
+    pub(crate) async fn new(
+        client: &Client,
+        source: &Source,
+        choice: PolicyChoice,
+        patience: Duration,
+    ) -> Result<Self, Error> {
+        let nothing = |outcome| Ok(Self { outcome, write: None });
+        let mut policy = match source.policy() {
+            Ok(None) => return nothing(PolicyOutcome::Unchanged),
+            _ if choice == PolicyChoice::Keep => return nothing(PolicyOutcome::Kept),
+            Ok(Some(policy)) => policy,
+            Err(error) => return Err(error),
+        };
+        let refused = |problem: &str| {
+            Error::Refused(format!(
+                "{source} has an access policy, but {problem}; or pass --policy keep to restore the entries without it"
+            ))
+        };
+        let current = current(client, patience).await?;
+        let current = current.ok_or_else(|| refused("a node's release has no access control: upgrade all nodes"))?;
+        policy
+            .revoked
+            .names
+            .extend(current.policy.revoked.names.iter().cloned());
+        policy
+            .revoked
+            .serials
+            .extend(current.policy.revoked.serials.iter().cloned());
+        if policy == current.policy {
+            return nothing(PolicyOutcome::Unchanged);
+        }
+        if choice == PolicyChoice::Auto && !current.policy.is_default() {
+            return nothing(PolicyOutcome::Kept);
+        }
+        if !current.has_controller {
+            return Err(refused(
+                "this cluster's policy is a file: write the output of `generation backup policy` to every node's `access.policy_file`",
+            ));
+        }
+        let Whoami { identity, .. } = ask(client, Verb::Whoami, &[], patience).await?;
+        if !policy.is_administrator(&identity, None) {
+            return Err(refused(&format!(
+                "it would lock out {identity}: restore as one of its administrators"
+            )));
+        }
+        let version = current.version;
+        Ok(Self {
+            outcome: PolicyOutcome::Applied,
+            write: Some(Versioned { version, policy }),
+        })
+    }
+
+    /// Stores the policy, and waits until the nodes that answer enforce it. No entry may be written before.
+    pub(crate) async fn apply(&self, client: &Client, patience: Duration) -> Result<(), Error> {
+        let Some(write) = &self.write else { return Ok(()) };
+        let Written { stored, version } = ask(client, Verb::Write, &messages::encode(write), patience).await?;
+        if !stored {
+            return Err(Error::Unavailable(
+                "the cluster's access policy has just been changed: try again".to_owned(),
+            ));
+        }
+        let (start, is_behind) = (Instant::now(), |current: &Current| rank(current) < (2, version));
+        while enforced(client).await.iter().flatten().flatten().any(is_behind) {
+            if start.elapsed() >= patience {
+                let message = "a node does not take over the backup's access policy; see `generation status`";
+                return Err(Error::Unavailable(message.to_owned()));
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+        Ok(())
+    }
+}
+
+/// The newest policy. `None`: the nodes' release has none.
+async fn current(client: &Client, patience: Duration) -> Result<Option<Current>, Error> {
+    if let Ok(body) = client.ask_access(None, Verb::Read, &[]).await {
+        return decode(&body).map(Some);
+    }
+    // The controller has no quorum, or the node that was asked is older or has lost its disk.
+    persist(patience, async || {
+        let answers = enforced(client).await;
+        let newest = answers.iter().flatten().max_by_key(|answer| answer.as_ref().map(rank));
+        newest
+            .cloned()
+            .map_or_else(|| answers.into_iter().next().unwrap_or(Ok(None)), Ok)
+    })
+    .await
+}
+
+/// What each node enforces.
+async fn enforced(client: &Client) -> Vec<Result<Option<Current>, generation_client::Error>> {
+    let map = client.known_map();
+    let answers =
+        map.nodes.iter().map(
+            async |node| match client.ask_access(Some(node.id), Verb::Enforced, &[]).await {
+                Ok(body) => messages::decode(&body)
+                    .map(Some)
+                    .map_err(|error| Rejected::InvalidArgument(error.0).into()),
+                Err(generation_client::Error::Rejected(Rejected::Other { status, .. }))
+                    if status == "UnknownOperation" =>
+                {
+                    Ok(None)
+                }
+                Err(error) => Err(error),
+            },
+        );
+    join_all(answers).await
+}
+
+/// Orders the nodes' policies by how new they are.
+fn rank(current: &Current) -> (u8, u64) {
+    match current.source {
+        Origin::Default => (0, 0),
+        Origin::File => (1, 0),
+        Origin::Controller => (2, current.version),
+    }
+}
+
+async fn ask<T: DeserializeOwned>(client: &Client, verb: Verb, body: &[u8], patience: Duration) -> Result<T, Error> {
+    decode(&persist(patience, || client.ask_access(None, verb, body)).await?)
+}
+
+fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
+    messages::decode(body).map_err(|_| malformed())
+}

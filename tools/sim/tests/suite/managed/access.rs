@@ -1,0 +1,149 @@
+//! How soon the controller's access policy reaches the nodes, and what a node does without the controller.
+
+use generation_proto::access::Verb as Access;
+use generation_proto::close_code::UNAUTHORIZED;
+use generation_sim::{GossipSetup, Host};
+
+use super::*;
+
+const WEB: &str = "generation://sim/client/web";
+
+/// Replaces `version` with the default policy, but for one revoked name.
+fn revoke(sim: &mut Sim, lane: Lane, version: u64, name: &str) -> String {
+    let body = format!(
+        r#"{{"version":{version},"policy":{{
+            "roles":{{"admin":[{{"allow":["admin"]}}],"client":[{{"allow":["read","write"]}}]}},
+            "bindings":{{"admin/*":["admin"],"client/*":["client"]}},
+            "revoked":{{"names":["{name}"]}}}}}}"#
+    );
+    let (verb, body) = (Access::Write, body.as_bytes());
+    let response = call(sim, lane, Operation::Access { verb, body });
+    assert_eq!(status(&response), Status::Ok, "{:?}", response.message);
+    String::from_utf8(response.body.to_vec()).unwrap()
+}
+
+fn client(sim: &mut Sim, uri: &'static str) -> usize {
+    sim.client_with(generation_quic::Limits::default(), ClientIdentity::Named(uri))
+}
+
+fn is_closed(sim: &Sim, lane: Lane) -> bool {
+    let reason = sim.clients[lane.client].closed(lane.key);
+    matches!(reason, Some(CloseReason::Application { code, .. }) if *code == u64::from(UNAUTHORIZED))
+}
+
+/// Whether a core of a node turns a new connection away.
+fn is_refused(sim: &mut Sim, uri: &'static str, node: usize, core: u8) -> bool {
+    let (client, now, addr) = (client(sim, uri), sim.now(), sim.addr(node));
+    let key = sim.clients[client].connect(now, addr, core);
+    sim.run_for(Duration::from_millis(500));
+    let reason = sim.clients[client].closed(key);
+    matches!(reason, Some(CloseReason::Application { code, .. }) if *code == u64::from(UNAUTHORIZED))
+}
+
+#[test]
+fn a_revocation_closes_connections_on_every_node_within_two_seconds_however_slow_gossip_is() {
+    let mut sim = Sim::new(1, Weather::default());
+    sim.gossip(GossipSetup {
+        interval: Duration::from_secs(5),
+        seeds: vec![0],
+    });
+    let nodes: Vec<usize> = (0..7).map(|_| sim.node(&setup(1))).collect();
+    let admins: Vec<Lane> = nodes.iter().map(|node| admin(&mut sim, *node)).collect();
+    found(&mut sim, admins[0], 3);
+    for lane in &admins[1..] {
+        join(&mut sim, admins[0], *lane);
+    }
+    settled(&mut sim, admins[0], 3);
+    // Each round meets the nodes' periodic requests for records in another phase.
+    for version in 0..4 {
+        let (name, uri) = [("client/web", WEB), ("client/db", "generation://sim/client/db")][version as usize % 2];
+        let client = client(&mut sim, uri);
+        let lanes: Vec<Lane> = nodes.iter().map(|node| lane_of(&mut sim, client, *node)).collect();
+        sim.run_for(Duration::from_millis(700));
+        assert!(!lanes.iter().any(|lane| is_closed(&sim, *lane)));
+        revoke(&mut sim, admins[6], version, name);
+        sim.run_for(Duration::from_secs(1));
+        assert!(lanes.iter().all(|lane| is_closed(&sim, *lane)), "round {version}");
+    }
+}
+
+#[test]
+fn a_node_that_is_cut_off_enforces_its_last_policy_and_reports_its_age() {
+    let (mut sim, admins) = cluster_of(&setup(2), 2, 3, 3);
+    revoke(&mut sim, admins[0], 0, "client/web");
+    sim.run_for(Duration::from_secs(2));
+    assert_eq!(stat(&mut sim, admins[2], "node.access_policy_age_ms"), 0);
+    sim.partition(&[Host::Node(2)], &[Host::Node(0), Host::Node(1)]);
+    sim.run_for(Duration::from_secs(10));
+    let age_ms = stat(&mut sim, admins[2], "node.access_policy_age_ms");
+    assert!((7_000..=10_500).contains(&age_ms), "{age_ms}");
+    assert_eq!(stat(&mut sim, admins[0], "node.access_policy_age_ms"), 0);
+
+    revoke(&mut sim, admins[0], 1, "client/db");
+    sim.kill(2, Kill::Power);
+    sim.start(2);
+    sim.run_for(Duration::from_secs(2));
+    assert!(is_refused(&mut sim, WEB, 2, 0) && is_refused(&mut sim, WEB, 2, 1));
+
+    sim.heal();
+    let lane = admin(&mut sim, 2);
+    eventually(&mut sim, |sim| {
+        (stat(sim, lane, "node.access_policy_version") == 2).then_some(())
+    });
+    eventually(&mut sim, |sim| {
+        (stat(sim, lane, "node.access_policy_age_ms") == 0).then_some(())
+    });
+    assert!(!is_refused(&mut sim, WEB, 2, 0) && !is_refused(&mut sim, WEB, 2, 1));
+}
+
+#[test]
+fn of_two_changes_to_one_version_only_the_first_is_stored_and_it_can_be_repeated() {
+    let (mut sim, admins) = cluster(3, 3, 3);
+    revoke(&mut sim, admins[0], 0, "client/a");
+    assert_eq!(
+        revoke(&mut sim, admins[1], 1, "client/b"),
+        r#"{"stored":true,"version":2}"#
+    );
+    assert_eq!(
+        revoke(&mut sim, admins[2], 1, "client/c"),
+        r#"{"stored":false,"version":2}"#
+    );
+    assert_eq!(
+        revoke(&mut sim, admins[2], 1, "client/b"),
+        r#"{"stored":true,"version":2}"#
+    );
+}
+
+#[test]
+fn a_node_certificate_is_accepted_only_while_its_node_is_a_member() {
+    const FOURTH: &str = "generation://sim/node/4";
+    let (mut sim, admins) = cluster(4, 3, 3);
+    let blank = sim.node(&setup(1));
+    assert!(is_refused(&mut sim, FOURTH, 0, 0));
+    // Not even at its own node, so it cannot have that bootstrap a cluster. Nor does a blank node know the members.
+    assert!(is_refused(&mut sim, FOURTH, blank, 0));
+    assert!(is_refused(&mut sim, "generation://sim/node/1", blank, 0));
+
+    let newcomer = admin(&mut sim, blank);
+    join(&mut sim, admins[0], newcomer);
+    sim.run_for(Duration::from_secs(2));
+    let client = client(&mut sim, FOURTH);
+    let lane = lane_of(&mut sim, client, 0);
+    eventually(&mut sim, |sim| {
+        (status(&ask(sim, admins[0], Verb::Decommission, &node_body(4))) == Status::Ok).then_some(())
+    });
+    eventually(&mut sim, |sim| is_closed(sim, lane).then_some(()));
+    assert!(is_refused(&mut sim, FOURTH, 0, 0));
+}
+
+#[test]
+fn a_node_that_bootstraps_a_cluster_of_its_own_is_no_member_of_the_first() {
+    let (mut sim, admins) = cluster(5, 3, 3);
+    let stranger = sim.node(&setup(1));
+    let lane = admin(&mut sim, stranger);
+    found(&mut sim, lane, 1);
+    sim.run_for(Duration::from_secs(3));
+    assert!(!is_refused(&mut sim, "generation://sim/node/4", stranger, 0));
+    assert!(is_refused(&mut sim, "generation://sim/node/4", 0, 0));
+    assert_eq!(map_of(&mut sim, admins[0]).nodes.len(), 3);
+}
