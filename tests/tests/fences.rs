@@ -50,7 +50,13 @@ fn the_service_and_the_client_front_have_no_import_cycle() {
 
 #[test]
 fn pure_crates_touch_no_clock_thread_socket_or_file() {
-    for directory in ["proto/src", "src/access/src", "src/engine/src", "src/quic/src", "src/node/src"] {
+    for directory in [
+        "proto/src",
+        "src/access/src",
+        "src/engine/src",
+        "src/quic/src",
+        "src/node/src",
+    ] {
         let (findings, files) = source::effects_below(&workspace_root().join(directory));
         assert!(files > 0, "no source found in {directory}");
         assert!(findings.is_empty(), "{}", list(&findings));

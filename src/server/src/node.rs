@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use generation_backup::destination::Destination;
 use generation_node::access::{AccessConfig, PolicyFile};
+use generation_node::bridge::Bridge;
 use generation_node::env::CoreId;
 use generation_node::gossip::{Fact, Gossip, Place, Update};
 use generation_node::peers::{PeerLimits, PeerNode, Peers, PeersConfig};
@@ -222,6 +223,16 @@ impl Node {
         directory: Option<DataDirectory>,
         ended: impl Fn(CoreId) + Clone + Send + 'static,
     ) -> Result<Self, NodeError> {
+        Self::start_with_bridge(config, directory, None, ended)
+    }
+
+    /// As [`Node::start`], with a front end of the caller's. A node has one bridge, so `[http]` must have no listener.
+    pub fn start_with_bridge(
+        config: &Config,
+        directory: Option<DataDirectory>,
+        bridge: Option<Arc<dyn Bridge>>,
+        ended: impl Fn(CoreId) + Clone + Send + 'static,
+    ) -> Result<Self, NodeError> {
         let Prepared {
             certificates,
             warning,
@@ -259,6 +270,7 @@ impl Node {
         let schedule = destination.map(|destination| backups::schedule(config, &core, address, destination));
         let (schedule, report) = schedule.unzip();
         core.backup_schedule = report;
+        core.bridge = bridge;
         let http = Unstarted::bind(config, &mut core, address, cores, https)?;
         let cpus: Option<Vec<usize>> = config.pin.then(|| {
             let cpus = config.cpus.clone().unwrap_or_else(preflight::cpus);

@@ -1,5 +1,8 @@
 //! `generation access` against real clusters, and what their clients see of it.
 
+mod front_ends;
+mod matrix;
+
 use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
