@@ -116,14 +116,34 @@ impl FromStr for Expiry {
     type Err = Invalid;
 
     fn from_str(text: &str) -> Result<Self, Invalid> {
-        let time = humantime::parse_rfc3339(&text.replacen(' ', "T", 1)).ok();
-        let since = time.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-        let since = since.ok_or_else(|| {
+        let unix_ms = parse_time(text).map(Self::at_ms);
+        unix_ms.ok_or_else(|| {
             Invalid(format!(
-                "invalid time {text:?}: expected UTC, as in 2030-01-31T12:00:00Z"
+                "invalid time {text:?}: expected one such as 2030-01-31T12:00:00Z or 2030-01-31T13:00:00+01:00"
             ))
-        });
-        Ok(Self::at_ms(since?.as_millis() as u64))
+        })
+    }
+}
+
+/// RFC 3339 as Unix milliseconds. `humantime` knows no offset but zero.
+fn parse_time(text: &str) -> Option<u64> {
+    let parse = |utc: &str| {
+        let since = humantime::parse_rfc3339(utc).ok()?.duration_since(UNIX_EPOCH).ok()?;
+        Some(since.as_millis() as u64)
+    };
+    let text = text.to_ascii_uppercase().replacen(' ', "T", 1);
+    if text.ends_with('Z') {
+        return parse(&text);
+    }
+    let (local, offset) = text.split_at(text.rfind(['+', '-'])?);
+    let (local_ms, offset_ms) = (
+        parse(&format!("{local}Z"))?,
+        parse(&format!("1970-01-01T{}:00Z", &offset[1..]))?,
+    );
+    if offset.starts_with('+') {
+        local_ms.checked_sub(offset_ms)
+    } else {
+        Some(local_ms + offset_ms)
     }
 }
 
@@ -184,6 +204,17 @@ mod tests {
             let expiry = Expiry::at_ms(unix_ms);
             assert_eq!(expiry.to_string().parse(), Ok(expiry));
         }
-        assert!("2030-01-31T12:00:00+02:00".parse::<Expiry>().is_err());
+        for text in ["2030-01-31T17:30:00+05:30", "2030-01-31 07:00:00-05:00"] {
+            assert_eq!(text.parse::<Expiry>().unwrap().to_string(), "2030-01-31T12:00:00Z");
+        }
+        for text in [
+            "2030-01-31T12:00:00",
+            "2030-01-31",
+            "2030-01-31T12:00:00+25:00",
+            "-",
+            "",
+        ] {
+            assert!(text.parse::<Expiry>().is_err(), "{text}");
+        }
     }
 }
