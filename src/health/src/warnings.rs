@@ -104,15 +104,15 @@ fn of_access(survey: &Survey, node: u64) -> Option<String> {
     const FILE_VERSIONS: u64 = 1 << 31;
     let version_of = |node| survey.get(node, "node.access_policy_version");
     let (version, age_ms) = (version_of(node)?, survey.get(node, "node.access_policy_age_ms")?);
-    let age_s = age_ms / 1000;
+    let seconds = age_ms / 1000;
     if survey.get(node, "node.access_policy_error") == Some(1) {
         return Some(format!(
-            "has not been able to load its access policy for {age_s} s; see its log"
+            "has not been able to load its access policy for {seconds} s; see its log"
         ));
     }
     if age_ms > TOLERATED_POLICY_AGE_MS {
         return Some(format!(
-            "has been out of contact with the controller for {age_s} s, so its access policy may be out of date"
+            "has been out of contact with the controller for {seconds} s, so its access policy may be out of date"
         ));
     }
     let differs = |other: &u64| version_of(*other).is_some_and(|other| other != version);

@@ -103,6 +103,15 @@ impl Principal {
     }
 }
 
+/// Why a core does not know the controller's policy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Doubt {
+    /// It has replicas, but not the cluster's records.
+    LostRecords,
+    /// The policy's record cannot be decoded.
+    Unreadable,
+}
+
 /// See the module.
 pub(super) struct Access {
     node: u64,
@@ -113,11 +122,8 @@ pub(super) struct Access {
     source: Source,
     /// The version of the controller's record that was read last; 0: there is none.
     record: u64,
-    /// That record could not be decoded.
-    is_record_unreadable: bool,
+    doubt: Option<Doubt>,
     has_controller: bool,
-    /// This core has replicas but not the cluster's records, so it cannot know whether there is a policy.
-    has_lost_records: bool,
     members: BTreeSet<u64>,
     compiled: BTreeMap<Entitlement, Rc<Grants>>,
     no_grants: Rc<Grants>,
@@ -147,9 +153,8 @@ impl Access {
             version: 0,
             source: Source::Default,
             record: 0,
-            is_record_unreadable: false,
             has_controller,
-            has_lost_records: has_controller && has_replicas,
+            doubt: (has_controller && has_replicas).then_some(Doubt::LostRecords),
             members: listed.filter(|_| !has_controller).collect(),
             compiled: BTreeMap::new(),
             no_grants: Rc::new(Grants::new(&[])),
@@ -203,7 +208,7 @@ impl Access {
         let Some(cluster) = view.cluster.as_ref().filter(|cluster| cluster.config().is_some()) else {
             return;
         };
-        self.is_review_due |= std::mem::take(&mut self.has_lost_records);
+        self.is_review_due |= self.doubt.take_if(|doubt| *doubt == Doubt::LostRecords).is_some();
         if !self.members.iter().eq(view.members.keys()) {
             self.members = view.members.keys().copied().collect();
             self.is_review_due = true;
@@ -213,7 +218,7 @@ impl Access {
         };
         self.record = record;
         let stored = messages::decode::<Versioned>(value);
-        (self.is_record_unreadable, self.is_review_due) = (stored.is_err(), true);
+        (self.doubt, self.is_review_due) = (stored.is_err().then_some(Doubt::Unreadable), true);
         match stored {
             Ok(stored) => self.enforce(Arc::new(stored.policy), stored.version, Source::Controller),
             Err(error) => tracing::error!(%error, "cannot read the access policy; serving administrators only"),
@@ -251,7 +256,8 @@ impl Access {
     }
 
     fn is_policy_unknown(&self) -> bool {
-        self.is_record_unreadable || (self.has_lost_records && self.source == Source::Default)
+        self.doubt
+            .is_some_and(|doubt| doubt == Doubt::Unreadable || self.source == Source::Default)
     }
 
     fn follow_file(&mut self) {

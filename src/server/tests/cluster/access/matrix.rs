@@ -334,12 +334,12 @@ fn http_allows_each_role_what_it_is_granted_until_it_is_revoked() {
     let [watcher, everywhere, admin] =
         ["watcher", "everywhere", "admin"].map(|token| Https::new(&site, &config, Some(token.to_owned())));
     assert_eq!(watcher.call("GET /v1/watch?prefix=app/&entries=true").0, 403);
-    let watches = [&watcher, &everywhere, &admin].map(|https| https.open("GET /v1/watch?prefix=app/"));
+    let streams = [&watcher, &everywhere, &admin].map(|https| https.open("GET /v1/watch?prefix=app/"));
     policy["roles"]["watcher"][0]["prefix"] = json!("elsewhere/");
     policy["tokens"]["everywhere"]["sha256"] = json!(TokenHash::of("replaced"));
     policy["tokens"]["admin"]["expires"] = json!("2020-01-01T00:00:00Z");
     fs::write(site.path().join("policy.toml"), policy.to_string()).unwrap();
-    for (status, mut events) in watches {
+    for (status, mut events) in streams {
         assert_eq!(status, 200);
         let end = events.read_to_end(&mut Vec::new()).map_err(|error| error.kind());
         assert!(matches!(end, Ok(_) | Err(ErrorKind::UnexpectedEof)), "{end:?}");

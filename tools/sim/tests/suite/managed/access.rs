@@ -97,6 +97,31 @@ fn a_node_that_is_cut_off_enforces_its_last_policy_and_reports_its_age() {
 }
 
 #[test]
+fn a_node_that_has_its_data_but_has_lost_its_policy_serves_no_client() {
+    let (mut sim, admins) = cluster(6, 6, 3);
+    revoke(&mut sim, admins[0], 0, "client/web");
+    // A member of the controller would find the records in its own replica.
+    let node = eventually(&mut sim, |sim| {
+        let held = shares(&map_of(sim, admins[0]));
+        let holds = |node: usize| held.get(&(node as u64 + 1)).is_some_and(|(replicas, _)| *replicas > 0);
+        (0..6).find(|&node| holds(node) && stat(sim, admins[node], "controller.replica") == 0)
+    });
+    sim.run_for(Duration::from_secs(5));
+    sim.kill(node, Kill::Process);
+    let files = sim.disk_image(node).paths();
+    let records = files.iter().find(|path| path.ends_with(generation_node::RECORDS_FILE));
+    sim.flip(node, records.unwrap(), 40, 1);
+    sim.start(node);
+    sim.run_for(Duration::from_secs(1));
+    let client = client(&mut sim, "generation://sim/client/db");
+    let lane = lane_of(&mut sim, client, node);
+    assert_eq!(stat(&mut sim, lane, "node.access_policy_error"), 1);
+    let refused = call(&mut sim, lane, Operation::Get { key: b"k" });
+    assert_eq!(status(&refused), Status::NoQuorum);
+    assert!(refused.message.unwrap().contains("access policy"));
+}
+
+#[test]
 fn of_two_changes_to_one_version_only_the_first_is_stored_and_it_can_be_repeated() {
     let (mut sim, admins) = cluster(3, 3, 3);
     revoke(&mut sim, admins[0], 0, "client/a");
