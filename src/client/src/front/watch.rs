@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::Stream;
 use tokio::time::{Instant, timeout_at};
 
-use super::feeds::{Receiver, Spec, Update, WatchEvent};
+use super::feeds::{Change, Receiver, Spec, Update, WatchEvent};
 use super::state::{FOREVER, Inner};
 use crate::core::error::{Error, NotSent, Rejected};
 use crate::core::watch::WatchToken;
@@ -74,7 +74,7 @@ impl Watch {
             token,
             is_over: false,
         };
-        let deadline = Instant::now() + patience;
+        let (deadline, mut has_event) = (Instant::now() + patience, vec![false; unheard.len()]);
         while left > 0 {
             let batch = match timeout_at(deadline, stream.receiver.recv()).await {
                 Ok(Some(batch)) if stream.updates.len() < EARLY => batch,
@@ -86,7 +86,21 @@ impl Watch {
                         left -= usize::from(std::mem::take(&mut unheard[usize::from(shard)]));
                     }
                     Update::Failed(error) => return Err(error),
-                    update => stream.updates.push_back(update),
+                    // So that the token resumes every shard from the start. A position behind an event waits for that event.
+                    Update::At { shard, epoch, version } if !has_event[usize::from(shard)] => {
+                        stream.token.advance(shard, epoch, version);
+                    }
+                    update => {
+                        if let Update::Event(
+                            WatchEvent::Change(Change { shard, .. })
+                            | WatchEvent::Compacted { shard }
+                            | WatchEvent::Listed { shard },
+                        ) = update
+                        {
+                            has_event[usize::from(shard)] = true;
+                        }
+                        stream.updates.push_back(update);
+                    }
                 }
             }
         }
