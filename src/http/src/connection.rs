@@ -12,7 +12,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::response::IntoResponse as _;
 use http::{HeaderValue, Request, Response, Version, header};
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto::Builder;
 use rustls::pki_types::CertificateDer;
@@ -170,6 +170,7 @@ impl Connection {
         mut request: Request<Incoming>,
     ) -> Result<Response<Metered>, Infallible> {
         let active = Active::new(Arc::clone(&self));
+        let is_public = !request.uri().path().starts_with("/v1/");
         let hosts = (!self.peer.is_tls).then_some(&self.state.config().hosts[..]);
         let mut response = if self.peer.is_refused {
             let message = "the node has too many HTTP connections (`http.max_connections`); retry, or use another node";
@@ -185,12 +186,16 @@ impl Connection {
             request.extensions_mut().insert(Arc::clone(&self));
             router.call(request).await?
         };
+        let len = response.body().size_hint().lower() as usize;
+        if is_public && let Err(error) = self.state.budget_of(true).try_charge(len) {
+            response = error.into_response();
+        }
         self.state.counters().count(response.status());
         let headers = response.headers_mut();
         headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
         let cache_control = headers.entry(header::CACHE_CONTROL);
         cache_control.or_insert(HeaderValue::from_static("no-store"));
-        Ok(response.map(|body| Metered::new(body, active)))
+        Ok(response.map(|body| Metered::new(body, active, is_public)))
     }
 
     /// Returns when the connection must close: `true` if it is idle, `false` if the client is too slow.

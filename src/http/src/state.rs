@@ -89,7 +89,6 @@ impl Counters {
 pub(crate) struct Routes {
     pub(crate) map: Map,
     pub(crate) slots: SlotTable,
-    fetched: Instant,
 }
 
 /// The state of every router. Clones share it.
@@ -105,10 +104,13 @@ struct Shared {
     /// The first thread's, for the node's own pipe.
     exchange: Arc<Exchange>,
     budget: Budget,
+    /// For responses that need no credentials, so that anonymous clients cannot take the API's memory.
+    public_budget: Budget,
     watchers: Watchers,
     counters: Counters,
     local: Mutex<Option<Arc<Pipe>>>,
-    routes: Mutex<Option<Arc<Routes>>>,
+    /// The map, and when its refresh last began.
+    routes: Mutex<Option<(Arc<Routes>, Instant)>>,
     client: tokio::sync::Mutex<Option<Client>>,
     /// The latest survey, and when it began.
     status: tokio::sync::Mutex<Option<(Instant, Surveyed)>>,
@@ -118,6 +120,7 @@ impl AppState {
     pub(crate) fn new(config: Config, node: NodeInfo, backend: Arc<dyn Backend>, exchange: Arc<Exchange>) -> Self {
         Self(Arc::new(Shared {
             budget: Budget::new(config.buffer_bytes),
+            public_budget: Budget::new(config.buffer_bytes),
             watchers: Watchers::new(),
             config,
             node,
@@ -153,7 +156,7 @@ impl AppState {
 
     /// Bytes of bodies in transit.
     pub fn buffered_bytes(&self) -> usize {
-        self.0.budget.used()
+        self.0.budget.used() + self.0.public_budget.used()
     }
 
     /// The node as its own client, for metrics and health checks. Never use it for a request that a client supplied.
@@ -209,13 +212,28 @@ impl AppState {
         &self.0.budget
     }
 
+    /// The budget of a route that needs no credentials, or else the API's.
+    pub(crate) fn budget_of(&self, is_public: bool) -> &Budget {
+        if is_public {
+            &self.0.public_budget
+        } else {
+            &self.0.budget
+        }
+    }
+
     /// The cluster map, of `epoch` or later if the node has that.
     pub(crate) async fn routes(&self, caller: &Caller, epoch: u32) -> Result<Arc<Routes>, ApiError> {
-        let cached = lock(&self.0.routes).clone();
-        let is_current = |routes: &Arc<Routes>| routes.map.epoch >= epoch && routes.fetched.elapsed() < ROUTES_LIFETIME;
-        if let Some(routes) = cached.clone().filter(is_current) {
-            return Ok(routes);
-        }
+        let cached = match &mut *lock(&self.0.routes) {
+            Some((routes, asked)) if routes.map.epoch >= epoch && asked.elapsed() < ROUTES_LIFETIME => {
+                return Ok(Arc::clone(routes));
+            }
+            // Other requests go on with the copy while this one refreshes it.
+            Some((routes, asked)) => {
+                *asked = Instant::now();
+                Some(Arc::clone(routes))
+            }
+            None => None,
+        };
         let answer = match caller.ask(Operation::Map).await {
             Ok(answer) => answer,
             Err(error) => return cached.ok_or(error),
@@ -225,9 +243,8 @@ impl AppState {
         let routes = Arc::new(Routes {
             slots: SlotTable::new(&map.ranges, map.shards.len()).map_err(unreadable)?,
             map,
-            fetched: Instant::now(),
         });
-        *lock(&self.0.routes) = Some(Arc::clone(&routes));
+        *lock(&self.0.routes) = Some((Arc::clone(&routes), Instant::now()));
         Ok(routes)
     }
 }

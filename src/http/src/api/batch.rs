@@ -142,7 +142,7 @@ pub(super) async fn batch(
     }
     let sessions = Sessions::of(&parts.headers, caller.identity())?;
     let mut received = body::read(&state, &parts.headers, body).await?;
-    let batch: Batch = serde_json::from_slice(&std::mem::take(&mut received.bytes)).map_err(|error| {
+    let batch = parse(&std::mem::take(&mut received.bytes)).map_err(|error| {
         let error: String = error.to_string().chars().take(300).collect();
         ApiError::invalid(format!(
             "the body must be {{\"operations\": [{{\"op\": …, \"key\": …}}]}}: {error}"
@@ -341,6 +341,11 @@ impl Run<'_> {
         values.1.push(self.state.budget().try_charge(len)?);
         Ok(())
     }
+}
+
+/// Skips the byte order mark that Windows tools write.
+fn parse(json: &[u8]) -> serde_json::Result<Batch> {
+    serde_json::from_slice(json.strip_prefix("\u{feff}".as_bytes()).unwrap_or(json))
 }
 
 /// A field that is given as text or, under `NAME_b64`, in base64.

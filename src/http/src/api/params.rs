@@ -3,6 +3,7 @@
 //! Values are bytes, since keys need not be UTF-8. Unknown parameters are refused: a misspelt `ttl` must not be ignored.
 
 use std::borrow::Cow;
+use std::ops::RangeInclusive;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -16,8 +17,8 @@ use http::{HeaderMap, StatusCode, Uri, header};
 use crate::caller::Caller;
 use crate::error::ApiError;
 
-/// The longest `timeout`.
-const MAX_TIMEOUT: Duration = Duration::from_mins(1);
+/// The range of `timeout`.
+const TIMEOUTS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_mins(1);
 
 /// The longest time to live. It keeps expiry times exact as JSON numbers.
 pub(super) const MAX_TTL_MS: u64 = 1 << 52;
@@ -77,8 +78,8 @@ pub(super) const TTL: Param = Param::query(
 );
 pub(super) const TIMEOUT: Param = Param::query(
     "timeout",
-    Kind::Pattern("^[1-9][0-9]*(ms|s|m)$"),
-    "The time to execute the request, at most `1m`.",
+    Kind::Pattern("^([1-9][0-9]{2,4}ms|[1-9][0-9]?s|1m)$"),
+    "The time to execute the request, from `100ms` to `1m`.",
 );
 pub(super) const CONSISTENCY: Param = Param::query(
     "consistency",
@@ -189,9 +190,7 @@ impl<'a> Query<'a> {
     /// Applies `timeout`.
     pub(super) fn timed(&self, caller: Caller) -> Result<Caller, ApiError> {
         match self.get::<humantime::Duration>(TIMEOUT, "a duration with a unit, such as 2s")? {
-            Some(timeout) if timeout.is_zero() || *timeout > MAX_TIMEOUT => {
-                Err(ApiError::invalid("`timeout` must be 1ms to 1m"))
-            }
+            Some(timeout) if !TIMEOUTS.contains(&*timeout) => Err(ApiError::invalid("`timeout` must be 100ms to 1m")),
             Some(timeout) => Ok(caller.with_timeout(*timeout)),
             None => Ok(caller),
         }

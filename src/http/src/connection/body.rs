@@ -62,17 +62,23 @@ impl AsRef<[u8]> for Chunk {
 pub(super) struct Metered {
     body: axum::body::Body,
     active: Active,
+    is_public: bool,
     /// Set while hyper does not ask for the next chunk, with the bytes that are ready.
     waiting: Option<(Charge, Unread)>,
 }
 
 impl Metered {
-    pub(super) fn new(body: axum::body::Body, active: Active) -> Self {
-        let charge = active.0.state.budget().charge(body.size_hint().lower() as usize);
+    pub(super) fn new(body: axum::body::Body, active: Active, is_public: bool) -> Self {
+        let charge = active
+            .0
+            .state
+            .budget_of(is_public)
+            .charge(body.size_hint().lower() as usize);
         Self {
             waiting: Some((charge, Unread::new(&active.0))),
             body,
             active,
+            is_public,
         }
     }
 }
@@ -85,12 +91,12 @@ impl Body for Metered {
         self.waiting = None;
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         self.waiting = Some((Charge::default(), Unread::new(&self.active.0)));
-        let connection = &self.active.0;
+        let (connection, budget) = (&self.active.0, self.active.0.state.budget_of(self.is_public));
         let hold = |bytes: Bytes| {
             if bytes.len() < SMALL_BYTES {
                 return bytes;
             }
-            let held = (connection.state.budget().charge(bytes.len()), Unread::new(connection));
+            let held = (budget.charge(bytes.len()), Unread::new(connection));
             Bytes::from_owner(Chunk { bytes, _held: held })
         };
         Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(hold))))
