@@ -226,6 +226,11 @@ fn node_config(plan: &NodePlan, args: &Args, founding: &Founding, zone: &str, cp
     text
 }
 
+/// Records the URL of the first node's HTTP listener, for scripts.
+pub(super) fn write_http_url(data: &Path, url: &str) -> Result<(), Failure> {
+    write_file(&data.join("http-url"), format!("{url}\n").as_bytes(), 0o644, true)
+}
+
 /// Writes what `generation kv` and the client library read. Paths in it are relative to it.
 pub(super) fn write_client_config(path: &Path, seeds: &[String]) -> Result<(), Failure> {
     let text = format!(

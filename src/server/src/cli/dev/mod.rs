@@ -352,7 +352,10 @@ impl Supervisor<'_> {
             starting.push((place, started));
         }
         for (place, started) in starting {
-            self.nodes[place].1 = Some(started.wait(&self.interrupt)?);
+            let running = self.nodes[place].1.insert(started.wait(&self.interrupt)?);
+            if let Some(url) = running.http.as_ref().filter(|_| place == 0) {
+                files::write_http_url(&self.args.data, url)?;
+            }
         }
         self.interrupt.check()
     }
