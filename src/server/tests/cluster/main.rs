@@ -8,6 +8,7 @@ mod cores;
 mod directories;
 mod disks;
 mod faults;
+mod http;
 mod load;
 mod membership;
 mod monitoring;

@@ -31,6 +31,8 @@ pub(crate) struct Cluster {
     options: Vec<String>,
     dev: Option<Child>,
     pids: Vec<Pid>,
+    /// The URLs of the nodes' HTTP listeners.
+    urls: Vec<Value>,
 }
 
 impl Cluster {
@@ -43,6 +45,7 @@ impl Cluster {
             options: options.iter().map(|option| (*option).to_owned()).collect(),
             dev: None,
             pids: Vec::new(),
+            urls: Vec::new(),
         };
         cluster.start_again();
         cluster
@@ -65,6 +68,7 @@ impl Cluster {
         let ready: Value = serde_json::from_str(&line).unwrap();
         let nodes = ready["nodes"].as_array().unwrap();
         self.pids = nodes.iter().map(|node| pid(&node["pid"])).collect();
+        self.urls = nodes.iter().map(|node| node["http"].clone()).collect();
     }
 
     /// The command that starts it.
@@ -125,6 +129,16 @@ impl Cluster {
         path
     }
 
+    /// The URL of a node's HTTP listener.
+    pub(crate) fn http(&self, id: usize) -> &str {
+        self.urls[id - 1].as_str().unwrap()
+    }
+
+    /// An administrator's token.
+    pub(crate) fn token(&self) -> String {
+        fs::read_to_string(self.data().join("token")).unwrap().trim().to_owned()
+    }
+
     pub(crate) fn pid(&self, id: usize) -> Pid {
         self.pids[id - 1]
     }
@@ -150,6 +164,7 @@ impl Cluster {
         if output.status.success() {
             let answer: Value = serde_json::from_slice(&output.stdout).unwrap();
             self.pids[id - 1] = pid(&answer["pid"]);
+            self.urls[id - 1] = answer["http"].clone();
         }
         output
     }

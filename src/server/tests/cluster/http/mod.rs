@@ -1,0 +1,38 @@
+//! The HTTP API of real nodes. TLS and HTTP/2 are tested with curl, in `tests/http`.
+
+mod api;
+mod faults;
+mod limits;
+mod streams;
+mod wire;
+
+use serde_json::Value;
+
+use self::wire::Api;
+use crate::processes::Cluster;
+
+/// With four nodes and three replicas, some node has no replica of any given key.
+#[test]
+fn any_node_serves_any_key_through_failures() {
+    let cluster = Cluster::start(&["--nodes", "4", "--shards", "4"]);
+    let nodes: Vec<Api> = (1..=4).map(|id| Api::of(&cluster, id)).collect();
+    api::every_key_works(&nodes);
+    api::conditions_and_expiry(&nodes);
+    api::counters_and_consistency(&nodes);
+    api::batches(&nodes);
+    api::mistakes(&nodes[0]);
+    streams::scans(&nodes);
+    streams::watches(&nodes);
+    streams::the_policy_applies(&cluster, &nodes);
+    faults::increments_count_once_across_a_failover(&cluster, &nodes);
+    faults::a_lost_majority_is_reported(&cluster, &nodes);
+}
+
+/// Runs a command against the cluster, and returns its JSON output.
+fn run(cluster: &Cluster, arguments: &[&str]) -> Value {
+    let mut command = cluster.command();
+    command.args(arguments).args(["--json", "--timeout", "60s", "--config"]);
+    let output = command.arg(cluster.config()).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    serde_json::from_slice(&output.stdout).unwrap_or_default()
+}
