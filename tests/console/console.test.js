@@ -1,7 +1,7 @@
 // The console in Chromium, against one real cluster of three nodes. The tests run in order, and the last ones kill nodes.
 
 import assert from "node:assert/strict";
-import { readFile, readdir, stat } from "node:fs/promises";
+import { readFile, readdir, stat, writeFile } from "node:fs/promises";
 import { get } from "node:http";
 import { join } from "node:path";
 import { after, afterEach, before, describe, test } from "node:test";
@@ -26,6 +26,11 @@ const visit = (view, parameters = {}) => page.goto(`${origin}/console/#/${view}?
 async function put(key, body, query = "") {
   const response = await cluster.fetch(path(key) + query, { method: "PUT", body });
   assert.ok(response.ok, await response.text());
+}
+
+async function configure(node, change) {
+  const file = join(cluster.directory, `.generation/node-${node}.toml`);
+  await writeFile(file, change(await readFile(file, "utf8")));
 }
 
 /** Repeats `work` until `condition` is fulfilled. */
@@ -313,11 +318,36 @@ describe("console", { timeout: 15 * TIMEOUT_MS }, () => {
     await see("Shards 0-7 are unavailable", region("Health"));
     await page.reload();
     await see("generation cluster recover --help", region("Health"));
+    // They return with settings for the next tests.
+    await configure(2, (text) => `${text}\n[backup]\ndestination = "${join(cluster.directory, "backups")}"\n`);
+    await configure(3, (text) => text.replace("tls = false", "tls = true"));
     await Promise.all(["2", "3"].map((node) => cluster.run("dev", "restart-node", node)));
     await see("The cluster is healthy");
     await visit("events", { kind: "node" });
     await see("Node 3 is down");
     await see(/3 (is|are) up again/);
+  });
+
+  test("a client certificate signs in without a token", async () => {
+    const secure = cluster.nodes[2].http.replace("http:", "https:");
+    const [certPath, keyPath] = ["pem", "key"].map((type) =>
+      join(cluster.directory, `.generation/certs/client.${type}`),
+    );
+    const clientCertificates = [{ origin: secure, certPath, keyPath }];
+    const holder = await openPage(browser, secure, { clientCertificates, ignoreHTTPSErrors: true });
+    await holder.page.goto(secure);
+    await see("3 / 3", holder.page);
+    assert.equal(await button("Sign out", holder.page).count(), 0);
+    assert.deepEqual(holder.faults, []);
+    await holder.page.context().close();
+  });
+
+  test("backups, joins and moves are events", async () => {
+    await visit("events");
+    await see(/Backup \S+ was taken/);
+    await cluster.run("dev", "add-node");
+    await see("Node 4 joined");
+    await see(/Shards? .* moved to node 4/);
   });
 
   test("the page says when its node is gone, and signing out forgets the token", async () => {

@@ -23,7 +23,7 @@ import { card } from "./widgets.js";
  * @property {number[]} [steps] the allowed distances between grid lines
  */
 
-const HEIGHT = 168;
+const HEIGHT = 156;
 
 /** Samples that are further apart are not joined by a line. */
 const GAP_MS = 60_000;
@@ -66,7 +66,7 @@ export function chart(options, signal) {
     {
       width: 400,
       height: HEIGHT,
-      padding: [10, 20, 0, 0],
+      padding: [10, 26, 0, 0],
       legend: { show: false },
       cursor: { y: false, drag: { x: false, y: false }, sync: { key: "overview" }, points: { show: false } },
       scales: {
@@ -81,7 +81,7 @@ export function chart(options, signal) {
           grid: { show: false },
           values: (_, ticks, __, ___, step) => ticks.map((at) => tick(at, step)),
         },
-        { ...axis, size: 62, space: 32, incrs: options.steps, values: (_, ticks) => ticks.map(options.format) },
+        { ...axis, size: 62, space: 28, incrs: options.steps, values: (_, ticks) => ticks.map(options.format) },
       ],
       series: [
         {},

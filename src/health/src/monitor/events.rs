@@ -44,6 +44,8 @@ pub(super) struct EventLog {
     /// The shards that are under-replicated or unavailable.
     troubled: BTreeMap<usize, ShardState>,
     moving: BTreeSet<usize>,
+    /// The nodes of each shard when it was last at rest.
+    placements: BTreeMap<usize, BTreeSet<u64>>,
     /// The times of the last good backup and of the last failure.
     backups: (u64, u64),
 }
@@ -154,36 +156,48 @@ impl EventLog {
         }
     }
 
+    /// A small shard moves between two observations, so a completed move is told by the placement alone.
     fn compare_moves(&mut self, topology: &Topology) {
-        let mut begun: BTreeMap<String, Vec<u64>> = BTreeMap::new();
-        let mut finished = Vec::new();
+        let to = |nodes: BTreeSet<u64>| {
+            if nodes.is_empty() {
+                String::new()
+            } else {
+                format!(" to {}", survey::nodes(nodes))
+            }
+        };
+        let mut changes: BTreeMap<(Level, String), Vec<u64>> = BTreeMap::new();
         for shard in &topology.shards {
-            match shard.move_cause {
-                Some(cause) if self.moving.insert(shard.id) => {
-                    let arriving = shard
-                        .replicas
-                        .iter()
-                        .filter(|replica| replica.direction == Some(Direction::In));
-                    let targets: Vec<u64> = arriving.map(|replica| replica.node.0).collect();
-                    let to = if targets.is_empty() {
-                        String::new()
-                    } else {
-                        format!(" to {}", survey::nodes(targets))
-                    };
-                    begun
-                        .entry(format!("began to move{to} ({cause})"))
-                        .or_default()
-                        .push(shard.id as u64);
-                }
-                None if self.moving.remove(&shard.id) => finished.push(shard.id as u64),
-                _ => {}
+            let change = if let Some(cause) = shard.move_cause {
+                let arriving = shard
+                    .replicas
+                    .iter()
+                    .filter(|replica| replica.direction == Some(Direction::In));
+                let text = format!(
+                    "began to move{} ({cause})",
+                    to(arriving.map(|replica| replica.node.0).collect())
+                );
+                self.moving.insert(shard.id).then_some((Level::Notice, text))
+            } else {
+                self.moving.remove(&shard.id);
+                let nodes: BTreeSet<u64> = shard.replicas.iter().map(|replica| replica.node.0).collect();
+                let before = self.placements.insert(shard.id, nodes.clone());
+                before
+                    .filter(|before| !before.is_empty() && *before != nodes)
+                    .map(|before| {
+                        let text = if nodes.is_subset(&before) {
+                            format!("left {}", survey::nodes(&before - &nodes))
+                        } else {
+                            format!("moved{}", to(&nodes - &before))
+                        };
+                        (Level::Ok, text)
+                    })
+            };
+            if let Some(change) = change {
+                changes.entry(change).or_default().push(shard.id as u64);
             }
         }
-        if !finished.is_empty() {
-            self.push(Kind::Move, Level::Ok, format!("{} finished moving", shards(&finished)));
-        }
-        for (what, ids) in begun {
-            self.push(Kind::Move, Level::Notice, format!("{} {what}", shards(&ids)));
+        for ((level, what), ids) in changes {
+            self.push(Kind::Move, level, format!("{} {what}", shards(&ids)));
         }
     }
 

@@ -10,7 +10,7 @@ use super::Level;
 use super::observation::Observation;
 use super::series::Interval;
 use super::topology::{NodeState, Shard, ShardState, Topology};
-use crate::survey::{self, Health};
+use crate::survey::{self, Health, Member};
 
 /// How long refused writes are reported after the last one.
 const REFUSAL_MEMORY: Duration = Duration::from_secs(30);
@@ -90,10 +90,11 @@ pub(super) fn of(now: &Observation, topology: &Topology, refusals: &Refusals) ->
         .filter(|controller| !controller.health.has_majority())
     {
         let summary = "the controller has no majority, so replicas cannot move";
-        let remedy = format!(
-            "start more of {}",
-            survey::nodes(controller.health.members.keys().copied())
-        );
+        let members = controller.health.members.iter();
+        let missing = members
+            .filter(|(_, member)| **member != Member::Voter)
+            .map(|(node, _)| *node);
+        let remedy = format!("start its missing members: {}", survey::nodes(missing));
         findings.push(Finding::new(Level::Warning, summary, &remedy));
     }
     if !now.stuck.is_empty() {
@@ -184,7 +185,9 @@ fn of_shards(topology: &Topology) -> Vec<Finding> {
         let shards: Vec<&Shard> = topology.shards.iter().filter(|shard| applies(shard)).collect();
         let ids: Vec<u64> = shards.iter().map(|shard| shard.id as u64).collect();
         let groups: Vec<Health> = shards.iter().map(|shard| shard.health.clone()).collect();
-        let details = explain(&groups).iter().map(|line| shorten(line)).collect();
+        let all = format!("{}: ", survey::shards(ids.iter().copied()));
+        let detail = |line: &String| line.strip_prefix(&all).map_or_else(|| shorten(line), str::to_owned);
+        let details = explain(&groups).iter().map(detail).collect();
         (!ids.is_empty())
             .then(|| Finding::new(level, format!("{} {what}", shards_are(&ids)), remedy).with_details(details))
     };

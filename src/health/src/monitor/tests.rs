@@ -177,10 +177,7 @@ fn a_follower_of_a_busy_shard_is_not_behind_but_a_stalled_one_is() {
     let replicas = &last["shards"][0]["replicas"];
     assert_eq!(column(replicas, "role"), ["leader", "follower", "behind"]);
     assert_eq!((&replicas[1]["lag"], &replicas[2]["lag"]), (&json!(5), &json!(350)));
-    assert_eq!(
-        last["findings"][0]["details"],
-        json!(["shard 0: node 3 is catching up"])
-    );
+    assert_eq!(last["findings"][0]["details"], json!(["node 3 is catching up"]));
 }
 
 #[test]
@@ -211,7 +208,7 @@ fn a_move_to_a_new_node_is_shown_and_healthy() {
     assert_eq!(
         column(&scene.next()["events"], "text"),
         [
-            "shard 0 finished moving",
+            "shard 0 moved to node 4",
             "shard 0 began to move to node 4 (balance)",
             "node 4 joined at 127.0.0.1:4"
         ]

@@ -141,10 +141,8 @@ export function keysView(signal, identity) {
           { type: "button", "aria-disabled": String(isLoading), onclick: () => isLoading || loadPage() },
           "Load more",
         );
-    const title =
-      isLoading && keys.size === 0
-        ? "Keys"
-        : format.plural(keys.size, "key") + (cursor !== null || isFull ? ", and more" : "");
+    const rest = isLoading ? " so far" : cursor !== null || isFull ? ", and more" : "";
+    const title = format.plural(keys.size, "key") + rest;
     const nothing = isLoading ? "Searching…" : prefix ? "No key has this prefix." : "The cluster has no keys.";
     const failures = [errors.scan, errors.watch].filter(Boolean).map(failure);
     const content = h("div", { class: "key-list", onkeydown }, links.length ? links : !errors.scan && empty(nothing));

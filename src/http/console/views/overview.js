@@ -32,9 +32,9 @@ const CHARTS = [
     idle: "No requests in this period",
     series: [
       { field: "read_p50_us", label: "Read p50", color: "blue", dashed: true },
-      { field: "read_p99_us", label: "p99", color: "blue" },
+      { field: "read_p99_us", label: "Read p99", color: "blue" },
       { field: "write_p50_us", label: "Write p50", color: "teal", dashed: true },
-      { field: "write_p99_us", label: "p99", color: "teal" },
+      { field: "write_p99_us", label: "Write p99", color: "teal" },
     ],
   },
   {
@@ -82,7 +82,9 @@ export function overviewView(signal) {
     patch(health, healthPanel(current));
     patch(figures, figureTiles(current));
     patch(events, eventList(current, current.events.slice(0, 5)));
-    const from = current.taken_ms - Number(minutes) * 60_000;
+    // A short history fills the charts, down to one minute.
+    const known = current.taken_ms - (current.samples[0]?.at_ms ?? current.taken_ms);
+    const from = current.taken_ms - Math.min(Number(minutes) * 60_000, Math.max(known, 60_000));
     const first = current.samples.findLastIndex((sample) => sample.at_ms <= from);
     for (const { draw } of charts) draw(current.samples.slice(Math.max(first, 0)), from, current.taken_ms);
   }
@@ -181,7 +183,7 @@ function figureTiles({ nodes, shards, samples, durability, backup }) {
       },
     ),
     tile("Operations", format.compact(rate), "per second"),
-    tile("Keys", format.compact(sum("records")), "without replicas", { view: "keys" }),
+    tile("Keys", format.compact(sum("records")), `in ${format.plural(shards.length, "shard")}`, { view: "keys" }),
     tile(
       "Memory",
       format.bytes(sum("used_bytes")),

@@ -4,7 +4,7 @@
 
 import { h, href, patch } from "../dom.js";
 import * as format from "../format.js";
-import { badge, card, empty, facts, table } from "../widgets.js";
+import { badge, bar, card, empty, facts, table } from "../widgets.js";
 import { NODE_LEVELS } from "./nodes.js";
 
 /** @type {Record<ShardState, { label: string, level: Level }>} Worst first. */
@@ -36,6 +36,7 @@ const MAX_LISTED = 12;
 /** @type {ViewFactory} */
 export function shardsView() {
   const element = h("div", { class: "map" });
+  const sorting = { title: "Shard", descending: false, changed: render };
   let parameters = new URLSearchParams();
   /** @type {Overview | undefined} */
   let current;
@@ -48,7 +49,13 @@ export function shardsView() {
     element.classList.toggle("dense", current.shards.length > MAX_NUMBERED);
     patch(
       element,
-      h("div", { class: "stack" }, shardGrid(current, { shard, node }), nodeTiles(current, { shard, node })),
+      h(
+        "div",
+        { class: "stack" },
+        shardGrid(current, { shard, node }),
+        nodeTiles(current, { shard, node }),
+        shardTable(current, sorting),
+      ),
       h("aside", {}, details),
     );
   }
@@ -185,6 +192,49 @@ function nodeTiles({ nodes, shards }, selection) {
   return card("By node", h("div", { class: "legend" }, items), h("div", { class: `tiles ${size}` }, tiles));
 }
 
+/**
+ * The figures of all shards, unless they are too many.
+ * @param {Overview} overview
+ * @param {import("../widgets.js").Sorting} sorting
+ */
+function shardTable({ shards }, sorting) {
+  if (shards.length > MAX_NUMBERED) return null;
+  const lag = (/** @type {Shard} */ shard) => Math.max(0, ...shard.replicas.map((replica) => replica.lag ?? 0));
+  /** @type {import("../widgets.js").Column<Shard>[]} */
+  const columns = [
+    { title: "Shard", cell: shardLink, order: (shard) => shard.id },
+    { title: "State", cell: stateBadge, order: rank },
+    {
+      title: "Leader",
+      cell: (shard) => (shard.leader ? `Node ${shard.leader}` : "None"),
+      order: (shard) => Number(shard.leader),
+    },
+    { title: "Term", class: "number", cell: (shard) => format.count(shard.term), order: (shard) => shard.term },
+    { title: "Max lag", class: "number", cell: (shard) => format.count(lag(shard)), order: lag },
+    {
+      title: "Keys",
+      class: "number",
+      cell: (shard) => format.count(shard.records),
+      order: (shard) => shard.records ?? -1,
+    },
+    {
+      title: "Memory",
+      class: "number",
+      cell: ({ used_bytes: used, budget_bytes: budget }) => [
+        format.bytes(used),
+        bar(used ?? 0, budget ?? 0, "Memory used"),
+      ],
+      order: (shard) => shard.used_bytes ?? -1,
+    },
+  ];
+  return card("All shards", null, table(columns, shards, sorting));
+}
+
+/** @param {Shard} shard */
+function rank({ state }) {
+  return Object.keys(STATES).indexOf(state);
+}
+
 /** @param {Replica} replica */
 function replicaStyle({ role, move }) {
   if (role === "down" || role === "failed") return "down";
@@ -270,7 +320,6 @@ function attention({ shards }) {
  * @param {Shard[]} shards
  */
 function shardList(shards) {
-  const rank = (/** @type {Shard} */ shard) => Object.keys(STATES).indexOf(shard.state);
   const listed = shards.toSorted((a, b) => rank(a) - rank(b)).slice(0, MAX_LISTED);
   return [
     table(
