@@ -36,7 +36,9 @@ export async function openPage(browser, origin, options) {
     dialog.dismiss();
   });
   page.on("console", (message) => {
-    const isRefusal = message.text().startsWith("Failed to load resource") && message.location().url.includes("/v1/");
+    // The tests provoke refusals by the API, and kill the node.
+    const isOfApi = message.text().startsWith("Failed to load resource") && message.location().url.includes("/v1/");
+    const isRefusal = isOfApi || message.text().includes("net::ERR_CONNECTION_");
     if (message.type() === "error" && !isRefusal) faults.push(message.text());
   });
   page.on("request", (request) => {

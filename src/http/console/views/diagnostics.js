@@ -79,11 +79,8 @@ function hotKeys(rows) {
     KEY,
     SHARD,
     { title: "Reads/s", class: "number", cell: (row) => format.compact(row.reads_per_s) },
-    {
-      title: "Writes/s",
-      class: "number",
-      cell: (row) => [format.compact(row.writes_per_s), bar(rate(row), top, "Rate against the hottest key")],
-    },
+    { title: "Writes/s", class: "number", cell: (row) => format.compact(row.writes_per_s) },
+    { title: "Load", class: "number", cell: (row) => bar(rate(row), top, "Rate against the hottest key") },
   ];
   return card(
     "Hot keys",
@@ -126,7 +123,7 @@ const SLOW = [
     ],
   },
   KEY,
-  { title: "Client", cell: (row) => row.client },
+  { title: "Client", cell: (row) => row.client ?? format.count(null) },
   { title: "Node", class: "number", cell: (row) => row.node, order: (row) => row.node },
   SHARD,
   { title: "Duration", class: "number", cell: (row) => format.micros(row.total_us), order: (row) => row.total_us },

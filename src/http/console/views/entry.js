@@ -108,7 +108,12 @@ export function entryPanel(signal, identity, listener) {
   }
 
   function render() {
-    if (key === null) return patch(viewer, h("header", {}, h("h2", {})), empty("Select a key to see its value."));
+    if (key === null)
+      return patch(
+        viewer,
+        h("header", {}, h("h2", { class: "muted" }, "No key selected")),
+        empty("Select a key to see its value."),
+      );
     const [name, shown] = [key, entry];
     const isLarge = Boolean(shown && shown.value.length > MAX_EDITED_BYTES);
     const title = isLarge && `Values above ${format.bytes(MAX_EDITED_BYTES)} cannot be edited here`;

@@ -32,9 +32,9 @@ const CHARTS = [
     idle: "No requests in this period",
     series: [
       { field: "read_p50_us", label: "Read p50", color: "blue", dashed: true },
-      { field: "read_p99_us", label: "Read p99", color: "blue" },
+      { field: "read_p99_us", label: "p99", color: "blue" },
       { field: "write_p50_us", label: "Write p50", color: "teal", dashed: true },
-      { field: "write_p99_us", label: "Write p99", color: "teal" },
+      { field: "write_p99_us", label: "p99", color: "teal" },
     ],
   },
   {
@@ -162,7 +162,7 @@ function figureTiles({ nodes, shards, samples, durability, backup }) {
       ? `${format.count(moving)} moving`
       : "fully replicated";
   const backupNote = backup?.last_good ? `backup ${format.duration(backup.last_good.age_ms)} ago` : "no backup yet";
-  const syncNote = durability === "sync" ? "writes are synced to disk" : "writes are not all synced";
+  const syncNote = durability === "sync" ? "writes are on disk" : "not all writes on disk";
   return [
     tile(
       "Nodes up",
