@@ -359,11 +359,21 @@ impl<'a> PeerHello<'a> {
     /// # Panics
     /// When the cluster's name is longer than [`MAX_NAME_LEN`].
     pub fn encode(&self, out: &mut BytesMut) {
+        self.encode_to(None, out);
+    }
+
+    /// Appends the message with its [addressee](Self::addressee), if that is known.
+    ///
+    /// # Panics
+    /// As [`PeerHello::encode`].
+    pub fn encode_to(&self, addressee: Option<u128>, out: &mut BytesMut) {
+        let addressee = addressee.map(u128::to_le_bytes);
+        let addressee = addressee.as_ref().map_or(&[][..], |bytes| bytes);
         assert!(
             self.cluster.len() <= MAX_NAME_LEN,
             "a cluster's name of at most 255 bytes"
         );
-        let len = Self::FIXED_LEN + self.cluster.len();
+        let len = Self::FIXED_LEN + self.cluster.len() + addressee.len();
         out.extend_from_slice(&Message::header(Class::Control, control::HELLO, 0, 0, len));
         let head = HelloHead {
             version: U16::new(self.version),
@@ -376,6 +386,13 @@ impl<'a> PeerHello<'a> {
         };
         out.extend_from_slice(head.as_bytes());
         out.extend_from_slice(self.cluster.as_bytes());
+        out.extend_from_slice(addressee);
+    }
+
+    /// The data directory that the sender of a hello expects the dialled node to have, if the payload says.
+    pub fn addressee(payload: &[u8]) -> Option<u128> {
+        let rest = payload.get(Self::FIXED_LEN + PeerHello::decode(payload)?.cluster.len()..)?;
+        rest.first_chunk().copied().map(u128::from_le_bytes)
     }
 
     /// Reads a payload; `None` when it cannot be read. What follows the name is a later version's.

@@ -19,12 +19,12 @@ pub(crate) fn rolls_back(plan: &Plan) -> bool {
     kinds.any(|kind| matches!(kind, IncidentKind::Rollback { .. }))
 }
 
-/// After a rollback, every node has a sound, voting replica of each shard in the same state. Where no disk lost anything, no replica was
-/// rebuilt or distrusted.
+/// After a rollback, all replicas of a shard are sound, vote and have the same state, and with a fixed node list every node has one. (The
+/// administrator checks the placement of a managed cluster.) Where no disk lost anything, no replica was rebuilt or distrusted.
 pub(crate) fn check(sim: &mut Sim, plan: &Plan) -> Option<Violation> {
     let what = if rolls_back(plan) {
         sim.run_for(SETTLE);
-        (0..plan.setup.shards).find_map(|shard| difference(sim, plan.nodes, shard))
+        (0..plan.setup.shards).find_map(|shard| difference(sim, plan, shard))
     } else {
         let mut kinds = plan.incidents.iter().map(|incident| &incident.kind);
         let loses_data = kinds.any(|kind| matches!(kind, IncidentKind::Rot { .. } | IncidentKind::FailedSync { .. }));
@@ -41,13 +41,15 @@ pub(crate) fn check(sim: &mut Sim, plan: &Plan) -> Option<Violation> {
     })
 }
 
-fn difference(sim: &Sim, nodes: usize, shard: u16) -> Option<String> {
+fn difference(sim: &Sim, plan: &Plan, shard: u16) -> Option<String> {
     let state = |node| {
         let replica = sim.replicas(node).iter().find_map(|core| core.replica(shard))?;
         let status = replica.status();
         (replica.is_sound() && replica.votes()).then_some((status.applied, status.state_hash))
     };
-    let states: Vec<_> = (0..nodes).map(state).collect();
+    let is_held =
+        |node: &usize| plan.orders.is_empty() || sim.replicas(*node).iter().any(|core| core.replica(shard).is_some());
+    let states: Vec<_> = (0..plan.nodes).filter(is_held).map(state).collect();
     let is_same = states.iter().all(|state| state.is_some() && *state == states[0]);
     (!is_same).then(|| format!("the replicas of shard {shard} have not converged: {states:?}"))
 }

@@ -81,6 +81,7 @@ pub const SCENARIOS: &[Scenario] = &[
     mistakes::ROLLBACK,
     mistakes::MISTYPED,
     forwarded::FORWARDED,
+    mistakes::MANAGED_ROLLBACK,
 ];
 
 impl Scenario {

@@ -123,6 +123,8 @@ pub struct Sim {
     executor: Executor,
     /// What each node was set up with; `None` for a bare one.
     setups: Vec<Option<NodeSetup>>,
+    /// How often each node was given a new data directory.
+    renewals: BTreeMap<usize, u64>,
     /// By node, then by core; none of a node that is down, or bare. Not in the world, which they hold.
     peers: Vec<Vec<Peers>>,
     /// The replicas of each node, as far as its cores have started. Not in the world either.
@@ -162,6 +164,7 @@ impl Sim {
             authority: Authority::new(),
             executor: Executor::default(),
             setups: Vec::new(),
+            renewals: BTreeMap::new(),
             peers: Vec::new(),
             replicas: Rc::default(),
             controllers: Rc::default(),
@@ -353,7 +356,7 @@ impl Sim {
             peers: PeersConfig {
                 nodes: others.collect(),
                 crypto: (setup.nodes > 0).then(|| self.authority.node(&uri, ALPN_PEER)),
-                directory: u128::from(id) << 64,
+                directory: u128::from(id) << 64 | u128::from(self.renewals.get(&node).copied().unwrap_or(0)),
                 incarnation: u64::from(incarnation),
                 limits: setup.peer_limits.clone(),
             },
@@ -383,7 +386,7 @@ impl Sim {
     }
 
     /// The replicas of a node, core by core as they have started.
-    pub(crate) fn replicas(&self, node: usize) -> Vec<Replicas> {
+    pub fn replicas(&self, node: usize) -> Vec<Replicas> {
         self.replicas.borrow()[node].clone()
     }
 
@@ -778,6 +781,12 @@ impl Sim {
         state.storage = image.0;
         state.storage.settle();
         state.storage.generation = generation + 1;
+    }
+
+    /// Gives a node that is down an empty data directory with a new identity. [`Sim::replace_disk`] keeps the identity.
+    pub fn renew_directory(&mut self, node: usize) {
+        self.replace_disk(node, DiskImage::default());
+        *self.renewals.entry(node).or_default() += 1;
     }
 
     /// Flips a bit of a file of a node, whether it is up or not: what was read before is not concerned.

@@ -7,6 +7,7 @@ mod certificates;
 mod connecting;
 mod measuring;
 mod reading;
+mod strangers;
 mod writing;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -16,12 +17,13 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use generation_proto::close_code;
-use generation_proto::peer::{ALPN_PEER, Class, Message, PEER_VERSION, PeerHello, Ping, Refusal, control};
+use generation_proto::peer::{ALPN_PEER, Class, Message, Ping, Refusal, control};
 use generation_proto::reply::Stat;
 use generation_quic::{ConnectionKey, Driver, Event, Path, StreamId};
 use slab::Slab;
 
 use self::measuring::Distance;
+use self::strangers::Strangers;
 use super::bulk::{Backlog, Reassembly};
 use super::calls::{Calls, Placed};
 use super::detector::{Detector, Finding};
@@ -145,8 +147,9 @@ pub(super) struct Exchange {
     cluster: String,
     /// Of the node's replicas, if it has any.
     timing: Option<Timing>,
-    /// What each lane begins with.
-    hello: Bytes,
+    /// This node's cores.
+    cores: CoreId,
+    strangers: Strangers,
     nodes: Vec<Node>,
     /// Places in `nodes` by id, of those that belong to the cluster.
     places: BTreeMap<u64, usize>,
@@ -198,24 +201,14 @@ impl Exchange {
         let peers = config.peers.clone();
         let limits = &peers.limits;
         let detector = (core == 0).then(|| Detector::new(now, limits.ping_interval, limits.suspect_after));
-        let mut hello = BytesMut::new();
-        PeerHello {
-            version: PEER_VERSION,
-            core,
-            cores,
-            node: own.node,
-            directory: peers.directory,
-            incarnation: peers.incarnation,
-            cluster: &config.cluster,
-        }
-        .encode(&mut hello);
         let mut exchange = Self {
             own,
             authorize: config.authorize.clone(),
             certificates: certificates::Certificates::new(config.access.certificates.clone()),
             cluster: config.cluster.clone(),
             timing: config.replication.as_ref().map(|replication| replication.timing),
-            hello: hello.freeze(),
+            cores,
+            strangers: Strangers::default(),
             nodes: Vec::new(),
             places: BTreeMap::new(),
             near: None,
@@ -532,6 +525,7 @@ impl Exchange {
         let Some(place) = self.place(key) else {
             return match event {
                 Event::Connected if driver.alpn(key).as_deref() == Some(ALPN_PEER) => self.accept(driver, key),
+                _ if self.stranger_event(driver, key, event) => Routed::Peer,
                 _ => Routed::Other,
             };
         };
@@ -604,6 +598,7 @@ impl Exchange {
         } else if self.next_measurement <= now {
             self.measure(driver);
         }
+        self.expire_strangers(driver);
         for link in std::mem::take(&mut self.wanted) {
             self.links[link].wanted = false;
             self.dial(driver, link);

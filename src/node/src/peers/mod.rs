@@ -357,6 +357,16 @@ impl Peers {
         self.wake();
     }
 
+    /// Sets whether unlisted nodes that know this node's data directory are reported by [`Peers::take_stranger`]. They are refused either way.
+    pub(crate) fn note_strangers(&self, is_enabled: bool) {
+        self.shared.exchange.borrow_mut().note_strangers(is_enabled);
+    }
+
+    /// Takes the next such node that has dialled this core.
+    pub(crate) fn take_stranger(&self) -> Option<PeerNode> {
+        self.shared.exchange.borrow_mut().take_stranger()
+    }
+
     /// Grows whenever [`Peers::is_alive`] may say something else of some node.
     pub(crate) fn news(&self) -> u64 {
         self.shared.exchange.borrow().news

@@ -103,7 +103,8 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     pub(crate) fn audit(&self, round: u64) {
         for (_, replica) in self.replicas() {
             let health = replica.integrity().health();
-            if replica.has_ended() || health.is_condemned() {
+            // A deferred sole voter would find its own state fresh.
+            if replica.has_ended() || health.is_condemned() || replica.is_deferred() {
                 continue;
             }
             self.repair_rolled_back(&replica);

@@ -24,7 +24,7 @@
 //!   with another disk is known by it. Whoever has lost everything can therefore never begin a second history beside the first: it is told
 //!   of the first, or waits.
 //! - **An id is never used twice.** It is drawn from the shard's log, and a request that may be a repetition draws another. The one
-//!   exception is the second voter of a forming group, without which none can be drawn (`Shards::second_voter`).
+//!   exception is a voter without which none can be drawn (`Shards::second_voter`, `Shards::resume_needed_voter`).
 //! - A replica that was lost keeps its vote in the group, unused, until the one that comes in its place has caught up.
 //! - `Unknown` is said by a leader that has just been confirmed: a replica is let go for nothing less.
 //! - A shard that has lost its majority for good restarts ([`seeding`]) when the records say so and on the disk they name, unless another
@@ -33,8 +33,9 @@
 //!
 //! Not here: where replicas should be (`types::view`).
 
-mod deferral;
+pub(crate) mod deferral;
 mod seeding;
+pub(crate) mod sole_voter;
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -63,7 +64,7 @@ use super::types::{LogId, Place, ReplicaId, Replies, is_none, none_since, recove
 use super::wire::{self, Join, JoinReply, kind};
 use crate::env::disk::Disk;
 use crate::types::failpoints;
-use crate::types::view::{View, Views};
+use crate::types::view::{CONTROLLER, View, Views};
 use generation_engine::mutants::{Mutant, active};
 
 /// How long an answer to a request to join may take: an id is drawn and a learner added meanwhile.
@@ -158,6 +159,12 @@ pub(super) struct Placed {
     pub(super) between: Cell<Option<CoreInstant>>,
     /// The last log index of the replica that was discarded because the shard was recreated; 0 if unknown.
     discarded_index: Cell<u64>,
+    /// The shard had a record when this core took it on, so the disk may be a copy from before its group was formed.
+    was_recorded: bool,
+    /// Whether a [superseded](sole_voter) replica was discarded.
+    is_superseded: Cell<bool>,
+    /// The node that proved that, if it was since the start.
+    witness: Cell<Option<u64>>,
 }
 
 impl Placed {
@@ -189,7 +196,11 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         let number = machine.shard;
         let shard = number as u16;
         let mut known = self.resident().into_iter().find(|(resident, _)| *resident == number);
-        let mut beginning = if placement.needs_peers(shard) {
+        let (is_managed, has_peers) = placement.views.with(|view| (view.managed, view.members.len() > 1));
+        // The controller has to lead to compare its records, and a replica from another core has not been restarted.
+        let asks_peers =
+            is_managed && has_peers && shard != CONTROLLER && !self.0.carried.borrow().contains_key(&shard);
+        let mut beginning = if placement.needs_peers(shard) || asks_peers {
             Beginning::Defer
         } else {
             Beginning::Resume
@@ -226,6 +237,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         if let Some((_, id)) = known {
             let machine = machine.recovered(recoveries_of(id));
             match self.begin(&placement, &machine, id, beginning).await {
+                Ok(()) if is_managed => self.doubt_sole_voter(shard, &placement).await,
                 Ok(()) => self.watch_deferral(shard, &placement),
                 // The others have what it held: this node joins again, as another replica.
                 Err(ReplicaError::Snapshots { error, .. })
@@ -237,7 +249,12 @@ impl<D: Disk, T: Transport> Shards<D, T> {
                 Err(error) => return Err(error.into()),
             }
         }
+        let is_superseded =
+            is_managed && self.is_marked(shard, 0) && quarantine::was_superseded(&self.0.disk, number).await?;
         let placed = Placed {
+            was_recorded: placement.version(shard) > 0,
+            is_superseded: Cell::new(is_superseded),
+            witness: Cell::new(None),
             placement,
             machine,
             busy: Cell::new(false),
@@ -262,6 +279,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
             let Some(placed) = placed else { continue };
             let replica = self.replica(shard);
             if let Some(replica) = &replica {
+                self.check_sole_voter(shard, &placed, replica);
                 self.trim(shard, &placed, replica);
             }
             if placed.busy.get() || placed.is_as_wanted(shard, replica.as_ref()) {
@@ -306,11 +324,18 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     }
 
     /// Lets go of a replica that has diverged or was rolled back. A diverged one may hold writes that no other has: its state is kept.
-    async fn discard(&self, shard: u16, replica: &Replica<D, T>) -> std::io::Result<()> {
+    async fn discard(&self, shard: u16, placed: &Placed, replica: &Replica<D, T>) -> std::io::Result<()> {
         let id = replica.config().id;
         if replica.integrity().health() == Health::Diverged {
             quarantine::check_room(&self.0.disk, shard.into()).await?;
-            replica.take_snapshot().await.map_err(std::io::Error::other)?;
+            if replica.machine().applied().is_some() {
+                replica.take_snapshot().await.map_err(std::io::Error::other)?;
+            }
+            if let Some(witness) = replica.sole_voter().witness() {
+                quarantine::mark_superseded(&self.0.disk, shard.into()).await?;
+                placed.is_superseded.set(true);
+                placed.witness.set(Some(witness));
+            }
             self.mark(shard, id).await?;
             self.retire(shard).await?;
             quarantine::keep(&self.0.disk, shard.into()).await?;
@@ -393,22 +418,29 @@ impl<D: Disk, T: Transport> Shards<D, T> {
                     })
                 }
                 Some(replica) if replica.integrity().health().is_condemned() => {
-                    let discarded = self.discard(shard, replica).await;
+                    let discarded = self.discard(shard, placed, replica).await;
                     if let Err(error) = discarded {
                         tracing::error!(shard, %error, "cannot discard a replica that must be rebuilt; retrying");
                         Runtime::sleep(PATIENCE).await;
                     }
-                    Ok(())
+                    // Also if this node is to have no replica: the group needs that voter to remove it.
+                    self.resume_needed_voter(placed, machine).await.map(drop)
                 }
                 // A founder that died between making its replica and forming the group had asked everybody, and nobody else can form it.
                 Some(replica)
                     if replica.config().id == machine.next_replica_id - 1
                         && placement.forms(shard)
+                        && !placed.is_superseded.get()
                         && !replica.votes()
                         && !replica.has_ended() =>
                 {
                     match replica.form().await {
-                        Ok(()) => self.ask_whether_it_belongs(placed, replica).await,
+                        Ok(()) => {
+                            if placed.was_recorded {
+                                self.doubt_sole_voter(shard, placement).await;
+                            }
+                            self.ask_whether_it_belongs(placed, replica).await
+                        }
                         failed => failed,
                     }
                 }
@@ -437,6 +469,9 @@ impl<D: Disk, T: Transport> Shards<D, T> {
             shard: machine.shard,
             error,
         };
+        if self.resume_needed_voter(placed, machine).await? {
+            return Ok(());
+        }
         let first = machine.next_replica_id - 1;
         let recoveries = recoveries_of(first);
         let answers = self.ask(placement, shard, none_since(recoveries)).await;
@@ -476,7 +511,11 @@ impl<D: Disk, T: Transport> Shards<D, T> {
             self.recreate(placement, machine, placed.discarded_index.get()).await;
             return Ok(());
         }
-        self.begin(placement, machine, id, beginning).await
+        self.begin(placement, machine, id, beginning).await?;
+        if forms && placed.was_recorded {
+            self.doubt_sole_voter(shard, placement).await;
+        }
+        Ok(())
     }
 
     async fn ask_whether_it_belongs(&self, placed: &Placed, replica: &Replica<D, T>) -> Result<(), ReplicaError> {
@@ -587,8 +626,19 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         if !replica.leads() {
             return JoinReply::NotLeader(replica.leader().map_or(0, |leader| leader.place.node));
         }
+        if !self.may_admit(shard, &replica, join.node).await {
+            return JoinReply::Wait;
+        }
         let members = replica.members();
         if !is_none(join.replica) {
+            // A sole voter that was rolled back may have drawn a learner's id again, for another node.
+            if members
+                .all
+                .get(&join.replica)
+                .is_some_and(|place| place.node != join.node)
+            {
+                return JoinReply::Unknown;
+            }
             if members.voters.contains(&join.replica) {
                 // A vote that is about to be taken, by records older than those its node asks about, says nothing.
                 let stays = self.is_target(shard, join.node) && !members.changing && !self.is_changing(shard);
@@ -710,6 +760,10 @@ impl<D: Disk, T: Transport> Admission<D, T> {
         if !self.shards.is_carried(replica, &voters).await || self.shards.record_version(self.shard) != record {
             return;
         }
+        if replica.sole_voter().witness().is_some() {
+            return;
+        }
+        replica.sole_voter().end();
         let changed = replica.raft().change_membership(voters, false).await;
         D::point(failpoints::LEARNER_VOTES);
         match changed {

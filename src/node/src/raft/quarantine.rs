@@ -42,6 +42,17 @@ pub(super) async fn keep<D: Disk>(disk: &D, shard: u32) -> io::Result<()> {
     disk.sync_directory(snapshot::DIRECTORY).await
 }
 
+/// Records durably that a shard's replica is discarded because it was [superseded](super::joining::sole_voter).
+pub(super) async fn mark_superseded<D: Disk>(disk: &D, shard: u32) -> io::Result<()> {
+    disk.create_directory(&format!("{DIRECTORY}/{shard:05}.superseded"))
+        .await
+}
+
+/// Whether [`mark_superseded`] was called for a shard.
+pub(super) async fn was_superseded<D: Disk>(disk: &D, shard: u32) -> io::Result<bool> {
+    Ok(disk.list(DIRECTORY).await?.contains(&format!("{shard:05}.superseded")))
+}
+
 async fn files<D: Disk>(disk: &D, directory: &str, shard: Option<u32>) -> io::Result<Vec<String>> {
     let prefix = shard.map_or_else(String::new, |shard| format!("{shard:05}-"));
     let mut names = disk.list(directory).await?;

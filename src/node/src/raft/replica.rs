@@ -40,6 +40,7 @@ use openraft_rt::{AsyncRuntime as _, Instant as _, Oneshot as _, OneshotSender a
 use super::audit::Audited;
 use super::followers::Followers;
 use super::integrity::{Health, Integrity};
+use super::joining::sole_voter::SoleVoter;
 use super::journal::{Journal, LogStore};
 use super::machine::{Carried, Hurry, MachineConfig, StateMachine};
 use super::network::{MIN_FLIGHT_BYTES, Network, Transport, flight_bytes};
@@ -300,6 +301,7 @@ struct Inner<D: Disk, T> {
     gate: Gate,
     integrity: Rc<Integrity>,
     audited: Audited,
+    sole_voter: SoleVoter,
     receiving: RefCell<Receiving<D>>,
 }
 
@@ -398,6 +400,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
             gate: Gate::default(),
             integrity,
             audited: Audited::default(),
+            sole_voter: SoleVoter::default(),
             receiving: RefCell::new(Receiving::Idle),
         }));
         if replica.0.config.beginning == Beginning::Form {
@@ -419,6 +422,12 @@ impl<D: Disk, T: Transport> Replica<D, T> {
     /// Whether it is kept from campaigning by [`Beginning::Defer`].
     pub(crate) fn is_deferred(&self) -> bool {
         self.0.deferred.get()
+    }
+
+    /// Keeps it from campaigning until its deferral is ended.
+    pub(super) fn defer(&self) {
+        self.0.deferred.set(true);
+        self.allow_elections(false);
     }
 
     /// Lets a deferred replica campaign.
@@ -467,6 +476,10 @@ impl<D: Disk, T: Transport> Replica<D, T> {
 
     pub(super) fn audited(&self) -> &Audited {
         &self.0.audited
+    }
+
+    pub(crate) fn sole_voter(&self) -> &SoleVoter {
+        &self.0.sole_voter
     }
 
     pub(super) fn log(&self) -> &LogStore<D> {
@@ -834,6 +847,10 @@ impl<D: Disk, T: Transport> Replica<D, T> {
             // Nobody is there to ask where it has ended, and openraft would log each attempt as an error.
             Ok(to) if to == self.0.config.id && !self.has_ended() && !self.0.integrity.health().is_condemned() => {}
             _ => return wire::reply(None::<&()>),
+        }
+        // Nobody else leads or campaigns in a sole voter's group, unless its disk was rolled back and has forgotten its votes.
+        if self.0.sole_voter.is_unproven() && kind != kind::READ_INDEX {
+            return wire::reply(None::<&()>);
         }
         if let kind::APPEND | kind::COMMIT | kind::SNAPSHOT = kind {
             self.0.heard.set(CoreInstant::now());

@@ -85,6 +85,9 @@ impl<E: Env> Control<E> {
     /// Applies the controller's newer records, and sends them to the other cores.
     pub(super) fn poll_controller(&mut self, service: &mut Service<E::Disk>) {
         let controller = self.context.controller.as_ref();
+        if controller.is_some_and(|controller| controller.take_replaced()) {
+            self.broadcast_version = 0;
+        }
         let Some(cluster) = controller.and_then(|controller| controller.newer(self.broadcast_version)) else {
             return;
         };
@@ -173,7 +176,9 @@ impl<E: Env> Control<E> {
 
     fn set_cluster(&self, service: &mut Service<E::Disk>, cluster: &Arc<Cluster>) {
         let views = &self.context.views;
-        if views.set(Arc::new(View::of(cluster))) {
+        // Core 0 decides, also for a lower version: it replaces the records of a history that was rolled back.
+        if views.with(|view| view.cluster.as_ref() != Some(cluster)) {
+            views.replace(View::of(cluster));
             self.set_neighbours(service);
             self.peers.set_nodes(&views.get().others(self.config.node));
             self.show_view(service);
@@ -200,7 +205,7 @@ impl<E: Env> Control<E> {
                 if let Err(error) = persisted::save(&disk, &cluster).await {
                     tracing::warn!(%error, "cannot persist the cluster metadata; core 0 will provide it at the next start");
                 }
-                persisting.borrow_mut().take_if(|newest| newest.version() == cluster.version());
+                persisting.borrow_mut().take_if(|newest| Arc::ptr_eq(newest, &cluster));
             }
         });
     }

@@ -11,6 +11,7 @@ use crate::env::Env;
 use crate::env::disk::Disk as _;
 use crate::peers::{Answer, Handler, Liveness, PeerId, Peers, Request};
 use crate::raft::history::{self, Histories};
+use crate::raft::joining::sole_voter::STANDING;
 use crate::raft::shards::Shards;
 use crate::raft::transport::PeerTransport;
 use crate::raft::{audit, wire};
@@ -70,7 +71,7 @@ impl<E: Env> PeerHandler<E> {
     }
 
     /// Handles a request to the controller.
-    fn request_to_controller(&self, kind: u8, payload: Bytes, answer: Answer) {
+    fn request_to_controller(&self, from: u64, kind: u8, payload: Bytes, answer: Answer) {
         // Dropping the answer refuses the request.
         let Some(controller) = self.controller.clone() else {
             return;
@@ -78,6 +79,10 @@ impl<E: Env> PeerHandler<E> {
         match kind {
             wire::kind::CONFIRM => answer.reply(controller.shards.confirm(CONTROLLER, payload)),
             audit::AUDIT => answer.reply(controller.shards.report(CONTROLLER, payload)),
+            STANDING => answer.reply(controller.shards.standing(CONTROLLER, payload)),
+            // A request without a version is part of the comparison that `may_inform` waits for.
+            controller::kind::RECORDS | controller::kind::ASK
+                if !payload.is_empty() && !controller.may_inform(from) => {}
             controller::kind::RECORDS => answer.reply(controller.records_above(&payload)),
             controller::kind::ASK => {
                 let asked = Rc::clone(&controller);
@@ -129,7 +134,7 @@ impl<E: Env> Handler for PeerHandler<E> {
             return;
         }
         if shard == CONTROLLER {
-            return self.request_to_controller(kind, payload, answer);
+            return self.request_to_controller(from.node, kind, payload, answer);
         }
         if !self.is_here(from, shard) {
             // Dropping the answer refuses the request.
@@ -138,6 +143,9 @@ impl<E: Env> Handler for PeerHandler<E> {
         if kind == wire::kind::CONFIRM {
             answer.reply(self.shards.confirm(shard, payload));
             return;
+        }
+        if kind == STANDING {
+            return answer.reply(self.shards.standing(shard, payload));
         }
         if kind == audit::AUDIT {
             return answer.reply(self.shards.report(shard, payload));

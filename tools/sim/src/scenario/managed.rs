@@ -119,7 +119,7 @@ pub(super) const WAVERING: Scenario = Scenario {
     },
 };
 
-fn calm(dice: &mut Dice) -> Plan {
+pub(super) fn calm(dice: &mut Dice) -> Plan {
     let mut plan = cluster::calm(dice);
     plan.nodes = 4 + dice.below(3) as usize;
     plan.setup.nodes = plan.nodes;

@@ -6,7 +6,8 @@
 //!
 //! # What holds
 //! - A record is changed by compare-and-swap on its version alone, so two leaders that do not know of each other change nothing twice.
-//! - A node's copy only moves forward. What it knows is never less than what it said it knows, before and after a restart.
+//! - A node's copy only moves forward. What it knows is never less than what it said it knows, before and after a restart. The
+//!   exception is the copy of a sole member whose disk was restored ([`rollback`]).
 //! - A node that belongs to no cluster forms nothing and joins nothing by itself: an administrator has it found a cluster or take part in
 //!   one.
 //! - Only a [recovery] writes records outside the group's log.
@@ -21,6 +22,7 @@ pub(crate) mod persisted;
 mod planning;
 mod recovery;
 pub(crate) mod report;
+mod rollback;
 mod settings;
 
 use std::cell::{Cell, RefCell};
@@ -61,6 +63,7 @@ use crate::types::view::{CONTROLLER, View, Views};
 pub(crate) use asking::{Answer, Question};
 use gossiping::Gossiping;
 use report::{Led, Report};
+use rollback::Rollback;
 
 /// Where its replica's files lie, below the directory of core 0.
 pub const CONTROLLER_DIRECTORY: &str = "controller";
@@ -180,6 +183,7 @@ pub(crate) struct Controller<D: Disk> {
     deciding: LocalMutex<()>,
     clocks: RefCell<Clocks>,
     gossiping: Gossiping,
+    rollback: Rollback,
     /// The version of the view whose nodes were all told of who lives.
     retold: Cell<u64>,
     /// Something was heard since somebody asked who leads what.
@@ -300,6 +304,7 @@ impl<D: Disk> Controller<D> {
             deciding: LocalMutex::new(()),
             clocks: RefCell::default(),
             gossiping: Gossiping::new(config.gossip.clone()),
+            rollback: Rollback::default(),
             retold: Cell::new(0),
             has_hints: Cell::new(false),
             watched: Cell::new(None),
@@ -327,6 +332,7 @@ impl<D: Disk> Controller<D> {
             .shards
             .settle(placement, controller.machine(config.epoch))
             .await?;
+        controller.watch_for_rollback();
         let running = Rc::clone(&controller);
         controller.shards.spawn(async move { running.run().await });
         Ok(controller)
@@ -371,7 +377,7 @@ impl<D: Disk> Controller<D> {
 
     /// Whether this node leads the controller.
     pub(crate) fn leads(&self) -> bool {
-        self.replica().is_some_and(|replica| replica.leads()) && self.pending_restart().is_none()
+        self.replica().is_some_and(|replica| replica.leads()) && self.pending_restart().is_none() && !self.is_in_doubt()
     }
 
     /// Where this node is reached, whatever the records say.
@@ -412,7 +418,8 @@ impl<D: Disk> Controller<D> {
         let is_told = |replica: Replica<_, _>| replica.leads() || replica.silence() < TOLD;
         // Who was replaced while it was suspended may believe for long that it leads, and nobody tells it.
         let is_behind = self.newest_told() > self.cluster.borrow().version();
-        if is_behind || !self.replica().is_some_and(is_told) {
+        // A sole voter has all records, or else must not mix another history into its own.
+        if (is_behind || !self.replica().is_some_and(is_told)) && self.unproven().is_none() {
             self.pull_if_due(now).await;
         }
         self.hand_out().await;
@@ -456,7 +463,9 @@ impl<D: Disk> Controller<D> {
 
     /// Takes what the group has applied into the copy.
     fn read_group(&self) {
-        let Some(replica) = self.replica() else { return };
+        let Some(replica) = self.replica().filter(|_| !self.is_superseded()) else {
+            return;
+        };
         let Some(applied) = replica.machine().applied() else {
             return;
         };

@@ -109,7 +109,7 @@ impl<D: Disk> Controller<D> {
 }
 
 /// The state in which every record has the version that it has in `cluster`.
-fn state_of(cluster: &Cluster, config: &MachineConfig) -> Box<Machine> {
+pub(super) fn state_of(cluster: &Cluster, config: &MachineConfig) -> Box<Machine> {
     let mut state = Box::new(Machine::new(
         config.shard_config,
         config.sessions,

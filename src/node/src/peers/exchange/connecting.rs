@@ -4,11 +4,12 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use bytes::BytesMut;
 use generation_proto::close_code;
 use generation_proto::peer::{PEER_VERSION, PeerHello};
 use generation_quic::{CloseReason, ConnectTarget, ConnectionKey, Driver, Path, StreamId};
 
-use super::{Connection, Delivery, Exchange, STRANGERS, was_taken};
+use super::{Connection, Delivery, Exchange, STRANGERS, strangers, was_taken};
 use crate::peers::bulk::{Backlog, Reassembly};
 use crate::peers::lane::{LANES, Lane, PROMPT};
 use crate::peers::{Liveness, PeerError, Routed, SERVER_NAME};
@@ -53,15 +54,12 @@ impl Exchange {
     /// A connection asks for the peer protocol.
     pub(super) fn accept(&mut self, driver: &mut Driver, key: ConnectionKey) -> Routed {
         let named = self.named(driver, key);
-        let known = named.and_then(|id| {
-            let place = self.place_of(id);
-            place.ok_or_else(|| {
-                format!(
-                    "node {id} is not a peer of this node: it has not joined the cluster yet, or was removed \
-                     and must be restarted with a new id and an empty data directory"
-                )
-            })
-        });
+        if let Ok(id) = named
+            && self.await_hello(driver, key, id)
+        {
+            return Routed::Refused(driver.remote(key), strangers::refusal(id));
+        }
+        let known = named.and_then(|id| self.place_of(id).ok_or_else(|| strangers::refusal(id)));
         let verdict = known.and_then(|node| {
             let strangers = self
                 .connections
@@ -189,7 +187,20 @@ impl Exchange {
 
     pub(super) fn open_lane(&mut self, place: usize, lane: usize, stream: StreamId) {
         let mut opened = Lane::new(stream, self.config.limits.message_bytes);
-        opened.output.append(&self.hello);
+        let connection = &self.connections[place];
+        let addressee = self.nodes[connection.node].expected.filter(|_| connection.dialled);
+        let mut hello = BytesMut::new();
+        PeerHello {
+            version: PEER_VERSION,
+            core: self.own.core,
+            cores: self.cores,
+            node: self.own.node,
+            directory: self.config.directory,
+            incarnation: self.config.incarnation,
+            cluster: &self.cluster,
+        }
+        .encode_to(addressee, &mut hello);
+        opened.output.append(&hello.freeze());
         self.connections[place].lanes[lane] = Some(opened);
         if lane == PROMPT {
             // Shows that this side reassembles fragments.

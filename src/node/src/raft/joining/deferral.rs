@@ -4,20 +4,28 @@
 //! majority that it knows of could overrule it. It therefore gives the other nodes time first: if they have voters, one of those leads or
 //! campaigns, and this replica follows like any other that is behind.
 //!
-//! Only where the node list is fixed. A lone voter serves nothing there, so waiting for a majority of the nodes costs no availability.
+//! This applies to a fixed node list. A lone voter serves nothing there, so waiting for a majority of the nodes costs no availability. For
+//! managed clusters see [`super::sole_voter`].
+
+use std::time::Duration;
 
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::{PAUSE, Placement};
 use crate::env::disk::Disk;
 use crate::raft::network::Transport;
-use crate::raft::replica::Replica;
+use crate::raft::replica::{Replica, Timing};
 use crate::raft::runtime::{CoreInstant, Runtime};
 use crate::raft::shards::Shards;
 
 /// How many of the longest election timeouts other voters get. One waits out its leader's lease and then its own timeout, and may have to
 /// campaign again.
 const TIMEOUTS: u32 = 4;
+
+/// How long a sole voter waits for other nodes.
+pub(crate) fn timeout(timing: &Timing) -> Duration {
+    timing.election_max * TIMEOUTS
+}
 
 impl<D: Disk, T: Transport> Shards<D, T> {
     /// If the shard's replica is deferred, ends that in the background when it is time.
@@ -37,7 +45,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
     /// Ends the deferral once this replica knows of other voters, or a majority of the nodes has been up for a while without a leader or a
     /// candidate being heard.
     async fn defer_to(&self, others: &[u64]) {
-        let wait = self.config().timing.election_max * TIMEOUTS;
+        let wait = timeout(&self.config().timing);
         let (mut since, mut term) = (CoreInstant::now(), self.term());
         while !self.has_ended() {
             let now = CoreInstant::now();

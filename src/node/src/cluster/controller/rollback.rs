@@ -1,0 +1,312 @@
+//! Detects and repairs a rollback of the controller's only voter, whose records nobody else would correct.
+//!
+//! A sole voter has written every record that any node has. While its replica is unproven (`raft::joining::sole_voter`), this node fetches
+//! each other node's records once, including those of strangers that know its data directory. A record that its own state lacks proves a
+//! rollback, as does a later membership of the group. Then:
+//!
+//! ```text
+//! replace the records by that node's, durably ─▶ quarantine the replica ─▶ rejoin, or restart the group if no other node votes
+//! ```
+//!
+//! # Invariants
+//! - No node gets records or decisions from an unproven controller before their records were compared, so diverged ones do not spread.
+//! - Records are compared with the replica's state, not with this node's copy. After a crash between the first two steps the proof is
+//!   found again, and a mark on disk resumes the third.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use bytes::Bytes;
+use generation_engine::cluster::Cluster;
+use generation_engine::cluster::records::{RecordKey, key_of};
+use generation_engine::{Cursor, EntryRef, Version};
+use openraft_rt::{AsyncRuntime as _, Instant as _};
+
+use super::recovery::state_of;
+use super::{Controller, PATIENCE, PAUSE, STEP, kind, persisted};
+use crate::env::disk::Disk;
+use crate::env::rooted::Rooted;
+use crate::peers::PeerId;
+use crate::raft::joining::deferral;
+use crate::raft::machine::MachineConfig;
+use crate::raft::runtime::{CoreInstant, Runtime};
+use crate::raft::transport::PeerReplica;
+use crate::types::peers::PeerNode;
+use crate::types::view::CONTROLLER;
+
+/// Attempts to fetch the records of a stranger that has dialled.
+const STRANGER_ATTEMPTS: usize = 5;
+
+/// How far the first id of a restarted group is above the log index of the newest record, to clear the ids that the lost group drew.
+const ID_MARGIN: u64 = 1 << 16;
+
+/// Value and version of each record, by key.
+type Records = BTreeMap<Vec<u8>, (Vec<u8>, u64)>;
+
+/// The state of the check.
+#[derive(Debug, Default)]
+pub(super) struct Rollback {
+    /// The nodes whose records are known to be part of this node's history.
+    compared: RefCell<BTreeSet<u64>>,
+    /// After a start: nothing is decided until the other nodes were compared, or a timeout has passed.
+    is_waiting: Cell<bool>,
+    /// The records were replaced, and the cores have not been sent them.
+    is_replaced: Cell<bool>,
+}
+
+impl<D: Disk> Controller<D> {
+    /// Starts the check, if the replica needs one or a repair is unfinished.
+    pub(super) fn watch_for_rollback(self: &Rc<Self>) {
+        if self.unproven().is_none() && !self.shards.has_discarded(CONTROLLER) {
+            return;
+        }
+        self.rollback
+            .is_waiting
+            .set(self.unproven().is_some() && !self.others().is_empty());
+        let this = Rc::clone(self);
+        self.shards.spawn(async move {
+            this.peers.note_strangers(true);
+            this.check_history().await;
+            this.peers.note_strangers(false);
+            this.rollback.is_waiting.set(false);
+            while !this.shards.journal().is_stopped() && this.is_rebuilding() {
+                this.restart_if_sole().await;
+                Runtime::sleep(STEP).await;
+            }
+        });
+    }
+
+    /// Whether the replica must not change records, although it may lead.
+    pub(super) fn is_in_doubt(&self) -> bool {
+        self.rollback.is_waiting.get() || self.is_superseded()
+    }
+
+    /// Whether the replica's state is known to be of an abandoned history.
+    pub(super) fn is_superseded(&self) -> bool {
+        self.replica()
+            .is_some_and(|replica| replica.sole_voter().witness().is_some())
+    }
+
+    /// Whether `node` may be given records and decisions.
+    pub(crate) fn may_inform(&self, node: u64) -> bool {
+        self.unproven().is_none() || self.rollback.compared.borrow().contains(&node) && !self.is_superseded()
+    }
+
+    /// Whether the records were replaced since the last call. Their version may be lower than before.
+    pub(crate) fn take_replaced(&self) -> bool {
+        self.rollback.is_replaced.take()
+    }
+
+    /// The replica, if it is unproven.
+    pub(super) fn unproven(&self) -> Option<PeerReplica<Rooted<D>>> {
+        self.replica().filter(|replica| replica.sole_voter().is_unproven())
+    }
+
+    fn is_rebuilding(&self) -> bool {
+        let is_member = self
+            .cluster
+            .borrow()
+            .controller()
+            .is_some_and(|record| record.targets.contains(&self.own.info.node));
+        self.is_superseded() || is_member && self.shards.has_discarded(CONTROLLER)
+    }
+
+    /// Runs until the replica is proven, condemned or stopped.
+    async fn check_history(&self) {
+        let started = CoreInstant::now();
+        while let Some(replica) = self.unproven().filter(|replica| !replica.has_ended()) {
+            if let Some((node, records)) = self.find_other_history(&replica).await {
+                replica.note_witness(node);
+                if self.replace_records(records).await {
+                    return replica.condemn_superseded(node);
+                }
+            }
+            let compared = |node: &u64| self.rollback.compared.borrow().contains(node);
+            let is_late = CoreInstant::now() >= started + deferral::timeout(&replica.config().timing);
+            if is_late || self.others().iter().all(compared) {
+                self.rollback.is_waiting.set(false);
+            }
+            Runtime::sleep(STEP).await;
+        }
+    }
+
+    /// A node that proves the replica superseded, and its records.
+    async fn find_other_history(&self, replica: &PeerReplica<Rooted<D>>) -> Option<(u64, Cluster)> {
+        if let Some(node) = replica.sole_voter().witness()
+            && let Some(records) = self.fetch_records(node).await
+        {
+            return Some((node, records));
+        }
+        // Until then the state may lack entries of its own log.
+        replica.alone()?;
+        let is_new = |node: u64| !self.rollback.compared.borrow().contains(&node);
+        for node in self.others() {
+            if is_new(node)
+                && self.peers.is_alive(node)
+                && let Some(records) = self.fetch_records(node).await
+                && self.proves_rollback(replica, node, &records).await
+            {
+                return Some((node, records));
+            }
+        }
+        let stranger = self.peers.take_stranger()?;
+        let node = stranger.id;
+        // A node that was removed has a record.
+        if !is_new(node) || self.cluster.borrow().node(node).is_some() {
+            return None;
+        }
+        let records = self.fetch_from_stranger(stranger).await?;
+        self.proves_rollback(replica, node, &records)
+            .await
+            .then_some((node, records))
+    }
+
+    /// Whether `node`'s records, or its replica of the controller, prove a rollback. If not, the node counts as compared.
+    async fn proves_rollback(&self, replica: &PeerReplica<Rooted<D>>, node: u64, theirs: &Cluster) -> bool {
+        if !replica.sole_voter().is_unproven() {
+            return false;
+        }
+        let info = &self.own.info;
+        let is_same_cluster = theirs.config().is_some_and(|config| config.id == info.cluster_id)
+            && theirs
+                .node(info.node)
+                .is_some_and(|own| own.directory == info.directory);
+        if is_same_cluster && supersedes(theirs, node, &records_of(replica)) {
+            return true;
+        }
+        // The group can gain voters without a change of the records.
+        let is_member = self.views.with(|view| view.members.contains_key(&node));
+        if !is_member || self.shards.is_cleared_by(CONTROLLER, replica, node).await {
+            self.rollback.compared.borrow_mut().insert(node);
+        }
+        replica.sole_voter().witness() == Some(node)
+    }
+
+    async fn fetch_records(&self, node: u64) -> Option<Cluster> {
+        let (to, deadline) = (PeerId { node, core: 0 }, (CoreInstant::now() + PATIENCE).get());
+        let call = self.peers.call(to, CONTROLLER, kind::RECORDS, Bytes::new(), deadline);
+        let mut records = Cluster::new();
+        records.apply_delta(&call.await.ok()?).ok()?;
+        Some(records)
+    }
+
+    /// Makes a stranger a peer of this core for as long as it takes to fetch its records.
+    async fn fetch_from_stranger(&self, stranger: PeerNode) -> Option<Cluster> {
+        let members = || self.views.with(|view| view.others(self.own.info.node));
+        let (node, mut nodes) = (stranger.id, members());
+        if nodes.iter().any(|member| member.id == node) {
+            return None;
+        }
+        nodes.push(stranger);
+        self.peers.set_nodes(&nodes);
+        let mut records = None;
+        for _ in 0..STRANGER_ATTEMPTS {
+            records = self.fetch_records(node).await;
+            if records.is_some() {
+                break;
+            }
+            Runtime::sleep(STEP).await;
+        }
+        self.peers.set_nodes(&members());
+        records
+    }
+
+    /// Puts `records` in the place of this node's, durably. Returns `false` if the disk fails.
+    async fn replace_records(&self, records: Cluster) -> bool {
+        while self.saving.replace(true) {
+            Runtime::sleep(PAUSE).await;
+        }
+        let saved = persisted::save(&self.disk, &records).await;
+        self.saving.set(false);
+        if let Err(error) = saved {
+            tracing::error!(%error, "cannot persist the cluster metadata; retrying");
+            return false;
+        }
+        tracing::error!(
+            "this node's disk was rolled back to a copy from when it was the controller's only member: its cluster \
+             metadata is replaced by that of its peers, and administrative changes made through it since are lost"
+        );
+        self.told.set(records.version());
+        self.cluster.replace(records);
+        self.read.set(0);
+        self.sought.set(0);
+        self.rollback.is_replaced.set(true);
+        self.wake();
+        true
+    }
+
+    /// Restarts the group from the newest records of any node, once all nodes have said that they have no vote in it.
+    async fn restart_if_sole(&self) {
+        if !self.shards.has_discarded(CONTROLLER) || self.pending_restart().is_some() {
+            return;
+        }
+        let others = self.others();
+        let answers = self
+            .shards
+            .standings(CONTROLLER, self.own.info.node, others.iter().copied())
+            .await;
+        let has_no_vote = answers
+            .iter()
+            .filter(|(_, standing)| standing.is_some_and(|standing| !standing.votes));
+        if has_no_vote.count() < others.len() {
+            return;
+        }
+        for node in &others {
+            let Some(records) = self.fetch_records(*node).await else {
+                return;
+            };
+            if records.version() > self.cluster.borrow().version() {
+                self.cluster.replace(records);
+            }
+        }
+        self.hand_out().await;
+        let version = self.cluster.borrow().version();
+        if self.told.get() < version || self.others() != others || !self.shards.has_discarded(CONTROLLER) {
+            return;
+        }
+        let config = MachineConfig {
+            next_replica_id: Version::from(version).index() + ID_MARGIN,
+            ..self.machine(self.own.epoch)
+        };
+        let state = state_of(&self.cluster.borrow(), &config);
+        tracing::warn!("no other node votes in the controller: restarting it from the cluster metadata of the peers");
+        if let Err(error) = Box::pin(self.shards.restart_from(&config, state)).await {
+            tracing::error!(%error, "cannot restart the controller's group; retrying");
+        }
+    }
+}
+
+fn records_of<D: Disk>(replica: &PeerReplica<D>) -> Records {
+    let mut records = Records::new();
+    replica.machine().with(|machine| {
+        let visit = |key: &[u8], entry: EntryRef<'_>| {
+            records.insert(key.to_vec(), (entry.value.to_vec(), entry.version.into()));
+        };
+        let rest = machine
+            .shard()
+            .scan(Cursor::START, b"", usize::MAX, usize::MAX, usize::MAX, visit);
+        debug_assert!(rest.is_none(), "the records are read whole");
+    });
+    records
+}
+
+/// Whether `theirs`, the records of `node`, are of a history that a sole voter with the records `own` has lost.
+fn supersedes(theirs: &Cluster, node: u64, own: &Records) -> bool {
+    // A recovery rewrites all records at higher versions, and abandons the old cluster on purpose.
+    let oldest = own.values().map(|(_, version)| *version).min();
+    let is_abandoned = oldest.is_some_and(|oldest| theirs.version() < oldest);
+    // Of two nodes that each take themselves for the whole controller, the one that was so earlier is the restored one.
+    let own_controller = own
+        .get(&key_of(RecordKey::Controller))
+        .map_or(0, |(_, version)| *version);
+    let is_restored = theirs
+        .controller()
+        .is_some_and(|controller| controller.targets == [node])
+        && theirs.version_of(RecordKey::Controller) < own_controller;
+    let is_unknown = |(key, value, version): (&[u8], &[u8], u64)| {
+        own.get(key)
+            .is_none_or(|(own, own_version)| *own_version < version || *own_version == version && own != value)
+    };
+    !is_abandoned && !is_restored && theirs.delta(0).any(is_unknown)
+}

@@ -1,0 +1,134 @@
+//! Nodes that dial this one although it does not list them.
+//!
+//! They are always refused. But a node that was restored from an old copy of its disk may have forgotten every peer, and their dials are the
+//! only sign of that. While [asked to](Exchange::note_strangers), it reads a stranger's hello before it refuses the connection. A hello
+//! that names this node's data directory proves that its sender has the cluster's records, and the sender is reported.
+//!
+//! Nothing is sent to a stranger, so a certificate alone does not reveal the directory.
+
+use std::time::Instant;
+
+use generation_proto::close_code;
+use generation_proto::peer::{Class, HEADER_LEN, PeerDecoder, PeerHello, control};
+use generation_quic::{ConnectionKey, Driver, Event};
+
+use super::Exchange;
+use crate::types::peers::PeerNode;
+
+/// Connections of strangers whose hello is awaited, and strangers that are reported and not yet taken.
+const MAX_STRANGERS: usize = 8;
+
+#[derive(Debug)]
+struct Waiting {
+    key: ConnectionKey,
+    node: u64,
+    decoder: PeerDecoder,
+    deadline: Instant,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct Strangers {
+    is_enabled: bool,
+    waiting: Vec<Waiting>,
+    reported: Vec<PeerNode>,
+}
+
+/// The reason with which a stranger is refused.
+pub(super) fn refusal(node: u64) -> String {
+    format!(
+        "node {node} is not a peer of this node: it has not joined the cluster yet, or was removed and must be \
+         restarted with a new id and an empty data directory"
+    )
+}
+
+impl Exchange {
+    /// Sets whether the hellos of strangers are read.
+    pub(in crate::peers) fn note_strangers(&mut self, is_enabled: bool) {
+        self.strangers.is_enabled = is_enabled;
+    }
+
+    /// Takes the next stranger that knows this node's data directory.
+    pub(in crate::peers) fn take_stranger(&mut self) -> Option<PeerNode> {
+        self.strangers.reported.pop()
+    }
+
+    /// Keeps the connection of `node` until its hello, if it is a stranger and hellos are read. Returns whether it did.
+    pub(super) fn await_hello(&mut self, driver: &mut Driver, key: ConnectionKey, node: u64) -> bool {
+        let is_stranger = ![0, self.own.node].contains(&node) && self.place_of(node).is_none();
+        if !self.strangers.is_enabled || !is_stranger || self.stopped {
+            return false;
+        }
+        if self.strangers.waiting.len() == MAX_STRANGERS {
+            self.refuse_stranger(driver, 0);
+        }
+        self.strangers.waiting.push(Waiting {
+            key,
+            node,
+            decoder: PeerDecoder::new(PeerHello::MAX_LEN),
+            deadline: self.now + self.config.limits.dial_timeout,
+        });
+        true
+    }
+
+    /// Handles an event if it is of a stranger's connection, and returns whether it was.
+    pub(super) fn stranger_event(&mut self, driver: &mut Driver, key: ConnectionKey, event: &Event) -> bool {
+        let Some(place) = self.strangers.waiting.iter().position(|waiting| waiting.key == key) else {
+            return false;
+        };
+        let stream = match *event {
+            Event::Opened(stream) | Event::Readable(stream) if stream.index() == 0 => stream,
+            Event::Closed(_) => {
+                self.strangers.waiting.remove(place);
+                return true;
+            }
+            _ => return true,
+        };
+        let Waiting { node, decoder, .. } = &mut self.strangers.waiting[place];
+        let read = driver.read(key, stream, HEADER_LEN + PeerHello::MAX_LEN, |chunk| {
+            decoder.feed(chunk);
+        });
+        match decoder.next_message() {
+            Ok(None) if read.is_ok() => return true,
+            Ok(Some(message)) if message.class == Class::Control && message.kind == control::HELLO => {
+                let node = *node;
+                self.report_stranger(driver, key, node, &message.payload);
+            }
+            _ => {}
+        }
+        self.refuse_stranger(driver, place);
+        true
+    }
+
+    /// Refuses the strangers that have sent no hello in time.
+    pub(super) fn expire_strangers(&mut self, driver: &mut Driver) {
+        while let Some(deadline) = self.strangers.waiting.first().map(|oldest| oldest.deadline) {
+            if deadline > self.now && !self.stopped {
+                return self.wake_by(deadline);
+            }
+            self.refuse_stranger(driver, 0);
+        }
+    }
+
+    fn report_stranger(&mut self, driver: &mut Driver, key: ConnectionKey, node: u64, payload: &[u8]) {
+        let (Some(hello), Some(addr)) = (PeerHello::decode(payload), driver.remote(key)) else {
+            return;
+        };
+        let is_valid = hello.node == node && hello.cluster == self.cluster && (1..=256).contains(&hello.cores);
+        let reported = &mut self.strangers.reported;
+        let has_room = reported.len() < MAX_STRANGERS && reported.iter().all(|other| other.id != node);
+        if is_valid && has_room && PeerHello::addressee(payload) == Some(self.config.directory) {
+            reported.push(PeerNode {
+                id: node,
+                addr,
+                cores: hello.cores,
+                directory: Some(hello.directory),
+            });
+        }
+    }
+
+    fn refuse_stranger(&mut self, driver: &mut Driver, place: usize) {
+        let Waiting { key, node, .. } = self.strangers.waiting.remove(place);
+        driver.close(self.now, key, close_code::UNAUTHORIZED, &refusal(node));
+    }
+}
