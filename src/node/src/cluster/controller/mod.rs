@@ -234,6 +234,7 @@ pub(crate) struct Opening<'a, D: Disk> {
 
 impl<D: Disk> Controller<D> {
     /// Opens the journal, and the replica if there is one.
+    #[expect(clippy::too_many_lines, reason = "it only wires the parts together")]
     pub(crate) async fn open(opening: Opening<'_, D>) -> Result<Rc<Self>, ShardsError> {
         let Opening {
             config,
