@@ -11,7 +11,7 @@ import { nodesView } from "./views/nodes.js";
 import { HEALTH, overviewView } from "./views/overview.js";
 import { shardsView } from "./views/shards.js";
 import { watchView } from "./views/watch.js";
-import { badge, icon, message } from "./widgets.js";
+import { badge, icon, message, prose } from "./widgets.js";
 
 /** @type {{ name: Parameters<typeof icon>[0], title: string, section?: string, create: ViewFactory }[]} */
 const VIEWS = [
@@ -98,7 +98,7 @@ export function shell(identity, signal, signOut) {
       isStale = true;
       const reason = format.sentence(error instanceof Error ? error.message : String(error));
       const age = overview ? ` The cluster is shown as it was at ${format.clock(overview.taken_ms)}.` : "";
-      patch(notice, message("warning", `${reason}${age} Retrying; any other node serves the same console.`));
+      patch(notice, message("warning", ...prose(`${reason}${age} Retrying; the other nodes serve the console too.`)));
     }
     showStatus();
     if (isStale) await sleep(RETRY_MS, signal);

@@ -74,14 +74,6 @@ impl Finding {
 }
 
 pub(super) fn of(now: &Observation, topology: &Topology, refusals: &Refusals) -> Vec<Finding> {
-    if now.records.is_none() && topology.shards.iter().all(|shard| shard.replicas.is_empty()) {
-        let remedy = "bootstrap one with `generation cluster init`, or add the node with `generation cluster join`";
-        return vec![Finding::new(
-            Level::Critical,
-            "this node is not in a cluster yet",
-            remedy,
-        )];
-    }
     let mut findings = of_nodes(topology);
     findings.extend(of_shards(topology));
     if let Some(controller) = topology

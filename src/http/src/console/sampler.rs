@@ -92,8 +92,22 @@ impl Sampler {
     }
 }
 
+/// Until the node is a member its certificate is refused, and each refusal would enter the audit log.
+async fn check_membership(state: &AppState) -> Result<(), ApiError> {
+    let routes = state.routes(&state.local().await?, 0).await?;
+    if routes.map.shards.iter().any(|shard| !shard.replicas.is_empty()) {
+        return Ok(());
+    }
+    let message = "this node is not in a cluster yet; bootstrap one with `generation cluster init`, or add the node with \
+                   `generation cluster join`";
+    Err(ApiError::unavailable("no_cluster", message))
+}
+
 async fn observe(mut monitor: Monitor, state: &AppState) -> (Monitor, Result<Arc<Overview>, ApiError>) {
-    let observation = async { Ok(monitor.observe(&state.client().await?).await?) };
+    let observation = async {
+        check_membership(state).await?;
+        Ok(monitor.observe(&state.client().await?).await?)
+    };
     let observation = match observation.await {
         Ok(observation) => observation,
         Err(error) => return (monitor, Err(error)),
