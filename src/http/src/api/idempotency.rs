@@ -23,8 +23,8 @@ const WRITES_PER_SESSION: u64 = 256;
 
 pub(super) const IDEMPOTENCY_KEY: Param = Param::header(
     "Idempotency-Key",
-    "^[!-~]([ -~]{0,253}[!-~])?$",
-    "A unique text, such as a UUID. The same request with the same key is executed once, and repeats its first result.",
+    "",
+    "A unique text of up to 255 ASCII characters, such as a UUID. The same request with the same key is executed once, and repeats its first result.",
 );
 
 /// Numbers the writes of one request. Every release must compute the same ids, since a retry may reach any node.

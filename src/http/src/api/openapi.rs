@@ -167,6 +167,10 @@ fn parameter(param: &Param) -> Parameter {
     let text = || ObjectBuilder::new().schema_type(Type::String);
     let schema = match param.kind {
         Kind::Text | Kind::Pattern("") => text(),
+        // HTTP ignores blanks around a header's value.
+        Kind::Pattern(pattern) if param.is_header => {
+            text().pattern(Some(format!(r"^[ \t]*{}[ \t]*$", pattern.trim_matches(['^', '$']))))
+        }
         Kind::Pattern(pattern) => text().pattern(Some(pattern)),
         Kind::Integer(minimum) => ObjectBuilder::new()
             .schema_type(Type::Integer)
