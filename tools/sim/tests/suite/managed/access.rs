@@ -104,7 +104,9 @@ fn a_node_that_has_its_data_but_has_lost_its_policy_serves_no_client() {
     let node = eventually(&mut sim, |sim| {
         let held = shares(&map_of(sim, admins[0]));
         let holds = |node: usize| held.get(&(node as u64 + 1)).is_some_and(|(replicas, _)| *replicas > 0);
-        (0..6).find(|&node| holds(node) && stat(sim, admins[node], "controller.replica") == 0)
+        let records = Records::decode(&order(sim, admins[0], Verb::Records, &[])).unwrap();
+        let members = &records.controller()?.targets;
+        (0..6).find(|&node| holds(node) && members.len() == 5 && !members.contains(&(node as u64 + 1)))
     });
     sim.run_for(Duration::from_secs(5));
     sim.kill(node, Kill::Process);
@@ -115,7 +117,12 @@ fn a_node_that_has_its_data_but_has_lost_its_policy_serves_no_client() {
     sim.run_for(Duration::from_secs(1));
     let client = client(&mut sim, "generation://sim/client/db");
     let lane = lane_of(&mut sim, client, node);
-    assert_eq!(stat(&mut sim, lane, "node.access_policy_error"), 1);
+    let state = [
+        "node.access_policy_version",
+        "node.access_policy_error",
+        "controller.replica",
+    ];
+    assert_eq!(state.map(|name| stat(&mut sim, lane, name)), [0, 1, 0]);
     let refused = call(&mut sim, lane, Operation::Get { key: b"k" });
     assert_eq!(status(&refused), Status::NoQuorum);
     assert!(refused.message.unwrap().contains("access policy"));
