@@ -122,9 +122,9 @@ impl Monitored {
     /// Runs `work` while some nodes are frozen for `pause`.
     async fn stalled(&self, nodes: &[usize], pause: Duration, work: impl Future) {
         let signal = |signal| {
-            nodes
-                .iter()
-                .for_each(|node| kill_process(self.cluster.pid(*node), signal).unwrap())
+            for node in nodes {
+                kill_process(self.cluster.pid(*node), signal).unwrap();
+            }
         };
         signal(Signal::STOP);
         tokio::join!(work, async {
