@@ -411,6 +411,8 @@ pub(crate) fn each_reply(mut visit: impl FnMut(&str, &Reply<'_>)) {
     reply("take-snapshot", Opcode::TakeSnapshot, no_version, plain, b"");
     let piece = [&[0; 8][..], &[1, 0, 0, 0, 0, 0, 0, 0], b"GNSC"].concat();
     reply("backup-read", Opcode::Backup, no_version, plain, &piece);
+    let written = br#"{"stored":true,"version":2}"#;
+    reply("access-write", Opcode::Access, no_version, plain, written);
     reply("move-shard", Opcode::MoveShard, no_version, plain, b"");
     reply(
         "diagnostics",
