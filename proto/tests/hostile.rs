@@ -190,7 +190,7 @@ fn bodies_that_do_not_add_up_are_malformed() {
             Opcode::TakeSnapshot => vec![2],
             Opcode::Diagnostics => vec![1],
             Opcode::MoveShard => vec![4],
-            Opcode::Cluster => (1..40).collect(),
+            Opcode::Cluster | Opcode::Access => (1..40).collect(),
             // Bytes of one are lengths, counts and limits far beyond what is there.
             _ => vec![],
         };
