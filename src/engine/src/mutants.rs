@@ -76,6 +76,12 @@ mutants! {
     ReadUnconfirmed = "read-unconfirmed",
     /// A replica confirms whoever asks as its leader, whatever it has promised to others.
     ConfirmsAnybody = "confirms-anybody",
+    /// Any reply of a follower's node confirms all rounds of a request.
+    PingConfirms = "ping-confirms",
+    /// A follower that a commit did not need is never sent more.
+    PausedForEver = "paused-for-ever",
+    /// An append is treated as a commit notification, which may be dropped.
+    AppendDropped = "append-dropped",
     /// A read shares a confirmation that had begun before it came.
     ReadSharesLate = "read-shares-late",
     /// A follower does not wait until it has applied what the leader confirmed.

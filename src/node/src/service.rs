@@ -269,7 +269,7 @@ impl<D: Disk> Service<D> {
     }
 
     fn execute(&mut self, moment: Moment) {
-        self.shards.expire(moment.now);
+        self.shards.poll(moment.now);
         if self.inbox.requests().is_empty() && !self.shards.has_ready() && !self.admin.has_completed() {
             return;
         }
@@ -306,7 +306,7 @@ impl<D: Disk> Service<D> {
             executor.execute(shard, self.shards.member_mut(shard), batch);
             self.shards.occupy(shard);
         });
-        self.shards.propose_gathered(moment.now, &moment.clock);
+        self.shards.flush(moment.now, &moment.clock);
         self.observer.executed(&moment, self.inbox.requests(), &self.router);
         self.inbox.end(&mut self.scratch.deferred, self.replies.channels_mut());
         self.forward(moment.now, Forwarder::has_work, Forwarder::advance);

@@ -1,6 +1,7 @@
 //! One shard on this core, standalone or replicated: planning and proposing its log entries, and moving it to another core.
 
 pub(crate) mod assignment;
+pub(crate) mod confirmer;
 pub(crate) mod group;
 pub mod linger;
 pub(crate) mod local;

@@ -79,6 +79,7 @@ fn scenarios_of(mutant: Mutant) -> &'static [&'static str] {
         Mutant::GivenReplicaKept => MOVING,
         Mutant::DoubtRefused | Mutant::LossRefused => DOUBTING,
         Mutant::ForwardedTwice => &["forwarded"],
+        Mutant::PingConfirms | Mutant::ConfirmsAnybody => &["cluster-deposed"],
         Mutant::VotesTwice => CONTESTING,
         Mutant::ChecksumIgnored => ROTTING,
         Mutant::WatchRepeats => WATCHING,

@@ -82,6 +82,7 @@ pub const SCENARIOS: &[Scenario] = &[
     mistakes::MISTYPED,
     forwarded::FORWARDED,
     mistakes::MANAGED_ROLLBACK,
+    cluster::DEPOSED,
 ];
 
 impl Scenario {

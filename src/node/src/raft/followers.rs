@@ -4,15 +4,17 @@
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::time::Duration;
 
-use super::runtime::CoreInstant;
-use super::types::{Place, ReplicaId, Vote};
+use openraft_rt::{Oneshot as _, OneshotSender as _};
+
+use super::runtime::{CoreInstant, LocalOneshot, OneshotReceiver, OneshotSender};
+use super::types::{LogId, Place, ReplicaId, Vote};
 
 /// Appends that may fail in a row before their progress stops counting: sending the same entry again and again commits nothing.
 const MAX_FAILURES: u32 = 2;
 
 /// One follower.
-#[derive(Debug)]
 pub(super) struct Follower {
     pub(super) place: Place,
     /// The newest message that it has acknowledged: the leader's vote, and when the message was sent.
@@ -21,6 +23,21 @@ pub(super) struct Follower {
     failures: Cell<u32>,
     /// The snapshot for whose purge its stream was last ended.
     released: Cell<Option<u64>>,
+    /// The end of its last append that succeeded, and since when the next one is in flight.
+    matched: Cell<Option<LogId>>,
+    sending_since: Cell<Option<CoreInstant>>,
+    is_paused: Cell<bool>,
+    /// Ends its stream's current wait.
+    hurry: Cell<Option<OneshotSender<()>>>,
+}
+
+/// Marks a follower as paused until it is dropped.
+pub(super) struct Paused<'f>(&'f Follower);
+
+impl Drop for Paused<'_> {
+    fn drop(&mut self) {
+        self.0.is_paused.set(false);
+    }
 }
 
 impl Follower {
@@ -39,8 +56,26 @@ impl Follower {
         }
     }
 
-    /// An append to it has ended.
-    pub(super) fn append_ended(&self, succeeded: bool) {
+    pub(super) fn pause(&self) -> Paused<'_> {
+        self.is_paused.set(true);
+        Paused(self)
+    }
+
+    /// Completes when the followers are next [hurried](Followers::hurry).
+    pub(super) fn hurried(&self) -> OneshotReceiver<()> {
+        let (sender, receiver) = LocalOneshot::channel();
+        self.hurry.set(Some(sender));
+        receiver
+    }
+
+    pub(super) fn append_started(&self, now: CoreInstant) {
+        self.sending_since.set(Some(now));
+    }
+
+    /// An append to it has ended. `matched` is its last entry, if it was accepted.
+    pub(super) fn append_ended(&self, succeeded: bool, matched: Option<LogId>) {
+        self.sending_since.set(None);
+        self.matched.set(matched);
         self.failures
             .update(|failures| if succeeded { 0 } else { failures.saturating_add(1) });
     }
@@ -49,11 +84,16 @@ impl Follower {
 /// Gives the last index of the newest snapshot while the log up to there must be purged soon.
 type UrgentPurge = Box<dyn Fn() -> Option<u64>>;
 
+/// Whether the leader and the followers for which a predicate holds are a majority. Never in a joint configuration.
+type IsQuorum = Box<dyn Fn(&dyn Fn(ReplicaId) -> bool) -> bool>;
+
 /// The followers of one replica.
 #[derive(Default)]
 pub(super) struct Followers {
     all: RefCell<BTreeMap<ReplicaId, Rc<Follower>>>,
     urgent_purge: OnceCell<UrgentPurge>,
+    is_quorum: OnceCell<IsQuorum>,
+    hurried_until: Cell<Option<CoreInstant>>,
 }
 
 impl Followers {
@@ -67,6 +107,10 @@ impl Followers {
             progressed: Cell::new(None),
             failures: Cell::new(0),
             released: Cell::new(None),
+            matched: Cell::new(None),
+            sending_since: Cell::new(None),
+            is_paused: Cell::new(false),
+            hurry: Cell::new(None),
         };
         Rc::clone(all.entry(id).or_insert_with(|| Rc::new(new())))
     }
@@ -105,6 +149,39 @@ impl Followers {
         voter_sets.iter().map(of_majority).min().flatten()
     }
 
+    /// Sets how majorities are counted. Only the first call counts.
+    pub(super) fn count_quorum_by(&self, is_quorum: impl Fn(&dyn Fn(ReplicaId) -> bool) -> bool + 'static) {
+        self.is_quorum.get_or_init(|| Box::new(is_quorum));
+    }
+
+    /// Whether a majority without `follower` has all its entries, is not paused, and has no append in flight for as long as `late`.
+    pub(super) fn is_spare(&self, follower: &Follower, now: CoreInstant, late: Duration) -> bool {
+        let all = self.all.borrow();
+        let is_prompt = |other: &Rc<Follower>| {
+            !std::ptr::eq(&raw const **other, follower)
+                && !other.is_paused.get()
+                && other.matched.get() >= follower.matched.get()
+                && other.sending_since.get().is_none_or(|since| now < since + late)
+        };
+        let is_quorum = self.is_quorum.get();
+        is_quorum.is_some_and(|is_quorum| is_quorum(&|id| all.get(&id).is_some_and(is_prompt)))
+    }
+
+    /// Sends every follower its entries and commit notifications without delay, from now until `until`.
+    pub(super) fn hurry(&self, until: CoreInstant) {
+        self.hurried_until.set(self.hurried_until.get().max(Some(until)));
+        for follower in self.all.borrow().values() {
+            if let Some(hurry) = follower.hurry.take() {
+                // Its wait may be over.
+                let _ = hurry.send(());
+            }
+        }
+    }
+
+    pub(super) fn is_hurried(&self, now: CoreInstant) -> bool {
+        self.hurried_until.get().is_some_and(|until| now < until)
+    }
+
     /// Sets what says when a purge must not wait for followers. Only the first call counts.
     pub(super) fn purge_urgently_when(&self, urgent: impl Fn() -> Option<u64> + 'static) {
         self.urgent_purge.get_or_init(|| Box::new(urgent));
@@ -121,8 +198,6 @@ impl Followers {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
     use crate::raft::testing::Bench;
 

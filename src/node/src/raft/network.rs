@@ -4,11 +4,12 @@
 //! openraft tells each follower of every commit in an append without entries, and waits for the answer. Where no entry follows at
 //! once, that would be half of all messages. The answer says nothing new: the follower has confirmed before that its log is the
 //! leader's up to there. So such an append becomes a message without an answer ([`kind::COMMIT`]) that leaves with whatever its node
-//! says next. One that is lost is made good by the next append or heartbeat, which name the commit too. openraft hears nothing of it:
+//! says next. It is held for a moment first, and dropped if an append follows, which names the commit too. One that is lost is made good by the next append or heartbeat, which name the commit too. openraft hears nothing of it:
 //! what it has not seen answered counts for no lease.
 
 mod appending;
 mod heartbeats;
+mod quorum_first;
 
 use std::cell::Cell;
 use std::fmt;

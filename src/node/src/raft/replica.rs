@@ -68,6 +68,9 @@ const KEPT_IN_MEMORY_BYTES: u64 = 512 << 20;
 /// of the last one.
 const SNAPSHOT_ASKED: Duration = Duration::from_millis(50);
 
+/// For how long followers get their entries without delay after one of them has asked for a read index, or is to lead.
+const HURRY: Duration = Duration::from_millis(100);
+
 /// Payloads of appends above which a replica without a vote is catching up, and leaves most of its core to others.
 const CATCHING_UP_BYTES: usize = 64 << 10;
 
@@ -250,6 +253,16 @@ pub struct Members {
     pub changing: bool,
 }
 
+/// Whom a leader must ask before it serves the reads that have arrived.
+#[derive(Debug)]
+pub(crate) struct ReadQuorum {
+    /// The index to serve at, with the leader's id.
+    pub(crate) read_index: LogId,
+    /// The other voters with their nodes, and how many of them complete a majority.
+    pub(crate) followers: Vec<(ReplicaId, u64)>,
+    pub(crate) needed: usize,
+}
+
 type Confirmed = Result<LogId, ReadError>;
 
 /// Reads waiting for a confirmation.
@@ -382,6 +395,14 @@ impl<D: Disk, T: Transport> Replica<D, T> {
         })?;
         machine.started();
         followers.purge_urgently_when(urgent_purge(&raft, journal.clone(), machine.clone(), shard));
+        let metrics = raft.server_metrics();
+        followers.count_quorum_by(move |counts| {
+            let metrics = metrics.borrow_watched();
+            let [voters] = &metrics.membership_config.get_joint_config()[..] else {
+                return false;
+            };
+            voters.iter().filter(|voter| **voter == id || counts(**voter)).count() * 2 > voters.len()
+        });
         let replica = Self(Rc::new(Inner {
             metrics: raft.server_metrics(),
             raft,
@@ -632,6 +653,36 @@ impl<D: Disk, T: Transport> Replica<D, T> {
         Ok(confirmed)
     }
 
+    /// What confirms the reads that have arrived. `None` where only [`Replica::linearize`] can: on a follower, a new or lone leader, one that
+    /// may read on its lease, and in a joint configuration.
+    pub(crate) fn read_quorum(&self) -> Option<ReadQuorum> {
+        let is_planted = [Mutant::LeaseRead, Mutant::ReadUnconfirmed, Mutant::ReadSharesLate]
+            .into_iter()
+            .any(active);
+        let (vote, index) = self
+            .standing()
+            .filter(|_| !self.0.config.timing.lease_reads && !is_planted)?;
+        let metrics = self.0.metrics.borrow_watched();
+        let membership = &metrics.membership_config;
+        let [voters] = &membership.get_joint_config()[..] else {
+            return None;
+        };
+        let own = self.0.config.id;
+        let others = voters.iter().filter(|id| **id != own);
+        (voters.len() > 1 && voters.contains(&own)).then(|| ReadQuorum {
+            read_index: LogId::new(vote.leader_id, index),
+            followers: others
+                .filter_map(|id| Some((*id, membership.get_node(id)?.node)))
+                .collect(),
+            needed: voters.len() / 2,
+        })
+    }
+
+    /// Sends the followers their entries and commit notifications without delay for a while, because a client waits at one of them.
+    pub(crate) fn hurry_followers(&self, duration: Duration) {
+        self.0.followers.hurry(CoreInstant::now() + duration);
+    }
+
     /// Where there is only one voter, and it leads and has applied an entry of its own term, it needs to ask nobody.
     pub fn alone(&self) -> Option<LogId> {
         let metrics = self.0.metrics.borrow_watched();
@@ -669,6 +720,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
     /// Hands leadership to another replica, which should be an [`heir`](Self::heir). That it was told does not mean that it leads.
     pub async fn hand_over(&self, heir: ReplicaId) -> Result<(), Ended> {
         let term = self.term();
+        self.hurry_followers(HURRY);
         let is_first = self.0.handed_over.replace(Some(term)) != Some(term);
         let told = self.0.raft.trigger().transfer_leader(heir).await;
         told.map_err(|_| Ended::Stopped)?;
@@ -865,13 +917,14 @@ impl<D: Disk, T: Transport> Replica<D, T> {
             }));
             return wire::reply(Some(&AppendEntriesResponse::<Types>::Success));
         }
+        // The rare arms are boxed, so that an append's task does not carry their state.
         match kind {
             kind::VOTE => match wire::read(payload) {
-                Ok(request) => wire::reply(self.vote(request).await.as_ref()),
+                Ok(request) => wire::reply(Box::pin(self.vote(request)).await.as_ref()),
                 Err(_) => wire::reply(None::<&()>),
             },
             kind::PRE_VOTE => match wire::read(payload) {
-                Ok(request) => wire::reply(raft.pre_vote(request).await.ok().as_ref()),
+                Ok(request) => wire::reply(Box::pin(raft.pre_vote(request)).await.ok().as_ref()),
                 Err(_) => wire::reply(None::<&()>),
             },
             kind::CONFIRM => match wire::read(payload) {
@@ -892,11 +945,11 @@ impl<D: Disk, T: Transport> Replica<D, T> {
                 reply
             }
             kind::TRANSFER => match wire::read(payload) {
-                Ok(request) => wire::reply(raft.handle_transfer_leader(request).await.ok().as_ref()),
+                Ok(request) => wire::reply(Box::pin(raft.handle_transfer_leader(request)).await.ok().as_ref()),
                 Err(_) => wire::reply(None::<&()>),
             },
             kind::SNAPSHOT => match wire::read(payload) {
-                Ok(chunks) => wire::reply(self.receive(chunks).await.as_ref()),
+                Ok(chunks) => wire::reply(Box::pin(self.receive(chunks)).await.as_ref()),
                 Err(_) => wire::reply(None::<&()>),
             },
             kind::READ_INDEX => wire::reply(Some(&self.read_index().await)),
@@ -934,7 +987,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
     }
 
     /// Whether the last this replica has promised anybody, on its disk or on the way there, is to follow the leader of this vote.
-    fn follows(&self, vote: Vote) -> bool {
+    pub(crate) fn follows(&self, vote: Vote) -> bool {
         vote.committed && (self.0.log.vote() == Some(vote) || active(Mutant::ConfirmsAnybody))
     }
 
@@ -943,6 +996,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
         if !self.leads() {
             return ReadIndexReply::NotLeader(self.leader().map(|leader| (leader.replica, leader.place)));
         }
+        self.hurry_followers(HURRY);
         match self.confirmation().await {
             Ok(Ok(log_id)) => ReadIndexReply::At(log_id),
             Ok(Err(ReadError::NotLeader(leader))) => {
@@ -1305,6 +1359,8 @@ fn raft_config(config: &ReplicaConfig) -> Config {
     Config {
         cluster_name: format!("shard-{}", config.machine.shard),
         heartbeat_interval: heartbeat.as_millis() as u64,
+        // An acknowledged append does what a heartbeat does.
+        heartbeat_min_interval: Some(heartbeat.as_millis() as u64 / 2),
         election_timeout_min: election_min.as_millis() as u64,
         election_timeout_max: election_max.as_millis() as u64,
         // An entry holds a whole turn: a few dozen fill a message.

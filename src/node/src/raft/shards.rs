@@ -317,7 +317,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     /// Answers a request of another node's.
     pub async fn handle(&self, shard: u16, kind: u8, payload: Bytes) -> Bytes {
         if kind == wire::kind::JOIN {
-            return self.join(shard, payload).await;
+            return Box::pin(self.join(shard, payload)).await;
         }
         let Some(replica) = self.replica(shard) else {
             return wire::reply(None::<&()>);

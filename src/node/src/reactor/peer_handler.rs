@@ -1,6 +1,7 @@
 //! Routes the requests and messages of other nodes to the part of this core that handles their kind.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -17,10 +18,14 @@ use crate::raft::transport::PeerTransport;
 use crate::raft::{audit, wire};
 use crate::service::{FORWARD_KIND, Mailbox};
 use crate::shard::assignment::{self, Assignment};
+use crate::shard::confirmer;
 use crate::shard::relocator::Relocator;
 use crate::types::failpoints;
 use crate::types::mesh::MeshMessage;
 use crate::types::view::{CONTROLLER, Views};
+
+/// For how long a replica counts as watched after it has announced that: longer than between two announcements.
+const WATCHED_FOR: Duration = Duration::from_secs(3);
 
 /// See the module.
 pub(super) struct PeerHandler<E: Env> {
@@ -124,6 +129,10 @@ impl<E: Env> Handler for PeerHandler<E> {
         if request.kind == FORWARD_KIND {
             return self.mailbox.deliver(request);
         }
+        if request.kind == confirmer::KIND {
+            let bitmap = confirmer::answer(&self.shards, &request.payload);
+            return request.reply(bitmap);
+        }
         let (from, shard, kind) = (request.from, request.shard, request.kind);
         let (payload, answer) = request.into_answer();
         if (shard, kind) == (CONTROLLER, agreement::KIND) {
@@ -170,7 +179,12 @@ impl<E: Env> Handler for PeerHandler<E> {
         }
         match kind {
             quiescer::KIND => self.quiescer.message(from, shard, &payload, self.env.now()),
-            history::WATCHED => self.histories.watched_elsewhere(shard),
+            history::WATCHED => {
+                self.histories.watched_elsewhere(shard);
+                if let Some(replica) = self.shards.replica(shard) {
+                    replica.hurry_followers(WATCHED_FOR);
+                }
+            }
             wire::kind::COMMIT => {
                 let shards = self.shards.clone();
                 self.shards.spawn(async move {

@@ -1,5 +1,6 @@
 //! Opens a replicated core: its journal, its replicas and, on core 0, the controller.
 
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -27,6 +28,7 @@ use crate::raft::shards::{Shards, ShardsConfig, ShardsError};
 use crate::raft::transport::PeerTransport;
 use crate::service::Mailbox;
 use crate::shard::assignment::{Assignment, exchange};
+use crate::shard::confirmer::Confirmer;
 use crate::shard::group::{GroupContext, ReadySet};
 use crate::shard::linger::Linger;
 use crate::shard::relocator::{self, Relocator};
@@ -194,7 +196,9 @@ pub(super) async fn open_groups<E: Env>(
         agreement: Rc::clone(&agreement),
     }));
     let waker = env.clone();
+    let confirmer = Confirmer::new(peers.clone(), transport.clone(), shards.clone());
     let context = GroupContext {
+        confirmer: Rc::new(RefCell::new(confirmer)),
         node: config.node,
         core,
         epoch: config.epoch,

@@ -48,9 +48,10 @@ use crate::raft::shards::throttle::{self, Gate};
 use crate::raft::shards::{Shards, Space};
 pub(crate) use crate::raft::transport::PeerReplica as Replica;
 use crate::raft::transport::PeerTransport;
-use crate::raft::types::{LogId, ReplicaId};
+use crate::raft::types::ReplicaId;
 use crate::raft::wire::{self, kind};
 use crate::shard::assignment::Assignment;
+use crate::shard::confirmer::{Confirmed, Confirmer, Reads};
 use crate::shard::linger::Linger;
 use crate::shard::meter::Meter;
 use crate::shard::proposer::Proposer;
@@ -92,12 +93,16 @@ impl ReadySet {
     }
 
     fn mark(&self, shard: u16) {
+        self.insert(shard);
+        (self.wake)();
+    }
+
+    /// Marks a shard from within the reactor's turn, which needs no waking.
+    pub(crate) fn insert(&self, shard: u16) {
         let mut shards = self.shards.borrow_mut();
         if !shards.contains(&shard) {
             shards.push(shard);
         }
-        drop(shards);
-        (self.wake)();
     }
 
     /// Wakes the reactor.
@@ -202,9 +207,6 @@ struct Leaving {
 /// Completed snapshot requests, with their results.
 pub(crate) type Snapshots = Vec<(Origin, Result<u64, SnapshotError>)>;
 
-/// The result of a `ReadIndex` round.
-type Confirmed = Rc<RefCell<Option<(Result<LogId, ReadError>, Timeline)>>>;
-
 /// Why a request cannot be proposed here now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Refused {
@@ -288,6 +290,7 @@ pub(crate) struct Group<D: Disk> {
     /// The `ReadIndex` batch in flight, and its start as time since boot, because the monotonic clock stops while a machine is suspended.
     asked: Option<(Duration, Vec<Read>)>,
     confirmed: Confirmed,
+    confirmer: Rc<RefCell<Confirmer<D>>>,
     /// A time since boot, and a log index whose state was the newest then.
     fresh: Option<(Duration, u64)>,
     behind: Vec<Behind>,
@@ -326,6 +329,7 @@ pub(crate) struct GroupContext<D: Disk> {
     pub(crate) leadership: Rc<Leadership>,
     pub(crate) ready: Rc<ReadySet>,
     pub(crate) linger: Linger,
+    pub(crate) confirmer: Rc<RefCell<Confirmer<D>>>,
     pub(crate) timeout: Duration,
     pub(crate) lease_reads: bool,
     pub(crate) views: Views,
@@ -377,6 +381,7 @@ impl<D: Disk> Group<D> {
             waiting_since: None,
             asked: None,
             confirmed: Confirmed::default(),
+            confirmer: Rc::clone(&context.confirmer),
             fresh: None,
             behind: Vec::new(),
             snapshots_waiting: 0,
@@ -714,25 +719,16 @@ impl<D: Disk> Group<D> {
         self.waiting_since = None;
         self.quiescer.asked(self.shard, now);
         self.asked = Some((current().since_boot(), std::mem::take(&mut self.waiting)));
-        let (confirmed, wake) = (Rc::clone(&self.confirmed), self.wake());
-        self.shards.spawn(async move {
-            let unconfirmed = replica.machine().applied().filter(|_| active(Mutant::ReadUnconfirmed));
-            let mut decided = None;
-            let result = match unconfirmed {
-                Some(applied) => Ok(applied),
-                None => replica.linearize_noting(|| decided = Some(current().now())).await,
-            };
-            let applied = current().now();
-            let timeline = Timeline {
-                since,
-                started: now,
-                durable: now,
-                decided: decided.unwrap_or(applied),
-                applied,
-            };
-            confirmed.replace(Some((result, timeline)));
-            wake();
-        });
+        let reads = Reads {
+            shard: self.shard,
+            since,
+            started: now,
+            replica,
+            confirmed: Rc::clone(&self.confirmed),
+            wake: self.wake(),
+        };
+        let may_batch = self.agreement.get().format >= generation_engine::format::SERVICE;
+        self.confirmer.borrow_mut().start(reads, may_batch);
     }
 
     /// The outcome of the `ReadIndex` batch, once it has completed.

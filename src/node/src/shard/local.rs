@@ -230,8 +230,13 @@ impl<D: Disk> LocalShards<D> {
         }
     }
 
-    /// Marks the groups ready whose next deadline has passed.
-    pub(crate) fn expire(&self, now: Instant) {
+    /// Marks the groups ready whose reads are confirmed, or whose next deadline has passed.
+    pub(crate) fn poll(&self, now: Instant) {
+        let Some(context) = &self.context else { return };
+        context
+            .confirmer
+            .borrow_mut()
+            .poll(now, |shard| context.ready.insert(shard));
         for (_, group) in self.occupied() {
             if group.next_deadline().is_some_and(|deadline| deadline <= now) {
                 group.mark_ready();
@@ -239,8 +244,10 @@ impl<D: Disk> LocalShards<D> {
         }
     }
 
-    /// Proposes the entries whose linger has ended, which writes to any shard can bring about.
-    pub(crate) fn propose_gathered(&mut self, now: Instant, reading: &Reading) {
+    /// Sends the turn's read confirmations, and proposes the entries whose linger has ended, which writes to any shard can bring about.
+    pub(crate) fn flush(&mut self, now: Instant, reading: &Reading) {
+        let Some(context) = &self.context else { return };
+        context.confirmer.borrow_mut().flush();
         for &shard in &self.occupied {
             if let Member::Group(group) = &mut self.members[usize::from(shard)] {
                 group.propose_gathered(now, reading);
@@ -249,7 +256,11 @@ impl<D: Disk> LocalShards<D> {
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        self.occupied().filter_map(|(_, group)| group.next_deadline()).min()
+        let hedge = self.context.as_ref()?.confirmer.borrow().next_deadline();
+        self.occupied()
+            .filter_map(|(_, group)| group.next_deadline())
+            .chain(hedge)
+            .min()
     }
 
     /// Whether no request waits for a group.

@@ -85,6 +85,15 @@ pub(super) const POINTS: Scenario = Scenario {
             let lasts = plan.calm.saturating_sub(at);
             plan.incidents.push(Incident { at, lasts, kind });
         }
+        // A leader that only its clients reach appends entries that are truncated later.
+        for (node, at_ms) in [(0, 7_000), (1, 11_000)] {
+            let others = (0..plan.nodes).filter(|other| *other != node).map(Host::Node);
+            plan.incidents.push(Incident {
+                at: Duration::from_millis(at_ms),
+                lasts: Duration::from_millis(2_500),
+                kind: IncidentKind::Partition(vec![Host::Node(node)], others.collect()),
+            });
+        }
         plan.incidents.sort_by_key(|incident| incident.at);
         plan
     },
@@ -383,6 +392,43 @@ pub(super) const CONTESTED: Scenario = Scenario {
             plan.incidents.extend(before);
         }
         plan.incidents.sort_by_key(|incident| incident.at);
+        plan
+    },
+};
+
+/// A deposed leader wakes up, and can ask a follower of the new one.
+pub(super) const DEPOSED: Scenario = Scenario {
+    name: "cluster-deposed",
+    about: "replicated nodes that are suspended, and wake with clients that reach nobody else and a link to one other node",
+    plan: |dice| {
+        let mut plan = calm(dice);
+        plan.setup.shards = 6;
+        (plan.workload.endpoints, plan.workload.agents) = (2, 6);
+        (plan.workload.keys, plan.workload.operations) = (12, 3_000);
+        (plan.workload.timeout, plan.workload.relaxed_per_mille) = (Duration::from_millis(300), 0);
+        for turn in 0..4 {
+            let at = Duration::from_millis(1_000 + turn * 3_300);
+            let (node, client) = (dice.below(3) as usize, dice.below(2) as usize);
+            let asleep = Duration::from_millis(1_200 + dice.below(800));
+            let lasts = asleep + Duration::from_millis(300);
+            let (next, last) = (Host::Node((node + 1) % 3), Host::Node((node + 2) % 3));
+            let kinds = [
+                (
+                    asleep,
+                    IncidentKind::Freeze {
+                        node,
+                        clock_stops: true,
+                    },
+                ),
+                (
+                    lasts,
+                    IncidentKind::Partition(vec![Host::Client(client)], vec![next, last]),
+                ),
+                (lasts, IncidentKind::Partition(vec![Host::Node(node)], vec![next])),
+            ];
+            plan.incidents
+                .extend(kinds.map(|(lasts, kind)| Incident { at, lasts, kind }));
+        }
         plan
     },
 };

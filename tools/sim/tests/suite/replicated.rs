@@ -882,3 +882,87 @@ fn entries_of_a_busy_core_share_the_frames_of_all_journals() {
     // An entry that travels alone takes a frame on each of the three nodes.
     assert!(frames * 2 < entries * 3, "{frames} frames for {entries} entries");
 }
+
+/// Peer messages that the first node has sent.
+fn peer_messages(sim: &Sim) -> [u64; 2] {
+    [2, 3].map(|node| sim.peers(0, 0).stats(node).unwrap().messages_sent)
+}
+
+/// A cluster at format 4, and the shards that its first node leads.
+fn led_by_first(seed: u64, shards: u16) -> (Sim, Lane, Vec<u16>) {
+    let mut setup = NodeSetup { shards, ..setup() };
+    let replication = setup.replication.as_mut().unwrap();
+    (replication.segment_bytes, replication.snapshot_bytes) = (32 << 20, 32 << 20);
+    let (mut sim, lane) = complete_with(seed, &setup);
+    eventually(&mut sim, |sim| (stat(sim, lane, "node.format") >= 4).then_some(()));
+    sim.run_for(Duration::from_secs(3));
+    let led = (0..shards).filter(|shard| stat(&mut sim, lane, &format!("shard.{shard}.leads")) == 1);
+    let led = led.collect();
+    (sim, lane, led)
+}
+
+#[test]
+fn one_message_to_one_follower_confirms_the_reads_of_all_shards() {
+    let (mut sim, lane, led) = led_by_first(31, 12);
+    assert_eq!(led.len(), 4);
+    let table = SlotTable::new(&generation_proto::Map::even_ranges(12), 12).unwrap();
+    let key_of = |shard: &u16| {
+        (0..)
+            .map(|n| format!("{n}"))
+            .find(|key| table.shard_of(key.as_bytes()) == *shard)
+    };
+    let keys: Vec<_> = led.iter().filter_map(key_of).collect();
+    let keys: Vec<_> = keys.iter().map(String::as_bytes).collect();
+    let before = peer_messages(&sim);
+    for _ in 0..500 {
+        multi_get(&mut sim, lane, &keys);
+    }
+    let after = peer_messages(&sim);
+    let sent = after[0] + after[1] - before[0] - before[1];
+    assert!((500..800).contains(&sent), "{sent} messages for 500 reads of 4 shards");
+
+    // The follower that is asked falls silent. The other one is asked long before the failure detector notices.
+    let asked = if after[0] - before[0] > after[1] - before[1] {
+        1
+    } else {
+        2
+    };
+    sim.freeze(asked, false);
+    let start = sim.elapsed();
+    for _ in 0..10 {
+        assert_eq!(get(&mut sim, lane, keys[0]), None);
+    }
+    assert!(
+        sim.elapsed() - start < Duration::from_millis(50),
+        "{:?}",
+        sim.elapsed() - start
+    );
+}
+
+#[test]
+fn the_second_follower_gets_fewer_and_larger_appends_until_it_is_needed() {
+    let (mut sim, lane, led) = led_by_first(32, SHARDS);
+    let key = key_of(led[0]);
+    let before = peer_messages(&sim);
+    for _ in 0..500 {
+        put(&mut sim, lane, &key, b"v");
+    }
+    let after = peer_messages(&sim);
+    let sent = [after[0] - before[0], after[1] - before[1]];
+    // Without either saving there are 2,000: an append and a commit notification for each follower.
+    assert!(sent[0] + sent[1] < 900, "{sent:?}");
+
+    for node in [1, 2] {
+        sim.freeze(node, false);
+        let start = sim.elapsed();
+        put(&mut sim, lane, &key, &[node as u8]);
+        assert!(
+            sim.elapsed() - start < Duration::from_millis(10),
+            "{:?}",
+            sim.elapsed() - start
+        );
+        sim.thaw(node);
+        let follower = lane_of(&mut sim, lane.client, node);
+        assert_eq!(get(&mut sim, follower, &key).unwrap(), [node as u8]);
+    }
+}

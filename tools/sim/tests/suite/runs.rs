@@ -93,7 +93,7 @@ fn nodes_are_struck_at_every_point_of_their_code_and_hold() {
     let elsewhere = |point: &&str| *point == points::REPLICA_RETIRED || point.starts_with("move.");
     let mut struck: BTreeSet<&str> = points::ALL.iter().copied().filter(elsewhere).collect();
     // Which seed reaches which point shifts with every change to the node, so there are more than it takes.
-    for seed in [163, 193, 11, 10, 15, 1, 5, 2, 3, 4, 6, 7].into_iter().chain(16..60) {
+    for seed in 1..100 {
         let run = run(scenario, seed, &Omission::default());
         let line = replay_line(scenario, seed, &Omission::default());
         assert_eq!(run.violations, [], "{line}");

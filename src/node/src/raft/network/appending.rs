@@ -10,22 +10,28 @@
 use std::collections::VecDeque;
 use std::future::pending;
 use std::pin::pin;
+use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use futures_util::stream::Fuse;
 use futures_util::{Stream, StreamExt as _};
+use generation_engine::mutants::{Mutant, active};
 use openraft::errors::{NetworkError, RPCError};
 use openraft::network::{RPCOption, RPCTypes};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
 use openraft::{AnyError, LogIdOptionExt as _};
-use openraft_rt::Instant as _;
+use openraft_rt::{AsyncRuntime as _, Instant as _};
 
+use super::quorum_first::{Sent, pause};
 use super::{MAX_DURATION, MIN_FLIGHT_BYTES, Route, Target, Transport};
-use crate::raft::runtime::CoreInstant;
+use crate::raft::runtime::{CoreInstant, Runtime};
 use crate::raft::types::{LogId, Payload, Types};
 
 /// Bytes of an entry on the wire beside its commands.
 const ENTRY_OVERHEAD: usize = 29;
+
+/// How long a commit notification waits for an append that makes it redundant.
+const COMMIT_HOLD: Duration = Duration::from_millis(2);
 
 type Request = AppendEntriesRequest<Types>;
 type Response = Result<AppendEntriesResponse<Types>, RPCError<Types>>;
@@ -37,6 +43,8 @@ pub(super) struct Appending<'s, T, D, S> {
     option: RPCOption,
     /// Up to where the replica has confirmed its log in this stream.
     matched: Option<LogId>,
+    /// The last append, if it had entries.
+    sent: Option<Sent>,
 }
 
 impl<'s, T: Transport, D, S: Stream<Item = Request> + Unpin> Appending<'s, T, D, S> {
@@ -50,27 +58,46 @@ impl<'s, T: Transport, D, S: Stream<Item = Request> + Unpin> Appending<'s, T, D,
             input,
             option,
             matched: None,
+            sent: None,
         }
     }
 
     /// Sends what needs an answer next, and waits for that. The stream ends where a part at most was accepted.
     pub(super) async fn next(mut self) -> Option<(Result<StreamAppendResult<Types>, RPCError<Types>>, Option<Self>)> {
-        loop {
-            let rpc = self.input.next().await?;
-            if rpc.entries.is_empty() && self.matched.is_some() && self.matched >= rpc.prev_log_id {
-                self.target.route.tell_commit(&rpc);
-                continue;
-            }
-            let (before, last) = (rpc.prev_log_id, last_of(&rpc));
-            let response = match self.send(rpc).await {
-                Ok(response) => response,
-                Err(error) => return Some((Err(error), None)),
-            };
-            let result = response.into_stream_result(before, last);
-            let whole = result.as_ref().is_ok_and(|matched| *matched == last);
-            self.matched = last;
-            return Some((Ok(result), whole.then_some(self)));
+        if let Some(sent) = self.sent.take() {
+            let route = &self.target.route;
+            pause(&route.followers, &route.follower, sent).await;
         }
+        let mut rpc = self.input.next().await?;
+        while (rpc.entries.is_empty() || active(Mutant::AppendDropped))
+            && self.matched.is_some()
+            && self.matched >= rpc.prev_log_id
+        {
+            rpc = self.after_commit(&rpc).await?;
+        }
+        let (before, last) = (rpc.prev_log_id, last_of(&rpc));
+        let response = match self.send(rpc).await {
+            Ok(response) => response,
+            Err(error) => return Some((Err(error), None)),
+        };
+        let result = response.into_stream_result(before, last);
+        let whole = result.as_ref().is_ok_and(|matched| *matched == last);
+        self.matched = last;
+        Some((Ok(result), whole.then_some(self)))
+    }
+
+    /// Gives the request after a commit notification, and sends the notification unless that request comes in time.
+    async fn after_commit(&mut self, commit: &Request) -> Option<Request> {
+        let route = &self.target.route;
+        if !route.followers.is_hurried(CoreInstant::now()) {
+            let next = pin!(self.input.next());
+            let held = Runtime::timeout(COMMIT_HOLD, select(next, route.follower.hurried())).await;
+            if let Ok(Either::Left((Some(next), _))) = held {
+                return Some(next);
+            }
+        }
+        route.tell_commit(commit);
+        self.input.next().await
     }
 
     async fn send(&mut self, rpc: Request) -> Response {
@@ -85,9 +112,19 @@ impl<'s, T: Transport, D, S: Stream<Item = Request> + Unpin> Appending<'s, T, D,
             }
             pending().await
         };
+        let started = CoreInstant::now();
+        route.follower.append_started(started);
         let sending = append(route, &rpc, &self.option);
         let (Either::Left((response, _)) | Either::Right((response, _))) = select(pin!(sending), pin!(reading)).await;
-        route.follower.append_ended(response.is_ok());
+        let is_accepted = matches!(response, Ok(AppendEntriesResponse::Success));
+        route
+            .follower
+            .append_ended(response.is_ok(), last_of(&rpc).filter(|_| is_accepted));
+        self.sent = (is_accepted && !rpc.entries.is_empty()).then(|| Sent {
+            took: CoreInstant::now() - started,
+            entries: rpc.entries.len(),
+            bytes: bytes_of(&rpc),
+        });
         response
     }
 }

@@ -69,7 +69,7 @@ impl Executor<'_> {
                 return late.push((place, version));
             }
             let done = match reader.origin {
-                Origin::Channel { channel, id, opcode } if newest && reader.consistency == 0 && expires_at_ms == 0 => {
+                Origin::Channel { channel, id, opcode } if reader.consistency == 0 && expires_at_ms == 0 => {
                     let what = (status, version.get());
                     replies.reply_plainly((channel, id, opcode), &mut template, what, value)
                 }

@@ -64,6 +64,8 @@ fn a_cluster_is_recovered_from_one_node_and_grows_again_without_the_old_ones() {
     let refused = ask(&mut sim, lanes[1], Verb::Found, &recovery_of(1));
     assert!(refused.message.unwrap().contains("[1, 3] are running"));
 
+    // A follower that no commit needed is some milliseconds behind.
+    sim.run_for(Duration::from_millis(50));
     // The survivor misses the last writes, and the last change of the records.
     sim.partition(&[Host::Node(1)], &[Host::Node(0), Host::Node(2)]);
     sim.run_for(Duration::from_secs(3));
