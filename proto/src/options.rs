@@ -134,6 +134,15 @@ pub struct RequestOptions {
 }
 
 impl RequestOptions {
+    /// The deadline in milliseconds, if encoded options consist of it alone, as those of most requests do.
+    #[inline]
+    pub const fn lone_deadline(options: &[u8]) -> Option<u32> {
+        match *options {
+            [request_tag::DEADLINE, 4, a, b, c, d] => Some(u32::from_le_bytes([a, b, c, d])),
+            _ => None,
+        }
+    }
+
     /// Bytes that [`Self::encode`] appends.
     #[inline]
     pub(crate) const fn encoded_len(&self) -> usize {

@@ -15,7 +15,8 @@ use generation_proto::diagnostics::Topic;
 use generation_proto::limits::SESSION_WINDOW;
 use generation_proto::request::{Scan, ShardSession, put_parts};
 use generation_proto::{
-    Condition as WireCondition, Consistency, Limits, Opcode, Operation, Request, Session, Side, Status, Watch,
+    Condition as WireCondition, Consistency, Limits, Opcode, Operation, Request, RequestOptions, Session, Side, Status,
+    Watch,
 };
 
 use super::access::Access;
@@ -84,20 +85,30 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
     pub(super) fn run(mut self, requests: &'t [Incoming]) -> Batcher<'t> {
         let mut admitted = None;
         for (place, incoming) in requests.iter().enumerate() {
-            if incoming.frame.options_len != 0 || !self.plain(place as u32, incoming, &mut admitted) {
+            if !self.plain(place as u32, incoming, &mut admitted) {
                 self.decode(place as u32, incoming);
             }
         }
         self.batcher
     }
 
-    /// The fast path, for a `Get` or `Put` without options on a shard of this core. Returns `false`, with nothing done, for any other.
+    /// The fast path, for a `Get` or `Put` with no option but a deadline, on a shard of this core. Returns `false`, with nothing done, for any other.
     /// `admitted` is the channel that last passed admission: requests come in runs, and the verdict holds while they are dispatched.
     #[inline]
     fn plain(&mut self, place: u32, incoming: &'t Incoming, admitted: &mut Option<Plain>) -> bool {
         const GET: u8 = Opcode::Get.code();
         const PUT: u8 = Opcode::Put.code();
-        let payload = &incoming.frame.payload[..];
+        let mut payload = &incoming.frame.payload[..];
+        if incoming.frame.options_len != 0 || incoming.deadline.is_some() {
+            let Some((options, body)) = payload.split_at_checked(incoming.frame.options_len.into()) else {
+                return false;
+            };
+            let has_others = !options.is_empty() && RequestOptions::lone_deadline(options).is_none();
+            if has_others || self.moment.is_past(incoming.lone_deadline()) {
+                return false;
+            }
+            payload = body;
+        }
         let (key, value) = match incoming.frame.opcode {
             GET => (payload, None),
             PUT => match put_parts(payload) {
@@ -109,7 +120,6 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         if key.is_empty()
             || key.len() > self.limits.max_key_len
             || value.is_some_and(|value| value.len() > self.limits.max_value_len)
-            || incoming.deadline.is_some()
         {
             return false;
         }

@@ -1,8 +1,8 @@
 //! The requests of the next turn, and the bound on how much one turn takes on.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use generation_proto::Frame;
+use generation_proto::{Frame, RequestOptions};
 
 use super::channels::{Channel, Channels, is_heavy};
 use crate::types::ids::CoreId;
@@ -65,6 +65,14 @@ impl Incoming {
             positions: Box::default(),
             frame,
         }
+    }
+
+    /// The deadline of a request that has no other option.
+    #[inline]
+    pub(super) fn lone_deadline(&self) -> Option<Instant> {
+        let options = self.frame.payload.get(..self.frame.options_len.into())?;
+        let timeout = RequestOptions::lone_deadline(options).map(|ms| Duration::from_millis(ms.into()));
+        self.deadline.or(timeout.map(|timeout| self.arrival + timeout))
     }
 
     #[inline]

@@ -355,6 +355,6 @@ fn lasting(incoming: &[Incoming], reader: &Reader, key: &[u8]) -> Read {
         origin: reader.origin,
         what: What::Entry(from.frame.payload.slice_ref(key)),
         consistency: Consistency::Linearizable,
-        deadline: from.deadline,
+        deadline: from.lone_deadline(),
     }
 }
