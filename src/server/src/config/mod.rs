@@ -359,9 +359,9 @@ impl Config {
                 );
             }
         }
-        if !self.shards.is_power_of_two() || usize::from(self.shards) > generation_proto::limits::MAX_SHARDS {
+        if self.shards == 0 || usize::from(self.shards) > generation_proto::limits::MAX_SHARDS {
             let (shards, limit) = (self.shards, generation_proto::limits::MAX_SHARDS);
-            return wrong("shards", format!("{shards} is not a power of two from 1 to {limit}"));
+            return wrong("shards", format!("{shards} is not a number from 1 to {limit}"));
         }
         let advertise = self.advertise.unwrap_or(self.listen);
         if advertise.ip().is_unspecified() {
@@ -566,7 +566,6 @@ mod tests {
             ("cores = 2\ncpus = [1, 1]", "cpus"),
             ("cores = 1\npin = false\ncpus = [0]", "cpus"),
             ("shards = 0", "shards"),
-            ("shards = 12", "shards"),
             ("shards = 8192", "shards"),
             ("listen = \"0.0.0.0:7400\"", "advertise"),
             ("memory.budget = \"1MiB\"\nshards = 64", "memory.budget"),

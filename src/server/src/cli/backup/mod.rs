@@ -171,7 +171,7 @@ impl Address {
         let directory = DataDirectory::open(path)?;
         let identity =
             |core: &std::path::PathBuf| Identity::decode(&std::fs::read(core.join("journal/identity")).ok()?).ok();
-        // Without a journal, the number of shards is at least a power of two that covers the snapshots.
+        // Without a journal, the number of shards is unknown. Rounding up to the usual power of two errs towards a warning.
         let least = directory
             .shards()
             .max()

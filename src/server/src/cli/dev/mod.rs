@@ -79,7 +79,7 @@ pub struct Args {
     /// Number of cores per node.
     #[arg(long, value_name = "C", default_value_t = 1)]
     cores: u16,
-    /// Number of shards, a power of two [default: eight per core of a node]
+    /// Number of shards [default: eight per core of a node]
     #[arg(long, value_name = "S")]
     shards: Option<u16>,
     /// Memory budget for entries, per node.
