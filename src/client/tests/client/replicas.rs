@@ -189,7 +189,7 @@ async fn a_replica_without_a_connection_is_passed_over_and_no_read_fails_for_it(
     ));
     nodes[1].stop();
     // Longer than the test takes: a read that waits for one of them shows.
-    let patient = authority.builder(&[&nodes[0]]).connect_timeout(Duration::from_secs(60));
+    let patient = authority.builder(&[&nodes[0]]).connect_timeout(Duration::from_mins(1));
     let client = patient.connect().await.unwrap();
     let begin = Instant::now();
     for _ in 0..200 {

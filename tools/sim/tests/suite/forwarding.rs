@@ -130,7 +130,7 @@ fn large_values_cross_a_slow_link_without_an_election_and_a_queued_write_keeps_i
         deadline_ms: Some(200),
         ..RequestOptions::default()
     };
-    let late = call_with(
+    let queued = call_with(
         &mut sim,
         lane,
         Operation::Put {
@@ -139,7 +139,7 @@ fn large_values_cross_a_slow_link_without_an_election_and_a_queued_write_keeps_i
         },
         options,
     );
-    assert_eq!(status(&late), Status::DeadlineExceeded);
+    assert_eq!(status(&queued), Status::DeadlineExceeded);
     assert_eq!(status(&wait(&mut sim, lane, large)), Status::Ok);
     assert_eq!(get(&mut sim, lane, &keys[1]), None);
     assert_eq!(stat(&mut sim, lane, &format!("shard.{shard}.term")), term);

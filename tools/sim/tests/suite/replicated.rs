@@ -907,7 +907,7 @@ fn one_message_to_one_follower_confirms_the_reads_of_all_shards() {
     assert_eq!(led.len(), 4);
     let table = SlotTable::new(&generation_proto::Map::even_ranges(12), 12).unwrap();
     let key_of = |shard: &u16| {
-        (0..)
+        (0..10_000)
             .map(|n| format!("{n}"))
             .find(|key| table.shard_of(key.as_bytes()) == *shard)
     };
@@ -933,9 +933,9 @@ fn one_message_to_one_follower_confirms_the_reads_of_all_shards() {
         assert_eq!(get(&mut sim, lane, keys[0]), None);
     }
     assert!(
-        sim.elapsed() - start < Duration::from_millis(50),
+        sim.elapsed().saturating_sub(start) < Duration::from_millis(50),
         "{:?}",
-        sim.elapsed() - start
+        sim.elapsed().saturating_sub(start)
     );
 }
 
@@ -957,9 +957,9 @@ fn the_second_follower_gets_fewer_and_larger_appends_until_it_is_needed() {
         let start = sim.elapsed();
         put(&mut sim, lane, &key, &[node as u8]);
         assert!(
-            sim.elapsed() - start < Duration::from_millis(10),
+            sim.elapsed().saturating_sub(start) < Duration::from_millis(10),
             "{:?}",
-            sim.elapsed() - start
+            sim.elapsed().saturating_sub(start)
         );
         sim.thaw(node);
         let follower = lane_of(&mut sim, lane.client, node);

@@ -77,28 +77,25 @@ mod tests {
 
     /// The number of samples and their weight, of one tick with `turns` turns of ten requests.
     fn tick(sampler: &mut Sampler, turns: usize) -> (u64, u64) {
-        let (mut samples, mut weights) = (0, 0);
+        let (mut count, mut weights) = (0, 0);
         for _ in 0..turns {
             let mut from = 0;
             while let Some((place, weight)) = sampler.next(from, 10) {
-                (from, samples, weights) = (place + 1, samples + 1, weights + u64::from(weight));
+                (from, count, weights) = (place + 1, count + 1, weights + u64::from(weight));
             }
         }
         sampler.tick();
-        (samples, weights)
+        (count, weights)
     }
 
     #[test]
     fn samples_are_few_and_weigh_as_much_as_all_requests() {
         let mut sampler = Sampler::new(0);
         assert_eq!(tick(&mut sampler, 2), (20, 20));
-        let (samples, weights) = tick(&mut sampler, 10_000);
-        assert!(
-            samples < 600 && weights.abs_diff(100_000) < 20_000,
-            "{samples} {weights}"
-        );
+        let (count, weights) = tick(&mut sampler, 10_000);
+        assert!(count < 600 && weights.abs_diff(100_000) < 20_000, "{count} {weights}");
         let steady: Vec<_> = (0..50).map(|_| tick(&mut sampler, 10_000)).collect();
-        assert!(steady.iter().all(|(samples, _)| *samples < 50));
+        assert!(steady.iter().all(|(count, _)| *count < 50));
         let weights: u64 = steady.iter().map(|(_, weights)| weights).sum();
         assert!(weights.abs_diff(5_000_000) < 300_000, "{weights}");
         tick(&mut sampler, 0);
