@@ -19,89 +19,18 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use generation_access::messages::{self, Current, Source, Versioned};
-use generation_access::{BOOTSTRAP, Entitlement, Expiry, Grants, Permission, Policy, Serial, TokenHash};
-use rustls::pki_types::CertificateDer;
+use generation_access::{BOOTSTRAP, Entitlement, Expiry, Grants, Permission, Policy, TokenHash};
 
 use self::audit::Audit;
 pub(super) use self::requests::Decision;
-use self::review::{Reverification, Watched};
+use self::review::Reverification;
+use super::principal::{Principal, Proof};
 use crate::types::access::AccessConfig;
 use crate::types::config::{CoreConfig, Membership};
 use crate::types::identity::{Authorize, Credentials, Role};
 use crate::types::ids::CoreId;
 use crate::types::stats::{self, NodeStats};
 use crate::types::view::View;
-
-/// An authenticated client, and what it may do.
-#[derive(Debug)]
-pub(crate) struct Principal {
-    /// Such as `client/web`.
-    name: String,
-    proof: Proof,
-    expires_ms: Option<u64>,
-    grants: Rc<Grants>,
-    watched: Watched,
-    /// Why its credentials have ended, once they have.
-    ended: Option<String>,
-}
-
-#[derive(Debug)]
-enum Proof {
-    Certificate {
-        chain: Vec<CertificateDer<'static>>,
-        serial: Option<Serial>,
-        /// The id, if it is a node's.
-        node: Option<u64>,
-    },
-    Token(TokenHash),
-    /// The node's own process.
-    Local,
-    /// The forwarder, whose requests were authorized on another channel.
-    Forwarder,
-}
-
-impl Principal {
-    fn new(name: String, proof: Proof, grants: Rc<Grants>) -> Self {
-        Self {
-            name,
-            proof,
-            expires_ms: None,
-            grants,
-            watched: Watched::default(),
-            ended: None,
-        }
-    }
-
-    /// The forwarder's.
-    pub(super) fn forwarder() -> Self {
-        let everything = generation_access::Grant::new([Permission::Admin], []);
-        let grants = Grants::new(&[everything.expect("invariant: it has no prefix")]);
-        Self::new("forwarder".to_owned(), Proof::Forwarder, Rc::new(grants))
-    }
-
-    /// Such as `client/web`.
-    pub(super) fn name(&self) -> &str {
-        &self.name
-    }
-
-    /// Its grants, unless it may read and write every key.
-    #[inline]
-    pub(super) fn restriction(&self) -> Option<Rc<Grants>> {
-        (!self.grants.is_unrestricted()).then(|| Rc::clone(&self.grants))
-    }
-
-    /// Whether it is a member of the cluster, or this node's own process.
-    fn is_node(&self) -> bool {
-        self.ended.is_none() && matches!(self.proof, Proof::Local | Proof::Certificate { node: Some(_), .. })
-    }
-
-    fn serial(&self) -> Option<&Serial> {
-        match &self.proof {
-            Proof::Certificate { serial, .. } => serial.as_ref(),
-            Proof::Token(_) | Proof::Local | Proof::Forwarder => None,
-        }
-    }
-}
 
 /// Why a core does not know the controller's policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

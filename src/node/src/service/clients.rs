@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use generation_proto::close_code;
 use slab::Slab;
 
-use super::access::Principal;
+use super::principal::Principal;
 use crate::types::config::CoreConfig;
 
 /// The front end that owns a client and its channels.

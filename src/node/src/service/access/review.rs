@@ -1,37 +1,17 @@
 //! Checks connected clients again when the policy or the members change, when credentials expire, and when an authority is removed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use generation_access::{Grants, Permission};
 use generation_proto::close_code;
 
 use super::{Access, Proof};
 use crate::service::clients::{ClientId, Clients};
+use crate::service::principal::Watched;
 use crate::types::stats::NodeStats;
 
 /// Different certificate chains that are verified in one tick. Each takes a signature check or more.
 const VERIFIED_PER_TICK: usize = 256;
-
-/// A client's watches are remembered exactly up to this count and length.
-const EXACT_WATCHES: usize = 32;
-const EXACT_BYTES: usize = 256;
-
-/// The keys and prefixes that a client has watched. Beyond a few, the prefixes of the grants that allowed them stand in.
-#[derive(Debug, Default)]
-pub(super) struct Watched(BTreeSet<Box<[u8]>>);
-
-impl Watched {
-    pub(super) fn add(&mut self, start: &[u8], grants: &Grants) {
-        let is_exact = self.0.contains(start) || (self.0.len() < EXACT_WATCHES && start.len() <= EXACT_BYTES);
-        let granted = grants.allowing(Permission::Watch, start).filter(|_| !is_exact);
-        self.0.insert(granted.unwrap_or(start).into());
-    }
-
-    fn is_allowed(&self, grants: &Grants) -> bool {
-        self.0.iter().all(|start| grants.allows(Permission::Watch, start))
-    }
-}
 
 /// Progress in verifying the clients' certificates after an authority was removed.
 #[derive(Debug, Default)]

@@ -1,0 +1,98 @@
+//! An authenticated client's identity, proof and grants. [`super::access`] makes and renews it.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use generation_access::{Grants, Permission, Serial, TokenHash};
+use rustls::pki_types::CertificateDer;
+
+/// A client's watches are remembered exactly up to this count and length.
+const EXACT_WATCHES: usize = 32;
+const EXACT_BYTES: usize = 256;
+
+/// The keys and prefixes that a client has watched. Beyond a few, the prefixes of the grants that allowed them stand in.
+#[derive(Debug, Default)]
+pub(super) struct Watched(BTreeSet<Box<[u8]>>);
+
+impl Watched {
+    pub(super) fn add(&mut self, start: &[u8], grants: &Grants) {
+        let is_exact = self.0.contains(start) || (self.0.len() < EXACT_WATCHES && start.len() <= EXACT_BYTES);
+        let granted = grants.allowing(Permission::Watch, start).filter(|_| !is_exact);
+        self.0.insert(granted.unwrap_or(start).into());
+    }
+
+    pub(super) fn is_allowed(&self, grants: &Grants) -> bool {
+        self.0.iter().all(|start| grants.allows(Permission::Watch, start))
+    }
+}
+
+/// An authenticated client, and what it may do.
+#[derive(Debug)]
+pub(crate) struct Principal {
+    /// Such as `client/web`.
+    pub(super) name: String,
+    pub(super) proof: Proof,
+    pub(super) expires_ms: Option<u64>,
+    pub(super) grants: Rc<Grants>,
+    pub(super) watched: Watched,
+    /// Why its credentials have ended, once they have.
+    pub(super) ended: Option<String>,
+}
+
+#[derive(Debug)]
+pub(super) enum Proof {
+    Certificate {
+        chain: Vec<CertificateDer<'static>>,
+        serial: Option<Serial>,
+        /// The id, if it is a node's.
+        node: Option<u64>,
+    },
+    Token(TokenHash),
+    /// The node's own process.
+    Local,
+    /// The forwarder, whose requests were authorized on another channel.
+    Forwarder,
+}
+
+impl Principal {
+    pub(super) fn new(name: String, proof: Proof, grants: Rc<Grants>) -> Self {
+        Self {
+            name,
+            proof,
+            expires_ms: None,
+            grants,
+            watched: Watched::default(),
+            ended: None,
+        }
+    }
+
+    /// The forwarder's.
+    pub(super) fn forwarder() -> Self {
+        let everything = generation_access::Grant::new([Permission::Admin], []);
+        let grants = Grants::new(&[everything.expect("invariant: it has no prefix")]);
+        Self::new("forwarder".to_owned(), Proof::Forwarder, Rc::new(grants))
+    }
+
+    /// Such as `client/web`.
+    pub(super) fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Its grants, unless it may read and write every key.
+    #[inline]
+    pub(super) fn restriction(&self) -> Option<Rc<Grants>> {
+        (!self.grants.is_unrestricted()).then(|| Rc::clone(&self.grants))
+    }
+
+    /// Whether it is a member of the cluster, or this node's own process.
+    pub(super) fn is_node(&self) -> bool {
+        self.ended.is_none() && matches!(self.proof, Proof::Local | Proof::Certificate { node: Some(_), .. })
+    }
+
+    pub(super) fn serial(&self) -> Option<&Serial> {
+        match &self.proof {
+            Proof::Certificate { serial, .. } => serial.as_ref(),
+            Proof::Token(_) | Proof::Local | Proof::Forwarder => None,
+        }
+    }
+}
