@@ -78,7 +78,7 @@ fn scenarios_of(mutant: Mutant) -> &'static [&'static str] {
         Mutant::RecordUncompared => WAVERING,
         Mutant::GivenReplicaKept => MOVING,
         Mutant::DoubtRefused | Mutant::LossRefused => DOUBTING,
-        Mutant::ForwardedTwice => &["forwarded"],
+        Mutant::ForwardedTwice => &["forwarded-doubts"],
         Mutant::PingConfirms | Mutant::ConfirmsAnybody => &["cluster-deposed"],
         Mutant::VotesTwice => CONTESTING,
         Mutant::ChecksumIgnored => ROTTING,

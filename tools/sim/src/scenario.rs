@@ -83,6 +83,7 @@ pub const SCENARIOS: &[Scenario] = &[
     forwarded::FORWARDED,
     mistakes::MANAGED_ROLLBACK,
     cluster::DEPOSED,
+    forwarded::DOUBTS,
 ];
 
 impl Scenario {

@@ -525,6 +525,7 @@ mod tests {
                 append(6, 0, 6),
                 append(5, 0, 6),
                 append(6, 1, 6),
+                append(7, 0, 6),
             ];
             let input = stream::iter(requests);
             let results = target
@@ -533,7 +534,8 @@ mod tests {
             let matched: Vec<_> = results.unwrap().map(|result| result.unwrap().unwrap()).collect().await;
             assert_eq!(matched, [Some(at(4)), Some(at(6)), Some(at(7))]);
             assert_eq!(*transport.calls.borrow(), [kind::APPEND; 3]);
-            assert_eq!(*transport.told.borrow(), [kind::COMMIT; 2]);
+            // Of the three notifications, only the one that nothing follows is sent.
+            assert_eq!(*transport.told.borrow(), [kind::COMMIT]);
             assert_eq!(committed.get(), 6);
             // A stream of its own, as a heartbeat is, is always answered.
             let input = stream::iter([append(7, 0, 7)]);

@@ -402,29 +402,26 @@ pub(super) const DEPOSED: Scenario = Scenario {
     about: "replicated nodes that are suspended, and wake with clients that reach nobody else and a link to one other node",
     plan: |dice| {
         let mut plan = calm(dice);
-        plan.setup.shards = 6;
+        plan.setup.shards = 9;
+        if let Some(replication) = &mut plan.setup.replication {
+            // Until its next heartbeat, nothing tells the old leader of the new one.
+            replication.timing = generation_node::Timing::of(Duration::from_millis(400));
+        }
         (plan.workload.endpoints, plan.workload.agents) = (2, 6);
-        (plan.workload.keys, plan.workload.operations) = (12, 3_000);
-        (plan.workload.timeout, plan.workload.relaxed_per_mille) = (Duration::from_millis(300), 0);
-        for turn in 0..4 {
-            let at = Duration::from_millis(1_000 + turn * 3_300);
+        (plan.workload.keys, plan.workload.operations) = (18, 3_000);
+        (plan.workload.timeout, plan.workload.relaxed_per_mille) = (Duration::from_millis(200), 0);
+        (plan.calm, plan.workload.spread) = (Duration::from_secs(28), Duration::from_secs(28));
+        for turn in 0..3 {
+            let at = Duration::from_millis(3_000 + turn * 8_000);
             let (node, client) = (dice.below(3) as usize, dice.below(2) as usize);
-            let asleep = Duration::from_millis(1_200 + dice.below(800));
-            let lasts = asleep + Duration::from_millis(300);
-            let (next, last) = (Host::Node((node + 1) % 3), Host::Node((node + 2) % 3));
+            let asleep = Duration::from_millis(4_000 + dice.below(800));
+            let lasts = asleep + Duration::from_millis(600);
+            let others: Vec<_> = (0..3).filter(|other| *other != node).map(Host::Node).collect();
+            let clock_stops = true;
             let kinds = [
-                (
-                    asleep,
-                    IncidentKind::Freeze {
-                        node,
-                        clock_stops: true,
-                    },
-                ),
-                (
-                    lasts,
-                    IncidentKind::Partition(vec![Host::Client(client)], vec![next, last]),
-                ),
-                (lasts, IncidentKind::Partition(vec![Host::Node(node)], vec![next])),
+                (asleep, IncidentKind::Freeze { node, clock_stops }),
+                (lasts, IncidentKind::Partition(vec![Host::Node(node)], vec![others[1]])),
+                (lasts, IncidentKind::Partition(vec![Host::Client(client)], others)),
             ];
             plan.incidents
                 .extend(kinds.map(|(lasts, kind)| Incident { at, lasts, kind }));

@@ -966,3 +966,62 @@ fn the_second_follower_gets_fewer_and_larger_appends_until_it_is_needed() {
         assert_eq!(get(&mut sim, follower, &key).unwrap(), [node as u8]);
     }
 }
+
+#[test]
+fn a_follower_confirms_only_the_replica_and_the_vote_that_it_follows() {
+    let (mut sim, lane, led) = led_by_first(33, SHARDS);
+    let (shard, follower) = (led[0], lane_of(&mut sim, lane.client, 1));
+    let [term, leader] = ["term", "replica"].map(|name| stat(&mut sim, lane, &format!("shard.{shard}.{name}")));
+    let replica = stat(&mut sim, follower, &format!("shard.{shard}.replica"));
+    let rounds = [
+        (shard, [replica, term + 1, leader]),
+        (shard, [replica, term, leader]),
+        (shard, [replica, term - 1, leader]),
+        (shard, [replica + 9, term, leader]),
+        (shard, [replica, term, leader + 9]),
+        (999, [replica, term, leader]),
+    ];
+    let mut request = Vec::new();
+    for (shard, numbers) in rounds {
+        request.extend(shard.to_le_bytes());
+        request.extend(numbers.iter().flat_map(|number| number.to_le_bytes()));
+    }
+    let (to, deadline) = (generation_node::peers::PeerId { node: 2, core: 0 }, sim.env(0, 0));
+    let deadline = generation_node::env::Env::now(&deadline) + Duration::from_secs(1);
+    let (peers, reply) = (sim.peers(0, 0), std::rc::Rc::new(std::cell::Cell::new(None)));
+    let slot = reply.clone();
+    sim.spawn(0, async move {
+        slot.set(Some(peers.call(to, 0, 91, request.into(), deadline).await));
+    });
+    assert_eq!(eventually(&mut sim, |_| reply.take()).unwrap()[..], [0b10]);
+}
+
+#[test]
+fn a_deposed_leader_that_loses_power_while_it_truncates_its_log_converges() {
+    let (mut sim, lane, led) = led_by_first(34, SHARDS);
+    let key = &key_of(led[0]);
+    put(&mut sim, lane, key, b"first");
+    sim.partition(&[Host::Node(0)], &[Host::Node(1), Host::Node(2)]);
+    let lost = call(&mut sim, lane, Operation::Put { key, value: b"lost" });
+    assert_eq!(status(&lost), Status::InDoubt);
+    let others = [1, 2].map(|node| lane_of(&mut sim, lane.client, node));
+    eventually(&mut sim, |sim| {
+        let mut is_written = |lane| status(&call(sim, lane, Operation::Put { key, value: b"last" })) == Status::Ok;
+        others.into_iter().any(&mut is_written).then_some(())
+    });
+    sim.ambush(generation_sim::Ambush {
+        node: Some(0),
+        point: Some(points::LOG_TRUNCATED.to_owned()),
+        skip: 0,
+        strike: generation_sim::Strike::Kill(Kill::Power),
+    });
+    sim.heal();
+    eventually(&mut sim, |sim| (!sim.is_up(0)).then_some(()));
+    sim.start(0);
+    let lane = lane_of(&mut sim, lane.client, 0);
+    let value = eventually(&mut sim, |sim| {
+        let response = call(sim, lane, Operation::Get { key });
+        (status(&response) == Status::Ok).then_some(response.body)
+    });
+    assert_eq!(&value[..], b"last");
+}
