@@ -158,7 +158,16 @@ impl FromStr for Grant {
 
     /// Parses `PERMISSION[,PERMISSION…][:PREFIX]`.
     fn from_str(text: &str) -> Result<Self, Invalid> {
-        let (allow, prefix) = text.split_once(':').unwrap_or((text, ""));
+        let (allow, prefix) = match text.split_once(':') {
+            // An unset shell variable must not grant every key.
+            Some((_, "")) => {
+                return Err(Invalid(
+                    "the prefix is empty; leave out the colon to grant every key".to_owned(),
+                ));
+            }
+            Some(parts) => parts,
+            None => (text, ""),
+        };
         let allow: Result<Vec<Permission>, Invalid> = allow.split(',').map(|name| name.trim().parse()).collect();
         Self::new(allow?, prefix)
     }
@@ -237,7 +246,7 @@ mod tests {
 
     #[test]
     fn a_permission_that_reaches_every_key_takes_no_prefix() {
-        for text in ["admin:a/", "read,backup:a/", "", ":a", "reed"] {
+        for text in ["admin:a/", "read,backup:a/", "", ":a", "reed", "read:"] {
             assert!(text.parse::<Grant>().is_err(), "{text}");
         }
     }

@@ -43,6 +43,8 @@ pub enum PolicyOutcome {
 /// The policy that a restore is to write, and the version that it replaces.
 pub(crate) struct Plan {
     pub(crate) outcome: PolicyOutcome,
+    /// The tokens that become valid by it.
+    pub(crate) new_tokens: Vec<String>,
     write: Option<Versioned>,
 }
 
@@ -83,7 +85,13 @@ impl Plan {
         choice: PolicyChoice,
         patience: Duration,
     ) -> Result<Self, Error> {
-        let nothing = |outcome| Ok(Self { outcome, write: None });
+        let nothing = |outcome| {
+            Ok(Self {
+                outcome,
+                new_tokens: Vec::new(),
+                write: None,
+            })
+        };
         let mut policy = match source.policy() {
             Ok(None) => return nothing(PolicyOutcome::Unchanged),
             _ if choice == PolicyChoice::Keep => return nothing(PolicyOutcome::Kept),
@@ -123,7 +131,12 @@ impl Plan {
             )));
         }
         let version = current.version;
+        let new_tokens = policy
+            .tokens
+            .iter()
+            .filter(|(_, token)| current.policy.token(&token.sha256).is_none());
         Ok(Self {
+            new_tokens: new_tokens.map(|(name, _)| name.to_string()).collect(),
             outcome: PolicyOutcome::Applied,
             write: Some(Versioned { version, policy }),
         })

@@ -83,6 +83,8 @@ pub struct Restored {
     pub evicts: bool,
     /// What became of the access policy.
     pub policy: PolicyOutcome,
+    /// The tokens that the backup's policy makes valid. They may have been revoked since the backup.
+    pub new_tokens: Vec<String>,
     /// Settings in which the cluster differs from the backup: the name, the backup's value and the cluster's.
     pub differing_settings: Vec<(String, String, String)>,
 }
@@ -149,6 +151,7 @@ pub async fn restore(
             },
             evicts,
             policy: policy.outcome,
+            new_tokens: policy.new_tokens,
             differing_settings,
         });
     }
@@ -166,6 +169,7 @@ pub async fn restore(
     Ok(Restored {
         evicts,
         policy: policy.outcome,
+        new_tokens: policy.new_tokens,
         differing_settings,
         ..writer.counts()
     })

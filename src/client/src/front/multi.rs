@@ -168,7 +168,7 @@ impl<'c, T: PutItem> MultiPut<'c, T> {
 
     common_options!();
 
-    /// Writes only the items whose keys are absent; the others fail with [`Rejected::ConditionFailed`].
+    /// Writes only the items whose keys are absent; the others fail with [`Rejected::ConditionFailed`](crate::Rejected::ConditionFailed).
     pub const fn if_absent(mut self) -> Self {
         self.condition = Condition::IfAbsent;
         self

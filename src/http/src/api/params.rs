@@ -277,7 +277,14 @@ fn check_length(key: &[u8]) -> Result<(), ApiError> {
 pub(super) fn from_base64(name: &str, text: &[u8]) -> Result<Vec<u8>, ApiError> {
     let decoded = BASE64_STANDARD.decode(text);
     let decoded = decoded.or_else(|error| BASE64_URL_SAFE_NO_PAD.decode(text).map_err(|_| error));
-    decoded.map_err(|error| ApiError::invalid(format!("`{name}` is not base64: {error}")))
+    decoded.map_err(|error| {
+        let hint = if text.contains(&b' ') {
+            " In a query, write `+` as %2B."
+        } else {
+            ""
+        };
+        ApiError::invalid(format!("`{name}` is not base64: {error}{hint}"))
+    })
 }
 
 fn percent_decode(text: &str) -> Result<Cow<'_, [u8]>, ApiError> {

@@ -81,7 +81,14 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     }
     let printed = serve::print(&text)?;
     let failure = all.unreachable.into_iter().next();
-    failure.map_or(Ok(printed), |(_, error)| Err(error.into()))
+    failure.map_or(Ok(printed), |(node, error)| {
+        let mut failure = Failure::from(error);
+        if failure.exit == Exit::Unavailable {
+            failure.message =
+                format!("node {node} does not answer, so its entries are missing: check `generation status`");
+        }
+        Err(failure)
+    })
 }
 
 fn slow(all: &Diagnostics) -> Table {

@@ -19,6 +19,7 @@ use super::serve::print;
 use super::{Exit, Failure, Globals};
 use crate::policy_file;
 use crate::tls::check::facts;
+use crate::tls::identity::Identity;
 
 /// Options of `generation access`.
 #[derive(Debug, clap::Args)]
@@ -155,6 +156,10 @@ impl Credential {
             let failed = |problem: &dyn std::fmt::Display| Failure::usage(format!("{}: {problem}", path.display()));
             let der = CertificateDer::from_pem_file(path).map_err(|error| failed(&error))?;
             let facts = facts(&der).ok_or_else(|| failed(&"it is not an X.509 certificate"))?;
+            let identity = Identity::from_certificate(&der).map_err(|_| {
+                failed(&"it names no client, administrator or node; to end an authority, remove it from `tls.ca`")
+            })?;
+            note(&format!("{} is the certificate of {identity}", path.display()));
             Ok::<_, Failure>(facts.serial)
         };
         let serial = self.certificate.as_ref().map(of_file).transpose()?;

@@ -87,7 +87,14 @@ impl Store {
                 reasons: vec![format!("{identity} is not a member of the cluster")],
             });
         }
-        Ok(policy.explain(question))
+        let mut explanation = policy.explain(question);
+        let serials = policy.revoked.serials.len();
+        if explanation.allowed && question.serial.is_none() && serials > 0 && identity.kind() != Kind::Token {
+            let caveat =
+                format!("unless its certificate is revoked by serial number ({serials} are): --serial checks that");
+            explanation.reasons.push(caveat);
+        }
+        Ok(explanation)
     }
 
     /// Applies `edit` to the newest policy. It may be called more than once.
@@ -145,6 +152,12 @@ fn change_file(path: &Path, edit: impl Fn(&mut Policy) -> Result<(), String>) ->
     let outcome = edited(&old.clone().unwrap_or_default(), edit)?;
     if old.as_ref() != Some(&outcome.policy) {
         write_policy_file(path, &outcome.policy)?;
+    }
+    if old.is_none() {
+        super::note(&format!(
+            "created {} from the default policy; it has no effect until `access.policy_file` names it",
+            path.display()
+        ));
     }
     Ok(outcome)
 }

@@ -122,6 +122,12 @@ impl Restore {
         if restored.policy == PolicyOutcome::Kept {
             warnings.push("the backup's access policy is not applied; --policy replace applies it".to_owned());
         }
+        if !restored.new_tokens.is_empty() {
+            warnings.push(format!(
+                "the backup's policy makes these tokens valid, even if they were revoked since: {}",
+                restored.new_tokens.join(", ")
+            ));
+        }
         if matches!(source, Source::Snapshots(_)) {
             warnings
                 .push("writes after each shard's snapshot are only in the journal, and are not restored".to_owned());

@@ -37,6 +37,14 @@ fn a_restored_cluster_has_the_policy_of_its_backup() {
     );
     assert_eq!(restore(&new, "--merge"), "kept");
     assert_eq!(json(&new, "access export"), own);
+    let planned = json(
+        &new,
+        &format!("backup restore {backups} --merge --policy replace --dry-run"),
+    );
+    assert!(
+        planned[0]["warnings"].to_string().contains("revoked since: ci"),
+        "{planned:?}"
+    );
     assert_eq!(restore(&new, "--merge --policy replace"), "applied");
     let replaced = &json(&new, "access export")[0];
     assert_eq!(
