@@ -35,6 +35,7 @@ mod principal;
 mod refusals;
 mod replies;
 mod router;
+mod tally;
 mod watches;
 
 use std::net::SocketAddr;

@@ -11,7 +11,7 @@ use generation_proto::{Frame, Opcode};
 use slab::Slab;
 
 use super::clients::{ClientId, Frontend};
-use super::observe::tally::{Answered, Tally, Timers};
+use super::tally::{Answered, Tally, Timers};
 use crate::types::origin::ChannelRef;
 
 /// How many buffers the pool keeps, and the largest.

@@ -14,7 +14,7 @@ use generation_proto::{Frame, Opcode, Reply, ReplyMeta, ReplyOptions, Status};
 use slab::Slab;
 
 use super::channels::{Channels, Room};
-use super::observe::tally::Answered;
+use super::tally::Answered;
 use crate::env::{CoreId, Env};
 use crate::types::config::CoreConfig;
 use crate::types::mesh::{ForwardedReplies, ForwardedReply, ForwardedRequest, MeshMessage};

@@ -12,12 +12,12 @@ use generation_proto::Frame;
 use generation_proto::diagnostics::{Span, Stage};
 use generation_proto::trace::TraceContext;
 
-use super::tally::OpenSpan;
 use super::{micros, stages};
 use crate::raft::runtime::current;
 use crate::service::channels::Channels;
 use crate::service::clients::Frontend;
 use crate::service::inbox::{Incoming, Moment, Source};
+use crate::service::tally::OpenSpan;
 use crate::shard::timing::Timeline;
 use crate::types::ids::CoreId;
 use crate::types::origin::Origin;
