@@ -233,7 +233,7 @@ fn only_administrators_see_keys(nodes: &Monitored) {
 
     assert!(
         nodes
-            .run(&["access", "role", "set", "app", "--grant", "read,write:"])
+            .run(&["access", "role", "set", "app", "--grant", "read,write"])
             .status
             .success()
     );
