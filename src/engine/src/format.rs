@@ -14,5 +14,8 @@ pub const RESTORE: u8 = 3;
 /// Adds the peer message that forwards a request to a shard's leader, and the access policy in the cluster's records.
 pub const SERVICE: u8 = 4;
 
+/// Adds transactions, pinned entries, numbered databases, and shard budgets that follow the nodes' budgets.
+pub const ATOMIC: u8 = 5;
+
 /// The newest format that this release supports.
-pub const NEWEST: u8 = SERVICE;
+pub const NEWEST: u8 = ATOMIC;
