@@ -22,11 +22,13 @@ pub mod limits;
 pub mod map;
 pub mod options;
 pub mod peer;
+pub mod prefix;
 pub mod reply;
 pub mod request;
 pub mod slot;
 pub mod status;
 pub mod trace;
+pub mod txn;
 pub mod watch;
 mod wire;
 
@@ -46,7 +48,7 @@ pub use watch::{Notice, NoticeKind, Place, PlaceList, Watch};
 pub const MAJOR: u16 = 1;
 
 /// The protocol's minor version. A higher minor only adds opcodes, options that may be ignored, and status codes.
-pub const MINOR: u16 = 9;
+pub const MINOR: u16 = 10;
 
 /// The ALPN identifier clients offer (RFC 7301). It carries the major version, so a mismatch is also seen by TLS.
 pub const ALPN_CLIENT: &[u8] = b"generation/1";

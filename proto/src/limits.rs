@@ -41,6 +41,15 @@ pub const MAX_REPLICAS: usize = 16;
 /// replies of so many. It is also the most keys of a request in a session.
 pub const SESSION_WINDOW: u64 = 1024;
 
+/// Most comparisons and steps in one transaction, both lists together.
+pub const MAX_TXN_STEPS: usize = 1024;
+
+/// Longest reply to a transaction that a session keeps whole, in bytes. Of a longer one it keeps the results without their values.
+pub const MAX_KEPT_REPLY_LEN: usize = 64 << 10;
+
+/// Most entries that one step of a deletion by prefix examines.
+pub const MAX_PREFIX_STEP: u32 = 4096;
+
 /// Smallest frame payload limit a node or a client may have, in bytes, however short the values it takes: a batch without values,
 /// its results, and every map fit.
 pub const MIN_FRAME_LIMIT: usize = (2 << 20) + FRAME_OVERHEAD;
@@ -81,6 +90,11 @@ impl Limits {
         } else {
             MIN_FRAME_LIMIT
         }
+    }
+
+    /// Longest body of a transaction, and of its reply, in bytes. It holds at least the longest key with the longest value.
+    pub const fn max_txn_len(&self) -> usize {
+        self.max_frame_len() - FRAME_OVERHEAD / 2
     }
 }
 

@@ -10,7 +10,9 @@ use crate::diagnostics::Topic;
 use crate::frame::{self, Frame};
 use crate::limits::{Limits, MAX_BATCH, MAX_NAME_LEN, MAX_PING_LEN, MAX_SHARDS, SESSION_WINDOW};
 use crate::options::{RequestOptions, Session, bit, request_tag as tag};
+use crate::prefix::DeletePrefix;
 use crate::status::Status;
+use crate::txn::Txn;
 use crate::watch::Watch;
 use crate::wire::{take, take_bytes};
 
@@ -38,12 +40,18 @@ pub enum Opcode {
     Incr = 0x13,
     /// Sets or removes an entry's time to live.
     Touch = 0x14,
+    /// Executes a transaction on the keys of one slot.
+    Txn = 0x15,
+    /// Executes a transaction that only reads.
+    TxnRead = 0x16,
     /// Reads several entries.
     MultiGet = 0x20,
     /// Writes several entries.
     MultiPut = 0x21,
     /// Removes several entries.
     MultiDelete = 0x22,
+    /// One step of deleting a shard's keys with a prefix.
+    DeletePrefix = 0x23,
     /// A page of the keys of a shard.
     Keys = 0x30,
     /// A page of the keys and values of a shard.
@@ -81,9 +89,12 @@ impl Opcode {
         Self::Delete,
         Self::Incr,
         Self::Touch,
+        Self::Txn,
+        Self::TxnRead,
         Self::MultiGet,
         Self::MultiPut,
         Self::MultiDelete,
+        Self::DeletePrefix,
         Self::Keys,
         Self::Entries,
         Self::Watch,
@@ -110,9 +121,12 @@ impl Opcode {
             0x12 => Self::Delete,
             0x13 => Self::Incr,
             0x14 => Self::Touch,
+            0x15 => Self::Txn,
+            0x16 => Self::TxnRead,
             0x20 => Self::MultiGet,
             0x21 => Self::MultiPut,
             0x22 => Self::MultiDelete,
+            0x23 => Self::DeletePrefix,
             0x30 => Self::Keys,
             0x31 => Self::Entries,
             0x32 => Self::Watch,
@@ -137,7 +151,14 @@ impl Opcode {
     pub const fn changes_entries(self) -> bool {
         matches!(
             self,
-            Self::Put | Self::Delete | Self::Incr | Self::Touch | Self::MultiPut | Self::MultiDelete
+            Self::Put
+                | Self::Delete
+                | Self::Incr
+                | Self::Touch
+                | Self::Txn
+                | Self::MultiPut
+                | Self::MultiDelete
+                | Self::DeletePrefix
         )
     }
 
@@ -175,12 +196,12 @@ impl Opcode {
             | Self::MoveShard
             | Self::Access
             | Self::Backup => ANY,
-            Self::Get | Self::MultiGet | Self::Keys | Self::Entries => READ,
+            Self::Get | Self::TxnRead | Self::MultiGet | Self::Keys | Self::Entries => READ,
             Self::Put => WRITE | CONDITION | bit(tag::TTL),
             Self::Delete => WRITE | bit(tag::IF_VERSION),
             Self::Touch => WRITE | bit(tag::TTL),
             Self::MultiPut => WRITE | bit(tag::IF_ABSENT),
-            Self::Incr | Self::MultiDelete => WRITE,
+            Self::Incr | Self::Txn | Self::MultiDelete | Self::DeletePrefix => WRITE,
         }
     }
 }
@@ -244,6 +265,12 @@ pub enum Operation<'a> {
         /// The key.
         key: &'a [u8],
     },
+    /// Executes a transaction atomically, through the log.
+    Txn(Txn<'a>),
+    /// Executes a transaction whose steps are all gets, as a read.
+    TxnRead(Txn<'a>),
+    /// One step of deleting a shard's keys with a prefix.
+    DeletePrefix(DeletePrefix<'a>),
     /// Reads several entries; a result per key, in the order asked.
     MultiGet(KeyList<'a>),
     /// Writes several entries; a result per key, no atomicity across keys.
@@ -471,6 +498,15 @@ pub enum RequestError {
     /// The numbers of the writes of a request go past what a number can be.
     #[error("the request's session sequence numbers overflow 64 bits")]
     SequenceOverflow,
+    /// The keys of a transaction are in several slots.
+    #[error(
+        "the keys of a transaction must be in one slot: give them the same tag in braces, as in {{user:1}}:name and \
+         {{user:1}}:email, so that only the tag decides their slot"
+    )]
+    CrossSlot,
+    /// A step of a transaction cannot be executed as it is.
+    #[error("{0}")]
+    InvalidStep(&'static str),
     /// The key is empty.
     #[error("the key is empty; keys have 1 to 65535 bytes")]
     EmptyKey,
@@ -517,6 +553,8 @@ impl RequestError {
             | Self::OptionValue { .. }
             | Self::TwoConditions
             | Self::NoSession
+            | Self::CrossSlot
+            | Self::InvalidStep(_)
             | Self::SequenceOverflow => Status::InvalidArgument,
             _ => Status::Malformed,
         }
@@ -622,6 +660,9 @@ impl<'a> Operation<'a> {
             Self::Delete { .. } => Opcode::Delete,
             Self::Incr { .. } => Opcode::Incr,
             Self::Touch { .. } => Opcode::Touch,
+            Self::Txn(_) => Opcode::Txn,
+            Self::TxnRead(_) => Opcode::TxnRead,
+            Self::DeletePrefix(_) => Opcode::DeletePrefix,
             Self::MultiGet(_) => Opcode::MultiGet,
             Self::MultiPut(_) => Opcode::MultiPut,
             Self::MultiDelete(_) => Opcode::MultiDelete,
@@ -638,7 +679,7 @@ impl<'a> Operation<'a> {
         }
     }
 
-    /// The single key the operation is about, by which it is routed.
+    /// The key by which the operation is routed: its only one, or the first of a transaction.
     pub const fn key(&self) -> Option<&'a [u8]> {
         match *self {
             Self::Get { key }
@@ -646,6 +687,7 @@ impl<'a> Operation<'a> {
             | Self::Delete { key }
             | Self::Incr { key, .. }
             | Self::Touch { key } => Some(key),
+            Self::Txn(txn) | Self::TxnRead(txn) => Some(txn.key()),
             _ => None,
         }
     }
@@ -702,6 +744,9 @@ impl<'a> Operation<'a> {
                 check_value(value, limits)?;
                 Self::Put { key, value }
             }
+            Opcode::Txn => Self::Txn(Txn::decode(std::mem::take(&mut rest), limits)?),
+            Opcode::TxnRead => Self::TxnRead(read_only(Txn::decode(std::mem::take(&mut rest), limits)?)?),
+            Opcode::DeletePrefix => Self::DeletePrefix(DeletePrefix::decode(std::mem::take(&mut rest))?),
             Opcode::MultiGet => Self::MultiGet(KeyList::decode(opcode, &mut rest, limits)?),
             Opcode::MultiDelete => Self::MultiDelete(KeyList::decode(opcode, &mut rest, limits)?),
             Opcode::MultiPut => Self::MultiPut(ItemList::decode(&mut rest, limits)?),
@@ -763,6 +808,8 @@ impl<'a> Operation<'a> {
             Self::MultiGet(list) | Self::MultiDelete(list) => size_of::<U32>() + list.bytes.len(),
             Self::MultiPut(list) => size_of::<U32>() + list.bytes.len(),
             Self::Keys(scan) | Self::Entries(scan) => size_of::<ScanHead>() + scan.prefix.len(),
+            Self::Txn(txn) | Self::TxnRead(txn) => txn.body().len(),
+            Self::DeletePrefix(step) => step.len(),
             Self::Watch(watch) => watch.len(),
             Self::OpenSession(_) | Self::CloseSession(_) => size_of::<SessionBody>(),
             Self::TakeSnapshot { .. } => size_of::<U16>(),
@@ -817,6 +864,8 @@ impl<'a> Operation<'a> {
                 out.extend_from_slice(head.as_bytes());
                 out.extend_from_slice(scan.prefix);
             }
+            Self::Txn(txn) | Self::TxnRead(txn) => out.extend_from_slice(txn.body()),
+            Self::DeletePrefix(step) => step.encode(out),
             Self::Watch(watch) => watch.encode(out),
             Self::OpenSession(session) | Self::CloseSession(session) => {
                 let body = SessionBody {
@@ -1017,6 +1066,11 @@ pub fn put_parts(mut body: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((key, body))
 }
 
+fn read_only(txn: Txn<'_>) -> Result<Txn<'_>, RequestError> {
+    let error = RequestError::InvalidStep("every step of a read-only transaction must be a get");
+    txn.is_read_only().then_some(txn).ok_or(error)
+}
+
 fn last_key<'a>(rest: &mut &'a [u8], limits: &Limits) -> Result<&'a [u8], RequestError> {
     let key = std::mem::take(rest);
     check_key(key, limits)?;
@@ -1036,7 +1090,7 @@ pub(crate) fn check_key(key: &[u8], limits: &Limits) -> Result<(), RequestError>
     Ok(())
 }
 
-fn check_value(value: &[u8], limits: &Limits) -> Result<(), RequestError> {
+pub(crate) fn check_value(value: &[u8], limits: &Limits) -> Result<(), RequestError> {
     if value.len() > limits.max_value_len {
         return Err(RequestError::ValueTooLarge {
             len: value.len(),

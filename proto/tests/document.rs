@@ -242,6 +242,12 @@ fn body(opcode: Opcode) -> Vec<u8> {
         values: false,
         places: PlaceList::build([place], &mut places),
     };
+    let mut txn = BytesMut::new();
+    let program = generation_proto::txn::Program {
+        then: &[generation_proto::txn::Step::get(key)],
+        ..Default::default()
+    };
+    let txn = program.build(&Limits::default(), &mut txn).unwrap();
     let operation = match opcode {
         Opcode::Hello => Operation::Hello(Hello {
             major: 1,
@@ -258,6 +264,15 @@ fn body(opcode: Opcode) -> Vec<u8> {
         Opcode::Delete => Operation::Delete { key },
         Opcode::Incr => Operation::Incr { key, delta: 1 },
         Opcode::Touch => Operation::Touch { key },
+        Opcode::Txn => Operation::Txn(txn),
+        Opcode::TxnRead => Operation::TxnRead(txn),
+        Opcode::DeletePrefix => Operation::DeletePrefix(generation_proto::prefix::DeletePrefix {
+            shard: 0,
+            dry_run: false,
+            limit: 1,
+            cursor: 0,
+            prefix: b"",
+        }),
         Opcode::MultiGet => Operation::MultiGet(keys),
         Opcode::MultiPut => Operation::MultiPut(items),
         Opcode::MultiDelete => Operation::MultiDelete(keys),
@@ -345,6 +360,9 @@ fn limits_are_listed() {
         ("MAX_ZONES", limits::MAX_ZONES),
         ("MAX_REPLICAS", limits::MAX_REPLICAS),
         ("SESSION_WINDOW", limits::SESSION_WINDOW as usize),
+        ("MAX_TXN_STEPS", limits::MAX_TXN_STEPS),
+        ("MAX_KEPT_REPLY_LEN", limits::MAX_KEPT_REPLY_LEN),
+        ("MAX_PREFIX_STEP", limits::MAX_PREFIX_STEP as usize),
         ("peer::MAX_PAYLOAD_LEN", peer::MAX_PAYLOAD_LEN),
         ("peer::MAX_PROMPT_LEN", peer::MAX_PROMPT_LEN),
         ("peer::MAX_FRAGMENT_LEN", peer::MAX_FRAGMENT_LEN),

@@ -4,11 +4,13 @@ use std::net::{IpAddr, SocketAddr};
 
 use bytes::{Bytes, BytesMut};
 use generation_proto::cluster::Verb;
-use generation_proto::limits::{MAX_SHARDS, SLOTS};
+use generation_proto::limits::{MAX_PREFIX_STEP, MAX_SHARDS, SLOTS};
 use generation_proto::map::{Map, Node, NodeState, Replica, Shard, SlotRange};
 use generation_proto::options::{Condition, Consistency, Moved, ReplyOptions, RequestOptions, Session};
+use generation_proto::prefix::DeletePrefix;
 use generation_proto::reply::{HelloReply, MultiResult, Page, PageEntry, ReplyWriter, Stat};
 use generation_proto::request::{Hello, Item, ItemList, KeyList};
+use generation_proto::txn::{Compare, Program, Relation, Step, Test};
 use generation_proto::{
     Decoder, Frame, FrameError, Limits, Notice, NoticeKind, Opcode, Operation, Place, PlaceList, Reply, ReplyMeta,
     Request, Scan, ShardLeader, ShardSession, Side, SlotTable, Watch, slot,
@@ -68,6 +70,28 @@ impl Owned {
                 delta: self.number,
             },
             Opcode::Touch => Operation::Touch { key },
+            Opcode::Txn | Opcode::TxnRead => {
+                let step = if self.opcode == Opcode::Txn {
+                    Step::put(key, value)
+                } else {
+                    Step::get(key)
+                };
+                let test = Test::Value(Relation::Less, value);
+                let program = Program {
+                    continue_on_error: self.number < 0,
+                    compares: &[Compare { key, test }],
+                    then: &[step.when(test)],
+                    otherwise: &[Step::get(key)],
+                };
+                program.build(&Limits::default(), &mut buffer).unwrap().operation()
+            }
+            Opcode::DeletePrefix => Operation::DeletePrefix(DeletePrefix {
+                shard: scan.shard,
+                dry_run: self.number < 0,
+                limit: scan.limit.min(MAX_PREFIX_STEP),
+                cursor: scan.cursor,
+                prefix: scan.prefix,
+            }),
             Opcode::MultiGet => Operation::MultiGet(KeyList::build(keys(), &mut buffer)),
             Opcode::MultiDelete => Operation::MultiDelete(KeyList::build(keys(), &mut buffer)),
             Opcode::MultiPut => {

@@ -231,6 +231,13 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
                 self.write(shard, origin, Command::Touch { key, expires_at_ms }, options.session);
             }
             Operation::MultiGet(_) | Operation::MultiPut(_) | Operation::MultiDelete(_) => self.multi(admitted),
+            Operation::Txn(_) | Operation::TxnRead(_) | Operation::DeletePrefix(_) => {
+                self.reject(
+                    origin,
+                    Status::UnknownOperation,
+                    "this node does not execute transactions",
+                );
+            }
             Operation::Keys(scan) => self.page(admitted, scan, false),
             Operation::Entries(scan) => self.page(admitted, scan, true),
             Operation::Watch(watch) => self.watch(admitted, &watch),

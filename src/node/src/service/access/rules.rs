@@ -4,6 +4,7 @@ use generation_access::{Grants, Permission};
 use generation_proto::access::Verb as AccessVerb;
 use generation_proto::cluster::Verb;
 use generation_proto::diagnostics::Topic;
+use generation_proto::txn::Step;
 use generation_proto::{Operation, Watch};
 
 use super::{Principal, Proof};
@@ -45,6 +46,16 @@ pub(super) fn check<'a>(principal: &Principal, operation: &Operation<'a>) -> Res
         Operation::MultiGet(keys) => keys.iter().try_for_each(|key| on_key(Read, key)),
         Operation::MultiPut(items) => items.iter().try_for_each(|item| on_key(Write, item.key)),
         Operation::MultiDelete(keys) => keys.iter().try_for_each(|key| on_key(Write, key)),
+        Operation::Txn(_) | Operation::TxnRead(_) if grants.is_unrestricted() => Ok(()),
+        // Both lists are checked, so a refusal reveals nothing about the comparisons.
+        Operation::Txn(txn) | Operation::TxnRead(txn) => {
+            txn.compares().try_for_each(|compare| on_key(Read, compare.key))?;
+            txn.written_keys().try_for_each(|key| on_key(Write, key))?;
+            txn.steps()
+                .filter(Step::reads)
+                .try_for_each(|step| on_key(Read, step.key))
+        }
+        Operation::DeletePrefix(step) => need(grants, Write, Scope::Prefix(step.prefix)),
         Operation::Keys(scan) | Operation::Entries(scan) => need(grants, Read, Scope::Prefix(scan.prefix)),
         Operation::OpenSession(_) | Operation::CloseSession(_) => any(Write),
         Operation::Watch(_)

@@ -11,9 +11,11 @@ use generation_client::ClientConfig;
 use generation_node::Credentials;
 use generation_proto::backup::Backup;
 use generation_proto::diagnostics::Topic;
+use generation_proto::prefix::DeletePrefix;
 use generation_proto::request::{Item, ItemList, KeyList};
+use generation_proto::txn::{Action, Compare, Program, Relation, Step, Test};
 use generation_proto::{
-    Opcode, Operation, Place, PlaceList, Scan, ShardSession, Status, Watch, access, close_code, cluster,
+    Limits, Opcode, Operation, Place, PlaceList, Scan, ShardSession, Status, Watch, access, close_code, cluster,
 };
 use generation_server::tls::identity::Role;
 use rustls_pki_types::CertificateDer;
@@ -104,6 +106,45 @@ fn keyed(
     names.iter().map(case).collect()
 }
 
+fn txn(compares: &[Compare<'_>], then: &[Step<'_>], otherwise: &[Step<'_>]) -> Operation<'static> {
+    let program = Program {
+        compares,
+        then,
+        otherwise,
+        ..Program::default()
+    };
+    program.build(&Limits::default(), buffer()).unwrap().operation()
+}
+
+/// Whatever reveals a value needs `read`, and every key counts, also in the list that is not chosen.
+fn transactions() -> Vec<Case> {
+    let (inside, outside) = (&b"app/{t}"[..], &b"other{t}"[..]);
+    let put = Step::put(inside, b"1");
+    let present = |key| {
+        [Compare {
+            key,
+            test: Test::Present,
+        }]
+    };
+    let rename = |key, to| [Step::new(key, Action::Rename { to, if_absent: false })];
+    let cases = [
+        (txn(&[], &[put.when(Test::Absent)], &[]), WRITERS),
+        (txn(&[], &[put.returning_value()], &[]), EDITORS),
+        (txn(&[], &[put.when(Test::Value(Relation::Less, b"5"))], &[]), EDITORS),
+        (
+            txn(&[], &[Step::new(inside, Action::Append { value: b"1" })], &[]),
+            EDITORS,
+        ),
+        (txn(&present(inside), &[put], &[]), EDITORS),
+        (txn(&present(outside), &[put], &[]), ALL_WRITERS),
+        (txn(&[], &[put], &[Step::put(outside, b"1")]), ALL_WRITERS),
+        (txn(&[], &[put, Step::get(outside)], &[]), ALL_WRITERS),
+        (txn(&[], &rename(inside, outside), &[]), ALL_WRITERS),
+        (txn(&[], &rename(outside, inside), &[]), ALL_WRITERS),
+    ];
+    cases.map(|(operation, allowed)| native(operation, allowed)).into()
+}
+
 #[expect(clippy::too_many_lines, reason = "one arm for each opcode")]
 fn cases(opcode: Opcode) -> Vec<Case> {
     // The keys lie on both cores.
@@ -153,6 +194,17 @@ fn cases(opcode: Opcode) -> Vec<Case> {
         Opcode::Touch => keyed(KEYS, "POST /v1/touch/KEY?ttl=1h", write, |key| Operation::Touch { key }),
         Opcode::Incr => keyed(KEYS, "POST /v1/incr/KEY", (EDITORS, ALL_WRITERS), |key| {
             Operation::Incr { key, delta: 1 }
+        }),
+        Opcode::Txn => transactions(),
+        Opcode::TxnRead => keyed(KEYS, "", read, |key| txn(&[], &[Step::get(key)], &[])),
+        Opcode::DeletePrefix => keyed(PREFIXES, "", write, |prefix| {
+            Operation::DeletePrefix(DeletePrefix {
+                shard: 0,
+                dry_run: true,
+                limit: 10,
+                cursor: 0,
+                prefix,
+            })
         }),
         Opcode::MultiGet => keyed(KEYS, &batch(r#""op":"get""#), read, |key| {
             Operation::MultiGet(pair(key))

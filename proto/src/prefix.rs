@@ -1,0 +1,95 @@
+//! Deleting by prefix, one bounded step of one shard at a time.
+//!
+//! A client starts each shard at cursor 0 and continues with the cursor of each reply until one is the last. Cursors hold on every
+//! replica, so a deletion goes on after a failover, and a step can be repeated.
+
+use bytes::{BufMut as _, BytesMut};
+use zerocopy::byteorder::little_endian::{U16, U32, U64};
+
+use crate::limits::{MAX_KEY_LEN, MAX_PREFIX_STEP, MAX_SHARDS};
+use crate::reply::ReplyError;
+use crate::request::{Opcode, RequestError, in_range};
+use crate::wire::take;
+
+/// Body of `DeletePrefix`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DeletePrefix<'a> {
+    /// The shard, from the map.
+    pub shard: u16,
+    /// Counts the keys and deletes none.
+    pub dry_run: bool,
+    /// Most entries to examine, from 1 to [`MAX_PREFIX_STEP`].
+    pub limit: u32,
+    /// Where to go on; 0 to start.
+    pub cursor: u64,
+    /// Keys that begin with it are deleted; empty for all.
+    pub prefix: &'a [u8],
+}
+
+impl<'a> DeletePrefix<'a> {
+    pub(crate) const fn len(&self) -> usize {
+        16 + self.prefix.len()
+    }
+
+    pub(crate) fn encode(&self, out: &mut BytesMut) {
+        out.put_u64_le(self.cursor);
+        out.put_u32_le(self.limit);
+        out.put_u16_le(self.shard);
+        out.put_slice(&[self.dry_run.into(), 0]);
+        out.put_slice(self.prefix);
+    }
+
+    pub(crate) fn decode(mut rest: &'a [u8]) -> Result<Self, RequestError> {
+        let cut = RequestError::BodyLength(Opcode::DeletePrefix, rest.len());
+        let cursor = take::<U64>(&mut rest).ok_or(cut)?.get();
+        let limit = take::<U32>(&mut rest).ok_or(cut)?.get();
+        let shard = take::<U16>(&mut rest).ok_or(cut)?.get();
+        let &[flags, reserved]: &[u8; 2] = take(&mut rest).ok_or(cut)?;
+        in_range("the step's limit", limit as usize, 1, MAX_PREFIX_STEP as usize)?;
+        in_range("the shard", shard.into(), 0, MAX_SHARDS - 1)?;
+        in_range("the length of the prefix", rest.len(), 0, MAX_KEY_LEN)?;
+        if flags > 1 || reserved != 0 {
+            return Err(RequestError::ReservedField(Opcode::DeletePrefix));
+        }
+        Ok(Self {
+            shard,
+            dry_run: flags == 1,
+            limit,
+            cursor,
+            prefix: rest,
+        })
+    }
+}
+
+/// Body of the reply to `DeletePrefix`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Deleted {
+    /// Keys that this step deleted, or would have in a dry run.
+    pub count: u32,
+    /// The cursor of the next step; `None` after the last.
+    pub next: Option<u64>,
+}
+
+impl Deleted {
+    /// Appends the body.
+    pub fn encode(&self, out: &mut BytesMut) {
+        out.put_u64_le(self.next.unwrap_or(0));
+        out.put_u32_le(self.count);
+        out.put_u8(self.next.is_none().into());
+    }
+
+    /// Reads the body.
+    pub fn decode(mut body: &[u8]) -> Result<Self, ReplyError> {
+        const ERROR: ReplyError = ReplyError("deletion count");
+        let next = take::<U64>(&mut body).ok_or(ERROR)?.get();
+        let count = take::<U32>(&mut body).ok_or(ERROR)?.get();
+        match body {
+            [0] => Ok(Self {
+                count,
+                next: Some(next),
+            }),
+            [1] => Ok(Self { count, next: None }),
+            _ => Err(ERROR),
+        }
+    }
+}
