@@ -24,8 +24,9 @@ fn filter(rules: &str) -> Result<EnvFilter, String> {
 /// Whether logging can start as the configuration says. The error is a filter that cannot be read, in words.
 pub fn check(log: &Log) -> Result<EnvFilter, String> {
     let rules = &log.filter;
-    filter(rules)
-        .map_err(|error| format!("invalid log filter `{rules}`: {error}; an example is \"info,generation_node=debug\""))
+    filter(rules).map_err(|error| {
+        format!("log.filter: invalid log filter `{rules}`: {error}; an example is \"info,generation_node=debug\"")
+    })
 }
 
 /// Starts logging as the configuration says, or fails as [`check`] does.

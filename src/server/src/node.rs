@@ -33,6 +33,7 @@ use crate::preflight::{self, PreflightError};
 use crate::tls::https::Https;
 use crate::tls::identity::{Identity, Role};
 use crate::tls::load::{Certificates, LoadError};
+use crate::tls::reload;
 
 /// Why a node did not start, or how it ended.
 #[derive(Debug, thiserror::Error)]
@@ -100,6 +101,24 @@ pub enum NodeError {
 }
 
 impl NodeError {
+    /// The configuration key that the error is about.
+    pub fn key(&self, config: &Config) -> Option<&'static str> {
+        match self {
+            Self::Config(ConfigError::Value { key, .. }) | Self::Http(HttpError::Listen { key, .. }) => Some(key),
+            Self::Tls(error) => {
+                let mut files = reload::files(config).into_iter();
+                files.find(|(_, path)| path == error.path()).map(|(key, _)| key)
+            }
+            Self::PolicyFile(_) => Some("access.policy_file"),
+            Self::Port(_) => Some("listen"),
+            Self::GossipKeys(_) => Some("gossip.key_file"),
+            Self::Gossip(GossipError::Port(_)) => Some("gossip.listen"),
+            Self::Directory(DirectoryError::Durability { .. }) => Some("durability"),
+            Self::Directory(_) | Self::Core { .. } => Some("data_dir"),
+            _ => None,
+        }
+    }
+
     /// Why `core` of the node with this data directory was not opened.
     fn of_core(data: &Path, core: CoreId, error: StartError) -> Self {
         let own = core_directory(data, core);

@@ -3,6 +3,8 @@
 //! Private keys and gossip keys are written with mode 0600, through a temporary file in the same directory, so that no moment shows a key to
 //! others or half a file to a reader. Nothing that exists is replaced without `--force`.
 
+mod renew;
+
 use std::fmt::Write as _;
 use std::fs::{self, Permissions};
 use std::io::Write as _;
@@ -17,7 +19,7 @@ use crate::gossip::keys::{KEY_BYTES, KeyRing};
 use crate::tls::identity::Role;
 use crate::tls::issue::{Authority, IssueError};
 
-const DAY: Duration = Duration::from_hours(24);
+pub(super) const DAY: Duration = Duration::from_hours(24);
 
 /// Options of `generation certs`.
 #[derive(Debug, clap::Args)]
@@ -26,6 +28,7 @@ const DAY: Duration = Duration::from_hours(24);
     generation certs node 1 --host 10.0.0.1       # ./certs/node-1.pem and ./certs/node-1.key\n  \
     generation certs client web                   # ./certs/client-web.pem and ./certs/client-web.key\n  \
     generation certs admin ops --days 30\n  \
+    generation certs renew prod                   # every certificate under ./prod\n  \
     generation certs gossip-key                   # ./certs/gossip.keys, the same for all nodes\n  \
     generation certs gossip-key --add             # append a new key to that file\n\n\
     To rotate gossip keys without downtime, copy the file to every node after each of these steps: add a key, move its \
@@ -73,6 +76,10 @@ enum CertsCommand {
         #[command(flatten)]
         signing: Signing,
     },
+    /// Sign existing certificates again, with a new end date.
+    Renew(renew::Renew),
+    /// Replace the CA without downtime.
+    RotateCa(renew::RotateCa),
     /// Generate a key that encrypts gossip between nodes.
     GossipKey {
         /// Append the key to the existing file. It is used only for decryption until it is moved to the top.
@@ -109,6 +116,8 @@ struct Signing {
 pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     let (identity, written) = match &args.command {
         CertsCommand::GossipKey { add, output } => return gossip_key(*add, output, globals),
+        CertsCommand::Renew(renew) => return renew.run(globals),
+        CertsCommand::RotateCa(rotate) => return rotate.run(globals),
         CertsCommand::Ca { cluster, days, output } => {
             let authority = Authority::new(cluster, DAY * *days, SystemTime::now())?;
             let written = write_pair(output, "ca", authority.certificate_pem(), authority.key_pem())?;
@@ -190,9 +199,7 @@ fn gossip_key(add: bool, output: &Output, globals: &Globals) -> Result<Exit, Fai
 
 fn sign(signing: &Signing, role: Role, hosts: &[String], stem: &str) -> Result<(String, Pair), Failure> {
     let directory = signing.ca.as_ref().unwrap_or(&signing.output.out);
-    let (certificate, key) = (directory.join("ca.pem"), directory.join("ca.key"));
-    let authority = Authority::from_pem(&read(&certificate)?, &read(&key)?)
-        .map_err(|error| Failure::usage(format!("{}: {error}", certificate.display())))?;
+    let (authority, _) = load_authority(directory)?;
     let identity = crate::tls::identity::Identity {
         cluster: authority.cluster().to_owned(),
         role: role.clone(),
@@ -200,6 +207,15 @@ fn sign(signing: &Signing, role: Role, hosts: &[String], stem: &str) -> Result<(
     let issued = authority.issue(role, hosts, DAY * signing.days, SystemTime::now())?;
     let written = write_pair(&signing.output, stem, &issued.certificate_pem, &issued.key_pem)?;
     Ok((identity.to_string(), written))
+}
+
+/// The authority in `directory`, and the text of its `ca.pem`, which holds others too during a rotation.
+pub(super) fn load_authority(directory: &Path) -> Result<(Authority, String), Failure> {
+    let path = directory.join("ca.pem");
+    let trusted = read(&path)?;
+    let authority = Authority::from_pem(&trusted, &read(&directory.join("ca.key"))?)
+        .map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?;
+    Ok((authority, trusted))
 }
 
 impl From<IssueError> for Failure {

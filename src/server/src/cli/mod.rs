@@ -17,6 +17,7 @@ pub mod kv;
 pub mod repair;
 mod running;
 pub mod serve;
+pub mod setup;
 pub mod snapshot;
 pub mod stats;
 pub mod status;
@@ -56,6 +57,8 @@ pub struct Globals {
 pub enum Command {
     /// Start a local development node or cluster, with throwaway certificates.
     Dev(dev::Args),
+    /// Write the certificates, configuration and systemd unit of every node of a cluster.
+    Setup(setup::Args),
     /// Run a node from a configuration file.
     Serve(serve::Args),
     /// Create a certificate authority and sign certificates for nodes, clients and administrators.
@@ -104,6 +107,7 @@ pub fn main() -> ExitCode {
     let globals = cli.globals;
     let result = match cli.command {
         Command::Dev(args) => dev::run(&args, &globals),
+        Command::Setup(args) => setup::run(&args, &globals),
         Command::Serve(args) => serve::run(&args, &globals),
         Command::Certs(args) => certs::run(&args, &globals),
         Command::Access(args) => access::run(&args, &globals),

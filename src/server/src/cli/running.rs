@@ -5,6 +5,7 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use sd_notify::NotifyState;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
@@ -12,6 +13,7 @@ use super::{Exit, Failure};
 use crate::config::Config;
 use crate::directory::DataDirectory;
 use crate::node::{Node, NodeError};
+use crate::tls::reload;
 
 /// How long a node may take beside its drains, which are two, to hand over what it leads and to end by itself, before the process ends
 /// without it.
@@ -77,11 +79,13 @@ impl Handlers {
 }
 
 /// Starts a node, calls `ready` when it serves, and returns when it has stopped. SIGTERM and SIGINT stop it gracefully; a second
-/// one at once. `directory` is the data directory where the caller holds it already. SIGHUP makes it read its certificates again.
+/// one at once. `directory` is the data directory where the caller holds it already. Certificates are read again when their files
+/// change, and on SIGHUP. `explain` words the failure of a start.
 pub(super) fn run(
     handlers: Handlers,
     config: &Config,
     directory: Option<DataDirectory>,
+    explain: impl FnOnce(NodeError) -> Failure,
     ready: impl FnOnce(&Node) -> Result<(), Failure>,
 ) -> Result<Exit, Failure> {
     let Handlers {
@@ -89,26 +93,29 @@ pub(super) fn run(
         tell,
         happened,
     } = handlers;
+    // Before they are loaded, so that no change is missed.
+    let mut files = reload::Watcher::new(config);
     let node = Node::start(config, directory, move |_| {
         // Nobody listens any more once the end was given up on.
         let _ = tell.send(Happened::CoreEnded);
-    })?;
+    })
+    .map_err(explain)?;
     is_serving.store(true, Ordering::Release);
     tracing::info!(identity = %node.identity, address = %node.address, "serving");
     ready(&node)?;
+    notify(NotifyState::Ready);
     let shared = node.shared();
     loop {
-        match happened.recv() {
-            Ok(Happened::Signal(SIGHUP)) => match node.reload_certificates() {
-                Ok(()) => tracing::info!("certificates reloaded"),
-                Err(error) => tracing::error!("certificate reload failed, keeping the current certificates: {error}"),
-            },
+        match happened.recv_timeout(reload::INTERVAL) {
+            Ok(Happened::Signal(SIGHUP)) => files.reload(|| node.reload_certificates()),
+            Err(mpsc::RecvTimeoutError::Timeout) => files.poll(|| node.reload_certificates()),
             Ok(Happened::Signal(signal)) => {
                 tracing::info!(signal, "stopping");
+                notify(NotifyState::Stopping);
                 shared.stop();
                 break;
             }
-            Ok(Happened::CoreEnded) | Err(mpsc::RecvError) => break,
+            Ok(Happened::CoreEnded) | Err(mpsc::RecvTimeoutError::Disconnected) => break,
         }
     }
     let (done, joined) = mpsc::channel();
@@ -124,6 +131,13 @@ pub(super) fn run(
             Exit::Rejected,
             format!("exiting before graceful shutdown finished; shutdown can take up to {patience:?}"),
         )),
+    }
+}
+
+/// Notifies systemd, if it started this process with `Type=notify`.
+fn notify(state: NotifyState<'_>) {
+    if let Err(error) = sd_notify::notify(false, &[state]) {
+        tracing::warn!(%error, "cannot notify the service manager");
     }
 }
 

@@ -2,32 +2,39 @@
 
 use std::io::Write as _;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use bytesize::ByteSize;
 
 use super::{Exit, Failure, Globals, running};
-use crate::config::{self, Config};
+use crate::config::{self, Config, ConfigError, Sources};
 use crate::directory::{DataDirectory, DirectoryError};
 use crate::logging;
 use crate::node::{NodeError, Prepared};
 
-/// Options of `generation serve`. Flags override the configuration file.
+/// Options of `generation serve`. Flags override environment variables, which override the configuration file.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
     generation serve --print-default-config > node.toml     # a documented starting point\n  \
     generation serve --config node.toml --check-config      # check the file and this machine\n  \
-    generation serve --config node.toml\n\n\
-    SIGTERM and SIGINT stop the node gracefully. SIGHUP reloads its certificates.")]
+    generation serve --config node.toml\n  \
+    GENERATION_MEMORY_BUDGET=4GiB generation serve --config node.toml --print-config\n\n\
+    Every key has an environment variable: GENERATION_, then its section and name in capitals. Flags override \
+    variables, and variables override the file.\n\n\
+    SIGTERM and SIGINT stop the node gracefully. Changed certificates are reloaded within two seconds, or at once on \
+    SIGHUP.")]
 pub struct Args {
-    /// Configuration file (TOML).
-    #[arg(long, value_name = "FILE", required_unless_present = "print_default_config")]
+    /// Configuration file (TOML). Without one, only variables and flags apply.
+    #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Print the documented default configuration and exit.
     #[arg(long)]
     print_default_config: bool,
-    /// Check the configuration, the certificates and the machine, and exit.
+    /// Print the effective configuration, with what set each key, and exit.
+    #[arg(long, conflicts_with_all = ["print_default_config", "check_config"])]
+    print_config: bool,
+    /// Run the checks of a start without changing anything, and exit.
     #[arg(long)]
     check_config: bool,
     /// Address and UDP port to listen on.
@@ -67,19 +74,30 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     if args.print_default_config {
         return print(config::DEFAULT);
     }
+    if args.print_config {
+        return print_config(args, globals);
+    }
     if args.check_config {
         return check(args, globals);
     }
     let handlers = running::Handlers::install()?;
-    let (_, config) = load(args)?;
+    let Loaded {
+        sources,
+        config,
+        warnings,
+    } = load(args)?;
     let directory = args.exit_with_parent.map(|parent| {
         exit_with_parent(parent)?;
         directory_of_a_dead_node(&config)
     });
     let directory = directory.transpose()?;
     logging::start(&config.log).map_err(Failure::usage)?;
+    for warning in warnings {
+        tracing::warn!("{warning}");
+    }
     let json = globals.json;
-    running::run(handlers, &config, directory, |node| {
+    let explain = |error| explain(error, &sources, &config);
+    running::run(handlers, &config, directory, explain, |node| {
         if json {
             let (id, address) = (node.id(), node.address.to_string());
             let mut own = serde_json::json!({ "id": id, "addr": address, "pid": std::process::id() });
@@ -95,32 +113,120 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     })
 }
 
-/// Reads the configuration file and applies the flags.
-fn load(args: &Args) -> Result<(&Path, Config), Failure> {
-    let path = args
+/// The configuration, and where it comes from.
+struct Loaded {
+    sources: Sources,
+    config: Config,
+    warnings: Vec<String>,
+}
+
+impl From<ConfigError> for Failure {
+    fn from(error: ConfigError) -> Self {
+        Self::usage(error.to_string())
+    }
+}
+
+/// Reads the configuration file, and applies the environment and the flags.
+fn load(args: &Args) -> Result<Loaded, Failure> {
+    fn text(value: Option<&impl ToString>) -> Option<String> {
+        value.map(ToString::to_string)
+    }
+    let mut sources = args
         .config
         .as_deref()
-        .ok_or_else(|| Failure::usage("--config is missing"))?;
-    let mut config = Config::load(path).map_err(|error| Failure::from(NodeError::from(error)))?;
-    override_with(&mut config, args);
-    Ok((path, config))
+        .map(Sources::read)
+        .transpose()?
+        .unwrap_or_default();
+    let warnings = sources.apply_environment(std::env::vars_os())?;
+    let data_dir = args.data_dir.as_ref().map(|path| path.display().to_string());
+    for (flag, key, value) in [
+        ("--listen", "listen", text(args.listen.as_ref())),
+        ("--advertise", "advertise", text(args.advertise.as_ref())),
+        ("--http-listen", "http.listen", text(args.http_listen.as_ref())),
+        ("--data-dir", "data_dir", data_dir),
+        ("--cores", "cores", text(args.cores.as_ref())),
+        ("--shards", "shards", text(args.shards.as_ref())),
+        ("--memory", "memory.budget", args.memory.map(exact_size)),
+        ("--max-records", "memory.max_records", text(args.max_records.as_ref())),
+        ("--log", "log.filter", args.log.clone()),
+    ] {
+        if let Some(value) = value {
+            sources.set(key, &value, flag)?;
+        }
+    }
+    let mut config = sources.config()?;
+    // A flag's path starts at the current directory.
+    if let Some(data_dir) = &args.data_dir {
+        config.data_dir.clone_from(data_dir);
+    }
+    Ok(Loaded {
+        sources,
+        config,
+        warnings,
+    })
+}
+
+/// A size as the configuration takes it, not rounded.
+pub(super) fn exact_size(size: ByteSize) -> String {
+    let units = [(30, "GiB"), (20, "MiB"), (10, "KiB")].into_iter();
+    let mut whole = units.filter(|(shift, _)| size.as_u64().trailing_zeros() >= *shift);
+    let (shift, unit) = whole.next().unwrap_or((0, ""));
+    format!("{}{unit}", size.as_u64() >> shift)
+}
+
+/// The failure of a start, with the key that it is about and what set that key.
+fn explain(error: NodeError, sources: &Sources, config: &Config) -> Failure {
+    let key = error.key(config);
+    let mut failure = Failure::from(error);
+    if let Some(key) = key {
+        if !failure.message.starts_with(&format!("{key}: ")) {
+            failure.message = format!("{key}: {}", failure.message);
+        }
+        if let Some(origin) = sources.origin(key) {
+            failure.message = format!("{origin}: {}", failure.message);
+        }
+    }
+    failure
+}
+
+/// Runs `generation serve --print-config`.
+fn print_config(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
+    let Loaded { sources, warnings, .. } = load(args)?;
+    for warning in warnings {
+        eprintln!("warning: {warning}");
+    }
+    if !globals.json {
+        return print(&sources.effective_file());
+    }
+    let keys = sources.effective().into_iter().map(|(key, value)| {
+        let described = serde_json::json!({ "value": value, "source": sources.origin(&key) });
+        (key, described)
+    });
+    print(&format!("{}\n", serde_json::Value::Object(keys.collect())))
 }
 
 /// Runs `generation serve --check-config`.
 fn check(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
-    let (path, config) = load(args)?;
+    let Loaded {
+        sources,
+        config,
+        mut warnings,
+    } = load(args)?;
     logging::check(&config.log).map_err(Failure::usage)?;
-    let prepared = Prepared::new(&config)?;
+    let prepared = Prepared::new(&config).map_err(|error| explain(error, &sources, &config))?;
     let identity = prepared.certificates.identity();
+    warnings.extend(prepared.warning);
     if globals.json {
-        let warnings = prepared.warning.as_slice();
         let checked = serde_json::json!({ "ok": true, "identity": identity.to_string(), "warnings": warnings });
         return print(&format!("{checked}\n"));
     }
-    if let Some(warning) = &prepared.warning {
+    for warning in warnings {
         eprintln!("warning: {warning}");
     }
-    print(&format!("{}: configuration is valid for {identity}\n", path.display()))
+    print(&format!(
+        "{}: configuration is valid for {identity}\n",
+        sources.name().display()
+    ))
 }
 
 /// Has the kernel kill this process when its parent ends.
@@ -145,24 +251,6 @@ fn directory_of_a_dead_node(config: &Config) -> Result<DataDirectory, Failure> {
             Err(DirectoryError::Held { .. }) if start.elapsed() < PATIENCE => std::thread::sleep(STEP),
             result => return result.map_err(|error| NodeError::from(error).into()),
         }
-    }
-}
-
-fn override_with(config: &mut Config, args: &Args) {
-    if let Some(listen) = args.listen {
-        config.listen = listen;
-    }
-    if let Some(data_dir) = &args.data_dir {
-        config.data_dir.clone_from(data_dir);
-    }
-    config.advertise = args.advertise.or(config.advertise);
-    config.http.listen = args.http_listen.or(config.http.listen);
-    config.cores = args.cores.or(config.cores);
-    config.shards = args.shards.unwrap_or(config.shards);
-    config.memory.budget = args.memory.unwrap_or(config.memory.budget);
-    config.memory.max_records = args.max_records.or(config.memory.max_records);
-    if let Some(filter) = &args.log {
-        config.log.filter.clone_from(filter);
     }
 }
 

@@ -1,10 +1,10 @@
-//! Errors of a configuration file: their lines, and the key that was probably meant.
+//! Errors of a configuration file: their lines and keys, and the key that was probably meant.
 
 use std::path::Path;
 
 use toml::de::{DeTable, DeValue};
 
-use super::ConfigError;
+use super::{Config, ConfigError};
 
 /// The keys of the file, by section; the first section is the file itself, whose keys include the sections.
 const SECTIONS: &[(&str, &[&str])] = &[
@@ -104,9 +104,49 @@ pub(super) fn all_keys() -> Vec<&'static str> {
         .collect()
 }
 
+/// Every key as `section.key`, or as `key` if it is in no section. Those come first.
+pub(super) fn dotted_keys() -> impl Iterator<Item = String> {
+    let sections = SECTIONS.iter().filter(|(section, _)| *section != MEMBER);
+    sections.flat_map(|(section, keys)| {
+        keys.iter().filter_map(move |key| match *section {
+            "" => keys_of(key).is_none().then(|| (*key).to_owned()),
+            _ => Some(format!("{section}.{key}")),
+        })
+    })
+}
+
+/// Why `key` is none of [`dotted_keys`], if it is not.
+pub(super) fn unknown_dotted_key(key: &str) -> Option<String> {
+    let known: Vec<String> = dotted_keys().collect();
+    let known: Vec<&str> = known.iter().map(String::as_str).collect();
+    let in_a_section = known.iter().copied().find(|known| known.ends_with(&format!(".{key}")));
+    (!known.contains(&key)).then(|| match in_a_section.or_else(|| similar(key, &known)) {
+        Some(meant) => format!("unknown key; did you mean `{meant}`?"),
+        None => "unknown key; `generation serve --print-default-config` lists the keys".to_owned(),
+    })
+}
+
+/// The line of a file that sets one of [`dotted_keys`].
+pub(super) fn line_of_key(text: &str, key: &str) -> Option<usize> {
+    let document = DeTable::parse(text).ok()?;
+    let (mut table, mut offset) = (Some(document.get_ref()), 0);
+    for part in key.split('.') {
+        let (name, value) = table?.iter().find(|(name, _)| name.get_ref().as_ref() == part)?;
+        (table, offset) = (value.get_ref().as_table(), name.span().start);
+    }
+    Some(line_of(text, offset))
+}
+
+/// Reads the values of a file whose keys are known.
+pub(super) fn values(path: &Path, text: &str) -> Result<Config, ConfigError> {
+    let document = toml::Deserializer::parse(text).map_err(|error| syntax_error(path, text, &error))?;
+    serde_path_to_error::deserialize(document)
+        .map_err(|error| line_error(path, text, error.inner(), Some(error.path().to_string())))
+}
+
 /// Refuses keys that do not exist, the first of the file first.
 pub(super) fn keys(path: &Path, text: &str) -> Result<(), ConfigError> {
-    let document = DeTable::parse(text).map_err(|error| line_error(path, text, &error))?;
+    let document = DeTable::parse(text).map_err(|error| syntax_error(path, text, &error))?;
     let mut unknown = Vec::new();
     for (key, value) in document.get_ref() {
         let name = key.get_ref().as_ref();
@@ -179,19 +219,46 @@ fn similar<'a>(key: &str, known: &[&'a str]) -> Option<&'a str> {
         .filter(|best| score(best) >= SIMILAR)
 }
 
-/// What the TOML library says, on one line, with the file and the line it says it of.
-pub(super) fn line_error(path: &Path, text: &str, error: &toml::de::Error) -> ConfigError {
-    let offset = error.span().map_or(0, |span| span.start);
+/// An error in a text that is not TOML.
+pub(super) fn syntax_error(path: &Path, text: &str, error: &toml::de::Error) -> ConfigError {
+    let line = line_of(text, error.span().map_or(0, |span| span.start));
+    line_error(path, text, error, key_at(text, line))
+}
+
+/// The key whose assignment is at `line`, or goes on to it.
+fn key_at(text: &str, line: usize) -> Option<String> {
+    let is_name = |name: &&str| {
+        !name.is_empty()
+            && name
+                .bytes()
+                .all(|byte| byte.is_ascii_lowercase() || b"_.0123456789".contains(&byte))
+    };
+    let (mut section, mut key) = (None, None);
+    for line in text.lines().take(line).map(str::trim) {
+        if let Some(header) = line.strip_prefix('[') {
+            (section, key) = (header.trim_start_matches('[').split(']').next().filter(is_name), None);
+        } else if let Some((name, _)) = line.split_once(['=', ':']) {
+            key = Some(name.trim()).filter(is_name).or(key);
+        }
+    }
+    Some(section.into_iter().chain([key?]).collect::<Vec<_>>().join("."))
+}
+
+fn line_error(path: &Path, text: &str, error: &toml::de::Error, key: Option<String>) -> ConfigError {
+    ConfigError::Line {
+        path: path.to_owned(),
+        line: line_of(text, error.span().map_or(0, |span| span.start)),
+        message: key.map(|key| key + ": ").unwrap_or_default() + &message(error),
+    }
+}
+
+/// What the TOML library says, on one line.
+pub(super) fn message(error: &toml::de::Error) -> String {
     // A message quotes the value, and a backup destination under the wrong key may hold a password.
-    let message = if error.message().contains("://") || error.message().contains("password=") {
+    if error.message().contains("://") || error.message().contains("password=") {
         "an address does not belong here; a backup destination is `destination = \"…\"` under [backup]".to_owned()
     } else {
         error.message().split_whitespace().collect::<Vec<_>>().join(" ")
-    };
-    ConfigError::Line {
-        path: path.to_owned(),
-        line: line_of(text, offset),
-        message,
     }
 }
 

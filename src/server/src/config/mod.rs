@@ -1,6 +1,6 @@
 //! The configuration of a node: a TOML file, every key of which is documented in `default.toml`.
 //!
-//! What is wrong with a file is reported with file and line. Unknown keys are refused, with the key that was probably meant: a
+//! What is wrong with a file is reported with file, line and key. Unknown keys are refused, with the key that was probably meant: a
 //! misspelt limit that is silently ignored is a limit that is not there.
 
 mod access;
@@ -10,6 +10,7 @@ mod cluster;
 mod gossip;
 mod http;
 mod monitoring;
+mod sources;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -26,6 +27,7 @@ pub use cluster::{Cluster, Durability, Journal, JournalShare, Member};
 pub use gossip::{Gossip, gossip_port};
 pub use http::Http;
 pub use monitoring::Monitoring;
+pub use sources::Sources;
 
 /// The documented default configuration, as `--print-default-config` prints it.
 pub const DEFAULT: &str = include_str!("default.toml");
@@ -297,6 +299,16 @@ pub enum ConfigError {
         /// What is wrong and what would be right.
         message: String,
     },
+    /// A variable or a flag has a value that its key cannot take.
+    #[error("{origin}: {key}: {message}")]
+    Override {
+        /// The variable or flag.
+        origin: String,
+        /// The key, as `section.key`.
+        key: String,
+        /// What is wrong and what would be right.
+        message: String,
+    },
     /// A value is out of its range, alone or with others, in the file or by a flag.
     #[error("{key}: {message}")]
     Value {
@@ -310,13 +322,12 @@ pub enum ConfigError {
 impl Config {
     /// Reads the file at `path`. Paths in it come out relative to where the file is.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        let text = std::fs::read_to_string(path).map_err(|error| ConfigError::Unreadable {
-            path: path.to_owned(),
-            reason: error.to_string(),
-            missing: error.kind() == std::io::ErrorKind::NotFound,
-        })?;
-        let mut config = Self::parse(path, &text)?;
-        let directory = path.parent().unwrap_or(Path::new(""));
+        Sources::read(path)?.config()
+    }
+
+    /// Makes relative paths start at `directory`.
+    fn resolve(&mut self, directory: &Path) {
+        let config = self;
         let Tls { ca, certificate, key } = &mut config.tls;
         let gossip_keys = config.gossip.key_file.as_mut();
         for file in [&mut config.data_dir, ca, certificate, key]
@@ -329,13 +340,12 @@ impl Config {
             *file = directory.join(&*file);
         }
         config.backup.resolve(directory);
-        Ok(config)
     }
 
     /// Parses the text of the file at `path`, which is only named in errors.
     pub fn parse(path: &Path, text: &str) -> Result<Self, ConfigError> {
         check::keys(path, text)?;
-        toml::from_str(text).map_err(|error| check::line_error(path, text, &error))
+        check::values(path, text)
     }
 
     /// The files of `[tls]`.
@@ -553,6 +563,24 @@ mod tests {
             assert!(message.starts_with(&format!("node.toml:{line}: ")), "{message}");
             assert!(message.contains(wanted), "{message}");
             assert!(!message.contains('\n'), "{message}");
+        }
+    }
+
+    #[test]
+    fn an_error_in_a_line_names_its_key() {
+        for (text, wanted) in [
+            ("pin = 1\n", "node.toml:1: pin: "),
+            ("[memory]\nbudget = \"lots\"\n", "node.toml:2: memory.budget: "),
+            ("[memory]\nbudget = 1GiB\n", "node.toml:2: memory.budget: "),
+            ("[memory]\nbudget = \"1GiB\n", "node.toml:2: memory.budget: "),
+            ("pin = true\npin = false\n", "node.toml:2: pin: "),
+            (
+                "[gossip]\nseeds = [\n  \"a:1\",\n  b,\n]\n",
+                "node.toml:4: gossip.seeds: ",
+            ),
+            ("cluster.nodes = [{ id = -1 }]", "node.toml:1: cluster.nodes[0].id: "),
+        ] {
+            assert!(message(text).starts_with(wanted), "{}", message(text));
         }
     }
 

@@ -71,7 +71,7 @@ pub enum GossipError {
     #[error(transparent)]
     Keys(#[from] KeyFileError),
     /// The port.
-    #[error("gossip: {0}; it is set by `gossip.listen`")]
+    #[error("gossip.listen: {0}")]
     Port(#[from] PortError),
     /// A thread.
     #[error("cannot start the gossip thread: {0}")]

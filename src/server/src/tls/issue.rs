@@ -8,9 +8,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, SanType, date_time_ymd,
+    KeyUsagePurpose, PublicKeyData, SanType, SubjectPublicKeyInfo, date_time_ymd,
 };
-use x509_parser::prelude::{FromDer, X509Certificate};
+use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 use super::identity::{Identity, Role, check_name};
 
@@ -41,7 +41,7 @@ pub enum IssueError {
     #[error("the CA private key does not match its certificate")]
     KeyMismatch,
     /// The authority has expired.
-    #[error("the CA certificate has expired; create a new one with `generation certs ca --force`")]
+    #[error("the CA certificate has expired; replace it with `generation certs rotate-ca`")]
     Expired,
     /// The cryptography library refused.
     #[error("cannot create a certificate: {0}")]
@@ -82,15 +82,18 @@ impl Authority {
     /// Reads an authority that [`Authority::new`] made back from its two PEM texts.
     pub fn from_pem(certificate_pem: &str, key_pem: &str) -> Result<Self, IssueError> {
         let key = KeyPair::from_pem(key_pem)?;
-        let (_, pem) = x509_parser::pem::parse_x509_pem(certificate_pem.as_bytes())
-            .map_err(|_| IssueError::Authority("is not PEM"))?;
-        let (_, certificate) = X509Certificate::from_der(&pem.contents)
-            .map_err(|_| IssueError::Authority("is not an X.509 certificate"))?;
+        // During a rotation the text holds several certificates, and the key belongs to one of them.
+        let mut blocks = certificate_blocks(certificate_pem).peekable();
+        blocks.peek().ok_or(IssueError::Authority("is not PEM"))?;
+        let has_key = |der: &[u8]| {
+            X509Certificate::from_der(der)
+                .is_ok_and(|(_, it)| it.public_key().subject_public_key.data == key.public_key_raw())
+        };
+        let (certificate_pem, der) = blocks.find(|(_, der)| has_key(der)).ok_or(IssueError::KeyMismatch)?;
+        let (_, certificate) =
+            X509Certificate::from_der(&der).map_err(|_| IssueError::Authority("is not an X.509 certificate"))?;
         if !certificate.is_ca() {
             return Err(IssueError::Authority("is not a CA certificate"));
-        }
-        if certificate.public_key().subject_public_key.data != key.public_key_raw() {
-            return Err(IssueError::KeyMismatch);
         }
         let cluster = certificate
             .subject()
@@ -103,10 +106,10 @@ impl Authority {
             .to_owned();
         check_name(&cluster)?;
         let not_after_unix_s = u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(0);
-        let issuer = Issuer::from_ca_cert_pem(certificate_pem, key)?;
+        let issuer = Issuer::from_ca_cert_pem(&certificate_pem, key)?;
         Ok(Self {
             cluster,
-            certificate_pem: certificate_pem.to_owned(),
+            certificate_pem,
             key_pem: key_pem.to_owned(),
             not_after_unix_s,
             issuer,
@@ -121,6 +124,11 @@ impl Authority {
     /// Whether what it signs is still good at `time`.
     pub fn is_valid_at(&self, time: SystemTime) -> bool {
         unix_s(time) < self.not_after_unix_s
+    }
+
+    /// When it expires.
+    pub fn expires(&self) -> SystemTime {
+        UNIX_EPOCH + Duration::from_secs(self.not_after_unix_s)
     }
 
     /// The authority's certificate, PEM: what everybody in the cluster trusts.
@@ -142,6 +150,27 @@ impl Authority {
         lifetime: Duration,
         now: SystemTime,
     ) -> Result<Issued, IssueError> {
+        let key = KeyPair::generate()?;
+        Ok(Issued {
+            certificate_pem: self.sign(role, hosts, &key, lifetime, now)?,
+            key_pem: key.serialize_pem(),
+        })
+    }
+
+    /// Signs a certificate with the identity, the hosts and the public key of `old`.
+    pub fn renew(&self, old: &Holder, lifetime: Duration, now: SystemTime) -> Result<String, IssueError> {
+        let key = SubjectPublicKeyInfo::from_der(&old.public_key)?;
+        self.sign(old.identity.role.clone(), &old.hosts, &key, lifetime, now)
+    }
+
+    fn sign(
+        &self,
+        role: Role,
+        hosts: &[String],
+        key: &impl PublicKeyData,
+        lifetime: Duration,
+        now: SystemTime,
+    ) -> Result<String, IssueError> {
         if unix_s(now) >= self.not_after_unix_s {
             return Err(IssueError::Expired);
         }
@@ -176,12 +205,69 @@ impl Authority {
             .saturating_add(lifetime.as_secs())
             .min(self.not_after_unix_s);
         set_validity(&mut params, now, not_after);
-        let key = KeyPair::generate()?;
-        let certificate = params.signed_by(&key, &self.issuer)?;
-        Ok(Issued {
-            certificate_pem: certificate.pem(),
-            key_pem: key.serialize_pem(),
+        // By default it would follow from the key, and a renewed certificate could not be revoked alone.
+        let mut serial = [0; 16];
+        getrandom::fill(&mut serial).map_err(|_| rcgen::Error::RingUnspecified)?;
+        serial[0] = serial[0] & 0x3f | 0x40;
+        params.serial_number = Some(serial.to_vec().into());
+        Ok(params.signed_by(key, &self.issuer)?.pem())
+    }
+}
+
+/// What a certificate says of its holder.
+pub struct Holder {
+    /// Who it is.
+    pub identity: Identity,
+    /// Its host names and addresses.
+    pub hosts: Vec<String>,
+    /// When the certificate expires.
+    pub expires: SystemTime,
+    public_key: Vec<u8>,
+}
+
+impl Holder {
+    /// Reads a DER certificate. `None` if it names no identity.
+    pub fn of(der: &[u8]) -> Option<Self> {
+        let (_, certificate) = X509Certificate::from_der(der).ok()?;
+        let names = &certificate.subject_alternative_name().ok()??.value.general_names;
+        let hosts = names.iter().filter_map(|name| match name {
+            GeneralName::DNSName(name) => Some((*name).to_owned()),
+            GeneralName::IPAddress(bytes) => {
+                let v4 = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
+                let address = v4.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from));
+                Some(address.ok()?.to_string())
+            }
+            _ => None,
+        });
+        let end_s = u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(0);
+        Some(Self {
+            identity: Identity::from_certificate(der).ok()?,
+            hosts: hosts.collect(),
+            expires: UNIX_EPOCH + Duration::from_secs(end_s),
+            public_key: certificate.public_key().raw.to_vec(),
         })
+    }
+}
+
+/// The certificates of a PEM text, each as its own text and as DER.
+pub fn certificate_blocks(text: &str) -> impl Iterator<Item = (String, Vec<u8>)> {
+    text.split_inclusive("-----END CERTIFICATE-----").filter_map(|block| {
+        let block = &block[block.find("-----BEGIN CERTIFICATE-----")?..];
+        let (_, pem) = x509_parser::pem::parse_x509_pem(block.as_bytes()).ok()?;
+        Some((format!("{block}\n"), pem.contents))
+    })
+}
+
+/// Whether the key of `authority` signed `certificate`, whatever their dates. Both are DER.
+pub fn is_signed_by(certificate: &[u8], authority: &[u8]) -> bool {
+    match (
+        X509Certificate::from_der(certificate),
+        X509Certificate::from_der(authority),
+    ) {
+        (Ok((_, certificate)), Ok((_, authority))) => {
+            certificate.verify_signature(Some(authority.public_key())).is_ok()
+        }
+        _ => false,
     }
 }
 
@@ -203,7 +289,7 @@ fn unix_s(time: SystemTime) -> u64 {
 }
 
 /// Letters, digits, hyphens and dots in labels of at most 63 (RFC 1123 section 2.1).
-fn is_dns_name(name: &str) -> bool {
+pub(crate) fn is_dns_name(name: &str) -> bool {
     name.len() <= 253
         && name.split('.').all(|label| {
             (1..=63).contains(&label.len())

@@ -88,7 +88,7 @@ pub enum LoadError {
         certificate: PathBuf,
     },
     /// The certificate's time is over.
-    #[error("{}: the certificate has expired; sign a new one with `generation certs node`", .0.display())]
+    #[error("{}: the certificate has expired; renew it with `generation certs renew`", .0.display())]
     Expired(PathBuf),
     /// The certificate's time has not come.
     #[error("{}: the certificate is not valid yet; check this machine's clock", .0.display())]
@@ -135,6 +135,27 @@ pub enum LoadError {
         /// Who the server is.
         old: Box<Identity>,
     },
+}
+
+impl LoadError {
+    /// The file at fault.
+    pub fn path(&self) -> &Path {
+        match self {
+            Self::Missing(path)
+            | Self::Expired(path)
+            | Self::NotYetValid(path)
+            | Self::Unreadable { path, .. }
+            | Self::NotPem { path, .. }
+            | Self::Exposed { path, .. }
+            | Self::Key { path, .. }
+            | Self::KeyMismatch { key: path, .. }
+            | Self::OtherAuthority { certificate: path, .. }
+            | Self::Unusable { path, .. }
+            | Self::Identity { path, .. }
+            | Self::NotANode { path, .. }
+            | Self::OtherIdentity { path, .. } => path,
+        }
+    }
 }
 
 /// Certificates that were checked and are ready for use.

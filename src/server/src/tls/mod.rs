@@ -8,3 +8,4 @@ pub(crate) mod https;
 pub mod identity;
 pub mod issue;
 pub mod load;
+pub(crate) mod reload;

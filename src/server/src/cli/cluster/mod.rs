@@ -6,6 +6,7 @@
 mod can_stop;
 mod narrator;
 mod recover;
+mod seeds;
 mod show;
 
 pub use show::View;
@@ -37,6 +38,7 @@ const PAUSE_PER_NODE: Duration = Duration::from_millis(5);
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
     generation cluster init                          # bootstrap on the node in client.toml\n  \
+    generation cluster init --join-seeds --wait 1m   # and add its other seeds\n  \
     generation cluster join 10.0.0.2:7400 10.0.0.3:7400\n  \
     generation cluster status\n  \
     generation cluster can-stop 2                    # exit code 0 if no shard would lose its majority\n  \
@@ -95,6 +97,12 @@ struct Init {
     /// How long a node must be down before its replicas are rebuilt on other nodes.
     #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = positive_duration)]
     replace_after: Duration,
+    /// Bootstrap on the first of the client configuration's seeds, and add all the others.
+    #[arg(long)]
+    join_seeds: bool,
+    /// With --join-seeds, the maximum time to wait for the nodes to start, and then for their replicas.
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = humantime::parse_duration, requires = "join_seeds")]
+    wait: Duration,
 }
 
 #[derive(Debug, clap::Args)]
@@ -308,14 +316,29 @@ async fn describe_node(client: &Client, node: Option<u64>) -> Result<NodeInfo, F
 }
 
 impl Init {
+    /// Bootstraps a cluster on the node that `client` is connected to.
+    async fn bootstrap(&self, client: &Client) -> Result<(), Failure> {
+        let founding = Founding {
+            replication_factor: self.replication_factor,
+            replace_after_ms: self.replace_after.as_millis() as u64,
+        };
+        found(client, &founding).await
+    }
+
     fn run(&self, globals: &Globals) -> Result<Exit, Failure> {
+        if self.join_seeds {
+            let nodes = block_on(seeds::form(self, globals))?;
+            let (first, ids) = (&nodes[0], nodes.iter().map(|info| info.node).collect::<Vec<_>>());
+            let json = json!({ "cluster": first.cluster, "node": first.node, "joined": ids[1..] });
+            return done(
+                globals,
+                &json,
+                &format!("cluster {} has {} nodes", first.cluster, ids.len()),
+            );
+        }
         let info = block_on(async {
             let client = self.connection.connect().await?;
-            let founding = Founding {
-                replication_factor: self.replication_factor,
-                replace_after_ms: self.replace_after.as_millis() as u64,
-            };
-            found(&client, &founding).await?;
+            self.bootstrap(&client).await?;
             let info = describe(&client).await?;
             client.close().await;
             Ok(info)

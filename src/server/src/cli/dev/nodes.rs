@@ -73,7 +73,12 @@ pub(super) fn start(plan: &NodePlan, on_end: impl FnOnce(u64) + Send + 'static) 
     let program = std::env::current_exe().map_err(|error| failed(&error))?;
     // HTTP has the TCP port with the number of the node's UDP port, or any free one.
     let is_taken = TcpListener::bind(plan.listen).is_err();
-    let mut child = Command::new(program)
+    let mut command = Command::new(program);
+    // Its configuration file alone decides.
+    for variable in crate::config::Sources::variables() {
+        command.env_remove(variable);
+    }
+    let mut child = command
         .args([
             "serve",
             "--json",

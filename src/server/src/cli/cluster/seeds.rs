@@ -1,0 +1,58 @@
+//! `generation cluster init --join-seeds`: one command from started nodes to a cluster.
+
+use std::time::Duration;
+
+use generation_client::{Client, ClientConfig};
+use generation_proto::cluster::NodeInfo;
+use tokio::time::{Instant, sleep};
+
+use super::{Init, PAUSE, View, connect_to, describe_node, join, wait_aloud};
+use crate::cli::{Exit, Failure, Globals};
+
+/// Bootstraps on the first seed unless one is in a cluster already, and adds the others. Returns all nodes, that one first.
+///
+/// Nothing is done before every seed has answered: one that is silent may belong to a cluster, and a second one would split it.
+pub(super) async fn form(init: &Init, globals: &Globals) -> Result<Vec<NodeInfo>, Failure> {
+    let config = init.connection.config()?;
+    let until = Instant::now() + init.wait;
+    let mut seeds = Vec::new();
+    for addr in &config.seeds {
+        let (client, info) = reach(&config, addr, until).await?;
+        seeds.push((addr, client, info));
+    }
+    let member = seeds.iter().position(|(_, _, info)| info.records > 0);
+    let (_, client, first) = seeds.remove(member.unwrap_or(0));
+    if member.is_none() {
+        init.bootstrap(&client).await?;
+    }
+    let mut nodes = vec![first];
+    for (addr, other, _) in seeds {
+        other.close().await;
+        nodes.push(join(&client, &config, addr).await?);
+    }
+    let is_done = |view: &View| nodes.iter().all(|info| view.responds(info.node)) && view.is_settled();
+    wait_aloud(globals, &client, init.wait, is_done, |_| None).await?;
+    client.close().await;
+    Ok(nodes)
+}
+
+/// Connects to a node that may still be starting.
+async fn reach(config: &ClientConfig, addr: &str, until: Instant) -> Result<(Client, NodeInfo), Failure> {
+    const RETRY: Duration = PAUSE.saturating_mul(5);
+    loop {
+        match connect_to(config, addr).await {
+            Ok((client, node)) => {
+                let info = describe_node(&client, Some(node)).await?;
+                return Ok((client, info));
+            }
+            Err(failure) if failure.exit == Exit::Unavailable && Instant::now() < until => sleep(RETRY).await,
+            Err(failure) => {
+                let message = format!(
+                    "every seed must be running, and nothing was changed: {}",
+                    failure.message
+                );
+                return Err(Failure { message, ..failure });
+            }
+        }
+    }
+}

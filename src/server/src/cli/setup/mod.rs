@@ -1,0 +1,398 @@
+//! `generation setup`: a ready directory for each node of a cluster, and for an administrator and a client.
+//!
+//! `ca/` holds what must stay with the operator: the CA's key, and the record from which `--add` continues. Everything is checked before
+//! the first file is written, and no existing file is replaced except that record.
+
+mod host;
+
+use std::fmt::Write as _;
+use std::fs::{self, DirBuilder};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use bytesize::ByteSize;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::certs::{DAY, ensure_gossip_keys, load_authority, write_file};
+use super::serve::{exact_size, print};
+use super::{Exit, Failure, Globals};
+use crate::config::{Sources, gossip_port};
+use crate::tls::identity::{Role, check_name};
+use crate::tls::issue::Authority;
+use host::Host;
+
+const UNIT: &str = include_str!("generation.service");
+const INSTALL: &str = include_str!("install");
+
+/// The record's file, below the output directory.
+const RECORD: &str = "ca/cluster.toml";
+
+const CA_DAYS: u32 = 3650;
+
+/// Most gossip seeds in a node's configuration.
+const MAX_SEEDS: usize = 8;
+
+/// Options of `generation setup`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    generation setup --cluster prod --memory 8GiB db1.example db2.example db3.example\n  \
+    generation setup --cluster prod --add db4.example\n  \
+    generation setup --cluster cache --set durability=memory --zones a,b,c 10.0.0.1 10.0.1.1 10.0.2.1\n\n\
+    No host is contacted. The command prints how to copy the directories and start the cluster. Keep the output \
+    directory private: its ca/ subdirectory can sign certificates, and is needed to add nodes and to renew.")]
+pub struct Args {
+    /// The nodes, by the names or addresses at which clients and other nodes reach them. The default port is 7400.
+    #[arg(required = true, value_name = "HOST[:PORT]")]
+    hosts: Vec<Host>,
+    /// Cluster name, included in every certificate.
+    #[arg(long, default_value = "generation")]
+    cluster: String,
+    /// Output directory [default: the cluster name].
+    #[arg(long, value_name = "DIR")]
+    out: Option<PathBuf>,
+    /// Add the nodes to the cluster in the output directory, with the next ids and the same settings.
+    #[arg(long)]
+    add: bool,
+    /// Memory budget for entries on each node [default: 1GiB].
+    #[arg(long, value_name = "SIZE")]
+    memory: Option<ByteSize>,
+    /// The failure domain of each host, in the same order.
+    #[arg(long, value_name = "ZONE,...", value_delimiter = ',')]
+    zones: Vec<String>,
+    /// Set a key in each node's configuration, such as memory.policy=no-evict (repeatable).
+    #[arg(long = "set", value_name = "KEY=VALUE")]
+    settings: Vec<String>,
+    /// Listen on IPv6 as well as IPv4, for host names that have IPv6 addresses.
+    #[arg(long)]
+    ipv6: bool,
+    /// Use the CA in this directory, and its gossip.keys if it has any, instead of creating them.
+    #[arg(long, value_name = "DIR", conflicts_with = "add")]
+    ca: Option<PathBuf>,
+    /// The cluster's id, 32 hexadecimal digits, to continue an existing node's data [default: random].
+    #[arg(long, value_name = "HEX", conflicts_with = "add")]
+    id: Option<String>,
+    /// Validity period of the certificates in days.
+    #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=36500))]
+    days: u32,
+}
+
+/// What later nodes must share with the first.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Record {
+    id: String,
+    /// By node id, from 1.
+    nodes: Vec<String>,
+    settings: Vec<String>,
+    ipv6: bool,
+}
+
+/// A node that is about to be written.
+struct Node<'a> {
+    id: u64,
+    host: &'a Host,
+    config: String,
+}
+
+/// Runs `generation setup`.
+pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
+    check_name(&args.cluster).map_err(|error| Failure::usage(format!("--cluster: {error}")))?;
+    let out = args.out.clone().unwrap_or_else(|| args.cluster.clone().into());
+    let mut record = if args.add {
+        Record::read(&out)?
+    } else {
+        Record::new(args, &out)?
+    };
+    let nodes = plan(args, &mut record)?;
+    let taken = nodes.iter().map(|node| node.directory(&out)).find(|path| path.exists());
+    if let Some(path) = taken {
+        return Err(Failure::usage(format!(
+            "{} already exists; move it away",
+            path.display()
+        )));
+    }
+    if !args.add {
+        write_authority(args, &out.join("ca"))?;
+    }
+    let (authority, trusted) = load_authority(&out.join("ca"))?;
+    let gossip_keys = read(&out.join("ca/gossip.keys"))?;
+    let issue = |role, hosts: &[String]| authority.issue(role, hosts, DAY * args.days, SystemTime::now());
+    let issued = nodes
+        .iter()
+        .map(|node| issue(Role::Node(node.id), std::slice::from_ref(&node.host.name)));
+    let issued = issued.collect::<Result<Vec<_>, _>>()?;
+    // First, so that an interruption never lets an id be used twice.
+    record.write(&out)?;
+    for (node, issued) in nodes.iter().zip(&issued) {
+        let header = format!(
+            "# Node {} of cluster {} ({}).\n# `generation serve --print-default-config` describes every key.\n\n",
+            node.id,
+            authority.cluster(),
+            record.id
+        );
+        let files = [
+            ("node.toml", &*(header + &node.config), 0o600),
+            ("ca.pem", &trusted, 0o644),
+            ("node.pem", &issued.certificate_pem, 0o644),
+            ("node.key", &issued.key_pem, 0o600),
+            ("gossip.keys", &gossip_keys, 0o600),
+            ("generation.service", UNIT, 0o644),
+            ("install", INSTALL, 0o755),
+        ];
+        write_directory(&node.directory(&out), &files)?;
+    }
+    if !args.add {
+        let (cluster, seeds) = (&args.cluster, toml::Value::from(record.nodes.clone()));
+        for (name, role) in [
+            ("admin", Role::Admin("ops".into())),
+            ("client", Role::Client("app".into())),
+        ] {
+            let issued = issue(role, &[])?;
+            let config = format!(
+                "cluster = \"{cluster}\"\nseeds = {seeds}\nca = \"ca.pem\"\ncertificate = \"{name}.pem\"\nkey = \"{name}.key\"\n"
+            );
+            let files = [
+                ("client.toml", &*config, 0o644),
+                ("ca.pem", &trusted, 0o644),
+                (&format!("{name}.pem"), &issued.certificate_pem, 0o644),
+                (&format!("{name}.key"), &issued.key_pem, 0o600),
+            ];
+            write_directory(&out.join(name), &files)?;
+        }
+    }
+    if !globals.json {
+        return print(&next_steps(&out, &nodes, args.add));
+    }
+    let path = |path: PathBuf| path.display().to_string();
+    let nodes = nodes.iter();
+    let nodes = nodes
+        .map(|node| json!({ "id": node.id, "addr": node.host.to_string(), "directory": path(node.directory(&out)) }));
+    let written = json!({
+        "cluster": authority.cluster(),
+        "id": record.id,
+        "nodes": nodes.collect::<Vec<_>>(),
+        "admin": path(out.join("admin/client.toml")),
+        "client": path(out.join("client/client.toml")),
+    });
+    print(&format!("{written}\n"))
+}
+
+impl Args {
+    /// `--memory` and `--set`, as `KEY=VALUE`.
+    fn all_settings(&self) -> impl Iterator<Item = String> {
+        let memory = self.memory.map(|size| format!("memory.budget={}", exact_size(size)));
+        memory.into_iter().chain(self.settings.iter().cloned())
+    }
+}
+
+impl Record {
+    fn new(args: &Args, out: &Path) -> Result<Self, Failure> {
+        if fs::read_dir(out).is_ok_and(|mut entries| entries.next().is_some()) {
+            return Err(Failure::usage(format!(
+                "{} is not empty; pass --add to add nodes to its cluster, or choose another directory with --out",
+                out.display()
+            )));
+        }
+        let mut id = [0; 16];
+        getrandom::fill(&mut id).map_err(|error| Failure::new(Exit::Rejected, error.to_string()))?;
+        Ok(Self {
+            id: args
+                .id
+                .clone()
+                .unwrap_or_else(|| format!("{:032x}", u128::from_le_bytes(id))),
+            nodes: Vec::new(),
+            settings: args.all_settings().collect(),
+            ipv6: args.ipv6,
+        })
+    }
+
+    fn read(out: &Path) -> Result<Self, Failure> {
+        let path = out.join(RECORD);
+        let text = read(&path).map_err(|failure| {
+            let remedy = "name the directory of an earlier `generation setup` with --cluster or --out";
+            Failure::usage(format!("{}; {remedy}", failure.message))
+        })?;
+        toml::from_str(&text).map_err(|error| Failure::usage(format!("{}: {}", path.display(), error.message())))
+    }
+
+    fn write(&self, out: &Path) -> Result<(), Failure> {
+        let fields = toml::to_string(self).expect("invariant: strings and lists are TOML");
+        let text = format!(
+            "# Read by `generation setup --add`. A node's id is its place in the list, so remove none.\n{fields}"
+        );
+        write_file(&out.join(RECORD), text.as_bytes(), 0o600, true)
+    }
+}
+
+impl Node<'_> {
+    fn directory(&self, out: &Path) -> PathBuf {
+        out.join(format!("node-{}", self.id))
+    }
+}
+
+/// Writes a new CA and gossip key to `directory`, or copies those of `--ca`.
+fn write_authority(args: &Args, directory: &Path) -> Result<(), Failure> {
+    let (authority, trusted) = if let Some(existing) = &args.ca {
+        load_authority(existing)?
+    } else {
+        let new = Authority::new(&args.cluster, DAY * CA_DAYS.max(args.days), SystemTime::now())?;
+        let trusted = new.certificate_pem().to_owned();
+        (new, trusted)
+    };
+    if authority.cluster() != args.cluster {
+        let name = authority.cluster();
+        return Err(Failure::usage(format!(
+            "--ca: this CA belongs to cluster {name}; pass --cluster {name}"
+        )));
+    }
+    let existing = args
+        .ca
+        .as_ref()
+        .map(|ca| ca.join("gossip.keys"))
+        .filter(|path| path.exists());
+    let gossip_keys = existing.as_deref().map(read).transpose()?;
+    let mut files = vec![("ca.pem", &*trusted, 0o644), ("ca.key", authority.key_pem(), 0o600)];
+    files.extend(gossip_keys.as_deref().map(|keys| ("gossip.keys", keys, 0o600)));
+    write_directory(directory, &files)?;
+    ensure_gossip_keys(&directory.join("gossip.keys"))
+}
+
+/// Gives each host an id in `record`, and a configuration that has been checked.
+fn plan<'a>(args: &'a Args, record: &mut Record) -> Result<Vec<Node<'a>>, Failure> {
+    let (hosts, zones) = (&args.hosts, &args.zones);
+    if !zones.is_empty() && zones.len() != hosts.len() {
+        let (zones, hosts) = (zones.len(), hosts.len());
+        return Err(Failure::usage(format!(
+            "--zones names {zones} zones for {hosts} hosts; give one for each host"
+        )));
+    }
+    for (place, host) in hosts.iter().enumerate() {
+        if hosts[..place].contains(host) {
+            return Err(Failure::usage(format!(
+                "{host} is named twice; each node needs its own host or port"
+            )));
+        }
+        if let Some(earlier) = record.nodes.iter().rposition(|node| *node == host.to_string()) {
+            eprintln!(
+                "warning: node {} has the address {host} too; run only one of them",
+                earlier + 1
+            );
+        }
+    }
+    let first_id = record.nodes.len() as u64 + 1;
+    record.nodes.extend(hosts.iter().map(Host::to_string));
+    let all = record.nodes.iter().map(|node| node.parse::<Host>());
+    let all = all
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(|error| Failure::usage(format!("{RECORD}: nodes: {error}")))?;
+    let mut nodes = Vec::new();
+    for ((id, host), place) in (first_id..).zip(hosts).zip(0..) {
+        let others = all.iter().rev().filter(|other| *other != host).take(MAX_SEEDS);
+        let mut seeds: Vec<String> = others
+            .map(|other| other.at(gossip_port(other.port)).to_string())
+            .collect();
+        seeds.reverse();
+        let listen = host.listen(args.ipv6 || record.ipv6).to_string();
+        let mut sources = Sources::default();
+        let own = [
+            ("listen", &*listen),
+            ("advertise", &host.to_string()),
+            ("data_dir", "/var/lib/generation"),
+            ("gossip.key_file", "gossip.keys"),
+            ("gossip.seeds", &toml::Value::from(seeds).to_string()),
+            ("tls.ca", "ca.pem"),
+            ("tls.certificate", "node.pem"),
+            ("tls.key", "node.key"),
+            ("memory.budget", "1GiB"),
+            ("http.listen", &listen),
+        ];
+        for (key, value) in own {
+            sources.set(key, value, &host.to_string())?;
+        }
+        sources.set("cluster.id", &record.id, "--id")?;
+        if let Some(zone) = zones.get(place) {
+            sources.set("cluster.zone", zone, "--zones")?;
+        }
+        for setting in record.settings.iter().cloned().chain(args.all_settings()) {
+            let (key, value) = setting
+                .split_once('=')
+                .ok_or_else(|| Failure::usage("--set takes KEY=VALUE, such as cores=4"))?;
+            sources.set(key.trim(), value.trim(), "--set")?;
+        }
+        sources.config()?.validate()?;
+        let config = sources.to_file();
+        nodes.push(Node { id, host, config });
+    }
+    Ok(nodes)
+}
+
+fn read(path: &Path) -> Result<String, Failure> {
+    fs::read_to_string(path).map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
+}
+
+/// Makes a directory that only its owner can enter, with `files`: their names, contents and modes.
+fn write_directory(directory: &Path, files: &[(&str, &str, u32)]) -> Result<(), Failure> {
+    let made = fs::create_dir_all(directory.parent().unwrap_or(directory));
+    made.and_then(|()| DirBuilder::new().mode(0o700).create(directory))
+        .map_err(|error| Failure::usage(format!("{}: {error}", directory.display())))?;
+    let mut files = files.iter();
+    files.try_for_each(|(name, text, mode)| write_file(&directory.join(name), text.as_bytes(), *mode, false))
+}
+
+/// A path as one word of a shell.
+fn quoted(path: &Path) -> String {
+    let text = path.display().to_string();
+    if text
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"/._-".contains(&byte))
+    {
+        text
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
+    }
+}
+
+fn next_steps(out: &Path, nodes: &[Node<'_>], is_addition: bool) -> String {
+    let mut text = format!(
+        "Wrote {}. Keep it private: {} can sign certificates.\n\n1. Copy and start each node. Its host needs the `generation` binary.\n\n",
+        out.display(),
+        out.join("ca").display()
+    );
+    for node in nodes {
+        let (id, name, directory) = (node.id, &node.host.name, quoted(&node.directory(out)));
+        let target = if name.contains(':') {
+            format!("'[{name}]:'")
+        } else {
+            format!("{name}:")
+        };
+        let _ = writeln!(
+            text,
+            "   scp -rp {directory} {target} && ssh -t {name} sudo node-{id}/install"
+        );
+    }
+    let port = nodes[0].host.port;
+    let _ = writeln!(
+        text,
+        "\n   Open port {port} (UDP, and TCP for HTTPS) to nodes and clients, and UDP port {} between nodes.\n",
+        gossip_port(port)
+    );
+    let admin = quoted(&out.join("admin/client.toml"));
+    let _ = if is_addition {
+        let hosts: Vec<String> = nodes.iter().map(|node| node.host.to_string()).collect();
+        let hosts = hosts.join(" ");
+        writeln!(
+            text,
+            "2. Join the cluster.\n\n   generation cluster join {hosts} --wait 10m --config {admin}"
+        )
+    } else {
+        writeln!(
+            text,
+            "2. Form the cluster.\n\n   export GENERATION_CONFIG={admin}\n   generation cluster init --join-seeds --wait 1m\n\n\
+             Applications connect with the files in {}.",
+            out.join("client").display()
+        )
+    };
+    text
+}
