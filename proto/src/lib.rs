@@ -17,6 +17,7 @@ pub mod close_code;
 pub mod cluster;
 pub mod diagnostics;
 pub mod frame;
+pub mod keyspace;
 pub mod leaders;
 pub mod limits;
 pub mod map;

@@ -6,6 +6,7 @@
 
 use bytes::BytesMut;
 
+use crate::keyspace::DATABASES;
 use crate::request::RequestError;
 use crate::wire::take_bytes;
 
@@ -29,6 +30,8 @@ pub mod request_tag {
     pub const DEADLINE: u8 = 0x05;
     /// `u128` session, `u64` sequence number, `u64` first unacknowledged sequence number.
     pub const SESSION: u8 = 0x06;
+    /// `u8`: the database of the request's keys, from 1 to 15. Without it they are in database 0.
+    pub const DATABASE: u8 = 0x10;
     /// `u32`: epoch of the client's map. May be ignored.
     pub const MAP_EPOCH: u8 = 0x81;
     /// 16 bytes trace id, 8 bytes span id, `u8` flags: see [`crate::trace`]. May be ignored.
@@ -131,6 +134,8 @@ pub struct RequestOptions {
     pub session: Option<Session>,
     /// Epoch of the client's map; lets the node tell a stale client.
     pub map_epoch: Option<u32>,
+    /// The database of the request's keys, below [`DATABASES`].
+    pub database: u8,
 }
 
 impl RequestOptions {
@@ -165,6 +170,9 @@ impl RequestOptions {
         }
         if self.session.is_some() {
             len += OPTION_HEAD + 32;
+        }
+        if self.database != 0 {
+            len += OPTION_HEAD + 1;
         }
         if self.map_epoch.is_some() {
             len += OPTION_HEAD + 4;
@@ -206,6 +214,9 @@ impl RequestOptions {
             value[16..24].copy_from_slice(&session.seq.to_le_bytes());
             value[24..].copy_from_slice(&session.first_unacked.to_le_bytes());
             put(out, request_tag::SESSION, &value);
+        }
+        if self.database != 0 {
+            put(out, request_tag::DATABASE, &[self.database]);
         }
         if let Some(epoch) = self.map_epoch {
             put(out, request_tag::MAP_EPOCH, &epoch.to_le_bytes());
@@ -256,6 +267,7 @@ impl RequestOptions {
                     options.deadline_ms = Some(u32::from_le_bytes(value.try_into().map_err(|_| wrong_len)?));
                 }
                 request_tag::SESSION => options.session = Some(decode_session(value)?),
+                request_tag::DATABASE => options.database = decode_database(value)?,
                 request_tag::MAP_EPOCH => {
                     options.map_epoch = Some(u32::from_le_bytes(value.try_into().map_err(|_| wrong_len)?));
                 }
@@ -296,6 +308,18 @@ fn decode_consistency(value: &[u8]) -> Result<Consistency, RequestError> {
             tag,
             reason: "unknown kind of consistency",
         }),
+    }
+}
+
+fn decode_database(value: &[u8]) -> Result<u8, RequestError> {
+    let tag = request_tag::DATABASE;
+    match *value {
+        [database @ 1..DATABASES] => Ok(database),
+        [_] => Err(RequestError::OptionValue {
+            tag,
+            reason: "the database must be from 1 to 15; leave the option out for database 0",
+        }),
+        _ => Err(RequestError::OptionLength { tag, len: value.len() }),
     }
 }
 

@@ -58,6 +58,10 @@ pub enum Opcode {
     Entries = 0x31,
     /// Tells what happens to entries, for as long as the stream is open.
     Watch = 0x32,
+    /// A page of the keys of a shard, with a 32-bit cursor.
+    Scan = 0x33,
+    /// The number of keys of a shard, by database.
+    Count = 0x34,
     /// Opens a session in a shard.
     OpenSession = 0x40,
     /// Ends a session in a shard.
@@ -98,6 +102,8 @@ impl Opcode {
         Self::Keys,
         Self::Entries,
         Self::Watch,
+        Self::Scan,
+        Self::Count,
         Self::OpenSession,
         Self::CloseSession,
         Self::TakeSnapshot,
@@ -130,6 +136,8 @@ impl Opcode {
             0x30 => Self::Keys,
             0x31 => Self::Entries,
             0x32 => Self::Watch,
+            0x33 => Self::Scan,
+            0x34 => Self::Count,
             0x40 => Self::OpenSession,
             0x41 => Self::CloseSession,
             0x50 => Self::TakeSnapshot,
@@ -178,8 +186,8 @@ impl Opcode {
     /// The options that go with the operation, as a set of [`bit`]s.
     const fn options(self) -> u32 {
         const ANY: u32 = bit(tag::DEADLINE) | bit(tag::MAP_EPOCH);
-        const READ: u32 = ANY | bit(tag::CONSISTENCY);
-        const WRITE: u32 = ANY | bit(tag::SESSION);
+        const READ: u32 = ANY | bit(tag::CONSISTENCY) | bit(tag::DATABASE);
+        const WRITE: u32 = ANY | bit(tag::SESSION) | bit(tag::DATABASE);
         const CONDITION: u32 = bit(tag::IF_ABSENT) | bit(tag::IF_VERSION);
         match self {
             Self::Hello
@@ -196,7 +204,8 @@ impl Opcode {
             | Self::MoveShard
             | Self::Access
             | Self::Backup => ANY,
-            Self::Get | Self::TxnRead | Self::MultiGet | Self::Keys | Self::Entries => READ,
+            Self::Get | Self::TxnRead | Self::MultiGet | Self::Keys | Self::Entries | Self::Scan => READ,
+            Self::Count => ANY | bit(tag::CONSISTENCY),
             Self::Put => WRITE | CONDITION | bit(tag::TTL),
             Self::Delete => WRITE | bit(tag::IF_VERSION),
             Self::Touch => WRITE | bit(tag::TTL),
@@ -284,6 +293,15 @@ pub enum Operation<'a> {
     /// What happens to entries. It is answered again, as long as the stream is open, whenever something does
     /// ([`crate::watch::Notice`]).
     Watch(Watch<'a>),
+    /// A page of keys, like [`Operation::Keys`], with cursors below 2^32. It may hold a few more keys than its limit.
+    Scan(Scan<'a>),
+    /// The number of keys of a shard ([`crate::keyspace::KeyCounts`]).
+    Count {
+        /// The shard, from the map.
+        shard: u16,
+        /// The databases to count, a bit for each; at least one.
+        databases: u16,
+    },
     /// Opens a session, which the writes to be executed exactly once then name in their options.
     OpenSession(ShardSession),
     /// Ends a session.
@@ -669,6 +687,8 @@ impl<'a> Operation<'a> {
             Self::Keys(_) => Opcode::Keys,
             Self::Entries(_) => Opcode::Entries,
             Self::Watch(_) => Opcode::Watch,
+            Self::Scan(_) => Opcode::Scan,
+            Self::Count { .. } => Opcode::Count,
             Self::OpenSession(_) => Opcode::OpenSession,
             Self::CloseSession(_) => Opcode::CloseSession,
             Self::TakeSnapshot { .. } => Opcode::TakeSnapshot,
@@ -753,6 +773,8 @@ impl<'a> Operation<'a> {
             Opcode::Keys => Self::Keys(Scan::decode(opcode, &mut rest)?),
             Opcode::Entries => Self::Entries(Scan::decode(opcode, &mut rest)?),
             Opcode::Watch => Self::Watch(Watch::decode(&mut rest, limits)?),
+            Opcode::Scan => Self::Scan(Scan::decode(opcode, &mut rest)?),
+            Opcode::Count => Self::decode_count(take(&mut rest).ok_or(cut)?)?,
             Opcode::OpenSession => Self::OpenSession(ShardSession::decode(opcode, &mut rest)?),
             Opcode::CloseSession => Self::CloseSession(ShardSession::decode(opcode, &mut rest)?),
             Opcode::TakeSnapshot => {
@@ -794,6 +816,13 @@ impl<'a> Operation<'a> {
         if rest.is_empty() { Ok(operation) } else { Err(cut) }
     }
 
+    fn decode_count(&[shard, databases]: &[U16; 2]) -> Result<Self, RequestError> {
+        let (shard, databases) = (shard.get(), databases.get());
+        in_range("the shard", shard.into(), 0, MAX_SHARDS - 1)?;
+        in_range("the mask of databases", databases.into(), 1, u16::MAX.into())?;
+        Ok(Self::Count { shard, databases })
+    }
+
     /// Bytes that [`Self::encode`] appends.
     #[inline]
     pub(crate) const fn body_len(&self) -> usize {
@@ -807,14 +836,14 @@ impl<'a> Operation<'a> {
             Self::Put { key, value } => size_of::<U16>() + key.len() + value.len(),
             Self::MultiGet(list) | Self::MultiDelete(list) => size_of::<U32>() + list.bytes.len(),
             Self::MultiPut(list) => size_of::<U32>() + list.bytes.len(),
-            Self::Keys(scan) | Self::Entries(scan) => size_of::<ScanHead>() + scan.prefix.len(),
             Self::Txn(txn) | Self::TxnRead(txn) => txn.body().len(),
             Self::DeletePrefix(step) => step.len(),
+            Self::Keys(scan) | Self::Entries(scan) | Self::Scan(scan) => size_of::<ScanHead>() + scan.prefix.len(),
             Self::Watch(watch) => watch.len(),
             Self::OpenSession(_) | Self::CloseSession(_) => size_of::<SessionBody>(),
             Self::TakeSnapshot { .. } => size_of::<U16>(),
             Self::Cluster { body, .. } | Self::Access { body, .. } => 1 + body.len(),
-            Self::MoveShard { .. } => size_of::<[U16; 2]>(),
+            Self::MoveShard { .. } | Self::Count { .. } => size_of::<[U16; 2]>(),
             Self::Backup(_) => size_of::<BackupWire>(),
         }
     }
@@ -854,7 +883,7 @@ impl<'a> Operation<'a> {
                 out.extend_from_slice(&list.count.to_le_bytes());
                 out.extend_from_slice(list.bytes);
             }
-            Self::Keys(scan) | Self::Entries(scan) => {
+            Self::Keys(scan) | Self::Entries(scan) | Self::Scan(scan) => {
                 let head = ScanHead {
                     cursor: U64::new(scan.cursor),
                     limit: U32::new(scan.limit),
@@ -884,9 +913,13 @@ impl<'a> Operation<'a> {
                 out.extend_from_slice(body);
             }
             Self::Backup(backup) => out.extend_from_slice(backup.to_wire().as_bytes()),
-            Self::MoveShard { shard, core } => {
+            Self::MoveShard { shard, core: second }
+            | Self::Count {
+                shard,
+                databases: second,
+            } => {
                 out.extend_from_slice(&shard.to_le_bytes());
-                out.extend_from_slice(&core.to_le_bytes());
+                out.extend_from_slice(&second.to_le_bytes());
             }
         }
     }
@@ -1033,6 +1066,14 @@ impl<'a> Scan<'a> {
         let head: &ScanHead = take(rest).ok_or(cut)?;
         in_range("the page's limit", head.limit.get() as usize, 1, MAX_BATCH)?;
         in_range("the shard", usize::from(head.shard.get()), 0, MAX_SHARDS - 1)?;
+        if opcode == Opcode::Scan && head.cursor.get() > u32::MAX.into() {
+            return Err(RequestError::OutOfRange {
+                what: "the cursor",
+                value: head.cursor.get(),
+                min: 0,
+                max: u32::MAX.into(),
+            });
+        }
         let prefix = take_bytes(rest, usize::from(head.prefix_len.get())).ok_or(cut)?;
         Ok(Self {
             shard: head.shard.get(),

@@ -30,8 +30,13 @@ pub struct Explanation {
 }
 
 impl Policy {
-    /// Answers as a node would.
+    /// Answers as a node would for database 0.
     pub fn explain(&self, question: &Question<'_>) -> Explanation {
+        self.explain_in(0, question)
+    }
+
+    /// Answers as a node would for a database below [`crate::DATABASES`].
+    pub fn explain_in(&self, database: u8, question: &Question<'_>) -> Explanation {
         let &Question {
             identity,
             permission,
@@ -45,14 +50,27 @@ impl Policy {
             };
         }
         let entitlement = self.entitlement(identity);
-        let allowed = Grants::new(&self.grants(&entitlement)).allows(permission, key);
-        let is_relevant = |grant: &&Grant| !allowed || (grant.gives(permission) && key.starts_with(grant.prefix()));
+        let allowed = Grants::new(&self.grants(&entitlement))
+            .in_database(database)
+            .allows(permission, key);
+        let is_relevant = |grant: &&Grant| {
+            !allowed || (grant.gives(permission) && grant.covers(database) && key.starts_with(grant.prefix()))
+        };
         let mut reasons = Vec::new();
         if !allowed {
             let key = key.escape_ascii();
+            let place = if database == 0 {
+                String::new()
+            } else {
+                format!(" in database {database}")
+            };
             reasons.push(match question.key {
-                [] if permission.takes_prefix() => format!("no grant of {identity} allows {permission} on every key"),
-                _ if permission.takes_prefix() => format!("no grant of {identity} allows {permission} on \"{key}\""),
+                [] if permission.takes_prefix() => {
+                    format!("no grant of {identity} allows {permission} on every key{place}")
+                }
+                _ if permission.takes_prefix() => {
+                    format!("no grant of {identity} allows {permission} on \"{key}\"{place}")
+                }
                 _ => format!("no grant of {identity} allows {permission}"),
             });
         }

@@ -13,6 +13,7 @@
 #![forbid(unsafe_code)]
 
 mod changes;
+mod databases;
 mod explain;
 mod grants;
 pub mod messages;
@@ -21,6 +22,7 @@ mod policy;
 mod prefixes;
 mod token;
 
+pub use databases::{DATABASES, Databases};
 pub use explain::{Explanation, Question};
 pub use grants::{Grant, Grants, Permission};
 pub use names::{Kind, Name, Serial, Subject};

@@ -33,6 +33,9 @@
 //!   50 Reconfigure    as Configure
 //!   51 SetClockOffset u64 milliseconds
 //!   52 RaiseIndex     u64 index
+//!
+//! prefix     0  u8   64: the command that follows is in another database than 0. It makes the entry one of version 5.
+//!            1  u8   database, 1 to 15
 //! ```
 //!
 //! # Invariants
@@ -53,7 +56,7 @@ pub use decode::{Batch, BatchError, Operations};
 
 use crate::codec::put_at;
 use crate::command::{Command, Condition};
-use crate::config::{MAX_KEY_BYTES, MAX_VALUE_BYTES, Policy};
+use crate::config::{DATABASES, MAX_KEY_BYTES, MAX_VALUE_BYTES, Policy};
 use crate::format;
 use crate::session::{SESSION_WINDOW, SessionLimits, SessionWrite};
 
@@ -71,8 +74,8 @@ pub const MAX_RAISED_INDEX: u64 = crate::Version::MAX_INDEX / 4 * 3;
 
 pub(crate) const HEADER_BYTES: usize = 16;
 
-/// The most an operation takes beside its key and value: code, flags, session, lengths, version, expiry.
-const MAX_OPERATION_OVERHEAD: usize = 2 + 26 + 6 + 16;
+/// The most an operation takes beside its key and value: database, code, flags, session, lengths, version, expiry.
+const MAX_OPERATION_OVERHEAD: usize = 2 + 2 + 26 + 6 + 16;
 
 const _: () = assert!(MAX_KEY_BYTES <= u16::MAX as usize, "key lengths are 16-bit in an entry");
 const _: () = assert!(
@@ -99,6 +102,7 @@ pub(crate) mod code {
     pub(crate) const RECONFIGURE: u8 = 50;
     pub(crate) const SET_CLOCK_OFFSET: u8 = 51;
     pub(crate) const RAISE_INDEX: u8 = 52;
+    pub(crate) const DATABASE: u8 = 64;
 }
 
 pub(crate) mod flag {
@@ -132,6 +136,8 @@ pub enum Operation<'a> {
         command: Command<'a>,
         /// Its number in its client's session.
         session: Option<SessionWrite>,
+        /// The database of its keys, below [`DATABASES`]. Any but 0 needs [`format::ATOMIC`].
+        database: u8,
     },
     /// Opens a session; opening an open one again changes nothing but its activity.
     OpenSession {
@@ -168,11 +174,28 @@ impl<'a> Operation<'a> {
             _ => None,
         }
     }
+
+    /// The database of its keys; 0 if it has none.
+    pub const fn database(&self) -> u8 {
+        match self {
+            Self::Command { database, .. } => *database,
+            _ => 0,
+        }
+    }
+
+    /// The command on entries with its database, if it is one.
+    pub fn scoped_command(&self) -> Option<(u8, &Command<'a>)> {
+        self.command().map(|command| (self.database(), command))
+    }
 }
 
 impl<'a> From<Command<'a>> for Operation<'a> {
     fn from(command: Command<'a>) -> Self {
-        Self::Command { command, session: None }
+        Self::Command {
+            command,
+            session: None,
+            database: 0,
+        }
     }
 }
 
@@ -216,6 +239,9 @@ pub enum PushError {
     /// Evictions and expiries are the leader's own and have no session.
     #[error("an eviction or expiry cannot belong to a session")]
     SessionOnVictim,
+    /// There are only [`DATABASES`] databases.
+    #[error("there is no database {0}")]
+    Database(u8),
 }
 
 /// Builds one log entry.
@@ -280,8 +306,12 @@ impl BatchWriter {
             self.buffer.resize(HEADER_BYTES, 0);
         }
         self.buffer.reserve(most);
+        if let database @ 1.. = operation.database() {
+            self.version = self.version.max(format::ATOMIC);
+            self.buffer.extend([code::DATABASE, database]);
+        }
         match operation {
-            Operation::Command { command, session } => self.command(command, session.as_ref()),
+            Operation::Command { command, session, .. } => self.command(command, session.as_ref()),
             Operation::OpenSession { session } => self.about_session(code::SESSION_OPEN, *session),
             Operation::ExpireSession { session } => self.about_session(code::SESSION_EXPIRE, *session),
             Operation::CloseSession { session } => self.about_session(code::SESSION_CLOSE, *session),
@@ -427,7 +457,10 @@ fn condition_flag(condition: Condition) -> u8 {
 
 /// Checks everything [`Batch::parse`] would refuse; returns the bytes of key and value.
 fn check(operation: &Operation<'_>) -> Result<usize, PushError> {
-    let Operation::Command { command, session } = operation else {
+    if operation.database() >= DATABASES {
+        return Err(PushError::Database(operation.database()));
+    }
+    let Operation::Command { command, session, .. } = operation else {
         return Ok(0);
     };
     let (key, value) = match *command {

@@ -6,6 +6,12 @@ pub const MAX_KEY_BYTES: usize = u16::MAX as usize;
 /// The longest value a shard can be configured for, in bytes. The default limit is 8 MiB.
 pub const MAX_VALUE_BYTES: usize = (1 << 24) - 1;
 
+/// How many databases a shard has. They are numbered from 0, and share its budget and its order of eviction.
+pub const DATABASES: u8 = 16;
+
+/// The share of a shard's budget, and of its limit of entries, that pinned entries may take, as a divisor.
+pub const PINNED_SHARE: u64 = 4;
+
 /// What an entry costs beyond its key and value: header, links, index share.
 const ENTRY_OVERHEAD_BYTES: u64 = 40;
 

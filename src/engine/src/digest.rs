@@ -19,6 +19,12 @@ pub(crate) fn entry(key_hash: u64, value: &[u8], version: u64, expires_at_ms: u6
     of_words([key_hash, value_hash, version, expires_at_ms])
 }
 
+/// What [`entry`] takes as the expiry. An expiry has 48 bits, which leaves one for the pin.
+#[inline]
+pub(crate) const fn lifetime(expires_at_ms: u64, is_pinned: bool) -> u64 {
+    expires_at_ms | (is_pinned as u64) << 63
+}
+
 /// The digest of what is not in entries.
 pub(crate) const fn shard(sum: u128, shard_time_ms: u64) -> u128 {
     sum.wrapping_add(of_words([shard_time_ms, 0, 0, 0]))

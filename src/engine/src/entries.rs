@@ -19,6 +19,13 @@ pub(crate) struct View<'a> {
     pub(crate) flags: u8,
 }
 
+impl View<'_> {
+    #[inline]
+    pub(crate) const fn is_pinned(&self) -> bool {
+        self.flags & entry::PINNED != 0
+    }
+}
+
 /// The page-wise lower bounds of expiry times are in units of 2^10 ms from the epoch, rounded down; they last until 2109, and
 /// after that only make the sweep look at more pages.
 pub(crate) fn coarse(expires_at_ms: u64) -> u32 {
@@ -104,10 +111,15 @@ impl Entries {
         &slot[header.body_start()..][..header.key_len()]
     }
 
-    /// Whether the entry is the key's.
     #[inline]
-    pub(crate) fn has_key(&self, entry: Ref, key: &[u8]) -> bool {
-        equal(self.key(entry), key)
+    pub(crate) fn database(&self, entry: Ref) -> u8 {
+        entry::database(self.arena.slot(entry))
+    }
+
+    /// Whether the entry is the key's in this database.
+    #[inline]
+    pub(crate) fn has_key(&self, entry: Ref, database: u8, key: &[u8]) -> bool {
+        equal(self.key(entry), key) && self.database(entry) == database
     }
 
     /// 0 = never.
@@ -159,10 +171,21 @@ impl Entries {
     }
 
     /// Writes a new entry. `flags` are its flags but for those that say where its parts are.
-    pub(crate) fn create(&mut self, key: &[u8], value: &[u8], version: Version, expires_at_ms: u64, flags: u8) -> Ref {
+    pub(crate) fn create(
+        &mut self,
+        (database, key): (u8, &[u8]),
+        value: &[u8],
+        version: Version,
+        expires_at_ms: u64,
+        flags: u8,
+    ) -> Ref {
         let expires = expires_at_ms != 0;
-        let inline = entry::inline_bytes(key.len(), value.len(), expires);
-        let entry = self.arena.allocate(inline.map_or(0, classes::class_of));
+        let flags = flags & !(entry::EXPIRES | entry::DATABASE)
+            | if expires { entry::EXPIRES } else { 0 }
+            | if database == 0 { 0 } else { entry::DATABASE };
+        let inline = entry::inline_bytes(key.len(), value.len(), flags);
+        let class = classes::class_of(inline.unwrap_or(entry::extent_slot_bytes(flags)));
+        let entry = self.arena.allocate(class);
         let extent = if inline.is_none() {
             Some(self.new_extent(key, value))
         } else {
@@ -170,7 +193,6 @@ impl Entries {
         };
         let slot = self.arena.slot_mut(entry);
         let header = entry::header_mut(slot);
-        let flags = flags & !entry::EXPIRES | if expires { entry::EXPIRES } else { 0 };
         header.version.set(version.get());
         if let Some(extent) = extent {
             header.set_flags(flags);
@@ -182,6 +204,7 @@ impl Entries {
             slot[start..start + key.len()].copy_from_slice(key);
             slot[start + key.len()..start + key.len() + value.len()].copy_from_slice(value);
         }
+        entry::set_database(slot, database);
         if expires {
             entry::set_expires_at_ms(slot, expires_at_ms);
             self.arena.note_expiry(entry, coarse(expires_at_ms));
@@ -196,7 +219,7 @@ impl Entries {
         let slot = self.arena.slot_mut(entry);
         let header = entry::header(slot);
         let key_len = header.key_len();
-        let fits = entry::inline_bytes(key_len, value.len(), expires).map(classes::class_of) == Some(class);
+        let fits = entry::inline_bytes(key_len, value.len(), header.flags()).map(classes::class_of) == Some(class);
         if !fits || header.in_extent() || header.has(entry::EXPIRES) != expires {
             return false;
         }
@@ -218,9 +241,11 @@ impl Entries {
         let header = entry::header_mut(slot);
         let expires = expires_at_ms != 0;
         if header.in_extent() {
-            // The number of the extent stands behind the expiry, and its slot has room for both.
+            // The database and the number of the extent stand behind the expiry, and the slot has room for all.
             let (extent, key_len) = entry::extent(slot);
+            let database = entry::database(slot);
             entry::header_mut(slot).set(entry::EXPIRES, expires);
+            entry::set_database(slot, database);
             entry::set_extent(slot, extent, key_len);
         } else if header.has(entry::EXPIRES) != expires {
             return false;
@@ -305,7 +330,7 @@ impl Entries {
 impl index::Entries for Entries {
     #[inline]
     fn hash(&self, entry: Ref) -> u64 {
-        self.hasher.hash(self.key(entry))
+        self.hasher.hash_in(self.database(entry), self.key(entry))
     }
 
     #[inline]

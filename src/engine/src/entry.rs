@@ -2,13 +2,13 @@
 //!
 //! ```text
 //!  0         8       12      16               20
-//!  +---------+-------+-------+----------------+-------------+-----+-------+
-//!  | version | newer | older | lengths, flags | [expiry: 6] | key | value |
-//!  +---------+-------+-------+----------------+-------------+-----+-------+
+//!  +---------+-------+-------+----------------+-------------+---------------+-----+-------+
+//!  | version | newer | older | lengths, flags | [expiry: 6] | [database: 1] | key | value |
+//!  +---------+-------+-------+----------------+-------------+---------------+-----+-------+
 //!
-//!  lengths and flags: 13 bits key length, 13 bits value length, 6 flags
+//!  lengths and flags: 11 bits key length, 13 bits value length, 8 flags
 //! ```
-//! Little-endian. The expiry is there if the flag says so. If the entry is too large for a slot, its value length is
+//! Little-endian. Expiry and database are there if their flags say so. If the entry or its key is too large for a slot, its value length is
 //! [`ELSEWHERE`], and where the key would be stand the 4-byte number of its extent, which has key and value, and 2 bytes of key
 //! length. A free slot has a key length of zero, which no entry has, and in its first two bytes the next free slot of its page.
 
@@ -17,6 +17,10 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::classes::{MAX_STRIDE, MIN_STRIDE};
 
+/// It is in a database other than 0.
+pub(crate) const DATABASE: u8 = 1;
+/// It is never evicted. Only an entry with an expiry can be pinned.
+pub(crate) const PINNED: u8 = 1 << 1;
 /// Which snapshots have seen it: compared with the store's parity.
 pub(crate) const PARITY: u8 = 1 << 2;
 /// It was offered for removal.
@@ -31,18 +35,18 @@ pub(crate) const USES_SHIFT: u32 = 6;
 /// LRU: the same three bits as an age stamp.
 pub(crate) const STAMP_SHIFT: u32 = 5;
 
-/// The flags in their byte, the highest of the word; the bits below them are the top of the value's length.
-const FLAGS: u8 = 0xfc;
+/// The flags are the highest byte of the word.
 const FLAGS_SHIFT: u32 = 24;
 
-const LENGTH_BITS: u32 = 13;
-const LENGTH_MASK: u32 = (1 << LENGTH_BITS) - 1;
+const KEY_BITS: u32 = 11;
+const KEY_MASK: u32 = (1 << KEY_BITS) - 1;
+const VALUE_MASK: u32 = (1 << (FLAGS_SHIFT - KEY_BITS)) - 1;
 
 /// Both lengths; the other bits of the word are flags.
-const LENGTHS: u32 = (1 << (2 * LENGTH_BITS)) - 1;
+const LENGTHS: u32 = (1 << FLAGS_SHIFT) - 1;
 
 /// The value length that says that key and value are in an extent.
-const ELSEWHERE: u32 = LENGTH_MASK;
+const ELSEWHERE: u32 = VALUE_MASK;
 
 const HEADER_BYTES: usize = size_of::<Header>();
 const EXPIRY_BYTES: usize = 6;
@@ -51,7 +55,7 @@ const EXTENT_BYTES: usize = 6;
 const _: () = assert!(HEADER_BYTES == 20);
 const _: () = assert!(
     HEADER_BYTES + EXPIRY_BYTES + EXTENT_BYTES <= MIN_STRIDE,
-    "an extent's slot is of the first class"
+    "in database 0, an extent's slot is of the first class"
 );
 const _: () = assert!(
     MAX_STRIDE - HEADER_BYTES < ELSEWHERE as usize,
@@ -77,32 +81,32 @@ impl Header {
     /// The length of the key, if it is in the slot.
     #[inline]
     pub(crate) fn key_len(&self) -> usize {
-        (self.word.get() & LENGTH_MASK) as usize
+        (self.word.get() & KEY_MASK) as usize
     }
 
     /// The length of the value, if it is in the slot.
     #[inline]
     pub(crate) fn value_len(&self) -> usize {
-        (self.word.get() >> LENGTH_BITS & LENGTH_MASK) as usize
+        (self.word.get() >> KEY_BITS & VALUE_MASK) as usize
     }
 
     /// Whether key and value are in an extent.
     #[inline]
     pub(crate) fn in_extent(&self) -> bool {
-        self.word.get() >> LENGTH_BITS & LENGTH_MASK == ELSEWHERE
+        self.word.get() >> KEY_BITS & VALUE_MASK == ELSEWHERE
     }
 
     /// Sets the flags, and the lengths of a key and a value that are in the slot.
     #[inline]
     pub(crate) fn describe(&mut self, flags: u8, key_len: usize, value_len: usize) {
-        self.word.set(u32::from(flags & FLAGS) << FLAGS_SHIFT);
+        self.word.set(u32::from(flags) << FLAGS_SHIFT);
         self.set_lengths(key_len, value_len);
     }
 
     /// Sets the lengths of a key and a value that are in the slot.
     #[inline]
     pub(crate) fn set_lengths(&mut self, key_len: usize, value_len: usize) {
-        debug_assert!(inline_bytes(key_len, value_len, false).is_some() && key_len > 0);
+        debug_assert!(inline_bytes(key_len, value_len, 0).is_some() && key_len > 0);
         self.put_lengths(key_len as u32, value_len as u32);
     }
 
@@ -114,19 +118,19 @@ impl Header {
     #[inline]
     fn put_lengths(&mut self, key_len: u32, value_len: u32) {
         let flags = self.word.get() & !LENGTHS;
-        self.word.set(key_len | value_len << LENGTH_BITS | flags);
+        self.word.set(key_len | value_len << KEY_BITS | flags);
     }
 
     /// All flags, each in its bit.
     #[inline]
     pub(crate) fn flags(&self) -> u8 {
-        (self.word.get() >> FLAGS_SHIFT) as u8 & FLAGS
+        (self.word.get() >> FLAGS_SHIFT) as u8
     }
 
     #[inline]
     pub(crate) fn set_flags(&mut self, flags: u8) {
         let lengths = self.word.get() & LENGTHS;
-        self.word.set(lengths | u32::from(flags & FLAGS) << FLAGS_SHIFT);
+        self.word.set(lengths | u32::from(flags) << FLAGS_SHIFT);
     }
 
     #[inline]
@@ -161,12 +165,14 @@ impl Header {
     /// Where the key (or the extent's number) begins.
     #[inline]
     pub(crate) fn body_start(&self) -> usize {
-        if self.has(EXPIRES) {
-            HEADER_BYTES + EXPIRY_BYTES
-        } else {
-            HEADER_BYTES
-        }
+        body_start(self.flags())
     }
+}
+
+#[inline]
+const fn body_start(flags: u8) -> usize {
+    let expiry = if flags & EXPIRES == 0 { 0 } else { EXPIRY_BYTES };
+    HEADER_BYTES + expiry + (flags & DATABASE) as usize
 }
 
 #[inline]
@@ -199,9 +205,33 @@ pub(crate) fn set_free(slot: &mut Slot, next: u32) {
 
 /// The bytes a slot must have for an entry whose key and value are in it; `None` if they are too large for any slot.
 #[inline]
-pub(crate) fn inline_bytes(key_len: usize, value_len: usize, expires: bool) -> Option<usize> {
-    let len = HEADER_BYTES + if expires { EXPIRY_BYTES } else { 0 } + key_len + value_len;
-    (len <= MAX_STRIDE).then_some(len)
+pub(crate) fn inline_bytes(key_len: usize, value_len: usize, flags: u8) -> Option<usize> {
+    let len = body_start(flags) + key_len + value_len;
+    (len <= MAX_STRIDE && key_len <= KEY_MASK as usize).then_some(len)
+}
+
+/// The bytes a slot must have for an entry with an extent. There is always room for an expiry.
+pub(crate) const fn extent_slot_bytes(flags: u8) -> usize {
+    body_start(flags | EXPIRES) + EXTENT_BYTES
+}
+
+/// The database of an entry.
+#[inline]
+pub(crate) fn database(slot: &Slot) -> u8 {
+    let header = header(slot);
+    if header.has(DATABASE) {
+        slot[header.body_start() - 1]
+    } else {
+        0
+    }
+}
+
+/// Writes the database behind a header that has its flags.
+#[inline]
+pub(crate) fn set_database(slot: &mut Slot, database: u8) {
+    if database != 0 {
+        slot[header(slot).body_start() - 1] = database;
+    }
 }
 
 /// The expiry of an entry, 0 if it has none.

@@ -55,8 +55,14 @@ impl KeyHasher {
         Self { initial, mask }
     }
 
+    /// The hash of a key in a database. In database 0 it is the key's own.
     #[inline]
-    pub(crate) fn hash(&self, key: &[u8]) -> u64 {
+    pub(crate) fn hash_in(&self, database: u8, key: &[u8]) -> u64 {
+        (self.hash(key) ^ u64::from(database).wrapping_mul(0x9e37_79b9_7f4a_7c15)) & self.mask
+    }
+
+    #[inline]
+    fn hash(&self, key: &[u8]) -> u64 {
         let mut state = self.initial;
         let (words, rest) = key.as_chunks::<8>();
         for word in words {
@@ -69,7 +75,7 @@ impl KeyHasher {
         for _ in 0..3 {
             state.round();
         }
-        (state.v0 ^ state.v1 ^ state.v2 ^ state.v3) & self.mask
+        state.v0 ^ state.v1 ^ state.v2 ^ state.v3
     }
 }
 
@@ -86,6 +92,8 @@ mod tests {
         let hasher = KeyHasher::new(seed, u64::MAX);
         // From the reference implementation.
         assert_eq!(hasher.hash(&[]), 0xabac_0158_050f_c4dc);
+        assert_eq!(hasher.hash_in(0, &[]), 0xabac_0158_050f_c4dc);
+        assert_eq!(hasher.hash_in(1, &[]), 0x359b_78e1_7a45_b8c9);
         let another = SipHasher13::new_with_keys(seed[0], seed[1]);
         let input: Vec<u8> = (0..600_u32).map(|at| (at * 7) as u8).collect();
         for len in 0..input.len() {

@@ -19,6 +19,7 @@
 //! Not here: replication itself, disks, clocks.
 
 mod arena;
+mod census;
 mod classes;
 mod command;
 mod config;
@@ -50,8 +51,9 @@ pub mod session;
 pub mod settings;
 pub mod snapshot_file;
 
+pub use census::KeyCount;
 pub use command::{Command, Condition, Outcome, Victim};
-pub use config::{MAX_KEY_BYTES, MAX_VALUE_BYTES, Policy, ShardConfig, cost};
+pub use config::{DATABASES, MAX_KEY_BYTES, MAX_VALUE_BYTES, PINNED_SHARE, Policy, ShardConfig, cost};
 pub use shard::{Change, ChangeKind, Cursor, EntryRef, Progress, Restore, RestoreError, Shard, Tolerated};
 pub use snapshot::{SnapshotBusy, SnapshotEntry, SnapshotHead};
 pub use stats::ShardStats;

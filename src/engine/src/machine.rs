@@ -235,7 +235,7 @@ impl Machine {
         }
     }
 
-    /// [`Machine::apply`], and `tell` is called with each change of an entry, in the order of their versions.
+    /// [`Machine::apply`], and `tell` is called with each change of an entry of database 0, in the order of their versions.
     ///
     /// # Panics
     /// As [`Machine::apply`].
@@ -257,19 +257,26 @@ impl Machine {
         self.operate(operation, Shard::apply)
     }
 
-    /// [`Machine::apply_operation`], and `tell` is called with what it has changed of an entry, if it has.
+    /// [`Machine::apply_operation`], and `tell` is called with what it has changed of an entry of database 0, if it has.
     pub fn apply_operation_telling(&mut self, operation: &Operation<'_>, tell: impl FnOnce(Change<'_>)) -> Reply {
+        if operation.database() != 0 {
+            return self.apply_operation(operation);
+        }
         self.operate(operation, |shard, command| shard.apply_telling(command, tell))
     }
 
     /// Does what an operation says; `apply` applies its command, if it has one that is to be executed.
     fn operate(&mut self, operation: &Operation<'_>, apply: impl FnOnce(&mut Shard, &Command<'_>) -> Outcome) -> Reply {
         let now_ms = self.shard.shard_time_ms();
+        let apply = |shard: &mut Shard, command| shard.in_database(operation.database(), |shard| apply(shard, command));
         match operation {
-            Operation::Command { command, session: None } => Reply::Outcome(apply(&mut self.shard, command)),
+            Operation::Command {
+                command, session: None, ..
+            } => Reply::Outcome(apply(&mut self.shard, command)),
             Operation::Command {
                 command,
                 session: Some(write),
+                ..
             } => {
                 let shard = &mut self.shard;
                 match self.sessions.execute(now_ms, write, || apply(shard, command)) {
@@ -399,12 +406,23 @@ impl Machine {
 }
 
 fn is_plain(operation: &Operation<'_>) -> bool {
-    matches!(operation, Operation::Command { session: None, .. })
+    matches!(
+        operation,
+        Operation::Command {
+            session: None,
+            database: 0,
+            ..
+        }
+    )
 }
 
 fn plain(operation: Operation<'_>) -> Option<Command<'_>> {
     match operation {
-        Operation::Command { command, session: None } => Some(command),
+        Operation::Command {
+            command,
+            session: None,
+            database: 0,
+        } => Some(command),
         _ => None,
     }
 }

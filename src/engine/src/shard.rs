@@ -1,10 +1,11 @@
 //! A shard: the meaning of commands over the [`Store`].
 
 mod changes;
+mod keyspace;
 
 use crate::arena::{NIL, Ref};
 use crate::command::{Command, Condition, Outcome, Victim};
-use crate::config::{self, MAX_KEY_BYTES, MAX_VALUE_BYTES, Policy, SLACK, ShardConfig};
+use crate::config::{self, DATABASES, MAX_KEY_BYTES, MAX_VALUE_BYTES, Policy, SLACK, ShardConfig};
 use crate::digest;
 use crate::entries::View;
 use crate::hash::KeyHasher;
@@ -12,7 +13,7 @@ use crate::list::List;
 use crate::mutants::{Mutant, active};
 use crate::snapshot::{SnapshotBusy, SnapshotEntry, SnapshotHead};
 use crate::stats::ShardStats;
-use crate::store::{BATCH, LEVELS, PROMOTE_AT, Store};
+use crate::store::{BATCH, LEVELS, Lifetime, PROMOTE_AT, Store};
 use crate::version::Version;
 
 pub use changes::{Change, ChangeKind};
@@ -66,6 +67,9 @@ pub struct Cursor(u64);
 impl Cursor {
     /// Before everything.
     pub const START: Self = Self(0);
+
+    /// The low bits that are zero in the cursors of [`Shard::scan_coarsely`].
+    pub const COARSE_BITS: u32 = 32;
 
     /// The cursor as it travels on the wire.
     pub const fn get(self) -> u64 {
@@ -443,21 +447,27 @@ impl Shard {
     /// [`Shard::propose_victims`] does; returns what they may add, counted likewise.
     ///
     /// What they add at most is cheap to add up. Only when that would not fit is each key looked up, so that overwriting what is there evicts
-    /// nothing.
+    /// nothing. Each command comes with its database.
     #[expect(clippy::needless_pass_by_value, reason = "an iterator is made to be used up")]
     pub fn make_room<'a, 'c: 'a>(
         &mut self,
-        commands: impl Iterator<Item = &'a Command<'c>> + Clone,
+        commands: impl Iterator<Item = (u8, &'a Command<'c>)> + Clone,
         under_way: (u64, u64),
         victims: &mut Vec<Victim>,
     ) -> (u64, u64) {
         let add = |(bytes, records), (more_bytes, more_records)| (bytes + more_bytes, records + more_records);
-        let most = commands.clone().map(|command| self.growth(command)).fold((0, 0), add);
+        let most = commands
+            .clone()
+            .map(|(_, command)| self.growth(command))
+            .fold((0, 0), add);
         let all = add(under_way, most);
         if !self.over_budget(all.0, all.1) || active(Mutant::BudgetIgnored) {
             return most;
         }
-        let needs = |shard: &Self| commands.clone().map(|command| shard.needs(command)).fold((0, 0), add);
+        let needs = |shard: &mut Self| {
+            let each = |(database, command)| shard.in_database(database, |shard| shard.needs(command));
+            commands.clone().map(each).fold((0, 0), add)
+        };
         let mut needed = needs(self);
         for round in 1.. {
             let before = victims.len();
@@ -474,7 +484,8 @@ impl Shard {
             needed = after;
             if round == 1 {
                 // They were the oldest until now. Else they would go one after the other, each for the last.
-                let hashes: Vec<u64> = commands.clone().map(|command| self.command_hash(command)).collect();
+                let hash = |(database, command)| self.in_database(database, |shard| shard.command_hash(command));
+                let hashes: Vec<u64> = commands.clone().map(hash).collect();
                 (0..PROMOTE_AT).for_each(|_| self.note_uses(&hashes));
             }
         }
@@ -557,21 +568,40 @@ impl Shard {
         max_entries: usize,
         max_bytes: usize,
         max_work: usize,
+        visit: impl FnMut(&[u8], EntryRef<'_>),
+    ) -> Option<Cursor> {
+        self.scan_coarsely(0, cursor, prefix, (max_entries, max_bytes, max_work), visit)
+    }
+
+    /// [`Shard::scan`] with cursors whose lowest `coarse_bits` bits are zero, so that they can be sent without them. Entries whose hashes
+    /// differ in those bits alone are visited together, whatever the limits.
+    pub fn scan_coarsely(
+        &self,
+        coarse_bits: u32,
+        cursor: Cursor,
+        prefix: &[u8],
+        (max_entries, max_bytes, max_work): (usize, usize, usize),
         mut visit: impl FnMut(&[u8], EntryRef<'_>),
     ) -> Option<Cursor> {
+        let database = self.store.database;
+        if self.key_counts()[usize::from(database)].keys == 0 {
+            return None;
+        }
+        let position = |hash: u64| hash >> coarse_bits << coarse_bits;
         let (mut entries, mut bytes, mut work) = (0, 0, 0);
+        let mut last = None;
         let mut at = cursor.0;
         loop {
             let (group, end) = self.store.group_from(at);
-            let mut last = None;
             for &(hash, entry) in &group {
-                // Entries of equal hash are visited together: a cursor cannot point between them.
+                // Entries of equal position are visited together: a cursor cannot point between them.
+                let hash = position(hash);
                 if (entries >= max_entries.max(1) || bytes >= max_bytes.max(1)) && last != Some(hash) {
                     return Some(Cursor(hash.wrapping_add(active(Mutant::CursorSkips).into())));
                 }
                 last = Some(hash);
                 let (key, view) = (self.store.key(entry), self.store.view(entry));
-                if key.starts_with(prefix) && !self.expired(&view) {
+                if key.starts_with(prefix) && !self.expired(&view) && self.store.database_of(entry) == database {
                     entries += 1;
                     bytes += key.len() + view.value.len();
                     visit(key, EntryRef::new(&view));
@@ -579,7 +609,7 @@ impl Shard {
             }
             work += group.len().max(1);
             at = end.checked_add(1)?;
-            if work >= max_work {
+            if work >= max_work && position(at) == at {
                 return Some(Cursor(at));
             }
         }
@@ -623,6 +653,7 @@ impl Shard {
             used_bytes: self.store.used_bytes(),
             state_hash: self.state_hash(),
             tolerated: self.tolerated,
+            has_databases: self.key_counts()[0].keys < self.store.len(),
         })
     }
 
@@ -712,7 +743,7 @@ impl Shard {
         }
     }
 
-    /// An order-independent digest of all entries (key, value, version, expiry) and shard time. Replicas that have applied the
+    /// An order-independent digest of all entries (database, key, value, version, expiry, pin) and shard time. Replicas that have applied the
     /// same log have the same; it is maintained with each write, so asking costs nothing.
     pub fn state_hash(&self) -> u128 {
         digest::shard(self.digest, self.time_ms)
@@ -735,9 +766,14 @@ impl Shard {
                     "entries are not in hash order"
                 );
                 previous = hash;
-                assert_eq!(hash, self.hash(key), "an entry is filed under another hash");
+                let database = self.store.database_of(entry);
                 assert_eq!(
-                    self.store.find(hash, key),
+                    hash,
+                    self.hash_in(database, key),
+                    "an entry is filed under another hash"
+                );
+                assert_eq!(
+                    self.store.find_in(database, hash, key),
                     Some(entry),
                     "an entry is not found by its key"
                 );
@@ -814,7 +850,8 @@ impl Shard {
         if text.len() > self.config.max_value_bytes {
             return Outcome::InvalidSize;
         }
-        match self.write(version, hash, found, key, text.as_bytes(), expires_at_ms) {
+        let is_pinned = found.is_some_and(|entry| self.store.is_pinned(entry));
+        match self.write_pinned(version, hash, found, key, text.as_bytes(), expires_at_ms, is_pinned) {
             Outcome::Applied { version } => Outcome::Counter { version, value },
             refused => refused,
         }
@@ -859,7 +896,8 @@ impl Shard {
         Outcome::Applied { version }
     }
 
-    /// Inserts or replaces, if the budget allows.
+    /// Inserts or replaces, if the budget allows. The entry is not pinned afterwards.
+    #[inline]
     fn write(
         &mut self,
         version: Version,
@@ -869,6 +907,22 @@ impl Shard {
         value: &[u8],
         expires_at_ms: u64,
     ) -> Outcome {
+        self.write_pinned(version, hash, found, key, value, expires_at_ms, false)
+    }
+
+    /// Inserts or replaces, if the budget and its share for pins allow. `pin` has no effect without an expiry.
+    #[expect(clippy::too_many_arguments, reason = "the fields of an entry")]
+    fn write_pinned(
+        &mut self,
+        version: Version,
+        hash: u64,
+        found: Option<Ref>,
+        key: &[u8],
+        value: &[u8],
+        expires_at_ms: u64,
+        pin: bool,
+    ) -> Outcome {
+        let is_pinned = pin && expires_at_ms != 0;
         let cost = self.cost(key.len(), value.len());
         let old = found.map(|entry| self.store.view(entry));
         let old_cost = old.map_or(0, |old| self.cost(key.len(), old.value.len()));
@@ -880,21 +934,30 @@ impl Shard {
             .config
             .max_records
             .is_some_and(|max| old.is_none() && self.store.len() >= self.ceiling(max, self.tolerated.records));
-        if refused || too_many {
+        let too_many_pins = is_pinned && {
+            let (bytes, records) = self.pinned();
+            let replaced = u64::from(old.is_some_and(|old| old.is_pinned()));
+            !self.pins_fit(bytes - replaced * old_cost + cost, records - replaced + 1)
+        };
+        if refused || too_many || too_many_pins {
             self.counters.refused += 1;
             return Outcome::OutOfMemory;
         }
         if let Some(old) = old {
             self.digest = self.digest.wrapping_sub(view_digest(hash, &old));
         }
-        let new = digest::entry(hash, value, version.get(), expires_at_ms);
+        let new = digest::entry(hash, value, version.get(), digest::lifetime(expires_at_ms, is_pinned));
         self.digest = self.digest.wrapping_add(new);
+        let lifetime = Lifetime {
+            expires_at_ms,
+            is_pinned,
+        };
         match found {
             Some(entry) => {
                 let costs = (old_cost, cost);
-                self.store.replace(hash, entry, value, version, expires_at_ms, costs);
+                self.store.replace(hash, entry, value, version, lifetime, costs);
             }
-            None => self.store.insert(hash, key, value, version, expires_at_ms),
+            None => self.store.insert(hash, key, value, version, lifetime),
         }
         Outcome::Applied { version }
     }
@@ -1014,7 +1077,7 @@ impl Restore {
                 self.push_hashed(*hash, &entries[due])?;
             }
             if let Some(entry) = entries.get(at) {
-                *hash = self.shard.hash(entry.key);
+                *hash = self.shard.hash_in(entry.database, entry.key);
                 self.shard.store.prefetch_home(*hash);
             }
         }
@@ -1027,12 +1090,15 @@ impl Restore {
             && entry.value.len() <= shard.config.max_value_bytes
             && !entry.version.is_absent()
             && entry.version.index() <= shard.index
-            && entry.expires_at_ms <= MAX_EXPIRY_MS;
+            && entry.expires_at_ms <= MAX_EXPIRY_MS
+            && entry.database < DATABASES
+            && (!entry.is_pinned || entry.expires_at_ms != 0);
         if !possible {
             return Err(RestoreError::Entry);
         }
         shard.store.restore(hash, entry, &mut self.levels);
-        let digest = digest::entry(hash, entry.value, entry.version.get(), entry.expires_at_ms);
+        let lifetime = digest::lifetime(entry.expires_at_ms, entry.is_pinned);
+        let digest = digest::entry(hash, entry.value, entry.version.get(), lifetime);
         shard.digest = shard.digest.wrapping_add(digest);
         Ok(())
     }
@@ -1056,7 +1122,8 @@ impl Restore {
 }
 
 fn view_digest(hash: u64, view: &View<'_>) -> u128 {
-    digest::entry(hash, view.value, view.version.get(), view.expires_at_ms)
+    let lifetime = digest::lifetime(view.expires_at_ms, view.is_pinned());
+    digest::entry(hash, view.value, view.version.get(), lifetime)
 }
 
 /// Reads a counter as `i64::to_string` writes it: no plus sign, no leading zero, no space.

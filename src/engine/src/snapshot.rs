@@ -8,7 +8,6 @@
 
 use std::collections::VecDeque;
 
-use crate::entries::View;
 use crate::mutants::{Mutant, active};
 use crate::shard::Tolerated;
 use crate::version::Version;
@@ -28,11 +27,15 @@ pub struct SnapshotHead {
     pub state_hash: u128,
     /// What a cut of the budget left behind.
     pub tolerated: Tolerated,
+    /// Whether any entry is in a database other than 0.
+    pub has_databases: bool,
 }
 
 /// One entry of a snapshot. Entries come in no particular order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SnapshotEntry<'a> {
+    /// The database of the key.
+    pub database: u8,
     /// The key.
     pub key: &'a [u8],
     /// The value.
@@ -41,6 +44,8 @@ pub struct SnapshotEntry<'a> {
     pub version: Version,
     /// Unix milliseconds of shard time from which it is gone; 0 = never.
     pub expires_at_ms: u64,
+    /// Whether it is never evicted.
+    pub is_pinned: bool,
     /// How recently or often it was used, from 0 (cold) to [`SnapshotEntry::HOTTEST`], as this replica knows: a hint, not
     /// replicated state.
     pub recency: u8,
@@ -63,8 +68,10 @@ struct Image {
     /// Key and value.
     bytes: Box<[u8]>,
     key_len: usize,
+    database: u8,
     version: Version,
     expires_at_ms: u64,
+    is_pinned: bool,
     recency: u8,
 }
 
@@ -84,19 +91,20 @@ pub(crate) struct Snapshot {
 
 impl Snapshot {
     /// Copies out an entry that is about to change.
-    pub(crate) fn preserve(&mut self, key: &[u8], view: &View<'_>, recency: u8) {
+    pub(crate) fn preserve(&mut self, entry: &SnapshotEntry<'_>) {
         if self.abandoned || active(Mutant::ImageTorn) {
             return;
         }
-        let bytes = [key, view.value].concat().into_boxed_slice();
+        let bytes = [entry.key, entry.value].concat().into_boxed_slice();
         self.image_bytes += (bytes.len() + size_of::<Image>()) as u64;
-        let (version, expires_at_ms) = (view.version, view.expires_at_ms);
         self.images.push_back(Image {
             bytes,
-            key_len: key.len(),
-            version,
-            expires_at_ms,
-            recency,
+            key_len: entry.key.len(),
+            database: entry.database,
+            version: entry.version,
+            expires_at_ms: entry.expires_at_ms,
+            is_pinned: entry.is_pinned,
+            recency: entry.recency,
         });
     }
 
@@ -118,18 +126,14 @@ impl Snapshot {
             bytes += image.bytes.len();
             self.image_bytes -= (image.bytes.len() + size_of::<Image>()) as u64;
             let (key, value) = image.bytes.split_at(image.key_len);
-            let Image {
-                version,
-                expires_at_ms,
-                recency,
-                ..
-            } = image;
             visit(SnapshotEntry {
+                database: image.database,
                 key,
                 value,
-                version,
-                expires_at_ms,
-                recency,
+                version: image.version,
+                expires_at_ms: image.expires_at_ms,
+                is_pinned: image.is_pinned,
+                recency: image.recency,
             });
         }
         (taken, bytes)

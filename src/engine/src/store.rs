@@ -4,16 +4,19 @@
 //! Both policies live on one store. A hit under strict LRU moves the entry to the end of a list; under S3-FIFO it sets two bits,
 //! and the lists are its two queues. Everything else (index, arena, migration, sweep, snapshots) is shared.
 //!
-//! What was offered for removal stays in its list, at the old end.
+//! What was offered for removal stays in its list, at the old end. Pinned entries are in a third list, from which no victim is chosen.
+//!
+//! Keys are hashed, found and inserted in the selected database ([`Store::database`]). A reference means the same in all of them.
 //!
 //! Invariants ([`Store::check`]): every live slot is in the index once and in the one list its flags name; the offered entries of a list are
 //! its oldest; without a snapshot under way all entries have the store's parity.
 
 use crate::arena::{NEVER, NIL, Ref, Slots};
+use crate::census::Census;
 use crate::config::{Policy, cost};
 use crate::cpu;
 use crate::entries::{Entries, View, coarse};
-use crate::entry::{self, Header, MAIN, OFFERED, PARITY};
+use crate::entry::{self, EXPIRES, Header, MAIN, OFFERED, PARITY, PINNED};
 use crate::ghost::Ghost;
 use crate::hash::KeyHasher;
 use crate::index::{Entries as _, Index};
@@ -26,8 +29,10 @@ use crate::version::Version;
 const FIRST: usize = 0;
 /// S3-FIFO's main queue.
 const SECOND: usize = 1;
+/// The pinned entries.
+const PINS: usize = 2;
 /// Where entries are counted that were offered for removal, whichever list they are in.
-const GIVEN_UP: usize = 2;
+const GIVEN_UP: usize = 3;
 
 /// S3-FIFO: the small queue's share of the bytes, as a divisor.
 const SMALL_SHARE: u64 = 10;
@@ -75,18 +80,30 @@ impl Scout {
     const HOME: Self = Self { entry: NIL, ahead: 0 };
 }
 
+/// How long an entry stays.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Lifetime {
+    /// 0 = never.
+    pub(crate) expires_at_ms: u64,
+    /// Only with an expiry.
+    pub(crate) is_pinned: bool,
+}
+
 #[derive(Debug)]
 pub(crate) struct Store {
     policy: Policy,
     entries: Entries,
     index: Index,
-    lists: [List; 2],
+    /// The selected database.
+    pub(crate) database: u8,
+    census: Census,
+    lists: [List; 3],
     /// The oldest entry of each list that was not offered for removal; [`NIL`] if there is none.
-    kept: [Ref; 2],
+    kept: [Ref; 3],
     /// The sum of costs in each list but for what was offered, and of that.
-    bytes: [u64; 3],
+    bytes: [u64; 4],
     /// The number of entries, likewise.
-    records: [u64; 3],
+    records: [u64; 4],
     ghost: Ghost,
     /// S3-FIFO: whether the last entry that was remembered went to the main queue at once.
     readmits: bool,
@@ -110,10 +127,12 @@ impl Store {
             policy,
             entries: Entries::new(hasher, budget_bytes),
             index: Index::new(budget_bytes),
-            lists: [List::EMPTY; 2],
-            kept: [NIL; 2],
-            bytes: [0; 3],
-            records: [0; 3],
+            database: 0,
+            census: Census::default(),
+            lists: [List::EMPTY; 3],
+            kept: [NIL; 3],
+            bytes: [0; 4],
+            records: [0; 4],
             ghost: Ghost::default(),
             readmits: false,
             full_bytes: 0,
@@ -126,15 +145,16 @@ impl Store {
         }
     }
 
-    /// Changes the policy. All entries move to the first list, those of S3-FIFO's small queue at its old end.
+    /// Changes the policy. All entries that are not pinned move to the first list, those of S3-FIFO's small queue at its old end.
     pub(crate) fn set_policy(&mut self, policy: Policy) {
         self.forget_offers();
-        let [small, mut all] = self.lists;
+        let [small, mut all, pins] = self.lists;
         all.append_older(&mut self.entries, small);
-        self.lists = [all, List::EMPTY];
-        self.kept = [all.oldest, NIL];
-        self.bytes = [self.bytes.iter().sum(), 0, 0];
-        self.records = [self.records.iter().sum(), 0, 0];
+        self.lists = [all, List::EMPTY, pins];
+        self.kept = [all.oldest, NIL, pins.oldest];
+        for counts in [&mut self.bytes, &mut self.records] {
+            counts[FIRST] += std::mem::take(&mut counts[SECOND]);
+        }
         if policy == Policy::S3Fifo {
             // LRU keeps its stamp in the bits that name S3-FIFO's queue and count uses. Pages are walked, not the list, to read memory in order.
             let mut next = 0;
@@ -156,7 +176,26 @@ impl Store {
 
     #[inline]
     pub(crate) fn hash(&self, key: &[u8]) -> u64 {
-        self.entries.hasher.hash(key)
+        self.hash_in(self.database, key)
+    }
+
+    #[inline]
+    pub(crate) fn hash_in(&self, database: u8, key: &[u8]) -> u64 {
+        self.entries.hasher.hash_in(database, key)
+    }
+
+    #[inline]
+    pub(crate) fn database_of(&self, entry: Ref) -> u8 {
+        self.entries.database(entry)
+    }
+
+    #[inline]
+    pub(crate) fn is_pinned(&self, entry: Ref) -> bool {
+        self.entries.header(entry).has(PINNED)
+    }
+
+    pub(crate) const fn census(&self) -> &Census {
+        &self.census
     }
 
     pub(crate) fn len(&self) -> u64 {
@@ -177,8 +216,8 @@ impl Store {
     #[inline]
     pub(crate) fn kept(&self) -> (u64, u64) {
         (
-            self.bytes[FIRST] + self.bytes[SECOND],
-            self.records[FIRST] + self.records[SECOND],
+            self.bytes[FIRST] + self.bytes[SECOND] + self.bytes[PINS],
+            self.records[FIRST] + self.records[SECOND] + self.records[PINS],
         )
     }
 
@@ -202,7 +241,13 @@ impl Store {
 
     #[inline]
     pub(crate) fn find(&self, hash: u64, key: &[u8]) -> Option<Ref> {
-        self.index.find(hash, |entry| self.entries.has_key(entry, key))
+        self.find_in(self.database, hash, key)
+    }
+
+    #[inline]
+    pub(crate) fn find_in(&self, database: u8, hash: u64, key: &[u8]) -> Option<Ref> {
+        self.index
+            .find(hash, |entry| self.entries.has_key(entry, database, key))
     }
 
     /// A search for `hash` will begin soon: its bucket is needed.
@@ -248,7 +293,7 @@ impl Store {
     /// As [`Store::find`], with a guess to try first.
     #[inline]
     pub(crate) fn find_guessed(&self, guess: Ref, hash: u64, key: &[u8]) -> Option<Ref> {
-        if guess != NIL && self.entries.has_key(guess, key) {
+        if guess != NIL && self.entries.has_key(guess, self.database, key) {
             return Some(guess);
         }
         self.find(hash, key)
@@ -357,7 +402,7 @@ impl Store {
         }
     }
 
-    pub(crate) fn insert(&mut self, hash: u64, key: &[u8], value: &[u8], version: Version, expires_at_ms: u64) {
+    pub(crate) fn insert(&mut self, hash: u64, key: &[u8], value: &[u8], version: Version, lifetime: Lifetime) {
         let s3_fifo = self.policy == Policy::S3Fifo;
         let remembered = s3_fifo && self.ghost.take(hash);
         // Of what is remembered every second has to prove itself in the small queue again. If all went to the main queue, a loop that
@@ -365,18 +410,25 @@ impl Store {
         self.readmits ^= remembered;
         let main = remembered && self.readmits || s3_fifo && self.filling_main();
         let (list, flags) = match self.policy {
+            _ if lifetime.is_pinned => (PINS, PINNED),
             Policy::Lru => (FIRST, self.age.generation << entry::STAMP_SHIFT),
             Policy::S3Fifo if main => (SECOND, MAIN),
             // To have been remembered counts as a use.
             Policy::S3Fifo => (FIRST, u8::from(remembered) << entry::USES_SHIFT),
             Policy::NoEvict => (FIRST, 0),
         };
-        let entry = self
-            .entries
-            .create(key, value, version, expires_at_ms, self.parity | flags);
+        let entry = self.entries.create(
+            (self.database, key),
+            value,
+            version,
+            lifetime.expires_at_ms,
+            self.parity | flags,
+        );
+        let cost = cost(key.len(), value.len());
+        self.census.add(self.database, self.entries.header(entry).flags(), cost);
         self.index.insert(hash, entry, &self.entries);
         self.push_newest(list, entry);
-        self.bytes[list] += cost(key.len(), value.len());
+        self.bytes[list] += cost;
         self.records[list] += 1;
         if self.policy == Policy::Lru {
             self.count_use();
@@ -406,9 +458,15 @@ impl Store {
     /// what the policy wants.
     pub(crate) fn restore(&mut self, hash: u64, from: &SnapshotEntry<'_>, levels: &mut [List; LEVELS]) {
         let level = from.recency.min(SnapshotEntry::HOTTEST);
-        let entry = self
-            .entries
-            .create(from.key, from.value, from.version, from.expires_at_ms, self.parity);
+        let flags = self.parity | if from.is_pinned { PINNED } else { 0 };
+        let entry = self.entries.create(
+            (from.database, from.key),
+            from.value,
+            from.version,
+            from.expires_at_ms,
+            flags,
+        );
+        self.add_to_census(entry);
         match self.policy {
             Policy::S3Fifo => self.entries.header_mut(entry).set(MAIN, level >= LEVELS as u8 / 2),
             // As old as it was: what is used from now on is told from it.
@@ -416,7 +474,12 @@ impl Store {
             Policy::NoEvict => {}
         }
         self.index.insert(hash, entry, &self.entries);
-        levels[usize::from(level)].push_newest(&mut self.entries, entry);
+        let list = if from.is_pinned {
+            &mut self.lists[PINS]
+        } else {
+            &mut levels[usize::from(level)]
+        };
+        list.push_newest(&mut self.entries, entry);
         self.count_in(entry);
     }
 
@@ -436,11 +499,20 @@ impl Store {
         entry: Ref,
         value: &[u8],
         version: Version,
-        expires_at_ms: u64,
+        Lifetime {
+            expires_at_ms,
+            is_pinned,
+        }: Lifetime,
         (old_cost, cost): (u64, u64),
     ) {
         self.preserve(entry);
-        let account = self.account_of(self.entries.header(entry).flags());
+        let flags = self.entries.header(entry).flags();
+        // Without an expiry there is no pin either, and the census stays as it is.
+        let has_lifetime = flags & EXPIRES != 0 || expires_at_ms != 0;
+        if has_lifetime {
+            self.census.remove(self.entries.database(entry), flags, old_cost);
+        }
+        let account = self.account_of(flags);
         self.bytes[account] = self.bytes[account] - old_cost + cost;
         let entry = if self.entries.overwrite(entry, value, version, expires_at_ms) {
             entry
@@ -448,12 +520,19 @@ impl Store {
             let key = self.entries.key(entry).to_vec();
             self.recreate(hash, entry, &key, value, version, expires_at_ms)
         };
+        if has_lifetime {
+            self.set_pinned(entry, is_pinned);
+            self.add_to_census(entry);
+        }
         self.keep(entry);
     }
 
-    /// Replaces the expiry, and counts the entry as used.
+    /// Replaces the expiry, and counts the entry as used. A pin lasts as long as there is an expiry.
     pub(crate) fn set_expiry(&mut self, hash: u64, entry: Ref, version: Version, expires_at_ms: u64) -> Ref {
         self.preserve(entry);
+        let flags = self.entries.header(entry).flags();
+        self.census
+            .remove(self.entries.database(entry), flags, self.entries.cost(entry));
         let entry = if self.entries.restamp(entry, version, expires_at_ms) {
             entry
         } else {
@@ -461,8 +540,30 @@ impl Store {
             let (key, value) = (self.entries.key(entry).to_vec(), view.value.to_vec());
             self.recreate(hash, entry, &key, &value, version, expires_at_ms)
         };
+        self.set_pinned(entry, flags & PINNED != 0 && expires_at_ms != 0);
+        self.add_to_census(entry);
         self.keep(entry);
         entry
+    }
+
+    /// Moves an entry into the list of pins or out of it, if that is a change.
+    fn set_pinned(&mut self, entry: Ref, is_pinned: bool) {
+        if self.is_pinned(entry) != is_pinned {
+            self.delist(entry);
+            let header = self.entries.header_mut(entry);
+            header.set(PINNED, is_pinned);
+            header.set(OFFERED, false);
+            if self.policy == Policy::Lru {
+                header.set_stamp(self.age.generation);
+            }
+            self.enlist(entry);
+        }
+    }
+
+    fn add_to_census(&mut self, entry: Ref) {
+        let flags = self.entries.header(entry).flags();
+        self.census
+            .add(self.entries.database(entry), flags, self.entries.cost(entry));
     }
 
     pub(crate) fn remove(&mut self, hash: u64, entry: Ref) {
@@ -492,6 +593,8 @@ impl Store {
     fn discard(&mut self, entry: Ref) {
         self.preserve(entry);
         let header = self.delist(entry);
+        let cost = self.entries.cost_by(&header, entry);
+        self.census.remove(self.entries.database(entry), header.flags(), cost);
         self.entries.release(&header, entry);
     }
 
@@ -504,7 +607,7 @@ impl Store {
                     return;
                 }
                 let header = self.entries.header_mut(entry);
-                if header.has(OFFERED) {
+                if header.has(OFFERED | PINNED) {
                     return;
                 }
                 let stale = header.stamp() != self.age.generation;
@@ -636,7 +739,7 @@ impl Store {
 
     /// Takes back all offers. What was offered is what its list gives up next.
     pub(crate) fn forget_offers(&mut self) {
-        for list in [FIRST, SECOND] {
+        for list in [FIRST, SECOND, PINS] {
             let mut offered = self.lists[list].oldest;
             while offered != self.kept[list] {
                 self.bytes[list] += self.entries.cost(offered);
@@ -765,23 +868,9 @@ impl Store {
                     continue;
                 }
                 if !snapshot.abandoned {
-                    let view = self.entries.view(entry);
-                    let recency = self.recency(view.flags);
-                    let key = self.entries.key(entry);
-                    let View {
-                        value,
-                        version,
-                        expires_at_ms,
-                        ..
-                    } = view;
-                    bytes += key.len() + value.len();
-                    visit(SnapshotEntry {
-                        key,
-                        value,
-                        version,
-                        expires_at_ms,
-                        recency,
-                    });
+                    let image = self.image_of(entry);
+                    bytes += image.key.len() + image.value.len();
+                    visit(image);
                 }
                 self.entries.header_mut(entry).set(PARITY, self.parity != 0);
                 if bytes >= SLICE_BYTES {
@@ -804,11 +893,25 @@ impl Store {
         }
         let flags = self.entries.header(entry).flags();
         if flags & PARITY != self.parity {
-            let recency = self.recency(flags);
-            if let Some(snapshot) = &mut self.snapshot {
-                snapshot.preserve(self.entries.key(entry), &self.entries.view(entry), recency);
+            if let Some(mut snapshot) = self.snapshot.take() {
+                snapshot.preserve(&self.image_of(entry));
+                self.snapshot = Some(snapshot);
             }
             self.entries.header_mut(entry).set(PARITY, self.parity != 0);
+        }
+    }
+
+    #[inline]
+    fn image_of(&self, entry: Ref) -> SnapshotEntry<'_> {
+        let view = self.entries.view(entry);
+        SnapshotEntry {
+            database: self.entries.database(entry),
+            key: self.entries.key(entry),
+            value: view.value,
+            version: view.version,
+            expires_at_ms: view.expires_at_ms,
+            is_pinned: view.is_pinned(),
+            recency: self.recency(view.flags),
         }
     }
 
@@ -826,6 +929,7 @@ impl Store {
     /// Writes an entry anew, in another slot, in the old one's place in index and list.
     fn recreate(&mut self, hash: u64, old: Ref, key: &[u8], value: &[u8], version: Version, expires_at_ms: u64) -> Ref {
         let header = *self.entries.header(old);
+        let key = (self.entries.database(old), key);
         let new = self.entries.create(key, value, version, expires_at_ms, header.flags());
         let links = self.entries.header_mut(new);
         links.newer = header.newer;
@@ -850,7 +954,9 @@ impl Store {
     /// The list of an entry with these flags.
     #[inline]
     fn list_of(&self, flags: u8) -> usize {
-        if self.policy == Policy::S3Fifo && flags & MAIN != 0 {
+        if flags & PINNED != 0 {
+            PINS
+        } else if self.policy == Policy::S3Fifo && flags & MAIN != 0 {
             SECOND
         } else {
             FIRST
@@ -946,7 +1052,8 @@ impl Store {
             live,
             "index and slots hold different numbers of entries"
         );
-        let (mut listed, mut bytes, mut records) = (0, [0; 3], [0; 3]);
+        let (mut listed, mut bytes, mut records) = (0, [0; 4], [0; 4]);
+        let mut census = Census::default();
         for (number, list) in self.lists.iter().enumerate() {
             let (mut kept, offered) = (NIL, records[GIVEN_UP]);
             for entry in list.checked(&self.entries) {
@@ -961,6 +1068,8 @@ impl Store {
                     self.snapshot.is_some() || flags & PARITY == self.parity,
                     "a snapshot missed an entry"
                 );
+                assert!(flags & (PINNED | EXPIRES) != PINNED, "a pinned entry has no expiry");
+                census.add(self.entries.database(entry), flags, self.entries.cost(entry));
                 let account = self.account_of(flags);
                 if account != GIVEN_UP {
                     assert_eq!(
@@ -980,6 +1089,7 @@ impl Store {
             );
         }
         assert_eq!((bytes, records), (self.bytes, self.records), "a list is miscounted");
+        assert_eq!(census, self.census, "databases or pins are miscounted");
         assert_eq!(listed, live, "an entry is in no list");
     }
 }

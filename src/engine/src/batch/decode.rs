@@ -3,7 +3,7 @@
 use super::{Configuration, HEADER_BYTES, MAX_BATCH_BYTES, MAX_OPERATIONS, Operation, code, flag};
 use crate::codec::Reader;
 use crate::command::{Command, Condition};
-use crate::config::{MAX_VALUE_BYTES, Policy};
+use crate::config::{DATABASES, MAX_VALUE_BYTES, Policy};
 use crate::format;
 use crate::session::{SESSION_WINDOW, SessionLimits, SessionWrite};
 
@@ -161,8 +161,29 @@ impl<'a> Iterator for Operations<'a> {
 
 impl ExactSizeIterator for Operations<'_> {}
 
-/// Reads one operation; `total` is the length of the entry, for error messages.
+/// Reads one operation with its database; `total` is the length of the entry, for error messages.
+#[inline]
 fn next<'a>(reader: &mut Reader<'a>, total: usize) -> Result<Operation<'a>, BatchError> {
+    if reader.clone().u8() == Some(code::DATABASE) {
+        return next_in_database(reader, total);
+    }
+    unprefixed(reader, total)
+}
+
+#[inline(never)]
+fn next_in_database<'a>(reader: &mut Reader<'a>, total: usize) -> Result<Operation<'a>, BatchError> {
+    let offset = total.saturating_sub(reader.remaining());
+    let prefix = reader.take(2).ok_or(BatchError::Truncated { offset })?;
+    let mut operation = unprefixed(reader, total)?;
+    match (&mut operation, prefix[1]) {
+        (Operation::Command { database, .. }, number @ 1..DATABASES) => *database = number,
+        _ => return Err(Fields { reader, offset }.invalid("database")),
+    }
+    Ok(operation)
+}
+
+/// Reads one operation from its code on.
+fn unprefixed<'a>(reader: &mut Reader<'a>, total: usize) -> Result<Operation<'a>, BatchError> {
     let offset = total.saturating_sub(reader.remaining());
     let mut fields = Fields { reader, offset };
     let code = fields.need(Reader::u8)?;
@@ -261,7 +282,11 @@ fn next<'a>(reader: &mut Reader<'a>, total: usize) -> Result<Operation<'a>, Batc
         code::RAISE_INDEX => return fields.raised_index().map(Operation::RaiseIndex),
         _ => return Ok(Operation::AllocateReplicaId),
     };
-    Ok(Operation::Command { command, session })
+    Ok(Operation::Command {
+        command,
+        session,
+        database: 0,
+    })
 }
 
 /// The flags an operation may have; `None` if there is no such operation.

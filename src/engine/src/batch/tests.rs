@@ -46,7 +46,11 @@ impl Owned {
             ),
             Owned::Other(operation) => return *operation,
         };
-        Operation::Command { command, session }
+        Operation::Command {
+            command,
+            session,
+            database: 0,
+        }
     }
 }
 
@@ -200,6 +204,7 @@ fn format_version_1_is_frozen() {
     writer
         .push(&Operation::Command {
             command: put,
+            database: 0,
             session: Some(session),
         })
         .unwrap();
@@ -265,10 +270,21 @@ fn the_largest_operation_fits_an_empty_entry_and_bytes_are_bounded() {
         first_unacked: 1,
     });
     let mut writer = BatchWriter::new();
-    assert_eq!(writer.push(&Operation::Command { command, session }), Ok(0));
+    assert_eq!(
+        writer.push(&Operation::Command {
+            command,
+            session,
+            database: 0
+        }),
+        Ok(0)
+    );
     let one = writer.len_bytes();
     assert_eq!(
-        writer.push(&Operation::Command { command, session }),
+        writer.push(&Operation::Command {
+            command,
+            session,
+            database: 0
+        }),
         Err(PushError::Full)
     );
     assert_eq!(
@@ -317,7 +333,14 @@ fn illegal_operations_are_refused() {
             first_unacked,
         });
         let refused = Err(PushError::SessionWindow { seq, first_unacked });
-        assert_eq!(writer.push(&Operation::Command { command, session }), refused);
+        assert_eq!(
+            writer.push(&Operation::Command {
+                command,
+                session,
+                database: 0
+            }),
+            refused
+        );
     }
     let command = Command::Evict {
         hash: 1,
@@ -329,7 +352,11 @@ fn illegal_operations_are_refused() {
         first_unacked: 1,
     });
     assert_eq!(
-        writer.push(&Operation::Command { command, session }),
+        writer.push(&Operation::Command {
+            command,
+            session,
+            database: 0
+        }),
         Err(PushError::SessionOnVictim)
     );
     assert!(writer.is_empty());

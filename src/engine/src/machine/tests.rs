@@ -39,6 +39,7 @@ fn apply(machine: &mut Machine, index: u64, time_ms: u64, operations: &[Operatio
 fn numbered(command: Command<'_>, seq: u64) -> Operation<'_> {
     Operation::Command {
         command,
+        database: 0,
         session: Some(SessionWrite {
             session: 1,
             seq,

@@ -56,6 +56,7 @@ impl Shard {
             Command::Evict { version, .. } | Command::Expire { version, .. } => {
                 // The log names it by its hash, and who is told by its key.
                 let entry = self.store.find_version(hash, version);
+                let entry = entry.filter(|&entry| self.store.database_of(entry) == 0);
                 let key = entry.map(|entry| self.store.key(entry).to_vec());
                 let outcome = self.apply(command);
                 let kind = match command {

@@ -9,14 +9,15 @@
 //!   16  u128  digest of the entries
 //!   32  u64   bytes above the budget that a cut of it left behind
 //!   40  u64   records above it
-//!   48  the rest of the state, as `crate::machine` has it
+//!   48  [u8 64, if any entry is in a database other than 0]
+//!       the rest of the state, as `crate::machine` has it
 //!
 //! entries chunk: one after the other
 //!    0  u16   key length
 //!    2  u32   value length
 //!    6  u64   version
 //!   14  u64   expires_at_ms, 0 = never
-//!   22  u8    recency, 0 (cold) to 7
+//!   22  u8    bits 0-2 recency, 0 (cold) to 7; bit 3 pinned; bits 4-7 database
 //!   23  key, value
 //! ```
 
@@ -28,6 +29,10 @@ use crate::{SnapshotEntry, SnapshotHead, Tolerated, Version};
 /// What the state chunk begins with.
 const STATE_BYTES: usize = 48;
 
+/// Marks an image with numbered databases. A release without them reads it as an unknown version of the state and refuses the image, so
+/// its backup cannot take their keys for keys of database 0.
+const HAS_DATABASES: u8 = 64;
+
 /// What an entry takes beside key and value.
 pub const ENTRY_BYTES: usize = 23;
 
@@ -38,13 +43,15 @@ pub fn encode_state(entries: &SnapshotHead, head: &Head, out: &mut Vec<u8>) {
     out.extend(entries.state_hash.to_le_bytes());
     out.extend(entries.tolerated.bytes.to_le_bytes());
     out.extend(entries.tolerated.records.to_le_bytes());
+    out.extend(entries.has_databases.then_some(HAS_DATABASES));
     head.encode(out);
 }
 
 /// Reads the payload of the state chunk.
 pub fn decode_state(payload: &[u8]) -> Result<(SnapshotHead, Head), HeadError> {
     let (entries, head) = payload.split_at_checked(STATE_BYTES).ok_or(HeadError::Malformed)?;
-    let head = Head::decode(head)?;
+    let marked = head.strip_prefix(&[HAS_DATABASES]);
+    let head = Head::decode(marked.unwrap_or(head))?;
     let entries = SnapshotHead {
         index: head.index.checked_add(head.index_offset).ok_or(HeadError::Malformed)?,
         time_ms: head.time_ms,
@@ -55,6 +62,7 @@ pub fn decode_state(payload: &[u8]) -> Result<(SnapshotHead, Head), HeadError> {
             bytes: u64_at(entries, 32),
             records: u64_at(entries, 40),
         },
+        has_databases: marked.is_some(),
     };
     Ok((entries, head))
 }
@@ -68,7 +76,7 @@ pub fn encode_entry(entry: &SnapshotEntry<'_>, out: &mut Vec<u8>) {
     out.extend(entry.version.get().to_le_bytes());
     let lasting = active(Mutant::TtlNotInSnapshot);
     out.extend(if lasting { 0 } else { entry.expires_at_ms }.to_le_bytes());
-    out.push(entry.recency);
+    out.push(entry.recency.min(SnapshotEntry::HOTTEST) | u8::from(entry.is_pinned) << 3 | entry.database << 4);
     out.extend_from_slice(entry.key);
     out.extend_from_slice(entry.value);
 }
@@ -80,6 +88,7 @@ pub fn decode_entry(bytes: &[u8]) -> Option<(SnapshotEntry<'_>, &[u8])> {
     let (key, rest) = rest.split_at_checked(u16::from_le_bytes([head[0], head[1]]).into())?;
     let (value, rest) = rest.split_at_checked(u32_at(head, 2) as usize)?;
     let entry = SnapshotEntry {
+        database: head[22] >> 4,
         key,
         value,
         version: Version::from(if active(Mutant::VersionNotInSnapshot) {
@@ -88,7 +97,8 @@ pub fn decode_entry(bytes: &[u8]) -> Option<(SnapshotEntry<'_>, &[u8])> {
             u64_at(head, 6)
         }),
         expires_at_ms: u64_at(head, 14),
-        recency: head[22],
+        is_pinned: head[22] & 1 << 3 != 0,
+        recency: head[22] & SnapshotEntry::HOTTEST,
     };
     Some((entry, rest))
 }

@@ -494,6 +494,8 @@ fn a_restored_shard_is_the_same_state() {
             value: b"",
             version: crate::Version::new(1, 0),
             expires_at_ms: 0,
+            database: 0,
+            is_pinned: false,
             recency: 9,
         };
         let mut restore = Shard::restore(config, head);

@@ -368,6 +368,7 @@ fn entries_and_sessions_whose_time_has_come_are_swept() {
             operation: Operation::Command {
                 command: put(b"k", b"v", 0),
                 session: Some(session),
+                database: 0,
             },
         }];
         let now = super::runtime::Ambient::now(&bench);

@@ -7,7 +7,7 @@ use bytes::BytesMut;
 use generation_access::{Grants, Permission};
 use generation_proto::reply::HelloReply;
 use generation_proto::request::Hello;
-use generation_proto::{Limits, MAJOR, MINOR, Operation, ReplyOptions, Status, close_code};
+use generation_proto::{Limits, MAJOR, MINOR, Operation, ReplyOptions, Request, Status, close_code};
 
 use super::access::{Access, Decision};
 use super::channels::is_heavy;
@@ -99,8 +99,9 @@ impl Admission {
         cx: &mut Context<'_>,
         channel: ChannelRef,
         origin: Origin,
-        operation: &Operation<'_>,
+        request: &Request<'_>,
     ) -> Verdict {
+        let operation = &request.operation;
         let is_full = cx.replies.channels().is_full(channel);
         let Some(channel) = cx.replies.channels_mut().get_mut(channel) else {
             return Verdict::Done;
@@ -129,7 +130,7 @@ impl Admission {
         } else {
             match cx
                 .access
-                .decide((&mut client.principal, client.remote), operation, cx.stats)
+                .decide((&mut client.principal, client.remote), request, cx.stats)
             {
                 Decision::Execute if client.forwards => return Verdict::Forward,
                 Decision::Execute => return Verdict::Execute,

@@ -5,7 +5,7 @@ use generation_engine::{Command, Condition};
 use generation_proto::request::Scan;
 
 use crate::env::disk::Disk;
-use crate::shard::group::Read;
+use crate::shard::group::{PageKind, Read};
 use crate::shard::local::{LocalShards, Member};
 use crate::types::origin::Origin;
 
@@ -17,6 +17,7 @@ pub(super) struct Reader {
     pub(super) place: u32,
     /// Code of the requested consistency.
     pub(super) consistency: u8,
+    pub(super) database: u8,
 }
 
 /// One turn's operations on one shard.
@@ -26,13 +27,13 @@ pub(super) struct Batch<'t> {
     pub(super) keys: Vec<&'t [u8]>,
     pub(super) hashes: Vec<u64>,
     pub(super) readers: Vec<Reader>,
-    /// Writes outside sessions. Only a standalone shard, which applies them at once, has their hashes.
+    /// Writes to database 0 outside sessions. Only a standalone shard, which applies them at once, has their hashes.
     pub(super) writes: Vec<(Origin, Command<'t>)>,
     pub(super) write_hashes: Vec<u64>,
-    /// Writes in sessions and other log operations, in arrival order.
+    /// All other writes and log operations, in arrival order.
     pub(super) operations: Vec<(Origin, Operation<'t>)>,
-    /// Scans, with whether each wants values.
-    pub(super) pages: Vec<(Reader, bool, Scan<'t>)>,
+    /// Scans and counts.
+    pub(super) pages: Vec<(Reader, PageKind, Scan<'t>)>,
     /// Reads of a replicated shard that have a deadline or a weaker consistency.
     pub(super) relaxed: Vec<Read>,
     is_listed: bool,
@@ -56,8 +57,8 @@ impl Batch<'_> {
             operations: recycle(self.operations, |(origin, _)| {
                 (origin, Operation::CloseSession { session: 0 })
             }),
-            pages: recycle(self.pages, |(reader, values, scan)| {
-                (reader, values, Scan { prefix: &[], ..scan })
+            pages: recycle(self.pages, |(reader, kind, scan)| {
+                (reader, kind, Scan { prefix: &[], ..scan })
             }),
             relaxed: self.relaxed,
             is_listed: false,
@@ -91,7 +92,7 @@ impl<'t> Batcher<'t> {
     #[inline]
     pub(super) fn add_lookup<D: Disk>(&mut self, shard: u16, member: &Member<D>, key: &'t [u8], reader: Reader) {
         let hash = match member {
-            Member::Standalone(standalone) => standalone.shard().hash(key),
+            Member::Standalone(standalone) => standalone.shard().hash_in(reader.database, key),
             // A group looks the key up after its ReadIndex round.
             Member::Group(_) | Member::Elsewhere => 0,
         };
@@ -114,8 +115,8 @@ impl<'t> Batcher<'t> {
         self.batch(shard).operations.push((origin, operation));
     }
 
-    pub(super) fn add_page(&mut self, reader: Reader, values: bool, scan: Scan<'t>) {
-        self.batch(scan.shard).pages.push((reader, values, scan));
+    pub(super) fn add_page(&mut self, reader: Reader, kind: PageKind, scan: Scan<'t>) {
+        self.batch(scan.shard).pages.push((reader, kind, scan));
     }
 
     pub(super) fn add_relaxed(&mut self, shard: u16, read: Read) {

@@ -32,9 +32,11 @@ pub(crate) fn is_heavy(opcode: u8) -> bool {
     const MULTI_GET: u8 = Opcode::MultiGet.code();
     const KEYS: u8 = Opcode::Keys.code();
     const ENTRIES: u8 = Opcode::Entries.code();
+    const SCAN: u8 = Opcode::Scan.code();
+    const COUNT: u8 = Opcode::Count.code();
     const STATS: u8 = Opcode::Stats.code();
     const DIAGNOSTICS: u8 = Opcode::Diagnostics.code();
-    matches!(opcode, MULTI_GET | KEYS | ENTRIES | STATS | DIAGNOSTICS)
+    matches!(opcode, MULTI_GET | KEYS | ENTRIES | SCAN | COUNT | STATS | DIAGNOSTICS)
 }
 
 /// A deferred request, with its arrival and its deadline.

@@ -8,15 +8,14 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use generation_engine::session::{self, SessionWrite};
-use generation_engine::{Command, Condition, Version, batch};
+use generation_engine::{Command, Condition, Version, batch, format};
 use generation_proto::access::Verb as AccessVerb;
 use generation_proto::backup::Backup;
 use generation_proto::diagnostics::Topic;
 use generation_proto::limits::SESSION_WINDOW;
 use generation_proto::request::{Scan, ShardSession, put_parts};
 use generation_proto::{
-    Condition as WireCondition, Consistency, Limits, Opcode, Operation, Request, RequestOptions, Session, Side, Status,
-    Watch,
+    Condition as WireCondition, Consistency, Limits, Opcode, Operation, Request, RequestOptions, Side, Status, Watch,
 };
 
 use super::access::Access;
@@ -36,7 +35,7 @@ use super::router::Router;
 use super::watches::{Sink, Watches};
 use crate::cluster::controller::Question;
 use crate::env::disk::Disk;
-use crate::shard::group::{Read, What};
+use crate::shard::group::{PageKind, Read, What};
 use crate::shard::local::LocalShards;
 use crate::types::ids::CoreId;
 use crate::types::mesh::{MeshMessage, WatchRequest};
@@ -152,6 +151,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
                 origin,
                 place,
                 consistency: 0,
+                database: 0,
             };
             self.batcher.add_lookup(shard, member, key, reader);
         }
@@ -184,7 +184,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
                     limits: &self.limits,
                     stopping: self.moment.stopping,
                 };
-                self.admission.admit(cx, channel, origin, &request.operation)
+                self.admission.admit(cx, channel, origin, &request)
             }
             Source::Mesh { .. } => Verdict::Execute,
         };
@@ -222,13 +222,13 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
                     expires_at_ms: self.expires_at(shard, options.ttl_ms),
                     condition,
                 };
-                self.write(shard, origin, command, options.session);
+                self.write(shard, origin, command, options);
             }
-            Operation::Delete { key } => self.write(shard, origin, Command::Delete { key, condition }, options.session),
-            Operation::Incr { key, delta } => self.write(shard, origin, Command::Incr { key, delta }, options.session),
+            Operation::Delete { key } => self.write(shard, origin, Command::Delete { key, condition }, options),
+            Operation::Incr { key, delta } => self.write(shard, origin, Command::Incr { key, delta }, options),
             Operation::Touch { key } => {
                 let expires_at_ms = self.expires_at(shard, options.ttl_ms);
-                self.write(shard, origin, Command::Touch { key, expires_at_ms }, options.session);
+                self.write(shard, origin, Command::Touch { key, expires_at_ms }, options);
             }
             Operation::MultiGet(_) | Operation::MultiPut(_) | Operation::MultiDelete(_) => self.multi(admitted),
             Operation::Txn(_) | Operation::TxnRead(_) | Operation::DeletePrefix(_) => {
@@ -238,8 +238,10 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
                     "this node does not execute transactions",
                 );
             }
-            Operation::Keys(scan) => self.page(admitted, scan, false),
-            Operation::Entries(scan) => self.page(admitted, scan, true),
+            Operation::Keys(scan) => self.page(admitted, scan, PageKind::Keys),
+            Operation::Entries(scan) => self.page(admitted, scan, PageKind::Entries),
+            Operation::Scan(scan) => self.page(admitted, scan, PageKind::Scan),
+            Operation::Count { databases, .. } => self.count(admitted, shard, databases),
             Operation::Watch(watch) => self.watch(admitted, &watch),
             Operation::OpenSession(session) => self.open_session(origin, session),
             Operation::CloseSession(ShardSession { id: session, .. }) => {
@@ -296,9 +298,11 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
     /// The shard that an operation is about, if there is exactly one.
     fn shard_of(&self, operation: &Operation<'_>) -> Option<u16> {
         match *operation {
-            Operation::Keys(scan) | Operation::Entries(scan) => Some(scan.shard),
+            Operation::Keys(scan) | Operation::Entries(scan) | Operation::Scan(scan) => Some(scan.shard),
             Operation::OpenSession(session) | Operation::CloseSession(session) => Some(session.shard),
-            Operation::TakeSnapshot { shard } | Operation::MoveShard { shard, .. } => Some(shard),
+            Operation::Count { shard, .. } | Operation::TakeSnapshot { shard } | Operation::MoveShard { shard, .. } => {
+                Some(shard)
+            }
             Operation::Backup(request) => Backups::<D>::shard_of(request),
             _ => operation.key().map(|key| self.router.shard_of(key)),
         }
@@ -446,11 +450,24 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
             Operation::Get { key } => return self.read(admitted, shard, origin, key),
             _ => unreachable!("invariant: a part is a get, a put or a delete"),
         };
-        self.write(shard, origin, command, part.options.session);
+        self.write(shard, origin, command, &part.options);
     }
 
-    fn write(&mut self, shard: u16, origin: Origin, command: Command<'t>, session: Option<Session>) {
-        let Some(session) = session else {
+    fn write(&mut self, shard: u16, origin: Origin, command: Command<'t>, options: &RequestOptions) {
+        let database = options.database;
+        if database != 0 && !self.has_databases() {
+            let message = "databases 1 to 15 need every node to run this release: finish the upgrade first";
+            return self.reject(origin, Status::UnsupportedOption, message);
+        }
+        let operation = |session| batch::Operation::Command {
+            command,
+            session,
+            database,
+        };
+        let Some(session) = options.session else {
+            if database != 0 {
+                return self.batcher.add_operation(shard, origin, operation(None));
+            }
             return self
                 .batcher
                 .add_write(shard, self.shards.member(shard), origin, command);
@@ -462,12 +479,16 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         };
         let window = self.session_window;
         if session.in_window() && session.seq - session.first_unacked < window {
-            let session = Some(session);
-            let operation = batch::Operation::Command { command, session };
-            return self.batcher.add_operation(shard, origin, operation);
+            return self.batcher.add_operation(shard, origin, operation(Some(session)));
         }
         let message = format!("the session has {window} unacknowledged writes; wait for their replies");
         self.replies.refuse(origin, Status::Busy, &message);
+    }
+
+    /// Whether every node understands log entries about numbered databases.
+    fn has_databases(&self) -> bool {
+        let context = self.shards.context();
+        context.is_none_or(|context| context.agreement.get().format >= format::ATOMIC)
     }
 
     fn open_session(&mut self, origin: Origin, request: ShardSession) {
@@ -487,10 +508,21 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         }
     }
 
-    fn page(&mut self, admitted: &Admitted<'t>, scan: Scan<'t>, values: bool) {
-        let what = |payload: &Bytes| What::page(&scan, values, payload);
+    /// A count waits for the same freshness as a page does, and travels as one.
+    fn count(&mut self, admitted: &Admitted<'t>, shard: u16, databases: u16) {
+        let whole = Scan {
+            shard,
+            limit: 1,
+            cursor: 0,
+            prefix: &[],
+        };
+        self.page(admitted, whole, PageKind::Count(databases));
+    }
+
+    fn page(&mut self, admitted: &Admitted<'t>, scan: Scan<'t>, kind: PageKind) {
+        let what = |payload: &Bytes| What::page(&scan, kind, payload);
         if let Some(reader) = self.reader(admitted, scan.shard, admitted.origin, what) {
-            self.batcher.add_page(reader, values, scan);
+            self.batcher.add_page(reader, kind, scan);
         }
     }
 
@@ -509,6 +541,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
             let read = Read {
                 origin,
                 what: what(&admitted.incoming.frame.payload),
+                database: admitted.request.options.database,
                 consistency,
                 deadline,
             };
@@ -523,6 +556,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
             origin,
             place: admitted.place,
             consistency: consistency.code(),
+            database: admitted.request.options.database,
         })
     }
 

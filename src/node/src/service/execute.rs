@@ -113,8 +113,8 @@ impl Executor<'_> {
                 self.read_expired(shard, standalone, batch);
             }
         }
-        for (reader, values, scan) in batch.pages.drain(..) {
-            if self.read_page(standalone.shard(), (true, Freshness::Newest), &reader, values, &scan) {
+        for (reader, kind, scan) in batch.pages.drain(..) {
+            if self.read_page(standalone.shard_mut(), (true, Freshness::Newest), &reader, kind, &scan) {
                 standalone.propose_expiry(self.time.now_ms, &[]);
             }
         }

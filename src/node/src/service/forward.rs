@@ -68,7 +68,11 @@ const CALL_TIME_PER_BYTE: Duration = Duration::from_micros(4);
 /// Whether an operation is executed by a shard's replicas, so that it can be forwarded.
 pub(super) fn is_forwardable(opcode: Opcode) -> bool {
     let is_single_write = opcode.is_write() && !matches!(opcode, Opcode::MultiPut | Opcode::MultiDelete);
-    is_single_write || matches!(opcode, Opcode::Get | Opcode::Keys | Opcode::Entries)
+    is_single_write
+        || matches!(
+            opcode,
+            Opcode::Get | Opcode::Keys | Opcode::Entries | Opcode::Scan | Opcode::Count
+        )
 }
 
 /// A request to forward.

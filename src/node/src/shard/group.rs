@@ -145,12 +145,23 @@ pub(crate) enum Token {
     Expired(Box<Read>),
 }
 
+/// What a read of a whole shard returns.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PageKind {
+    Keys,
+    Entries,
+    /// Keys, with a 32-bit cursor.
+    Scan,
+    /// The key counts of the databases in this bit mask.
+    Count(u16),
+}
+
 /// The target of a read.
 #[derive(Debug, Clone)]
 pub(crate) enum What {
     Entry(Bytes),
     Page {
-        values: bool,
+        kind: PageKind,
         limit: u32,
         cursor: u64,
         prefix: Bytes,
@@ -159,9 +170,9 @@ pub(crate) enum What {
 
 impl What {
     /// A page of a scan whose prefix is a part of `payload`.
-    pub(crate) fn page(scan: &Scan<'_>, values: bool, payload: &Bytes) -> Self {
+    pub(crate) fn page(scan: &Scan<'_>, kind: PageKind, payload: &Bytes) -> Self {
         Self::Page {
-            values,
+            kind,
             limit: scan.limit,
             cursor: scan.cursor,
             prefix: payload.slice_ref(scan.prefix),
@@ -174,6 +185,7 @@ impl What {
 pub(crate) struct Read {
     pub(crate) origin: Origin,
     pub(crate) what: What,
+    pub(crate) database: u8,
     pub(crate) consistency: Consistency,
     /// Its deadline.
     pub(crate) deadline: Option<Instant>,

@@ -45,7 +45,7 @@ impl Planner {
     pub(crate) fn make_room<'a, 'c: 'a>(
         &mut self,
         log: &mut impl Log,
-        commands: impl Iterator<Item = &'a Command<'c>> + Clone,
+        commands: impl Iterator<Item = (u8, &'a Command<'c>)> + Clone,
         pending: Growth,
     ) -> Option<Growth> {
         let growth = log.with_machine(|machine| {
@@ -70,15 +70,15 @@ impl Planner {
     /// Plans one operation of a batch that does not fit as a whole, and returns its growth. `None`: the `pending` writes take its room and
     /// cannot be evicted yet, so it must not be appended.
     pub(crate) fn admit(&mut self, log: &mut impl Log, operation: &Operation<'_>, pending: Growth) -> Option<Growth> {
-        let Some(command) = operation.command() else {
+        let Some((database, command)) = operation.scoped_command() else {
             return Some((0, 0));
         };
         if pending == (0, 0) {
             // The batch's earlier writes are applied, and may be its victims.
-            self.make_room(log, std::iter::once(command), pending);
+            self.make_room(log, std::iter::once((database, command)), pending);
         }
         log.with_machine(|machine| {
-            let growth = machine.shard().needs(command);
+            let growth = machine.shard_mut().in_database(database, |shard| shard.needs(command));
             let (bytes, records) = sum(pending, growth);
             // A write that does not fit by itself is rejected when it is applied.
             (pending == (0, 0) || growth == (0, 0) || machine.shard().has_room(bytes, records)).then_some(growth)

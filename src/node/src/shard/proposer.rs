@@ -577,7 +577,7 @@ impl<K> Proposer<K> {
         let (mut pending, mut whole) = ((0, 0), Some((0, 0)));
         if !self.spares_all {
             pending = self.pending(replica);
-            let commands = writes.iter().filter_map(|write| write.operation.command());
+            let commands = writes.iter().filter_map(|write| write.operation.scoped_command());
             whole = planner.make_room(&mut self.tail(replica, now), commands, pending);
         }
         let mut growth = whole.unwrap_or_default();

@@ -98,7 +98,7 @@ impl<T> Standalone<T> {
     pub(crate) fn propose(&mut self, now_ms: u64, batch: &mut Vec<(T, Command<'_>)>, mut hashes: &[u64]) {
         let state = &mut self.state;
         state.next_entry(now_ms);
-        let commands = batch.iter().map(|(_, command)| command);
+        let commands = batch.iter().map(|(_, command)| (0, command));
         let fits = self.planner.make_room(state, commands, (0, 0)).is_some();
         if state.history.is_some() || !fits {
             let operations = batch.drain(..).map(|(token, command)| (token, command.into()));
@@ -120,7 +120,7 @@ impl<T> Standalone<T> {
     /// Applies and drains operations of any kind.
     pub(crate) fn propose_operations(&mut self, now_ms: u64, batch: &mut Vec<(T, Operation<'_>)>) {
         self.state.next_entry(now_ms);
-        let commands = batch.iter().filter_map(|(_, operation)| operation.command());
+        let commands = batch.iter().filter_map(|(_, operation)| operation.scoped_command());
         let fits = self.planner.make_room(&mut self.state, commands, (0, 0)).is_some();
         self.apply_each(batch.drain(..), fits);
     }
@@ -385,6 +385,7 @@ mod tests {
         let mut replica: Standalone<u32> = Standalone::new(ShardConfig::default(), SessionLimits::default());
         let incr = |session| Operation::Command {
             command: Command::Incr { key: b"n", delta: 5 },
+            database: 0,
             session: Some(SessionWrite {
                 session,
                 seq: 1,

@@ -210,6 +210,7 @@ async fn write(env: &SimEnv, common: &Rc<Shared>, op: &Op, shard: u16, session: 
     }
     push(&Operation::Command {
         command: command(op),
+        database: 0,
         session,
     });
     let (sender, receiver) = super::bus::slot();

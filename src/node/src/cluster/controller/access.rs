@@ -38,6 +38,11 @@ impl<D: Disk> Controller<D> {
             ));
         }
         let wanted: Versioned = messages::decode(body).map_err(|error| refused(error.0))?;
+        if wanted.policy.names_databases() && cluster.config().is_none_or(|config| config.format < format::ATOMIC) {
+            return Err(refused(
+                "grants on databases need every node to run this release: start the nodes that are down, and upgrade the older ones",
+            ));
+        }
         let reply = |stored, version| Bytes::from(messages::encode(&Written { stored, version }));
         let version = match self.stored_policy()? {
             Some(stored) if stored.policy == wanted.policy => return Ok((Vec::new(), reply(true, stored.version))),

@@ -724,12 +724,7 @@ impl<D: Disk> Controller<D> {
                 expires_at_ms: 0,
                 condition,
             };
-            batch
-                .push(&Operation::Command {
-                    command: put,
-                    session: None,
-                })
-                .map_err(|_| Unwritten::TooLong)?;
+            batch.push(&Operation::from(put)).map_err(|_| Unwritten::TooLong)?;
             let time_ms = replica.machine().with(|machine| machine.shard().shard_time_ms());
             let (sender, receiver) = LocalOneshot::channel();
             replica.propose(batch.finish(time_ms).into(), move |outcome| {

@@ -124,7 +124,7 @@ pub(super) fn state_of(cluster: &Cluster, config: &MachineConfig) -> Box<Machine
             expires_at_ms: 0,
             condition: Condition::None,
         };
-        state.apply_operation(&Operation::Command { command, session: None });
+        state.apply_operation(&Operation::from(command));
     }
     state
 }

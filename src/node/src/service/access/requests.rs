@@ -6,7 +6,7 @@ use bytes::Bytes;
 use generation_access::Permission;
 use generation_access::messages::{self, Versioned, Whoami};
 use generation_proto::access::Verb;
-use generation_proto::{Operation, Status};
+use generation_proto::{Operation, Request, Status};
 
 use super::rules::{self, Lack};
 use super::{Access, Principal, Proof};
@@ -26,10 +26,11 @@ impl Access {
     pub(in crate::service) fn decide(
         &mut self,
         (principal, remote): (&mut Principal, SocketAddr),
-        operation: &Operation<'_>,
+        request: &Request<'_>,
         stats: &mut NodeStats,
     ) -> Decision {
-        if let Err(lack) = rules::check(principal, operation) {
+        let operation = &request.operation;
+        if let Err(lack) = rules::check(principal, request.options.database, operation) {
             return self.deny((principal, remote), operation, &lack, stats);
         }
         if let Some((start, _)) = rules::watched(operation) {

@@ -4,6 +4,7 @@ use generation_access::{Grants, Permission};
 use generation_proto::access::Verb as AccessVerb;
 use generation_proto::cluster::Verb;
 use generation_proto::diagnostics::Topic;
+use generation_proto::keyspace::databases_in;
 use generation_proto::txn::Step;
 use generation_proto::{Operation, Watch};
 
@@ -17,6 +18,7 @@ const SHOWN_BYTES: usize = 64;
 pub(super) struct Lack<'a> {
     permission: Permission,
     scope: Scope<'a>,
+    database: u8,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -29,11 +31,11 @@ enum Scope<'a> {
 
 /// Checks an operation. One that names several keys, or a prefix, needs the permission for all of them.
 #[inline]
-pub(super) fn check<'a>(principal: &Principal, operation: &Operation<'a>) -> Result<(), Lack<'a>> {
+pub(super) fn check<'a>(principal: &Principal, database: u8, operation: &Operation<'a>) -> Result<(), Lack<'a>> {
     use Permission::{Admin, Backup, Read, Write};
-    let grants = &*principal.grants;
+    let grants = principal.grants.in_database(database);
     let on_key = |permission, key| need(grants, permission, Scope::Key(key));
-    let any = |permission| need(grants, permission, Scope::Any);
+    let any = |permission| need(&principal.grants, permission, Scope::Any);
     match *operation {
         Operation::Hello(_) | Operation::Ping { .. } | Operation::Map | Operation::Stats | Operation::Leaders => Ok(()),
         Operation::Get { key } => on_key(Read, key),
@@ -56,7 +58,11 @@ pub(super) fn check<'a>(principal: &Principal, operation: &Operation<'a>) -> Res
                 .try_for_each(|step| on_key(Read, step.key))
         }
         Operation::DeletePrefix(step) => need(grants, Write, Scope::Prefix(step.prefix)),
-        Operation::Keys(scan) | Operation::Entries(scan) => need(grants, Read, Scope::Prefix(scan.prefix)),
+        Operation::Keys(scan) | Operation::Entries(scan) | Operation::Scan(scan) => {
+            need(grants, Read, Scope::Prefix(scan.prefix))
+        }
+        Operation::Count { databases, .. } => databases_in(databases)
+            .try_for_each(|database| need(principal.grants.in_database(database), Read, Scope::Prefix(&[]))),
         Operation::OpenSession(_) | Operation::CloseSession(_) => any(Write),
         Operation::Watch(_)
         | Operation::Access {
@@ -146,7 +152,11 @@ fn need<'a>(grants: &Grants, permission: Permission, scope: Scope<'a>) -> Result
     if is_allowed {
         Ok(())
     } else {
-        Err(Lack { permission, scope })
+        Err(Lack {
+            permission,
+            scope,
+            database: grants.database(),
+        })
     }
 }
 
@@ -158,11 +168,17 @@ impl Lack<'_> {
             let more = if bytes.len() > SHOWN_BYTES { "..." } else { "" };
             format!("\"{}{more}\"", bytes[..bytes.len().min(SHOWN_BYTES)].escape_ascii())
         };
+        let place = match self.database {
+            0 => String::new(),
+            database => format!(" in database {database}"),
+        };
         match self.scope {
-            Scope::Key(key) => format!("{identity} may not {permission} the key {}", show(key)),
-            Scope::Prefix([]) => format!("{identity} may not {permission} every key: name a prefix that it is granted"),
+            Scope::Key(key) => format!("{identity} may not {permission} the key {}{place}", show(key)),
+            Scope::Prefix([]) => {
+                format!("{identity} may not {permission} every key{place}: name a prefix that it is granted")
+            }
             Scope::Prefix(prefix) => format!(
-                "{identity} may not {permission} every key with the prefix {}",
+                "{identity} may not {permission} every key with the prefix {}{place}",
                 show(prefix)
             ),
             Scope::Any if permission.takes_prefix() => format!("{identity} may not {permission} any key"),

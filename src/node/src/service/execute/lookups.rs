@@ -2,6 +2,7 @@
 
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::{Cursor, EntryRef, Shard, Version};
+use generation_proto::keyspace::{KeyCount, KeyCounts, databases_in};
 use generation_proto::limits::FRAME_OVERHEAD;
 use generation_proto::reply::{Page, PageEntry, ReplyTemplate};
 use generation_proto::request::Scan;
@@ -9,6 +10,7 @@ use generation_proto::{Consistency, ReplyOptions, Status};
 
 use super::Executor;
 use crate::service::batcher::{Batch, Reader};
+use crate::shard::group::PageKind;
 use crate::shard::standalone::Standalone;
 use crate::types::origin::Origin;
 
@@ -59,7 +61,7 @@ impl Executor<'_> {
         );
         let newest = matches!(freshness, Freshness::Newest);
         let mut template = ReplyTemplate::new(&meta);
-        let each = |place: usize, entry: Option<EntryRef<'_>>| {
+        let mut each = |place: usize, entry: Option<EntryRef<'_>>| {
             let reader = &readers[place];
             let (status, version, expires_at_ms, value) = match entry {
                 Some(entry) => (Status::Ok, entry.version, entry.expires_at_ms, entry.value),
@@ -93,9 +95,15 @@ impl Executor<'_> {
                 deferred.push(reader.place);
             }
         };
-        match hashes {
-            Some(hashes) => state.get_batch_hashed(keys, hashes, each),
-            None => state.get_batch(keys, each),
+        let mut first = 0;
+        for run in readers.chunk_by(|a, b| a.database == b.database) {
+            let places = first..first + run.len();
+            let each = |place: usize, entry: Option<EntryRef<'_>>| each(first + place, entry);
+            state.in_database(run[0].database, |state| match hashes {
+                Some(hashes) => state.get_batch_hashed(&keys[places.clone()], &hashes[places.clone()], each),
+                None => state.get_batch(&keys[places.clone()], each),
+            });
+            first = places.end;
         }
     }
 
@@ -119,59 +127,21 @@ impl Executor<'_> {
     /// A follower does not answer then, because the leader may have extended them.
     pub(super) fn read_page(
         &mut self,
-        state: &Shard,
+        state: &mut Shard,
         (leads, freshness): (bool, Freshness),
         reader: &Reader,
-        values: bool,
+        kind: PageKind,
         scan: &Scan<'_>,
     ) -> bool {
-        let limits = self.node_limits;
-        // A page may exceed its byte budget by its last entry, and must still fit a frame.
-        let most = self.limits.max_frame_len() - FRAME_OVERHEAD / 2;
-        let page = &mut self.scratch.page;
-        page.clear();
-        page.resize(Page::LEN, 0);
-        let time = self.time;
-        let (mut count, mut late) = (0, false);
-        let mut resume = None;
-        let next = state.scan(
-            Cursor::from(scan.cursor),
-            scan.prefix,
-            scan.limit as usize,
-            limits.page_bytes,
-            limits.page_work,
-            |key, entry| {
-                if entry.expires_at_ms != 0 && entry.expires_at_ms <= time.now_ms {
-                    late = true;
-                    return;
-                }
-                let value = if values { entry.value } else { &[] };
-                let found = PageEntry {
-                    key,
-                    value,
-                    version: entry.version.get(),
-                    expires_at_ms: time.to_wall(entry.expires_at_ms),
-                };
-                // At least one entry, which may have been written under a higher value limit.
-                let is_full = count > 0 && page.len() + PageEntry::OVERHEAD + key.len() + value.len() > most;
-                if resume.is_some() || is_full {
-                    resume.get_or_insert_with(|| Cursor::from(state.hash(key)));
-                } else {
-                    found.encode(page);
-                    count += 1;
-                }
-            },
-        );
+        let (count, late) = if let PageKind::Count(databases) = kind {
+            self.encode_counts(state, databases);
+            (1, false)
+        } else {
+            state.in_database(reader.database, |state| self.encode_page(state, kind, scan))
+        };
         if late && !leads {
             return true;
         }
-        let next = resume.or(next);
-        let head = Page {
-            next: next.map_or(0, Cursor::get),
-            count,
-            done: next.is_none(),
-        };
-        page[..Page::LEN].copy_from_slice(&head.to_bytes());
         let mut meta = self.replies.meta(Status::Ok);
         meta.shard = scan.shard;
         meta.index = state.applied_index();
@@ -195,5 +165,64 @@ impl Executor<'_> {
         }
         self.scratch.page = page;
         late
+    }
+
+    fn encode_counts(&mut self, state: &Shard, databases: u16) {
+        let mut counts = KeyCounts::default();
+        for database in databases_in(databases).map(usize::from) {
+            let generation_engine::KeyCount { keys, expiring } = state.key_counts()[database];
+            counts.0[database] = KeyCount { keys, expiring };
+        }
+        self.scratch.page.clear();
+        counts.encode(&mut self.scratch.page);
+    }
+
+    /// Encodes a page into the scratch buffer. Returns the number of its entries, and whether it left any out that are due by the clock.
+    fn encode_page(&mut self, state: &Shard, kind: PageKind, scan: &Scan<'_>) -> (u32, bool) {
+        let limits = self.node_limits;
+        let coarse_bits = if kind == PageKind::Scan { Cursor::COARSE_BITS } else { 0 };
+        // A page may exceed its byte budget by its last entry, and must still fit a frame.
+        let most = self.limits.max_frame_len() - FRAME_OVERHEAD / 2;
+        let page = &mut self.scratch.page;
+        page.clear();
+        page.resize(Page::LEN, 0);
+        let time = self.time;
+        let (mut count, mut late) = (0, false);
+        let mut resume = None;
+        let next = state.scan_coarsely(
+            coarse_bits,
+            Cursor::from(scan.cursor << coarse_bits),
+            scan.prefix,
+            (scan.limit as usize, limits.page_bytes, limits.page_work),
+            |key, entry| {
+                if entry.expires_at_ms != 0 && entry.expires_at_ms <= time.now_ms {
+                    late = true;
+                    return;
+                }
+                let value = if kind == PageKind::Entries { entry.value } else { &[] };
+                let found = PageEntry {
+                    key,
+                    value,
+                    version: entry.version.get(),
+                    expires_at_ms: time.to_wall(entry.expires_at_ms),
+                };
+                // At least one entry, which may have been written under a higher value limit.
+                let is_full = count > 0 && page.len() + PageEntry::OVERHEAD + key.len() + value.len() > most;
+                if resume.is_some() || is_full {
+                    resume.get_or_insert_with(|| Cursor::from(state.hash(key)));
+                } else {
+                    found.encode(page);
+                    count += 1;
+                }
+            },
+        );
+        let next = resume.or(next);
+        let head = Page {
+            next: next.map_or(0, Cursor::get) >> coarse_bits,
+            count,
+            done: next.is_none(),
+        };
+        page[..Page::LEN].copy_from_slice(&head.to_bytes());
+        (count, late)
     }
 }

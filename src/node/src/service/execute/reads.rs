@@ -30,9 +30,14 @@ impl Executor<'_> {
                 });
                 if !self.scratch.expired.is_empty() {
                     let hash = |&(place, version): &(usize, Version)| {
-                        replica
-                            .machine()
-                            .with(|machine| (machine.shard().hash(batch.keys[place]), version))
+                        replica.machine().with(|machine| {
+                            (
+                                machine
+                                    .shard()
+                                    .hash_in(batch.readers[place].database, batch.keys[place]),
+                                version,
+                            )
+                        })
                     };
                     let expired: Vec<_> = self.scratch.expired.iter().map(hash).collect();
                     let late = self.scratch.expired.drain(..);
@@ -45,10 +50,10 @@ impl Executor<'_> {
                     proposer.propose_expiry(&replica, now, now_ms, tokens.zip(expired), &wake);
                 }
             }
-            for (reader, values, scan) in batch.pages.drain(..) {
-                let late = replica
-                    .machine()
-                    .with(|machine| self.read_page(machine.shard(), (true, Freshness::Newest), &reader, values, &scan));
+            for (reader, kind, scan) in batch.pages.drain(..) {
+                let late = replica.machine().with(|machine| {
+                    self.read_page(machine.shard_mut(), (true, Freshness::Newest), &reader, kind, &scan)
+                });
                 if late {
                     self.expire_what_is_due(group);
                 }
@@ -57,11 +62,12 @@ impl Executor<'_> {
             for (key, reader) in batch.keys.iter().zip(&batch.readers) {
                 batch.relaxed.push(lasting(self.requests, reader, key));
             }
-            for (reader, values, scan) in batch.pages.drain(..) {
+            for (reader, kind, scan) in batch.pages.drain(..) {
                 let payload = &self.requests[reader.place as usize].frame.payload;
                 batch.relaxed.push(Read {
                     origin: reader.origin,
-                    what: What::page(&scan, values, payload),
+                    what: What::page(&scan, kind, payload),
+                    database: reader.database,
                     consistency: Consistency::Linearizable,
                     deadline: self.requests[reader.place as usize].deadline,
                 });
@@ -194,6 +200,7 @@ impl Executor<'_> {
                     origin: read.origin,
                     place: place as u32,
                     consistency: read.consistency.code(),
+                    database: read.database,
                 };
                 match &read.what {
                     What::Entry(key) => {
@@ -201,7 +208,7 @@ impl Executor<'_> {
                         readers.push(reader);
                     }
                     What::Page {
-                        values,
+                        kind,
                         limit,
                         cursor,
                         prefix,
@@ -213,7 +220,7 @@ impl Executor<'_> {
                             prefix,
                         };
                         let decides = leads || decides_alone(read);
-                        let is_late = self.read_page(state, (decides, freshness), &reader, *values, &scan);
+                        let is_late = self.read_page(state, (decides, freshness), &reader, *kind, &scan);
                         page_is_late |= is_late && !decides_alone(read);
                         undecided.extend((is_late && !decides).then_some(read.origin));
                     }
@@ -221,11 +228,12 @@ impl Executor<'_> {
             }
             self.read(shard, state, (&keys, None), &readers, freshness);
             for (place, version) in self.scratch.expired.drain(..) {
-                expired.push((readers[place].place, (state.hash(keys[place]), version)));
+                let hash = state.hash_in(readers[place].database, keys[place]);
+                expired.push((readers[place].place, (hash, version)));
             }
             if !leads {
-                for key in keys {
-                    group.samples.note(|| state.hash(key));
+                for (key, reader) in keys.iter().zip(&readers) {
+                    group.samples.note(|| state.hash_in(reader.database, key));
                 }
             }
         });
@@ -354,6 +362,7 @@ fn lasting(incoming: &[Incoming], reader: &Reader, key: &[u8]) -> Read {
     Read {
         origin: reader.origin,
         what: What::Entry(from.frame.payload.slice_ref(key)),
+        database: reader.database,
         consistency: Consistency::Linearizable,
         deadline: from.lone_deadline(),
     }

@@ -8,7 +8,7 @@ use generation_proto::{Opcode, Status};
 use super::Executor;
 use crate::env::disk::Disk;
 use crate::service::observe::Waited;
-use crate::shard::group::{Group, Read, Token, What};
+use crate::shard::group::{Group, PageKind, Read, Token, What};
 use crate::shard::proposer::Answer;
 use crate::shard::timing::Timeline;
 
@@ -52,10 +52,12 @@ impl Executor<'_> {
         }
         let (opcode, key) = match &first.what {
             What::Entry(key) => (Opcode::Get, key),
-            What::Page {
-                values: true, prefix, ..
-            } => (Opcode::Entries, prefix),
-            What::Page { prefix, .. } => (Opcode::Keys, prefix),
+            What::Page { kind, prefix, .. } => match kind {
+                PageKind::Keys => (Opcode::Keys, prefix),
+                PageKind::Entries => (Opcode::Entries, prefix),
+                PageKind::Scan => (Opcode::Scan, prefix),
+                PageKind::Count(_) => (Opcode::Count, prefix),
+            },
         };
         let waited = Waited {
             shard,

@@ -8,7 +8,9 @@ use std::io::Write as _;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use generation_access::{Expiry, Grant, Name, Permission, Policy, Question, Serial, Subject, Token, TokenHash};
+use generation_access::{
+    DATABASES, Expiry, Grant, Name, Permission, Policy, Question, Serial, Subject, Token, TokenHash,
+};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 use serde_json::json;
@@ -55,6 +57,9 @@ enum Command {
         permission: Permission,
         /// The key, or the prefix of a scan or a watch [default: every key]
         key: Option<std::ffi::OsString>,
+        /// The database of the key.
+        #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u8).range(..i64::from(DATABASES)))]
+        database: u8,
         /// Serial number of the identity's certificate.
         #[arg(long, value_name = "HEX")]
         serial: Option<Serial>,
@@ -105,7 +110,9 @@ enum RoleCommand {
         /// Its name.
         name: Name,
         /// Permissions on a key prefix, such as `read,write:app/`. Without a prefix they apply to every key. Can be repeated.
-        #[arg(long = "grant", required = true, value_name = "PERMISSIONS[:PREFIX]")]
+        ///
+        /// A prefix is one of database 0, unless databases are listed: `read,write@1,4-7:app/`.
+        #[arg(long = "grant", required = true, value_name = "PERMISSIONS[@DATABASES][:PREFIX]")]
         grants: Vec<Grant>,
     },
     /// Delete a role that nobody has.
@@ -201,6 +208,7 @@ async fn execute(store: &Store, command: &Command, json: bool) -> Result<Exit, F
             identity,
             permission,
             key,
+            database,
             serial,
         } => {
             let question = Question {
@@ -210,7 +218,7 @@ async fn execute(store: &Store, command: &Command, json: bool) -> Result<Exit, F
                 key: key.as_ref().map_or(&[], |key| key.as_encoded_bytes()),
                 now_ms: now_ms(),
             };
-            let explanation = store.explain(identity, &question).await?;
+            let explanation = store.explain(identity, *database, &question).await?;
             print(&show::explanation(&explanation, json))?;
             return Ok(if explanation.allowed { Exit::Ok } else { Exit::Rejected });
         }

@@ -69,7 +69,12 @@ impl Store {
         }
     }
 
-    pub(super) async fn explain(&self, identity: &Subject, question: &Question<'_>) -> Result<Explanation, Failure> {
+    pub(super) async fn explain(
+        &self,
+        identity: &Subject,
+        database: u8,
+        question: &Question<'_>,
+    ) -> Result<Explanation, Failure> {
         if identity.is_pattern() {
             return Err(Failure::usage(format!("{identity} is a pattern: name one identity")));
         }
@@ -87,7 +92,7 @@ impl Store {
                 reasons: vec![format!("{identity} is not a member of the cluster")],
             });
         }
-        let mut explanation = policy.explain(question);
+        let mut explanation = policy.explain_in(database, question);
         let serials = policy.revoked.serials.len();
         if explanation.allowed && question.serial.is_none() && serials > 0 && identity.kind() != Kind::Token {
             let caveat =

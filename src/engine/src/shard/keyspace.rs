@@ -1,0 +1,56 @@
+//! Numbered databases and pinned entries.
+//!
+//! A key belongs to one of [`DATABASES`] databases. Every method of [`Shard`] that takes or visits keys means database 0, except inside
+//! [`Shard::in_database`]. The database is part of a key's hash, so evictions, expiries and the state hash need nothing else to name it.
+//!
+//! A pinned entry has an expiry and is never evicted. Pinned entries take at most one [`PINNED_SHARE`]th of the budget.
+
+use super::Shard;
+use crate::census::KeyCount;
+use crate::config::{DATABASES, PINNED_SHARE};
+
+impl Shard {
+    /// Runs `work` with every key meaning one of `database`.
+    ///
+    /// # Panics
+    /// If there is no such database.
+    #[inline]
+    pub fn in_database<T>(&mut self, database: u8, work: impl FnOnce(&mut Self) -> T) -> T {
+        assert!(database < DATABASES, "there is no such database");
+        let outer = std::mem::replace(&mut self.store.database, database);
+        let result = work(self);
+        self.store.database = outer;
+        result
+    }
+
+    /// The hash of a key of `database`.
+    #[inline]
+    pub fn hash_in(&self, database: u8, key: &[u8]) -> u64 {
+        self.store.hash_in(database, key)
+    }
+
+    /// The number of entries in each database.
+    pub const fn key_counts(&self) -> &[KeyCount; DATABASES as usize] {
+        &self.store.census().databases
+    }
+
+    /// Whether a key is present and pinned.
+    pub fn is_pinned(&self, key: &[u8]) -> bool {
+        self.find_live(self.hash(key), key)
+            .is_some_and(|entry| self.store.is_pinned(entry))
+    }
+
+    /// The bytes, by [`Shard::cost`], and the number of pinned entries in all databases.
+    pub const fn pinned(&self) -> (u64, u64) {
+        self.store.census().pinned
+    }
+
+    /// Whether a write may bring the pinned entries to these totals. What does not grow is allowed even above the limit, so that a cut of
+    /// the budget does not keep a lock from being renewed.
+    pub fn pins_fit(&self, bytes: u64, records: u64) -> bool {
+        let (held_bytes, held_records) = self.pinned();
+        let max_records = self.config.max_records.unwrap_or(u64::MAX);
+        bytes <= held_bytes.max(self.config.budget_bytes / PINNED_SHARE)
+            && records <= held_records.max(max_records.div_ceil(PINNED_SHARE))
+    }
+}
