@@ -774,7 +774,7 @@ impl<'a> Operation<'a> {
             Opcode::Entries => Self::Entries(Scan::decode(opcode, &mut rest)?),
             Opcode::Watch => Self::Watch(Watch::decode(&mut rest, limits)?),
             Opcode::Scan => Self::Scan(Scan::decode(opcode, &mut rest)?),
-            Opcode::Count => Self::decode_count(take(&mut rest).ok_or(cut)?)?,
+            Opcode::Count => Self::decode_count(*take(&mut rest).ok_or(cut)?)?,
             Opcode::OpenSession => Self::OpenSession(ShardSession::decode(opcode, &mut rest)?),
             Opcode::CloseSession => Self::CloseSession(ShardSession::decode(opcode, &mut rest)?),
             Opcode::TakeSnapshot => {
@@ -816,7 +816,7 @@ impl<'a> Operation<'a> {
         if rest.is_empty() { Ok(operation) } else { Err(cut) }
     }
 
-    fn decode_count(&[shard, databases]: &[U16; 2]) -> Result<Self, RequestError> {
+    fn decode_count([shard, databases]: [U16; 2]) -> Result<Self, RequestError> {
         let (shard, databases) = (shard.get(), databases.get());
         in_range("the shard", shard.into(), 0, MAX_SHARDS - 1)?;
         in_range("the mask of databases", databases.into(), 1, u16::MAX.into())?;

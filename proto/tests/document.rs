@@ -209,6 +209,7 @@ fn request_options() -> Vec<(u8, &'static str, Vec<u8>)> {
         (request_tag::CONSISTENCY, "consistency", vec![2, 1, 0, 0, 0]),
         (request_tag::DEADLINE, "deadline", vec![1, 0, 0, 0]),
         (request_tag::SESSION, "session", session),
+        (request_tag::DATABASE, "database", vec![1]),
         (request_tag::MAP_EPOCH, "map-epoch", vec![1, 0, 0, 0]),
     ]
 }
@@ -278,6 +279,8 @@ fn body(opcode: Opcode) -> Vec<u8> {
         Opcode::MultiDelete => Operation::MultiDelete(keys),
         Opcode::Keys => Operation::Keys(scan),
         Opcode::Entries => Operation::Entries(scan),
+        Opcode::Scan => Operation::Scan(scan),
+        Opcode::Count => Operation::Count { shard: 0, databases: 1 },
         Opcode::Watch => Operation::Watch(watch),
         Opcode::OpenSession => Operation::OpenSession(ShardSession { id: 1, shard: 0 }),
         Opcode::CloseSession => Operation::CloseSession(ShardSession { id: 1, shard: 0 }),

@@ -96,7 +96,8 @@ fn body_of(reply: &Reply<'_>) -> String {
         Some(Opcode::MultiGet | Opcode::MultiPut | Opcode::MultiDelete) => {
             format!("{:?}", MultiResult::decode_all(body).collect::<Vec<_>>())
         }
-        Some(Opcode::Keys | Opcode::Entries) => match Page::decode(body) {
+        Some(Opcode::Count) => format!("{:?}", generation_proto::keyspace::KeyCounts::decode(body)),
+        Some(Opcode::Keys | Opcode::Entries | Opcode::Scan) => match Page::decode(body) {
             Ok((page, entries)) => format!("{page:?} {:?}", entries.collect::<Vec<_>>()),
             Err(error) => format!("{error:?}"),
         },
@@ -163,7 +164,7 @@ fn every_byte_of_a_reply_matters_but_the_reserved_ones() {
             .flatten()
             .map(|at| at + body)
             .collect(),
-            "keys" => [13..16, 38..40].into_iter().flatten().map(|at| at + body).collect(),
+            "keys" | "scan" => [13..16, 38..40].into_iter().flatten().map(|at| at + body).collect(),
             "entries" => [13..16, 38..40, 71..73]
                 .into_iter()
                 .flatten()

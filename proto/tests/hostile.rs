@@ -176,6 +176,26 @@ fn keys_and_values_over_the_limits_are_refused_with_their_own_status() {
 }
 
 #[test]
+fn databases_and_short_cursors_are_in_range() {
+    let status = |opcode, options: &[u8], body: &[u8]| request(opcode, options, body).map_err(|error| error.status());
+    assert_eq!(status(Opcode::Get, &[0x10, 1, 15], b"k"), Ok(()));
+    for (options, wanted) in [
+        (&[0x10, 1, 0][..], Status::InvalidArgument),
+        (&[0x10, 1, 16], Status::InvalidArgument),
+        (&[0x10, 0], Status::Malformed),
+        (&[0x10, 2, 1, 0], Status::Malformed),
+        (&[0x10, 1, 1, 0x10, 1, 2], Status::Malformed),
+    ] {
+        assert_eq!(status(Opcode::Get, options, b"k"), Err(wanted), "{options:?}");
+    }
+    assert_eq!(status(Opcode::Count, &[], &[0; 4]), Err(Status::InvalidArgument));
+    assert_eq!(status(Opcode::Count, &[], &[0xff; 4]), Err(Status::InvalidArgument));
+    let scan = |cursor: u64| [&cursor.to_le_bytes()[..], &[1, 0, 0, 0, 0, 0, 0, 0]].concat();
+    assert_eq!(status(Opcode::Scan, &[], &scan(u32::MAX.into())), Ok(()));
+    assert_eq!(status(Opcode::Scan, &[], &scan(1 << 32)), Err(Status::InvalidArgument));
+}
+
+#[test]
 fn bodies_that_do_not_add_up_are_malformed() {
     for opcode in Opcode::ALL {
         let accepted: Vec<usize> = (0..40)
@@ -189,7 +209,7 @@ fn bodies_that_do_not_add_up_are_malformed() {
             Opcode::OpenSession | Opcode::CloseSession => vec![18],
             Opcode::TakeSnapshot => vec![2],
             Opcode::Diagnostics => vec![1],
-            Opcode::MoveShard => vec![4],
+            Opcode::MoveShard | Opcode::Count => vec![4],
             Opcode::Cluster | Opcode::Access => (1..40).collect(),
             // Bytes of one are lengths, counts and limits far beyond what is there.
             _ => vec![],

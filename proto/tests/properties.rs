@@ -104,6 +104,14 @@ impl Owned {
             }
             Opcode::Keys => Operation::Keys(scan),
             Opcode::Entries => Operation::Entries(scan),
+            Opcode::Scan => Operation::Scan(Scan {
+                cursor: scan.cursor >> 32,
+                ..scan
+            }),
+            Opcode::Count => Operation::Count {
+                shard: scan.shard,
+                databases: self.small.1.max(1),
+            },
             Opcode::Watch => Operation::Watch(Watch {
                 prefix: if self.small.1.is_multiple_of(2) {
                     key
@@ -192,16 +200,17 @@ fn options(opcode: Opcode) -> impl Strategy<Value = RequestOptions> {
         option::of(any::<u32>()),
         option::of(a_session()),
         option::of(any::<u32>()),
+        0..generation_proto::keyspace::DATABASES,
     );
     tuple.prop_map(
-        move |(ttl_ms, condition, consistency, deadline_ms, session, map_epoch)| {
+        move |(ttl_ms, condition, consistency, deadline_ms, session, map_epoch, database)| {
             use Opcode::{Delete, Entries, Get, Keys, MultiGet, MultiPut, Put, Touch};
             let may = match condition {
                 Condition::None => true,
                 Condition::IfAbsent => matches!(opcode, Put | MultiPut),
                 Condition::IfVersion(_) => matches!(opcode, Put | Delete),
             };
-            let reads = matches!(opcode, Get | MultiGet | Keys | Entries);
+            let reads = matches!(opcode, Get | MultiGet | Keys | Entries | Opcode::Scan);
             RequestOptions {
                 ttl_ms: ttl_ms.filter(|_| matches!(opcode, Put | Touch)),
                 condition: if may { condition } else { Condition::None },
@@ -209,6 +218,7 @@ fn options(opcode: Opcode) -> impl Strategy<Value = RequestOptions> {
                 deadline_ms,
                 session: session.filter(|_| opcode.changes_entries()),
                 map_epoch,
+                database: if reads || opcode.changes_entries() { database } else { 0 },
             }
         },
     )

@@ -4,6 +4,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use bytes::BytesMut;
 use generation_proto::cluster::{NodeInfo, Progress, Survivor, Verb, encode_setting};
+use generation_proto::keyspace::{KeyCount, KeyCounts};
 use generation_proto::leaders::ShardLeader;
 use generation_proto::map::{Map, Node, NodeState, Replica, Shard, SlotRange};
 use generation_proto::options::{Condition, Consistency, Moved, ReplyOptions, RequestOptions, Session};
@@ -101,6 +102,14 @@ pub(crate) fn each_request(mut visit: impl FnMut(&str, &Request<'_>)) {
     request("multi-get", plain, Operation::MultiGet(keys));
     request("multi-put", plain, Operation::MultiPut(items));
     request("multi-delete", plain, Operation::MultiDelete(keys));
+    let (cursor, database) = (0x5566_7788, 3);
+    request(
+        "scan",
+        RequestOptions { database, ..plain },
+        Operation::Scan(Scan { cursor, ..scan }),
+    );
+    let (shard, databases) = (5, 0x8001);
+    request("count", plain, Operation::Count { shard, databases });
     request("keys", plain, Operation::Keys(scan));
     request("entries", plain, Operation::Entries(Scan { prefix: b"", ..scan }));
     let place = |shard, epoch, after| Place { shard, epoch, after };
@@ -347,6 +356,22 @@ pub(crate) fn each_reply(mut visit: impl FnMut(&str, &Reply<'_>)) {
     body.extend_from_slice(&page.to_bytes());
     entry.encode(&mut body);
     reply("keys", Opcode::Keys, meta, plain, &body);
+    body.clear();
+    body.extend_from_slice(
+        &Page {
+            next: 0x5566_7788,
+            ..page
+        }
+        .to_bytes(),
+    );
+    entry.encode(&mut body);
+    reply("scan", Opcode::Scan, meta, plain, &body);
+    body.clear();
+    let mut counts = KeyCounts::default();
+    counts.0[0] = KeyCount { keys: 300, expiring: 2 };
+    counts.0[15] = KeyCount { keys: 1, expiring: 0 };
+    counts.encode(&mut body);
+    reply("count", Opcode::Count, meta, plain, &body);
     body.clear();
     let last = Page {
         next: 0,

@@ -1,11 +1,12 @@
 //! What a backup holds, and the checksums of its parts.
 //!
-//! # Format 1
+//! # Format
 //! ```text
 //! {"format":1,"crc32c":"89abcdef","backup":{…}}
 //! ```
 //! `crc32c` covers the bytes of `backup` as they stand, which is a [`Manifest`]. A later release may add fields, which this one ignores,
-//! and [`Section`]s, which this one refuses if they are required. `format` changes only when entries are stored differently.
+//! and [`Section`]s, which this one refuses if they are required. `format` changes only when entries are stored differently. It is 2 if
+//! any entry is pinned or in a database other than 0, and else 1.
 
 use std::collections::BTreeMap;
 use std::hash::Hasher as _;
@@ -17,8 +18,8 @@ use siphasher::sip128::{Hasher128 as _, SipHasher13};
 use crate::destination::Destination;
 use crate::{BackupId, Entry, Error};
 
-/// The newest format that this release reads, and the one that it writes.
-pub const FORMAT: u64 = 1;
+/// The newest format that this release reads and writes.
+pub const FORMAT: u64 = 2;
 
 /// The description of a complete backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,7 +69,11 @@ pub struct Contents {
     pub entries: u64,
     /// The length of their keys and values.
     pub bytes: u64,
-    /// The sum of their 128-bit SipHash-1-3 with a key of zeros, each over u64 key length, version, expiry or 0, the key and the value.
+    /// The number of those that are pinned or in a database other than 0.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub extended: u64,
+    /// The sum of their 128-bit SipHash-1-3 with a key of zeros, each over u32 key length, u16 database, u16 1 if pinned, u64 version, u64
+    /// expiry or 0, the key and the value.
     #[serde(with = "hexadecimal")]
     pub checksum: u128,
 }
@@ -104,10 +109,16 @@ impl Manifest {
         self.shards.iter().map(|image| image.contents.bytes).sum()
     }
 
+    /// The oldest format that holds its entries.
+    fn format(&self) -> u64 {
+        1 + u64::from(self.shards.iter().any(|image| image.contents.extended > 0))
+    }
+
     pub(crate) fn encode(&self) -> Vec<u8> {
+        let format = self.format();
         let backup = serde_json::to_string_pretty(self).expect("invariant: all keys are strings");
         let crc32c = crc32c::crc32c(backup.as_bytes());
-        format!("{{\"format\":{FORMAT},\"crc32c\":\"{crc32c:08x}\",\"backup\":{backup}}}\n").into_bytes()
+        format!("{{\"format\":{format},\"crc32c\":\"{crc32c:08x}\",\"backup\":{backup}}}\n").into_bytes()
     }
 
     fn decode(bytes: &[u8], id: &BackupId, part: &str) -> Result<Self, Error> {
@@ -126,11 +137,14 @@ impl Manifest {
         }
         let is_intact = |backup: &&str| {
             let computed = format!("{:08x}", crc32c::crc32c(backup.as_bytes()));
-            envelope.format == FORMAT && envelope.crc32c == Some(&computed)
+            envelope.crc32c == Some(&computed)
         };
         let backup = envelope.backup.map(RawValue::get).filter(is_intact);
         let backup = backup.ok_or_else(|| corrupt("its checksum does not match".to_owned()))?;
         let manifest: Self = serde_json::from_str(backup).map_err(|error| corrupt(error.to_string()))?;
+        if envelope.format != manifest.format() {
+            return Err(corrupt(format!("its entries are not of format {}", envelope.format)));
+        }
         if manifest.id != *id {
             return Err(corrupt(format!("it belongs to backup {}", manifest.id)));
         }
@@ -152,16 +166,23 @@ impl Contents {
     pub(crate) fn add(&mut self, entries: &[Entry]) {
         for entry in entries {
             let mut hasher = SipHasher13::new();
-            for word in [entry.key.len() as u64, entry.version, entry.expires_at_ms.unwrap_or(0)] {
+            let head = entry.key.len() as u64 | u64::from(entry.database) << 32 | u64::from(entry.is_pinned) << 48;
+            for word in [head, entry.version, entry.expires_at_ms.unwrap_or(0)] {
                 hasher.write(&word.to_le_bytes());
             }
             hasher.write(&entry.key);
             hasher.write(&entry.value);
             self.checksum = self.checksum.wrapping_add(hasher.finish128().as_u128());
             self.bytes += entry.len_bytes();
+            self.extended += u64::from(entry.is_extended());
         }
         self.entries += entries.len() as u64;
     }
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+const fn is_zero(count: &u64) -> bool {
+    *count == 0
 }
 
 mod hexadecimal {

@@ -8,6 +8,7 @@
 
 mod capacity;
 mod checkpoint;
+mod databases;
 mod writer;
 
 use std::num::NonZeroU64;
@@ -48,7 +49,7 @@ pub enum Existing {
 #[derive(Debug, Clone)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub struct RestoreOptions {
-    /// Only keys that begin with it are restored.
+    /// Only keys that begin with it are restored, in every database.
     pub prefix: Vec<u8>,
     /// What becomes of the cluster's entries.
     pub existing: Existing,
@@ -155,6 +156,9 @@ pub async fn restore(
             differing_settings,
         });
     }
+    if demand.is_extended {
+        await_databases(client, options.patience).await?;
+    }
     policy.apply(client, options.patience).await?;
     let checkpoint = match resumed {
         Some(checkpoint) => checkpoint,
@@ -189,14 +193,30 @@ async fn describe_target(client: &Client, patience: Duration) -> Result<Vec<Shar
     Err(Error::Refused(message.to_owned()))
 }
 
-/// Counts the cluster's keys with a prefix, until there are `enough`.
+/// Returns once every node supports numbered databases and pins.
+async fn await_databases(client: &Client, patience: Duration) -> Result<(), Error> {
+    for _ in 0..FORMAT_PAUSES {
+        if databases::are_supported(client, patience).await? {
+            return Ok(());
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+    let message = "the backup has pinned entries or numbered databases, which need every node to run this release: start the nodes \
+        that are down, and upgrade the older ones";
+    Err(Error::Refused(message.to_owned()))
+}
+
+/// Counts the cluster's keys with a prefix in all databases, until there are `enough`.
 async fn count_keys(client: &Client, prefix: &[u8], enough: u64, options: &RestoreOptions) -> Result<u64, Error> {
-    let scan = client.keys().prefix(prefix);
-    let (mut cursor, mut count) = (Some(scan.first()), 0);
-    while let Some(at) = cursor.filter(|_| count < enough) {
-        let page = persist(options.patience, || scan.page(at)).await?;
-        count += page.entries.len() as u64;
-        cursor = page.next;
+    let mut count = 0;
+    for (shard, database) in databases::occupied(client, options.patience).await? {
+        let scan = client.keys().prefix(prefix).shard(shard).database(database);
+        let mut cursor = Some(scan.first());
+        while let Some(at) = cursor.filter(|_| count < enough) {
+            let page = persist(options.patience, || scan.page(at)).await?;
+            count += page.entries.len() as u64;
+            cursor = page.next;
+        }
     }
     Ok(count)
 }

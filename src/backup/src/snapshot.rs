@@ -79,6 +79,8 @@ impl Parser {
                                 value: chunk.slice_ref(entry.value),
                                 version: entry.version.get(),
                                 expires_at_ms: expiry.map(|at_ms| at_ms.saturating_sub_signed(lead_ms).max(1)),
+                                database: entry.database,
+                                is_pinned: entry.is_pinned,
                             });
                         }
                     }

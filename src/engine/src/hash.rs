@@ -58,11 +58,11 @@ impl KeyHasher {
     /// The hash of a key in a database. In database 0 it is the key's own.
     #[inline]
     pub(crate) fn hash_in(&self, database: u8, key: &[u8]) -> u64 {
-        (self.hash(key) ^ u64::from(database).wrapping_mul(0x9e37_79b9_7f4a_7c15)) & self.mask
+        self.hash(key) ^ (u64::from(database).wrapping_mul(0x9e37_79b9_7f4a_7c15) & self.mask)
     }
 
     #[inline]
-    fn hash(&self, key: &[u8]) -> u64 {
+    pub(crate) fn hash(&self, key: &[u8]) -> u64 {
         let mut state = self.initial;
         let (words, rest) = key.as_chunks::<8>();
         for word in words {
@@ -75,7 +75,7 @@ impl KeyHasher {
         for _ in 0..3 {
             state.round();
         }
-        state.v0 ^ state.v1 ^ state.v2 ^ state.v3
+        (state.v0 ^ state.v1 ^ state.v2 ^ state.v3) & self.mask
     }
 }
 

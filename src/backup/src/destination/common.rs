@@ -2,6 +2,7 @@
 
 use std::fmt::{Display, Write};
 
+use generation_proto::keyspace::DATABASES;
 use generation_proto::limits::{MAX_KEY_LEN, MAX_VALUE_LEN};
 
 use crate::{BackupId, Entry, Error};
@@ -30,6 +31,12 @@ pub(super) fn is_file_name(name: &str) -> bool {
 
 /// Refuses an entry that could not be read back as it is.
 pub(super) fn check_entry(entry: &Entry) -> Result<(), Error> {
+    if !is_consistent(entry) {
+        return Err(Error::Usage(format!(
+            "cannot back up an entry of database {}: there are {DATABASES} databases, and a pinned entry has an expiry",
+            entry.database
+        )));
+    }
     let (key_len, value_len) = (entry.key.len(), entry.value.len());
     if (1..=MAX_KEY_LEN).contains(&key_len) && value_len <= MAX_VALUE_LEN && entry.expires_at_ms != Some(0) {
         return Ok(());
@@ -38,6 +45,11 @@ pub(super) fn check_entry(entry: &Entry) -> Result<(), Error> {
         "cannot back up an entry with a key of {key_len} bytes and a value of {value_len}: a key has 1 to {MAX_KEY_LEN} \
          bytes, a value at most {MAX_VALUE_LEN}, and an expiry time is not 0"
     )))
+}
+
+/// Whether its database exists, and it has an expiry if it is pinned.
+pub(super) const fn is_consistent(entry: &Entry) -> bool {
+    entry.database < DATABASES && (!entry.is_pinned || entry.expires_at_ms.is_some())
 }
 
 /// Refuses a manifest that could not be read back.

@@ -139,8 +139,13 @@ impl Destination for Postgres {
         session
             .execute("SET LOCAL enable_seqscan = off; SET LOCAL enable_sort = off")
             .await?;
+        let extension = if schema.is_extended(&session).await? {
+            rows::READ_EXTENSION
+        } else {
+            rows::NO_EXTENSION
+        };
         let copy = format!(
-            "COPY (SELECT {} FROM {} WHERE shard = {shard} ORDER BY position) TO STDOUT (FORMAT binary)",
+            "COPY (SELECT {}, {extension} FROM {} WHERE shard = {shard} ORDER BY position) TO STDOUT (FORMAT binary)",
             rows::READ_COLUMNS,
             schema.partition(id)
         );

@@ -5,8 +5,11 @@
 //! block    raw_len u32, not 0 | stored_len u32 | entries u32 | CRC32C of the stored bytes u32 | chain u32 | one zstd frame
 //! trailer  0 u32 | blocks u32 | entries u64 | chain u32
 //!
-//! entry    key_len u16 | value_len u32 | version u64 | expires_at_ms u64, or 0 | key | value
+//! entry    key_len u16 | value_len u32 | version u64 | expires_at_ms u64, or 0 | [database u8 | pinned u8] | key | value
 //! ```
+//!
+//! The highest bit of `value_len` says that `database` and `pinned` are there. It is set only if one of them is not 0, and so only in a
+//! backup whose [manifest](crate::manifest) has format 2.
 //!
 //! `chain` is the CRC32C of all header, block and trailer fields up to it, without earlier chains and without the zstd frames. So a
 //! length is checked before it is used, and a block that is missing, repeated, moved or from another file is noticed at once. Later
@@ -20,7 +23,7 @@ use futures_util::{StreamExt, TryStreamExt};
 use generation_proto::limits::{MAX_KEY_LEN, MAX_VALUE_LEN};
 
 use super::Batches;
-use super::common::{BATCH_LEN, blocking, check_entry, corrupt};
+use super::common::{BATCH_LEN, blocking, check_entry, corrupt, is_consistent};
 use crate::{BackupId, Entry, Error};
 
 /// A file's bytes, in pieces of any length.
@@ -34,7 +37,10 @@ const HEADER_LEN: usize = MAGIC.len() + 4 + ID_LEN + 2 + CHAIN_LEN;
 /// The length of a block's fields, and of the trailer.
 const FIELDS_LEN: usize = 16 + CHAIN_LEN;
 const ENTRY_OVERHEAD: usize = 22;
-const MAX_RAW_LEN: usize = ENTRY_OVERHEAD + MAX_KEY_LEN + MAX_VALUE_LEN;
+/// The flag in `value_len`, and the length of the fields that it announces.
+const EXTENDED: u32 = 1 << 31;
+const EXTENSION_LEN: usize = 2;
+const MAX_RAW_LEN: usize = ENTRY_OVERHEAD + EXTENSION_LEN + MAX_KEY_LEN + MAX_VALUE_LEN;
 const ZSTD_LEVEL: i32 = 1;
 /// Blocks that are compressed or decompressed at a time.
 const BLOCKS_IN_FLIGHT: usize = 2;
@@ -121,7 +127,7 @@ fn regroup(batches: Batches<'_>) -> Batches<'_> {
 }
 
 fn encoded_len(entry: &Entry) -> usize {
-    ENTRY_OVERHEAD + entry.key.len() + entry.value.len()
+    ENTRY_OVERHEAD + usize::from(entry.is_extended()) * EXTENSION_LEN + entry.key.len() + entry.value.len()
 }
 
 /// Compressed entries.
@@ -137,9 +143,12 @@ impl Block {
         let mut raw = Vec::with_capacity(entries.iter().map(encoded_len).sum());
         for entry in entries {
             raw.put_u16_le(entry.key.len() as u16);
-            raw.put_u32_le(entry.value.len() as u32);
+            raw.put_u32_le(entry.value.len() as u32 | if entry.is_extended() { EXTENDED } else { 0 });
             raw.put_u64_le(entry.version);
             raw.put_u64_le(entry.expires_at_ms.unwrap_or(0));
+            if entry.is_extended() {
+                raw.extend([entry.database, entry.is_pinned.into()]);
+            }
             raw.extend_from_slice(&entry.key);
             raw.extend_from_slice(&entry.value);
         }
@@ -178,10 +187,16 @@ fn parse_entries(mut raw: Bytes, count: usize) -> Option<Vec<Entry>> {
     let mut entries = Vec::with_capacity(count);
     for _ in 0..count {
         let key_len = usize::from(raw.try_get_u16_le().ok()?);
-        let value_len = raw.try_get_u32_le().ok()? as usize;
+        let word = raw.try_get_u32_le().ok()?;
+        let value_len = (word & !EXTENDED) as usize;
         let version = raw.try_get_u64_le().ok()?;
         let expires_at_ms = raw.try_get_u64_le().ok()?;
-        if key_len == 0 || value_len > MAX_VALUE_LEN || key_len + value_len > raw.len() {
+        let [database, pinned] = if word & EXTENDED == 0 {
+            [0, 0]
+        } else {
+            raw.try_get_u16().ok()?.to_be_bytes()
+        };
+        if key_len == 0 || pinned > 1 || value_len > MAX_VALUE_LEN || key_len + value_len > raw.len() {
             return None;
         }
         entries.push(Entry {
@@ -189,9 +204,11 @@ fn parse_entries(mut raw: Bytes, count: usize) -> Option<Vec<Entry>> {
             value: raw.split_to(value_len),
             version,
             expires_at_ms: (expires_at_ms != 0).then_some(expires_at_ms),
+            database,
+            is_pinned: pinned == 1,
         });
     }
-    raw.is_empty().then_some(entries)
+    (raw.is_empty() && entries.iter().all(is_consistent)).then_some(entries)
 }
 
 /// What has been written or read of a file so far.

@@ -1,11 +1,13 @@
 //! Whether the entries of a restore fit the cluster, shard by shard and by the engine's own accounting.
 
 use generation_client::Client;
+use generation_engine::PINNED_SHARE;
 use generation_engine::settings::Key;
 use generation_proto::SlotTable;
 
+use super::databases::{occupied, slot_table};
 use super::{Existing, RestoreOptions};
-use crate::cluster::{Shard, malformed, persist};
+use crate::cluster::{Shard, persist};
 use crate::progress::Observer;
 use crate::{Entry, Error, Source};
 
@@ -27,7 +29,10 @@ struct Loads {
 #[derive(Debug)]
 pub(super) struct Demand {
     incoming: Loads,
+    pinned: Loads,
     longest_value: usize,
+    /// Whether any entry is pinned or in a database other than 0.
+    pub(super) is_extended: bool,
     pub(super) expired: u64,
 }
 
@@ -42,13 +47,19 @@ pub(super) async fn measure(
 ) -> Result<Demand, Error> {
     let mut demand = Demand {
         incoming: Loads::new(client)?,
+        pinned: Loads::new(client)?,
         longest_value: 0,
+        is_extended: false,
         expired: 0,
     };
     let visit = async |mut batch: Vec<Entry>| {
         demand.expired += select(&mut batch, &options.prefix, target[0].clock.now_ms());
         for entry in batch {
             demand.incoming.add(&entry.key, entry.value.len());
+            if entry.is_pinned {
+                demand.pinned.add(&entry.key, entry.value.len());
+            }
+            demand.is_extended |= entry.is_extended();
             demand.longest_value = demand.longest_value.max(entry.value.len());
         }
         Ok(())
@@ -89,6 +100,7 @@ impl Demand {
                 self.longest_value
             )));
         }
+        self.check_pins(source, target)?;
         let evicts = |shard: &Shard| {
             let policy = shard.settings.get(Key::Policy);
             policy.is_some_and(|policy| Key::Policy.display(policy, 1) != "no-evict")
@@ -114,6 +126,28 @@ impl Demand {
         Err(Error::Refused(format!(
             "{source} does not fit the cluster: {excess}, restore less with --prefix{or_evict}"
         )))
+    }
+
+    /// Refuses pinned entries that exceed their share of a shard. Eviction cannot make room for those.
+    fn check_pins(&self, source: &Source, target: &[Shard]) -> Result<(), Error> {
+        for (number, (shard, load)) in target.iter().zip(&self.pinned.shards).enumerate() {
+            let limit = |key| shard.settings.get(key).unwrap_or(u64::MAX);
+            let key = if load.bytes > limit(Key::Budget) / PINNED_SHARE {
+                Key::Budget
+            } else if load.records > limit(Key::MaxRecords).div_ceil(PINNED_SHARE) {
+                Key::MaxRecords
+            } else {
+                continue;
+            };
+            return Err(Error::Refused(format!(
+                "{source} does not fit the cluster: shard {number} would hold {} pinned entries of {} bytes, more than 1/{PINNED_SHARE} \
+                 of its limit. Raise `{}`, or restore less with --prefix",
+                load.records,
+                load.bytes,
+                key.name()
+            )));
+        }
+        Ok(())
     }
 
     /// Describes the limit that the fullest shard would exceed, if any.
@@ -151,10 +185,9 @@ impl Load {
 
 impl Loads {
     fn new(client: &Client) -> Result<Self, Error> {
-        let map = client.known_map();
         Ok(Self {
-            table: SlotTable::new(&map.ranges, map.shards.len()).map_err(|_| malformed())?,
-            shards: vec![Load::default(); map.shards.len()],
+            table: slot_table(client)?,
+            shards: vec![Load::default(); client.known_map().shards.len()],
         })
     }
 
@@ -166,14 +199,16 @@ impl Loads {
 
     /// Adds the cluster's entries with the prefix.
     async fn add_existing(&mut self, client: &Client, options: &RestoreOptions) -> Result<(), Error> {
-        let scan = client.entries().prefix(&options.prefix);
-        let mut cursor = Some(scan.first());
-        while let Some(at) = cursor {
-            let page = persist(options.patience, || scan.page(at)).await?;
-            for entry in page.entries {
-                self.add(&entry.key, entry.value.len());
+        for (shard, database) in occupied(client, options.patience).await? {
+            let scan = client.entries().prefix(&options.prefix).shard(shard).database(database);
+            let mut cursor = Some(scan.first());
+            while let Some(at) = cursor {
+                let page = persist(options.patience, || scan.page(at)).await?;
+                for entry in page.entries {
+                    self.add(&entry.key, entry.value.len());
+                }
+                cursor = page.next;
             }
-            cursor = page.next;
         }
         Ok(())
     }
@@ -191,8 +226,13 @@ impl Loads {
         const KEYS: usize = 256;
         let visit = async |mut batch: Vec<Entry>| {
             select(&mut batch, &options.prefix, target[0].clock.now_ms());
-            for entries in batch.chunks(KEYS) {
-                let replies = client.multi_get(entries.iter().map(|entry| &entry.key)).await;
+            batch.sort_by_key(|entry| entry.database);
+            for entries in batch
+                .chunk_by(|a, b| a.database == b.database)
+                .flat_map(|run| run.chunks(KEYS))
+            {
+                let keys = entries.iter().map(|entry| &entry.key);
+                let replies = client.multi_get(keys).database(entries[0].database).await;
                 for (entry, reply) in entries.iter().zip(replies) {
                     if let Some(value) = reply?.value() {
                         self.add(&entry.key, value.len());

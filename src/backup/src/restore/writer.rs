@@ -3,13 +3,17 @@
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
+use bytes::BytesMut;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use generation_client::{Client, Item, WriteReply};
+use generation_client::{Client, Item, Rejected};
+use generation_proto::txn::{Action, Expiry, Program, Step, TxnReply};
+use generation_proto::{Limits, RequestOptions, SlotTable};
 use tokio::time::Instant;
 
 use super::capacity::select;
+use super::databases::{occupied, slot_table};
 use super::{RestoreOptions, Restored};
-use crate::cluster::{Clock, RETRY_PAUSE, persist, shard_count};
+use crate::cluster::{Clock, RETRY_PAUSE, persist};
 use crate::destination::Batches;
 use crate::progress::{Limiter, Observer, Progress, Stage, wait_for};
 use crate::{Entry, Error};
@@ -22,6 +26,12 @@ const WINDOW: usize = 3;
 
 /// Shards of the cluster in which entries are deleted at once.
 const DELETING_SHARDS: usize = 8;
+
+/// Pinned entries of one write that are in flight. Each is a request of its own.
+const PINS_IN_FLIGHT: usize = 64;
+
+/// The result of storing or deleting one entry.
+type Outcome = Result<(), generation_client::Error>;
 
 pub(super) struct Writer<'a> {
     client: &'a Client,
@@ -65,23 +75,27 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Deletes the cluster's entries with the prefix.
+    /// Deletes the cluster's entries with the prefix, in all databases.
     pub(super) async fn delete_existing(&self) -> Result<(), Error> {
-        let shards = stream::iter(0..shard_count(self.client)?).map(Ok);
-        let delete = async |shard| {
+        let shards = stream::iter(occupied(self.client, self.options.patience).await?).map(Ok);
+        let delete = async |(shard, database)| {
             let scan = self
                 .client
                 .keys()
                 .prefix(&self.options.prefix)
                 .shard(shard)
+                .database(database)
                 .page_size(4_096);
             let mut cursor = Some(scan.first());
             while let Some(at) = cursor {
                 let page = persist(self.options.patience, || scan.page(at)).await?;
                 let keys: Vec<_> = page.entries.into_iter().map(|entry| entry.key).collect();
                 let count = keys.len() as u64;
-                self.repeat(keys, async |keys| self.client.multi_delete(keys.iter()).await)
-                    .await?;
+                self.repeat(keys, async |keys| {
+                    let results = self.client.multi_delete(keys.iter()).database(database).await;
+                    results.into_iter().map(|result| result.map(drop)).collect()
+                })
+                .await?;
                 self.report(Stage::Deleting, &self.deleted, count, 0);
                 cursor = page.next;
             }
@@ -93,6 +107,7 @@ impl<'a> Writer<'a> {
     /// Writes the entries of one shard of the source.
     pub(super) async fn write(&self, batches: Batches<'_>) -> Result<(), Error> {
         let limit_bytes = WRITE_BYTES.min(self.limiter.borrow().burst_bytes());
+        let table = slot_table(self.client)?;
         let writes = batches.map_ok(|mut batch| {
             let expired = select(&mut batch, &self.options.prefix, self.clock.now_ms());
             self.expired.update(|count| count + expired);
@@ -105,43 +120,84 @@ impl<'a> Writer<'a> {
                 .reserve(entries.iter().map(Entry::len_bytes).sum());
             wait_for(start).await;
             let count = entries.len() as u64;
-            self.repeat(entries, async |entries| self.put(entries).await).await?;
+            self.repeat(entries, async |entries| self.put(&table, entries).await)
+                .await?;
             self.report(Stage::Restoring, &self.written, count, self.total);
             Ok(())
         };
         writes.try_flatten().try_for_each_concurrent(WINDOW, put).await
     }
 
-    /// Sends entries with what is left of their time. One that has expired meanwhile is left out, and the others' results are returned.
-    async fn put(&self, entries: &mut Vec<Entry>) -> Vec<Result<WriteReply, generation_client::Error>> {
+    /// Sends entries of one [`kind`] with what is left of their time. One that has expired meanwhile is left out, and the others' results are returned.
+    async fn put(&self, table: &SlotTable, entries: &mut Vec<Entry>) -> Vec<Outcome> {
         let now_ms = self.clock.now_ms();
         select(entries, &[], now_ms);
+        let (database, is_pinned) = entries.first().map(kind).unwrap_or_default();
+        if is_pinned {
+            let puts = stream::iter(&*entries).map(|entry| self.put_pinned(table, entry, now_ms));
+            return puts.buffered(PINS_IN_FLIGHT).collect().await;
+        }
         let items = entries.iter().map(|entry| Item {
             key: &entry.key[..],
             value: &entry.value[..],
             ttl: entry.expires_at_ms.map(|at_ms| Duration::from_millis(at_ms - now_ms)),
         });
-        let request = self.client.multi_put(items);
+        let mut request = self.client.multi_put(items).database(database);
         // On a slow link a long value would time out on every attempt, and each copy would delay the next.
         if entries.iter().any(|entry| entry.len_bytes() > WRITE_BYTES) {
-            return request.timeout(self.options.patience).await;
+            request = request.timeout(self.options.patience);
         }
-        request.await
+        request.await.into_iter().map(|result| result.map(drop)).collect()
+    }
+
+    /// Only a transaction can pin an entry.
+    async fn put_pinned(&self, table: &SlotTable, entry: &Entry, now_ms: u64) -> Outcome {
+        let put = Action::Put {
+            value: &entry.value,
+            expiry: entry
+                .expires_at_ms
+                .map_or(Expiry::Never, |at_ms| Expiry::After(at_ms - now_ms)),
+            pin: true,
+        };
+        let program = Program {
+            then: &[Step::new(&entry.key, put)],
+            ..Program::default()
+        };
+        // The node checks its own limits.
+        let limits = Limits {
+            max_value_len: generation_engine::MAX_VALUE_BYTES,
+            ..Limits::default()
+        };
+        let mut buffer = BytesMut::new();
+        let txn = program
+            .build(&limits, &mut buffer)
+            .map_err(|error| Rejected::InvalidArgument(error.to_string()))?;
+        let options = RequestOptions {
+            database: entry.database,
+            ..RequestOptions::default()
+        };
+        let (_, body) = self
+            .client
+            .ask_shard(table.shard_of(&entry.key), txn.operation(), options)
+            .await?;
+        let problem = match TxnReply::decode(&body).map(|reply| reply.abort) {
+            Ok(None) => return Ok(()),
+            Ok(Some(_)) => "the shard has no room for it beside its other pinned entries".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        let key = entry.key.escape_ascii();
+        Err(Rejected::InvalidArgument(format!("cannot restore the pinned entry \"{key}\": {problem}")).into())
     }
 
     /// Sends `items`, and again those that were not acknowledged, until none has been for the whole patience.
-    async fn repeat<T>(
-        &self,
-        mut items: Vec<T>,
-        send: impl AsyncFn(&mut Vec<T>) -> Vec<Result<WriteReply, generation_client::Error>>,
-    ) -> Result<(), Error> {
+    async fn repeat<T>(&self, mut items: Vec<T>, send: impl AsyncFn(&mut Vec<T>) -> Vec<Outcome>) -> Result<(), Error> {
         let mut progressed = Instant::now();
         while !items.is_empty() {
             let results = send(&mut items).await;
             let mut last_error = None;
             for (item, result) in std::mem::take(&mut items).into_iter().zip(results) {
                 match result.map_err(Error::from) {
-                    Ok(_) => progressed = Instant::now(),
+                    Ok(()) => progressed = Instant::now(),
                     Err(error @ Error::Unavailable(_)) => {
                         last_error = Some(error);
                         items.push(item);
@@ -165,13 +221,20 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// Cuts a batch into writes that end with the entry that reaches `limit_bytes`.
-fn split(batch: Vec<Entry>, limit_bytes: u64) -> impl Iterator<Item = Vec<Entry>> {
-    let mut rest = batch.into_iter();
+/// What the entries of one write have in common: the database, and whether they are pinned.
+const fn kind(entry: &Entry) -> (u8, bool) {
+    (entry.database, entry.is_pinned)
+}
+
+/// Cuts a batch into writes of one [`kind`] that end with the entry that reaches `limit_bytes`.
+fn split(mut batch: Vec<Entry>, limit_bytes: u64) -> impl Iterator<Item = Vec<Entry>> {
+    batch.sort_by_key(kind);
+    let mut rest = batch.into_iter().peekable();
     std::iter::from_fn(move || {
         let (mut write, mut bytes) = (Vec::new(), 0);
+        let first = kind(rest.peek()?);
         while bytes < limit_bytes
-            && let Some(entry) = rest.next()
+            && let Some(entry) = rest.next_if(|entry| kind(entry) == first)
         {
             bytes += entry.len_bytes();
             write.push(entry);

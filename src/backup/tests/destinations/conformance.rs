@@ -50,6 +50,12 @@ async fn entries_come_back_as_written(place: &dyn Destination) {
         expires_at_ms: Some(time_ms),
         ..entry("expires", "v")
     }));
+    edges.extend([(0, true), (1, false), (15, true)].map(|(database, is_pinned)| Entry {
+        database,
+        is_pinned,
+        expires_at_ms: Some(1),
+        ..entry("expires", "v")
+    }));
     // The last is three parts of a multipart upload.
     let shards = [(3, edges), (0, Vec::new()), (1, entries(12_000)), (u16::MAX, noise(18))];
 

@@ -49,6 +49,36 @@ async fn the_tables_serve_psql_and_are_checked() {
     changed_tables_are_damage(&server).await;
     the_schema_is_created_once_and_versioned(&server).await;
     a_prepared_schema_is_enough(&server).await;
+    a_schema_without_databases_is_read_and_extended(&server).await;
+}
+
+async fn a_schema_without_databases_is_read_and_extended(server: &Postgres) {
+    let place = open(&server.socket_url("schema=first"), &[]).unwrap();
+    let old = [entry("k", "0")];
+    store(&*place, &id(0), &old).await;
+    server.psql(
+        "DROP VIEW first.latest, first.latest_all; ALTER TABLE first.entries DROP database, DROP pinned;
+         CREATE VIEW first.latest AS SELECT key, value, version, now() AS expires_at, expires_at_ms, shard, backup FROM first.entries",
+    );
+    assert_eq!(read(&*place, &id(0), 0).await.unwrap(), old);
+
+    let new = [
+        entry("k", "0"),
+        Entry {
+            database: 2,
+            is_pinned: true,
+            expires_at_ms: Some(1),
+            ..entry("k", "2")
+        },
+    ];
+    store(&*place, &id(1), &new).await;
+    assert_eq!(read(&*place, &id(0), 0).await.unwrap(), old);
+    assert_eq!(read(&*place, &id(1), 0).await.unwrap(), new);
+    assert_eq!(server.psql("SELECT value FROM first.latest"), "\\x30");
+    assert_eq!(
+        server.psql("SELECT database, pinned FROM first.latest_all ORDER BY 1"),
+        "0|f\n2|t"
+    );
 }
 
 async fn the_view_shows_the_newest_complete_backup(server: &Postgres) {

@@ -77,6 +77,20 @@ fn three_blocks() -> [Entry; 3] {
 async fn the_bytes_are_as_documented() {
     let sample = Sample::new(&[entry("k", "vv")]).await;
     assert_eq!(sample.original, sample.craft(1, RAW, RAW.len(), 1));
+
+    let sample = Sample::new(&[Entry {
+        database: 3,
+        ..entry("k", "vv")
+    }])
+    .await;
+    let extended = |fields: [u8; 2]| {
+        let raw = [&RAW[..5], &[0x80], &RAW[6..22], &fields, &RAW[22..]].concat();
+        sample.craft(1, &raw, raw.len(), 1)
+    };
+    assert_eq!(sample.original, extended([3, 0]));
+    for impossible in [[16, 0], [3, 1], [3, 2]] {
+        assert_fails!(sample.read(&extended(impossible)).await, Corrupt, &sample.path);
+    }
 }
 
 #[tokio::test]

@@ -44,6 +44,8 @@ pub(crate) fn entry(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Entry {
         value: value.into(),
         version: 7,
         expires_at_ms: None,
+        database: 0,
+        is_pinned: false,
     }
 }
 

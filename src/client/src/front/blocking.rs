@@ -406,11 +406,15 @@ impl<K: AsRef<[u8]>> Request<'_, Touch<'_, K>> {
 
 impl<K: AsRef<[u8]> + Sync> Request<'_, MultiGet<'_, K>> {
     read_options!(MultiGet);
+    options! { MultiGet:
+        database(database: u8);
+    }
     send_all!(GetReply);
 }
 
 impl<T: PutItem + Sync> Request<'_, MultiPut<'_, T>> {
     options! { MultiPut:
+        database(database: u8);
         timeout(timeout: Duration);
         if_absent();
     }
@@ -419,6 +423,7 @@ impl<T: PutItem + Sync> Request<'_, MultiPut<'_, T>> {
 
 impl<K: AsRef<[u8]> + Sync> Request<'_, MultiDelete<'_, K>> {
     options! { MultiDelete:
+        database(database: u8);
         timeout(timeout: Duration);
     }
     send_all!(WriteReply);
@@ -435,6 +440,7 @@ pub struct Scan {
 impl Scan {
     read_options!(Scan);
     options! { Scan:
+        database(database: u8);
         prefix(prefix: impl AsRef<[u8]>);
         shard(shard: u16);
         resume(cursor: Cursor);

@@ -385,6 +385,22 @@ impl Client {
         Ok((answer.meta, answer.body()))
     }
 
+    /// Sends a request as it is to the leader of `shard`, outside any session and past the near cache, and returns the reply. It serves
+    /// Generation's own tools, and is not part of the stable interface.
+    #[doc(hidden)]
+    pub async fn ask_shard(
+        &self,
+        shard: u16,
+        operation: Operation<'_>,
+        options: RequestOptions,
+    ) -> Result<(Meta, Bytes), Error> {
+        let answer = self
+            .inner
+            .call(To::Shard(shard), operation, options, None, None)
+            .await?;
+        Ok((answer.meta, answer.body()))
+    }
+
     /// Asks any node for a sign of life; the time it took.
     pub async fn ping(&self) -> Result<Duration, Error> {
         self.ping_to(To::Any).await

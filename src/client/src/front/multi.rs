@@ -7,7 +7,7 @@ use bytes::Bytes;
 use generation_proto::{Condition, Opcode, request};
 
 use super::handle::Client;
-use super::options::{Sending, common_options, read_options, ttl_ms};
+use super::options::{Sending, common_options, database_option, read_options, ttl_ms};
 use super::scatter::{PerKey, Scatter, Source};
 use crate::core::consistency::Consistency;
 use crate::core::error::Error;
@@ -97,6 +97,7 @@ pub struct MultiGet<'c, K> {
     keys: Vec<K>,
     consistency: Option<Consistency>,
     timeout: Option<Duration>,
+    database: u8,
 }
 
 impl<'c, K: AsRef<[u8]>> MultiGet<'c, K> {
@@ -106,10 +107,12 @@ impl<'c, K: AsRef<[u8]>> MultiGet<'c, K> {
             keys,
             consistency: None,
             timeout: None,
+            database: 0,
         }
     }
 
     common_options!();
+    database_option!();
     read_options!();
 
     pub(super) const fn len(&self) -> usize {
@@ -132,7 +135,7 @@ impl<'c, K: AsRef<[u8]>> MultiGet<'c, K> {
             Some(consistency),
             self.timeout,
         );
-        let results = scatter.run().await;
+        let results = scatter.in_database(self.database).run().await;
         results.into_iter().map(|result| result.map(PerKey::into_get)).collect()
     }
 }
@@ -154,6 +157,7 @@ pub struct MultiPut<'c, T> {
     items: Vec<T>,
     condition: Condition,
     timeout: Option<Duration>,
+    database: u8,
 }
 
 impl<'c, T: PutItem> MultiPut<'c, T> {
@@ -163,10 +167,12 @@ impl<'c, T: PutItem> MultiPut<'c, T> {
             items,
             condition: Condition::None,
             timeout: None,
+            database: 0,
         }
     }
 
     common_options!();
+    database_option!();
 
     /// Writes only the items whose keys are absent; the others fail with [`Rejected::ConditionFailed`](crate::Rejected::ConditionFailed).
     pub const fn if_absent(mut self) -> Self {
@@ -186,7 +192,10 @@ impl<'c, T: PutItem> MultiPut<'c, T> {
         let items = Items(&self.items);
         let inner = &self.client.inner;
         let scatter = Scatter::new(inner, Opcode::MultiPut, &items, self.condition, None, self.timeout);
-        let results = scatter.write(self.client.sessions.as_deref()).await;
+        let results = scatter
+            .in_database(self.database)
+            .write(self.client.sessions.as_deref())
+            .await;
         results
             .into_iter()
             .map(|result| result.map(PerKey::into_write))
@@ -210,6 +219,7 @@ pub struct MultiDelete<'c, K> {
     client: &'c Client,
     keys: Vec<K>,
     timeout: Option<Duration>,
+    database: u8,
 }
 
 impl<'c, K: AsRef<[u8]>> MultiDelete<'c, K> {
@@ -218,10 +228,12 @@ impl<'c, K: AsRef<[u8]>> MultiDelete<'c, K> {
             client,
             keys,
             timeout: None,
+            database: 0,
         }
     }
 
     common_options!();
+    database_option!();
 
     pub(super) const fn len(&self) -> usize {
         self.keys.len()
@@ -235,7 +247,10 @@ impl<'c, K: AsRef<[u8]>> MultiDelete<'c, K> {
         let keys = Keys(&self.keys);
         let inner = &self.client.inner;
         let scatter = Scatter::new(inner, Opcode::MultiDelete, &keys, Condition::None, None, self.timeout);
-        let results = scatter.write(self.client.sessions.as_deref()).await;
+        let results = scatter
+            .in_database(self.database)
+            .write(self.client.sessions.as_deref())
+            .await;
         results
             .into_iter()
             .map(|result| result.map(PerKey::into_write))

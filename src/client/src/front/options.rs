@@ -48,7 +48,18 @@ macro_rules! read_options {
     };
 }
 
-pub(super) use {common_options, read_options};
+/// The option of requests that can name a numbered database.
+macro_rules! database_option {
+    () => {
+        /// The database of the keys, from 0 (the default) to 15, as Redis clients choose it with `SELECT`.
+        pub const fn database(mut self, database: u8) -> Self {
+            self.database = database;
+            self
+        }
+    };
+}
+
+pub(super) use {common_options, database_option, read_options};
 
 /// A TTL in its wire form: whole milliseconds, at least one.
 pub(super) fn ttl_ms(ttl: Duration) -> u64 {

@@ -16,7 +16,7 @@ use generation_proto::reply::Page;
 use generation_proto::{Operation, RequestOptions, request};
 
 use super::attempt::To;
-use super::options::{common_options, read_options};
+use super::options::{common_options, database_option, read_options};
 use super::state::Inner;
 use crate::core::consistency::Consistency;
 use crate::core::error::{Error, Rejected};
@@ -108,6 +108,7 @@ pub struct Scan {
     client: Arc<Inner>,
     with_values: bool,
     prefix: Vec<u8>,
+    database: u8,
     only: Option<u16>,
     from: Option<Cursor>,
     page_entries: u32,
@@ -121,6 +122,7 @@ impl Scan {
             client,
             with_values: false,
             prefix: Vec::new(),
+            database: 0,
             only: None,
             from: None,
             page_entries: DEFAULT_PAGE_ENTRIES,
@@ -137,6 +139,7 @@ impl Scan {
     }
 
     common_options!();
+    database_option!();
     read_options!();
 
     /// Only keys that begin with `prefix`.
@@ -186,7 +189,10 @@ impl Scan {
             Operation::Keys(scan)
         };
         let consistency = self.consistency.as_ref().unwrap_or(&inner.settings.consistency);
-        let options = RequestOptions::default();
+        let options = RequestOptions {
+            database: self.database,
+            ..RequestOptions::default()
+        };
         let answer = inner
             .call(To::Shard(shard), operation, options, Some(consistency), self.timeout)
             .await?;

@@ -102,6 +102,7 @@ pub(super) struct Scatter<'s> {
     source: &'s dyn Source,
     condition: Condition,
     consistency: Option<&'s Consistency>,
+    database: u8,
     allowed: Duration,
     start: Instant,
 }
@@ -123,9 +124,14 @@ impl<'s> Scatter<'s> {
             source,
             condition,
             consistency,
+            database: 0,
             allowed: inner.allowed(timeout),
             start: Instant::now(),
         }
+    }
+
+    pub(super) const fn in_database(self, database: u8) -> Self {
+        Self { database, ..self }
     }
 
     pub(super) async fn run(self) -> Vec<Outcome> {
@@ -202,6 +208,7 @@ impl<'s> Scatter<'s> {
     async fn outcomes_once(&self, sessions: &Sessions, shard: u16, members: &[usize]) -> Vec<Outcome> {
         let options = RequestOptions {
             condition: self.condition,
+            database: self.database,
             ..RequestOptions::default()
         };
         let mut buffer = BytesMut::new();
@@ -421,6 +428,7 @@ impl<'s> Scatter<'s> {
     async fn exchange(&self, batch: &Batch) -> Result<(Vec<Outcome>, bool), Error> {
         let mut options = RequestOptions {
             condition: self.condition,
+            database: self.database,
             ..RequestOptions::default()
         };
         if let Some(consistency) = self.consistency {

@@ -198,31 +198,7 @@ fn unprefixed<'a>(reader: &mut Reader<'a>, total: usize) -> Result<Operation<'a>
         Some(fields.session()?)
     };
     let command = match code {
-        code::PUT => {
-            let key_len = fields.key_len()?;
-            let value_len = fields.need(Reader::u32)? as usize;
-            if value_len > MAX_VALUE_BYTES {
-                return Err(fields.invalid("value length"));
-            }
-            let condition = fields.condition(flags)?;
-            let expires_at_ms = if flags & flag::EXPIRY == 0 {
-                0
-            } else {
-                fields.need(Reader::u64)?
-            };
-            if flags & flag::EXPIRY != 0 && expires_at_ms == 0 {
-                // One meaning, one encoding.
-                return Err(fields.invalid("expiry"));
-            }
-            let key = fields.bytes(key_len)?;
-            let value = fields.bytes(value_len)?;
-            Command::Put {
-                key,
-                value,
-                expires_at_ms,
-                condition,
-            }
-        }
+        code::PUT => fields.put(flags)?,
         code::DELETE => {
             let key_len = fields.key_len()?;
             let condition = fields.condition(flags)?;
@@ -318,6 +294,33 @@ struct Fields<'r, 'a> {
 impl<'a> Fields<'_, 'a> {
     fn need<T>(&mut self, read: impl FnOnce(&mut Reader<'a>) -> Option<T>) -> Result<T, BatchError> {
         read(self.reader).ok_or(BatchError::Truncated { offset: self.offset })
+    }
+
+    #[inline]
+    fn put(&mut self, flags: u8) -> Result<Command<'a>, BatchError> {
+        let key_len = self.key_len()?;
+        let value_len = self.need(Reader::u32)? as usize;
+        if value_len > MAX_VALUE_BYTES {
+            return Err(self.invalid("value length"));
+        }
+        let condition = self.condition(flags)?;
+        let expires_at_ms = if flags & flag::EXPIRY == 0 {
+            0
+        } else {
+            self.need(Reader::u64)?
+        };
+        if flags & flag::EXPIRY != 0 && expires_at_ms == 0 {
+            // One meaning, one encoding.
+            return Err(self.invalid("expiry"));
+        }
+        let key = self.bytes(key_len)?;
+        let value = self.bytes(value_len)?;
+        Ok(Command::Put {
+            key,
+            value,
+            expires_at_ms,
+            condition,
+        })
     }
 
     fn raised_index(&mut self) -> Result<u64, BatchError> {

@@ -5,6 +5,9 @@
 //!
 //! A pinned entry has an expiry and is never evicted. Pinned entries take at most one [`PINNED_SHARE`]th of the budget.
 
+#[cfg(test)]
+mod tests;
+
 use super::Shard;
 use crate::census::KeyCount;
 use crate::config::{DATABASES, PINNED_SHARE};

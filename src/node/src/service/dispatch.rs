@@ -46,6 +46,12 @@ const _: () = assert!(
     "clients fill the window that the table keeps"
 );
 
+const _: () = assert!(
+    generation_proto::keyspace::DATABASES == generation_engine::DATABASES
+        && generation_access::DATABASES == generation_engine::DATABASES,
+    "a request's database exists in the store and in the grants"
+);
+
 /// A decoded and admitted request.
 #[derive(Debug, Clone, Copy)]
 struct Admitted<'t> {

@@ -74,7 +74,13 @@ fn read_body(reply: &Reply<'_>) {
                 assert_eq!(again, body);
             }
         }
-        Some(Opcode::Keys | Opcode::Entries) => {
+        Some(Opcode::Count) => {
+            if let Some(counts) = generation_proto::keyspace::KeyCounts::decode(body) {
+                counts.encode(&mut again);
+                assert_eq!(again, body);
+            }
+        }
+        Some(Opcode::Keys | Opcode::Entries | Opcode::Scan) => {
             if let Ok((page, entries)) = Page::decode(body)
                 && let Ok(entries) = entries.collect::<Result<Vec<PageEntry<'_>>, _>>()
             {

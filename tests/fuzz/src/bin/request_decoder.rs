@@ -56,7 +56,7 @@ fn check(request: &Request<'_>) {
             });
             assert_eq!(checked.count(), items.len());
         }
-        Operation::Keys(scan) | Operation::Entries(scan) => {
+        Operation::Keys(scan) | Operation::Entries(scan) | Operation::Scan(scan) => {
             assert!((1..=MAX_BATCH).contains(&(scan.limit as usize)));
             assert!(usize::from(scan.shard) < MAX_SHARDS);
         }
@@ -67,6 +67,7 @@ fn check(request: &Request<'_>) {
         }
         _ => {}
     }
+    assert!(request.options.database < generation_proto::keyspace::DATABASES);
     if let Some(session) = request.options.session {
         assert!(session.id != 0 && session.first_unacked != 0 && session.first_unacked <= session.seq);
     }

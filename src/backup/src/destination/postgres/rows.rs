@@ -12,14 +12,18 @@ use crate::{Entry, Error};
 pub(super) const HEADER: &[u8] = b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0";
 pub(super) const TRAILER: &[u8] = b"\xff\xff";
 /// What [`Encoder`] writes.
-pub(super) const WRITE_COLUMNS: &str = "shard, position, version, expires_at_ms, key, value";
+pub(super) const WRITE_COLUMNS: &str = "shard, position, version, expires_at_ms, key, value, database, pinned";
 /// What [`Decoder`] reads.
 pub(super) const READ_COLUMNS: &str = "position, version, coalesce(expires_at_ms::text, ''), key, value";
+/// The rest of what it reads. The columns are null in rows that a release without them wrote.
+pub(super) const READ_EXTENSION: &str = "coalesce(database, 0::smallint), coalesce(pinned, false)";
+/// The same, from a schema that lacks these columns.
+pub(super) const NO_EXTENSION: &str = "0::smallint, false";
 
 /// The longest key and value together. Postgres builds a row in one allocation of less than a gibibyte.
 const MAX_ENTRY_LEN: u64 = 1_000_000_000;
 /// The most that a row has beside its key and value.
-const ROW_OVERHEAD: usize = 64;
+const ROW_OVERHEAD: usize = 80;
 const NULL_LEN: i32 = -1;
 /// `numeric` has digits of this base, and a `u64` needs this many.
 const NUMERIC_BASE: u64 = 10_000;
@@ -54,7 +58,7 @@ impl Encoder {
                     i64::MAX
                 )));
             }
-            out.put_i16(6);
+            out.put_i16(8);
             put_field(&mut out, &i32::from(self.shard).to_be_bytes());
             put_field(&mut out, &self.count.to_be_bytes());
             put_field(&mut out, &entry.version.to_be_bytes());
@@ -64,6 +68,8 @@ impl Encoder {
             }
             put_field(&mut out, &entry.key);
             put_field(&mut out, &entry.value);
+            put_field(&mut out, &i16::from(entry.database).to_be_bytes());
+            put_field(&mut out, &[entry.is_pinned.into()]);
             self.count += 1;
         }
         Ok(out.into())
@@ -147,7 +153,7 @@ impl Decoder {
 }
 
 fn parse_row(row: &mut Bytes) -> Option<(i64, Entry)> {
-    if row.try_get_i16().ok()? != 5 {
+    if row.try_get_i16().ok()? != 7 {
         return None;
     }
     let mut field = || {
@@ -164,6 +170,8 @@ fn parse_row(row: &mut Bytes) -> Option<(i64, Entry)> {
         },
         key: field()?,
         value: field()?,
+        database: i16::from_be_bytes(field()?[..].try_into().ok()?).try_into().ok()?,
+        is_pinned: field()?[..] == [1],
     };
     check_entry(&entry).is_ok().then_some((position, entry))
 }

@@ -1,4 +1,4 @@
-//! The tables and the view, their names, and their version.
+//! The tables and the views, their names, and their version.
 //!
 //! The schema's name is the only text from the user that reaches a statement, and it is quoted here. Backup ids have a fixed
 //! alphabet without quotes, and go into statements as literals.
@@ -52,6 +52,14 @@ impl Schema {
         }
     }
 
+    /// Whether `entries` has the columns for databases and pins.
+    pub(super) async fn is_extended(&self, session: &Session) -> Result<bool, Error> {
+        let find = "SELECT FROM pg_catalog.pg_attribute a JOIN pg_catalog.pg_class c ON c.oid = a.attrelid
+                    JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+                    WHERE n.nspname = $1 AND c.relname = 'entries' AND a.attname = 'database'";
+        Ok(!session.query(find, &[&self.0]).await?.is_empty())
+    }
+
     /// Creates what is missing, in a transaction of its own.
     pub(super) async fn create(&self, session: &Session) -> Result<(), Error> {
         session.begin().await?;
@@ -65,6 +73,9 @@ impl Schema {
                 session.execute(&format!("CREATE SCHEMA {self}")).await?;
             }
             session.execute(&self.definition()).await?;
+        }
+        if !self.is_extended(session).await? {
+            session.execute(&self.extension()).await?;
         }
         session.commit().await
     }
@@ -116,15 +127,25 @@ impl Schema {
                 expires_at_ms numeric(20),
                 key bytea NOT NULL,
                 value bytea NOT NULL
-            ) PARTITION BY LIST (backup);
-            CREATE VIEW {self}.latest AS
-                SELECT key, value, version,
+            ) PARTITION BY LIST (backup)"#
+        )
+    }
+
+    /// Adds the columns for databases and pins, and the views. The columns may be null and the version stays, so that a release without
+    /// them can still use the schema during an upgrade.
+    fn extension(&self) -> String {
+        format!(
+            "ALTER TABLE {self}.entries ADD database smallint, ADD pinned boolean;
+            CREATE VIEW {self}.latest_all AS
+                SELECT coalesce(database, 0) AS database, key, value, version,
                     CASE WHEN expires_at_ms > {MAX_TIMESTAMP_MS} THEN timestamptz 'infinity'
                         ELSE to_timestamp(div(expires_at_ms, 1000)) + mod(expires_at_ms, 1000) * interval '1 millisecond'
                     END AS expires_at,
-                    expires_at_ms, shard, backup
+                    expires_at_ms, coalesce(pinned, false) AS pinned, shard, backup
                 FROM {self}.entries
-                WHERE backup = (SELECT max(id) FROM {self}.backups WHERE manifest IS NOT NULL)"#
+                WHERE backup = (SELECT max(id) FROM {self}.backups WHERE manifest IS NOT NULL);
+            CREATE OR REPLACE VIEW {self}.latest AS
+                SELECT key, value, version, expires_at, expires_at_ms, shard, backup FROM {self}.latest_all WHERE database = 0"
         )
     }
 }

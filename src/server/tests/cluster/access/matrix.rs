@@ -223,6 +223,14 @@ fn cases(opcode: Opcode) -> Vec<Case> {
         Opcode::Entries => keyed(PREFIXES, "GET /v1/entries?prefix=KEY", read, |prefix| {
             Operation::Entries(scan(prefix))
         }),
+        Opcode::Scan => keyed(PREFIXES, "", read, |prefix| Operation::Scan(scan(prefix))),
+        Opcode::Count => vec![native(
+            Operation::Count {
+                shard: 0,
+                databases: u16::MAX,
+            },
+            ALL_READERS,
+        )],
         Opcode::Watch => {
             let mut cases = keyed(PREFIXES, "GET /v1/watch?prefix=KEY", watching, |prefix| {
                 watch(prefix, false)
