@@ -92,6 +92,8 @@ fn body_of(reply: &Reply<'_>) -> String {
         Some(Opcode::Stats) => format!("{:?}", Stat::decode_all(body).collect::<Vec<_>>()),
         Some(Opcode::Leaders) => format!("{:?}", ShardLeader::decode_all(body).collect::<Vec<_>>()),
         Some(Opcode::Watch) => format!("{:?}", Notice::decode_all(body).collect::<Vec<_>>()),
+        Some(Opcode::Txn | Opcode::TxnRead) => format!("{:?}", generation_proto::txn::TxnReply::decode(body)),
+        Some(Opcode::DeletePrefix) => format!("{:?}", generation_proto::prefix::Deleted::decode(body)),
         Some(Opcode::Incr) => format!("{:?}", reply.counter()),
         Some(Opcode::MultiGet | Opcode::MultiPut | Opcode::MultiDelete) => {
             format!("{:?}", MultiResult::decode_all(body).collect::<Vec<_>>())

@@ -230,6 +230,39 @@ fn bodies_that_do_not_add_up_are_malformed() {
 }
 
 #[test]
+fn transactions_that_are_cut_or_out_of_range_are_refused() {
+    let status = |opcode, body: &[u8]| request(opcode, &[], body).map_err(|error| error.status());
+    // One step: a put of `v` to `k`.
+    let put = b"\0\0\0\0\x01\0\0\0\x01\0\x01\0k\0\0\x01\0\0\0v";
+    assert_eq!(status(Opcode::Txn, put), Ok(()));
+    assert_eq!(status(Opcode::TxnRead, put), Err(Status::InvalidArgument));
+    for len in 0..put.len() {
+        assert_eq!(status(Opcode::Txn, &put[..len]), Err(Status::Malformed), "{len}");
+    }
+    for (at, byte, expected) in [
+        (0, 2, Status::Malformed),
+        (1, 1, Status::Malformed),
+        (4, 0, Status::InvalidArgument),
+        (4, 2, Status::Malformed),
+        (7, 4, Status::InvalidArgument),
+        (8, 8, Status::Malformed),
+        (9, 2, Status::InvalidArgument),
+        (9, 4, Status::Malformed),
+        (13, 3, Status::Malformed),
+        (14, 4, Status::Malformed),
+        (18, 0xff, Status::Malformed),
+    ] {
+        let mut changed = *put;
+        changed[at] = byte;
+        assert_eq!(status(Opcode::Txn, &changed), Err(expected), "byte {at} as {byte}");
+    }
+    for (limit, expected) in [(0_u32, false), (4096, true), (4097, false)] {
+        let step = [&[0; 8][..], &limit.to_le_bytes(), &[0; 4]].concat();
+        assert_eq!(status(Opcode::DeletePrefix, &step).is_ok(), expected);
+    }
+}
+
+#[test]
 fn counts_out_of_range_are_refused_before_the_list_is_read() {
     for count in [0, MAX_BATCH as u32 + 1, u32::MAX] {
         for opcode in [Opcode::MultiGet, Opcode::MultiPut, Opcode::MultiDelete] {

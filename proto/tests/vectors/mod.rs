@@ -9,10 +9,58 @@ use generation_proto::leaders::ShardLeader;
 use generation_proto::map::{Map, Node, NodeState, Replica, Shard, SlotRange};
 use generation_proto::options::{Condition, Consistency, Moved, ReplyOptions, RequestOptions, Session};
 use generation_proto::peer::{Class, Message, PeerHello, Ping, Quiesce, QuiesceVerb, Refusal, control};
+use generation_proto::prefix::{DeletePrefix, Deleted};
 use generation_proto::reply::{self, HelloReply, MultiResult, Page, PageEntry, Reply, ReplyMeta, Stat};
 use generation_proto::request::{Hello, Item, ItemList, KeyList, Opcode, Operation, Request, Scan, ShardSession};
 use generation_proto::status::Status;
+use generation_proto::txn::{
+    Abort, Action, Compare, ExpireIf, Expiry, Outcome, Program, Relation, Step, StepResult, Test, TxnReply,
+};
 use generation_proto::watch::{Notice, NoticeKind, Place, PlaceList, Watch};
+
+/// A transaction with every kind of step, and one that only reads.
+fn transactions() -> [Operation<'static>; 2] {
+    let (key, to) = (&b"{t}a"[..], &b"{t}b"[..]);
+    let step = |action| Step::new(key, action);
+    let (value, expiry) = (&b"1"[..], Expiry::After(60_000));
+    let writing = Program {
+        continue_on_error: true,
+        compares: &[Compare {
+            key,
+            test: Test::Version(Relation::Less, 7),
+        }],
+        then: &[
+            step(Action::Put {
+                value,
+                expiry,
+                pin: true,
+            })
+            .when(Test::Absent)
+            .returning_value(),
+            step(Action::Incr {
+                delta: -1,
+                min: 0,
+                max: 9,
+                expiry: Expiry::At(1_700_000_030_000),
+            }),
+            step(Action::Append { value: b"x" }).when(Test::Present),
+            step(Action::SetRange { offset: 4, value: b"y" }),
+            step(Action::Expire {
+                expiry: Expiry::Never,
+                only: ExpireIf::Set,
+            }),
+            step(Action::Rename { to, if_absent: true }),
+            Step::new(to, Action::Delete).when(Test::Value(Relation::Equal, b"z")),
+        ],
+        otherwise: &[Step::get(key)],
+    };
+    let reading = Program {
+        then: writing.otherwise,
+        ..Program::default()
+    };
+    let limits = generation_proto::Limits::default();
+    [writing, reading].map(|program| program.build(&limits, Box::leak(Box::default())).unwrap().operation())
+}
 
 /// Every request of the golden vectors, with its name.
 #[expect(clippy::too_many_lines, reason = "a list, one entry per kind of request")]
@@ -142,6 +190,17 @@ pub(crate) fn each_request(mut visit: impl FnMut(&str, &Request<'_>)) {
     request("backup-read", plain, Operation::Backup(read));
     let verb = generation_proto::access::Verb::Whoami;
     request("access-whoami", plain, Operation::Access { verb, body: &[] });
+    let [txn, txn_read] = transactions();
+    request("txn", plain, txn);
+    request("txn-read", plain, txn_read);
+    let step = DeletePrefix {
+        shard: 5,
+        dry_run: true,
+        limit: 1000,
+        cursor: scan.cursor,
+        prefix: scan.prefix,
+    };
+    request("delete-prefix", plain, Operation::DeletePrefix(step));
     request("move-shard", plain, Operation::MoveShard { shard: 5, core: 2 });
     let cluster = |verb, body| Operation::Cluster { verb, body };
     request("cluster-describe", plain, cluster(Verb::Describe, &[]));
@@ -438,6 +497,38 @@ pub(crate) fn each_reply(mut visit: impl FnMut(&str, &Reply<'_>)) {
     reply("backup-read", Opcode::Backup, no_version, plain, &piece);
     let written = br#"{"stored":true,"version":2}"#;
     reply("access-write", Opcode::Access, no_version, plain, written);
+    let (mut aborted, mut found, mut deleted) = (BytesMut::new(), BytesMut::new(), BytesMut::new());
+    let succeeded = TxnReply {
+        succeeded: true,
+        ..TxnReply::default()
+    };
+    let abort = Some(Abort {
+        step: 1,
+        reason: Outcome::OutOfBounds,
+    });
+    TxnReply {
+        abort,
+        ..succeeded.clone()
+    }
+    .encode(&mut aborted);
+    reply("txn", Opcode::Txn, no_version, plain, &aborted);
+    let results = vec![StepResult {
+        outcome: Outcome::Done,
+        previous_version: 7,
+        version: 7,
+        expires_at_ms: 1_700_000_030_000,
+        pinned: true,
+        number: 3,
+        value: Some(b"one"),
+    }];
+    TxnReply { results, ..succeeded }.encode(&mut found);
+    reply("txn-read", Opcode::TxnRead, no_version, plain, &found);
+    Deleted {
+        count: 17,
+        next: Some(99),
+    }
+    .encode(&mut deleted);
+    reply("delete-prefix", Opcode::DeletePrefix, no_version, plain, &deleted);
     reply("move-shard", Opcode::MoveShard, no_version, plain, b"");
     reply(
         "diagnostics",

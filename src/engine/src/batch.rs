@@ -22,6 +22,8 @@
 //!    2 Delete         u16 key length, [u64 if-version], key
 //!    3 Incr           u16 key length, i64 delta, key
 //!    4 Touch          u16 key length, u64 expires_at_ms, key
+//!    5 Txn            as drawn in `crate::atomic`; this and the next make the entry one of version 5
+//!    6 DeletePrefix
 //!   16 Evict          u64 key hash, u64 version
 //!   17 Expire         u64 key hash, u64 version
 //!   32 SessionOpen    u128 session
@@ -41,7 +43,7 @@
 //! # Invariants
 //! - Evictions and expiries go into the same entry as the writes that need their room, before them.
 //! - A version is log index and position, so an entry holds at most [`MAX_OPERATIONS`] operations; position counts commands in
-//!   the order in which they are applied.
+//!   the order in which they are applied. An atomic operation counts as [several](Operation::positions).
 //! - Malformed bytes are an error of [`Batch::parse`] and never a panic, and an entry that parses can be applied to its end: a
 //!   shard is never left with half an entry.
 //!
@@ -54,6 +56,7 @@ mod tests;
 
 pub use decode::{Batch, BatchError, Operations};
 
+use crate::atomic::Atomic;
 use crate::codec::put_at;
 use crate::command::{Command, Condition};
 use crate::config::{DATABASES, MAX_KEY_BYTES, MAX_VALUE_BYTES, Policy};
@@ -92,6 +95,8 @@ pub(crate) mod code {
     pub(crate) const DELETE: u8 = 2;
     pub(crate) const INCR: u8 = 3;
     pub(crate) const TOUCH: u8 = 4;
+    pub(crate) const TXN: u8 = 5;
+    pub(crate) const DELETE_PREFIX: u8 = 6;
     pub(crate) const EVICT: u8 = 16;
     pub(crate) const EXPIRE: u8 = 17;
     pub(crate) const SESSION_OPEN: u8 = 32;
@@ -139,6 +144,8 @@ pub enum Operation<'a> {
         /// The database of its keys, below [`DATABASES`]. Any but 0 needs [`format::ATOMIC`].
         database: u8,
     },
+    /// A transaction, or a step of a deletion by prefix. Needs [`format::ATOMIC`].
+    Atomic(Atomic<'a>),
     /// Opens a session; opening an open one again changes nothing but its activity.
     OpenSession {
         /// Chosen by the client at random.
@@ -175,7 +182,21 @@ impl<'a> Operation<'a> {
         }
     }
 
-    /// The database of its keys; 0 if it has none.
+    /// The atomic operation, if it is one.
+    pub const fn atomic(&self) -> Option<&Atomic<'a>> {
+        match self {
+            Self::Atomic(atomic) => Some(atomic),
+            _ => None,
+        }
+    }
+
+    /// The most positions of its log entry that it takes.
+    #[inline]
+    pub fn positions(&self) -> usize {
+        self.atomic().map_or(1, Atomic::positions)
+    }
+
+    /// The database of its command; 0 if it has none.
     pub const fn database(&self) -> u8 {
         match self {
             Self::Command { database, .. } => *database,
@@ -236,6 +257,9 @@ pub enum PushError {
         /// The lowest number whose reply the client has not seen.
         first_unacked: u64,
     },
+    /// A field of an atomic operation is out of its range.
+    #[error("the operation has an invalid database, limit or prefix")]
+    InvalidAtomic,
     /// Evictions and expiries are the leader's own and have no session.
     #[error("an eviction or expiry cannot belong to a session")]
     SessionOnVictim,
@@ -249,6 +273,7 @@ pub enum PushError {
 pub struct BatchWriter {
     buffer: Vec<u8>,
     operations: u32,
+    positions: usize,
     max_bytes: usize,
     version: u8,
 }
@@ -270,6 +295,7 @@ impl BatchWriter {
         Self {
             buffer: Vec::new(),
             operations: 0,
+            positions: 0,
             max_bytes: max_bytes.min(MAX_BATCH_BYTES),
             version: BATCH_VERSION,
         }
@@ -294,7 +320,8 @@ impl BatchWriter {
     pub fn push(&mut self, operation: &Operation<'_>) -> Result<u32, PushError> {
         let payload = check(operation)?;
         let most = MAX_OPERATION_OVERHEAD + payload;
-        if self.operations() == MAX_OPERATIONS || self.len_bytes() + most > self.max_bytes {
+        let positions = self.positions + operation.positions();
+        if positions > MAX_OPERATIONS || self.len_bytes() + most > self.max_bytes {
             let (len, limit) = (HEADER_BYTES + most, self.max_bytes);
             return Err(if len > limit {
                 PushError::EntryLength { len, limit }
@@ -312,6 +339,11 @@ impl BatchWriter {
         }
         match operation {
             Operation::Command { command, session, .. } => self.command(command, session.as_ref()),
+            Operation::Atomic(atomic) => {
+                self.version = self.version.max(format::ATOMIC);
+                self.open(atomic.code(), 0, atomic.session.as_ref());
+                atomic.encode(&mut self.buffer);
+            }
             Operation::OpenSession { session } => self.about_session(code::SESSION_OPEN, *session),
             Operation::ExpireSession { session } => self.about_session(code::SESSION_EXPIRE, *session),
             Operation::CloseSession { session } => self.about_session(code::SESSION_CLOSE, *session),
@@ -337,6 +369,7 @@ impl BatchWriter {
             }
         }
         self.operations += 1;
+        self.positions = positions;
         Ok(self.operations - 1)
     }
 
@@ -460,6 +493,13 @@ fn check(operation: &Operation<'_>) -> Result<usize, PushError> {
     if operation.database() >= DATABASES {
         return Err(PushError::Database(operation.database()));
     }
+    if let Operation::Atomic(atomic) = operation {
+        check_session(atomic.session.as_ref())?;
+        return atomic
+            .is_valid()
+            .then(|| atomic.len_bytes())
+            .ok_or(PushError::InvalidAtomic);
+    }
     let Operation::Command { command, session, .. } = operation else {
         return Ok(0);
     };
@@ -475,11 +515,16 @@ fn check(operation: &Operation<'_>) -> Result<usize, PushError> {
     if value.len() > MAX_VALUE_BYTES {
         return Err(PushError::ValueLength { len: value.len() });
     }
+    check_session(session.as_ref())?;
+    Ok(key.len() + value.len())
+}
+
+fn check_session(session: Option<&SessionWrite>) -> Result<(), PushError> {
     match session {
         Some(write) if !write.in_window() => {
             let SessionWrite { seq, first_unacked, .. } = *write;
             Err(PushError::SessionWindow { seq, first_unacked })
         }
-        _ => Ok(key.len() + value.len()),
+        _ => Ok(()),
     }
 }

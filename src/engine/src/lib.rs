@@ -41,6 +41,7 @@ mod stats;
 mod store;
 mod version;
 
+pub mod atomic;
 pub mod batch;
 pub mod cluster;
 mod codec;

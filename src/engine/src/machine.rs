@@ -28,6 +28,7 @@
 #[cfg(test)]
 mod tests;
 
+use crate::atomic::{Answer, Atomic, Request};
 use crate::batch::{Batch, Configuration, Operation};
 use crate::codec::Reader;
 use crate::command::{Command, Outcome};
@@ -46,10 +47,14 @@ const OFFSET_HEAD_VERSION: u8 = 3;
 const RAISED_HEAD_VERSION: u8 = 4;
 
 /// What an operation of a log entry answers. A function of the log alone.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
     /// A command was executed, now or when it came first.
     Outcome(Outcome),
+    /// An atomic operation was executed, now or when it came first.
+    Atomic(Answer),
+    /// Not executed: the earlier transactions of the log entry have copied too many bytes.
+    Throttled,
     /// The session is open.
     SessionOpened,
     /// The session is gone: closed, or removed because it had expired.
@@ -258,7 +263,10 @@ impl Machine {
     }
 
     /// [`Machine::apply_operation`], and `tell` is called with what it has changed of an entry of database 0, if it has.
-    pub fn apply_operation_telling(&mut self, operation: &Operation<'_>, tell: impl FnOnce(Change<'_>)) -> Reply {
+    pub fn apply_operation_telling(&mut self, operation: &Operation<'_>, tell: impl FnMut(Change<'_>)) -> Reply {
+        if let Operation::Atomic(atomic @ Atomic { database: 0, .. }) = operation {
+            return self.apply_atomic(atomic, tell);
+        }
         if operation.database() != 0 {
             return self.apply_operation(operation);
         }
@@ -286,6 +294,7 @@ impl Machine {
                     Verdict::Busy => Reply::Busy,
                 }
             }
+            Operation::Atomic(atomic) => self.apply_atomic(atomic, |_| ()),
             Operation::OpenSession { session } => match self.sessions.open(now_ms, *session) {
                 Opening::Open => Reply::SessionOpened,
                 Opening::Busy => Reply::Busy,
@@ -391,6 +400,32 @@ impl Machine {
     pub fn check(&self) {
         self.shard.check();
         self.sessions.check();
+    }
+
+    #[inline(never)]
+    fn apply_atomic(&mut self, atomic: &Atomic<'_>, tell: impl FnMut(Change<'_>)) -> Reply {
+        let (now_ms, mut is_throttled) = (self.shard.shard_time_ms(), false);
+        let run = || {
+            let answer = self.shard.in_database(atomic.database, |shard| match &atomic.request {
+                Request::Txn(txn) => shard.apply_txn(txn, tell),
+                Request::DeletePrefix(step) => Some(shard.delete_prefix(step, tell)),
+            });
+            is_throttled = answer.is_none();
+            answer
+        };
+        let verdict = match &atomic.session {
+            None => run().map_or(Verdict::Busy, Verdict::Executed),
+            Some(write) => self
+                .sessions
+                .execute_atomic(now_ms, write, atomic.bare_answer_len(), run),
+        };
+        match verdict {
+            Verdict::Executed(answer) | Verdict::Replayed(answer) => Reply::Atomic(answer),
+            Verdict::Acknowledged => Reply::Acknowledged,
+            Verdict::Expired => Reply::SessionExpired,
+            Verdict::Busy if is_throttled => Reply::Throttled,
+            Verdict::Busy => Reply::Busy,
+        }
     }
 
     fn configure(&mut self, configuration: &Configuration) -> Reply {

@@ -136,6 +136,12 @@ mutants! {
     ExpiredServed = "expired-served",
     /// A condition on a version is not looked at.
     ConditionIgnored = "condition-ignored",
+    /// A transaction's comparisons are taken to hold.
+    CompareIgnored = "compare-ignored",
+    /// A step of a transaction runs whatever its condition says.
+    StepConditionIgnored = "step-condition-ignored",
+    /// A transaction that aborts keeps the writes of its earlier steps.
+    AbortCommitted = "abort-committed",
     /// All writes of an entry have one version.
     PositionStuck = "position-stuck",
     /// A write that comes again is executed again.

@@ -10,6 +10,8 @@
 //!   number whose reply was acknowledged, it never executes.
 //! - **At most [`SESSION_WINDOW`] replies a session, and `max_sessions` and `max_bytes` a shard**: a write beyond is refused
 //!   without executing. Bytes are counted as [`SESSION_BYTES`] and [`REPLY_BYTES`], the same on every replica.
+//! - **The [`Answer`] of a transaction is kept too**, and counts its length. It is kept without its values if it is longer than
+//!   [`MAX_KEPT_ANSWER_BYTES`], or if the table or its [`ANSWER_BYTES`] are half used.
 //! - **Time is shard time.** A session expires once it has been idle for `idle_ms`; activity is noted in steps of
 //!   [`ACTIVITY_STEP_MS`] (rounded up), so a session lives that much longer at most and never shorter. From that instant it is
 //!   dead to every operation, whether or not [`SessionTable::expire`] has removed it: so removal can be spread over log entries of
@@ -31,9 +33,10 @@
 //! 34  the replies, by ascending number:
 //!      0  u16  number - acknowledged, under 1,024
 //!      2  u8   outcome: 0 applied, 1 counter, 2 not found, 3 condition failed, 4 not a number, 5 overflow, 6 out of memory,
-//!              7 invalid size
+//!              7 invalid size, 8 answer (from format 5 on)
 //!      3  u64  version, of applied, counter and condition failed; 0 otherwise
-//!     11  i64  value, of counter; 0 otherwise
+//!     11  i64  value, of counter; length, of answer; 0 otherwise
+//!     19  the answer
 //! ```
 //!
 //! Not here: admission by the leader (it refuses with `Busy` what would leave the window, before it is proposed), limits per
@@ -49,6 +52,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use image::Image;
 
+use crate::atomic::Answer;
 use crate::command::Outcome;
 use crate::digest;
 use crate::mutants::{Mutant, active};
@@ -62,12 +66,18 @@ pub const SESSION_BYTES: u64 = 192;
 /// What one reply counts, in bytes: twice its size, because a queue that grows by doubling is half empty at worst.
 pub const REPLY_BYTES: u64 = 64;
 
+/// The longest body of an [`Answer`] that is kept with its values, in bytes.
+pub const MAX_KEPT_ANSWER_BYTES: usize = 64 << 10;
+
+/// Most bytes of answers in one table, so that a session always fits a chunk of a snapshot.
+pub const ANSWER_BYTES: u64 = 8 << 20;
+
 /// Activity is noted in steps of this many milliseconds, rounded up.
 pub const ACTIVITY_STEP_MS: u64 = 1024;
 
 const _: () = assert!(ACTIVITY_STEP_MS.is_power_of_two(), "activity is rounded with a mask");
 const _: () = assert!(
-    2 * size_of::<(u64, Outcome)>() as u64 <= REPLY_BYTES,
+    2 * size_of::<(u64, Kept)>() as u64 <= REPLY_BYTES,
     "a reply is accounted for less memory than it takes"
 );
 
@@ -112,11 +122,11 @@ impl Default for SessionLimits {
 
 /// What became of a numbered write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum Verdict<T = Outcome> {
     /// It was executed now.
-    Executed(Outcome),
+    Executed(T),
     /// It had been executed before; this is what it answered then.
-    Replayed(Outcome),
+    Replayed(T),
     /// It was not executed: the client has acknowledged its reply, so nobody waits for this one.
     Acknowledged,
     /// It was not executed: the session is unknown, closed or expired.
@@ -134,6 +144,23 @@ pub enum Opening {
     Busy,
 }
 
+/// What a write answered.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Kept {
+    Outcome(Outcome),
+    Answer(Answer),
+}
+
+impl Kept {
+    /// What it takes beside [`REPLY_BYTES`].
+    fn bytes(&self) -> &[u8] {
+        match self {
+            Self::Outcome(_) => &[],
+            Self::Answer(answer) => answer.bytes(),
+        }
+    }
+}
+
 /// One session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Session {
@@ -141,12 +168,16 @@ struct Session {
     acked: u64,
     active_ms: u64,
     /// By ascending number, all at least `acked`.
-    replies: VecDeque<(u64, Outcome)>,
+    replies: VecDeque<(u64, Kept)>,
     /// The image that has it already, or that began before it was opened.
     imaged: u64,
 }
 
 impl Session {
+    fn answer_bytes(&self) -> u64 {
+        self.replies.iter().map(|(_, kept)| kept.bytes().len() as u64).sum()
+    }
+
     fn lapsed(&self, now_ms: u64, idle_ms: u64) -> bool {
         self.active_ms.saturating_add(idle_ms) <= now_ms
     }
@@ -160,6 +191,7 @@ pub struct SessionTable {
     /// The same sessions, the longest idle first.
     by_activity: BTreeSet<(u64, u128)>,
     replies: u64,
+    answer_bytes: u64,
     digest: u128,
     image: Image,
 }
@@ -172,6 +204,7 @@ impl SessionTable {
             sessions: BTreeMap::new(),
             by_activity: BTreeSet::new(),
             replies: 0,
+            answer_bytes: 0,
             digest: 0,
             image: Image::default(),
         }
@@ -205,7 +238,7 @@ impl SessionTable {
 
     /// What the table counts, in bytes. At most `max_bytes`, unless the limit was lowered.
     pub fn used_bytes(&self) -> u64 {
-        self.sessions.len() as u64 * SESSION_BYTES + self.replies * REPLY_BYTES
+        self.sessions.len() as u64 * SESSION_BYTES + self.replies * REPLY_BYTES + self.answer_bytes
     }
 
     /// The limits in force.
@@ -251,6 +284,44 @@ impl SessionTable {
     /// Executes a numbered write at shard time `now_ms`, unless it was executed before or may not be. `run` is called at most
     /// once.
     pub fn execute(&mut self, now_ms: u64, write: &SessionWrite, run: impl FnOnce() -> Outcome) -> Verdict {
+        let run = |_| Some(run()).map(|outcome| (outcome, Kept::Outcome(outcome)));
+        self.execute_once(now_ms, write, 0, run, |kept| match kept {
+            Kept::Outcome(outcome) => Some(*outcome),
+            Kept::Answer(_) => None,
+        })
+    }
+
+    /// [`SessionTable::execute`] for an operation whose answer has at most `bare_len` bytes without its values. If `run` declines, the
+    /// verdict is `Busy`.
+    pub(crate) fn execute_atomic(
+        &mut self,
+        now_ms: u64,
+        write: &SessionWrite,
+        bare_len: usize,
+        run: impl FnOnce() -> Option<Answer>,
+    ) -> Verdict<Answer> {
+        let run = |spare_bytes| {
+            let answer = run()?;
+            let fits = answer.body().len() <= MAX_KEPT_ANSWER_BYTES && answer.bytes().len() as u64 <= spare_bytes;
+            let kept = if fits { answer.clone() } else { answer.without_values() };
+            Some((answer, Kept::Answer(kept)))
+        };
+        self.execute_once(now_ms, write, bare_len as u64, run, |kept| match kept {
+            Kept::Answer(answer) => Some(answer.clone()),
+            Kept::Outcome(_) => None,
+        })
+    }
+
+    /// `run` is given the bytes that an answer with values may take. `replay` fails if the number was used for another kind of write.
+    #[inline]
+    fn execute_once<T>(
+        &mut self,
+        now_ms: u64,
+        write: &SessionWrite,
+        least_bytes: u64,
+        run: impl FnOnce(u64) -> Option<(T, Kept)>,
+        replay: impl FnOnce(&Kept) -> Option<T>,
+    ) -> Verdict<T> {
         let id = write.session;
         let session_bytes = self.sessions.len() as u64 * SESSION_BYTES;
         let session = match self.sessions.get_mut(&id) {
@@ -273,6 +344,7 @@ impl SessionTable {
             {
                 self.digest = self.digest.wrapping_sub(reply_digest(id, *seq, outcome));
                 self.replies -= 1;
+                self.answer_bytes -= outcome.bytes().len() as u64;
                 session.replies.pop_front();
             }
             shrink(&mut session.replies);
@@ -282,18 +354,25 @@ impl SessionTable {
         }
         // The number is inside the table's window too: what is acknowledged only grows.
         let at = match session.replies.binary_search_by_key(&write.seq, |(seq, _)| *seq) {
-            Ok(_) if active(Mutant::SessionReplayed) => return Verdict::Executed(run()),
-            Ok(at) => return Verdict::Replayed(session.replies[at].1),
+            Ok(_) if active(Mutant::SessionReplayed) => {
+                return run(0).map_or(Verdict::Busy, |(result, _)| Verdict::Executed(result));
+            }
+            Ok(at) => return replay(&session.replies[at].1).map_or(Verdict::Acknowledged, Verdict::Replayed),
             Err(at) => at,
         };
-        if session_bytes + (self.replies + 1) * REPLY_BYTES > self.limits.max_bytes {
+        let used = session_bytes + (self.replies + 1) * REPLY_BYTES + self.answer_bytes;
+        if used + least_bytes > self.limits.max_bytes || self.answer_bytes + least_bytes > ANSWER_BYTES {
             return Verdict::Busy;
         }
-        let outcome = run();
-        session.replies.insert(at, (write.seq, outcome));
+        let spare_bytes = (self.limits.max_bytes / 2).saturating_sub(used);
+        let Some((result, kept)) = run(spare_bytes.min((ANSWER_BYTES / 2).saturating_sub(self.answer_bytes))) else {
+            return Verdict::Busy;
+        };
         self.replies += 1;
-        self.digest = self.digest.wrapping_add(reply_digest(id, write.seq, &outcome));
-        Verdict::Executed(outcome)
+        self.answer_bytes += kept.bytes().len() as u64;
+        self.digest = self.digest.wrapping_add(reply_digest(id, write.seq, &kept));
+        session.replies.insert(at, (write.seq, kept));
+        Verdict::Executed(result)
     }
 
     /// Forgets a session whose client is done. Returns whether there was one.
@@ -359,12 +438,15 @@ impl SessionTable {
             "the order of activity holds strangers"
         );
         assert_eq!(replies, self.replies, "the number of replies is wrong");
+        let answer_bytes: u64 = self.sessions.values().map(Session::answer_bytes).sum();
+        assert_eq!(answer_bytes, self.answer_bytes, "the length of answers is wrong");
         assert_eq!(digest, self.digest, "the digest of sessions is wrong");
     }
 
     fn insert(&mut self, id: u128, session: Session) {
         self.by_activity.insert((session.active_ms, id));
         self.replies += session.replies.len() as u64;
+        self.answer_bytes += session.answer_bytes();
         self.digest = self.digest.wrapping_add(session_digest(id, &session));
         let old = self.sessions.insert(id, session);
         assert!(
@@ -379,6 +461,7 @@ impl SessionTable {
         self.image.preserve(id, &mut session);
         self.by_activity.remove(&(session.active_ms, id));
         self.replies -= session.replies.len() as u64;
+        self.answer_bytes -= session.answer_bytes();
         self.digest = self.digest.wrapping_sub(session_digest(id, &session));
     }
 }
@@ -398,7 +481,7 @@ fn touch(id: u128, session: &mut Session, now_ms: u64, by_activity: &mut BTreeSe
 }
 
 /// Gives back memory once a queue is mostly empty, so that the accounting stays true.
-fn shrink(replies: &mut VecDeque<(u64, Outcome)>) {
+fn shrink(replies: &mut VecDeque<(u64, Kept)>) {
     if replies.capacity() > 8 && replies.len() < replies.capacity() / 4 {
         replies.shrink_to(replies.len() * 2);
     }
@@ -420,7 +503,11 @@ fn head_digest(id: u128, acked: u64, active_ms: u64) -> u128 {
     digest::entry(0, &id.to_le_bytes(), acked, active_ms)
 }
 
-fn reply_digest(id: u128, seq: u64, outcome: &Outcome) -> u128 {
+fn reply_digest(id: u128, seq: u64, kept: &Kept) -> u128 {
+    let outcome = match kept {
+        Kept::Outcome(outcome) => outcome,
+        Kept::Answer(answer) => return digest::entry(id as u64, answer.bytes(), seq, (id >> 64) as u64),
+    };
     let (code, version, value) = image::outcome_fields(outcome);
     let mut bytes = [0; 33];
     bytes[0] = code;

@@ -2,6 +2,8 @@
 
 mod changes;
 mod keyspace;
+mod prefix;
+mod txn;
 
 use crate::arena::{NIL, Ref};
 use crate::command::{Command, Condition, Outcome, Victim};
@@ -92,6 +94,8 @@ pub struct Shard {
     index: u64,
     /// The position the next command of that entry gets. Past `u16::MAX` once the entry is full.
     position: u32,
+    /// Bytes of values that the transactions of that entry have copied.
+    copied_bytes: usize,
     time_ms: u64,
     /// What a cut of the budget found in use, less what has been removed since: apply goes no further than this or the budget,
     /// whichever is larger, so that a cut refuses no write while victims are still being removed.
@@ -141,6 +145,7 @@ impl Shard {
             store: Store::new(config.policy, KeyHasher::new(config.seed, mask), config.budget_bytes),
             index: 0,
             position: 0,
+            copied_bytes: 0,
             time_ms: 0,
             tolerated: Tolerated::default(),
             digest: 0,
@@ -168,6 +173,7 @@ impl Shard {
         assert!(index <= Version::MAX_INDEX, "the log index has passed 48 bits");
         self.index = index;
         self.position = 0;
+        self.copied_bytes = 0;
         self.time_ms = if active(Mutant::TimeBackwards) && time_ms > 0 {
             time_ms
         } else {
@@ -943,23 +949,40 @@ impl Shard {
             self.counters.refused += 1;
             return Outcome::OutOfMemory;
         }
-        if let Some(old) = old {
-            self.digest = self.digest.wrapping_sub(view_digest(hash, &old));
-        }
-        let new = digest::entry(hash, value, version.get(), digest::lifetime(expires_at_ms, is_pinned));
-        self.digest = self.digest.wrapping_add(new);
         let lifetime = Lifetime {
             expires_at_ms,
             is_pinned,
         };
-        match found {
-            Some(entry) => {
-                let costs = (old_cost, cost);
+        let old = found
+            .zip(old)
+            .map(|(entry, old)| (entry, old_cost, view_digest(hash, &old)));
+        self.store_entry(version, hash, old, key, value, lifetime);
+        Outcome::Applied { version }
+    }
+
+    /// Inserts or replaces, whatever the budget. `old` is the key's entry with its cost and digest.
+    #[inline]
+    fn store_entry(
+        &mut self,
+        version: Version,
+        hash: u64,
+        old: Option<(Ref, u64, u128)>,
+        key: &[u8],
+        value: &[u8],
+        lifetime: Lifetime,
+    ) {
+        let stamp = digest::lifetime(lifetime.expires_at_ms, lifetime.is_pinned);
+        self.digest = self
+            .digest
+            .wrapping_add(digest::entry(hash, value, version.get(), stamp));
+        match old {
+            Some((entry, old_cost, old_digest)) => {
+                self.digest = self.digest.wrapping_sub(old_digest);
+                let costs = (old_cost, self.cost(key.len(), value.len()));
                 self.store.replace(hash, entry, value, version, lifetime, costs);
             }
             None => self.store.insert(hash, key, value, version, lifetime),
         }
-        Outcome::Applied { version }
     }
 
     /// How far apply may go: the budget itself where nothing is ever evicted; 2 % above it (or above what a cut of it left behind)

@@ -941,7 +941,7 @@ impl Store {
     }
 
     /// An entry was written: it is no longer offered, and counts as used.
-    fn keep(&mut self, entry: Ref) {
+    pub(crate) fn keep(&mut self, entry: Ref) {
         if self.entries.header(entry).has(OFFERED) {
             self.delist(entry);
             self.entries.header_mut(entry).set(OFFERED, false);

@@ -19,6 +19,7 @@ mod access;
 mod admin;
 mod admission;
 mod announcer;
+mod atomic;
 mod batcher;
 mod channels;
 mod clients;

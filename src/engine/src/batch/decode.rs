@@ -1,6 +1,7 @@
 //! Reading a log entry.
 
 use super::{Configuration, HEADER_BYTES, MAX_BATCH_BYTES, MAX_OPERATIONS, Operation, code, flag};
+use crate::atomic::Atomic;
 use crate::codec::Reader;
 use crate::command::{Command, Condition};
 use crate::config::{DATABASES, MAX_VALUE_BYTES, Policy};
@@ -99,8 +100,14 @@ impl<'a> Batch<'a> {
             return Err(BatchError::TooManyOperations { count: operations });
         }
         let time_ms = reader.u64().ok_or(truncated)?;
+        let mut positions = 0;
         for _ in 0..operations {
-            next(&mut reader, bytes.len())?;
+            positions += next(&mut reader, bytes.len())?.positions();
+        }
+        if positions > MAX_OPERATIONS {
+            return Err(BatchError::TooManyOperations {
+                count: positions as u32,
+            });
         }
         if reader.remaining() > 0 {
             return Err(BatchError::TrailingBytes {
@@ -223,6 +230,7 @@ fn unprefixed<'a>(reader: &mut Reader<'a>, total: usize) -> Result<Operation<'a>
                 expires_at_ms,
             }
         }
+        code::TXN | code::DELETE_PREFIX => return fields.atomic(code, session),
         code::EVICT => Command::Evict {
             hash: fields.need(Reader::u64)?,
             version: fields.need(Reader::version)?,
@@ -270,7 +278,7 @@ fn allowed_flags(code: u8) -> Option<u8> {
     match code {
         code::PUT => Some(flag::SESSION | flag::CONDITION | flag::EXPIRY),
         code::DELETE => Some(flag::SESSION | flag::CONDITION),
-        code::INCR | code::TOUCH => Some(flag::SESSION),
+        code::INCR | code::TOUCH | code::TXN | code::DELETE_PREFIX => Some(flag::SESSION),
         code::EVICT
         | code::EXPIRE
         | code::SESSION_OPEN
@@ -321,6 +329,12 @@ impl<'a> Fields<'_, 'a> {
             expires_at_ms,
             condition,
         })
+    }
+
+    #[inline(never)]
+    fn atomic(&mut self, code: u8, session: Option<SessionWrite>) -> Result<Operation<'a>, BatchError> {
+        let atomic = Atomic::decode(code, session, self.reader);
+        atomic.map(Operation::Atomic).ok_or(self.invalid("atomic operation"))
     }
 
     fn raised_index(&mut self) -> Result<u64, BatchError> {

@@ -70,7 +70,13 @@ fn a_retried_incr_counts_once_and_takes_no_position() {
     });
     assert_eq!(
         replies,
-        [Reply::SessionExpired, Reply::SessionOpened, first, first, second]
+        [
+            Reply::SessionExpired,
+            Reply::SessionOpened,
+            first.clone(),
+            first,
+            second
+        ]
     );
     assert_eq!(apply(&mut machine, 9, 1, &[numbered(incr, 1)]), [first]);
     let later = 20 * 60 * 1000;

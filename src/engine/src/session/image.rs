@@ -3,11 +3,15 @@
 use std::collections::VecDeque;
 use std::ops::Bound;
 
-use super::{SESSION_WINDOW, Session, SessionTable};
+use super::{Kept, SESSION_WINDOW, Session, SessionTable};
+use crate::atomic::Answer;
 use crate::codec::Reader;
 use crate::command::Outcome;
 use crate::mutants::{Mutant, active};
 use crate::shard::Progress;
+
+/// The code of a reply that is an [`Answer`].
+const ANSWER: u8 = 8;
 
 /// What makes bytes no image of sessions. The table holds those that came before the fault and must be thrown away.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -117,12 +121,16 @@ fn encode(id: u128, session: &Session, out: &mut Vec<u8>) {
     out.extend(session.acked.to_le_bytes());
     out.extend(session.active_ms.to_le_bytes());
     out.extend((session.replies.len() as u16).to_le_bytes());
-    for (seq, outcome) in &session.replies {
-        let (code, version, value) = outcome_fields(outcome);
+    for (seq, kept) in &session.replies {
+        let (code, version, value) = match kept {
+            Kept::Outcome(outcome) => outcome_fields(outcome),
+            Kept::Answer(answer) => (ANSWER, 0, (answer.bytes().len() as u64).cast_signed()),
+        };
         out.extend(((seq - session.acked) as u16).to_le_bytes());
         out.push(code);
         out.extend(version.to_le_bytes());
         out.extend(value.to_le_bytes());
+        out.extend_from_slice(kept.bytes());
     }
 }
 
@@ -150,6 +158,13 @@ fn decode(reader: &mut Reader<'_>) -> Result<(u128, Session), SessionImageError>
             return Err(invalid("number of a reply"));
         }
         floor = distance + 1;
+        let seq = acked.checked_add(distance).ok_or(invalid("number of a reply"))?;
+        if code == ANSWER && version.is_absent() {
+            let bytes = reader.take(value.cast_unsigned() as usize).ok_or(truncated)?;
+            let answer = Answer::from_bytes(bytes).ok_or(invalid("answer"))?;
+            replies.push_back((seq, Kept::Answer(answer)));
+            continue;
+        }
         let outcome = match code {
             0 => Outcome::Applied { version },
             1 => Outcome::Counter { version, value },
@@ -164,8 +179,7 @@ fn decode(reader: &mut Reader<'_>) -> Result<(u128, Session), SessionImageError>
         if outcome_fields(&outcome) != (code, version.get(), value) {
             return Err(invalid("outcome"));
         }
-        let seq = acked.checked_add(distance).ok_or(invalid("number of a reply"))?;
-        replies.push_back((seq, outcome));
+        replies.push_back((seq, Kept::Outcome(outcome)));
     }
     Ok((
         id,

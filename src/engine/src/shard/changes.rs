@@ -30,10 +30,12 @@ pub struct Change<'a> {
     pub key: &'a [u8],
     /// The value that the entry has now; empty when it is gone.
     pub value: &'a [u8],
-    /// The version of the command. One command changes one entry at most, so no two changes have the same.
+    /// The version of the command. No two changes have the same.
     pub version: Version,
     /// As [`crate::EntryRef::expires_at_ms`]; 0 when the entry is gone.
     pub expires_at_ms: u64,
+    /// The next change belongs to the same transaction.
+    pub continues: bool,
 }
 
 impl Shard {
@@ -49,6 +51,7 @@ impl Shard {
             value: &[],
             version,
             expires_at_ms: 0,
+            continues: false,
         };
         let (kind, key) = match *command {
             Command::Put { key, .. } | Command::Incr { key, .. } | Command::Touch { key, .. } => (ChangeKind::Put, key),
@@ -85,6 +88,7 @@ impl Shard {
                         value: view.value,
                         version,
                         expires_at_ms: view.expires_at_ms,
+                        continues: false,
                     });
                 } else {
                     tell(gone(kind, key, version));

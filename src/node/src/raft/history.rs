@@ -88,6 +88,8 @@ pub(crate) struct Remembered {
     pub(crate) kind: ChangeKind,
     pub(crate) version: u64,
     pub(crate) expires_at_ms: u64,
+    /// The next change belongs to the same transaction.
+    pub(crate) continues: bool,
     key_len: u32,
     /// Key and value.
     bytes: Box<[u8]>,
@@ -148,7 +150,7 @@ impl History {
     }
 
     /// The changes after a version, if none of them was dropped.
-    pub(crate) fn after(&self, version: u64) -> Option<impl Iterator<Item = &Remembered>> {
+    pub(crate) fn after(&self, version: u64) -> Option<impl Iterator<Item = &Remembered> + Clone> {
         if version < self.since {
             return None;
         }
@@ -168,6 +170,7 @@ impl History {
             kind: change.kind,
             version: change.version.get(),
             expires_at_ms: change.expires_at_ms,
+            continues: change.continues,
             key_len: change.key.len() as u32,
             bytes: bytes.into_boxed_slice(),
         };
@@ -237,6 +240,7 @@ mod tests {
             value,
             version: Version::new(index, 0),
             expires_at_ms: 0,
+            continues: false,
         });
         history.applied();
     }

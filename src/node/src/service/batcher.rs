@@ -1,5 +1,6 @@
 //! Sorts a turn's operations into one batch per shard. Batches borrow keys and values from the turn's requests.
 
+use bytes::Bytes;
 use generation_engine::batch::Operation;
 use generation_engine::{Command, Condition};
 use generation_proto::request::Scan;
@@ -34,6 +35,8 @@ pub(super) struct Batch<'t> {
     pub(super) operations: Vec<(Origin, Operation<'t>)>,
     /// Scans and counts.
     pub(super) pages: Vec<(Reader, PageKind, Scan<'t>)>,
+    /// The bodies of read-only transactions.
+    pub(super) txns: Vec<(Reader, Bytes)>,
     /// Reads of a replicated shard that have a deadline or a weaker consistency.
     pub(super) relaxed: Vec<Read>,
     is_listed: bool,
@@ -44,6 +47,7 @@ impl Batch<'_> {
     fn recycle<'b>(mut self) -> Batch<'b> {
         self.hashes.clear();
         self.readers.clear();
+        self.txns.clear();
         self.write_hashes.clear();
         Batch {
             keys: recycle(self.keys, |_| -> &'b [u8] { &[] }),
@@ -60,6 +64,7 @@ impl Batch<'_> {
             pages: recycle(self.pages, |(reader, kind, scan)| {
                 (reader, kind, Scan { prefix: &[], ..scan })
             }),
+            txns: self.txns,
             relaxed: self.relaxed,
             is_listed: false,
         }
@@ -117,6 +122,10 @@ impl<'t> Batcher<'t> {
 
     pub(super) fn add_page(&mut self, reader: Reader, kind: PageKind, scan: Scan<'t>) {
         self.batch(scan.shard).pages.push((reader, kind, scan));
+    }
+
+    pub(super) fn add_txn(&mut self, shard: u16, reader: Reader, body: Bytes) {
+        self.batch(shard).txns.push((reader, body));
     }
 
     pub(super) fn add_relaxed(&mut self, shard: u16, read: Read) {

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
+use generation_engine::atomic::{Atomic, Request as AtomicRequest};
 use generation_engine::session::{self, SessionWrite};
 use generation_engine::{Command, Condition, Version, batch, format};
 use generation_proto::access::Verb as AccessVerb;
@@ -15,12 +16,14 @@ use generation_proto::diagnostics::Topic;
 use generation_proto::limits::SESSION_WINDOW;
 use generation_proto::request::{Scan, ShardSession, put_parts};
 use generation_proto::{
-    Condition as WireCondition, Consistency, Limits, Opcode, Operation, Request, RequestOptions, Side, Status, Watch,
+    Condition as WireCondition, Consistency, Limits, Opcode, Operation, Request, RequestOptions, Session, Side, Status,
+    Watch,
 };
 
 use super::access::Access;
 use super::admin::{Admin, BackupContext, Backups};
 use super::admission::{self, Admission, Plain, Verdict};
+use super::atomic;
 use super::batcher::{Batcher, Reader};
 use super::channels::is_heavy;
 use super::clients::Clients;
@@ -237,11 +240,17 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
                 self.write(shard, origin, Command::Touch { key, expires_at_ms }, options);
             }
             Operation::MultiGet(_) | Operation::MultiPut(_) | Operation::MultiDelete(_) => self.multi(admitted),
-            Operation::Txn(_) | Operation::TxnRead(_) | Operation::DeletePrefix(_) => {
-                self.reject(
-                    origin,
-                    Status::UnknownOperation,
-                    "this node does not execute transactions",
+            Operation::Txn(txn) => {
+                let time = self.shards.member_mut(shard).time(&self.moment.clock);
+                let txn = atomic::txn(txn.body(), &self.limits, time);
+                self.write_atomic(admitted, shard, AtomicRequest::Txn(txn));
+            }
+            Operation::TxnRead(txn) => self.read_txn(admitted, shard, txn.body()),
+            Operation::DeletePrefix(step) => {
+                self.write_atomic(
+                    admitted,
+                    shard,
+                    AtomicRequest::DeletePrefix(atomic::delete_prefix(&step)),
                 );
             }
             Operation::Keys(scan) => self.page(admitted, scan, PageKind::Keys),
@@ -309,6 +318,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
             Operation::Count { shard, .. } | Operation::TakeSnapshot { shard } | Operation::MoveShard { shard, .. } => {
                 Some(shard)
             }
+            Operation::DeletePrefix(step) => Some(step.shard),
             Operation::Backup(request) => Backups::<D>::shard_of(request),
             _ => operation.key().map(|key| self.router.shard_of(key)),
         }
@@ -349,7 +359,8 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         let Some(shard) = self.shard_of(operation).filter(|_| is_forwardable(operation.opcode())) else {
             return self.execute(admitted);
         };
-        if self.exists(shard, admitted.origin) {
+        let is_atomic = matches!(operation.opcode(), Opcode::Txn | Opcode::TxnRead | Opcode::DeletePrefix);
+        if self.exists(shard, admitted.origin) && (!is_atomic || self.has_atomics(admitted.origin)) {
             let request = Forward {
                 origin: admitted.origin,
                 shard,
@@ -461,7 +472,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
 
     fn write(&mut self, shard: u16, origin: Origin, command: Command<'t>, options: &RequestOptions) {
         let database = options.database;
-        if database != 0 && !self.has_databases() {
+        if database != 0 && !self.has_atomic_format() {
             let message = "databases 1 to 15 need every node to run this release: finish the upgrade first";
             return self.reject(origin, Status::UnsupportedOption, message);
         }
@@ -478,6 +489,48 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
                 .batcher
                 .add_write(shard, self.shards.member(shard), origin, command);
         };
+        if let Some(session) = self.numbered(origin, session) {
+            self.batcher.add_operation(shard, origin, operation(Some(session)));
+        }
+    }
+
+    fn write_atomic(&mut self, admitted: &Admitted<'t>, shard: u16, request: AtomicRequest<'t>) {
+        let (origin, options) = (admitted.origin, &admitted.request.options);
+        if !self.has_atomics(origin) {
+            return;
+        }
+        let session = options.session.map(|session| self.numbered(origin, session));
+        if session != Some(None) {
+            let atomic = Atomic {
+                request,
+                database: options.database,
+                session: session.flatten(),
+            };
+            self.batcher
+                .add_operation(shard, origin, batch::Operation::Atomic(atomic));
+        }
+    }
+
+    fn read_txn(&mut self, admitted: &Admitted<'t>, shard: u16, body: &'t [u8]) {
+        let body = admitted.incoming.frame.payload.slice_ref(body);
+        if let Some(reader) = self.reader(admitted, shard, admitted.origin, |_| What::Txn(body.clone())) {
+            self.batcher.add_txn(shard, reader, body);
+        }
+    }
+
+    /// Whether every node understands transactions. If not, the request has been refused.
+    fn has_atomics(&mut self, origin: Origin) -> bool {
+        let is_upgraded = self.has_atomic_format();
+        if !is_upgraded {
+            // A new cluster is in this state too, until its nodes have heard from each other.
+            let message = "transactions and prefix deletions start once every node runs this release";
+            self.replies.refuse(origin, Status::Busy, message);
+        }
+        is_upgraded
+    }
+
+    /// A write's number in its session. `None`: it is outside the window, and has been refused.
+    fn numbered(&mut self, origin: Origin, session: Session) -> Option<SessionWrite> {
         let session = SessionWrite {
             session: session.id,
             seq: session.seq,
@@ -485,14 +538,15 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         };
         let window = self.session_window;
         if session.in_window() && session.seq - session.first_unacked < window {
-            return self.batcher.add_operation(shard, origin, operation(Some(session)));
+            return Some(session);
         }
         let message = format!("the session has {window} unacknowledged writes; wait for their replies");
         self.replies.refuse(origin, Status::Busy, &message);
+        None
     }
 
-    /// Whether every node understands log entries about numbered databases.
-    fn has_databases(&self) -> bool {
+    /// Whether every node understands log entries with numbered databases and transactions.
+    fn has_atomic_format(&self) -> bool {
         let context = self.shards.context();
         context.is_none_or(|context| context.agreement.get().format >= format::ATOMIC)
     }

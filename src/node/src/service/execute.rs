@@ -6,7 +6,10 @@
 mod lookups;
 mod reads;
 mod timings;
+mod txns;
 mod writes;
+
+use std::time::Instant;
 
 use bytes::BytesMut;
 use generation_engine::Version;
@@ -32,6 +35,8 @@ pub(super) struct Scratch {
     page: BytesMut,
     /// Lookups that met an entry past its time: place in the batch, and version.
     expired: Vec<(usize, Version)>,
+    /// A turn, and the bytes that read-only transactions have returned in it.
+    txn_bytes: Option<(Instant, usize)>,
     /// The places of the requests that found no room for their replies.
     pub(super) deferred: Vec<u32>,
 }
@@ -111,6 +116,12 @@ impl Executor<'_> {
             );
             if !self.scratch.expired.is_empty() {
                 self.read_expired(shard, standalone, batch);
+            }
+        }
+        for (reader, body) in batch.txns.drain(..) {
+            let newest = (false, Freshness::Newest);
+            while let Some(due) = self.read_txn(shard, standalone.shard_mut(), newest, &reader, &body) {
+                standalone.propose_expiry(self.time.now_ms, &[(due.hash, due.version)]);
             }
         }
         for (reader, kind, scan) in batch.pages.drain(..) {

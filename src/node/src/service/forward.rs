@@ -71,7 +71,7 @@ pub(super) fn is_forwardable(opcode: Opcode) -> bool {
     is_single_write
         || matches!(
             opcode,
-            Opcode::Get | Opcode::Keys | Opcode::Entries | Opcode::Scan | Opcode::Count
+            Opcode::Get | Opcode::TxnRead | Opcode::Keys | Opcode::Entries | Opcode::Scan | Opcode::Count
         )
 }
 

@@ -245,6 +245,22 @@ impl Replies {
         (self.channels.unread() + long <= self.waiting_bytes).then_some(long)
     }
 
+    /// Answers a write whose reply holds values. Does nothing and returns `false` if they are long and too much output is unread.
+    pub(super) fn reply_if_room(&mut self, origin: Origin, meta: &ReplyMeta, body: &[u8]) -> bool {
+        let reply = Reply {
+            id: 0,
+            opcode: 0,
+            meta: *meta,
+            options: ReplyOptions::default(),
+            body,
+        };
+        let has_room = body.len() < LONG || self.weigh(body).is_some();
+        if has_room {
+            self.relay(origin, &reply, true);
+        }
+        has_room
+    }
+
     /// Answers a read. If too much output is unread, it does nothing and returns `false`, and the request must be executed again later.
     #[inline]
     pub(super) fn reply_read(

@@ -7,6 +7,7 @@
 //!
 //! # Invariants
 //! - A watcher gets every matching change of a shard once, in version order, or a notice that changes are missing.
+//! - The changes of one transaction are sent in one reply, unless they exceed [`TXN_REPLY_BYTES`].
 //! - A watcher gets more only after the transport has accepted its previous notices. Until then it costs only its position: history is kept
 //!   per shard, not per watcher. A watcher that is too slow finds its changes dropped, and delays no other.
 //! - A pass examines a bounded number of changes ([`NodeLimits::watch_scan`]), however far back watchers resume and however few changes
@@ -22,7 +23,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use generation_engine::ChangeKind;
-use generation_proto::limits::FRAME_OVERHEAD;
+use generation_proto::limits::{FRAME_OVERHEAD, MIN_FRAME_LIMIT};
 use generation_proto::watch::{Notice, NoticeKind, Watch};
 use generation_proto::{Opcode, Reply, ReplyMeta, ReplyOptions};
 
@@ -42,6 +43,9 @@ const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Bytes of notices after which a reply is sent.
 const REPLY_BYTES: usize = 64 << 10;
+
+/// Bytes of notices after which even a transaction continues in the next reply: every client reads a frame of this length.
+const TXN_REPLY_BYTES: usize = MIN_FRAME_LIMIT;
 
 /// Bytes of a prefix that count as much as a shard.
 const PREFIX_BYTES: usize = 32;
@@ -98,6 +102,26 @@ impl Watcher {
             Wanted::Key(key) => change.key() == &key[..],
             Wanted::Prefix(prefix) => change.key().starts_with(prefix),
         }
+    }
+
+    fn value<'c>(&self, change: &'c Remembered) -> &'c [u8] {
+        if self.values { change.value() } else { &[] }
+    }
+
+    fn notice_len(&self, change: &Remembered) -> usize {
+        Notice::OVERHEAD + change.key().len() + self.value(change).len()
+    }
+
+    /// Bytes of the notices for the changes up to the end of the current transaction.
+    fn txn_len<'c>(&self, changes: impl Iterator<Item = &'c Remembered>) -> usize {
+        let mut len = 0;
+        for change in changes {
+            len += if self.wants(change) { self.notice_len(change) } else { 0 };
+            if !change.continues {
+                break;
+            }
+        }
+        len
     }
 }
 
@@ -547,24 +571,29 @@ impl Delivery<'_> {
             // This replica is behind the one that was watched before.
             return true;
         }
-        let Some(changes) = history.after(sent) else {
+        let Some(mut changes) = history.after(sent) else {
             *self.compacted += 1;
             self.mark(NoticeKind::Compacted, end);
             return true;
         };
         let mut has_sent = false;
         let scan_cost = self.watcher.scan_cost();
-        for change in changes {
-            if *self.scan_left == 0 {
+        // A change of the current transaction is in this reply.
+        let mut is_within = false;
+        while let Some(change) = changes.next() {
+            if *self.scan_left == 0 && !is_within {
                 self.follower.is_due |= has_sent;
                 return false;
             }
             *self.scan_left = self.scan_left.saturating_sub(scan_cost);
             if self.watcher.wants(change) {
-                let value = if self.watcher.values { change.value() } else { &[] };
-                let len = Notice::OVERHEAD + change.key().len() + value.len();
+                let mut len = self.watcher.notice_len(change);
+                if change.continues && !is_within {
+                    len += self.watcher.txn_len(changes.clone());
+                }
+                let limit = if is_within { TXN_REPLY_BYTES } else { REPLY_BYTES };
                 // The largest entry fits a frame alone.
-                if !self.body.is_empty() && self.body.len() + len + FRAME_OVERHEAD / 2 > REPLY_BYTES {
+                if !self.body.is_empty() && self.body.len() + len + FRAME_OVERHEAD / 2 > limit {
                     return false;
                 }
                 *self.notices += 1;
@@ -580,11 +609,12 @@ impl Delivery<'_> {
                     version: change.version,
                     expires_at_ms: reached.time.to_wall(change.expires_at_ms),
                     key: change.key(),
-                    value,
+                    value: self.watcher.value(change),
                 }
                 .encode(self.body);
-                has_sent = true;
+                (has_sent, is_within) = (true, true);
             }
+            is_within &= change.continues;
             self.follower.sent = Some(change.version);
         }
         if has_sent || self.follower.is_due {
@@ -635,6 +665,7 @@ mod tests {
                 value: b"",
                 version: Version::new(index, 0),
                 expires_at_ms: 0,
+                continues: false,
             });
         }
         let watcher = Watcher {
@@ -680,5 +711,72 @@ mod tests {
         let sent = Notice::decode_all(&body).map(|notice| notice.map(|notice| (notice.kind, notice.version >> 16)));
         let sent: Vec<_> = sent.map(Result::unwrap).collect();
         assert_eq!(sent, [(NoticeKind::Put, 150), (NoticeKind::Mark, 1_000)]);
+    }
+
+    #[test]
+    fn a_reply_ends_between_transactions() {
+        let histories = Histories::new(8 << 20, || ());
+        let mut history = History::new(0, 0, &histories);
+        // Transactions of three changes, some longer than a reply usually is.
+        for (index, len) in (1..).zip([10, 10, 30_000, 9_000, 9_000, 9_000, 30_000]) {
+            for position in 0..3 {
+                history.note(&Change {
+                    kind: ChangeKind::Put,
+                    key: b"k",
+                    value: &vec![0; len],
+                    version: Version::new(index, position),
+                    expires_at_ms: 0,
+                    continues: position < 2,
+                });
+            }
+        }
+        let watcher = Watcher {
+            sink: Sink::Core { core: 1, number: 1 },
+            wanted: Wanted::Prefix(Bytes::new()),
+            values: true,
+            cost: 1,
+            shards: [0].into(),
+            behind: vec![0],
+            is_ready: false,
+            is_waiting: false,
+            relayed: Vec::new(),
+            helpers: Vec::new(),
+        };
+        for scan in [1, 4, 1_000] {
+            let mut follower = Follower {
+                sent: Some(end_of(0)),
+                epoch: 1,
+                marked: 0,
+                is_behind: true,
+                is_due: false,
+            };
+            let (mut is_done, mut total) = (false, 0);
+            while !is_done {
+                let (mut body, mut scan_left) = (BytesMut::new(), scan);
+                let mut delivery = Delivery {
+                    watcher: &watcher,
+                    follower: &mut follower,
+                    shard: 0,
+                    body: &mut body,
+                    scan_left: &mut scan_left,
+                    notices: &mut 0,
+                    compacted: &mut 0,
+                };
+                is_done = delivery.append(
+                    &history,
+                    Reached {
+                        epoch: 1,
+                        index: 7,
+                        time: ShardTime::default(),
+                    },
+                );
+                let puts = Notice::decode_all(&body)
+                    .filter(|notice| notice.unwrap().kind == NoticeKind::Put)
+                    .count();
+                assert_eq!(puts % 3, 0, "half a transaction with a scan budget of {scan}");
+                total += puts;
+            }
+            assert_eq!(total, 21);
+        }
     }
 }

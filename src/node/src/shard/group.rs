@@ -160,6 +160,8 @@ pub(crate) enum PageKind {
 #[derive(Debug, Clone)]
 pub(crate) enum What {
     Entry(Bytes),
+    /// The body of a read-only transaction.
+    Txn(Bytes),
     Page {
         kind: PageKind,
         limit: u32,

@@ -2,12 +2,13 @@
 //!
 //! # Invariants
 //! - The victims that make room for a write precede it in the log, so every replica removes the same entries at the same position.
+//! - No key that a transaction names is evicted for the batch that it is planned with.
 //! - Writes that are appended and not applied count as stored.
 
 use generation_engine::batch::Operation;
 use generation_engine::machine::Machine;
 use generation_engine::mutants::{Mutant, active};
-use generation_engine::{Command, Policy, Version, Victim};
+use generation_engine::{Command, Policy, Shard, Version, Victim};
 
 /// Sessions expired by one step of the sweep.
 const SESSIONS_PER_SWEEP: usize = 256;
@@ -48,9 +49,39 @@ impl Planner {
         commands: impl Iterator<Item = (u8, &'a Command<'c>)> + Clone,
         pending: Growth,
     ) -> Option<Growth> {
+        self.evict(log, pending, |shard, victims| {
+            shard.make_room(commands, pending, victims)
+        })
+    }
+
+    /// [`Planner::make_room`] for operations of any kind.
+    #[expect(clippy::needless_pass_by_value, reason = "an iterator is made to be used up")]
+    pub(crate) fn make_room_for<'a, 'c: 'a>(
+        &mut self,
+        log: &mut impl Log,
+        operations: impl Iterator<Item = &'a Operation<'c>> + Clone,
+        pending: Growth,
+    ) -> Option<Growth> {
+        let commands = operations.clone().filter_map(Operation::scoped_command);
+        let atomics = operations.clone().filter_map(Operation::atomic);
+        self.evict(log, pending, |shard, victims| {
+            shard.make_room_sparing(atomics, pending, victims, |shard, under_way, victims| {
+                shard.make_room(commands.clone(), under_way, victims)
+            })
+        })
+    }
+
+    /// Appends the evictions that `choose` offers for writes of the growth that it returns.
+    #[inline]
+    fn evict(
+        &mut self,
+        log: &mut impl Log,
+        pending: Growth,
+        choose: impl FnOnce(&mut Shard, &mut Vec<Victim>) -> Growth,
+    ) -> Option<Growth> {
         let growth = log.with_machine(|machine| {
             let shard = machine.shard_mut();
-            let growth = shard.make_room(commands, pending, &mut self.victims);
+            let growth = choose(shard, &mut self.victims);
             if active(Mutant::EvictionUnlogged) {
                 for Victim { hash, version } in self.victims.drain(..) {
                     shard.apply(&Command::Evict { hash, version });
@@ -70,15 +101,19 @@ impl Planner {
     /// Plans one operation of a batch that does not fit as a whole, and returns its growth. `None`: the `pending` writes take its room and
     /// cannot be evicted yet, so it must not be appended.
     pub(crate) fn admit(&mut self, log: &mut impl Log, operation: &Operation<'_>, pending: Growth) -> Option<Growth> {
-        let Some((database, command)) = operation.scoped_command() else {
-            return Some((0, 0));
-        };
         if pending == (0, 0) {
             // The batch's earlier writes are applied, and may be its victims.
-            self.make_room(log, std::iter::once((database, command)), pending);
+            self.make_room_for(log, std::iter::once(operation), pending);
         }
         log.with_machine(|machine| {
-            let growth = machine.shard_mut().in_database(database, |shard| shard.needs(command));
+            let shard = machine.shard_mut();
+            let growth = match operation {
+                Operation::Command { command, database, .. } => {
+                    shard.in_database(*database, |shard| shard.needs(command))
+                }
+                Operation::Atomic(atomic) => shard.atomic_needs(atomic),
+                _ => (0, 0),
+            };
             let (bytes, records) = sum(pending, growth);
             // A write that does not fit by itself is rejected when it is applied.
             (pending == (0, 0) || growth == (0, 0) || machine.shard().has_room(bytes, records)).then_some(growth)

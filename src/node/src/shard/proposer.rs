@@ -57,7 +57,7 @@ pub struct Write<'a, K> {
 }
 
 /// The outcome of a write.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
     /// It was applied, by the entry at this index.
     Applied {
@@ -428,7 +428,9 @@ impl<K> Proposer<K> {
                             ordinal as usize
                         };
                         let reply = replies.replies.get(place);
-                        let reply = *reply.expect("invariant: each operation of an entry is answered");
+                        let reply = reply
+                            .cloned()
+                            .expect("invariant: each operation of an entry is answered");
                         each(token, Answer::Applied { index, reply });
                     }
                 }
@@ -577,8 +579,8 @@ impl<K> Proposer<K> {
         let (mut pending, mut whole) = ((0, 0), Some((0, 0)));
         if !self.spares_all {
             pending = self.pending(replica);
-            let commands = writes.iter().filter_map(|write| write.operation.scoped_command());
-            whole = planner.make_room(&mut self.tail(replica, now), commands, pending);
+            let operations = writes.iter().map(|write| &write.operation);
+            whole = planner.make_room_for(&mut self.tail(replica, now), operations, pending);
         }
         let mut growth = whole.unwrap_or_default();
         for Write { token, operation } in writes.drain(..) {
@@ -601,8 +603,13 @@ impl<K> Proposer<K> {
         replica.machine().with(|machine| {
             let mut pending = (self.bytes, self.records);
             for batch in inherited.iter().filter_map(|commands| Batch::parse(&commands.0).ok()) {
-                for command in batch.operations().filter_map(|operation| operation.command().copied()) {
-                    pending = sum(pending, machine.shard().growth(&command));
+                for operation in batch.operations() {
+                    let growth = match &operation {
+                        Operation::Command { command, .. } => machine.shard().growth(command),
+                        Operation::Atomic(atomic) => machine.shard().atomic_growth(atomic),
+                        _ => (0, 0),
+                    };
+                    pending = sum(pending, growth);
                 }
             }
             pending

@@ -120,8 +120,11 @@ impl<T> Standalone<T> {
     /// Applies and drains operations of any kind.
     pub(crate) fn propose_operations(&mut self, now_ms: u64, batch: &mut Vec<(T, Operation<'_>)>) {
         self.state.next_entry(now_ms);
-        let commands = batch.iter().filter_map(|(_, operation)| operation.scoped_command());
-        let fits = self.planner.make_room(&mut self.state, commands, (0, 0)).is_some();
+        let operations = batch.iter().map(|(_, operation)| operation);
+        let fits = self
+            .planner
+            .make_room_for(&mut self.state, operations, (0, 0))
+            .is_some();
         self.apply_each(batch.drain(..), fits);
     }
 
@@ -179,8 +182,11 @@ impl State {
     }
 
     fn apply(&mut self, operation: &Operation<'_>) -> Reply {
+        if self.position + operation.positions() > MAX_ENTRY_COMMANDS {
+            self.position = MAX_ENTRY_COMMANDS;
+        }
         self.begin_if_full();
-        self.position += 1;
+        self.position += operation.positions();
         match &mut self.history {
             None => self.machine.apply_operation(operation),
             Some(history) => self
@@ -411,7 +417,7 @@ mod tests {
         );
         assert_eq!(
             ask(1_000, &[incr(7), incr(7), incr(8)]),
-            (vec![five, five, Reply::SessionExpired], 1)
+            (vec![five.clone(), five.clone(), Reply::SessionExpired], 1)
         );
         let idle_ms = SessionLimits::default().idle_ms;
         assert_eq!(ask(1_000 + idle_ms, &[incr(7)]), (vec![five], 1));

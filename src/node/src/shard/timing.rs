@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::time::Instant;
 
 use generation_engine::Command;
+use generation_engine::atomic::Request;
 use generation_engine::batch::Operation;
 use generation_proto::Opcode;
 use generation_proto::diagnostics::Key;
@@ -64,6 +65,10 @@ pub(super) fn describe(operation: &Operation<'_>) -> Option<(Opcode, Key)> {
         (_, Some(Command::Touch { key, .. })) => (Opcode::Touch, key),
         // A read waits for it.
         (_, Some(Command::Expire { .. })) => (Opcode::Get, &[]),
+        (Operation::Atomic(atomic), _) => match atomic.request {
+            Request::Txn(txn) => (Opcode::Txn, txn.program.keys().next().unwrap_or_default()),
+            Request::DeletePrefix(step) => (Opcode::DeletePrefix, step.prefix),
+        },
         (Operation::OpenSession { .. }, _) => (Opcode::OpenSession, &[]),
         (Operation::CloseSession { .. }, _) => (Opcode::CloseSession, &[]),
         _ => return None,

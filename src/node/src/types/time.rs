@@ -165,6 +165,11 @@ pub(crate) struct ShardTime {
 }
 
 impl ShardTime {
+    /// How far shard time is ahead of the wall clock.
+    pub(crate) const fn lead_ms(self) -> i64 {
+        self.lead_ms
+    }
+
     /// An expiry time on this node's wall clock. 0 means never on both clocks.
     pub(crate) fn to_wall(self, expires_at_ms: u64) -> u64 {
         if expires_at_ms == 0 {

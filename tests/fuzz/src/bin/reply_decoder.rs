@@ -3,6 +3,8 @@
 #![no_main]
 
 use bytes::{Bytes, BytesMut};
+use generation_proto::prefix::Deleted;
+use generation_proto::txn::TxnReply;
 use generation_proto::reply::{HelloReply, MultiResult, Page, PageEntry, Stat};
 use generation_proto::{Decoder, Map, Notice, Opcode, Reply, ShardLeader, Side, SlotTable};
 use libfuzzer_sys::fuzz_target;
@@ -61,6 +63,18 @@ fn read_body(reply: &Reply<'_>) {
             if let Ok(notices) = Notice::decode_all(body).collect::<Result<Vec<_>, _>>() {
                 notices.iter().for_each(|notice| notice.encode(&mut again));
                 assert!(Notice::decode_all(&again).eq(notices.into_iter().map(Ok)));
+            }
+        }
+        Some(Opcode::Txn | Opcode::TxnRead) => {
+            if let Ok(results) = TxnReply::decode(body) {
+                results.encode(&mut again);
+                assert_eq!(TxnReply::decode(&again), Ok(results));
+            }
+        }
+        Some(Opcode::DeletePrefix) => {
+            if let Ok(deleted) = Deleted::decode(body) {
+                deleted.encode(&mut again);
+                assert_eq!(Deleted::decode(&again), Ok(deleted));
             }
         }
         Some(Opcode::Incr) => {

@@ -3,7 +3,8 @@
 #![no_main]
 
 use bytes::{Bytes, BytesMut};
-use generation_proto::limits::{MAX_BATCH, MAX_SHARDS};
+use generation_proto::limits::{MAX_BATCH, MAX_PREFIX_STEP, MAX_SHARDS};
+use generation_proto::slot::slot_of;
 use generation_proto::{Decoder, Limits, Operation, Request, Side};
 use libfuzzer_sys::fuzz_target;
 
@@ -59,6 +60,15 @@ fn check(request: &Request<'_>) {
         Operation::Keys(scan) | Operation::Entries(scan) | Operation::Scan(scan) => {
             assert!((1..=MAX_BATCH).contains(&(scan.limit as usize)));
             assert!(usize::from(scan.shard) < MAX_SHARDS);
+        }
+        Operation::Txn(txn) | Operation::TxnRead(txn) => {
+            let keys = txn.compares().map(|compare| compare.key).chain(txn.steps().flat_map(|step| step.keys()));
+            let slot = slot_of(txn.key());
+            assert!(keys.inspect(|bytes| key(bytes)).all(|bytes| slot_of(bytes) == slot));
+            assert!(txn.is_read_only() || matches!(request.operation, Operation::Txn(_)));
+        }
+        Operation::DeletePrefix(step) => {
+            assert!((1..=MAX_PREFIX_STEP).contains(&step.limit) && usize::from(step.shard) < MAX_SHARDS);
         }
         Operation::Watch(watch) => {
             assert!((1..=MAX_SHARDS).contains(&watch.places.len()));

@@ -34,7 +34,7 @@ impl Freshness {
     }
 
     /// The age to put into a reply. Only stale reads get one.
-    fn reported(self, consistency: u8) -> Option<u32> {
+    pub(super) fn reported(self, consistency: u8) -> Option<u32> {
         (consistency == Consistency::Stale { max_age_ms: 0 }.code()).then_some(self.age_ms())
     }
 }

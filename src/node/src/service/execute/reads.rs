@@ -73,6 +73,13 @@ impl Executor<'_> {
                 });
             }
         }
+        batch.relaxed.extend(batch.txns.drain(..).map(|(reader, body)| Read {
+            origin: reader.origin,
+            what: What::Txn(body),
+            database: reader.database,
+            consistency: Consistency::Linearizable,
+            deadline: None,
+        }));
         let (mut ready, mut oldest_ms) = (Vec::new(), 0);
         let since_boot: LazyCell<Duration> = LazyCell::new(|| current().since_boot());
         for read in batch.relaxed.drain(..) {
@@ -207,6 +214,10 @@ impl Executor<'_> {
                         keys.push(key);
                         readers.push(reader);
                     }
+                    What::Txn(body) => {
+                        let due = self.read_txn(shard, state, (decides_alone(read), freshness), &reader, body);
+                        expired.extend(due.map(|due| (reader.place, (due.hash, due.version))));
+                    }
                     What::Page {
                         kind,
                         limit,
@@ -257,12 +268,7 @@ impl Executor<'_> {
                 }
                 continue;
             }
-            if let (What::Page { .. }, Origin::Channel { channel, .. }) = (&read.what, read.origin)
-                && let Some(channel) = self.replies.channels_mut().get_mut(channel)
-            {
-                // It is still pending, so it still counts as heavy.
-                channel.begin_heavy();
-            }
+            self.stay_heavy(&read);
             group.postpone([read], freshness.age_ms());
         }
         if page_is_late {
@@ -274,6 +280,15 @@ impl Executor<'_> {
         }
         if !expired.is_empty() {
             self.expire_for(shard, group, &replica, expired);
+        }
+    }
+
+    /// A page that is postponed is still pending, so it still counts as heavy.
+    fn stay_heavy(&mut self, read: &Read) {
+        if let (What::Page { .. }, Origin::Channel { channel, .. }) = (&read.what, read.origin)
+            && let Some(channel) = self.replies.channels_mut().get_mut(channel)
+        {
+            channel.begin_heavy();
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use generation_engine::atomic::Program;
 use generation_proto::diagnostics::Key;
 use generation_proto::{Opcode, Status};
 
@@ -51,12 +52,16 @@ impl Executor<'_> {
             return;
         }
         let (opcode, key) = match &first.what {
-            What::Entry(key) => (Opcode::Get, key),
+            What::Entry(key) => (Opcode::Get, &key[..]),
+            What::Txn(body) => {
+                let key = Program::parse(body).and_then(|program| program.keys().next());
+                (Opcode::TxnRead, key.unwrap_or_default())
+            }
             What::Page { kind, prefix, .. } => match kind {
-                PageKind::Keys => (Opcode::Keys, prefix),
-                PageKind::Entries => (Opcode::Entries, prefix),
-                PageKind::Scan => (Opcode::Scan, prefix),
-                PageKind::Count(_) => (Opcode::Count, prefix),
+                PageKind::Keys => (Opcode::Keys, &prefix[..]),
+                PageKind::Entries => (Opcode::Entries, &prefix[..]),
+                PageKind::Scan => (Opcode::Scan, &prefix[..]),
+                PageKind::Count(_) => (Opcode::Count, &prefix[..]),
             },
         };
         let waited = Waited {

@@ -1,5 +1,6 @@
 //! Proposes a batch's writes, and turns their outcomes into replies.
 
+use generation_engine::atomic::Atomic;
 use generation_engine::batch::Operation;
 use generation_engine::machine::Reply;
 use generation_engine::mutants::{Mutant, active};
@@ -115,6 +116,11 @@ impl Executor<'_> {
             Reply::Outcome(outcome) => {
                 return write_reply(self.replies, shard, index, origin, outcome);
             }
+            Reply::Atomic(answer) => return self.reply_atomic(shard, index, origin, &answer),
+            Reply::Throttled => {
+                let message = "too many transactions on long values at once";
+                return self.replies.refuse(origin, Status::Busy, message);
+            }
             Reply::SessionOpened | Reply::SessionEnded | Reply::Configured => {
                 let mut meta = self.replies.meta(Status::Ok);
                 (meta.shard, meta.index) = (shard, index);
@@ -170,7 +176,8 @@ fn is_bulk(batch: &Batch<'_>) -> bool {
         Command::Delete { key, .. } | Command::Incr { key, .. } | Command::Touch { key, .. } => key.len(),
         _ => 0,
     });
-    lengths.sum::<usize>() > BULK_BYTES
+    let atomics = batch.operations.iter().filter_map(|(_, operation)| operation.atomic());
+    lengths.chain(atomics.map(Atomic::len_bytes)).sum::<usize>() > BULK_BYTES
 }
 
 fn write_reply(replies: &mut Replies, shard: u16, index: u64, origin: Origin, outcome: Outcome) {

@@ -1,0 +1,170 @@
+//! Log operations on several entries: transactions, and the steps of a deletion by prefix.
+//!
+//! A transaction's body and every [`Answer`] have the layout of the client protocol (`PROTOCOL.md`), so a node copies them between
+//! frames and the log without re-encoding. The engine validates a body itself, because it also reads it from disks and peers.
+//!
+//! # Format
+//! After the code, flags and session of [`crate::batch`], little-endian:
+//! ```text
+//! 5 Txn           u8 database, i64 lead_ms, u32 max_value_len, u32 max_len, u32 body length, body
+//! 6 DeletePrefix  u8 database, u8 1 for a dry run, u16 limit, u64 cursor, u16 prefix length, prefix
+//! ```
+//!
+//! Not here: what they do (`shard::txn`, `shard::prefix`).
+
+pub(crate) mod answer;
+pub(crate) mod program;
+
+pub use answer::Answer;
+pub use program::{MAX_STEPS, Program};
+
+use crate::batch::code;
+use crate::codec::Reader;
+use crate::config::{DATABASES, MAX_KEY_BYTES};
+use crate::session::SessionWrite;
+
+/// Most entries that one step of a deletion by prefix examines.
+pub const MAX_PREFIX_STEP: u16 = 4096;
+
+/// The most that an operation takes in an entry beside its session and its body or prefix.
+const OVERHEAD: usize = 21;
+
+/// An operation that takes effect as a whole.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Atomic<'a> {
+    /// What to do.
+    pub request: Request<'a>,
+    /// The database of its keys.
+    pub database: u8,
+    /// Its number in its client's session.
+    pub session: Option<SessionWrite>,
+}
+
+/// See [`Atomic`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Request<'a> {
+    /// A transaction.
+    Txn(Txn<'a>),
+    /// One step of a deletion by prefix.
+    DeletePrefix(DeletePrefix<'a>),
+}
+
+/// A transaction, with what it needs to know of the node that accepted it. Every replica thus decides alike.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Txn<'a> {
+    /// Comparisons and steps.
+    pub program: Program<'a>,
+    /// By how much shard time is ahead of the wall clock, by which expiry times are given and returned.
+    pub lead_ms: i64,
+    /// The longest value that a step may leave.
+    pub max_value_len: u32,
+    /// The longest answer, and the most bytes of values that the steps may build.
+    pub max_len: u32,
+}
+
+/// Examines the entries from `cursor` on, in hash order, and deletes those with the prefix.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DeletePrefix<'a> {
+    /// Empty for all keys.
+    pub prefix: &'a [u8],
+    /// As [`crate::Cursor`].
+    pub cursor: u64,
+    /// Entries to examine, from 1 to [`MAX_PREFIX_STEP`].
+    pub limit: u16,
+    /// Counts and deletes nothing.
+    pub dry_run: bool,
+}
+
+impl<'a> Atomic<'a> {
+    /// The most positions of its log entry that it takes: each change has a version of its own.
+    pub fn positions(&self) -> usize {
+        match &self.request {
+            Request::Txn(txn) => txn.program.most_changes().max(1),
+            Request::DeletePrefix(step) => step.limit.into(),
+        }
+    }
+
+    /// The most bytes that it takes in an entry, beside code, flags and session.
+    pub fn len_bytes(&self) -> usize {
+        OVERHEAD
+            + match &self.request {
+                Request::Txn(txn) => txn.program.body().len(),
+                Request::DeletePrefix(step) => step.prefix.len(),
+            }
+    }
+
+    /// The longest its answer can be without values.
+    pub(crate) fn bare_answer_len(&self) -> usize {
+        match &self.request {
+            Request::Txn(txn) => answer::bare_len(txn.program.most_steps()),
+            Request::DeletePrefix(_) => answer::DELETED_LEN,
+        }
+    }
+
+    /// Whether its fields are in range.
+    pub(crate) fn is_valid(&self) -> bool {
+        self.database < DATABASES
+            && match &self.request {
+                Request::Txn(_) => true,
+                Request::DeletePrefix(step) => {
+                    (1..=MAX_PREFIX_STEP).contains(&step.limit) && step.prefix.len() <= MAX_KEY_BYTES
+                }
+            }
+    }
+
+    pub(crate) const fn code(&self) -> u8 {
+        match self.request {
+            Request::Txn(_) => code::TXN,
+            Request::DeletePrefix(_) => code::DELETE_PREFIX,
+        }
+    }
+
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        out.push(self.database);
+        match &self.request {
+            Request::Txn(txn) => {
+                let body = txn.program.body();
+                out.extend(txn.lead_ms.to_le_bytes());
+                for len in [txn.max_value_len, txn.max_len, body.len() as u32] {
+                    out.extend(len.to_le_bytes());
+                }
+                out.extend_from_slice(body);
+            }
+            Request::DeletePrefix(step) => {
+                out.push(step.dry_run.into());
+                out.extend(step.limit.to_le_bytes());
+                out.extend(step.cursor.to_le_bytes());
+                out.extend((step.prefix.len() as u16).to_le_bytes());
+                out.extend_from_slice(step.prefix);
+            }
+        }
+    }
+
+    pub(crate) fn decode(code: u8, session: Option<SessionWrite>, reader: &mut Reader<'a>) -> Option<Self> {
+        let database = reader.u8()?;
+        let request = if code == code::TXN {
+            let (lead_ms, max_value_len, max_len, len) = (reader.i64()?, reader.u32()?, reader.u32()?, reader.u32()?);
+            Request::Txn(Txn {
+                program: Program::parse(reader.take(len as usize)?)?,
+                lead_ms,
+                max_value_len,
+                max_len,
+            })
+        } else {
+            let dry_run = reader.u8().filter(|flag| *flag <= 1)? == 1;
+            let (limit, cursor, len) = (reader.u16()?, reader.u64()?, reader.u16()?);
+            Request::DeletePrefix(DeletePrefix {
+                prefix: reader.take(len.into())?,
+                cursor,
+                limit,
+                dry_run,
+            })
+        };
+        let atomic = Self {
+            request,
+            database,
+            session,
+        };
+        atomic.is_valid().then_some(atomic)
+    }
+}

@@ -1,0 +1,69 @@
+//! One step of a deletion by prefix.
+//!
+//! A step ends after a number of entries or of bytes, in hash order. Neither depends on how a replica has laid out its index, so all
+//! delete the same keys.
+
+use super::{Change, ChangeKind, Shard};
+use crate::atomic::{Answer, DeletePrefix};
+use crate::version::Version;
+
+/// Bytes of matching entries after which a step ends: removing an entry hashes its value.
+const STEP_BYTES: u64 = 1 << 20;
+
+impl Shard {
+    /// Applies a step, and calls `tell` with each removal.
+    pub(crate) fn delete_prefix(&mut self, step: &DeletePrefix<'_>, mut tell: impl FnMut(Change<'_>)) -> Answer {
+        let (mut matches, next) = self.find_prefixed(step);
+        let count = matches.len() as u32;
+        if step.dry_run {
+            return Answer::deleted(Version::ABSENT, count, next);
+        }
+        matches.sort_unstable();
+        // Only colliding hashes take a step past its limit. Their removals share its last position.
+        let (last, mut version) = (self.position + u32::from(step.limit) - 1, Version::ABSENT);
+        for (hash, written) in matches {
+            let position = self.position.min(last);
+            self.position = position + 1;
+            version = Version::new(self.index, position as u16);
+            self.store.maintain();
+            let entry = self.store.find_version(hash, written);
+            let entry = entry.expect("invariant: it was found just now");
+            tell(Change {
+                kind: ChangeKind::Delete,
+                key: self.store.key(entry),
+                value: &[],
+                version,
+                expires_at_ms: 0,
+                continues: false,
+            });
+            self.forget(hash, entry);
+            self.store.remove(hash, entry);
+        }
+        Answer::deleted(version, count, next)
+    }
+
+    /// The hashes and versions of a step's live entries, and the cursor of the next step.
+    fn find_prefixed(&self, step: &DeletePrefix<'_>) -> (Vec<(u64, Version)>, Option<u64>) {
+        let mut matches = Vec::new();
+        let (mut at, mut examined, mut bytes, mut last) = (step.cursor, 0, 0, None);
+        loop {
+            let (group, end) = self.store.group_from(at);
+            for (hash, entry) in group {
+                // A cursor cannot point between entries of equal hash.
+                if (examined >= usize::from(step.limit) || bytes >= STEP_BYTES) && last != Some(hash) {
+                    return (matches, Some(hash));
+                }
+                (examined, last) = (examined + 1, Some(hash));
+                let is_here = self.store.database_of(entry) == self.store.database;
+                if is_here && self.store.key(entry).starts_with(step.prefix) && !self.has_expired(entry) {
+                    bytes += self.store.cost(entry);
+                    matches.push((hash, self.store.view(entry).version));
+                }
+            }
+            let Some(next) = end.checked_add(1) else {
+                return (matches, None);
+            };
+            at = next;
+        }
+    }
+}

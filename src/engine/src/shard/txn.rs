@@ -1,0 +1,171 @@
+//! Executes transactions.
+//!
+//! # Invariants
+//! - **All or nothing.** The steps run on a draft that only reads the shard. The shard changes once every step has run and the
+//!   net effect is known to fit, and nothing can fail after that.
+//! - Each write takes the next position of the log entry, so versions stay unique. A key changes once, to its final state.
+//! - The values that a transaction copies are bounded, and so are those of a log entry: a short request can name long values.
+
+mod draft;
+mod room;
+
+use std::borrow::Cow;
+
+use self::draft::{Draft, Fault, Slot};
+use super::{Change, ChangeKind, Shard, view_digest};
+use crate::atomic::answer::StepOutcome;
+use crate::atomic::{Answer, Txn};
+use crate::command::Victim;
+use crate::mutants::{Mutant, active};
+use crate::store::Lifetime;
+use crate::version::Version;
+
+/// Bytes of values that the transactions of one log entry may copy before only small ones are executed.
+const ENTRY_COPY_BYTES: usize = 32 << 20;
+
+/// Bytes of values that a transaction may copy in any case.
+const SMALL_COPY_BYTES: usize = 4 << 10;
+
+impl Shard {
+    /// Evaluates a transaction that writes nothing, at `now_ms` or shard time, whichever is later. Also returns an entry that it treated
+    /// as absent although shard time has not reached its expiry: a linearizable answer must wait until it has.
+    pub fn read_txn(&mut self, txn: &Txn<'_>, now_ms: u64) -> (Answer, Option<Victim>) {
+        let mut draft = Draft::new(self, txn, now_ms.max(self.time_ms), usize::MAX);
+        let (writer, fault) = draft.run();
+        let (slots, due) = (draft.slots, draft.due);
+        self.note_reads(&slots);
+        let answer = match fault {
+            None => writer.finish(Version::ABSENT),
+            Some(Fault { step, reason }) => writer.abort(step, reason),
+        };
+        (answer, due)
+    }
+
+    /// Applies a transaction, and calls `tell` with each change. `None`: it was not executed, because the log entry has copied too much.
+    pub(crate) fn apply_txn(&mut self, txn: &Txn<'_>, tell: impl FnMut(Change<'_>)) -> Option<Answer> {
+        let is_throttled = self.copied_bytes >= ENTRY_COPY_BYTES;
+        let allowance = if is_throttled { SMALL_COPY_BYTES } else { usize::MAX };
+        let mut draft = Draft::new(self, txn, self.time_ms, allowance);
+        let (writer, fault) = draft.run();
+        let fault = fault.or_else(|| {
+            let step = draft.last_writer;
+            self.refuses(&draft.slots).map(|reason| Fault { step, reason })
+        });
+        let (slots, position, copied) = (draft.slots, draft.position, draft.copied);
+        self.copied_bytes += copied;
+        self.note_reads(&slots);
+        match fault {
+            None => {
+                let version = self.commit(slots, position, tell);
+                Some(writer.finish(version))
+            }
+            Some(Fault {
+                reason: StepOutcome::TooLarge,
+                ..
+            }) if is_throttled => None,
+            Some(Fault { step, reason }) => {
+                self.counters.refused += u64::from(matches!(reason, StepOutcome::OutOfMemory | StepOutcome::PinLimit));
+                if active(Mutant::AbortCommitted) {
+                    self.commit(slots, position, tell);
+                }
+                Some(writer.abort(step, reason))
+            }
+        }
+    }
+
+    /// Counts the entries that were only read as used.
+    fn note_reads(&mut self, slots: &[Slot<'_>]) {
+        for slot in slots.iter().filter(|slot| slot.changed.is_absent()) {
+            let live = slot.stored.filter(|_| slot.was_live);
+            if slot.is_read {
+                self.count_lookup(live);
+            } else if let Some(entry) = live {
+                self.store.touch(entry);
+            }
+        }
+    }
+
+    /// Why the net effect of a draft does not fit, if it does not. What does not grow is never refused.
+    fn refuses(&self, slots: &[Slot<'_>]) -> Option<StepOutcome> {
+        let (mut bytes, mut records) = (self.store.used_bytes(), self.store.len());
+        let (mut pinned_bytes, mut pinned_records) = self.pinned();
+        for slot in slots.iter().filter(|slot| slot.is_modified()) {
+            let old = slot
+                .stored
+                .map(|entry| (self.store.cost(entry), self.store.is_pinned(entry)));
+            let new = slot.entry.as_ref().map(|entry| {
+                let len = slot.value(self).map_or(0, <[u8]>::len);
+                (self.cost(slot.key.len(), len), entry.pinned)
+            });
+            for (side, sign) in [(new, 1), (old, -1)] {
+                let Some((cost, pinned)) = side else { continue };
+                bytes = bytes.wrapping_add_signed(sign * cost.cast_signed());
+                records = records.wrapping_add_signed(sign);
+                if pinned {
+                    pinned_bytes = pinned_bytes.wrapping_add_signed(sign * cost.cast_signed());
+                    pinned_records = pinned_records.wrapping_add_signed(sign);
+                }
+            }
+        }
+        let most_bytes = self.ceiling(self.config.budget_bytes, self.tolerated.bytes);
+        let most_records = self.ceiling(self.config.max_records.unwrap_or(u64::MAX), self.tolerated.records);
+        if !self.pins_fit(pinned_bytes, pinned_records) {
+            return Some(StepOutcome::PinLimit);
+        }
+        let is_over = bytes > most_bytes.max(self.store.used_bytes()) || records > most_records.max(self.store.len());
+        (is_over && !active(Mutant::BudgetIgnored)).then_some(StepOutcome::OutOfMemory)
+    }
+
+    /// Writes a draft whose writes took the positions up to `position`. Returns the highest version.
+    fn commit(&mut self, mut slots: Vec<Slot<'_>>, position: u32, mut tell: impl FnMut(Change<'_>)) -> Version {
+        let last = slots.iter().map(|slot| slot.changed).max().unwrap_or_default();
+        self.position = position;
+        slots.retain(Slot::is_modified);
+        slots.sort_unstable_by_key(|slot| slot.changed);
+        let mut left = slots.len();
+        for slot in slots {
+            left -= 1;
+            let (hash, key, version) = (slot.hash, slot.key, slot.changed);
+            // References are stale after any write.
+            self.store.maintain();
+            let found = self.find_for_write(hash, key);
+            let (kind, expires_at_ms) = match &slot.entry {
+                Some(entry) => (ChangeKind::Put, entry.expires_at_ms),
+                None => (ChangeKind::Delete, 0),
+            };
+            let value = match (slot.entry, found) {
+                (None, None) => unreachable!("invariant: a draft removes only live entries"),
+                (None, Some(entry)) => {
+                    self.forget(hash, entry);
+                    self.store.remove(hash, entry);
+                    Some(Cow::Borrowed(&[][..]))
+                }
+                (Some(entry), _) => {
+                    match &entry.value {
+                        Some(value) => {
+                            let lifetime = Lifetime {
+                                expires_at_ms,
+                                is_pinned: entry.pinned,
+                            };
+                            let old =
+                                found.map(|old| (old, self.store.cost(old), view_digest(hash, &self.store.view(old))));
+                            self.store_entry(version, hash, old, key, value, lifetime);
+                        }
+                        None => _ = self.touch(version, hash, key, expires_at_ms),
+                    }
+                    entry.value
+                }
+            };
+            let stored = || self.peek(key).map_or(&[][..], |entry| entry.value);
+            tell(Change {
+                kind,
+                key,
+                value: value.as_deref().unwrap_or_else(stored),
+                version,
+                expires_at_ms,
+                continues: left > 0,
+            });
+        }
+        last
+    }
+}

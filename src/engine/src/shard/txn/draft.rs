@@ -1,0 +1,376 @@
+//! Runs a transaction's comparisons and steps on a private view of its keys.
+
+use std::borrow::Cow;
+
+use crate::arena::Ref;
+use crate::atomic::Txn;
+use crate::atomic::answer::{AnswerWriter, StepOutcome, StepResult, bare_len};
+use crate::atomic::program::{Action, ExpireIf, Expiry, Step, Test};
+use crate::command::Victim;
+use crate::mutants::{Mutant, active};
+use crate::shard::{MAX_EXPIRY_MS, Shard, parse_counter};
+use crate::version::Version;
+
+/// Why a transaction aborts.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Fault {
+    pub(super) step: u16,
+    pub(super) reason: StepOutcome,
+}
+
+/// An entry as the steps so far have left it.
+#[derive(Debug)]
+pub(super) struct Entry<'a> {
+    /// `None`: the stored one.
+    pub(super) value: Option<Cow<'a, [u8]>>,
+    version: Version,
+    pub(super) expires_at_ms: u64,
+    pub(super) pinned: bool,
+}
+
+/// A key that the transaction has used.
+#[derive(Debug)]
+pub(super) struct Slot<'a> {
+    pub(super) key: &'a [u8],
+    pub(super) hash: u64,
+    /// What the store holds, which may have expired.
+    pub(super) stored: Option<Ref>,
+    pub(super) was_live: bool,
+    /// A get has named it.
+    pub(super) is_read: bool,
+    pub(super) entry: Option<Entry<'a>>,
+    /// The version of its last write; absent if there was none.
+    pub(super) changed: Version,
+}
+
+impl Slot<'_> {
+    /// Whether the store must change. A key that was created and removed again leaves no trace.
+    pub(super) fn is_modified(&self) -> bool {
+        !self.changed.is_absent() && (self.was_live || self.entry.is_some())
+    }
+
+    pub(super) fn value<'s>(&'s self, shard: &'s Shard) -> Option<&'s [u8]> {
+        let stored = || self.stored.map(|entry| shard.store.view(entry).value);
+        self.entry.as_ref()?.value.as_deref().or_else(stored)
+    }
+
+    fn version(&self) -> Version {
+        self.entry.as_ref().map_or(Version::ABSENT, |entry| entry.version)
+    }
+
+    /// The expiry and the pin.
+    fn lifetime(&self) -> (u64, bool) {
+        let entry = self.entry.as_ref();
+        entry.map_or((0, false), |entry| (entry.expires_at_ms, entry.pinned))
+    }
+}
+
+/// See the module.
+pub(super) struct Draft<'s, 'a> {
+    shard: &'s Shard,
+    txn: Txn<'a>,
+    now_ms: u64,
+    pub(super) slots: Vec<Slot<'a>>,
+    /// The position of the next write.
+    pub(super) position: u32,
+    /// The last step that wrote.
+    pub(super) last_writer: u16,
+    /// An entry that has expired by `now_ms`, but not by shard time.
+    pub(super) due: Option<Victim>,
+    /// Bytes of values that were returned or built, and the most there may be.
+    pub(super) copied: usize,
+    allowance: usize,
+    returned: usize,
+}
+
+impl<'s, 'a> Draft<'s, 'a> {
+    pub(super) fn new(shard: &'s Shard, txn: &Txn<'a>, now_ms: u64, allowance: usize) -> Self {
+        Self {
+            shard,
+            txn: *txn,
+            now_ms,
+            slots: Vec::new(),
+            position: shard.position,
+            last_writer: 0,
+            due: None,
+            copied: 0,
+            allowance,
+            returned: 0,
+        }
+    }
+
+    /// Runs the transaction up to its end, or to the step that aborts it.
+    pub(super) fn run(&mut self) -> (AnswerWriter, Option<Fault>) {
+        let program = self.txn.program;
+        let succeeded = program.compares().all(|(key, test)| {
+            let slot = self.slot(key);
+            self.holds(slot, test) || active(Mutant::CompareIgnored)
+        });
+        let mut writer = AnswerWriter::new(succeeded, program.most_steps());
+        for (number, step) in (0..).zip(program.steps(succeeded)) {
+            let position = self.position;
+            let reason = self.step(&step, &mut writer);
+            if self.position != position {
+                self.last_writer = number;
+            }
+            let goes_on = match reason {
+                StepOutcome::Done | StepOutcome::NotFound | StepOutcome::ConditionFailed => true,
+                StepOutcome::TooLarge => false,
+                _ => program.continues_on_error(),
+            };
+            if !goes_on {
+                return (writer, Some(Fault { step: number, reason }));
+            }
+        }
+        (writer, None)
+    }
+
+    fn step(&mut self, step: &Step<'a>, writer: &mut AnswerWriter) -> StepOutcome {
+        let mut at = self.slot(step.key);
+        let previous = self.slots[at].version();
+        let returned = if step.returns_value { self.len(at) } else { 0 };
+        if let Err(reason) = self.copy(returned, 0) {
+            return reason;
+        }
+        writer.begin(self.slots[at].value(self.shard).filter(|_| step.returns_value));
+        let mut number = 0;
+        let result = if self.holds(at, step.condition) || active(Mutant::StepConditionIgnored) {
+            self.act(&mut at, step.action, &mut number)
+        } else {
+            Err(StepOutcome::ConditionFailed)
+        };
+        let outcome = result.err().unwrap_or(StepOutcome::Done);
+        let (expires_at_ms, pinned) = self.slots[at].lifetime();
+        writer.end(&StepResult {
+            outcome,
+            previous,
+            version: self.slots[at].version(),
+            expires_at_ms: match expires_at_ms {
+                0 => 0,
+                _ => expires_at_ms.saturating_sub_signed(self.txn.lead_ms).max(1),
+            },
+            pinned,
+            number,
+        });
+        outcome
+    }
+
+    /// Does what a step says, or nothing. A rename moves `at` to its new key.
+    fn act(&mut self, at: &mut usize, action: Action<'a>, number: &mut i64) -> Result<(), StepOutcome> {
+        let slot = *at;
+        let present = self.slots[slot].entry.as_ref().map(drop).ok_or(StepOutcome::NotFound);
+        let lifetime = self.slots[slot].lifetime();
+        match action {
+            Action::Get => {
+                self.slots[slot].is_read = true;
+                *number = self.len_as_number(slot);
+                present?;
+            }
+            Action::Put { value, expiry, pin } => {
+                self.check_len(value.len())?;
+                let pinned = pin || matches!(expiry, Expiry::Keep) && lifetime.1;
+                self.write(slot, Some(value.into()), (self.resolve(expiry, lifetime.0), pinned));
+            }
+            Action::Delete => {
+                present?;
+                self.set(slot, None);
+            }
+            Action::Incr {
+                expiry,
+                delta,
+                min,
+                max,
+            } => {
+                let value = self.slots[slot].value(self.shard);
+                *number = value.map_or(Some(0), parse_counter).ok_or(StepOutcome::NotANumber)?;
+                let sum = number.checked_add(delta).ok_or(StepOutcome::Overflow)?;
+                if sum < min || sum > max {
+                    return Err(StepOutcome::OutOfBounds);
+                }
+                let text = sum.to_string().into_bytes();
+                self.check_len(text.len())?;
+                let lifetime = present.map_or((self.resolve(expiry, 0), false), |()| lifetime);
+                self.write(slot, Some(text.into()), lifetime);
+                *number = sum;
+            }
+            Action::Expire { expiry, only } => {
+                present?;
+                let expires_at_ms = self.resolve(expiry, lifetime.0);
+                if !may_expire(only, lifetime.0, expires_at_ms) {
+                    return Err(StepOutcome::ConditionFailed);
+                }
+                let value = self.slots[slot].entry.take().and_then(|entry| entry.value);
+                self.write(slot, value, (expires_at_ms, lifetime.1));
+            }
+            Action::Append { value } => {
+                self.splice(slot, self.len(slot), value)?;
+                *number = self.len_as_number(slot);
+            }
+            Action::SetRange { offset, value } => {
+                if !value.is_empty() {
+                    self.splice(slot, offset as usize, value)?;
+                }
+                *number = self.len_as_number(slot);
+            }
+            Action::Rename { to, if_absent } => {
+                present?;
+                let target = self.slot(to);
+                if if_absent && self.slots[target].entry.is_some() {
+                    return Err(StepOutcome::ConditionFailed);
+                }
+                if target != slot {
+                    let value = self.take_value(slot, 0)?;
+                    self.set(slot, None);
+                    self.write(target, Some(value.into()), lifetime);
+                    *at = target;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes `part` into a value at `offset`.
+    fn splice(&mut self, slot: usize, offset: usize, part: &[u8]) -> Result<(), StepOutcome> {
+        let end = offset + part.len();
+        self.check_len(end)?;
+        let lifetime = self.slots[slot].lifetime();
+        let mut value = self.take_value(slot, end)?;
+        value[offset..end].copy_from_slice(part);
+        self.write(slot, Some(value.into()), lifetime);
+        Ok(())
+    }
+
+    /// A key's value, padded to `min_len`, for a step that is going to write or remove the key.
+    fn take_value(&mut self, slot: usize, min_len: usize) -> Result<Vec<u8>, StepOutcome> {
+        let (old_len, len) = (self.len(slot), self.len(slot).max(min_len));
+        let built = match &mut self.slots[slot].entry {
+            Some(Entry {
+                value: Some(Cow::Owned(built)),
+                ..
+            }) => Some(std::mem::take(built)),
+            _ => None,
+        };
+        self.copy(0, if built.is_some() { len - old_len } else { len })?;
+        let mut value = built.unwrap_or_else(|| self.slots[slot].value(self.shard).unwrap_or_default().to_vec());
+        value.resize(len, 0);
+        Ok(value)
+    }
+
+    /// Counts bytes that are about to be returned or built.
+    fn copy(&mut self, returned: usize, built: usize) -> Result<(), StepOutcome> {
+        let (copied, returned) = (self.copied + returned + built, self.returned + returned);
+        let max_len = self.txn.max_len as usize;
+        let answer_len = bare_len(self.txn.program.most_steps()) + returned;
+        if answer_len > max_len || copied - returned > max_len || copied > self.allowance {
+            return Err(StepOutcome::TooLarge);
+        }
+        (self.copied, self.returned) = (copied, returned);
+        Ok(())
+    }
+
+    /// An expiry that has passed removes the entry.
+    fn write(&mut self, slot: usize, value: Option<Cow<'a, [u8]>>, (expires_at_ms, pinned): (u64, bool)) {
+        let entry = Entry {
+            value,
+            version: self.next_version(),
+            expires_at_ms,
+            pinned: pinned && expires_at_ms != 0,
+        };
+        self.set(
+            slot,
+            (expires_at_ms == 0 || expires_at_ms > self.now_ms).then_some(entry),
+        );
+    }
+
+    fn set(&mut self, slot: usize, entry: Option<Entry<'a>>) {
+        self.slots[slot].changed = self.next_version();
+        self.slots[slot].entry = entry;
+        self.position += 1;
+    }
+
+    fn next_version(&self) -> Version {
+        let position = u16::try_from(self.position).expect("invariant: an entry has a position for every write");
+        Version::new(self.shard.index, position)
+    }
+
+    /// The slot of a key, which is looked up on first use.
+    fn slot(&mut self, key: &'a [u8]) -> usize {
+        let (shard, hash) = (self.shard, self.shard.hash(key));
+        if let Some(at) = self.slots.iter().position(|slot| slot.hash == hash && slot.key == key) {
+            return at;
+        }
+        let stored = shard.store.find(hash, key);
+        let entry = stored.filter(|&entry| !shard.has_expired(entry)).and_then(|entry| {
+            let view = shard.store.view(entry);
+            let (version, expires_at_ms) = (view.version, view.expires_at_ms);
+            if expires_at_ms > shard.time_ms && expires_at_ms <= self.now_ms {
+                self.due = Some(Victim { hash, version });
+                return None;
+            }
+            Some(Entry {
+                value: None,
+                version,
+                expires_at_ms,
+                pinned: shard.store.is_pinned(entry),
+            })
+        });
+        self.slots.push(Slot {
+            key,
+            hash,
+            stored,
+            was_live: entry.is_some(),
+            is_read: false,
+            entry,
+            changed: Version::ABSENT,
+        });
+        self.slots.len() - 1
+    }
+
+    fn holds(&self, slot: usize, test: Test<'_>) -> bool {
+        let slot = &self.slots[slot];
+        match test {
+            Test::Always => true,
+            Test::Absent => slot.entry.is_none(),
+            Test::Present => slot.entry.is_some(),
+            Test::Version(relation, version) => relation.holds(Some(slot.version().get().cmp(&version))),
+            Test::Value(relation, value) => relation.holds(slot.value(self.shard).map(|held| held.cmp(value))),
+        }
+    }
+
+    /// An expiry in shard time; 0: never.
+    fn resolve(&self, expiry: Expiry, current_ms: u64) -> u64 {
+        let at_ms = match expiry {
+            Expiry::Never => return 0,
+            Expiry::Keep => return current_ms,
+            Expiry::After(ttl_ms) => self.now_ms.saturating_add(ttl_ms),
+            Expiry::At(wall_ms) => wall_ms.saturating_add_signed(self.txn.lead_ms),
+        };
+        at_ms.clamp(1, MAX_EXPIRY_MS)
+    }
+
+    fn check_len(&self, len: usize) -> Result<(), StepOutcome> {
+        let limit = self.shard.config.max_value_bytes.min(self.txn.max_value_len as usize);
+        (len <= limit).then_some(()).ok_or(StepOutcome::ValueTooLarge)
+    }
+
+    fn len(&self, slot: usize) -> usize {
+        self.slots[slot].value(self.shard).map_or(0, <[u8]>::len)
+    }
+
+    fn len_as_number(&self, slot: usize) -> i64 {
+        (self.len(slot) as u64).cast_signed()
+    }
+}
+
+fn may_expire(only: ExpireIf, current_ms: u64, new_ms: u64) -> bool {
+    // Never, which is 0, becomes the latest time.
+    let order = new_ms.wrapping_sub(1).cmp(&current_ms.wrapping_sub(1));
+    match only {
+        ExpireIf::Always => true,
+        ExpireIf::Unset => current_ms == 0,
+        ExpireIf::Set => current_ms != 0,
+        ExpireIf::Later => order.is_gt(),
+        ExpireIf::Earlier => order.is_lt(),
+        ExpireIf::SetAndEarlier => current_ms != 0 && order.is_lt(),
+    }
+}

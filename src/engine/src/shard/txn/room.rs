@@ -1,0 +1,139 @@
+//! Makes room for transactions without evicting their keys.
+//!
+//! What a transaction adds depends on writes that are not applied yet, so it is estimated from above: every step of the larger list
+//! counts as executed.
+
+use crate::atomic::program::{Action, Step};
+use crate::atomic::{Atomic, Request, Txn};
+use crate::command::Victim;
+use crate::shard::{MAX_COUNTER_LEN, Shard};
+
+/// Bytes by [`Shard::cost`], and entries.
+type Growth = (u64, u64);
+
+const fn sum(a: Growth, b: Growth) -> Growth {
+    (a.0 + b.0, a.1 + b.1)
+}
+
+impl Shard {
+    /// Offers what has to go for `atomics` and for other writes, and returns the growth of all. No key of `atomics` is offered.
+    ///
+    /// `make_room` is [`Shard::make_room`] for the other writes, given what is under way. It may be called several times.
+    ///
+    /// # Panics
+    /// If `make_room` appends a victim that the shard does not hold.
+    pub fn make_room_sparing<'a, 'c: 'a>(
+        &mut self,
+        atomics: impl Iterator<Item = &'a Atomic<'c>> + Clone,
+        under_way: Growth,
+        victims: &mut Vec<Victim>,
+        mut make_room: impl FnMut(&mut Self, Growth, &mut Vec<Victim>) -> Growth,
+    ) -> Growth {
+        let mut own = atomics
+            .clone()
+            .map(|atomic| self.atomic_growth(atomic))
+            .fold((0, 0), sum);
+        let all = sum(under_way, own);
+        if self.over_budget(all.0, all.1) {
+            own = atomics
+                .clone()
+                .map(|atomic| self.atomic_needs(atomic))
+                .fold((0, 0), sum);
+        }
+        let mut checked = victims.len();
+        let mut others = make_room(self, sum(under_way, own), victims);
+        if victims.len() == checked {
+            return sum(own, others);
+        }
+        let mut used = Vec::new();
+        for atomic in atomics {
+            if let Request::Txn(txn) = &atomic.request {
+                self.in_database(atomic.database, |shard| {
+                    used.extend(txn.program.keys().map(|key| shard.hash(key)));
+                });
+            }
+        }
+        used.sort_unstable();
+        // A spared entry stays offered until the end, so that it is not chosen again. Meanwhile it counts as incoming.
+        let (mut spared, mut held) = (Vec::new(), (0, 0));
+        loop {
+            let before = spared.len();
+            for victim in victims.extract_if(checked.., |victim| used.binary_search(&victim.hash).is_ok()) {
+                let entry = self.store.find_version(victim.hash, victim.version);
+                let entry = entry.expect("invariant: it was offered just now");
+                held = sum(held, (self.store.cost(entry), 1));
+                spared.push(entry);
+            }
+            if spared.len() == before {
+                break;
+            }
+            checked = victims.len();
+            others = make_room(self, sum(sum(under_way, own), held), victims);
+        }
+        for entry in spared {
+            self.store.keep(entry);
+        }
+        sum(own, others)
+    }
+
+    /// As [`Shard::growth`].
+    pub fn atomic_growth(&self, atomic: &Atomic<'_>) -> Growth {
+        self.estimate(atomic, |_| None)
+    }
+
+    /// As [`Shard::needs`].
+    pub fn atomic_needs(&mut self, atomic: &Atomic<'_>) -> Growth {
+        self.in_database(atomic.database, |shard| {
+            shard.estimate(atomic, |key| {
+                let entry = shard.store.find(shard.hash(key), key);
+                let kept = entry.filter(|&entry| !shard.store.is_offered(entry));
+                kept.map(|entry| shard.store.cost(entry))
+            })
+        })
+    }
+
+    /// `cost_of` gives the cost of a key's entry, if it can be counted on.
+    fn estimate(&self, atomic: &Atomic<'_>, cost_of: impl Fn(&[u8]) -> Option<u64>) -> Growth {
+        let Request::Txn(txn) = &atomic.request else {
+            return (0, 0);
+        };
+        let most_bytes = self.ceiling(self.config.budget_bytes, self.tolerated.bytes);
+        let most_records = self.ceiling(self.config.max_records.unwrap_or(u64::MAX), self.tolerated.records);
+        let [then, otherwise] = [true, false].map(|succeeded| {
+            let steps = txn.program.steps(succeeded);
+            let (bytes, records) = steps
+                .map(|step| self.step_growth(txn, &step, &cost_of))
+                .fold((0, 0), sum);
+            // Everything would be evicted in vain for a list that the shard cannot hold.
+            if bytes > most_bytes || records > most_records {
+                (0, 0)
+            } else {
+                (bytes, records)
+            }
+        });
+        (then.0.max(otherwise.0), then.1.max(otherwise.1))
+    }
+
+    fn step_growth(&self, txn: &Txn<'_>, step: &Step<'_>, cost_of: impl Fn(&[u8]) -> Option<u64>) -> Growth {
+        // What so many more bytes add to an entry's cost, whichever way that is rounded.
+        let extension = |len| self.cost(0, len) - self.cost(0, 0) + 1;
+        let len = match step.action {
+            Action::Get | Action::Delete | Action::Expire { .. } => return (0, 0),
+            Action::Rename { to, .. } => return (extension(to.len().saturating_sub(step.key.len())), 0),
+            Action::Append { value } => {
+                return match cost_of(step.key) {
+                    Some(_) => (extension(value.len()), 0),
+                    None => (self.cost(step.key.len(), value.len()), 1),
+                };
+            }
+            Action::Put { value, .. } => value.len(),
+            Action::Incr { .. } => MAX_COUNTER_LEN,
+            Action::SetRange { offset, value } => match offset as usize + value.len() {
+                end if value.is_empty() || end > txn.max_value_len as usize => return (0, 0),
+                end => end,
+            },
+        };
+        let cost = self.cost(step.key.len(), len);
+        cost_of(step.key).map_or((cost, 1), |old| (cost.saturating_sub(old), 0))
+    }
+}
