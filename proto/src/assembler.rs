@@ -25,11 +25,18 @@ pub(crate) struct Assembler {
     partial: BytesMut,
     /// The piece being taken apart.
     piece: Bytes,
+    /// Bytes of a discarded message that have yet to arrive.
+    skipping: usize,
 }
 
 impl Assembler {
     /// Takes the next piece of the stream.
-    pub(crate) fn feed(&mut self, piece: Bytes) {
+    pub(crate) fn feed(&mut self, mut piece: Bytes) {
+        if self.skipping > 0 {
+            let skipped = self.skipping.min(piece.len());
+            piece.advance(skipped);
+            self.skipping -= skipped;
+        }
         // Fed twice without draining: what is there goes first, at the end of a buffer that grows by doubling.
         self.partial.extend_from_slice(&self.piece);
         self.piece = piece;
@@ -38,6 +45,18 @@ impl Assembler {
     /// Bytes held.
     pub(crate) fn buffered_len(&self) -> usize {
         self.partial.len() + self.piece.len()
+    }
+
+    /// Discards the unfinished message, with what is still to arrive of it, and returns its header. `None`: no such header is held.
+    pub(crate) fn discard<H: FromBytes>(&mut self, payload_len: impl Fn(&H) -> u32) -> Option<H> {
+        let (header, received) = H::read_from_prefix(&self.partial).ok()?;
+        let lacking = (payload_len(&header) as usize).checked_sub(received.len() + self.piece.len());
+        let skipping = lacking.filter(|lacking| *lacking > 0)?;
+        *self = Self {
+            skipping,
+            ..Self::default()
+        };
+        Some(header)
     }
 
     /// Forgets everything.

@@ -190,6 +190,12 @@ impl Decoder {
         }
     }
 
+    /// Discards the frame that has partly arrived, and the rest of it as it is fed. Returns its header, or `None` if there is no such
+    /// frame. Call it after [`Decoder::next_frame`] has returned `None`.
+    pub fn discard_unfinished(&mut self) -> Option<Header> {
+        self.assembler.discard(|header: &Header| header.len.get())
+    }
+
     /// Says whether the stream may end here: it may between frames only.
     pub fn finish(&self) -> Result<(), FrameError> {
         match (self.failed, self.buffered_len()) {

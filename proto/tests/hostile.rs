@@ -531,3 +531,24 @@ fn a_backup_request_has_a_known_verb_and_zeros_in_what_it_does_not_use() {
     body[0] = 6;
     assert_eq!(status(&body[..24]), Status::UnknownOperation);
 }
+
+#[test]
+fn a_discarded_frame_holds_no_memory_and_the_next_one_is_read() {
+    let long = [header(5_000, Opcode::Put.code(), 0, 0), vec![0xff; 5_000]].concat();
+    let stream = [long, header(3, Opcode::Get.code(), 0, 0), b"key".to_vec()].concat();
+    for cut in [16, 17, 5_015] {
+        let mut decoder = Decoder::new(Side::Server, LIMIT);
+        decoder.feed(Bytes::copy_from_slice(&stream[..15]));
+        assert!(decoder.next_frame().unwrap().is_none() && decoder.discard_unfinished().is_none());
+        decoder.feed(Bytes::copy_from_slice(&stream[15..cut]));
+        assert_eq!(decoder.next_frame(), Ok(None));
+        assert_eq!(decoder.discard_unfinished().unwrap().request_id.get(), 77);
+        let mut frames = Vec::new();
+        for piece in stream[cut..].chunks(1_000) {
+            assert!(decoder.buffered_len() < 19);
+            decoder.feed(Bytes::copy_from_slice(piece));
+            frames.extend(decoder.next_frame().unwrap().map(|frame| frame.payload));
+        }
+        assert_eq!(frames, [&b"key"[..]]);
+    }
+}

@@ -347,6 +347,18 @@ impl Shard {
         }
     }
 
+    /// At most `most` hashes, of the entries that would be evicted last, hottest last. [`Shard::note_uses`] with them gives another
+    /// replica about the same order.
+    pub fn recent_uses(&self, most: usize) -> Vec<u64> {
+        self.store.recent_uses(most)
+    }
+
+    /// Frees all entries of a shard that a snapshot is about to replace. Index, time and state hash stay, so until it is replaced
+    /// the shard must not be read, applied to or snapshotted.
+    pub fn drop_entries(&mut self) {
+        self.store = Self::new(self.config).store;
+    }
+
     /// Looks a key up and leaves no trace.
     pub fn peek(&self, key: &[u8]) -> Option<EntryRef<'_>> {
         let entry = self.find_live(self.hash(key), key)?;

@@ -11,6 +11,8 @@
 //! Invariants ([`Store::check`]): every live slot is in the index once and in the one list its flags name; the offered entries of a list are
 //! its oldest; without a snapshot under way all entries have the store's parity.
 
+mod recency;
+
 use crate::arena::{NEVER, NIL, Ref, Slots};
 use crate::census::Census;
 use crate::config::{Policy, cost};

@@ -3,6 +3,7 @@
 //! It reaches nodes only as a client, and needs one live node, not a majority.
 
 pub mod diagnostics;
+mod memory;
 pub mod monitor;
 mod schedules;
 mod status;

@@ -7,6 +7,7 @@ use generation_client::{Client, Error};
 use generation_proto::map::{Map, Node};
 use serde_json::{Value, json};
 
+use crate::memory::Memory;
 use crate::survey::{Group, Health, Survey};
 use crate::{Schedules, warnings};
 
@@ -122,6 +123,7 @@ impl Status {
                     "records": sum("records"),
                     "used_bytes": sum("used_bytes"),
                     "budget_bytes": sum("budget_bytes"),
+                    "memory": Memory::of(&self.survey, node.id).map(|memory| memory.json()),
                     "hits": sum("hits"),
                     "misses": sum("misses"),
                     "evictions": sum("evictions"),
@@ -210,6 +212,7 @@ impl Status {
                     sum("expirations"),
                 );
             }
+            text.extend(Memory::of(&self.survey, id).map(|memory| memory.text()));
             if let Some((version @ 1.., age_ms)) = self.policy(id) {
                 let _ = writeln!(text, "  access policy {version}, age {} s", age_ms / 1000);
             }

@@ -56,6 +56,11 @@ pub trait Env: Clone + 'static {
     /// The core's own directory.
     fn disk(&self) -> Self::Disk;
 
+    /// The node's directory, which holds that of core N as `core-N`. `None`: the number of cores cannot change.
+    fn node_disk(&self) -> Option<Self::Disk> {
+        None
+    }
+
     /// Runs `task` on this core until it ends. It is not cancelled by the caller's going away, and not polled within this call: the
     /// caller may hold what the task will want.
     fn spawn(&self, task: impl Future<Output = ()> + 'static);

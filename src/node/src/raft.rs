@@ -15,7 +15,7 @@ pub mod journal;
 pub mod machine;
 mod membership;
 pub mod network;
-mod quarantine;
+pub(crate) mod quarantine;
 pub mod replica;
 pub mod runtime;
 pub(crate) mod samples;

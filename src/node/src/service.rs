@@ -183,6 +183,19 @@ impl<D: Disk> Service<D> {
         }
     }
 
+    /// Answers `Busy` to a request that the front end has discarded for lack of memory.
+    pub(crate) fn shed(&mut self, channel: ChannelRef, id: u64, opcode: u8) {
+        if let Some(found) = self.replies.channels_mut().get_mut(channel) {
+            found.expect_replies(1);
+            if channels::is_heavy(opcode) {
+                found.begin_heavy();
+            }
+            let message = "too many long requests are arriving at once: retry, or raise `limits.buffers`";
+            self.replies
+                .refuse(Origin::Channel { channel, id, opcode }, Status::Busy, message);
+        }
+    }
+
     /// The channels, for taking their output.
     pub(crate) fn channels(&mut self) -> &mut Channels {
         self.replies.channels_mut()
@@ -400,6 +413,7 @@ impl<D: Disk> Service<D> {
 
     /// The periodic work of the shards, and the start of a sweep step.
     pub(crate) fn tick(&mut self, now: Instant, reading: &Reading) {
+        self.counters.reply_bytes = self.replies.buffered_bytes();
         self.access.tick(&mut self.clients, &mut self.counters.stats);
         self.shards.vacate();
         self.admin.tick(&mut self.shards, now);
@@ -410,6 +424,7 @@ impl<D: Disk> Service<D> {
                 member.time(reading);
                 if let Some(group) = member.group_mut() {
                     group.measure(now);
+                    group.send_samples(now, active.len());
                     group.adjust(now, reading);
                     self.shards.occupy(shard);
                 }

@@ -1,6 +1,7 @@
 //! One shard on this core, standalone or replicated: planning and proposing its log entries, and moving it to another core.
 
 pub(crate) mod assignment;
+pub(crate) mod balancer;
 pub(crate) mod confirmer;
 pub(crate) mod group;
 pub mod linger;
@@ -8,6 +9,7 @@ pub(crate) mod local;
 mod meter;
 mod planner;
 pub mod proposer;
+pub(crate) mod redistribution;
 pub(crate) mod relocator;
 pub(crate) mod standalone;
 pub(crate) mod timing;

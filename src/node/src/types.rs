@@ -12,6 +12,7 @@ pub mod gossip;
 pub(crate) mod histogram;
 pub(crate) mod identity;
 pub(crate) mod ids;
+pub(crate) mod memory;
 pub mod mesh;
 pub(crate) mod origin;
 pub(crate) mod peers;

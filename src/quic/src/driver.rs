@@ -384,6 +384,22 @@ impl Driver {
         }
     }
 
+    /// Sets how many written bytes a connection may hold unacknowledged. What it holds already stays.
+    pub fn set_send_window(&mut self, key: ConnectionKey, bytes: u32) {
+        if let Some(slot) = self.slot(key) {
+            slot.connection.set_send_window(bytes.into());
+            self.mark_dirty(key.slot);
+        }
+    }
+
+    /// Whether a connection is known to hold fewer than `bytes` unacknowledged. quinn-proto does not tell, so this sets the send window
+    /// to `bytes` and tries an empty write on `stream`. The caller sets the window again afterwards.
+    pub fn holds_less_than(&mut self, key: ConnectionKey, stream: StreamId, bytes: u32) -> bool {
+        self.set_send_window(key, bytes);
+        self.slot(key)
+            .is_none_or(|slot| slot.connection.send_stream(stream).write(&[]).is_ok())
+    }
+
     /// What a connection has measured; `None` before its first acknowledgement.
     pub fn path(&mut self, key: ConnectionKey) -> Option<Path> {
         let stats = self.slot(key)?.connection.stats();

@@ -151,6 +151,19 @@ impl DataDirectory {
         }
     }
 
+    /// Deletes the directories of cores that the node has no more, whose shards have moved to the others.
+    pub fn delete_removed_cores(&self) {
+        for entry in fs::read_dir(&self.path).into_iter().flatten().flatten() {
+            let is_removed = entry
+                .file_name()
+                .to_string_lossy()
+                .starts_with(generation_node::REMOVED_CORE_PREFIX);
+            if is_removed && let Err(error) = fs::remove_dir_all(entry.path()) {
+                tracing::warn!(path = %entry.path().display(), %error, "cannot delete the directory of a removed core");
+            }
+        }
+    }
+
     /// Takes the next epoch: larger than any before and at least `least`, durably. A node that keeps nothing begins with empty
     /// shards, and clients must not take its map for the one they know.
     pub fn next_epoch(&self, least: u32) -> Result<u32, DirectoryError> {

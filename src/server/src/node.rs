@@ -124,6 +124,7 @@ impl NodeError {
         let own = core_directory(data, core);
         match error {
             StartError::Controller(error) => Self::of_directory(data, own.join(CONTROLLER_DIRECTORY), *error),
+            StartError::OfCore(core, error) => Self::of_core(data, core, *error),
             error => Self::of_directory(data, own, error),
         }
     }
@@ -282,6 +283,7 @@ impl Node {
             directory: identity,
             secret: directory.secret()?,
             journal,
+            cores,
         };
         let mut core = core_config(config, &certificates, address, &start)?;
         let gossip = gossip(config, &directory, &core, address)?;
@@ -311,6 +313,7 @@ impl Node {
             StartFailure::Executor(error) => error.into(),
             StartFailure::Open { core, error } => NodeError::of_core(directory.path(), core, error),
         })?;
+        directory.delete_removed_cores();
         if let Some(gossip) = &gossip {
             let shared = executors.shared();
             gossip.wake_with(move || shared.notify(GOSSIP_CORE));
@@ -405,6 +408,7 @@ struct Start {
     /// Key material of the transport.
     secret: [u8; 32],
     journal: Option<JournalShare>,
+    cores: u16,
 }
 
 fn core_config(
@@ -487,7 +491,7 @@ fn core_config(
             max_value_len: config.limits.max_value.as_u64() as usize,
             ..generation_proto::Limits::default()
         },
-        node_limits: node_limits(config),
+        node_limits: node_limits(config, start.cores),
         quic_limits: generation_quic::Limits {
             connections: config.limits.connections_per_core,
             // Half of the connections that are kept for other nodes.
@@ -516,7 +520,7 @@ fn core_config(
     })
 }
 
-fn node_limits(config: &Config) -> NodeLimits {
+fn node_limits(config: &Config, cores: u16) -> NodeLimits {
     NodeLimits {
         drain: config.limits.drain,
         connections_per_address: config.limits.connections_per_address,
@@ -525,7 +529,8 @@ fn node_limits(config: &Config) -> NodeLimits {
         session_idle: config.sessions.idle_timeout,
         slow_request: config.monitoring.slow_request,
         trace_ratio: config.monitoring.tracing(),
-        ..NodeLimits::default()
+        balance_cores: config.balance_cores,
+        ..config.memory_limits(cores)
     }
 }
 

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use generation_proto::{ALPN_CLIENT, Decoder, FrameError, Side, close_code};
 use generation_quic::{ConnectionKey, Driver, Event, Read, StreamError, StreamId, host_of};
 
+use super::unacknowledged::Unacknowledged;
 use crate::env::disk::Disk;
 use crate::service::{Channel, ClientId, Closing, Frontend, Intake, Service};
 use crate::types::config::{CoreConfig, NodeLimits};
@@ -19,6 +20,9 @@ use crate::types::origin::ChannelRef;
 
 /// Bytes by which an unfinished frame must grow within the time-out.
 const LEAST_PROGRESS: u64 = 1024;
+
+/// An incomplete request may be answered `Busy` once it holds this many bytes.
+const LONG_BYTES: usize = 64 << 10;
 
 /// How long unread replies may exceed their limit.
 const UNREAD_TIMEOUT: Duration = Duration::from_secs(1);
@@ -96,6 +100,7 @@ pub(crate) struct Connections {
     unfinished: usize,
     /// Since when unread replies have exceeded their limit.
     unread_since: Option<Instant>,
+    unacknowledged: Unacknowledged,
     limits: NodeLimits,
     frame_limits: generation_proto::Limits,
     capacity: usize,
@@ -116,6 +121,10 @@ impl Connections {
             touched: Vec::new(),
             unfinished: 0,
             unread_since: None,
+            unacknowledged: Unacknowledged::new(
+                config.node_limits.unacknowledged_bytes,
+                config.quic_limits.send_window_bytes,
+            ),
             limits: config.node_limits.clone(),
             frame_limits: config.limits,
             capacity: most - most / FOR_NODES,
@@ -186,6 +195,11 @@ impl Connections {
             self.expired(cx, timer);
         }
         self.bound_buffers(cx);
+        self.unacknowledged.tick(cx.now, cx.driver, |key| {
+            let channel = self.slots.get(key.slot())?.as_ref()?.streams.first()?;
+            Some(self.streams[channel.index as usize].as_ref()?.id)
+        });
+        cx.service.stats().transport_bytes = (self.unfinished + self.unacknowledged.bytes()) as u64;
         let ordered = cx.service.take_closing(Frontend::Quic);
         for closing in ordered.into_iter().chain(std::mem::take(&mut self.closing)) {
             self.drain(cx, closing);
@@ -218,6 +232,11 @@ impl Connections {
     pub(crate) fn allow_values(&mut self, max_value_len: usize) {
         let limit = &mut self.frame_limits.max_value_len;
         *limit = max_value_len.max(*limit);
+        // The cluster's limit may be above the one that the buffers were sized for.
+        let (limits, frame_bytes) = (&mut self.limits, self.frame_limits.max_frame_len());
+        limits.upload_bytes = limits.upload_bytes.max(frame_bytes);
+        limits.unfinished_bytes = limits.unfinished_bytes.max(frame_bytes);
+        limits.unread_bytes = limits.unread_bytes.max(frame_bytes);
     }
 
     /// Closes every connection that is ordered closed, without waiting for acknowledgements.
@@ -352,9 +371,22 @@ impl Connections {
                 return self.abandon(cx, channel);
             }
         }
-        match failure {
-            Some(error) => self.malformed(cx, channel, &error),
-            None => self.track_unfinished(cx.now, channel),
+        if let Some(error) = failure {
+            return self.malformed(cx, channel, &error);
+        }
+        self.track_unfinished(cx.now, channel);
+        if self.unfinished > self.limits.upload_bytes {
+            self.shed(cx, channel);
+        }
+    }
+
+    /// Discards a stream's unfinished request if it is long, and answers it `Busy`.
+    #[cold]
+    fn shed<D: Disk>(&mut self, cx: &mut Context<'_, D>, channel: ChannelRef) {
+        let long = stream(&mut self.streams, channel).filter(|stream| stream.unfinished >= LONG_BYTES);
+        if let Some(header) = long.and_then(|stream| stream.decoder.discard_unfinished()) {
+            cx.service.shed(channel, header.request_id.get(), header.opcode);
+            self.track_unfinished(cx.now, channel);
         }
     }
 
@@ -392,18 +424,26 @@ impl Connections {
         };
         let (key, id, is_input_done) = (stream.connection, stream.id, stream.is_input_done);
         let channels = cx.service.channels();
+        self.unacknowledged.admit(cx.driver, key, id);
         if let Some(output) = channels.hand_over(channel) {
             let mut rest = [output];
             match cx.driver.write(key, id, &mut rest) {
-                Ok(written) if written.complete => {}
-                Ok(_) => channels.give_back(channel, &rest[0]),
+                Ok(written) => {
+                    self.unacknowledged.wrote(key, id, written.bytes);
+                    if !written.complete {
+                        channels.give_back(channel, &rest[0]);
+                    }
+                }
                 Err(_) => return self.abandon(cx, channel),
             }
         } else if let Some(output) = channels.get(channel).map(Channel::output)
             && !output.is_empty()
         {
             match cx.driver.write_slice(key, id, output) {
-                Ok(written) => channels.consume(channel, written.bytes),
+                Ok(written) => {
+                    self.unacknowledged.wrote(key, id, written.bytes);
+                    channels.consume(channel, written.bytes);
+                }
                 Err(_) => return self.abandon(cx, channel),
             }
         }
@@ -563,6 +603,7 @@ impl Connections {
         let Some(connection) = self.slots.get_mut(slot).and_then(Option::take) else {
             return;
         };
+        self.unacknowledged.remove(slot);
         if let Entry::Occupied(mut count) = self.per_host.entry(connection.host) {
             *count.get_mut() -= 1;
             if *count.get() == 0 {

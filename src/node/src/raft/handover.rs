@@ -93,9 +93,11 @@ pub(crate) struct Piece {
 impl<D: Disk> SnapshotCopy<D> {
     /// The newest snapshot of a replica; `None`: it has none.
     pub(crate) async fn of<T: Transport>(replica: &Replica<D, T>) -> io::Result<Option<Self>> {
-        let Some(newest) = replica.machine().snapshot_file() else {
-            return Ok(None);
-        };
+        Self::open(replica.machine().snapshot_file()).await
+    }
+
+    async fn open(newest: Option<snapshot::SnapshotFile<D>>) -> io::Result<Option<Self>> {
+        let Some(newest) = newest else { return Ok(None) };
         Ok(Some(Self {
             file: Outgoing::open(&newest).await?,
             id: newest.id,
@@ -204,6 +206,44 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     pub(crate) async fn complete_copy(&self, shard: u16, log: LogCopy) -> io::Result<()> {
         self.mark(shard, log.replica()).await?;
         self.0.journal.adopt(shard.into(), log).await?;
+        self.mark_whole(shard).await
+    }
+
+    /// Moves a shard's replica here from another core's directory, in the same steps, while no replica runs on either.
+    pub(crate) async fn take_from(&self, source: &Self, cluster: u128, shard: u16) -> io::Result<()> {
+        let number = u32::from(shard);
+        let resident = source.resident().into_iter().find(|(of, _)| *of == number);
+        let (_, id) = resident.ok_or(ErrorKind::NotFound)?;
+        source.mark(shard, id).await?;
+        self.expect_copy(shard).await?;
+        let newest = snapshot::find(&source.0.disk, cluster, number).await?;
+        if let Some(mut copy) = SnapshotCopy::open(newest).await? {
+            let mut incoming = None;
+            while let Some(piece) = copy.next().await? {
+                self.take_piece(cluster, shard, &mut incoming, piece).await?;
+            }
+        }
+        self.mark(shard, id).await?;
+        self.0.journal.copy_from(&source.0.journal, number).await?;
+        self.mark_whole(shard).await?;
+        source.give_away(shard).await?;
+        self.keep_copy(shard).await
+    }
+
+    /// Fails if there is a snapshot that neither the journal nor a mark accounts for.
+    pub(crate) async fn check_snapshots(&self) -> Result<(), ShardsError> {
+        let (resident, marks) = (self.resident(), self.0.marks.borrow().clone());
+        for shard in snapshot::sizes(&self.0.disk).await?.into_keys() {
+            let is_known = resident.iter().any(|(of, _)| *of == u32::from(shard));
+            if !is_known && !marks.iter().any(|(of, _)| *of == shard) {
+                let files = super::quarantine::snapshots(&self.0.disk, Some(shard.into())).await?;
+                return Err(ShardsError::Unaccounted { file: files.join(", ") });
+            }
+        }
+        Ok(())
+    }
+
+    async fn mark_whole(&self, shard: u16) -> io::Result<()> {
         D::point(failpoints::COPY_DURABLE);
         let disk = &self.0.disk;
         disk.rename(&path(shard, Mark::Part), &path(shard, Mark::Whole)).await?;

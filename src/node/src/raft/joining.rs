@@ -85,7 +85,7 @@ pub(crate) const LAG: u64 = 64;
 
 /// A directory for each shard that this node has had a replica of, and may have none of any more: its number, and behind a point how often it
 /// had been recovered then, if it was.
-const MARKS: &str = "joined";
+pub(crate) const MARKS: &str = "joined";
 
 /// Where replicas are to be, and what they are made with.
 #[derive(Debug, Clone)]

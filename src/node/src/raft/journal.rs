@@ -27,6 +27,7 @@ mod flush;
 mod format;
 mod identity;
 mod log;
+mod memory;
 mod open;
 mod read;
 mod store;
@@ -54,6 +55,8 @@ use crate::types::histogram::Histogram;
 pub(crate) use copy::LogCopy;
 pub use generation_engine::journal::RecoveryError;
 pub use identity::{Identity, IdentityError};
+pub(crate) use memory::URGENT_FILL;
+pub(crate) use open::IDENTITY;
 pub(super) use open::has_segments;
 pub use store::LogStore;
 
@@ -207,6 +210,9 @@ struct State<D: Disk> {
     target: usize,
     /// A surplus file is being removed.
     shrinking: bool,
+    /// Bytes of entries in memory, and their limit.
+    memory_bytes: usize,
+    memory_limit: usize,
     /// Bytes of frames sealed since the start.
     written_bytes: u64,
     /// The longest time that a frame took to become durable.
@@ -530,6 +536,15 @@ impl<D: Disk> Journal<D> {
         state.wake();
     }
 
+    /// Stops it, and waits until it touches its files no more, so that they can be opened again.
+    pub(crate) async fn close(&self) {
+        self.stop();
+        let is_busy = |state: &State<D>| state.in_flight > 0 || state.growing || state.shrinking;
+        while is_busy(&self.0.state.borrow()) {
+            <super::runtime::Runtime as openraft_rt::AsyncRuntime>::sleep(Duration::from_millis(1)).await;
+        }
+    }
+
     /// Files above the upper bound. They were made in an emergency, and what is not in use of as many is for the next one.
     fn reserved_files(&self, state: &State<D>) -> usize {
         state.files().saturating_sub(self.0.config.segments)
@@ -593,6 +608,8 @@ impl<D: Disk> State<D> {
             limit,
             target: limit,
             shrinking: false,
+            memory_bytes: 0,
+            memory_limit: usize::MAX,
             written_bytes: 0,
             slowest_write: Duration::ZERO,
             sync_times: Histogram::default(),

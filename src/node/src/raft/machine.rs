@@ -36,6 +36,7 @@ use super::types::{
 use crate::env::disk::Disk;
 use crate::raft::history::History;
 use crate::types::failpoints;
+use crate::types::memory::Charge;
 use generation_engine::mutants::{Mutant, active};
 
 /// How long to wait before a snapshot that could not be written is tried again.
@@ -151,6 +152,10 @@ struct State<D: Disk> {
     /// The replica has not started yet: nobody waits for what is read back.
     starting: bool,
     life: Life,
+    /// Its entries were freed to make room for the snapshot that is being loaded.
+    is_emptied: bool,
+    /// The entries that the running snapshot has copied.
+    copied: Charge,
     /// What has happened lately, while somebody may want to be told.
     history: Option<History>,
     samples: Samples,
@@ -221,6 +226,8 @@ impl<D: Disk> StateMachine<D> {
             damage: None,
             starting: true,
             life: Life::Applies,
+            is_emptied: false,
+            copied: Charge::default(),
             history: None,
             samples: Samples::default(),
         };
@@ -271,6 +278,7 @@ impl<D: Disk> StateMachine<D> {
 
     /// Has its snapshots paced, and counted, with the others of its core. Once a state machine.
     pub(super) fn pace_with(&self, pacing: Rc<Pacing>) {
+        self.0.state.borrow_mut().copied = pacing.copied.charge();
         // The first stays.
         let _ = self.0.pacing.set(pacing);
     }
@@ -363,6 +371,11 @@ impl<D: Disk> StateMachine<D> {
         self.0.state.borrow().damage.clone()
     }
 
+    /// Whether its entries were freed for a snapshot that is being loaded. Nothing may be read from it then.
+    pub(crate) fn is_emptied(&self) -> bool {
+        self.0.state.borrow().is_emptied
+    }
+
     /// Whether a snapshot is being taken.
     pub fn is_building(&self) -> bool {
         self.0.state.borrow().building
@@ -436,6 +449,11 @@ impl<D: Disk> StateMachine<D> {
         state.life = Life::CarriedAway;
         machine.shard_mut().snapshot_abandon();
         machine.sessions_mut().image_abandon();
+        if state.is_emptied {
+            // The other core reads the state from its disk.
+            machine = Machine::new(config.shard_config, config.sessions, config.next_replica_id);
+            (state.applied, state.membership) = (None, StoredMembership::default());
+        }
         Carried {
             machine: Box::new(machine),
             applied: state.applied.take(),
@@ -491,6 +509,9 @@ impl<D: Disk> StateMachine<D> {
             history.applied();
         }
         state.entries += 1;
+        if state.building {
+            state.count_copies();
+        }
         state.samples.push(Sample {
             log_id: entry.log_id,
             hash: state.machine.state_hash(),
@@ -515,6 +536,10 @@ impl<D: Disk> State<D> {
                 }
             }
         }
+    }
+
+    fn count_copies(&mut self) {
+        self.copied.set(self.machine.shard().stats().snapshot_bytes as usize);
     }
 
     fn tell_of_snapshot(&mut self, result: &Result<u64, String>) {
@@ -557,7 +582,8 @@ impl<D: Disk> Shared<D> {
 
     /// The share of its usual rests that a snapshot may take, from 0 to 1.
     pub(crate) fn leisure(&self) -> f64 {
-        self.pacing.get().map_or(1.0, |pacing| pacing.leisure())
+        let of = |pacing: &Rc<Pacing>| pacing.leisure() * f64::from((1.0 - 2.0 * pacing.copy_fill()).max(0.0));
+        self.pacing.get().map_or(1.0, of)
     }
 
     /// Counts bytes that the running snapshot has written.
@@ -611,7 +637,9 @@ impl<D: Disk> Shared<D> {
     /// Takes a slice of an image; `None` if the state was replaced since.
     pub(crate) fn with_image<T>(&self, image: &Image, work: impl FnOnce(&mut Machine) -> T) -> Option<T> {
         let mut state = self.state.borrow_mut();
-        (state.generation == image.generation).then(|| work(&mut state.machine))
+        let result = (state.generation == image.generation).then(|| work(&mut state.machine));
+        state.count_copies();
+        result
     }
 
     /// Gives an image up.
@@ -622,6 +650,25 @@ impl<D: Disk> Shared<D> {
         });
         // Nothing to give up where the state was replaced.
         let _: Option<()> = abandoned;
+    }
+
+    /// Makes room for a snapshot that is to replace the state. A small state stays, and serves until then; the charge counts it. A
+    /// large one is freed at once.
+    fn make_room(&self) -> Option<Charge> {
+        let (pacing, mut state) = (self.pacing.get()?, self.state.borrow_mut());
+        let bytes = state.machine.shard().stats().used_bytes as usize;
+        if pacing.replaced.get() + bytes <= pacing.limit_bytes.get() {
+            let mut charge = pacing.replaced.charge();
+            charge.set(bytes);
+            return Some(charge);
+        }
+        state.machine.shard_mut().drop_entries();
+        state.machine.sessions_mut().image_abandon();
+        // Whoever takes an image of it gives up.
+        state.generation += 1;
+        state.is_emptied = true;
+        state.count_copies();
+        None
     }
 
     /// Puts a durable snapshot in the place of an older one; a newer one stays, and is returned.
@@ -698,6 +745,10 @@ impl<D: Disk> RaftSnapshotBuilder<Types> for SnapshotBuilder<D> {
                     "the replica was stopped before its snapshot was taken",
                 ));
             }
+            if shared.state.borrow().is_emptied {
+                Runtime::sleep(BUSY).await;
+                continue;
+            }
             let Some(image) = shared.begin() else {
                 yield_now().await;
                 continue;
@@ -711,7 +762,7 @@ impl<D: Disk> RaftSnapshotBuilder<Types> for SnapshotBuilder<D> {
                     break kept;
                 }
                 Ok(None) => {
-                    if let Some(newer) = shared.current() {
+                    if let Some(newer) = shared.current().filter(|_| !shared.state.borrow().is_emptied) {
                         break newer;
                     }
                 }
@@ -774,6 +825,7 @@ impl<D: Disk> RaftStateMachine<Types> for StateMachine<D> {
         let shared = &self.0;
         let newer = shared.state.borrow().applied < meta.last_log_id || active(Mutant::SnapshotInstalledLate);
         let mut loaded = None;
+        let _replaced = newer.then(|| shared.make_room());
         if newer || meta.last_log_id.is_none() {
             let starting = shared.state.borrow().starting;
             let read = snapshot::load(&shared.config, &snapshot, starting, &|| shared.hurries()).await;
@@ -794,6 +846,7 @@ impl<D: Disk> RaftStateMachine<Types> for StateMachine<D> {
                 return Err(io::Error::other("the replica was stopped while installing a snapshot"));
             }
             state.machine = loaded.machine;
+            state.is_emptied = false;
             state.membership = loaded.meta.last_membership;
             state.generation += 1;
             state.heads = None;

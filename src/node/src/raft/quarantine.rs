@@ -6,7 +6,7 @@ use super::snapshot;
 use crate::env::disk::Disk;
 
 /// Where they are kept, in the core's directory, until an operator removes them.
-const DIRECTORY: &str = "quarantine";
+pub(crate) const DIRECTORY: &str = "quarantine";
 
 /// Files of one shard in quarantine from which on its replica is not rebuilt any more: something keeps corrupting it.
 const MAX_FILES: usize = 8;

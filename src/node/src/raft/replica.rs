@@ -61,9 +61,6 @@ const HEIR_LAG: u64 = 64;
 /// For how long after a long append to it has made progress a follower is not handed leadership: one entry may take it seconds.
 const HEIR_RECEIVING: Duration = Duration::from_millis(500);
 
-/// A journal in memory is never short of room. It keeps its log for a follower up to this size, or three times that of the shard.
-const KEPT_IN_MEMORY_BYTES: u64 = 512 << 20;
-
 /// How long openraft is given to begin with a snapshot before it is asked again: it takes no request while it is still busy with the end
 /// of the last one.
 const SNAPSHOT_ASKED: Duration = Duration::from_millis(50);
@@ -369,7 +366,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
             .await
             .map_err(|error| ReplicaError::Snapshots { shard, error })?;
         let needing = journal.clone();
-        let hurries: Hurry = Rc::new(move || needing.is_short());
+        let hurries: Hurry = Rc::new(move || needing.needs_purge());
         machine.hurry_when(Rc::clone(&hurries));
         let failed = |error: &dyn std::fmt::Display| ReplicaError::Start {
             shard,
@@ -394,7 +391,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
             None => failed(&error),
         })?;
         machine.started();
-        followers.purge_urgently_when(urgent_purge(&raft, journal.clone(), machine.clone(), shard));
+        followers.purge_urgently_when(urgent_purge(&raft, journal.clone()));
         let metrics = raft.server_metrics();
         followers.count_quorum_by(move |counts| {
             let metrics = metrics.borrow_watched();
@@ -1332,18 +1329,11 @@ impl Drop for Proposal {
 fn urgent_purge<D: Disk>(
     raft: &Raft<Types, StateMachine<D>>,
     journal: Journal<D>,
-    machine: StateMachine<D>,
-    shard: u32,
 ) -> impl Fn() -> Option<u64> + 'static {
     // Not the state machine's index: only a snapshot that openraft knows of has a purge waiting.
     let metrics = raft.metrics();
     move || {
-        let is_urgent = if journal.is_durable() {
-            journal.is_short()
-        } else {
-            let image_bytes = machine.with(|machine| machine.shard().stats().used_bytes);
-            journal.grown_bytes(shard) > KEPT_IN_MEMORY_BYTES.max(3 * image_bytes)
-        };
+        let is_urgent = journal.needs_purge();
         let snapshot = metrics.borrow_watched().snapshot;
         snapshot.filter(|_| is_urgent).map(|snapshot| snapshot.index)
     }

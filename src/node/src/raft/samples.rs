@@ -1,39 +1,53 @@
-//! Access samples that a follower sends to its leader. The leader chooses victims by its own recency data, and would otherwise consider
-//! entries cold that are read only at followers.
+//! Access samples that a replica sends to the others of its shard. The leader chooses victims by its own recency data. Without samples it
+//! would consider entries cold that are read at followers, and so would its successor those that are read at the leader.
 //!
 //! # Invariants
-//! - Samples may be lost. At most [`MOST`] are sent per [`INTERVAL`], and every access is equally likely to be among them.
-//! - They travel with other traffic to the leader's node, and only after reads: a follower that serves none stores, sends and wakes
-//!   nothing. They never enter the log, and do not affect what a read may return.
+//! - Samples may be lost. A shard sends one message per [`INTERVAL`] to each other replica. It has every access in order if they fit,
+//!   and otherwise every access is equally likely to be in it.
+//! - The shards of a core share [`PER_CORE`] samples per interval, but each may send [`LEAST`].
+//! - They travel with other traffic, and only after reads: a replica that serves none stores, sends and wakes nothing. They never enter
+//!   the log, and do not affect what a read may return.
 
 use std::time::{Duration, Instant};
 
-/// Samples in one message.
-pub(crate) const MOST: usize = 64;
+/// The most samples in one message, and the fewest that a shard is limited to.
+pub(crate) const MOST: usize = 1024;
+const LEAST: usize = 64;
 
-/// Time between two messages of a shard.
-const INTERVAL: Duration = Duration::from_millis(100);
+/// Samples of all shards of a core in one interval.
+const PER_CORE: usize = 8 << 10;
 
-/// A sample of the accesses to a shard since the last message to its leader.
+/// Time between two messages of a shard. It is a little less than the tick that sends them.
+const INTERVAL: Duration = Duration::from_millis(90);
+
+/// A sample of the accesses to a shard since the last message.
 #[derive(Debug, Default)]
 pub(crate) struct AccessSamples {
     /// Hashes of keys.
     sample: Vec<u64>,
+    /// How many fewer than [`MOST`] it may have.
+    reduction: usize,
     /// The number of accesses that were sampled from.
     seen: u64,
     told: Option<Instant>,
 }
 
 impl AccessSamples {
+    /// Limits it to its share on a core with so many replicas.
+    pub(crate) fn share_with(&mut self, replicas: usize) {
+        self.reduction = MOST - (PER_CORE / replicas.max(1)).clamp(LEAST, MOST);
+    }
+
     /// Records an access to the key with this hash.
+    #[inline]
     pub(crate) fn note(&mut self, hash: impl FnOnce() -> u64) {
         self.seen += 1;
-        if self.sample.len() < MOST {
+        if self.sample.len() < MOST - self.reduction {
             return self.sample.push(hash());
         }
         // Reservoir sampling (Vitter's algorithm R). Weak randomness is enough: the golden ratio spreads consecutive counts.
-        let place = self.seen.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
-        if let Some(replaced) = self.sample.get_mut((place % self.seen) as usize) {
+        let fraction = self.seen.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+        if let Some(replaced) = self.sample.get_mut((fraction.wrapping_mul(self.seen) >> 32) as usize) {
             *replaced = hash();
         }
     }
@@ -81,5 +95,8 @@ mod tests {
         uses.note(|| 1);
         assert_eq!(uses.take(start + INTERVAL * 99), None, "it is not time yet");
         assert_eq!(uses.take(start + INTERVAL * 100), Some(vec![1]));
+        uses.share_with(32);
+        (0..USES).for_each(|hash| uses.note(|| hash));
+        assert_eq!(uses.take(start + INTERVAL * 101).unwrap().len(), PER_CORE / 32);
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! # What holds
 //! - Snapshots are taken before the journal runs out of room, and writers that outrun them are slowed down ([`compaction`]).
+//! - Logs and snapshots stay within their limits of memory ([`memory`]).
 //! - Of a shard whose newest snapshot was found damaged another is taken at once: its state is what it was.
 //! - A replica that has ended is said to have, once, and left alone until the node is restarted.
 //! - In memory, nothing is left of an earlier start.
@@ -11,6 +12,8 @@
 //! Not here: which replicas a core has, what clients ask of them.
 
 mod compaction;
+mod memory;
+mod recency;
 mod schedule;
 pub(crate) mod throttle;
 
@@ -27,6 +30,7 @@ use futures_util::future::join_all;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use self::compaction::Compaction;
+use self::memory::Reclaimer;
 use self::throttle::{Gate, Throttle};
 use super::handover::Ambiguous;
 use super::joining::{Placed, marks};
@@ -41,8 +45,8 @@ use super::snapshot::{self, Pacing};
 use super::types::{Place, ReplicaId};
 use super::wire;
 use crate::env::disk::Disk;
-use crate::raft::samples;
 pub use crate::types::config::Durability;
+use crate::types::memory::Gauge;
 use crate::types::view::View;
 
 /// How often the replicas are seen to.
@@ -96,6 +100,20 @@ pub enum ShardsError {
     /// What this node keeps for the controller, in a directory of its own.
     #[error("the controller's replica: {0}")]
     Controller(Box<ShardsError>),
+    /// The directory of a core, while shards were redistributed over another number of cores.
+    #[error("core {0}: {1}")]
+    OfCore(u16, Box<ShardsError>),
+    /// A shard could not be moved to its new core.
+    #[error(
+        "cannot move shard {shard} to this core after the number of cores changed: {error}; nothing was lost. Free \
+         disk space or remove the cause, and start again with the old or the new `cores`"
+    )]
+    NotMoved {
+        /// The shard.
+        shard: u16,
+        /// What the system said.
+        error: io::Error,
+    },
     /// Another core could not start, or the node was asked to stop meanwhile.
     #[error("the node was stopped during startup")]
     Stopped,
@@ -131,6 +149,11 @@ pub(super) struct Inner<D: Disk, T> {
     cores: u16,
     pacing: Rc<Pacing>,
     throttle: RefCell<Throttle>,
+    /// Bytes of the entries that leaders are batching.
+    batched: Gauge,
+    /// The replicas that have yet to fetch their eviction order, with the attempts left, and whether one is doing so.
+    unordered: RefCell<BTreeMap<u16, u8>>,
+    is_fetching_order: Cell<bool>,
     /// Snapshots are taken only where the journal is short of room.
     deferring: Cell<bool>,
 }
@@ -194,6 +217,9 @@ impl<D: Disk, T: Transport> Shards<D, T> {
             cores,
             pacing: Rc::default(),
             throttle: RefCell::default(),
+            batched: Gauge::default(),
+            unordered: RefCell::default(),
+            is_fetching_order: Cell::new(false),
             deferring: Cell::new(false),
             rebuilt: Cell::new(0),
         }));
@@ -218,6 +244,9 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         let inner = &*self.0;
         let (ambient, disk) = (Rc::clone(&inner.ambient), inner.disk.clone());
         let carried = inner.carried.borrow_mut().remove(&shard);
+        if carried.is_none() {
+            inner.unordered.borrow_mut().insert(shard, recency::ATTEMPTS);
+        }
         let transport = inner.transport.clone();
         // It is large, and so would be every future that holds it.
         let starting = Box::pin(Replica::start_with(
@@ -276,7 +305,8 @@ impl<D: Disk, T: Transport> Shards<D, T> {
 
     /// How far writers are ahead of the rate that snapshots allow. Zero unless they outrun the snapshots.
     pub(crate) fn debt(&self, now: Instant) -> Duration {
-        self.0.throttle.borrow_mut().debt(now, self.0.journal.written_bytes())
+        let debt = self.0.throttle.borrow_mut().debt(now, self.0.journal.written_bytes());
+        debt.max(self.memory_debt())
     }
 
     /// For how long writers have been throttled since the start.
@@ -323,6 +353,10 @@ impl<D: Disk, T: Transport> Shards<D, T> {
             return wire::reply(None::<&()>);
         };
         let fills_journal = kind == wire::kind::APPEND && payload.len() > SMALL_APPEND_BYTES;
+        if fills_journal && !self.wait_for_memory(shard, &replica).await {
+            // The leader sends it again.
+            return wire::reply(None::<&()>);
+        }
         let reply = replica.handle(kind, payload).await;
         if fills_journal {
             // The reply waits and not the request, so that appends stay in order.
@@ -347,18 +381,6 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         match self.replica(shard) {
             Some(replica) => replica.confirm_to(payload),
             None => wire::reply(None::<&()>),
-        }
-    }
-
-    /// A follower has served these entries of a shard.
-    pub(crate) fn used(&self, shard: u16, payload: Bytes) {
-        if let (Some(replica), Ok(uses)) = (self.replica(shard), wire::read::<wire::Uses>(payload))
-            && replica.leads()
-        {
-            let most = uses.0.len().min(samples::MOST);
-            replica
-                .machine()
-                .with(|machine| machine.shard_mut().note_uses(&uses.0[..most]));
         }
     }
 
@@ -401,7 +423,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
 
     async fn tend(&self) {
         let mut told = BTreeSet::new();
-        let mut compaction = Compaction::new();
+        let (mut compaction, mut reclaimer) = (Compaction::new(), Reclaimer::default());
         let (mut is_pressing, mut reviewed) = (false, CoreInstant::now());
         loop {
             // A fast writer can fill a small journal between two ticks. Either way it is time to look.
@@ -429,6 +451,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
             if !self.0.deferring.get() || self.0.journal.is_short() {
                 is_pressing = compaction.step(self, &replicas).await;
             }
+            is_pressing |= reclaimer.step(self, &replicas).await;
         }
     }
 

@@ -168,6 +168,19 @@ pub(crate) async fn find<D: Disk>(disk: &D, cluster: u128, shard: u32) -> io::Re
     }))
 }
 
+/// The bytes of the complete snapshots of each shard that has one.
+pub(crate) async fn sizes<D: Disk>(disk: &D) -> io::Result<std::collections::BTreeMap<u16, u64>> {
+    let mut sizes = std::collections::BTreeMap::new();
+    for name in disk.list(DIRECTORY).await? {
+        let complete = name.strip_suffix(".snapshot");
+        if let Some(shard) = complete.and_then(|name| name.split_once('-')?.0.parse().ok()) {
+            let file = disk.open(&format!("{DIRECTORY}/{name}"), Open::Read).await?;
+            sizes.insert(shard, file.len().await?);
+        }
+    }
+    Ok(sizes)
+}
+
 /// Removes every snapshot of the core.
 pub(crate) async fn remove_all<D: Disk>(disk: &D) -> io::Result<()> {
     remove(disk, "").await

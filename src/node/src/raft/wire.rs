@@ -13,7 +13,8 @@
 //!  6 ReadIndex     nothing more
 //!  8 Confirm       vote
 //!  9 Commit        as Append, without entries, and without an answer
-//! 10 Uses          not to a replica, and without an answer: u64 hashes of keys whose entries a follower has served
+//! 10 Uses          not to a replica, and without an answer: u64 hashes of keys whose entries the sender has served
+//! 105 Order        not to a replica, and empty. The reply is u64 hashes of keys, hottest last
 //!
 //! join      0  u64  node that has nothing of the shard, or a replica without a vote. This is not to a replica: it may ask anybody
 //!           8  u64  its replica, 0 if it has none
@@ -67,6 +68,8 @@ pub(crate) mod kind {
     pub(crate) const COMMIT: u8 = 9;
     /// A follower says which entries it has served.
     pub(crate) const USES: u8 = 10;
+    /// A replica asks for the hot end of another's eviction order.
+    pub(crate) const ORDER: u8 = 105;
 }
 
 /// Bytes that are no message of this protocol.

@@ -13,6 +13,7 @@ use crate::cluster::controller::persisted;
 use crate::env::{CoreId, Env};
 use crate::peers::{PeerId, Peers};
 use crate::service::Service;
+use crate::shard::balancer::Balancer;
 use crate::shard::group::GroupContext;
 use crate::shard::upkeep::Upkeep;
 use crate::types::config::CoreConfig;
@@ -40,6 +41,7 @@ pub(super) struct Control<E: Env> {
     peers: Peers,
     context: Rc<GroupContext<E::Disk>>,
     upkeep: Upkeep,
+    balancer: Balancer,
     /// Version of the records that the other cores were sent. Their persisted copies may be older than core 0's.
     broadcast_version: u64,
     /// The newest records, while they are being persisted.
@@ -63,6 +65,7 @@ impl<E: Env> Control<E> {
             peers,
             context,
             upkeep,
+            balancer: Balancer::default(),
             broadcast_version: 0,
             persisting: Rc::default(),
             hints: Vec::new(),
@@ -147,6 +150,7 @@ impl<E: Env> Control<E> {
         leadership.look(now, self.peers.news(), |node| self.peers.is_alive(node));
         if !stopping {
             service.tick_leaderships(now);
+            self.balance_cores(service, now);
         }
         self.context.quiescer.tick(now);
     }
@@ -182,6 +186,22 @@ impl<E: Env> Control<E> {
             self.set_neighbours(service);
             self.peers.set_nodes(&views.get().others(self.config.node));
             self.show_view(service);
+        }
+    }
+
+    fn balance_cores(&mut self, service: &Service<E::Disk>, now: Instant) {
+        let place = (self.env.core(), self.env.cores());
+        if place.1 == 1 || !self.config.node_limits.balance_cores {
+            return;
+        }
+        let assignment = &self.context.assignment;
+        let led = service.led().into_iter();
+        let loads: Vec<_> = led
+            .map(|led| (led.shard, assignment.core(led.shard), led.load))
+            .collect();
+        if let Some((shard, to)) = self.balancer.next(now, place, assignment.changes(), &loads) {
+            tracing::info!(shard, to, "moving a shard to a core with less load");
+            self.context.relocator.begin(shard, to);
         }
     }
 

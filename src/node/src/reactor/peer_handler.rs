@@ -153,6 +153,9 @@ impl<E: Env> Handler for PeerHandler<E> {
             answer.reply(self.shards.confirm(shard, payload));
             return;
         }
+        if kind == wire::kind::ORDER {
+            return answer.reply(self.shards.eviction_order(shard));
+        }
         if kind == STANDING {
             return answer.reply(self.shards.standing(shard, payload));
         }

@@ -16,6 +16,7 @@ use crate::cluster::controller::{Controller, Opening, persisted};
 use crate::cluster::leadership::Leadership;
 use crate::cluster::quiescer::Quiescer;
 use crate::env::disk::Disk;
+use crate::env::rooted::Rooted;
 use crate::env::{CoreId, Env};
 use crate::peers::Peers;
 use crate::raft::handover::Held;
@@ -25,19 +26,21 @@ use crate::raft::journal::{Identity, JournalConfig};
 use crate::raft::machine::MachineConfig;
 use crate::raft::runtime::{Ambient, Runtime};
 use crate::raft::shards::{Shards, ShardsConfig, ShardsError};
+use crate::raft::snapshot;
 use crate::raft::transport::PeerTransport;
 use crate::service::Mailbox;
 use crate::shard::assignment::{Assignment, exchange};
 use crate::shard::confirmer::Confirmer;
 use crate::shard::group::{GroupContext, ReadySet};
 use crate::shard::linger::Linger;
+use crate::shard::redistribution::{self, redistribute};
 use crate::shard::relocator::{self, Relocator};
 use crate::shard::upkeep::Upkeep;
 use crate::types::config::{CoreConfig, Membership, Replication};
 use crate::types::mesh::MeshMessage;
 use crate::types::view::{View, Views};
 
-/// Bytes of a shard's log kept in memory for followers that are a little behind.
+/// The most bytes of a shard's durable log that stay in memory for followers that are a little behind.
 const KEPT_BYTES: usize = 4 << 20;
 
 /// Shards that are read back at once: while one waits for the disk, another works.
@@ -118,7 +121,17 @@ pub(super) async fn open_groups<E: Env>(
     let views = Views::new(view);
     let transport = PeerTransport::new(peers.clone(), views.clone());
     let shards_config = shards_config(config, replication, u128::from_le_bytes(id), (core, cores));
+    if let Some(root) = env.node_disk() {
+        if core == 0 {
+            Box::pin(redistribute(ambient, &root, &transport, &shards_config)).await?;
+        }
+        // No core opens its journal before that.
+        exchange(env, Held::default(), early)
+            .await
+            .ok_or(ShardsError::Stopped)?;
+    }
     let shards = Shards::open(Rc::clone(ambient), env.disk(), transport.clone(), shards_config).await?;
+    shards.limit_memory(config.node_limits.log_bytes, config.node_limits.snapshot_copy_bytes);
     let marked = shards.journal().format().await?;
     let agreement = Agreement::new(config, shards.journal().entry_bytes(), marked);
     agreement.update(&views.get(), peers);
@@ -235,7 +248,11 @@ async fn known<E: Env>(
     if replication.membership == Membership::Fixed {
         return Ok((Cluster::new(), View::fixed(config, env.cores())));
     }
-    let cluster = persisted::load(&env.disk()).await?;
+    let mut cluster = persisted::load(&env.disk()).await?;
+    if let Some(root) = env.node_disk().filter(|_| cluster.version() == 0 && env.core() > 0) {
+        // A core that the node did not have before is given replicas, which must not start without the records.
+        cluster = persisted::load(&Rooted::open(root, &redistribution::directory(0)).await?).await?;
+    }
     let view = View::of(&Arc::new(cluster.clone()));
     if env.core() == 0 {
         peers.set_near(neighbours(config, &view, std::iter::empty()));
@@ -257,7 +274,13 @@ async fn read_back<E: Env>(
         Runtime::sleep(replication.timing.election_max).await;
     }
     let own = (0..config.shards).filter(|&shard| assignment.core(shard) == env.core());
-    let settling = own.map(|shard| shards.settle(Rc::clone(placement), machine_config(config, replication, shard)));
+    // Smallest first: the logs that wait in memory then never take more than the states that have yet to be loaded leave free.
+    let sizes = snapshot::sizes(&env.disk()).await?;
+    let mut own: Vec<u16> = own.collect();
+    own.sort_by_key(|shard| sizes.get(shard));
+    let settling = own
+        .into_iter()
+        .map(|shard| shards.settle(Rc::clone(placement), machine_config(config, replication, shard)));
     shards.defer_snapshots(true);
     let settled = stream::iter(settling).buffer_unordered(SETTLING).try_collect().await;
     shards.defer_snapshots(false);

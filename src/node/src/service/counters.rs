@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use generation_engine::format;
+use generation_engine::session::SessionTable;
 
 use crate::env::disk::Disk;
 use crate::peers::Peers;
@@ -11,6 +12,7 @@ use crate::shard::local::{LocalShards, Member};
 use crate::types::config::CoreConfig;
 use crate::types::gossip::Gossip;
 use crate::types::ids::CoreId;
+use crate::types::memory::MemoryBound;
 use crate::types::stats::{self, NodeStats};
 
 /// The core's counters, and the sources of the others that it reports.
@@ -18,6 +20,10 @@ pub(super) struct Counters {
     pub(super) stats: NodeStats,
     /// The size of the wall clock step that is being held back, or 0.
     pub(super) clock_step_ms: u64,
+    /// Bytes of replies and forwarded requests at the last tick.
+    pub(super) reply_bytes: usize,
+    memory_bound: MemoryBound,
+    resident_bytes: Option<fn() -> u64>,
     core: CoreId,
     peers: Peers,
     /// Only core 0 reports gossip.
@@ -29,13 +35,46 @@ impl Counters {
         Self {
             stats: NodeStats::default(),
             clock_step_ms: 0,
+            reply_bytes: 0,
+            memory_bound: config.node_limits.memory_bound.clone(),
+            resident_bytes: config.node_limits.resident_bytes,
             core,
             peers,
             gossip: config.gossip.clone().filter(|_| core == 0),
         }
     }
 
+    fn encode_memory<D: Disk>(&self, shards: &mut LocalShards<D>, out: &mut BytesMut) {
+        let context = shards.context();
+        let (logs, snapshots) = context.map_or((0, 0), |context| context.shards.memory_bytes());
+        let (mut entries, mut sessions) = (0, 0);
+        for member in shards.members_mut() {
+            let held = member.with(|shard| shard.stats());
+            entries += held.map_or(0, |held| held.resident_bytes - held.snapshot_bytes);
+            sessions += member.with_sessions(SessionTable::used_bytes).unwrap_or(0);
+        }
+        for (part, bytes) in [
+            ("entries", entries),
+            ("logs", logs as u64),
+            ("snapshots", snapshots as u64),
+            ("sessions", sessions),
+            ("watch_history", self.stats.watch_history_bytes),
+            ("buffers", self.stats.transport_bytes + self.reply_bytes as u64),
+        ] {
+            stats::encode_of_core(self.core, &format!("memory.{part}.used_bytes"), bytes, out);
+        }
+        if self.core == 0 {
+            for (part, bytes) in &self.memory_bound.parts {
+                stats::encode_of_node(&format!("memory.{part}.limit_bytes"), *bytes, out);
+            }
+            if let Some(resident_bytes) = self.resident_bytes {
+                stats::encode_of_node("memory.resident_bytes", resident_bytes(), out);
+            }
+        }
+    }
+
     pub(super) fn encode<D: Disk>(&mut self, shards: &mut LocalShards<D>, out: &mut BytesMut) {
+        self.encode_memory(shards, out);
         let core = self.core;
         let context = shards.context().cloned();
         let controller = context.as_ref().and_then(|context| context.controller.as_ref());

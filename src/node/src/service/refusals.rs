@@ -11,6 +11,9 @@ use crate::types::origin::Origin;
 /// How long a client waits before it retries a shard without a leader.
 const LEADERLESS_RETRY: Duration = Duration::from_millis(50);
 
+/// How long a client waits for the log to free memory.
+const MEMORY_RETRY: Duration = Duration::from_millis(50);
+
 /// How long a client waits for sessions to expire.
 const CROWDED_RETRY: Duration = Duration::from_secs(10);
 
@@ -36,6 +39,10 @@ impl Replies {
             Refused::Throttled(wait) => {
                 let message = "writes fill the journal faster than snapshots free it: retry, or give the journal more disk space (`journal.size`)";
                 return self.retry_after(shard, origin, wait, message);
+            }
+            Refused::Memory => {
+                let message = "writes arrive faster than the log is replicated and snapshotted: retry, or give it more memory (`limits.log`)";
+                return self.retry_after(shard, origin, MEMORY_RETRY, message);
             }
             Refused::Busy => return self.busy(origin),
             Refused::TooStale => return self.too_stale(shard, origin, None),

@@ -85,6 +85,10 @@ pub(super) struct Replies {
     retry_after_ms: u32,
     /// Requests that one other core may be executing for this one.
     forward_limit: usize,
+    /// The request bytes of each ticket, their sum, and its limit.
+    ticket_bytes: Vec<usize>,
+    forwarded_bytes: usize,
+    forward_limit_bytes: usize,
     /// Part of every reply.
     server_time_ms: u64,
     map_epoch: u32,
@@ -97,6 +101,7 @@ impl Replies {
     /// Applies new limits for keys and values.
     pub(super) fn set_limits(&mut self, limits: generation_proto::Limits) {
         self.reply_bytes = limits.max_frame_len() - FRAME_OVERHEAD;
+        self.waiting_bytes = self.waiting_bytes.max(limits.max_frame_len());
     }
 
     pub(super) fn new(cores: CoreId, config: &CoreConfig) -> Self {
@@ -112,6 +117,9 @@ impl Replies {
             forwarded_reply_bytes: limits.forwarded_reply_bytes,
             waiting_bytes: limits.unread_bytes * 2,
             retry_after_ms: u32::try_from(limits.retry_after.as_millis()).unwrap_or(u32::MAX),
+            ticket_bytes: Vec::new(),
+            forwarded_bytes: 0,
+            forward_limit_bytes: limits.forwarded_bytes,
             server_time_ms: 0,
             map_epoch: config.epoch,
             forward_limit: limits.forwarded,
@@ -384,9 +392,15 @@ impl Replies {
         self.gathers.insert(gather) as u32
     }
 
+    /// Bytes of replies that wait for their clients, and of requests at other cores.
+    pub(super) fn buffered_bytes(&self) -> usize {
+        self.channels.unread() + self.gathered + self.forwarded_bytes
+    }
+
     /// Whether `core` may be sent another request.
     pub(super) fn may_forward(&self, core: CoreId) -> bool {
         self.links[usize::from(core)].outstanding < self.forward_limit
+            && self.forwarded_bytes < self.forward_limit_bytes
     }
 
     /// Forwards a request with one key, or one about a shard.
@@ -417,7 +431,15 @@ impl Replies {
     }
 
     fn send(&mut self, core: CoreId, ticket: Ticket, positions: Box<[u32]>, frame: &Frame, deadline: Option<Instant>) {
-        let ticket = self.tickets.insert(ticket) as u32;
+        // The parts of a multi-key request share its frame.
+        let sharers = if positions.is_empty() { 1 } else { self.links.len() - 1 };
+        let (ticket, bytes) = (self.tickets.insert(ticket), frame.payload.len() / sharers.max(1));
+        if self.ticket_bytes.len() <= ticket {
+            self.ticket_bytes.resize(ticket + 1, 0);
+        }
+        self.ticket_bytes[ticket] = bytes;
+        self.forwarded_bytes += bytes;
+        let ticket = ticket as u32;
         let link = &mut self.links[usize::from(core)];
         link.outstanding += 1;
         link.requests.push(ForwardedRequest {
@@ -525,6 +547,7 @@ impl Replies {
     fn close_ticket(&mut self, core: CoreId, key: usize) -> Option<Ticket> {
         let ticket = self.tickets.try_remove(key)?;
         self.links[usize::from(core)].outstanding -= 1;
+        self.forwarded_bytes -= self.ticket_bytes[key];
         Some(ticket)
     }
 

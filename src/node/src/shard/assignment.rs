@@ -1,6 +1,6 @@
 //! The assignment of shards to this node's cores.
 //!
-//! A shard starts on its [home] core (its number modulo the cores), and an administrator may move it. The assignment is derived from the
+//! A shard starts on its [home] core (its number modulo the cores), and the balancer or an administrator may move it. The assignment is derived from the
 //! journals at every start: a shard belongs to the core that has its replica ([`crate::raft::handover`]), or else to its home. The cores
 //! exchange what they hold before any of them starts a replica.
 //!

@@ -231,6 +231,8 @@ pub(crate) enum Refused {
     Busy,
     /// Writers have outrun the snapshots. The client should wait at least this long.
     Throttled(Duration),
+    /// Logs or snapshots have reached their limit of memory.
+    Memory,
     ReadOnly,
     /// This replica cannot become as fresh as requested.
     TooStale,
@@ -317,7 +319,7 @@ pub(crate) struct Group<D: Disk> {
     pub(crate) unserved_age_ms: u32,
     /// Whether it is in the list of groups with waiting requests.
     pub(crate) is_occupied: bool,
-    /// Access samples of the reads served as a follower.
+    /// Access samples of the reads served here.
     pub(crate) samples: AccessSamples,
     /// The load served as the leader.
     pub(crate) meter: Meter,
@@ -375,7 +377,7 @@ impl<D: Disk> Group<D> {
             leaving: None,
             relocator: Rc::clone(&context.relocator),
             departing: false,
-            proposer: Proposer::new(WRITE_TIMEOUT, context.linger.clone()),
+            proposer: Proposer::new(WRITE_TIMEOUT, context.linger.clone()).charging(context.shards.charge_batches()),
             gate: Gate::default(),
             ready: Rc::clone(&context.ready),
             wake: Rc::new(wake),
@@ -458,11 +460,14 @@ impl<D: Disk> Group<D> {
 
     /// Announces to the other replicas that this one is watched.
     pub(crate) fn announce_watched(&self) {
+        self.tell_others(history::WATCHED, &Bytes::new());
+    }
+
+    fn tell_others(&self, kind: u8, message: &Bytes) {
         let Some(replica) = self.replica() else { return };
         let members = replica.members();
         for place in members.all.values().filter(|place| place.node != self.node) {
-            self.transport
-                .tell(place.node, self.shard, history::WATCHED, Bytes::new());
+            self.transport.tell(place.node, self.shard, kind, message.clone());
         }
     }
 
@@ -529,7 +534,7 @@ impl<D: Disk> Group<D> {
         if !replica.has_quorum(|node| self.transport.is_alive(node)) {
             return Err(Refused::NoQuorum);
         }
-        if self.awaits_settings(&replica) {
+        if self.awaits_settings(&replica) || replica.machine().is_emptied() {
             return Err(Refused::Leaderless);
         }
         if self.shards.space() == Space::Low {
@@ -538,6 +543,13 @@ impl<D: Disk> Group<D> {
                 return Err(Refused::ReadOnly);
             }
             return Err(Refused::Throttled(Duration::ZERO));
+        }
+        if self.shards.lacks_memory(false) {
+            return Err(if self.shards.is_full() {
+                Refused::ReadOnly
+            } else {
+                Refused::Memory
+            });
         }
         if self.proposer.is_full() {
             return Err(Refused::Busy);
@@ -548,7 +560,8 @@ impl<D: Disk> Group<D> {
 
     /// Why bulk writes are refused although small ones may be proposed, if they are.
     pub(crate) fn refuses_bulk(&self, now: Instant) -> Option<Refused> {
-        throttle::refusal(self.shards.debt(now)).map(Refused::Throttled)
+        let throttled = throttle::refusal(self.shards.debt(now)).map(Refused::Throttled);
+        throttled.or_else(|| self.shards.lacks_memory(true).then_some(Refused::Memory))
     }
 
     /// Holds back or releases the next entry according to the throttle. Call it before the proposer may send.
@@ -709,13 +722,11 @@ impl<D: Disk> Group<D> {
         self.behind.push(Behind { index, until, read });
     }
 
-    /// Periodically sends the access samples to the leader.
-    pub(crate) fn send_samples(&mut self, now: Instant, replica: &Replica<D>) {
-        if let Some(leader) = replica.leader()
-            && let Some(hashes) = self.samples.take(now)
-        {
-            let message = wire::message(&wire::Uses(hashes));
-            self.transport.tell(leader.place.node, self.shard, kind::USES, message);
+    /// Sends the access samples to the other replicas, on a core that has so many. Call it periodically.
+    pub(crate) fn send_samples(&mut self, now: Instant, replicas: usize) {
+        self.samples.share_with(replicas);
+        if let Some(hashes) = self.samples.take(now) {
+            self.tell_others(kind::USES, &wire::message(&wire::Uses(hashes)));
         }
     }
 
@@ -810,7 +821,7 @@ impl<D: Disk> Group<D> {
     pub(crate) fn replica_to_copy(&self, now: Instant) -> Option<Replica<D>> {
         let replica = self
             .replica()
-            .filter(|replica| replica.is_sound() && !replica.has_ended())?;
+            .filter(|replica| replica.is_sound() && !replica.has_ended() && !replica.machine().is_emptied())?;
         self.quiescer.asked(self.shard, now);
         Some(replica)
     }
@@ -1025,6 +1036,10 @@ impl<D: Disk> Group<D> {
             ("quiesced", u64::from(self.quiescer.is_still(self.shard))),
             ("snapshotting", u64::from(replica.machine().is_building())),
             ("damaged_snapshots", replica.machine().damaged_snapshots()),
+            (
+                "recency_pending",
+                u64::from(self.shards.lacks_eviction_order(self.shard)),
+            ),
             ("diverged", u64::from(!replica.is_sound())),
             (
                 "clock_offset_ms",

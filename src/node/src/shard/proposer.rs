@@ -36,6 +36,7 @@ use crate::raft::replica::{Leader, Outcome, Replica};
 use crate::raft::runtime::Runtime;
 use crate::raft::types::{LogId, Replies};
 use crate::types::failpoints;
+use crate::types::memory::Charge;
 use generation_engine::mutants::{Mutant, active};
 
 /// Entry size above which further writes go into the next entry, because an entry is written and sent as a whole.
@@ -119,7 +120,7 @@ pub struct Proposer<K> {
     next: u64,
     /// The entries to propose next, in order.
     gathering: VecDeque<Gathering<K>>,
-    gathered_bytes: usize,
+    gathered_bytes: Charge,
     /// Growth of the shard by all entries that are in flight or being batched.
     bytes: u64,
     records: u64,
@@ -153,7 +154,7 @@ impl<K> Proposer<K> {
             flights: BTreeMap::new(),
             next: 0,
             gathering: VecDeque::new(),
-            gathered_bytes: 0,
+            gathered_bytes: Charge::default(),
             bytes: 0,
             records: 0,
             outcomes: Outcomes::default(),
@@ -171,6 +172,12 @@ impl<K> Proposer<K> {
             led: false,
             gave_up: false,
         }
+    }
+
+    /// Counts the entries that a new proposer batches on `charge`.
+    pub(crate) fn charging(mut self, charge: Charge) -> Self {
+        self.gathered_bytes = charge;
+        self
     }
 
     /// Unanswered entries, whether proposed or being batched.
@@ -200,7 +207,7 @@ impl<K> Proposer<K> {
 
     /// Whether the backlog is too large to accept more writes.
     pub fn is_full(&self) -> bool {
-        self.gathered_bytes >= GATHERED_BYTES
+        self.gathered_bytes.get() >= GATHERED_BYTES
     }
 
     /// Proposes `writes` (drained). `wake` is called when there is something to [drain](Proposer::drain) later.

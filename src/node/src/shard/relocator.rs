@@ -18,7 +18,7 @@
 //! - The source core decides. If anything fails before it has removed its replica, it has the copy dropped, waits for that, and resumes.
 //! - Requests during the move are refused as not executed, and retried. Other nodes see a replica that is briefly unavailable.
 //!
-//! Not here: which shard should be on which core.
+//! Not here: which shard should be on which core (`balancer`).
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

@@ -44,6 +44,9 @@ impl Upkeep {
         }
         let agreed = agreement.get();
         self.mark(context, agreed.format, now);
+        if agreed.format >= format::ATOMIC {
+            context.shards.fetch_eviction_orders();
+        }
         if let Some(round) = self.auditor.due(now) {
             // In the first round the other nodes have not announced their files yet.
             if context.core == 0 && round > 1 {

@@ -14,6 +14,7 @@ use crate::types::access::AccessConfig;
 use crate::types::bridge::Bridge;
 use crate::types::gossip::Gossip;
 use crate::types::identity::Authorize;
+use crate::types::memory::MemoryBound;
 use crate::types::peers::PeersConfig;
 
 /// Returns the state of the node's backup schedule, as the reply to [`generation_proto::backup::Backup::Schedule`]. It must not block.
@@ -36,6 +37,24 @@ pub struct NodeLimits {
     /// Bytes of unread replies over all connections of a core. After a second above it, the connections with the most are closed. Above
     /// twice this, reads are answered `Busy`.
     pub unread_bytes: usize,
+    /// Bytes of incomplete requests above which long ones are discarded and answered `Busy`. It is below `unfinished_bytes`.
+    pub upload_bytes: usize,
+    /// Bytes of replies that the transport holds unacknowledged, over all connections of a core. Above it, send windows shrink.
+    pub unacknowledged_bytes: usize,
+    /// Bytes of this core's requests in flight to all other cores, above which more are answered `Busy`.
+    pub forwarded_bytes: usize,
+    /// Bytes of log entries that a core holds in memory, with those that are being batched. Above it, writes are answered `Busy`.
+    pub log_bytes: usize,
+    /// Bytes that a core holds twice because of snapshots: entries that changed while one is taken, and states that one replaces.
+    pub snapshot_copy_bytes: usize,
+    /// Bytes of a new shard's session table.
+    pub session_bytes: u64,
+    /// The bound that follows from these limits, for status.
+    pub memory_bound: MemoryBound,
+    /// Reads the resident size of the process, for status.
+    pub resident_bytes: Option<fn() -> u64>,
+    /// Whether shards move from busy cores to idle ones.
+    pub balance_cores: bool,
     /// Requests of this core in flight to one other core.
     pub forwarded: usize,
     /// Reply bytes produced for one other core in one turn, above which its reads are answered `Busy`.
@@ -87,6 +106,15 @@ impl Default for NodeLimits {
             stream_reply_bytes: 1 << 20,
             unfinished_bytes: 256 << 20,
             unread_bytes: 256 << 20,
+            upload_bytes: 192 << 20,
+            unacknowledged_bytes: 128 << 20,
+            forwarded_bytes: 128 << 20,
+            log_bytes: 512 << 20,
+            snapshot_copy_bytes: 128 << 20,
+            session_bytes: SessionLimits::default().max_bytes,
+            memory_bound: MemoryBound::default(),
+            resident_bytes: None,
+            balance_cores: true,
             forwarded: 16_384,
             forwarded_reply_bytes: 16 << 20,
             page_bytes: 256 << 10,
@@ -202,6 +230,7 @@ impl NodeLimits {
     pub(crate) fn sessions(&self) -> SessionLimits {
         SessionLimits {
             idle_ms: u64::try_from(self.session_idle.as_millis()).unwrap_or(u64::MAX),
+            max_bytes: self.session_bytes,
             ..SessionLimits::default()
         }
     }

@@ -12,7 +12,8 @@
 //!   time), `core`, and `state_hash_high` and `state_hash_low`, the two halves of the state hash. Of a replica in a group, also
 //!   `replica` (its id), `term`, `leads` (0 or 1), `votes` (0 or 1), `log_index` (the last entry of its log), `snapshot_index` (the last
 //!   entry in its newest snapshot), `journal_bytes` (of the files with live entries of its log), `quiesced` (0 or 1),
-//!   `snapshotting` (0 or 1), `damaged_snapshots` (found since the start), `ended` (0: it works; otherwise the code of
+//!   `snapshotting` (0 or 1), `recency_pending` (1 until it has fetched its eviction order),
+//!   `damaged_snapshots` (found since the start), `ended` (0: it works; otherwise the code of
 //!   [`crate::raft::replica::Ended`]).
 //! - `core.N.durability_sync` and `core.N.journal_failed` (0 or 1), `core.N.clock_skew_ms` (how far the node's clock is off the median of
 //!   all nodes'), `core.N.lease_reads` (0 or 1: leaders answer reads on their leases), and the same of the node, if it is replicated.
@@ -23,6 +24,8 @@
 //!   `slow_requests`, `spans_dropped`, `elections`, `snapshots`, `snapshot_failures`, `shards_led`, `shards_leaderless` and
 //!   `shards_under_replicated`. A histogram is `sum_us` and one `le_MICROSECONDS` for each bucket, not cumulative. Outcomes and buckets
 //!   that count 0 are left out.
+//! - `node.memory.PART.limit_bytes`: the parts of the node's memory bound. `core.N.memory.PART.used_bytes`, summed for the node: what the
+//!   measured ones hold. `node.memory.resident_bytes`: of the process.
 //! - `node.disk_available_bytes`, and on a leader `shard.N.follower.NODE.lag`, in log entries.
 
 use std::collections::BTreeMap;
@@ -96,6 +99,8 @@ NodeStats {
     connections_overloading,
     /// Connections closed for malformed frames.
     connections_malformed,
+    /// Gauge: bytes of incomplete requests, and of replies that the transport holds unacknowledged (an upper estimate).
+    transport_bytes,
     /// Gauge: streams being served.
     streams,
     /// Requests read.
@@ -220,7 +225,8 @@ const FLAGS: [&str; 7] = [
 ];
 
 /// The other counters of cores that the node sums, by the first part of their names.
-const SUMMED: [&str; 11] = [
+const SUMMED: &[&str] = &[
+    "memory",
     "requests",
     "latency",
     "journal_sync",

@@ -17,6 +17,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
             "cores",
             "pin",
             "cpus",
+            "balance_cores",
             "shards",
             "durability",
             "cluster",
@@ -41,7 +42,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
     ("access", &["policy_file", "bootstrap_token_sha256"]),
     ("memory", &["budget", "max_records", "policy"]),
     ("journal", &["size", "segment", "snapshot_after"]),
-    ("sessions", &["idle_timeout", "window"]),
+    ("sessions", &["idle_timeout", "window", "memory"]),
     (
         "limits",
         &[
@@ -49,6 +50,8 @@ const SECTIONS: &[(&str, &[&str])] = &[
             "connections_per_core",
             "connections_per_address",
             "watch_history",
+            "log",
+            "buffers",
             "idle_timeout",
             "drain",
         ],

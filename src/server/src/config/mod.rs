@@ -5,6 +5,7 @@
 
 mod access;
 mod backup;
+mod bound;
 mod check;
 mod cluster;
 mod gossip;
@@ -48,6 +49,8 @@ pub struct Config {
     pub pin: bool,
     /// Which processors they are bound to, by number; `None` = the first the process may run on.
     pub cpus: Option<Vec<usize>>,
+    /// Whether shards move from busy cores to idle ones.
+    pub balance_cores: bool,
     /// Number of shards.
     pub shards: u16,
     /// What an acknowledged write has survived.
@@ -125,6 +128,8 @@ pub struct Sessions {
     pub idle_timeout: Duration,
     /// Most writes from the oldest without a reply to the newest.
     pub window: u64,
+    /// Bytes of the sessions of one shard.
+    pub memory: ByteSize,
 }
 
 /// `[limits]`: bounds on what peers can make a node hold or do.
@@ -139,6 +144,10 @@ pub struct Limits {
     pub connections_per_address: u32,
     /// Changes that each core remembers for those who watch keys.
     pub watch_history: ByteSize,
+    /// Log entries that each core holds in memory; `None` = by the budget and the longest value.
+    pub log: Option<ByteSize>,
+    /// Requests and replies that each core buffers; `None` = by the budget and the longest value.
+    pub buffers: Option<ByteSize>,
     /// Silence after which a connection is given up.
     #[serde(deserialize_with = "duration")]
     pub idle_timeout: Duration,
@@ -184,6 +193,7 @@ impl Default for Config {
             cores: None,
             pin: true,
             cpus: None,
+            balance_cores: true,
             shards: 16,
             durability: Durability::default(),
             cluster: Cluster::default(),
@@ -228,6 +238,7 @@ impl Default for Sessions {
         Self {
             idle_timeout: Duration::from_mins(10),
             window: SESSION_WINDOW,
+            memory: ByteSize::mib(16),
         }
     }
 }
@@ -239,6 +250,8 @@ impl Default for Limits {
             connections_per_core: 16_384,
             connections_per_address: 4_096,
             watch_history: ByteSize::mib(32),
+            log: None,
+            buffers: None,
             idle_timeout: Duration::from_secs(30),
             drain: Duration::from_secs(1),
         }
@@ -390,6 +403,7 @@ impl Config {
             let limit = generation_node::MAX_VALUE_BYTES;
             return wrong("limits.max_value", format!("must be 1 to {limit} bytes"));
         }
+        self.validate_memory_limits()?;
         if shard_bytes < MIN_SHARD_BYTES {
             let least = ByteSize::b(MIN_SHARD_BYTES * u64::from(self.shards)).display().iec();
             let shards = self.shards;

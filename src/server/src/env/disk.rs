@@ -56,6 +56,14 @@ impl RingDisk {
         Self::new(self.ring.clone(), self.path(directory)?)
     }
 
+    /// The directory that holds this one.
+    pub(super) fn parent(&self) -> Option<Self> {
+        Some(Self {
+            ring: self.ring.clone(),
+            root: self.root.parent()?.into(),
+        })
+    }
+
     fn path(&self, path: &str) -> io::Result<PathBuf> {
         if path.split('/').any(|part| matches!(part, "" | "." | "..")) {
             let message = format!("`{path}` is outside the core's directory");

@@ -205,6 +205,10 @@ impl Drop for UnderWay {
 impl Env for GlommioEnv {
     type Disk = RingDisk;
 
+    fn node_disk(&self) -> Option<RingDisk> {
+        self.core.disk.parent()
+    }
+
     fn disk(&self) -> RingDisk {
         self.core.disk.clone()
     }

@@ -71,6 +71,12 @@ impl Cluster {
         self.urls = nodes.iter().map(|node| node["http"].clone()).collect();
     }
 
+    /// Changes an option that it was started with, for its next start.
+    pub(crate) fn set_option(&mut self, name: &str, value: &str) {
+        let place = self.options.iter().position(|option| option == name).unwrap();
+        value.clone_into(&mut self.options[place + 1]);
+    }
+
     /// The command that starts it.
     pub(crate) fn dev_command(&self) -> Command {
         let mut command = self.command();
@@ -324,6 +330,10 @@ impl Serving {
         let serving = Self(node);
         assert!(line.contains("\"ready\":true"), "{line}: {}", cluster.errors());
         serving
+    }
+
+    pub(crate) fn pid(&self) -> Pid {
+        Pid::from_child(&self.0)
     }
 
     /// Stops it gracefully.

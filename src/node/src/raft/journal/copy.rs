@@ -13,6 +13,9 @@ use crate::env::disk::Disk;
 use crate::raft::runtime::{LocalOneshot, OneshotReceiver, Runtime};
 use crate::raft::types::{Entry, LogId, to_journal};
 
+/// Bytes of entries that [`Journal::copy_from`] holds at once.
+const PIECE_BYTES: usize = 4 << 20;
+
 /// Everything that a journal has of a shard's replica.
 #[derive(Debug)]
 pub(crate) struct LogCopy {
@@ -107,6 +110,73 @@ impl<D: Disk> Journal<D> {
                 self.push(&mut state, record, None);
             }
             let last = last.expect("invariant: the first says that there is a replica");
+            self.push(&mut state, last, Some(Waiting::Caller(sender)));
+        }
+        self.durable(receiver).await
+    }
+
+    /// Copies the log and the vote of a shard's replica from another journal in which nothing runs, piece by piece. They are durable
+    /// when this returns.
+    pub(crate) async fn copy_from(&self, source: &Self, shard: u32) -> io::Result<()> {
+        let (head, committed, last) = {
+            let state = source.0.state.borrow();
+            let log = state.logs.get(&shard).ok_or(io::ErrorKind::NotFound)?;
+            let head = LogCopy {
+                replica: log.replica,
+                vote: log.vote,
+                first_vote: log.first_vote,
+                committed: None,
+                purged: log.purged,
+                entries: Vec::new(),
+            };
+            (head, log.committed, log.last)
+        };
+        let (vote, mut copied) = (head.vote, head.purged);
+        self.check_space()?;
+        self.adopt(shard, head).await?;
+        self.started(shard);
+        while copied != last {
+            self.check_space()?;
+            let next = copied.map_or(0, |copied| copied.index + 1);
+            let entries = read::entries(source, shard, next, u64::MAX, PIECE_BYTES).await?;
+            let Some(end) = entries.last() else {
+                let message = format!("the log of shard {shard} ends at {last:?}, and was read up to {copied:?}");
+                return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+            };
+            copied = Some(to_journal(&end.log_id));
+            let records = entries.iter().map(|entry| record_of(shard, entry)).collect();
+            if let Some(log) = self.0.state.borrow_mut().logs.get_mut(&shard) {
+                for entry in entries {
+                    log.append(entry);
+                }
+            }
+            self.write(records).await?;
+        }
+        // A commit mark goes with the next frame, which the repeated vote brings about.
+        self.mark_committed(shard, committed);
+        let again = vote.map(|vote| Owned::Other(Record::Vote { shard, vote }));
+        self.write(Vec::from_iter(again)).await
+    }
+
+    /// Fails if the disk is nearly full: where no replica runs, no snapshot would end a wait for room.
+    fn check_space(&self) -> io::Result<()> {
+        let needed = 3 * self.0.config.segment_bytes + PIECE_BYTES as u64;
+        if self.available_bytes().is_some_and(|available| available < needed) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        Ok(())
+    }
+
+    /// Makes records durable.
+    async fn write(&self, mut records: Vec<Owned>) -> io::Result<()> {
+        let Some(last) = records.pop() else { return Ok(()) };
+        let (sender, receiver) = LocalOneshot::channel();
+        {
+            let mut state = self.0.state.borrow_mut();
+            state.check()?;
+            for record in records {
+                self.push(&mut state, record, None);
+            }
             self.push(&mut state, last, Some(Waiting::Caller(sender)));
         }
         self.durable(receiver).await

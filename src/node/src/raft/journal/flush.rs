@@ -414,11 +414,10 @@ async fn finish<D: Disk>(journal: Journal<D>, write: Write<D>) {
     {
         done.extend(state.waiting.pop_front().into_iter().flat_map(|(_, waiting)| waiting));
     }
-    let kept_bytes = journal.0.config.kept_bytes;
     for log in state.logs.values_mut() {
         log.note_durable(durable, began + took);
-        log.shrink(kept_bytes, durable);
     }
+    state.trim_memory(journal.0.config.kept_bytes);
     state.wake();
     drop(state);
     for waiting in done {

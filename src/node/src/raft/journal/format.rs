@@ -19,12 +19,20 @@ impl<D: Disk> Journal<D> {
         Ok(identity::format_of(&block))
     }
 
-    /// Marks it with `format`, atomically and durably.
-    pub(crate) async fn mark_format(&self, format: u8) -> io::Result<()> {
-        let identity: &Identity = &self.0.config.identity;
+    /// Records that its node has `cores` cores, and marks it with `format`, atomically and durably.
+    pub(crate) async fn mark_cores(&self, cores: u16, format: u8) -> io::Result<()> {
+        let identity = Identity {
+            cores,
+            ..self.0.config.identity
+        };
         match &self.0.disk {
             Some(disk) => write_identity(disk, &identity.encode_as(format)).await,
             None => Ok(()),
         }
+    }
+
+    /// Marks it with `format`, atomically and durably.
+    pub(crate) async fn mark_format(&self, format: u8) -> io::Result<()> {
+        self.mark_cores(self.0.config.identity.cores, format).await
     }
 }

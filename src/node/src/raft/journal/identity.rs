@@ -1,4 +1,4 @@
-//! Whose journal lies in a directory: a file of one block, replaced only to raise its format.
+//! Whose journal lies in a directory: a file of one block, replaced only to raise its format or to change the number of cores.
 //!
 //! # Format
 //! All numbers are little-endian.

@@ -15,6 +15,9 @@ const ENTRY_BYTES: usize = 96;
 /// How exactly it is known how much of the log a purge removes, in bytes.
 const MARK_BYTES: u64 = 64 << 10;
 
+/// Unused places for entries that a log may always keep.
+const SPARE_PLACES: usize = 256;
+
 /// Writes of a log whose times are remembered.
 const SYNCS: usize = 8;
 
@@ -207,6 +210,33 @@ impl ShardLog {
         }
     }
 
+    /// Forgets the entries up to `index`, as far as they are durable.
+    pub(super) fn release(&mut self, index: u64, durable_up_to: u64) {
+        while let Some(front) = self.kept.front()
+            && front.entry.log_id.index <= index
+            && front.sequence <= durable_up_to
+        {
+            self.kept_bytes -= bytes_of(&front.entry);
+            self.kept.pop_front();
+        }
+        self.fit();
+    }
+
+    /// Gives back the places of entries that have gone, if they are many.
+    fn fit(&mut self) {
+        if self.kept.capacity() > 4 * self.kept.len() + SPARE_PLACES {
+            self.kept.shrink_to(2 * self.kept.len());
+        }
+    }
+
+    pub(super) const fn kept_bytes(&self) -> usize {
+        self.kept_bytes
+    }
+
+    pub(super) const fn is_awaited(&self) -> bool {
+        self.awaited
+    }
+
     /// Removes what comes after `after`.
     pub(super) fn truncate(&mut self, after: Option<DiskLogId>) {
         let end = after.map_or(0, |after| after.index + 1);
@@ -243,6 +273,7 @@ impl ShardLog {
         if self.last.is_none_or(|last| last.index <= up_to.index) {
             self.purged_bytes = self.appended;
         }
+        self.fit();
         self.purged = Some(up_to);
         self.first = up_to.index + 1;
         if self.last.is_none_or(|last| last.index < up_to.index) {

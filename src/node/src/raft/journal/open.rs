@@ -19,7 +19,7 @@ use generation_engine::mutants::{Mutant, active};
 
 /// Where everything lies.
 const DIRECTORY: &str = "journal";
-pub(super) const IDENTITY: &str = "journal/identity";
+pub(crate) const IDENTITY: &str = "journal/identity";
 const NEW_IDENTITY: &str = "journal/identity.new";
 const SEGMENT_PREFIX: &str = "segment-";
 

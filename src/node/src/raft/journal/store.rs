@@ -265,7 +265,14 @@ impl<D: Disk> RaftLogStorage<Types> for LogStore<D> {
         let shard = self.shard;
         let largest = self.journal.entry_bytes();
         let mut last = None;
-        for entry in entries {
+        for mut entry in entries {
+            if !self.journal.is_durable()
+                && let Payload::Normal(Commands(bytes)) = &mut entry.payload
+            {
+                // It stays until the next snapshot, and may be a small part of the buffer that it was received or batched in.
+                *bytes = bytes::Bytes::copy_from_slice(bytes);
+            }
+            state.memory_bytes += log::bytes_of(&entry);
             let Some(log) = state.logs.get_mut(&shard) else {
                 return Err(retired(shard));
             };
@@ -330,6 +337,7 @@ impl<D: Disk> RaftLogStorage<Types> for LogStore<D> {
             return Err(retired(shard));
         };
         log.purge(up_to);
+        state.trim_memory(self.journal.0.config.kept_bytes);
         let record = Owned::Other(Record::Purge { shard, up_to });
         self.journal.push(&mut state, record, None);
         D::point(failpoints::LOG_PURGED);

@@ -12,6 +12,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use crate::raft::runtime::{CoreInstant, Runtime, yield_now};
+use crate::types::memory::Gauge;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 /// How many times as long as it has worked the image rests: it takes a quarter of the core at most.
@@ -27,6 +28,12 @@ pub(crate) struct Pacing {
     work_bytes: Cell<u64>,
     /// Snapshots written, and attempts that failed.
     snapshots: Cell<(u64, u64)>,
+    /// Entries that were copied because they changed during a snapshot.
+    pub(crate) copied: Gauge,
+    /// States that stay in memory while the snapshots that replace them are loaded.
+    pub(crate) replaced: Gauge,
+    /// The limit of each of the two.
+    pub(crate) limit_bytes: Cell<usize>,
 }
 
 impl Default for Pacing {
@@ -35,6 +42,9 @@ impl Default for Pacing {
             leisure: Cell::new(1.0),
             work_bytes: Cell::new(0),
             snapshots: Cell::default(),
+            copied: Gauge::default(),
+            replaced: Gauge::default(),
+            limit_bytes: Cell::new(usize::MAX),
         }
     }
 }
@@ -46,6 +56,11 @@ impl Pacing {
     /// The share of their usual rests that snapshots take, from 0 to 1.
     pub(crate) fn leisure(&self) -> f64 {
         self.leisure.get()
+    }
+
+    /// The share of their limit that copied entries take.
+    pub(crate) fn copy_fill(&self) -> f32 {
+        self.copied.get() as f32 / self.limit_bytes.get() as f32
     }
 
     pub(crate) fn set_leisure(&self, leisure: f64) {

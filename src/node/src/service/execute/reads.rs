@@ -180,7 +180,7 @@ impl Executor<'_> {
         mut reads: Vec<Read>,
         freshness: Freshness,
     ) {
-        let Some(replica) = group.replica() else {
+        let Some(replica) = group.replica().filter(|replica| !replica.machine().is_emptied()) else {
             for read in reads {
                 let refused = group.not_here(self.moment.now);
                 self.replies.not_executed(shard, read.origin, refused);
@@ -242,15 +242,10 @@ impl Executor<'_> {
                 let hash = state.hash_in(readers[place].database, keys[place]);
                 expired.push((readers[place].place, (hash, version)));
             }
-            if !leads {
-                for (key, reader) in keys.iter().zip(&readers) {
-                    group.samples.note(|| state.hash_in(reader.database, key));
-                }
+            for (key, reader) in keys.iter().zip(&readers) {
+                group.samples.note(|| state.hash_in(reader.database, key));
             }
         });
-        if !leads {
-            group.send_samples(self.moment.now, &replica);
-        }
         let mut left = std::mem::replace(&mut self.scratch.deferred, deferred);
         let unserved = left.drain(..).map(|place| (place, None));
         let expired = expired.into_iter().map(|(place, what)| (place, Some(what)));

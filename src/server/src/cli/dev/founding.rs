@@ -1,6 +1,6 @@
 //! What the cluster of a `generation dev` directory was founded with: a file that outlives its nodes.
 //!
-//! Nodes with journals can be started again only as they were: the same nodes, cores and shards in the same cluster. Where nothing is
+//! Nodes with journals can be started again only as they were: the same nodes and shards in the same cluster. Where nothing is
 //! kept (`--durability memory`), every start founds the cluster anew, under a higher epoch and in empty directories.
 
 use std::fmt::Write as _;
@@ -158,7 +158,6 @@ impl Founding {
         let number = |number: u16| number.to_string();
         let options = [
             ("--nodes", number(self.nodes), number(args.nodes)),
-            ("--cores", number(self.cores), number(args.cores)),
             (
                 "--shards",
                 number(self.shards),
@@ -308,7 +307,6 @@ mod tests {
         assert!(data.join("node-1").exists());
         for (line, wanted) in [
             (&["--nodes", "1"][..], "--nodes 3, not 1"),
-            (&["--nodes", "3", "--cores", "2"], "--cores 1, not 2"),
             (&["--nodes", "3", "--shards", "4"], "--shards 8, not 4"),
             (&["--nodes", "3", "--port", "9000"], "--port 7400, not 9000"),
             (&["--nodes", "3", "--zones", "3"], "--zones 0, not 3"),

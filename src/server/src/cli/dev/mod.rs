@@ -60,7 +60,7 @@ const STOP: Duration = Duration::from_millis(3_500);
     generation dev restart-node 1                    # in another terminal: restart node 1\n  \
     generation dev add-node                          # in another terminal: add a node\n\n\
     Data is stored in the data directory and survives restarts; with --durability memory it is lost when \
-    `generation dev` exits. An existing directory must be started with the same nodes, cores, shards and durability it \
+    `generation dev` exits. An existing directory must be started with the same nodes, shards and durability it \
     was created with."
 )]
 pub struct Args {

@@ -1,0 +1,141 @@
+#!/usr/bin/env python3
+"""Measures what a failover costs a cache: replays a trace on three real nodes, once undisturbed and once with the leader killed in the middle.
+
+    benches/failover_hit_ratio.py web07.trace.xz --format u32be
+
+A miss stores the key. The binary is $GENERATION_BIN, or else the release build. The exit code is 1 if the failover costs more than one
+point of hit ratio. Traces may be compressed with gzip, xz or (given the `zstd` program) Zstandard.
+"""
+
+import argparse
+import gzip
+import http.client
+import json
+import lzma
+import os
+import signal
+import struct
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import Any
+
+GENERATION = os.environ.get("GENERATION_BIN", str(Path(__file__).parent.parent / "target/release/generation"))
+TIMEOUT_S = 120
+
+
+def load(path: Path, form: str) -> list[int]:
+    """The keys of a trace, in order."""
+    if path.suffix == ".zst":
+        data = subprocess.check_output(["zstd", "-dc", "--", str(path)])
+    else:
+        data = path.read_bytes()
+        data = gzip.decompress(data) if path.suffix == ".gz" else lzma.decompress(data) if path.suffix == ".xz" else data
+    if form == "u32be":
+        return [key for (key,) in struct.iter_unpack(">I", data[: len(data) // 4 * 4])]
+    fields = {"lines": 1, "sized": 3, "blocks": 4}[form]
+    split = (line.split() for line in data.splitlines())
+    rows = [[int(field) for field in row] for row in split if len(row) == fields and all(map(bytes.isdigit, row))]
+    if form == "blocks":
+        return [key for row in rows for key in range(row[0], row[0] + row[1])]
+    return [row[1 if form == "sized" else 0] for row in rows]
+
+
+class Cluster:
+    """A running `generation dev`, reached over HTTP."""
+
+    def __init__(self, ready: dict[str, Any]) -> None:
+        self.nodes: list[dict[str, Any]] = ready["nodes"]
+        self.headers = {"Authorization": f"Bearer {ready['token']}", "Content-Type": "application/json"}
+        self.connect(1)
+
+    def connect(self, node: int) -> None:
+        self.connection = http.client.HTTPConnection(self.nodes[node - 1]["http"].removeprefix("http://"))
+
+    def call(self, path: str, body: object = None) -> Any:
+        self.connection.request("POST" if body else "GET", path, json.dumps(body) if body else None, self.headers)
+        return json.load(self.connection.getresponse())
+
+    def batch(self, operations: list[dict[str, str]]) -> list[dict[str, Any]]:
+        """Repeats the operations until all have succeeded."""
+        end = time.monotonic() + TIMEOUT_S
+        while True:
+            answer = self.call("/v1/batch", {"operations": operations})
+            results: list[dict[str, Any]] = answer.get("results", [answer])
+            if not any("error" in result for result in results):
+                return results
+            if time.monotonic() > end:
+                sys.exit(f"the cluster does not serve: {str(answer)[:500]}")
+            time.sleep(0.05)
+
+    def kill_leader(self) -> None:
+        """Kills the node that leads the most shards."""
+        leaders = [shard["leader"] for shard in self.call("/v1/status")["shards"] if shard["leader"]]
+        node = max(leaders, key=leaders.count)
+        os.kill(self.nodes[node - 1]["pid"], signal.SIGKILL)
+        self.connect(node % 3 + 1)
+
+
+def replay(trace: list[int], capacity: int, args: argparse.Namespace, fails: bool) -> float:
+    """The hit ratio, in per cent."""
+    with tempfile.TemporaryDirectory() as data:
+        options = f"--nodes 3 --port 0 --json --durability memory --shards {args.shards} --max-records {capacity}"
+        command = [GENERATION, "dev", *options.split(), "--data", f"{data}/data"]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as dev:
+            try:
+                line = dev.stdout.readline() if dev.stdout else b""
+                if not line:
+                    sys.exit(f"`{' '.join(command)}` did not start")
+                cluster, hits = Cluster(json.loads(line)), 0
+                policy = [GENERATION, "cluster", "config", "set", "memory.policy", args.policy]
+                if args.policy != "lru":
+                    subprocess.run([*policy, "--config", f"{data}/data/client.toml"], check=True, stdout=subprocess.DEVNULL)
+                starts = range(0, len(trace), args.batch)
+                for start in starts:
+                    if fails and start == starts[len(starts) // 2]:
+                        cluster.kill_leader()
+                    keys = [str(key) for key in trace[start : start + args.batch]]
+                    results = cluster.batch([{"op": "get", "key": key} for key in keys])
+                    missed = dict.fromkeys(key for key, result in zip(keys, results) if not result["found"])
+                    hits += len(keys) - len(missed)
+                    if missed:
+                        cluster.batch([{"op": "put", "key": key, "value": "v"} for key in missed])
+                return 100 * hits / len(trace)
+            finally:
+                dev.terminate()
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("trace", type=Path)
+    parser.add_argument(
+        "--format",
+        choices=["lines", "u32be", "blocks", "sized"],
+        default="lines",
+        help="a number a line; big-endian 32-bit keys; lines of first block, count and two more; lines of time, key and size",
+    )
+    parser.add_argument("--cache", type=float, default=10, help="entries, in per cent of the distinct keys (default: 10)")
+    parser.add_argument("--limit", type=int, help="replay only so many accesses")
+    parser.add_argument("--shards", type=int, default=1, help="default: 1, so that every key changes its leader")
+    parser.add_argument("--policy", choices=["lru", "s3-fifo"], default="lru")
+    parser.add_argument("--batch", type=int, default=100, help="accesses in one request (default: 100)")
+    args = parser.parse_args()
+    try:
+        trace = load(args.trace, args.format)[: args.limit]
+    except (OSError, EOFError, lzma.LZMAError, subprocess.CalledProcessError) as error:
+        parser.error(f"cannot read {args.trace}: {error}")
+    if not trace:
+        parser.error(f"{args.trace} has no accesses in the format `{args.format}`")
+    capacity = max(int(len(set(trace)) * args.cache / 100), args.batch, args.shards)
+    steady, failed = (replay(trace, capacity, args, fails) for fails in (False, True))
+    print(
+        f"{args.trace.name}: {len(trace)} accesses, {capacity} entries, {args.policy}: "
+        f"{steady:.2f} % with one leader, {failed:.2f} % with a failover ({failed - steady:+.2f})"
+    )
+    return int(steady - failed > 1)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,34 @@
+//! Exports a store's eviction order as a sequence of uses, which another replica can replay.
+
+use super::{FIRST, PROMOTE_AT, SECOND, Store};
+use crate::arena::NIL;
+use crate::config::Policy;
+use crate::index::Entries as _;
+
+impl Store {
+    /// See [`crate::Shard::recent_uses`].
+    pub(crate) fn recent_uses(&self, most: usize) -> Vec<u64> {
+        let mut hashes = Vec::new();
+        if self.policy == Policy::NoEvict {
+            return hashes;
+        }
+        let mut visited = 0;
+        for list in [SECOND, FIRST] {
+            let mut entry = self.lists[list].newest;
+            while entry != NIL && hashes.len().max(visited) < most {
+                let header = self.entries.header(entry);
+                let uses = match self.policy {
+                    Policy::S3Fifo if list == SECOND => PROMOTE_AT,
+                    Policy::S3Fifo => header.uses(),
+                    Policy::Lru | Policy::NoEvict => 1,
+                };
+                hashes.extend(std::iter::repeat_n(self.entries.hash(entry), uses.into()));
+                entry = header.older.get();
+                visited += 1;
+            }
+        }
+        hashes.truncate(most);
+        hashes.reverse();
+        hashes
+    }
+}

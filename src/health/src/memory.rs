@@ -1,0 +1,81 @@
+//! A node's memory bound and what it uses of each part, for status.
+
+use bytesize::ByteSize;
+use serde_json::{Value, json};
+
+use crate::survey::Survey;
+
+/// The parts that a node may report, in the order in which they are shown.
+const PARTS: [&str; 11] = [
+    "base",
+    "entries",
+    "logs",
+    "snapshots",
+    "replication",
+    "sessions",
+    "watch_history",
+    "buffers",
+    "connections",
+    "http",
+    "redis",
+];
+
+/// The memory of one node.
+pub(crate) struct Memory {
+    resident_bytes: u64,
+    /// Name, limit, and use where that is measured.
+    parts: Vec<(&'static str, u64, Option<u64>)>,
+}
+
+impl Memory {
+    /// `None`: the node did not answer, or its release states no bound.
+    pub(crate) fn of(survey: &Survey, node: u64) -> Option<Self> {
+        let get = |name: &str| survey.get(node, &format!("node.memory.{name}"));
+        let part = |name| {
+            let limit = get(&format!("{name}.limit_bytes")).filter(|limit| *limit > 0)?;
+            Some((name, limit, get(&format!("{name}.used_bytes"))))
+        };
+        Some(Self {
+            resident_bytes: get("resident_bytes")?,
+            parts: PARTS.into_iter().filter_map(part).collect(),
+        })
+    }
+
+    fn bound_bytes(&self) -> u64 {
+        self.parts.iter().fold(0, |sum, part| sum.saturating_add(part.1))
+    }
+
+    pub(crate) fn json(&self) -> Value {
+        let parts = self.parts.iter().map(|(name, limit, used)| {
+            let used = used.map(|used| used.to_string());
+            let part = json!({ "limit_bytes": limit.to_string(), "used_bytes": used });
+            ((*name).to_owned(), part)
+        });
+        json!({
+            "resident_bytes": self.resident_bytes.to_string(),
+            "bound_bytes": self.bound_bytes().to_string(),
+            "parts": Value::Object(parts.collect()),
+        })
+    }
+
+    /// Indented lines: the total, the measured parts, and the others.
+    pub(crate) fn text(&self) -> String {
+        let iec = |bytes| ByteSize::b(bytes).display().iec();
+        let (mut measured, mut reserved) = (Vec::new(), Vec::new());
+        for &(name, limit, used) in &self.parts {
+            let (name, limit) = (name.replace('_', " "), iec(limit));
+            match used {
+                Some(used) => measured.push(format!("{name} {} of {limit}", iec(used))),
+                None => reserved.push(format!("{name} {limit}")),
+            }
+        }
+        let rows: Vec<String> = measured.chunks(3).map(|row| row.join(", ")).collect();
+        format!(
+            "  memory: {} resident, bound {}\n    {}\n    reserved: {}\n",
+            iec(self.resident_bytes),
+            iec(self.bound_bytes()),
+            rows.join("\n    "),
+            reserved.join(", ")
+        )
+    }
+}

@@ -1,0 +1,206 @@
+//! Redistributes a node's data directory over another number of cores, before any replica starts.
+//!
+//! 1. Every core's journal is opened, whatever number of cores it names, and interrupted moves are settled.
+//! 2. Each replica moves to its home core, in the steps of [`crate::raft::handover`]. Quarantined files follow.
+//! 3. The journals are marked with the new number.
+//! 4. Each shard's home core gets the marks that any core has of it.
+//! 5. The directories of surplus cores are renamed, for the server to delete.
+//!
+//! # Invariants
+//! - Every step can be repeated, and each leaves every replica whole in exactly one place that counts. So after a crash the node may
+//!   be started with any number of cores.
+//! - Until step 3 is complete, some journal names another number of cores or some directory is surplus, whatever the number is.
+//!   Step 4 runs at every start.
+//! - A replica keeps its id, vote and log, so other nodes see only a restart.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::io::{self, ErrorKind};
+use std::rc::Rc;
+
+use super::assignment::Assignment;
+use crate::env::CoreId;
+use crate::env::disk::{BLOCK_BYTES, Disk, File as _, Open};
+use crate::env::rooted::Rooted;
+use crate::raft::joining::MARKS;
+use crate::raft::journal::{IDENTITY, Identity};
+use crate::raft::network::Transport;
+use crate::raft::quarantine;
+use crate::raft::replica::ReplicaError;
+use crate::raft::runtime::Ambient;
+use crate::raft::shards::{Durability, Shards, ShardsConfig, ShardsError};
+use crate::types::ids::home;
+
+/// The beginning of the name of a directory, in the node's, that holds nothing of use any more.
+pub const REMOVED_CORE_PREFIX: &str = "removed-core-";
+
+/// The most cores that a node can have had.
+const MAX_CORES: CoreId = 256;
+
+/// The limit of a journal meanwhile. No snapshot can be taken, so it must not fill up.
+const SEGMENTS: usize = 1 << 20;
+
+/// The name of a core's directory in its node's.
+pub(crate) fn directory(core: CoreId) -> String {
+    format!("core-{core}")
+}
+
+/// Brings the directory `root` in line with the number of cores in `config`, which is that of core 0.
+pub(crate) async fn redistribute<D: Disk, T: Transport>(
+    ambient: &Rc<dyn Ambient>,
+    root: &D,
+    transport: &T,
+    config: &ShardsConfig,
+) -> Result<(), ShardsError> {
+    let cores = config.journal.identity.cores;
+    let names = root.list("").await?;
+    let present: Vec<CoreId> = (0..MAX_CORES)
+        .filter(|core| names.contains(&directory(*core)))
+        .collect();
+    let count = present.last().map_or(0, |last| last + 1).max(cores);
+    let mut made_for = Vec::new();
+    for core in 0..count {
+        made_for.push(cores_of(root, core).await.unwrap_or(cores));
+    }
+    if count > cores || made_for.iter().any(|made_for| *made_for != cores) {
+        tracing::info!(cores, "the number of cores has changed: redistributing the shards");
+        if config.durability == Durability::Sync {
+            let mut opened = Vec::new();
+            let moved = match open(ambient, root, transport, config, &made_for, &mut opened).await {
+                Ok(()) => move_home(root, &opened, config.journal.identity).await,
+                failed => failed,
+            };
+            for shards in &opened {
+                shards.journal().close().await;
+            }
+            moved?;
+        } else {
+            move_quarantine(root, count, cores).await?;
+        }
+    }
+    copy_marks(root, count, cores).await?;
+    for core in cores..count {
+        if root.list("").await?.contains(&directory(core)) {
+            let mut id = [0; 8];
+            ambient.fill_random(&mut id);
+            let removed = format!("{REMOVED_CORE_PREFIX}{core}-{:016x}", u64::from_le_bytes(id));
+            root.rename(&directory(core), &removed).await?;
+            root.sync_directory("").await?;
+        }
+    }
+    Ok(())
+}
+
+/// The number of cores that a core's journal names. What keeps it from being read is reported when the journal is opened.
+async fn cores_of<D: Disk>(root: &D, core: CoreId) -> Option<CoreId> {
+    let path = format!("{}/{IDENTITY}", directory(core));
+    let file = root.open(&path, Open::Read).await.ok()?;
+    let block = file.read_at(0, BLOCK_BYTES).await.ok()?;
+    Some(Identity::decode(&block).ok()?.cores)
+}
+
+fn of_core(core: CoreId, error: impl Into<ShardsError>) -> ShardsError {
+    ShardsError::OfCore(core, Box::new(error.into()))
+}
+
+/// Opens the journal of each core as what it was made for, into `opened`.
+async fn open<D: Disk, T: Transport>(
+    ambient: &Rc<dyn Ambient>,
+    root: &D,
+    transport: &T,
+    config: &ShardsConfig,
+    made_for: &[CoreId],
+    opened: &mut Vec<Shards<Rooted<D>, T>>,
+) -> Result<(), ShardsError> {
+    for (core, &cores) in (0..).zip(made_for) {
+        let mut config = config.clone();
+        (config.journal.identity.core, config.journal.identity.cores) = (core, cores);
+        config.journal.segments = SEGMENTS;
+        let disk = Rooted::open(root.clone(), &directory(core)).await?;
+        let shards = Shards::open(Rc::clone(ambient), disk, transport.clone(), config).await;
+        let shards = shards.map_err(|error| of_core(core, error))?;
+        shards.defer_snapshots(true);
+        opened.push(shards);
+    }
+    Ok(())
+}
+
+async fn move_home<D: Disk, T: Transport>(
+    root: &D,
+    opened: &[Shards<Rooted<D>, T>],
+    identity: Identity,
+) -> Result<(), ShardsError> {
+    let (mut held, mut format) = (Vec::new(), 0);
+    for shards in opened {
+        held.push(shards.held().await?);
+        format = format.max(shards.journal().format().await?);
+    }
+    let assignment = Assignment::of(identity.shards, &held)?;
+    for (core, shards) in (0..).zip(opened) {
+        shards.tidy(|shard| assignment.core(shard) == core).await?;
+        shards.check_snapshots().await.map_err(|error| of_core(core, error))?;
+    }
+    for (from, source) in (0..).zip(opened) {
+        for shard in source.held().await?.replicas {
+            let to = home(shard, identity.cores);
+            if to == from {
+                continue;
+            }
+            let moved = opened[usize::from(to)].take_from(source, identity.cluster, shard).await;
+            moved.map_err(|error| match error.kind() {
+                ErrorKind::InvalidData => {
+                    let shard = shard.into();
+                    of_core(from, ReplicaError::Snapshots { shard, error })
+                }
+                _ => of_core(to, ShardsError::NotMoved { shard, error }),
+            })?;
+            tracing::info!(shard, from, to, "shard moved to another core");
+        }
+    }
+    move_quarantine(root, opened.len() as CoreId, identity.cores).await?;
+    for shards in &opened[..usize::from(identity.cores)] {
+        shards.journal().mark_cores(identity.cores, format).await?;
+    }
+    Ok(())
+}
+
+/// The home core of the shard whose number a file's name begins with.
+fn home_of(name: &str, cores: CoreId) -> Option<CoreId> {
+    Some(home(name.get(..5)?.parse().ok()?, cores))
+}
+
+async fn move_quarantine<D: Disk>(root: &D, count: CoreId, cores: CoreId) -> io::Result<()> {
+    let place = |core| format!("{}/{}", directory(core), quarantine::DIRECTORY);
+    for from in 0..count {
+        for name in root.list(&place(from)).await? {
+            let to = home_of(&name, cores).unwrap_or(from % cores);
+            if to != from {
+                let (from, to) = (place(from), place(to));
+                root.create_directory(&to).await?;
+                root.rename(&format!("{from}/{name}"), &format!("{to}/{name}")).await?;
+                root.sync_directory(&to).await?;
+                root.sync_directory(&from).await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// A shard without a replica is on its home core, which must know that its group was formed.
+async fn copy_marks<D: Disk>(root: &D, count: CoreId, cores: CoreId) -> io::Result<()> {
+    let place = |core| format!("{}/{MARKS}", directory(core));
+    let mut marks = BTreeSet::new();
+    for core in 0..count {
+        marks.extend(root.list(&place(core)).await?.into_iter().map(|name| (core, name)));
+    }
+    for (_, name) in marks.clone() {
+        if let Some(to) = home_of(&name, cores)
+            && marks.insert((to, name.clone()))
+        {
+            root.create_directory(&format!("{}/{name}", place(to))).await?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,308 @@
+//! Redistribution that is cut off after each of its changes to the disk.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use generation_engine::batch::BatchWriter;
+use generation_engine::session::SessionLimits;
+use generation_engine::{Command, Condition, ShardConfig};
+use openraft_rt::AsyncRuntime as _;
+
+use super::*;
+use crate::raft::journal::JournalConfig;
+use crate::raft::machine::MachineConfig;
+use crate::raft::network::CallError;
+use crate::raft::replica::{Beginning, Replica, ReplicaConfig, Timing};
+use crate::raft::runtime::Runtime;
+use crate::raft::testing::Bench;
+use crate::raft::types::Place;
+
+const SHARDS: u16 = 3;
+
+type Content = Rc<RefCell<Vec<u8>>>;
+
+/// A directory tree whose process dies after so many changes. Directories are empty files.
+#[derive(Clone, Default)]
+struct Tree {
+    files: Rc<RefCell<BTreeMap<String, Content>>>,
+    changes_left: Rc<Cell<Option<u32>>>,
+}
+
+impl Tree {
+    /// A copy, as the next process finds it.
+    fn restarted(&self, changes_left: Option<u32>) -> Self {
+        let files = self.files.borrow();
+        let copies = files
+            .iter()
+            .map(|(path, content)| (path.clone(), Rc::new((**content).clone())));
+        Self {
+            files: Rc::new(RefCell::new(copies.collect())),
+            changes_left: Rc::new(Cell::new(changes_left)),
+        }
+    }
+
+    async fn change(&self) {
+        match self.changes_left.get() {
+            Some(0) => pending().await,
+            left => self.changes_left.set(left.map(|left| left - 1)),
+        }
+    }
+}
+
+impl Disk for Tree {
+    type File = (Tree, Content);
+
+    async fn list(&self, directory: &str) -> io::Result<Vec<String>> {
+        let prefix = if directory.is_empty() {
+            String::new()
+        } else {
+            format!("{directory}/")
+        };
+        let files = self.files.borrow();
+        let names = files
+            .keys()
+            .filter_map(|path| path.strip_prefix(&prefix)?.split('/').next());
+        Ok(names.collect::<BTreeSet<_>>().into_iter().map(str::to_owned).collect())
+    }
+
+    async fn create_directory(&self, directory: &str) -> io::Result<()> {
+        if !self.files.borrow().contains_key(directory) {
+            self.change().await;
+            self.files.borrow_mut().insert(directory.to_owned(), Rc::default());
+        }
+        Ok(())
+    }
+
+    async fn open(&self, path: &str, how: Open) -> io::Result<Self::File> {
+        if how == Open::CreateNew {
+            self.change().await;
+            if self.files.borrow_mut().insert(path.to_owned(), Rc::default()).is_some() {
+                return Err(ErrorKind::AlreadyExists.into());
+            }
+        }
+        let content = self.files.borrow().get(path).cloned();
+        Ok((self.clone(), content.ok_or(ErrorKind::NotFound)?))
+    }
+
+    async fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        self.change().await;
+        let mut files = self.files.borrow_mut();
+        let is_moved = |path: &&String| *path == from || path.starts_with(&format!("{from}/"));
+        for path in files.keys().filter(is_moved).cloned().collect::<Vec<_>>() {
+            let content = files.remove(&path).unwrap();
+            files.insert(path.replacen(from, to, 1), content);
+        }
+        Ok(())
+    }
+
+    async fn remove(&self, path: &str) -> io::Result<()> {
+        self.change().await;
+        Ok(self
+            .files
+            .borrow_mut()
+            .remove(path)
+            .map(drop)
+            .ok_or(ErrorKind::NotFound)?)
+    }
+
+    async fn sync_directory(&self, _: &str) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn available_bytes(&self) -> io::Result<u64> {
+        Ok(u64::MAX)
+    }
+}
+
+impl crate::env::disk::File for (Tree, Content) {
+    type Bytes = Vec<u8>;
+
+    async fn len(&self) -> io::Result<u64> {
+        Ok(self.1.borrow().len() as u64)
+    }
+
+    async fn allocate(&self, len: u64) -> io::Result<()> {
+        let zeros = vec![0; len as usize - self.1.borrow().len()];
+        self.1.borrow_mut().extend_from_slice(&zeros);
+        Ok(())
+    }
+
+    async fn read_at(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
+        let content = self.1.borrow();
+        let rest = content.get(offset as usize..).unwrap_or_default();
+        Ok(rest[..len.min(rest.len())].to_vec())
+    }
+
+    async fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.0.change().await;
+        let (mut content, end) = (self.1.borrow_mut(), offset as usize + bytes.len());
+        if content.len() < end {
+            content.resize(end, 0);
+        }
+        content[offset as usize..end].copy_from_slice(bytes);
+        Ok(())
+    }
+
+    async fn sync_data(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    async fn close(self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[derive(Clone)]
+struct Nobody;
+
+impl Transport for Nobody {
+    async fn call(&self, node: u64, _: u16, _: u8, _: Bytes, _: Instant) -> Result<Bytes, CallError> {
+        Err(CallError::Unreachable(node))
+    }
+
+    fn tell(&self, _: u64, _: u16, _: u8, _: Bytes) {}
+
+    fn is_alive(&self, _: u64) -> bool {
+        false
+    }
+}
+
+fn config(core: CoreId, cores: CoreId) -> ShardsConfig {
+    ShardsConfig {
+        journal: JournalConfig {
+            identity: Identity {
+                cluster: 1,
+                journal: 0,
+                node: 1,
+                core,
+                cores,
+                shards: SHARDS,
+            },
+            segment_bytes: 128 << 10,
+            segments: 8,
+            kept_bytes: 0,
+            awaited_bytes: 0,
+        },
+        durability: Durability::Sync,
+        snapshot_bytes: 1 << 20,
+    }
+}
+
+/// Starts each shard's replica on its home core, has `work` done with it, and returns its term and its state.
+fn serve(
+    tree: &Tree,
+    (cores, beginning): (CoreId, Beginning),
+    work: impl AsyncFn(u16, &Replica<Rooted<Tree>, Nobody>),
+) -> BTreeMap<u16, (u64, u128)> {
+    let (bench, mut states) = (Bench::new(), BTreeMap::new());
+    bench.run(async {
+        for core in 0..cores {
+            let disk = Rooted::open(tree.clone(), &directory(core)).await.unwrap();
+            let shards = Shards::open(bench.ambient(), disk, Nobody, config(core, cores))
+                .await
+                .unwrap();
+            let own: BTreeSet<u16> = (0..SHARDS).filter(|shard| home(*shard, cores) == core).collect();
+            for &shard in &own {
+                let config = ReplicaConfig {
+                    id: 1,
+                    machine: MachineConfig {
+                        cluster: 1,
+                        shard: shard.into(),
+                        epoch: 1,
+                        shard_config: ShardConfig {
+                            budget_bytes: 1 << 20,
+                            ..ShardConfig::default()
+                        },
+                        sessions: SessionLimits::default(),
+                        next_replica_id: 2,
+                    },
+                    members: [(1, Place { node: 1 })].into(),
+                    beginning,
+                    timing: Timing::default(),
+                };
+                let replica = shards.start(config).await.unwrap();
+                while replica.alone().is_none() {
+                    Runtime::sleep(Duration::from_millis(10)).await;
+                }
+                work(shard, &replica).await;
+                states.insert(shard, (replica.term(), replica.status().state_hash));
+            }
+            let held = shards.held().await.unwrap();
+            assert_eq!((held.replicas, held.copies), (own, BTreeSet::new()));
+            shards.stop().await;
+        }
+    });
+    states
+}
+
+/// Whether the redistribution ran to its end.
+fn run(tree: &Tree, cores: CoreId) -> bool {
+    let bench = Bench::new();
+    bench.run(async {
+        let (ambient, config) = (bench.ambient(), config(0, cores));
+        let running = Box::pin(redistribute(&ambient, tree, &Nobody, &config));
+        let ended = Runtime::timeout(Duration::from_secs(2), running).await;
+        ended.map(Result::unwrap).is_ok()
+    })
+}
+
+#[test]
+fn after_a_crash_at_any_step_every_replica_is_whole_with_any_number_of_cores() {
+    let made = Tree::default();
+    let before = serve(&made, (2, Beginning::Form), async |shard, replica| {
+        for key in 0..4_u8 {
+            let put = Command::Put {
+                key: &[key],
+                value: &[shard as u8; 3_000],
+                expires_at_ms: 0,
+                condition: Condition::None,
+            };
+            let mut batch = BatchWriter::new();
+            batch.push(&put.into()).unwrap();
+            replica.propose(batch.finish(1_000).into(), drop);
+            Runtime::sleep(Duration::from_millis(10)).await;
+            if key == 1 && shard > 0 {
+                replica.take_snapshot().await.unwrap();
+            }
+        }
+        assert_eq!(replica.machine().with(|machine| machine.shard().stats().records), 4);
+    });
+    for name in ["core-1/joined/00005.1", "core-1/quarantine/00001.superseded"] {
+        made.files.borrow_mut().insert(name.to_owned(), Rc::default());
+    }
+    for cores in [1, 3] {
+        for changes in 0.. {
+            let crashed = made.restarted(Some(changes));
+            let has_ended = run(&crashed, cores);
+            for then in 1..=3 {
+                let tree = crashed.restarted(None);
+                assert!(run(&tree, then));
+                let case = format!("2 to {cores} cores, a crash after {changes} changes, then {then} cores");
+                let after = serve(&tree.restarted(None), (then, Beginning::Resume), async |_, _| ());
+                for (shard, (term, hash)) in &before {
+                    assert!(
+                        after[shard].0 > *term && after[shard].1 == *hash,
+                        "shard {shard}: {case}"
+                    );
+                }
+                let files = tree.files.borrow();
+                assert!(
+                    files.contains_key(&format!("core-{}/joined/00005.1", 5 % then)),
+                    "{case}"
+                );
+                assert!(
+                    files.contains_key(&format!("core-{}/quarantine/00001.superseded", 1 % then)),
+                    "{case}"
+                );
+                assert!(!files.contains_key(&directory(then)), "{case}");
+            }
+            if has_ended {
+                assert!(changes > 15, "only {changes} steps");
+                break;
+            }
+        }
+    }
+}
