@@ -3,6 +3,7 @@
 //!
 //! What it does not do: it knows nothing of keys, shards or frames. Replacing glommio touches this crate alone.
 
+pub mod allocator;
 mod backups;
 pub mod cli;
 pub mod config;

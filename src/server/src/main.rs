@@ -2,9 +2,10 @@
 
 use std::process::ExitCode;
 
-/// mimalloc, because a core allocates and frees its own blocks only, which is the case its per-thread heaps are made for.
+use generation_server::allocator::Allocator;
+
 #[global_allocator]
-static GLOBAL: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static GLOBAL: Allocator = Allocator;
 
 fn main() -> ExitCode {
     generation_server::cli::main()

@@ -103,6 +103,8 @@ pub enum TargetKind {
     Memcached,
     /// Generation, found through --config.
     Generation,
+    /// The same through the Rust client library, with a task for each request.
+    GenerationClient,
     /// etcd.
     Etcd,
 }
@@ -113,7 +115,7 @@ impl TargetKind {
         match self {
             Self::Redis => "127.0.0.1:6379",
             Self::Memcached => "127.0.0.1:11211",
-            Self::Generation => "127.0.0.1:7400",
+            Self::Generation | Self::GenerationClient => "127.0.0.1:7400",
             Self::Etcd => "127.0.0.1:2379",
         }
     }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::BenchError;
 use crate::engine::{Mode, Progress, RunContext, RunSettings, run};
 use crate::peers::Server;
-use crate::result::RunResult;
+use crate::result::{Finding, RunResult};
 use crate::system::{Environment, Probe};
 use crate::target::Connector;
 use crate::workload::{Class, KeyDistribution, Mix, WorkloadSpec};
@@ -311,6 +311,17 @@ impl RowResult {
     /// A metric of server `index` (0 = baseline) over the rounds.
     pub fn spread(&self, index: usize, metric: Metric) -> Option<Spread> {
         Spread::of(self.rounds.iter().filter_map(|round| metric.of(round.get(index)?)))
+    }
+
+    /// The median over the rounds of what server `index` counted per operation.
+    pub fn counts(&self, index: usize) -> Vec<Finding> {
+        let found = || self.rounds.iter().filter_map(|round| Some(&round.get(index)?.findings));
+        let median = |first: &Finding| {
+            let same = found().flatten().filter(|other| other.name == first.name);
+            let median = Spread::of(same.map(|count| count.value))?.median;
+            Some(Finding::new(&first.name, median, first.unit))
+        };
+        found().next().into_iter().flatten().filter_map(median).collect()
     }
 
     /// Whether server `index` did in every run what was asked: one that refuses, or has lost keys, does less work for an operation.
@@ -671,7 +682,11 @@ fn carry_out_round(
             probe: Some(server.probe() as &dyn Probe),
             ..RunContext::plain(stop, &mut progress)
         };
+        let before = server.counts();
         let mut result = run(server.connector(), &spec, &run_settings, context)?;
+        if let Some((before, after)) = before.zip(server.counts()) {
+            result.findings = after.per_operation_since(&before);
+        }
         server.name().clone_into(&mut result.target);
         let error = result.error.clone();
         results[position] = Some(result);

@@ -24,6 +24,7 @@ use generation_bench::system::{self, Environment, Probe, ProcessProbe};
 use generation_bench::target::etcd::EtcdConnector;
 use generation_bench::target::generation::GenerationConnector;
 use generation_bench::target::memcached::MemcachedConnector;
+use generation_bench::target::native::NativeConnector;
 use generation_bench::target::resp::RespConnector;
 use generation_bench::target::tls::TlsFiles;
 use generation_bench::target::{Connector, TargetError};
@@ -85,6 +86,9 @@ fn connector(args: &cli::TargetArgs) -> Box<dyn Connector> {
             cluster: args.cluster,
         }),
         TargetKind::Memcached => Box::new(MemcachedConnector { addr, tls }),
+        TargetKind::GenerationClient => Box::new(NativeConnector {
+            config: args.config.clone(),
+        }),
         TargetKind::Generation => Box::new(GenerationConnector {
             config: args.config.clone(),
         }),

@@ -181,6 +181,8 @@ pub enum Unit {
     Bytes,
     /// Things.
     Count,
+    /// Things for each operation.
+    PerOperation,
     /// One figure over another.
     Ratio,
 }

@@ -73,6 +73,8 @@ NodeStats {
     trains_sent,
     /// Bytes of UDP payload sent.
     sent_bytes,
+    /// Heap allocations.
+    allocations,
     /// Gauge: connections, closing ones included.
     connections,
     /// Connections accepted.

@@ -6,6 +6,7 @@
 //! no disk is measured, or the same one for all. What each has done with a write before it acknowledges it is part of the report.
 
 mod certificates;
+mod counts;
 mod etcd;
 mod generation;
 mod install;
@@ -30,6 +31,7 @@ use crate::target::tls::TlsFiles;
 use crate::target::{Connector, TargetError};
 
 pub use certificates::Certificates;
+pub use counts::Counts;
 pub use generation::{DevSettings, Durability, Features, program as generation_program};
 use install::Program;
 

@@ -87,6 +87,7 @@ pub fn yielded(result: &RunResult) -> String {
         );
     }
     let _ = write!(text, ", client busy {:.0} %", result.client_busy * 100.0);
+    let _ = write!(text, ", client CPU {:.2} µs/op", result.client_cpu_us_per_operation);
     if result.stolen >= 0.001 {
         let _ = write!(text, ", {:.1} % CPU steal time", result.stolen * 100.0);
     }
@@ -157,6 +158,7 @@ pub fn figure(finding: &Finding) -> String {
         Unit::Time => time(finding.value),
         Unit::Bytes => format!("{:.1} MiB", finding.value / f64::from(1 << 20)),
         Unit::Count => format!("{:.0}", finding.value),
+        Unit::PerOperation => format!("{:.3}", finding.value),
         Unit::Ratio => format!("{:.2}x", finding.value),
     }
 }
@@ -306,6 +308,17 @@ pub fn row(comparison: &Comparison, row: &RowResult) -> String {
         lines.add_row(cells);
     }
     let _ = writeln!(text, "{lines}");
+    for (index, server) in comparison.servers.iter().enumerate() {
+        let counts = row.counts(index);
+        if !counts.is_empty() {
+            let counts = counts.iter().map(|count| format!("{} {}", figure(count), count.name));
+            let _ = writeln!(
+                text,
+                "{server}, per operation: {}",
+                counts.collect::<Vec<_>>().join(", ")
+            );
+        }
+    }
     for remark in row.remarks_on(&comparison.servers, server_cpus) {
         let _ = writeln!(text, "{remark}");
     }

@@ -3,13 +3,14 @@
 //! A target owns its connections and their protocol; it encodes requests into a buffer per connection,
 //! writes what has gathered when the engine says [`Target::flush`], and turns replies into
 //! [`Completion`]s. Every target is non-blocking and runs on the generator's own thread over the same
-//! readiness loop (mio), so that the client's cost favours none of them. A target never reads a clock to
+//! readiness loop (mio), so that the client's cost favours none of them; only [`native`] brings its own. A target never reads a clock to
 //! measure: times are the engine's.
 
 pub mod cluster;
 pub mod etcd;
 pub mod generation;
 pub mod memcached;
+pub mod native;
 pub mod resp;
 pub mod stream;
 pub mod tls;

@@ -119,6 +119,7 @@ impl Port {
                 keep_alive: Some(Duration::from_secs(10)),
                 max_train: state.max_gso_segments(),
                 handshake_timeout: CONNECT_TIMEOUT,
+                probed_udp_payload: generation_client::probed_udp_payload(),
                 ..QuicLimits::default()
             },
         });
