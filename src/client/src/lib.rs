@@ -96,7 +96,7 @@ pub use self::front::blocking;
 pub use self::front::{
     Change, ChangeKind, Client, ClientBuilder, ClientConfig, ConfigError, Credential, Cursor, Delete, Get, Incr, Item,
     MultiDelete, MultiGet, MultiPut, ParseCursorError, Put, PutItem, Refused, Resolve, Resolving, Scan, ScanPage,
-    ScanStream, Touch, Watch, WatchEvent, WatchStream,
+    ScanStream, Touch, Watch, WatchEvent, WatchStream, probed_udp_payload,
 };
 pub use generation_proto::Map;
 pub use generation_proto::trace::{ParseTraceError, TraceContext};

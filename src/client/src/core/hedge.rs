@@ -28,6 +28,14 @@ pub enum HedgeDelay {
     Fixed(Duration),
 }
 
+/// Unanswered requests from which on a replica counts as busy.
+const BUSY: u32 = 8;
+
+/// Whether a replica with `outstanding` unanswered requests is about as busy as one with `first`, so that a hedge would only add to its queue.
+pub fn is_as_busy(outstanding: u32, first: u32) -> bool {
+    outstanding >= BUSY.max(first / 4)
+}
+
 /// The adaptive delay while little was measured.
 const UNMEASURED: Duration = Duration::from_millis(50);
 /// Shortest adaptive delay: what a timer can do, and below what any network promises.
@@ -139,6 +147,13 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn only_a_replica_with_a_comparable_queue_is_busy() {
+        assert!(is_as_busy(60, 100) && is_as_busy(100, 1));
+        assert!(!is_as_busy(20, 100), "the first replica's queue is the problem");
+        assert!(!is_as_busy(2, 2), "neither has a queue");
+    }
 
     #[test]
     fn the_delay_is_what_nearly_all_reads_take() {

@@ -26,7 +26,7 @@ pub enum Hearing {
     Quiet,
     /// What can wait should not be sent to it.
     Silent,
-    /// Longer than a node that lives is ever kept from answering; still shorter than it takes to elect another leader.
+    /// Longer than a node that lives is ever kept from answering, or its port is closed.
     Gone,
 }
 

@@ -35,7 +35,10 @@ impl Answer {
 
     /// The body as a value that the caller may retain.
     pub(crate) fn value(&self) -> Bytes {
-        keep(&self.body())
+        match &self.frame.payload[self.body_at..] {
+            short if short.len() < COPY_BELOW_BYTES => Bytes::copy_from_slice(short),
+            _ => self.body(),
+        }
     }
 
     pub(crate) fn counter(&self) -> Result<i64, Error> {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::BytesMut;
 use generation_proto::backup::Backup;
 use generation_proto::trace::TraceContext;
 use generation_proto::{Class, Consistency as Kind, Frame, Operation, Reply, Request, RequestOptions, Status};
@@ -95,15 +96,8 @@ impl Inner {
             // The time was spent queueing in the client.
             return Err(Error::from(NotSent::Timeout { after: allowed }).into());
         }
-        let told = left.saturating_sub((left / 8).min(DEADLINE_MARGIN));
-        options.deadline_ms = Some(u32::try_from(told.as_millis()).unwrap_or(u32::MAX).max(1));
-        let encode = |id, out: &mut _| {
-            let request = Request { id, options, operation };
-            match TRACE.try_with(|context| *context) {
-                Ok(context) => context.encode(&request, out),
-                Err(_) => request.encode(out),
-            }
-        };
+        options.deadline_ms = Some(deadline_ms(left));
+        let encode = |id, out: &mut _| encode(&Request { id, options, operation }, out);
         let has_long_reply = matches!(
             operation,
             Operation::Keys(_) | Operation::Entries(_) | Operation::Backup(Backup::Read { .. })
@@ -129,30 +123,43 @@ impl Inner {
                 connection.health.answered(sent, !is_write && !alone);
                 self.read(to, target, key, &operation, connection, frame, allowed)
             }
-            Err(loss) => {
-                match loss {
-                    // It timed out queueing in the client, which says nothing about the node.
-                    Loss::TimedOut { queued: false } => {}
-                    Loss::TimedOut { queued: true } => {
-                        if connection.health.unanswered(target.addr, sent, self.random()) {
-                            self.unreachable(target);
-                        } else {
-                            self.silent(to, target);
-                        }
-                    }
-                    Loss::NotExecuted(_) | Loss::Lost(_) => self.unreachable(target),
-                    Loss::Replaced { .. } => {
-                        // Steer relaxed reads away from the node too.
-                        connection.health.unanswered(target.addr, sent, self.random());
-                    }
-                }
-                Err(not_answered(loss, target, &connection, &operation, allowed))
-            }
+            Err(loss) => Err(self.unanswered(to, target, &connection, &operation, (sent, allowed), loss)),
         }
     }
 
-    #[allow(clippy::too_many_arguments, reason = "the parts of one attempt, used in one place")]
-    fn read(
+    /// Updates routes and node health after a request that was `sent` at that time, with this timeout, got no reply.
+    pub(super) fn unanswered(
+        self: &Arc<Self>,
+        to: To,
+        target: Target,
+        connection: &Connection,
+        operation: &Operation<'_>,
+        (sent, allowed): (Instant, Duration),
+        loss: Loss,
+    ) -> Failure {
+        match loss {
+            // It timed out queueing in the client, which says nothing about the node.
+            Loss::TimedOut { queued: false } => {}
+            Loss::TimedOut { queued: true } => {
+                if connection.health.unanswered(target.addr, sent, self.random()) {
+                    self.unreachable(target);
+                } else {
+                    self.silent(to, target);
+                }
+            }
+            Loss::NotExecuted(_) | Loss::Lost(_) => self.unreachable(target),
+            Loss::Replaced { .. } => {
+                // Steer relaxed reads away from the node too.
+                connection.health.unanswered(target.addr, sent, self.random());
+            }
+        }
+        not_answered(loss, target, connection, operation, allowed)
+    }
+
+    /// Decodes a reply.
+    #[allow(clippy::too_many_arguments, reason = "the parts of one attempt, used in two places")]
+    #[inline]
+    pub(super) fn read(
         self: &Arc<Self>,
         to: To,
         target: Target,
@@ -303,6 +310,20 @@ impl Inner {
     pub(crate) fn unreachable(self: &Arc<Self>, target: Target) {
         self.write_routes().suspect_node(target.node);
         self.refresh_soon(Reason::Leader, None);
+    }
+}
+
+/// The deadline to send with a request that has this much time left.
+pub(super) fn deadline_ms(left: Duration) -> u32 {
+    let told = left.saturating_sub((left / 8).min(DEADLINE_MARGIN));
+    u32::try_from(told.as_millis()).unwrap_or(u32::MAX).max(1)
+}
+
+/// Encodes a request, with the current task's trace if it has one.
+pub(super) fn encode(request: &Request<'_>, out: &mut BytesMut) {
+    match TRACE.try_with(|context| *context) {
+        Ok(context) => context.encode(request, out),
+        Err(_) => request.encode(out),
     }
 }
 

@@ -31,6 +31,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::health::NodeHealth;
 use super::mailbox::Mailbox;
+use super::probe::is_port_closed;
 use super::streams::{CancelOnDrop, Loss, NoFrame, Subscription, code_name, describe, read_frame};
 use crate::core::pending::Pending;
 use crate::core::silence::{Hearing, LOOK, Silence, is_lost};
@@ -121,6 +122,8 @@ struct State {
     silence: Silence,
     /// It was asked for a sign of life since something was heard of it.
     probed: bool,
+    /// How many datagrams had arrived when its port was found closed. It is gone unless another one follows.
+    refused_at: Option<u64>,
     /// Some requests were sent to a leader that was replaced since.
     outlived: bool,
     /// When a piece of a large reply last arrived on the lane.
@@ -194,6 +197,7 @@ impl Connection {
                 alone: 0,
                 silence: Silence::default(),
                 probed: false,
+                refused_at: None,
                 outlived: false,
                 arriving: None,
                 earliest: None,
@@ -264,7 +268,21 @@ impl Connection {
         encode: impl FnOnce(u64, &mut BytesMut),
     ) -> Result<Frame, Loss> {
         let permit = self.permit(len, until).await?;
-        self.enqueue(shard, permit, (deadline, until), encode)?.await
+        self.enqueue(shard, permit, (deadline, until), None, encode)?.await
+    }
+
+    /// Sends a request of less than [`PERMIT_BYTES`] on the lane, for the task of `waker`. `None`: nothing was sent, because the connection
+    /// is full or closed.
+    pub(super) fn try_request(
+        &self,
+        shard: u16,
+        times: (Instant, Instant),
+        waker: &Waker,
+        encode: impl FnOnce(u64, &mut BytesMut),
+    ) -> Option<InFlight<'_>> {
+        let permit = self.permits.try_acquire().ok()?;
+        self.enqueue(Some(shard), permit, times, Some(waker.clone()), encode)
+            .ok()
     }
 
     /// Sends a request on a stream of its own and waits for its reply: past `until` while that is arriving, or `is_worth_waiting` holds.
@@ -431,8 +449,10 @@ impl Connection {
         shard: Option<u16>,
         permit: SemaphorePermit<'c>,
         (deadline, until): (Instant, Instant),
+        waker: Option<Waker>,
         encode: impl FnOnce(u64, &mut BytesMut),
     ) -> Result<InFlight<'c>, Loss> {
+        let is_registered = waker.is_some();
         let mut guard = self.lock();
         let state = &mut *guard;
         if let Some(reason) = &state.closed {
@@ -450,7 +470,7 @@ impl Connection {
             until,
             shard,
             replaced: None,
-            progress: Progress::Unanswered(None),
+            progress: Progress::Unanswered(waker),
         });
         let writer = state.writer.take();
         let sooner = state.earliest.is_none_or(|earliest| until < earliest);
@@ -468,6 +488,7 @@ impl Connection {
             connection: self,
             id,
             permit: Some(permit),
+            is_registered,
         })
     }
 
@@ -568,7 +589,7 @@ impl Connection {
     }
 
     /// Gives up what is past its deadline, or was sent to a leader that is gone; says when to look again.
-    fn sweep(&self, now: Instant) -> Next {
+    fn sweep(self: &Arc<Self>, now: Instant) -> Next {
         // Before the lock: QUIC has one of its own.
         let (quic, time) = (self.quic.stats(), self.health.now());
         let (heard, rtt) = (quic.udp_rx.datagrams, quic.path.rtt);
@@ -584,7 +605,10 @@ impl Connection {
             self.set_hearing(Hearing::Heard);
             return Next::WhenWoken;
         }
-        let hearing = state.silence.look_with_rtt(heard, time, rtt);
+        let mut hearing = state.silence.look_with_rtt(heard, time, rtt);
+        if state.refused_at == Some(heard) {
+            hearing = Hearing::Gone;
+        }
         let mut wakers = Vec::new();
         let was_probed = std::mem::replace(&mut state.probed, hearing != Hearing::Heard);
         if state.probed && !was_probed && state.closed.is_none() {
@@ -596,6 +620,7 @@ impl Connection {
             }
             .encode(&mut state.out);
             wakers.extend(state.writer.take());
+            tokio::spawn(probe_port(Arc::clone(self), heard));
         }
         if state.outlived || state.earliest.is_some_and(|earliest| earliest <= now) {
             let (mut earliest, mut outlived) = (None, false);
@@ -669,17 +694,22 @@ impl Waiting {
 }
 
 /// A request on the lane, until its reply.
-struct InFlight<'c> {
+pub(super) struct InFlight<'c> {
     connection: &'c Connection,
     id: u64,
     /// `None` once the reply was taken.
     permit: Option<SemaphorePermit<'c>>,
+    /// The task that polls it first was registered when it was sent, so that poll has nothing to do.
+    is_registered: bool,
 }
 
 impl Future for InFlight<'_> {
     type Output = Result<Frame, Loss>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        if std::mem::take(&mut self.is_registered) {
+            return Poll::Pending;
+        }
         let mut state = self.connection.lock();
         let waiting = state
             .pending
@@ -800,6 +830,14 @@ async fn read_frames(connection: &Connection, recv: &mut RecvStream, decoder: &m
             connection.lock().arriving = Some(Instant::now());
         }
         connection.complete(&mut frames, &mut wakers);
+    }
+}
+
+/// Notes if the port of a node that has been silent since datagram number `heard` is closed.
+async fn probe_port(connection: Arc<Connection>, heard: u64) {
+    if is_port_closed(connection.quic.remote_address()).await {
+        connection.lock().refused_at = Some(heard);
+        connection.sweeper.notify_one();
     }
 }
 

@@ -8,18 +8,25 @@ use generation_proto::{Operation, RequestOptions};
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use super::answer::{Answer, explained, is_silence};
+use super::answer::{Answer, Failure, explained, is_silence};
 use super::attempt::{To, request_len};
 use super::hedging::Read;
 use super::state::Inner;
 use crate::core::choice::{Turn, falls_back};
 use crate::core::consistency::Consistency;
 use crate::core::error::{Error, NotSent, Rejected};
-use crate::core::reply::{Entry, GetReply};
 use crate::core::retry::{Attempts, MAX_MISMATCHES};
+use crate::core::routing::Target;
 
 /// Timeout of one attempt at a read that another replica can serve. A healthy node never takes this long.
 const READ_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A first attempt that has failed.
+pub(super) struct Failed {
+    pub(super) start: Instant,
+    pub(super) target: Target,
+    pub(super) failure: Failure,
+}
 
 impl Inner {
     /// Sends a request, and retries while that is safe and time and budget remain.
@@ -32,43 +39,23 @@ impl Inner {
         allowed: Option<Duration>,
     ) -> Result<Answer, Error> {
         let span = tracing::debug_span!("request", operation = ?operation.opcode(), ?to);
-        self.attempts(to, operation, options, consistency, allowed)
+        self.attempts(to, operation, options, consistency, allowed, None)
             .instrument(span)
             .await
     }
 
-    /// Reads one key of `shard` from the cluster.
-    pub(super) async fn get(
-        self: &Arc<Self>,
-        shard: u16,
-        key: &[u8],
-        consistency: &Consistency,
-        timeout: Option<Duration>,
-    ) -> Result<GetReply, Error> {
-        let (get, options) = (Operation::Get { key }, RequestOptions::default());
-        let answer = self
-            .call(To::Shard(shard), get, options, Some(consistency), timeout)
-            .await?;
-        Ok(GetReply {
-            entry: answer.found.then(|| Entry {
-                value: answer.value(),
-                version: answer.meta.version,
-                expires_at_ms: answer.expires_at_ms,
-            }),
-            meta: answer.meta,
-        })
-    }
-
-    async fn attempts(
+    /// The retry loop. It begins with the second attempt if the first has `failed` already.
+    pub(super) async fn attempts(
         self: &Arc<Self>,
         to: To,
         operation: Operation<'_>,
         mut options: RequestOptions,
         consistency: Option<&Consistency>,
         allowed: Option<Duration>,
+        mut failed: Option<Box<Failed>>,
     ) -> Result<Answer, Error> {
         let allowed = self.allowed(allowed);
-        let start = Instant::now();
+        let start = failed.as_ref().map_or_else(Instant::now, |failed| failed.start);
         let deadline = start + allowed;
         let mut attempts = Attempts::new(allowed, false).tolerating_mismatches(self.mismatches(to));
         let is_read = matches!(
@@ -98,8 +85,12 @@ impl Inner {
                 To::Shard(shard) if is_read && is_silent => self.instead_of(shard, asked, number),
                 _ => self.target(to, number),
             };
-            let failure = match target {
-                Ok(target) => {
+            let failure = match (failed.take(), target) {
+                (Some(first), _) => {
+                    asked = Some(first.target.node);
+                    first.failure
+                }
+                (None, Ok(target)) => {
                     asked = Some(target.node);
                     let len = request_len(&operation);
                     let begun = if number == 0 { start } else { Instant::now() };
@@ -124,7 +115,7 @@ impl Inner {
                     }
                 }
                 // There is no target.
-                Err(error) => return Err(error),
+                (None, Err(error)) => return Err(error),
             };
             let fell_back = is_any_replicas && Turn::of_attempt(number) == Turn::Replica && falls_back(&failure.error);
             let delay = attempts.after(

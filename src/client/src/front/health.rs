@@ -122,6 +122,11 @@ impl NodeHealth {
         }
     }
 
+    /// Whether its last answer is at most this old.
+    pub(crate) fn has_answered_within(&self, age: Duration) -> bool {
+        self.now() <= Duration::from_nanos(self.answered_ns.load(Ordering::Relaxed)) + age
+    }
+
     fn is_well(&self) {
         let mut circuit = self.circuit();
         circuit.last = None;

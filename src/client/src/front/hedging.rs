@@ -16,8 +16,11 @@ use super::answer::{Answer, Failure};
 use super::attempt::{To, request_len};
 use super::pool::Key;
 use super::state::Inner;
-use crate::core::hedge::HedgePolicy;
+use crate::core::hedge::{HedgePolicy, is_as_busy};
 use crate::core::routing::Target;
+
+/// Hedge delays that a read waits at most while all replicas are busy.
+const MAX_WAITS: u32 = 8;
 
 /// What is read.
 pub(super) struct Read<'r> {
@@ -42,11 +45,17 @@ impl Inner {
         let latencies = &self.latencies[usize::from(!is_any_replicas)];
         let start = Instant::now();
         let mut first = pin!(self.ask(target, read));
-        if let Ok(answer) = timeout(latencies.delay(policy.delay), first.as_mut()).await {
-            if answer.is_ok() {
-                latencies.note(start.elapsed());
+        let delay = latencies.delay(policy.delay);
+        for wait in 1..=MAX_WAITS {
+            if let Ok(answer) = timeout(delay, first.as_mut()).await {
+                if answer.is_ok() {
+                    latencies.note(start.elapsed());
+                }
+                return answer;
             }
-            return answer;
+            if wait < MAX_WAITS && !self.are_all_busy(read.to, target, delay) {
+                break;
+            }
         }
         let Some(other) = self.second(read.to, target) else {
             let answer = first.await;
@@ -87,6 +96,17 @@ impl Inner {
         let len = request_len(&operation);
         self.attempt(read.to, target, operation, len, read.options, read.times, read.allowed)
             .await
+    }
+
+    /// Whether `first` is only working through a queue, having answered within `delay`, and every other replica has a queue too.
+    fn are_all_busy(&self, to: To, first: Target, delay: Duration) -> bool {
+        let To::Shard(shard) = to else { return false };
+        let health = self.health.of(first.node);
+        let queue = health.load().outstanding();
+        let routes = self.read_routes();
+        let mut others = routes.replicas(shard).filter(|other| other.node != first.node);
+        health.has_answered_within(delay)
+            && others.all(|other| is_as_busy(self.health.of(other.node).load().outstanding(), queue))
     }
 
     /// Another replica that can be asked at once and that the budget allows to ask.

@@ -4,9 +4,9 @@
 //!
 //! | layer | files, in order |
 //! |---|---|
-//! | transport | [`config`], [`tls`], [`health`], [`mailbox`], [`streams`], [`connection`], [`pool`], [`answer`] |
+//! | transport | [`config`], [`tls`], [`mtu`], [`probe`], [`health`], [`mailbox`], [`streams`], [`connection`], [`pool`], [`answer`] |
 //! | cluster state | [`seeds`], [`state`], [`leaders`], [`maps`], [`announcements`] |
-//! | requests | [`attempt`], [`targets`], [`hedging`], [`dispatch`], [`once`], [`scatter`] |
+//! | requests | [`attempt`], [`targets`], [`hedging`], [`dispatch`], [`get`], [`once`], [`scatter`] |
 //! | listing and watching | [`options`], [`scan`], [`feeds`], [`watch`], [`near`] |
 //! | interface | [`handle`], [`ops`], [`multi`], [`client`], [`blocking`] |
 
@@ -19,18 +19,21 @@ mod config;
 mod connection;
 mod dispatch;
 mod feeds;
+mod get;
 mod handle;
 mod health;
 mod hedging;
 mod leaders;
 mod mailbox;
 mod maps;
+mod mtu;
 mod multi;
 mod near;
 mod once;
 mod ops;
 mod options;
 mod pool;
+mod probe;
 mod scan;
 mod scatter;
 mod seeds;
@@ -44,6 +47,7 @@ pub use client::ClientBuilder;
 pub use config::{ClientConfig, ConfigError, Credential};
 pub use feeds::{Change, ChangeKind, WatchEvent};
 pub use handle::Client;
+pub use mtu::probed_udp_payload;
 pub use multi::{Item, MultiDelete, MultiGet, MultiPut, PutItem};
 pub use ops::{Delete, Get, Incr, Put, Touch};
 pub use scan::{Cursor, ParseCursorError, Scan, ScanPage, ScanStream};

@@ -46,8 +46,6 @@ const INITIAL_RTT: Duration = Duration::from_millis(100);
 /// Largest UDP payload that is probed for and accepted. Loopback and jumbo networks carry far more than 1,500 bytes, and a
 /// packet costs what it costs whatever its size.
 const MAX_UDP_PAYLOAD: u16 = 16_384;
-/// Largest payload probed for on a path to another machine: what Ethernet carries.
-const PROBED_UDP_PAYLOAD: u16 = 1_452;
 /// Initial congestion window in packets (RFC 9002, section 7.2).
 const INITIAL_WINDOW_PACKETS: u64 = 10;
 /// The name in TLS's server name indication. Nodes are known by their certificates' URI, so it carries no meaning.
@@ -527,7 +525,7 @@ fn transport(loopback: bool) -> TransportConfig {
             .congestion_controller_factory(Arc::new(congestion));
         probing.upper_bound(MAX_UDP_PAYLOAD);
     } else {
-        probing.upper_bound(PROBED_UDP_PAYLOAD);
+        probing.upper_bound(super::mtu::probed_udp_payload());
     }
     transport
         .mtu_discovery_config(Some(probing))

@@ -52,6 +52,8 @@ pub(crate) struct Inner {
     pub(super) routes: RwLock<Routes>,
     /// The highest (epoch, index) observed in each shard.
     pub(super) seen: Mutex<Vec<(u32, u64)>>,
+    /// A digest of a position of each shard that `seen` covers. Most replies repeat it, and need no lock.
+    last_seen: Box<[AtomicU64]>,
     pub(super) budget: Budget,
     /// Latencies of hedged reads: relaxed, then linearizable.
     pub(super) latencies: [Latencies; 2],
@@ -135,6 +137,7 @@ impl Inner {
             pool,
             seeds,
             health,
+            last_seen: (0..routes.shards()).map(|_| AtomicU64::new(0)).collect(),
             routes: RwLock::new(routes),
             seen,
             latencies: Default::default(),
@@ -227,12 +230,18 @@ impl Inner {
     }
 
     pub(crate) fn observe(&self, shard: u16, epoch: u32, index: u64) {
-        if index == 0 {
+        // An index has 48 bits.
+        let digest = u64::from(epoch) << 48 ^ index;
+        let Some(last) = self.last_seen.get(usize::from(shard)) else {
+            return;
+        };
+        if index == 0 || last.load(Ordering::Acquire) == digest {
             return;
         }
         let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(seen) = seen.get_mut(usize::from(shard)) {
             *seen = (*seen).max((epoch, index));
+            last.store(digest, Ordering::Release);
         }
     }
 
