@@ -78,6 +78,17 @@ pub trait Env: Clone + 'static {
     /// tries again on a later turn. Other failures (an unreachable host) count as a lost datagram, which QUIC repairs.
     fn transmit(&self, transmit: &Transmit, payload: &[u8]) -> bool;
 
+    /// Probes a UDP address, and returns whether its host answers that nothing listens there, as it does after the process has exited. It
+    /// takes 100 ms at most. The answer is a hint: it is not authenticated, and a firewall may drop or imitate it.
+    fn is_port_closed(&self, _addr: SocketAddr) -> impl Future<Output = bool> {
+        std::future::ready(false)
+    }
+
+    /// Heap allocations of this core's thread since its start; 0 where they are not counted.
+    fn allocations(&self) -> u64 {
+        0
+    }
+
     /// Queues `message` for another core of this node and makes sure that the core will see it. Gives the message back when that
     /// core's queue is full: the caller answers `Busy`.
     fn mesh_send(&self, to: CoreId, message: MeshMessage) -> Result<(), MeshMessage>;

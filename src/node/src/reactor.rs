@@ -306,6 +306,7 @@ impl<E: Env> Core<E> {
         }
         let driver = &self.socket.driver;
         self.service.stats().add_driver(&driver.stats(), driver.connections());
+        self.service.stats().allocations = self.env.allocations();
         self.service.turn(moment);
         let control = self.control.as_ref();
         if control.is_some_and(|control| control.context().ready.take_leader_change()) {
@@ -336,9 +337,19 @@ impl<E: Env> Core<E> {
 
     /// Hands the messages for other nodes to the transport. Returns whether there is more to do at once.
     fn flush_peers(&mut self, now: Instant, now_ms: u64) -> bool {
-        self.peers.flush(now, now_ms, &mut self.socket.driver, |liveness| {
+        let more = self.peers.flush(now, now_ms, &mut self.socket.driver, |liveness| {
             self.service.broadcast(|| MeshMessage::Peer(liveness));
-        })
+        });
+        while let Some((node, addr)) = self.peers.next_probe() {
+            let (env, peers) = (self.env.clone(), self.peers.clone());
+            self.env.spawn(async move {
+                if env.is_port_closed(addr).await {
+                    peers.port_closed(node);
+                    env.wake();
+                }
+            });
+        }
+        more
     }
 
     /// The periodic work.

@@ -497,6 +497,7 @@ fn core_config(
             // Half of the connections that are kept for other nodes.
             handshakes: (config.limits.connections_per_core / 16).clamp(1, quic_limits.handshakes),
             idle_timeout: config.limits.idle_timeout,
+            probed_udp_payload: generation_client::probed_udp_payload(),
             ..quic_limits
         },
         mtu_discovery: true,

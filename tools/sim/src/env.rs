@@ -16,7 +16,7 @@ use crate::disk::SimDisk;
 use crate::disk::rot::Rot;
 use crate::executor::Crashed;
 use crate::gossip::Gossips;
-use crate::network::Host;
+use crate::network::{ClosedPorts, Host};
 use crate::points::{Kill, Strike};
 use crate::world::{TimerKey, World};
 
@@ -143,6 +143,15 @@ impl Env for SimEnv {
             world.send(Host::Node(self.node), transmit.remote, datagram);
         }
         true
+    }
+
+    async fn is_port_closed(&self, addr: std::net::SocketAddr) -> bool {
+        let world = self.world.borrow();
+        match world.weather.closed_ports {
+            ClosedPorts::Unreported => false,
+            ClosedPorts::Reported => world.nodes.iter().any(|node| node.addr == addr && !node.up),
+            ClosedPorts::Forged => true,
+        }
     }
 
     fn mesh_send(&self, to: CoreId, message: MeshMessage) -> Result<(), MeshMessage> {

@@ -40,7 +40,7 @@ pub use disk::{DiskImage, DiskWeather, SimDisk, SimFile};
 pub use env::SimEnv;
 pub use gossip::{GossipModel, GossipSetup, Gossiped};
 pub use group::GroupSetup;
-pub use network::{Bandwidth, Bottleneck, Host, Weather};
+pub use network::{Bandwidth, Bottleneck, ClosedPorts, Host, Weather};
 pub use pki::{Authority, ClientIdentity};
 pub use points::{Ambush, Kill, Strike};
 pub use sim::{NodeSetup, Sim};

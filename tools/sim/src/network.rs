@@ -74,6 +74,19 @@ pub struct Weather {
     pub mesh_capacity: usize,
     /// Datagrams the socket of a core that does not read holds.
     pub socket_capacity: usize,
+    /// What a probe of a node's port finds.
+    pub closed_ports: ClosedPorts,
+}
+
+/// Which ports a probe finds closed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ClosedPorts {
+    /// None: a firewall drops the answers.
+    Unreported,
+    /// Those of the nodes that are down.
+    Reported,
+    /// All: the answers are forged.
+    Forged,
 }
 
 impl Default for Weather {
@@ -90,6 +103,7 @@ impl Default for Weather {
             steering: true,
             mesh_capacity: 4096,
             socket_capacity: 4096,
+            closed_ports: ClosedPorts::Unreported,
         }
     }
 }

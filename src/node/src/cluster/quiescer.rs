@@ -6,6 +6,8 @@
 //!   to resume.
 //! - When a leader's node is known to be dead, one follower campaigns as soon as the others may vote for it, and the others wait for their
 //!   timeouts. It uses a pre-vote, so a follower that is mistaken disturbs nobody.
+//! - When a leader's process has exited, its followers end their leases and do not wait for their timeouts: the first in line campaigns at
+//!   once, and the others shortly after, because the first may lack entries.
 //! - A node that may not lead campaigns only after [`RELUCTANCE`] election timeouts without a leader. It may be the only one with all
 //!   entries, so that no other can be elected.
 //! - A core that was stalled grants no pre-vote until it has had time to hear from its leaders. Otherwise a stall of a machine that several
@@ -43,6 +45,9 @@ const PATIENCE: Duration = Duration::from_millis(500);
 
 /// Campaign interval of a follower whose leader is dead. The others refuse their votes while the leader's lease may still hold.
 const CAMPAIGN_STEP: Duration = Duration::from_millis(40);
+
+/// How much later than the first in line the other followers of an exited leader campaign. It is no multiple of [`CAMPAIGN_STEP`].
+const CAMPAIGN_STAGGER: Duration = Duration::from_millis(20);
 
 /// Maximum election timeouts for which a node that may not lead defers to the others.
 const RELUCTANCE: u32 = 3;
@@ -159,6 +164,13 @@ impl<D: Disk> Quiescer<D> {
                     act(Action::Campaign);
                 }
             });
+            if leader == Some(node) && change == Liveness::Down && self.peers.has_exited(node) {
+                let ending = replica.clone();
+                self.shards.spawn(async move { ending.end_lease().await });
+                if first_in_line(shard, node, &order) != Some(self.node) {
+                    self.campaign(&replica, CAMPAIGN_STAGGER);
+                }
+            }
             self.act(shard, actions);
         }
     }
@@ -309,7 +321,7 @@ impl<D: Disk> Quiescer<D> {
                 }
                 Action::StopClock => replica.raft().runtime_config().tick(false),
                 Action::StartClock => self.start_clock(shard, &replica),
-                Action::Campaign => self.campaign(&replica),
+                Action::Campaign => self.campaign(&replica, Duration::ZERO),
             }
         }
     }
@@ -337,13 +349,16 @@ impl<D: Disk> Quiescer<D> {
         replica.raft().runtime_config().tick(true);
     }
 
-    fn campaign(&self, replica: &Replica<D>) {
+    fn campaign(&self, replica: &Replica<D>, delay: Duration) {
         if !self.may_lead.get() || replica.is_deferred() {
             return;
         }
         let (replica, transport) = (replica.clone(), self.transport.clone());
         let steps = (self.election_max * 2).as_millis() / CAMPAIGN_STEP.as_millis();
         self.shards.spawn(async move {
+            if !delay.is_zero() {
+                Runtime::sleep(delay).await;
+            }
             for _ in 0..steps {
                 let leader = replica.leader();
                 if replica.leads() || leader.is_some_and(|leader| transport.is_alive(leader.place.node)) {

@@ -9,6 +9,9 @@
 //! answers. So an idle pair costs one exchange an interval. Where the other one keeps silent, who watches it pings whatever its id: it may
 //! not know that it is watched.
 //!
+//! A node that was silent for a whole interval has its port probed. If its host answers that the port is closed, and the node is still
+//! silent, it has exited and is not waited for.
+//!
 //! A lost packet silences a connection for a round trip or two, so the silence that is tolerated grows with the measured round trip.
 //!
 //! Pure: time is an argument, and what is to be done is the result.
@@ -56,6 +59,8 @@ struct Watched {
 pub(super) enum Finding {
     /// The node was silent for too long.
     Suspected(usize),
+    /// The node was silent for an interval, and its port is to be probed.
+    Probe(usize),
     /// The node is to be pinged.
     Ping(usize),
 }
@@ -66,6 +71,8 @@ pub(super) struct Detector {
     suspect_after: Duration,
     /// Time listened since the beginning.
     listened: Duration,
+    /// Its value before the last step.
+    previous: Duration,
     last: Instant,
     nodes: Vec<Watched>,
 }
@@ -77,6 +84,7 @@ impl Detector {
             interval,
             suspect_after,
             listened: Duration::ZERO,
+            previous: Duration::ZERO,
             last: now,
             nodes: Vec::new(),
         }
@@ -143,6 +151,16 @@ impl Detector {
         *state == State::Far || std::mem::replace(state, State::Unknown) == State::Alive
     }
 
+    /// The node's port was found closed. `true`: it was alive and has been silent since before the probe, so it has exited.
+    pub(super) fn port_closed(&mut self, node: usize) -> bool {
+        let watched = &mut self.nodes[node];
+        let has_exited = watched.state == State::Alive && watched.heard < self.previous;
+        if has_exited {
+            watched.state = State::Unknown;
+        }
+        has_exited
+    }
+
     /// When the next step is due.
     pub(super) fn next(&self) -> Instant {
         self.last + self.interval
@@ -155,6 +173,8 @@ impl Detector {
         }
         let passed = now.saturating_duration_since(self.last);
         self.last = now;
+        let before = self.listened;
+        self.previous = before;
         self.listened += passed.min(self.interval * MOST_COUNTED);
         let near = self
             .nodes
@@ -164,11 +184,14 @@ impl Detector {
         for (node, watched) in near {
             let silence = self.listened.saturating_sub(watched.heard);
             let is_owed = watched.state == State::Alive && silence >= self.interval * OWED;
+            let was_silent = watched.heard < before;
             let tolerated = self.interval * OWED + watched.rtt * SILENT_ROUND_TRIPS;
             let tolerated = tolerated.clamp(self.suspect_after, self.suspect_after * MAX_FACTOR);
             if watched.state == State::Alive && silence > tolerated {
                 watched.state = State::Unknown;
                 found(Finding::Suspected(node));
+            } else if watched.state == State::Alive && was_silent {
+                found(Finding::Probe(node));
             }
             let talked = std::mem::take(&mut watched.heard_lately) & std::mem::take(&mut watched.spoken_lately);
             if (watched.pings || is_owed) && !talked {
@@ -192,9 +215,16 @@ mod tests {
         detector
     }
 
-    fn step(detector: &mut Detector, now: Instant) -> Vec<Finding> {
+    fn findings(detector: &mut Detector, now: Instant) -> Vec<Finding> {
         let mut found = Vec::new();
         detector.step(now, |finding| found.push(finding));
+        found
+    }
+
+    /// The findings other than probes.
+    fn step(detector: &mut Detector, now: Instant) -> Vec<Finding> {
+        let mut found = findings(detector, now);
+        found.retain(|finding| !matches!(finding, Finding::Probe(_)));
         found
     }
 
@@ -217,6 +247,23 @@ mod tests {
         let found = step(&mut detector, start + INTERVAL * 6);
         assert_eq!(found, [Finding::Suspected(0), Finding::Ping(0)]);
         assert!(!step(&mut detector, start + INTERVAL * 7).contains(&Finding::Suspected(0)));
+        assert!(detector.heard(0, false), "it is back");
+    }
+
+    #[test]
+    fn a_closed_port_counts_only_for_a_node_that_is_still_silent() {
+        let start = origin();
+        let mut detector = detector(start);
+        detector.heard(0, false);
+        assert!(!findings(&mut detector, start + INTERVAL).contains(&Finding::Probe(0)));
+        assert!(!detector.port_closed(0), "it was heard in the last interval");
+        assert!(findings(&mut detector, start + INTERVAL * 2).contains(&Finding::Probe(0)));
+        detector.heard(0, false);
+        assert!(!detector.port_closed(0), "it was heard after the probe");
+        step(&mut detector, start + INTERVAL * 3);
+        assert!(findings(&mut detector, start + INTERVAL * 4).contains(&Finding::Probe(0)));
+        assert!(detector.port_closed(0));
+        assert!(!detector.port_closed(0), "it is reported once");
         assert!(detector.heard(0, false), "it is back");
     }
 

@@ -70,6 +70,7 @@ pub(super) enum Delivery {
     Liveness(u64, Liveness),
 }
 
+#[allow(clippy::struct_excessive_bools, reason = "independent facts about one node")]
 #[derive(Debug)]
 struct Node {
     id: u64,
@@ -80,6 +81,8 @@ struct Node {
     /// Whether this node finds out by itself if it lives, and keeps a connection for that.
     near: bool,
     alive: bool,
+    /// It is not alive because its port was found closed.
+    has_exited: bool,
     /// It belongs to the cluster no more, or has other cores by now and stands in the list again.
     gone: bool,
     /// 0: not known.
@@ -159,6 +162,9 @@ pub(super) struct Exchange {
     pub(super) news: u64,
     /// What others say of nodes that are not near.
     rumours: Vec<(usize, bool)>,
+    /// Silent nodes whose ports are to be probed, and those whose ports were found closed.
+    pub(super) probes: Vec<(u64, SocketAddr)>,
+    pub(super) closed_ports: Vec<u64>,
     links: Vec<Link>,
     connections: Slab<Connection>,
     /// Places in `connections` by the driver's slots.
@@ -214,6 +220,8 @@ impl Exchange {
             near: None,
             news: 0,
             rumours: Vec::new(),
+            probes: Vec::new(),
+            closed_ports: Vec::new(),
             links: Vec::new(),
             connections: Slab::new(),
             slots: Vec::new(),
@@ -341,6 +349,7 @@ impl Exchange {
             first_link,
             near,
             alive: false,
+            has_exited: false,
             gone: false,
             incarnation: 0,
             answers_at: None,
@@ -464,6 +473,10 @@ impl Exchange {
         self.node(node).is_some_and(|node| node.alive)
     }
 
+    pub(super) fn has_exited(&self, node: u64) -> bool {
+        self.node(node).is_some_and(|node| node.has_exited)
+    }
+
     pub(super) fn clock_offset_ms(&self, node: u64) -> Option<i64> {
         self.node(node)?.clock_offset.map(|(offset_ms, _)| offset_ms)
     }
@@ -554,6 +567,7 @@ impl Exchange {
             return;
         };
         self.nodes[place].answers_at = liveness.answers_at;
+        self.nodes[place].has_exited = liveness.has_exited;
         self.incarnation(driver, place, liveness.incarnation);
         self.set_alive(driver, place, liveness.alive);
     }
@@ -591,6 +605,14 @@ impl Exchange {
         for (place, alive) in std::mem::take(&mut self.rumours) {
             if !self.nodes[place].near && !self.nodes[place].gone {
                 self.set_alive(driver, place, alive);
+            }
+        }
+        while let Some(node) = self.closed_ports.pop() {
+            if let Some((place, detector)) = self.place_of(node).zip(self.detector.as_mut())
+                && detector.port_closed(place)
+            {
+                self.nodes[place].has_exited = true;
+                self.set_alive(driver, place, false);
             }
         }
         if self.timer.is_some_and(|timer| timer <= now) {
@@ -715,7 +737,7 @@ impl Exchange {
             self.next_clock = self.now + CLOCK_INTERVAL;
             let pinged = findings.iter().filter_map(|finding| match finding {
                 Finding::Ping(node) => Some(*node),
-                Finding::Suspected(_) => None,
+                Finding::Suspected(_) | Finding::Probe(_) => None,
             });
             let pinged: BTreeSet<usize> = pinged.collect();
             let others = self
@@ -728,6 +750,10 @@ impl Exchange {
         for finding in findings {
             match finding {
                 Finding::Suspected(node) => self.set_alive(driver, node, false),
+                Finding::Probe(place) => {
+                    let node = &self.nodes[place];
+                    self.probes.push((node.id, node.answers_at.unwrap_or(node.addr)));
+                }
                 Finding::Ping(node) => {
                     let echo = (self.now - self.start).as_nanos() as u64;
                     if let Some(key) = self.preferred(self.nodes[node].first_link) {

@@ -414,6 +414,21 @@ impl Peers {
         self.with(|exchange| exchange.review(now, now_ms, driver, policy));
     }
 
+    /// The next silent node whose port is to be probed, with its address.
+    pub(crate) fn next_probe(&self) -> Option<(u64, std::net::SocketAddr)> {
+        self.shared.exchange.borrow_mut().probes.pop()
+    }
+
+    /// Reports that a probe found a node's port closed. It takes effect with the next flush.
+    pub(crate) fn port_closed(&self, node: u64) {
+        self.shared.exchange.borrow_mut().closed_ports.push(node);
+    }
+
+    /// Whether a node is down because its process is known to have exited, and not merely silent.
+    pub(crate) fn has_exited(&self, node: u64) -> bool {
+        self.shared.exchange.borrow().has_exited(node)
+    }
+
     /// Takes in what core 0 says of a node.
     pub(crate) fn liveness(&self, now: Instant, driver: &mut Driver, liveness: PeerLiveness) {
         self.with(|exchange| exchange.told(now, driver, liveness));

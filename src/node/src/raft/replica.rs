@@ -33,7 +33,9 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, Fatal, InitializeError, LinearizableReadError, RaftError};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, ClientWriteResult, VoteRequest, VoteResponse};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, ClientWriteResult, TransferLeaderRequest, VoteRequest, VoteResponse,
+};
 use openraft::{Config, Raft, RaftState, ReadPolicy, ServerState, SnapshotPolicy};
 use openraft_rt::{AsyncRuntime as _, Instant as _, Oneshot as _, OneshotSender as _};
 
@@ -726,6 +728,20 @@ impl<D: Disk, T: Transport> Replica<D, T> {
             drop(Runtime::spawn(async move { replica.insist(term).await }));
         }
         Ok(())
+    }
+
+    /// Lets this follower vote at once, although it has heard from its leader within an election timeout. Where leaders read on their
+    /// leases it does nothing, because safety then depends on that wait.
+    pub(crate) async fn end_lease(&self) {
+        let vote = self.0.metrics.borrow_watched().vote;
+        let leader = vote.leader_id.node_id;
+        if self.0.config.timing.lease_reads || leader == self.0.config.id {
+            return;
+        }
+        // openraft ends the lease when it hears of a leader transfer, and one to the leader itself makes nobody campaign. A replica that
+        // has stopped holds no lease.
+        let transfer = TransferLeaderRequest::new(vote, leader, None);
+        let _ = self.0.raft.handle_transfer_leader(transfer).await;
     }
 
     /// Has somebody take the leadership of this term that was handed over: openraft's leader proposes nothing more in it, and says nothing, even

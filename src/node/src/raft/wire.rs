@@ -136,11 +136,19 @@ pub(crate) trait Wire: Sized {
     fn encode(&self, out: &mut BytesMut);
 
     fn decode(input: &mut Bytes) -> Option<Self>;
+
+    /// Bytes to reserve for it, so that encoding allocates once.
+    fn capacity(&self) -> usize {
+        HEAD_BYTES
+    }
 }
+
+/// Room for a message without its entries or chunks, and for the fixed part of an entry.
+const HEAD_BYTES: usize = 96;
 
 /// Encodes a request to a replica.
 pub(crate) fn request(to: ReplicaId, message: &impl Wire) -> Bytes {
-    let mut out = BytesMut::new();
+    let mut out = BytesMut::with_capacity(message.capacity());
     out.put_u64_le(to);
     message.encode(&mut out);
     out.freeze()
@@ -160,7 +168,7 @@ pub(crate) fn addressee(request: &mut Bytes) -> Result<ReplicaId, Malformed> {
 
 /// Encodes a reply; `None` refuses.
 pub(crate) fn reply(message: Option<&impl Wire>) -> Bytes {
-    let mut out = BytesMut::new();
+    let mut out = BytesMut::with_capacity(HEAD_BYTES);
     out.put_u8(u8::from(message.is_some()));
     if let Some(message) = message {
         message.encode(&mut out);
@@ -388,6 +396,14 @@ impl Wire for VoteResponse<Types> {
 }
 
 impl Wire for AppendEntriesRequest<Types> {
+    fn capacity(&self) -> usize {
+        let entries = self.entries.iter().map(|entry| match &entry.payload {
+            Payload::Normal(commands) => HEAD_BYTES + commands.0.len(),
+            Payload::Blank | Payload::Membership(_) => HEAD_BYTES,
+        });
+        HEAD_BYTES + entries.sum::<usize>()
+    }
+
     fn encode(&self, out: &mut BytesMut) {
         self.vote.encode(out);
         self.prev_log_id.encode(out);

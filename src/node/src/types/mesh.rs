@@ -92,6 +92,8 @@ pub struct PeerLiveness {
     pub node: u64,
     /// Whether it is alive.
     pub alive: bool,
+    /// Whether it is not alive because its port was found closed.
+    pub has_exited: bool,
     /// Its current incarnation, as it announced it; 0 if unknown.
     pub incarnation: u64,
     /// The address of that incarnation, if this node monitors it directly.

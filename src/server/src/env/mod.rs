@@ -23,7 +23,7 @@ mod wake;
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
 use std::io;
-use std::net::UdpSocket;
+use std::net::{SocketAddr, UdpSocket};
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -42,6 +42,7 @@ pub use mesh::{MeshEnd, mesh};
 pub use wake::Bell;
 
 use crate::net::port::CoreSocket;
+use crate::net::probe::Probe;
 use ring::Ring;
 use spin::Spin;
 use tasks::Runnable;
@@ -53,6 +54,8 @@ pub const MESH_CAPACITY: usize = 1024;
 const ROUNDS: usize = 8;
 /// How soon the kernel is offered again what it did not take.
 const OFFER_AGAIN: Duration = Duration::from_millis(1);
+/// When the answer to a port probe is looked for, counted from the probe.
+const PROBE_CHECKS_MS: [u64; 4] = [1, 5, 25, 90];
 
 /// What the cores of a node share: the request to stop, and everybody's bell.
 #[derive(Debug)]
@@ -270,6 +273,22 @@ impl Env for GlommioEnv {
 
     fn transmit(&self, transmit: &Transmit, payload: &[u8]) -> bool {
         self.core.socket.transmit(transmit, payload)
+    }
+
+    async fn is_port_closed(&self, addr: SocketAddr) -> bool {
+        let Ok(probe) = Probe::send(addr) else { return false };
+        let sent = Instant::now();
+        for wait_ms in PROBE_CHECKS_MS {
+            self.sleep_until(sent + Duration::from_millis(wait_ms)).await;
+            if probe.is_refused() {
+                return true;
+            }
+        }
+        false
+    }
+
+    fn allocations(&self) -> u64 {
+        crate::allocator::allocations()
     }
 
     fn mesh_send(&self, to: CoreId, message: MeshMessage) -> Result<(), MeshMessage> {

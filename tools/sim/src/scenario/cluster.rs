@@ -10,7 +10,7 @@ use super::incidents::any_kill;
 use super::{Incident, IncidentKind, Plan, Removals, Scenario};
 use crate::dice::Dice;
 use crate::disk::DiskWeather;
-use crate::network::{Host, Weather};
+use crate::network::{ClosedPorts, Host, Weather};
 use crate::points::{Kill, Strike};
 use crate::sim::NodeSetup;
 use crate::workload::WorkloadSetup;
@@ -568,11 +568,7 @@ pub(super) fn calm(dice: &mut Dice) -> Plan {
         },
         forgetful: false,
         removals: Removals::None,
-        weather: Weather {
-            delay: Duration::from_micros(50 + dice.below(1_000)),
-            jitter: Duration::from_micros(dice.below(2_000)),
-            ..Weather::default()
-        },
+        weather: calm_weather(dice),
         disk: DiskWeather::default(),
         shuffle: dice.chance(500),
         workload: WorkloadSetup {
@@ -594,6 +590,21 @@ pub(super) fn calm(dice: &mut Dice) -> Plan {
         incidents: Vec::new(),
         severed: None,
         calm: CALM_AT,
+    }
+}
+
+fn calm_weather(dice: &mut Dice) -> Weather {
+    let delay_us = 50 + dice.below(1_000);
+    Weather {
+        delay: Duration::from_micros(delay_us),
+        jitter: Duration::from_micros(dice.below(2_000)),
+        // Without a draw of its own, which would change the plan of every seed.
+        closed_ports: if delay_us.is_multiple_of(2) {
+            ClosedPorts::Reported
+        } else {
+            ClosedPorts::Unreported
+        },
+        ..Weather::default()
     }
 }
 

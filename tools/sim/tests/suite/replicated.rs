@@ -7,7 +7,9 @@ use generation_node::{Durability, Replication, Timing, points};
 use generation_proto::reply::Page;
 use generation_proto::request::Scan;
 use generation_proto::{Consistency, Operation, RequestOptions, Session, ShardSession, SlotTable, Status};
-use generation_sim::{Bandwidth, Bottleneck, ClientIdentity, DiskImage, Host, Kill, NodeSetup, Sim, Weather};
+use generation_sim::{
+    Bandwidth, Bottleneck, ClientIdentity, ClosedPorts, DiskImage, Host, Kill, NodeSetup, Sim, Weather,
+};
 
 pub(crate) const SHARDS: u16 = 3;
 
@@ -965,6 +967,76 @@ fn the_second_follower_gets_fewer_and_larger_appends_until_it_is_needed() {
         let follower = lane_of(&mut sim, lane.client, node);
         assert_eq!(get(&mut sim, follower, &key).unwrap(), [node as u8]);
     }
+}
+
+#[test]
+fn a_leader_that_has_exited_is_replaced_before_its_lease_ends() {
+    for (seed, closed_ports, lease_reads, is_fast) in [
+        (34, ClosedPorts::Reported, false, true),
+        (35, ClosedPorts::Reported, false, true),
+        (36, ClosedPorts::Reported, false, true),
+        (37, ClosedPorts::Unreported, false, false),
+        // Reads on a lease rely on the followers' waiting.
+        (38, ClosedPorts::Reported, true, false),
+    ] {
+        let mut setup = setup();
+        setup.replication.as_mut().unwrap().timing.lease_reads = lease_reads;
+        let (mut sim, lane) = complete_with(seed, &setup);
+        sim.set_weather(|weather| weather.closed_ports = closed_ports);
+        sim.run_for(Duration::from_secs(8));
+        let shard = (0..SHARDS).find(|shard| stat(&mut sim, lane, &format!("shard.{shard}.leads")) == 1);
+        let (shard, followers) = (shard.unwrap(), [1, 2].map(|node| lane_of(&mut sim, lane.client, node)));
+        for _ in 0..20 {
+            put(&mut sim, lane, &key_of(shard), b"v");
+        }
+        let killed = sim.elapsed();
+        sim.kill(0, Kill::Process);
+        eventually(&mut sim, |sim| {
+            let leads = |lane: &Lane| stat(sim, *lane, &format!("shard.{shard}.leads")) == 1;
+            followers.iter().any(leads).then_some(())
+        });
+        let took = sim.elapsed().saturating_sub(killed);
+        let expected = if is_fast { 0..280 } else { 550..1_500 };
+        assert!(expected.contains(&took.as_millis()), "seed {seed}: {took:?}");
+    }
+}
+
+#[test]
+fn a_forged_closed_port_deposes_no_leader_that_is_heard() {
+    let (mut sim, lane, led) = led_by_first(39, SHARDS);
+    sim.set_weather(|weather| weather.closed_ports = ClosedPorts::Forged);
+    let term = format!("shard.{}.term", led[0]);
+    let before = stat(&mut sim, lane, &term);
+    for _ in 0..200 {
+        put(&mut sim, lane, &key_of(led[0]), b"v");
+        sim.run_for(Duration::from_millis(30));
+    }
+    assert_eq!(stat(&mut sim, lane, &term), before);
+}
+
+#[test]
+fn heartbeats_are_skipped_while_appends_flow() {
+    let (mut sim, lane, led) = led_by_first(40, 3);
+    let calls = |sim: &Sim| {
+        [2, 3]
+            .map(|node| sim.peers(0, 0).stats(node).unwrap().calls)
+            .iter()
+            .sum::<u64>()
+    };
+    let mut calls_in_10_s = |period_ms: u64| {
+        let before = calls(&sim);
+        for _ in 0..10_000 / period_ms {
+            put(&mut sim, lane, &key_of(led[0]), b"v");
+            sim.run_for(Duration::from_millis(period_ms));
+        }
+        calls(&sim) - before - 2 * (10_000 / period_ms)
+    };
+    // Each of two followers is due 100 heartbeats.
+    let (rare, frequent) = (calls_in_10_s(500), calls_in_10_s(20));
+    assert!(
+        frequent + 100 < rare,
+        "{frequent} other calls among frequent appends, {rare} among rare ones"
+    );
 }
 
 #[test]

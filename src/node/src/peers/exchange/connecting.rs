@@ -349,12 +349,13 @@ impl Exchange {
         if std::mem::replace(&mut node.alive, alive) == alive {
             return;
         }
-        let id = node.id;
+        node.has_exited &= !alive;
+        let (id, exited) = (node.id, node.has_exited);
         self.news += 1;
         if alive {
             tracing::info!(node = id, "a peer is up");
         } else {
-            tracing::warn!(node = id, "a peer is down");
+            tracing::warn!(node = id, exited, "a peer is down");
             self.nodes[place].stats.suspicions += 1;
             self.close_all(driver, place, close_code::TIMEOUT, "peer heartbeat timed out", |_| true);
         }
@@ -371,6 +372,7 @@ impl Exchange {
         self.told.push(PeerLiveness {
             node: node.id,
             alive: node.alive,
+            has_exited: node.has_exited,
             incarnation: node.incarnation,
             answers_at: node.answers_at.filter(|_| node.near),
         });
