@@ -20,7 +20,7 @@ pub enum Verb {
     /// The cluster's records, as the node that is asked knows them: no body.
     Records = 2,
     /// Has a node that belongs to no cluster begin one: a [`Founding`]. With a [`Survivor`] instead, has the last node
-    /// of a lost cluster form a new one from its own data.
+    /// of a lost cluster form a new one from its own data. With a [`Sizing`], sets the shard count of a node that belongs to no cluster.
     Found = 3,
     /// Has a node that belongs to no cluster take part in one: the cluster's records.
     Adopt = 4,
@@ -120,6 +120,29 @@ pub struct Founding {
 pub struct Survivor {
     /// The id of that node. Any other node refuses the request.
     pub node: u64,
+}
+
+/// The third body of [`Verb::Found`]: the shard count and epoch that a node is to run with, before it bootstraps or joins a cluster. The
+/// reply is a [`SizingReply`].
+///
+/// It has the layout of a [`Founding`] with a replication factor of 0, which a node that does not know it refuses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Sizing {
+    /// The expected number of nodes, from which the node derives a count if `shards` is 0. 0: the node's default.
+    pub nodes: u16,
+    /// The number of shards; 0: the node chooses.
+    pub shards: u16,
+    /// The epoch in which the cluster's shards were created; 0: the node's own.
+    pub epoch: u32,
+}
+
+/// The reply to a [`Sizing`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SizingReply {
+    /// The node's shard count from now on.
+    pub shards: u16,
+    /// The node restarts first. Repeat the request until this is `false`.
+    pub restarts: bool,
 }
 
 /// What the controller is at.
@@ -253,6 +276,42 @@ impl Survivor {
     pub fn decode(mut bytes: &[u8]) -> Option<Self> {
         let node: &U64 = take(&mut bytes)?;
         bytes.starts_with(&Self::MARK).then_some(Self { node: node.get() })
+    }
+}
+
+impl Sizing {
+    /// What follows the numbers: the replication factor 0, then the byte that marks a sizing.
+    const MARK: [u8; 8] = [0, 2, 0, 0, 0, 0, 0, 0];
+
+    /// Appends it.
+    pub fn encode(&self, out: &mut BytesMut) {
+        out.extend_from_slice(&self.nodes.to_le_bytes());
+        out.extend_from_slice(&self.shards.to_le_bytes());
+        out.extend_from_slice(&self.epoch.to_le_bytes());
+        out.extend_from_slice(&Self::MARK);
+    }
+
+    /// Reads it. `None`: the bytes end early, or are another body.
+    pub fn decode(mut bytes: &[u8]) -> Option<Self> {
+        let nodes = take::<U16>(&mut bytes)?.get();
+        let shards = take::<U16>(&mut bytes)?.get();
+        let epoch = take::<U32>(&mut bytes)?.get();
+        bytes.starts_with(&Self::MARK).then_some(Self { nodes, shards, epoch })
+    }
+}
+
+impl SizingReply {
+    /// Appends it.
+    pub fn encode(&self, out: &mut BytesMut) {
+        out.extend_from_slice(&self.shards.to_le_bytes());
+        out.extend_from_slice(&[self.restarts.into()]);
+    }
+
+    /// Reads it. `None`: the bytes end early.
+    pub fn decode(mut bytes: &[u8]) -> Option<Self> {
+        let shards = take::<U16>(&mut bytes)?.get();
+        let restarts = *bytes.first()? != 0;
+        Some(Self { shards, restarts })
     }
 }
 
@@ -422,6 +481,30 @@ mod tests {
             .encode(&mut out);
             assert_eq!(Survivor::decode(&out), None);
         }
+    }
+
+    #[test]
+    fn a_sizing_is_no_other_body() {
+        let sizing = Sizing {
+            nodes: 5,
+            shards: 258,
+            epoch: 7,
+        };
+        let mut out = BytesMut::new();
+        sizing.encode(&mut out);
+        assert_eq!(out[..], [5, 0, 2, 1, 7, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(Sizing::decode(&out), Some(sizing));
+        assert!((0..out.len()).all(|len| Sizing::decode(&out[..len]).is_none()));
+        assert_eq!(Survivor::decode(&out), None);
+        assert_eq!(Founding::decode(&out).unwrap().replication_factor, 0);
+        let reply = SizingReply {
+            shards: 258,
+            restarts: true,
+        };
+        out.clear();
+        reply.encode(&mut out);
+        assert_eq!(SizingReply::decode(&out), Some(reply));
+        assert_eq!(SizingReply::decode(&out[..2]), None);
     }
 
     #[test]

@@ -19,7 +19,7 @@ const BINARY = resolve(
 /** @param {...string} options of `generation dev` */
 export async function startCluster(...options) {
   const directory = await mkdtemp(join(tmpdir(), "generation-console-"));
-  const dev = spawn(BINARY, ["dev", "--port", "0", "--json", ...options], {
+  const dev = spawn(BINARY, ["dev", "--port", "0", "--shards", "8", "--json", ...options], {
     cwd: directory,
     stdio: ["ignore", "pipe", "pipe"],
   });

@@ -34,4 +34,4 @@ pub use leaders::leaders;
 pub use load::rate_of;
 pub use observed::{GroupSeen, NodeSeen, Observed};
 pub use step::Step;
-pub use view::{ACCESS_POLICY_KEY, ApplyError, Changed, Cluster, DeltaError};
+pub use view::{ACCESS_POLICY_KEY, ApplyError, Changed, Cluster, DeltaError, name_key};

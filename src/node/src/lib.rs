@@ -44,4 +44,4 @@ pub use types::config::{CoreConfig, Durability, Membership, NodeLimits, Replicat
 pub use types::identity::{Authorize, Credentials, Identity, Role};
 pub use types::memory::MemoryBound;
 pub use types::mesh::{Agreed, Led};
-pub use types::{access, bridge, failpoints as points, gossip, mesh, stats, view};
+pub use types::{access, bridge, failpoints as points, gossip, host, mesh, stats, view};

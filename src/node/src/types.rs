@@ -10,6 +10,7 @@ pub(crate) mod datagram;
 pub mod failpoints;
 pub mod gossip;
 pub(crate) mod histogram;
+pub mod host;
 pub(crate) mod identity;
 pub(crate) mod ids;
 pub(crate) mod memory;

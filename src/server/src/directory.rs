@@ -1,12 +1,15 @@
 //! A node's data directory: held by one process, and remembering who it was made for.
 //!
-//! Files of one line: `lock` (the process that holds it), `durability`, `identity`, `epoch`, `generation`, `secret`. What cores keep lies in
+//! Files of one line: `lock` (the process that holds it), `durability`, `identity`, `epoch`, `generation`, `secret`, `layout`, `address`. What cores keep lies in
 //! directories of their own beside them and says itself whose it is.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write as _};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
+
+use generation_node::host::Layout;
 
 use crate::config::Durability;
 
@@ -16,6 +19,25 @@ const EPOCH: &str = "epoch";
 /// The last epoch that a node in this directory took, whoever holds it; `None` where that cannot be said.
 pub fn epoch_taken(directory: &Path) -> Option<u32> {
     read(&directory.join(EPOCH)).ok()??.parse().ok()
+}
+
+/// The identity of a directory, whoever holds it; `None` where that cannot be said.
+pub(crate) fn identity_of(directory: &Path) -> Option<u128> {
+    u128::from_str_radix(&read(&directory.join("identity")).ok()??, 16).ok()
+}
+
+/// The layout that the node in this directory has adopted from its cluster, if it has.
+pub(crate) fn layout_of(directory: &Path) -> Result<Option<Layout>, DirectoryError> {
+    let path = directory.join("layout");
+    if !path.exists() {
+        return Ok(None);
+    }
+    let text = read(&path)?.unwrap_or_default();
+    let layout = text.split_once(' ').and_then(|(shards, epoch)| {
+        let (shards, epoch) = (shards.parse().ok()?, epoch.parse().ok()?);
+        (shards > 0 && epoch > 0).then_some(Layout { shards, epoch })
+    });
+    layout.map(Some).ok_or(DirectoryError::Layout { path, text })
 }
 
 /// Why a data directory cannot be used.
@@ -69,6 +91,14 @@ pub enum DirectoryError {
     /// The generation's file holds something else.
     #[error("{}: `{text}` is not a generation; restore the file, or remove it if this machine's clock was never set back", .path.display())]
     Generation {
+        /// The file.
+        path: PathBuf,
+        /// What it holds.
+        text: String,
+    },
+    /// The layout's file holds something else.
+    #[error("{}: `{text}` is not a shard count and an epoch; restore the file, or rejoin with an empty directory", .path.display())]
+    Layout {
         /// The file.
         path: PathBuf,
         /// What it holds.
@@ -242,6 +272,21 @@ impl DataDirectory {
             bytes.copy_from_slice(&half.to_le_bytes());
         }
         Ok(secret)
+    }
+
+    /// Stores the layout that the node starts with from now on.
+    pub(crate) fn keep_layout(&self, Layout { shards, epoch }: Layout) -> Result<(), DirectoryError> {
+        self.keep(&self.path.join("layout"), &format!("{shards} {epoch}"))
+    }
+
+    /// The address that the node's advertised name last resolved to.
+    pub(crate) fn last_address(&self) -> Option<SocketAddr> {
+        read(&self.path.join("address")).ok()??.parse().ok()
+    }
+
+    /// Stores it.
+    pub(crate) fn keep_address(&self, addr: SocketAddr) -> Result<(), DirectoryError> {
+        self.keep(&self.path.join("address"), &addr.to_string())
     }
 
     /// Writes a file of one line durably, in place of the one before. Only this process's user can read it.

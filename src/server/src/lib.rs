@@ -3,6 +3,7 @@
 //!
 //! What it does not do: it knows nothing of keys, shards or frames. Replacing glommio touches this crate alone.
 
+pub mod addresses;
 pub mod allocator;
 mod backups;
 pub mod cli;
@@ -12,6 +13,7 @@ pub mod env;
 pub mod executors;
 pub mod gossip;
 pub mod http;
+pub mod layout;
 pub mod logging;
 pub mod net;
 pub mod node;

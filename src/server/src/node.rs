@@ -1,7 +1,7 @@
 //! One node of this process: from a checked configuration to running cores, and from a request to stop to their end.
 
 use std::io::ErrorKind;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -10,6 +10,7 @@ use generation_node::access::{AccessConfig, PolicyFile};
 use generation_node::bridge::Bridge;
 use generation_node::env::CoreId;
 use generation_node::gossip::{Fact, Gossip, Place, Update};
+use generation_node::host::Layout;
 use generation_node::peers::{PeerLimits, PeerNode, Peers, PeersConfig};
 use generation_node::raft::journal::{IdentityError, OpenError, RecoveryError};
 use generation_node::raft::replica::ReplicaError;
@@ -19,6 +20,7 @@ use generation_node::{
 };
 use generation_quic::{ClientCrypto, ServerCrypto};
 
+use crate::addresses::{self, Addresses};
 use crate::backups::{self, Backups};
 use crate::config::{self, Config, ConfigError, JournalShare};
 use crate::directory::{DataDirectory, DirectoryError};
@@ -27,6 +29,7 @@ use crate::executors::{ExecutorError, Executors, StartFailure, core_directory};
 use crate::gossip::keys::{KeyFileError, KeyRing};
 use crate::gossip::{GossipError, UdpGossip};
 use crate::http::{Http, HttpError, Unstarted};
+use crate::layout::{self, Restart};
 use crate::net::port::{self, PortError};
 use crate::policy_file::{self, PolicyFileError, Reloaded};
 use crate::preflight::{self, PreflightError};
@@ -68,6 +71,9 @@ pub enum NodeError {
     /// The thread of the backup schedule.
     #[error("cannot start the backup schedule: {0}")]
     Backups(std::io::Error),
+    /// The thread that resolves names.
+    #[error("cannot start the resolver thread: {0}")]
+    Resolver(std::io::Error),
     /// The HTTP server.
     #[error(transparent)]
     Http(#[from] HttpError),
@@ -168,6 +174,8 @@ pub struct Prepared {
     pub certificates: Arc<Certificates>,
     /// What works, but probably not as well as intended.
     pub warning: Option<String>,
+    /// The shard count and the epoch that it is to serve with.
+    pub layout: Layout,
     /// With how many cores it is to serve.
     cores: u16,
     /// What its journals take, if it has any.
@@ -186,6 +194,8 @@ impl Prepared {
         let member = config.member(node_id(&certificates.identity()))?;
         let cores = member.map(|member| member.cores).or(config.cores);
         let cores = cores.unwrap_or_else(preflight::processors);
+        let config = &layout::resolve(config, cores)?;
+        config.validate()?;
         preflight::check(config, cores)?;
         if let Some(path) = &config.gossip.key_file {
             KeyRing::load(path)?;
@@ -199,12 +209,17 @@ impl Prepared {
             .transpose()?;
         Ok(Self {
             https: Https::load(&config.http, &certificates)?,
-            certificates,
             warning: journal
                 .and_then(|share| config.journal_warning(&share, cores))
                 .into_iter()
                 .chain(config.backup.warning())
+                .chain(addresses::warning(config, node_id(&certificates.identity())))
                 .reduce(|first, second| format!("{first}; {second}")),
+            certificates,
+            layout: Layout {
+                shards: config.shards,
+                epoch: config.cluster.epoch,
+            },
             cores,
             journal,
             destination,
@@ -227,11 +242,13 @@ pub struct Node {
     pub address: SocketAddr,
     /// Its certificates, for reloading them.
     pub certificates: Arc<Certificates>,
+    /// Whether it has stopped itself in order to be started again, which is the caller's to do.
+    pub restart: Arc<Restart>,
     gossip: Option<Arc<UdpGossip>>,
     backups: Option<Backups>,
     http: Option<Http>,
     executors: Executors<()>,
-    _directory: DataDirectory,
+    directory: DataDirectory,
 }
 
 impl Node {
@@ -256,6 +273,7 @@ impl Node {
         let Prepared {
             certificates,
             warning,
+            layout,
             cores,
             journal,
             destination,
@@ -269,6 +287,8 @@ impl Node {
             None => DataDirectory::open(&config.data_dir)?,
         };
         directory.made_for(config.durability)?;
+        let (written, restart) = (config, Restart::new(config, cores));
+        let config = &effective(written, layout, node_id(&certificates.identity()), &directory)?;
         let buffer_bytes = config.network.socket_buffer.as_u64() as usize;
         let port = port::open(config.listen, cores, buffer_bytes)?;
         let address = port.address;
@@ -288,6 +308,11 @@ impl Node {
         let mut core = core_config(config, &certificates, address, &start)?;
         let gossip = gossip(config, &directory, &core, address)?;
         core.gossip = gossip.clone().map(|gossip| -> Arc<dyn Gossip> { gossip });
+        core.restarter = Some(Arc::clone(&restart) as _);
+        if journal.is_some() {
+            let addresses = Addresses::start(written, (core.node, core.addr), gossip.as_ref(), Arc::clone(&restart));
+            core.peers.addresses = Some(addresses.map_err(NodeError::Resolver)?);
+        }
         let schedule = destination.map(|destination| backups::schedule(config, &core, address, destination));
         let (schedule, report) = schedule.unzip();
         core.backup_schedule = report;
@@ -314,6 +339,7 @@ impl Node {
             StartFailure::Open { core, error } => NodeError::of_core(directory.path(), core, error),
         })?;
         directory.delete_removed_cores();
+        restart.attach(executors.shared());
         if let Some(gossip) = &gossip {
             let shared = executors.shared();
             gossip.wake_with(move || shared.notify(GOSSIP_CORE));
@@ -322,11 +348,12 @@ impl Node {
             identity: certificates.identity(),
             address,
             certificates,
+            restart,
             gossip,
             http: http.map(|http| http.start(executors.shared())).transpose()?,
             backups: schedule.map(Backups::start).transpose().map_err(NodeError::Backups)?,
             executors,
-            _directory: directory,
+            directory,
         })
     }
 
@@ -367,8 +394,21 @@ impl Node {
         self.executors.join()?;
         // After the cores, whose last replies it delivers.
         drop(self.http);
-        Ok(())
+        Ok(self.restart.finish(&self.directory)?)
     }
+}
+
+/// `written` with the node's layout, and with the address of its advertised name.
+fn effective(written: &Config, layout: Layout, node: u64, directory: &DataDirectory) -> Result<Config, NodeError> {
+    let mut config = written.clone();
+    (config.shards, config.cluster.epoch) = (layout.shards, layout.epoch);
+    if layout.epoch != written.cluster.epoch {
+        directory.keep_layout(layout)?;
+    }
+    if written.advertised(node).name().is_some() {
+        config.advertise = Some(addresses::own(written, node, directory)?.into());
+    }
+    Ok(config)
 }
 
 /// The core that is woken when gossip has brought something.
@@ -433,16 +473,16 @@ fn core_config(
     }
     let (low, high) = seed.split_at(8);
     let word = |bytes: &[u8]| u64::from_le_bytes(bytes.try_into().expect("invariant: eight bytes"));
-    let mut advertised = config.advertise.unwrap_or(config.listen);
+    let mut advertised = config.advertised(node).socket_addr().unwrap_or(config.listen);
     if config.advertise.is_none() {
         // The real port, where any was asked for.
         advertised.set_port(address.port());
     }
     let others = config.cluster.nodes.iter().filter(|member| member.id != node);
-    let others = others.map(|&config::Member { id, addr, cores }| PeerNode {
-        id,
-        addr,
-        cores,
+    let others = others.map(|member| PeerNode {
+        id: member.id,
+        addr: (member.addr.socket_addr()).unwrap_or((Ipv4Addr::UNSPECIFIED, member.addr.port()).into()),
+        cores: member.cores,
         directory: None,
     });
     let others = others.collect();
@@ -512,8 +552,10 @@ fn core_config(
             // 0 would say that it is not known.
             incarnation: word(&incarnation) | 1,
             limits: PeerLimits::default(),
+            addresses: None,
         },
         gossip: None,
+        restarter: None,
         software: concat!("generation ", env!("CARGO_PKG_VERSION")).to_owned(),
         backup_schedule: None,
         bridge: None,

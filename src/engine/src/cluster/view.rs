@@ -14,6 +14,11 @@ use crate::version::Version;
 /// The key of the access policy's record. Its value has no meaning here.
 pub const ACCESS_POLICY_KEY: &[u8] = b"access";
 
+/// The key of the record with a node's advertised DNS name and port, as text. It is empty or absent if the node advertises an IP address.
+pub fn name_key(node: u64) -> Vec<u8> {
+    format!("name/{node}").into_bytes()
+}
+
 /// Longest key of a record, in bytes.
 const MAX_KEY_BYTES: usize = 255;
 
@@ -176,6 +181,17 @@ impl Cluster {
     pub fn access_policy(&self) -> Option<(&[u8], u64)> {
         let entry = self.entries.get(ACCESS_POLICY_KEY)?;
         Some((&entry.value, entry.version))
+    }
+
+    /// The DNS name and port that a node advertises, if any.
+    pub fn name_of(&self, node: u64) -> Option<&str> {
+        let entry = self.entries.get(&name_key(node))?;
+        std::str::from_utf8(&entry.value).ok().filter(|name| !name.is_empty())
+    }
+
+    /// The version of the record of a node's name; 0 where there is none.
+    pub fn name_version(&self, node: u64) -> u64 {
+        self.entries.get(&name_key(node)).map_or(0, |entry| entry.version)
     }
 
     /// Group 0; `None` before the cluster is founded.

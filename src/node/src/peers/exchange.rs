@@ -5,6 +5,7 @@
 
 mod certificates;
 mod connecting;
+mod locating;
 mod measuring;
 mod reading;
 mod strangers;
@@ -75,6 +76,8 @@ pub(super) enum Delivery {
 struct Node {
     id: u64,
     addr: SocketAddr,
+    /// Where a dial last succeeded, since `addr` last changed.
+    reached: Option<SocketAddr>,
     cores: CoreId,
     /// The link to its core 0; the others follow.
     first_link: usize,
@@ -275,6 +278,9 @@ impl Exchange {
                 _ if node.gone => {}
                 Some(other) => {
                     let node = &mut self.nodes[place];
+                    if node.addr != other.addr {
+                        node.reached = None;
+                    }
                     (node.addr, node.expected) = (other.addr, other.directory);
                     let is_another = node.directory.zip(node.expected).is_some_and(|(is, must)| is != must);
                     if is_another {
@@ -345,6 +351,7 @@ impl Exchange {
         self.nodes.push(Node {
             id: node.id,
             addr: node.addr,
+            reached: None,
             cores: node.cores,
             first_link,
             near,

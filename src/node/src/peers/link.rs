@@ -72,6 +72,11 @@ impl Link {
         self.rest_until.max(self.kept_from)
     }
 
+    /// Dials that have failed since a connection was last greeted.
+    pub(super) const fn failures(&self) -> u32 {
+        self.failures
+    }
+
     /// A connection was greeted.
     pub(super) fn succeeded(&mut self) {
         self.failures = 0;

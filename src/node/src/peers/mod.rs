@@ -388,6 +388,16 @@ impl Peers {
         self.shared.exchange.borrow().clock_offsets(now)
     }
 
+    /// The source address of a live node's connections, on core 0.
+    pub(crate) fn answers_at(&self, node: u64) -> Option<std::net::SocketAddr> {
+        self.shared.exchange.borrow().answers_at(node)
+    }
+
+    /// The present address of a node that is listed by name.
+    pub(crate) fn locate(&self, node: u64) -> Option<std::net::SocketAddr> {
+        self.shared.exchange.borrow().locate(node)
+    }
+
     /// Identity of the node's data directory, once a connection has told it.
     pub fn directory(&self, node: u64) -> Option<u128> {
         self.shared.exchange.borrow().directory(node)

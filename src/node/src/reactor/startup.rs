@@ -56,13 +56,14 @@ pub(super) struct Groups<D: Disk> {
     pub(super) mailbox: Rc<Mailbox>,
 }
 
-/// Derives the assignment of shards to cores from all cores' disks. Other messages that arrive meanwhile go into `early`.
+/// Derives the assignment of shards to cores from all cores' disks. Other messages that arrive meanwhile go into `early`. Also returns
+/// whether any core has a replica.
 async fn assign<E: Env>(
     env: &E,
     shards: &Shards<E::Disk, PeerTransport>,
     count: u16,
     early: &mut Vec<(CoreId, MeshMessage)>,
-) -> Result<Assignment, StartError> {
+) -> Result<(Assignment, bool), StartError> {
     let own = shards.held().await?;
     let held = exchange(env, own, early).await.ok_or(ShardsError::Stopped)?;
     let assignment = Assignment::of(count, &held)?;
@@ -73,7 +74,10 @@ async fn assign<E: Env>(
             .await
             .ok_or(ShardsError::Stopped)?;
     }
-    Ok(assignment)
+    let has_replicas = held
+        .iter()
+        .any(|held| !held.replicas.is_empty() || !held.copies.is_empty());
+    Ok((assignment, has_replicas))
 }
 
 /// The configuration that a core's replicas share. `journal` is the identity of a new journal.
@@ -141,7 +145,7 @@ pub(super) async fn open_groups<E: Env>(
         durability: replication.durability,
         timing: replication.timing,
     });
-    let assignment = assign(env, &shards, config.shards, early).await?;
+    let (assignment, has_replicas) = assign(env, &shards, config.shards, early).await?;
     read_back(&shards, &placement, config, replication, (env, &assignment)).await?;
     let (mesh, waker) = (env.clone(), env.clone());
     let made_with = (config.clone(), replication.clone());
@@ -183,6 +187,7 @@ pub(super) async fn open_groups<E: Env>(
                 transport: transport.clone(),
                 views: views.clone(),
                 cluster,
+                has_replicas,
                 may_lead: leadership.may_lead(),
                 now: env.now(),
                 wake: Box::new(move || waker.wake()),

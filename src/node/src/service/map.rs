@@ -60,6 +60,7 @@ impl ShardMap {
     pub(super) fn for_client(&self) -> Map {
         let mut map = self.map.clone();
         for node in &mut map.nodes {
+            node.addr = self.peers.locate(node.id).unwrap_or(node.addr);
             if node.id != self.node && self.is_managed && !self.peers.is_alive(node.id) {
                 node.state = NodeState::Down;
             }

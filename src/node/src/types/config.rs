@@ -13,6 +13,7 @@ use generation_quic::ServerCrypto;
 use crate::types::access::AccessConfig;
 use crate::types::bridge::Bridge;
 use crate::types::gossip::Gossip;
+use crate::types::host::Restarter;
 use crate::types::identity::Authorize;
 use crate::types::memory::MemoryBound;
 use crate::types::peers::PeersConfig;
@@ -283,6 +284,8 @@ pub struct CoreConfig {
     pub peers: PeersConfig,
     /// Exchanges leader hints with other nodes, if gossip is enabled.
     pub gossip: Option<Arc<dyn Gossip>>,
+    /// Restarts the node with another shard count. Without it the node joins only clusters that have its count.
+    pub restarter: Option<Arc<dyn Restarter>>,
     /// Name and version of the software, for the reply to `Hello`.
     pub software: String,
     /// The node's backup schedule, if it has one.

@@ -1,11 +1,13 @@
 //! A core's configuration of the other nodes.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use generation_proto::peer::MAX_PAYLOAD_LEN;
 use generation_quic::ClientCrypto;
 
+use crate::types::host::AddressBook;
 use crate::types::ids::CoreId;
 
 /// Another node of the cluster.
@@ -13,7 +15,7 @@ use crate::types::ids::CoreId;
 pub struct PeerNode {
     /// Its id, not 0 and not this node's.
     pub id: u64,
-    /// Where it listens.
+    /// Where it listens. The IP address is unspecified if only [`PeersConfig::addresses`] knows it.
     pub addr: SocketAddr,
     /// Its cores, from 1 to 256.
     pub cores: CoreId,
@@ -87,4 +89,6 @@ pub struct PeersConfig {
     pub incarnation: u64,
     /// Limits and timeouts.
     pub limits: PeerLimits,
+    /// Finds nodes by name or gossip. Without it they are dialled only at their listed addresses.
+    pub addresses: Option<Arc<dyn AddressBook>>,
 }

@@ -15,6 +15,7 @@ pub mod diagnostics;
 pub mod exit;
 pub mod kv;
 pub mod repair;
+mod restart;
 mod running;
 pub mod serve;
 pub mod setup;

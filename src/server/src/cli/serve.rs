@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytesize::ByteSize;
 
-use super::{Exit, Failure, Globals, running};
+use super::{Exit, Failure, Globals, restart, running};
 use crate::config::{self, Config, ConfigError, Sources};
 use crate::directory::{DataDirectory, DirectoryError};
 use crate::logging;
@@ -40,9 +40,9 @@ pub struct Args {
     /// Address and UDP port to listen on.
     #[arg(long, value_name = "ADDR:PORT")]
     listen: Option<SocketAddr>,
-    /// Address and port advertised to clients.
-    #[arg(long, value_name = "ADDR:PORT")]
-    advertise: Option<SocketAddr>,
+    /// IP address or DNS name, with a port, advertised to clients and peers.
+    #[arg(long, value_name = "HOST:PORT")]
+    advertise: Option<config::Address>,
     /// Address and TCP port of the HTTP API.
     #[arg(long, value_name = "ADDR:PORT")]
     http_listen: Option<SocketAddr>,
@@ -67,6 +67,9 @@ pub struct Args {
     /// Exit when this process exits; it must be the parent process.
     #[arg(long, value_name = "PID", hide = true)]
     exit_with_parent: Option<u32>,
+    /// The node has restarted itself, and listened on this address before.
+    #[arg(long, value_name = "ADDR:PORT", hide = true)]
+    restarted_at: Option<SocketAddr>,
 }
 
 /// Runs `generation serve`.
@@ -83,9 +86,12 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     let handlers = running::Handlers::install()?;
     let Loaded {
         sources,
-        config,
+        mut config,
         warnings,
     } = load(args)?;
+    if let Some(before) = args.restarted_at.filter(|_| config.listen.port() == 0) {
+        config.listen.set_port(before.port());
+    }
     let directory = args.exit_with_parent.map(|parent| {
         exit_with_parent(parent)?;
         directory_of_a_dead_node(&config)
@@ -95,9 +101,12 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     for warning in warnings {
         tracing::warn!("{warning}");
     }
-    let json = globals.json;
+    // Nobody reads a second ready line.
+    let json = globals.json && args.restarted_at.is_none();
+    let mut started = None;
     let explain = |error| explain(error, &sources, &config);
-    running::run(handlers, &config, directory, explain, |node| {
+    let exit = running::run(handlers, &config, directory, explain, |node| {
+        started = Some((node.address, std::sync::Arc::clone(&node.restart)));
         if json {
             let (id, address) = (node.id(), node.address.to_string());
             let mut own = serde_json::json!({ "id": id, "addr": address, "pid": std::process::id() });
@@ -110,7 +119,11 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
             print(&format!("{}\n", serde_json::json!({ "ready": true, "nodes": nodes })))?;
         }
         Ok(())
-    })
+    })?;
+    match started {
+        Some((address, request)) if request.is_requested() => Err(restart::exec(address)),
+        _ => Ok(exit),
+    }
 }
 
 /// The configuration, and where it comes from.

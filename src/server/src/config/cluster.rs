@@ -1,7 +1,6 @@
 //! Which nodes a cluster has, what an acknowledged write has survived, and how much of the disk the journals take.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytesize::ByteSize;
@@ -10,7 +9,7 @@ use generation_node::{Replication, Timing};
 use generation_proto::limits::MAX_NAME_LEN;
 use serde::Deserialize;
 
-use super::{Config, ConfigError, wrong};
+use super::{Address, Config, ConfigError, wrong};
 
 /// What an acknowledged write has survived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Deserialize)]
@@ -60,7 +59,7 @@ pub struct Member {
     /// Its id, as in its certificate.
     pub id: u64,
     /// Where clients and the other nodes reach it.
-    pub addr: SocketAddr,
+    pub addr: Address,
     /// How many cores it serves with.
     pub cores: u16,
 }
@@ -214,12 +213,12 @@ impl Cluster {
             if let Some(first) = ids.insert(*id, place) {
                 return entry(format!("entry {first} is node {id} too"));
             }
-            if addr.ip().is_unspecified() || addr.port() == 0 {
+            if addr.is_wildcard() || addr.port() == 0 {
                 return entry(format!(
                     "{addr} is not a reachable address; give the address and port that other nodes should use"
                 ));
             }
-            if let Some(first) = addresses.insert(*addr, place) {
+            if let Some(first) = addresses.insert(addr, place) {
                 return entry(format!("entry {first} has the address {addr} too"));
             }
             if !(1..=256).contains(cores) {
@@ -231,14 +230,24 @@ impl Cluster {
 }
 
 impl Config {
+    /// Where node `id` tells others to reach it: `advertise`, or else its name in the cluster's list, or else `listen`.
+    pub fn advertised(&self, id: u64) -> Address {
+        let listed = self.cluster.nodes.iter().find(|node| node.id == id);
+        let name = listed.map(|node| &node.addr).filter(|addr| addr.name().is_some());
+        self.advertise.as_ref().or(name).cloned().unwrap_or(self.listen.into())
+    }
+
     /// What the cluster's list says of node `id`; `None` where there is no list, and the node is alone.
     pub fn member(&self, id: u64) -> Result<Option<&Member>, ConfigError> {
         let nodes = &self.cluster.nodes;
+        let told = self.advertised(id);
+        let key = if self.advertise.is_some() {
+            "advertise"
+        } else {
+            "listen"
+        };
         if nodes.is_empty() {
-            let (key, told) = self
-                .advertise
-                .map_or(("listen", self.listen), |addr| ("advertise", addr));
-            if self.cluster.is_managed() && (told.ip().is_unspecified() || (told.port() == 0 && key == "advertise")) {
+            if self.cluster.is_managed() && (told.is_wildcard() || (told.port() == 0 && key == "advertise")) {
                 return wrong(
                     key,
                     format!(
@@ -258,10 +267,6 @@ impl Config {
                      use the right certificate"
                 ),
             );
-        };
-        let (key, told) = match self.advertise {
-            Some(advertise) => ("advertise", advertise),
-            None => ("listen", self.listen),
         };
         if told != member.addr {
             return wrong(

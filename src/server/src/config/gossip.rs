@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::{Config, ConfigError, wrong};
+use super::{Address, Config, ConfigError, wrong};
 use crate::gossip::Settings;
 
 /// `[gossip]`.
@@ -57,23 +57,7 @@ fn beside(addr: SocketAddr) -> SocketAddr {
 
 /// Whether it can be looked up: an address or a name, and a port.
 fn is_seed(text: &str) -> bool {
-    if text.parse::<SocketAddr>().is_ok_and(|addr| addr.port() > 0) {
-        return true;
-    }
-    let Some((host, port)) = text.rsplit_once(':') else {
-        return false;
-    };
-    let label = |label: &str| {
-        (1..=63).contains(&label.len())
-            && !label.starts_with('-')
-            && !label.ends_with('-')
-            && label
-                .bytes()
-                .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_')
-    };
-    // What consists of numbers alone is an address that is wrong.
-    let numeric = host.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
-    host.len() <= 253 && !numeric && host.split('.').all(label) && port.parse::<u16>().is_ok_and(|port| port > 0)
+    text.parse::<Address>().is_ok_and(|seed| seed.port() > 0)
 }
 
 impl Config {
@@ -111,9 +95,7 @@ impl Config {
                 ),
             );
         }
-        let told = advertise.or_else(|| listen.filter(|listen| !listen.ip().is_unspecified()));
-        let told = told.map_or_else(|| self.advertise.unwrap_or(self.listen).ip(), |told| told.ip());
-        if told.is_unspecified() {
+        if let Some(told) = advertise.filter(|told| told.ip().is_unspecified()) {
             return wrong(
                 "gossip.advertise",
                 format!("other nodes cannot reach {told}; set an address of this machine that they can reach"),
@@ -137,6 +119,7 @@ impl Config {
     }
 
     /// What gossip is started with, if it is: on a node of this id that listens at `address`, in the cluster of this name.
+    /// If `advertise` is a name, the caller replaces it with its address first.
     pub fn gossip_settings(&self, address: SocketAddr, node: u64, cluster: &str, generation: u64) -> Option<Settings> {
         let Gossip {
             key_file,
@@ -150,11 +133,11 @@ impl Config {
         let told = |ip: IpAddr| SocketAddr::new(ip, listen.port());
         let advertise = advertise.or_else(|| {
             // Where it listens at every address, the one that the node itself is told at.
-            let ip = self.advertise.unwrap_or(self.listen).ip();
+            let ip = self.advertised(node).socket_addr().unwrap_or(self.listen).ip();
             (listen.ip().is_unspecified() || self.gossip.listen.is_none()).then(|| told(ip))
         });
         let others = self.cluster.nodes.iter().filter(|member| member.id != node);
-        let others = others.map(|member| beside(member.addr).to_string());
+        let others = others.map(|member| member.addr.with_port(gossip_port(member.addr.port())).to_string());
         Some(Settings {
             // Two clusters may have one name, and even one key.
             cluster: match self.cluster.id {

@@ -4,6 +4,7 @@
 //! misspelt limit that is silently ignored is a limit that is not there.
 
 mod access;
+mod address;
 mod backup;
 mod bound;
 mod check;
@@ -11,6 +12,7 @@ mod cluster;
 mod gossip;
 mod http;
 mod monitoring;
+mod shards;
 mod sources;
 
 use std::net::SocketAddr;
@@ -23,11 +25,13 @@ use serde::Deserialize;
 
 use crate::tls::load::TlsFiles;
 pub use access::Access;
+pub use address::{Address, AddressError};
 pub use backup::{Backup, MIN_BACKUP_RATE};
 pub use cluster::{Cluster, Durability, Journal, JournalShare, Member};
 pub use gossip::{Gossip, gossip_port};
 pub use http::Http;
 pub use monitoring::Monitoring;
+pub use shards::{EXPECTED_NODES, fitting_shards};
 pub use sources::Sources;
 
 /// The documented default configuration, as `--print-default-config` prints it.
@@ -39,8 +43,8 @@ pub const DEFAULT: &str = include_str!("default.toml");
 pub struct Config {
     /// Address and UDP port to listen on.
     pub listen: SocketAddr,
-    /// What clients are told instead.
-    pub advertise: Option<SocketAddr>,
+    /// What clients and peers are told instead.
+    pub advertise: Option<Address>,
     /// Directory for what outlives the process.
     pub data_dir: PathBuf,
     /// Cores to serve with; `None` = all.
@@ -51,7 +55,7 @@ pub struct Config {
     pub cpus: Option<Vec<usize>>,
     /// Whether shards move from busy cores to idle ones.
     pub balance_cores: bool,
-    /// Number of shards.
+    /// Number of shards; 0 = [automatic](crate::layout).
     pub shards: u16,
     /// What an acknowledged write has survived.
     pub durability: Durability,
@@ -194,7 +198,7 @@ impl Default for Config {
             pin: true,
             cpus: None,
             balance_cores: true,
-            shards: 16,
+            shards: 0,
             durability: Durability::default(),
             cluster: Cluster::default(),
             gossip: Gossip::default(),
@@ -382,15 +386,22 @@ impl Config {
                 );
             }
         }
-        if self.shards == 0 || usize::from(self.shards) > generation_proto::limits::MAX_SHARDS {
+        if self.shards == 0 {
+            let shards = self.default_shards(self.cores.unwrap_or(1));
+            return Self { shards, ..self.clone() }.validate();
+        }
+        if usize::from(self.shards) > generation_proto::limits::MAX_SHARDS {
             let (shards, limit) = (self.shards, generation_proto::limits::MAX_SHARDS);
             return wrong("shards", format!("{shards} is not a number from 1 to {limit}"));
         }
-        let advertise = self.advertise.unwrap_or(self.listen);
-        if advertise.ip().is_unspecified() {
+        let advertise = self.advertise.clone().unwrap_or(self.listen.into());
+        let is_listed_by_name = self.cluster.nodes.iter().any(|member| member.addr.name().is_some());
+        if advertise.is_wildcard() && (self.advertise.is_some() || !is_listed_by_name) {
             return wrong(
                 "advertise",
-                format!("clients cannot reach {advertise}; set an address of this machine that they can reach"),
+                format!(
+                    "clients cannot reach {advertise}; set a DNS name or an address of this machine that they can reach"
+                ),
             );
         }
         self.cluster.validate()?;
@@ -607,12 +618,11 @@ mod tests {
             ("cores = 2\ncpus = [0]", "cpus"),
             ("cores = 2\ncpus = [1, 1]", "cpus"),
             ("cores = 1\npin = false\ncpus = [0]", "cpus"),
-            ("shards = 0", "shards"),
             ("shards = 8192", "shards"),
             ("listen = \"0.0.0.0:7400\"", "advertise"),
             ("memory.budget = \"1MiB\"\nshards = 64", "memory.budget"),
             ("memory.budget = \"27GiB\"\nshards = 1", "memory.budget"),
-            ("memory.max_records = 3", "memory.max_records"),
+            ("memory.max_records = 3\nshards = 4", "memory.max_records"),
             ("limits.max_value = \"16MiB\"", "limits.max_value"),
             ("limits.max_value = 0", "limits.max_value"),
             ("limits.connections_per_core = 0", "limits.connections_per_core"),

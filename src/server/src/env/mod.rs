@@ -86,6 +86,11 @@ impl Shared {
         }
     }
 
+    /// Whether the cores were asked to stop.
+    pub fn is_stopping(&self) -> bool {
+        self.stopping.load(Ordering::Acquire)
+    }
+
     /// Asks all cores to stop gracefully. May be called from any thread, more than once.
     pub fn stop(&self) {
         self.stopping.store(true, Ordering::Release);

@@ -35,7 +35,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
-use generation_node::gossip::{Changes, Event, Gossip, Update};
+use generation_node::gossip::{Change, Changes, Event, Fact, Gossip, Update};
 use tokio::sync::Notify;
 
 use crate::net::port::{self, PortError};
@@ -91,6 +91,8 @@ struct Shared {
     wanted: Notify,
     stopping: AtomicBool,
     changes: Mutex<Changes>,
+    /// By node: the address for clients and peers that it announced last.
+    places: Mutex<BTreeMap<u64, SocketAddr>>,
     /// Whether there are any, so that a poll that finds none takes no lock.
     arrived: AtomicBool,
     wake: OnceLock<Box<dyn Fn() + Send + Sync>>,
@@ -139,6 +141,9 @@ impl Shared {
 
     fn record(&self, event: Option<Event>) {
         let Some(event) = event else { return };
+        if let Change::Told(Fact::Place(place)) = &event.change {
+            lock(&self.places).insert(event.node, place.addr);
+        }
         lock(&self.changes).record(event);
         // After what it stands for: who sees it finds the change.
         self.arrived.store(true, Ordering::Release);
@@ -179,6 +184,7 @@ impl UdpGossip {
             wanted: Notify::new(),
             stopping: AtomicBool::new(false),
             changes: Mutex::default(),
+            places: Mutex::default(),
             arrived: AtomicBool::new(false),
             wake: OnceLock::new(),
         });
@@ -196,6 +202,11 @@ impl UdpGossip {
     /// Where it listens.
     pub fn address(&self) -> SocketAddr {
         self.shared.address
+    }
+
+    /// The address for clients and peers that a node has announced.
+    pub(crate) fn address_of(&self, node: u64) -> Option<SocketAddr> {
+        lock(&self.shared.places).get(&node).copied()
     }
 
     /// What it has done so far.

@@ -2,12 +2,14 @@
 //! somebody else's, files with a flipped bit, and disks that are full or fail.
 
 mod access;
+mod addresses;
 mod backups;
 mod clients;
 mod cores;
 mod directories;
 mod disks;
 mod faults;
+mod growth;
 mod http;
 mod load;
 mod membership;
@@ -16,5 +18,6 @@ mod monitoring;
 mod processes;
 mod recency;
 mod settings;
+mod site;
 mod snapshots;
 mod upgrades;

@@ -40,9 +40,15 @@ impl Cluster {
     pub(crate) fn start(options: &[&str]) -> Self {
         // Not in /tmp, which may be a file system that does not know O_DIRECT.
         let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        let is_set = options.contains(&"--shards");
+        let shards: &[&str] = if is_set { &[] } else { &["--shards", "8"] };
         let mut cluster = Self {
             directory,
-            options: options.iter().map(|option| (*option).to_owned()).collect(),
+            options: options
+                .iter()
+                .chain(shards)
+                .map(|option| (*option).to_owned())
+                .collect(),
             dev: None,
             pids: Vec::new(),
             urls: Vec::new(),

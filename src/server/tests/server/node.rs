@@ -169,10 +169,14 @@ fn dev_serves_until_it_is_told_to_stop_and_starts_again_at_once() {
         );
         assert_eq!(status["nodes"][0]["state"], "up");
         assert_eq!(status["nodes"][0]["records"], "1");
-        assert_eq!(status["shards"].as_array().unwrap().len(), 16);
-        assert_eq!(status["shards"][15]["leader"], 1);
-        assert_eq!(status["shards"][15]["replicas"][0]["lag"], "0");
-        assert_eq!(status["shards"][15]["replicas"][0]["votes"], true);
+        assert_eq!(
+            status["shards"].as_array().unwrap().len(),
+            6,
+            "three nodes of two cores"
+        );
+        assert_eq!(status["shards"][5]["leader"], 1);
+        assert_eq!(status["shards"][5]["replicas"][0]["lag"], "0");
+        assert_eq!(status["shards"][5]["replicas"][0]["votes"], true);
         let status = generation(directory.path()).arg("status").output().unwrap();
         assert!(String::from_utf8(status.stdout).unwrap().contains("1 entries"));
         server.stop(signal);

@@ -13,7 +13,7 @@ use generation_engine::cluster::records::{Config, Node, REPLICATION_FACTORS, Rec
 use generation_engine::cluster::{Cluster, Step, placement};
 use generation_engine::settings::Settings;
 use generation_proto::Status;
-use generation_proto::cluster::{Founding, NodeInfo, Survivor, Verb};
+use generation_proto::cluster::{Founding, NodeInfo, Sizing, Survivor, Verb};
 use openraft_rt::{AsyncRuntime as _, Instant as _, Mutex as _};
 
 use super::{Controller, Duration, PeerId, Unwritten, kind};
@@ -45,6 +45,8 @@ pub(crate) enum Question {
     Cluster(Verb),
     ReadPolicy,
     WritePolicy,
+    /// Stores a node's DNS name. Only nodes ask it.
+    Name,
 }
 
 impl Question {
@@ -54,12 +56,13 @@ impl Question {
             Self::Cluster(verb) => verb.code(),
             Self::ReadPolicy => 128,
             Self::WritePolicy => 129,
+            Self::Name => 130,
         }
     }
 
     fn from_code(code: u8) -> Option<Self> {
-        let mut of_policy = [Self::ReadPolicy, Self::WritePolicy].into_iter();
-        of_policy
+        let mut others = [Self::ReadPolicy, Self::WritePolicy, Self::Name].into_iter();
+        others
             .find(|question| question.code() == code)
             .or(Verb::from_code(code).map(Self::Cluster))
     }
@@ -86,11 +89,20 @@ impl<D: Disk> Controller<D> {
                 Ok(out.freeze())
             }
             Verb::Records => Ok(self.cluster.borrow().encode().into()),
-            Verb::Found => match Survivor::decode(&body) {
-                Some(survivor) => self.recover(survivor).await,
-                None => self.found(&body).await,
-            },
-            Verb::Adopt => self.adopt(&body).await,
+            Verb::Found => {
+                if let Some(sizing) = Sizing::decode(&body) {
+                    return self.resize(sizing);
+                }
+                self.resizer.check()?;
+                match Survivor::decode(&body) {
+                    Some(survivor) => self.recover(survivor).await,
+                    None => self.found(&body).await,
+                }
+            }
+            Verb::Adopt => {
+                self.resizer.check()?;
+                self.adopt(&body).await
+            }
             _ => self.ask_controller(question, body).await,
         }
     }
@@ -184,6 +196,10 @@ impl<D: Disk> Controller<D> {
                 "this node already belongs to cluster `{}`; add other nodes with `generation cluster join`",
                 config.name
             )));
+        }
+        // Only a node that was standalone has its directory's identity as its cluster id.
+        if self.own.info.cluster_id == self.own.info.directory {
+            return self.found_from_replicas(founding).await;
         }
         self.stand_alone();
         self.shards.review();
@@ -331,6 +347,7 @@ impl<D: Disk> Controller<D> {
                 Question::Cluster(verb) => self.changes(verb, body)?,
                 Question::ReadPolicy => (Vec::new(), self.read_policy()?),
                 Question::WritePolicy => self.write_policy(body)?,
+                Question::Name => self.write_name(body)?,
             };
             if changes.iter().any(|change| change.expected_version > known) {
                 return Err((Status::ConditionFailed, self.cluster.borrow().version().to_string()));

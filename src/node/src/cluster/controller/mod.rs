@@ -16,6 +16,7 @@
 //! Not here: what to change (`generation_engine::cluster`), how replicas get to where records say (`raft::joining`).
 
 mod access;
+mod addresses;
 mod asking;
 mod gossiping;
 pub(crate) mod persisted;
@@ -24,6 +25,7 @@ mod recovery;
 pub(crate) mod report;
 mod rollback;
 mod settings;
+mod sizing;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,10 +62,12 @@ use crate::types::clocks::Clocks;
 use crate::types::config::{CoreConfig, Replication};
 use crate::types::gossip::LeaderHint;
 use crate::types::view::{CONTROLLER, View, Views};
+use addresses::Names;
 pub(crate) use asking::{Answer, Question};
 use gossiping::Gossiping;
 use report::{Led, Report};
 use rollback::Rollback;
+use sizing::Resizer;
 
 /// Where its replica's files lie, below the directory of core 0.
 pub const CONTROLLER_DIRECTORY: &str = "controller";
@@ -184,6 +188,8 @@ pub(crate) struct Controller<D: Disk> {
     clocks: RefCell<Clocks>,
     gossiping: Gossiping,
     rollback: Rollback,
+    names: Names,
+    resizer: Resizer,
     /// The version of the view whose nodes were all told of who lives.
     retold: Cell<u64>,
     /// Something was heard since somebody asked who leads what.
@@ -227,6 +233,8 @@ pub(crate) struct Opening<'a, D: Disk> {
     pub(crate) views: Views,
     /// What was kept.
     pub(crate) cluster: Cluster,
+    /// Some core has a replica of a shard.
+    pub(crate) has_replicas: bool,
     pub(crate) may_lead: Rc<Cell<bool>>,
     pub(crate) now: Instant,
     pub(crate) wake: Box<dyn Fn()>,
@@ -249,6 +257,7 @@ impl<D: Disk> Controller<D> {
             transport,
             views,
             cluster,
+            has_replicas,
             may_lead,
             now,
             wake,
@@ -306,6 +315,8 @@ impl<D: Disk> Controller<D> {
             clocks: RefCell::default(),
             gossiping: Gossiping::new(config.gossip.clone()),
             rollback: Rollback::default(),
+            names: Names::new(config.peers.addresses.clone()),
+            resizer: Resizer::new(config.restarter.clone(), has_replicas),
             retold: Cell::new(0),
             has_hints: Cell::new(false),
             watched: Cell::new(None),
@@ -416,6 +427,7 @@ impl<D: Disk> Controller<D> {
     async fn step(self: &Rc<Self>) {
         let now = CoreInstant::now().get();
         self.read_group();
+        self.sync_names(now);
         let is_told = |replica: Replica<_, _>| replica.leads() || replica.silence() < TOLD;
         // Who was replaced while it was suspended may believe for long that it leads, and nobody tells it.
         let is_behind = self.newest_told() > self.cluster.borrow().version();

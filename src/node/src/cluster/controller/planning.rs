@@ -179,6 +179,7 @@ impl<D: Disk> Controller<D> {
             Verb::Join => {
                 let info = NodeInfo::decode(body).ok_or_else(|| malformed(verb))?;
                 self.may_join(&info)?;
+                let seen = self.without_former_owner(seen, &info);
                 let mut node = Node::new(info.node, info.addr, info.zone, info.cores, info.directory);
                 let known = cluster.node(info.node);
                 node.generation = known.map_or(1, |known| known.generation);

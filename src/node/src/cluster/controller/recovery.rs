@@ -4,7 +4,8 @@
 //! follows from the copy and is repeated after a crash: the old nodes stop being peers, the controller's group is rebuilt from the
 //! records, and each core restarts its shards from its own replicas (`raft::joining`).
 //!
-//! A node of a static cluster has no records. Started without its node list, it gets those of a new cluster and keeps its replicas.
+//! A node of a static cluster has no records. Started without its node list, it gets those of a new cluster and keeps its replicas. A
+//! standalone node grows into a cluster the same way.
 
 use bytes::Bytes;
 use generation_engine::batch::Operation;
@@ -39,7 +40,8 @@ impl<D: Disk> Controller<D> {
         }
         let deciding = self.deciding.lock().await;
         self.read_group();
-        if let Some(recovered) = self.recovered_records()? {
+        // Shards keep the settings that they have: this node's file may be the odd one.
+        if let Some(recovered) = self.recovered_records(FORMERLY_STATIC, Settings::default())? {
             tracing::warn!(
                 epoch = recovered.epoch(),
                 "recovering the cluster from this node alone: all other nodes are removed, and the latest writes may be missing"
@@ -47,6 +49,22 @@ impl<D: Disk> Controller<D> {
             self.cluster.replace(recovered);
         }
         drop(deciding);
+        self.persist_recovered().await
+    }
+
+    /// Bootstraps a cluster from the replicas of a node that was standalone. They are the only ones, so nothing is lost.
+    pub(super) async fn found_from_replicas(&self, founding: Founding) -> Answer {
+        if let Some(records) = self.recovered_records(founding, self.agreement.file())? {
+            tracing::info!(
+                cluster = self.own.info.cluster,
+                "cluster bootstrapped with this node's data"
+            );
+            self.cluster.replace(records);
+        }
+        self.persist_recovered().await
+    }
+
+    async fn persist_recovered(&self) -> Answer {
         let version = self.cluster.borrow().version();
         self.hand_out().await;
         if self.told.get() < version {
@@ -57,16 +75,15 @@ impl<D: Disk> Controller<D> {
         Ok(Bytes::new())
     }
 
-    /// The records after a recovery. `None`: this node is the only member already.
-    fn recovered_records(&self) -> Result<Option<Cluster>, (Status, String)> {
+    /// The records after a recovery; `founding` and `settings` apply if the node has none. `None`: this node is the only member already.
+    fn recovered_records(&self, founding: Founding, settings: Settings) -> Result<Option<Cluster>, (Status, String)> {
         let node = self.own.info.node;
         let refuse = |error: &dyn std::fmt::Display| refused(error.to_string());
         let mut cluster = self.cluster.borrow().clone();
         let mut known_index = self.replica().map_or(0, |replica| replica.last_index());
         if cluster.config().is_none() {
             cluster = Cluster::new();
-            // Shards keep the settings that they have: this node's file may be the odd one.
-            let records = self.first_records(FORMERLY_STATIC, Settings::default())?;
+            let records = self.first_records(founding, settings)?;
             for (record, version) in records.iter().zip(1..) {
                 let value = record.encode().map_err(|error| refuse(&error))?;
                 let applied = cluster.apply(&key_of(record.key()), &value, version);

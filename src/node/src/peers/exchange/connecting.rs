@@ -30,10 +30,12 @@ impl Exchange {
         let Some(crypto) = self.config.crypto.clone() else {
             return;
         };
-        let node = &mut self.nodes[link.node];
-        node.stats.dials += 1;
+        let Some(remote) = self.dial_address(index) else {
+            return self.dial_failed(index);
+        };
+        self.nodes[link.node].stats.dials += 1;
         let target = ConnectTarget {
-            remote: node.addr,
+            remote,
             server_name: SERVER_NAME.to_owned(),
             core: Some(link.peer.core as u8),
             crypto,
@@ -148,7 +150,7 @@ impl Exchange {
             Err(reason) => Err(reason),
         };
         if let Err(reason) = found {
-            tracing::warn!(node = wanted, addr = %self.nodes[node].addr, reason, "dialled node has an unexpected id");
+            tracing::warn!(node = wanted, addr = ?driver.remote(key), reason, "dialled node has an unexpected id");
             return self.violation(driver, key, close_code::WRONG_NODE, &reason);
         }
         for lane in 0..LANES {
@@ -291,6 +293,9 @@ impl Exchange {
         self.nodes[node].stats.connects += 1;
         if self.detector.is_some() {
             self.nodes[node].answers_at = remote;
+        }
+        if dialled {
+            self.nodes[node].reached = remote;
         }
         self.links[link].succeeded();
         self.incarnation(driver, node, incarnation);

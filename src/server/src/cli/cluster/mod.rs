@@ -8,6 +8,7 @@ mod narrator;
 mod recover;
 mod seeds;
 mod show;
+mod sizing;
 
 pub use show::View;
 
@@ -18,12 +19,13 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use generation_client::{Client, ClientConfig};
 use generation_node::format;
 use generation_node::settings::Key;
-use generation_proto::cluster::{Founding, NodeInfo, Verb, encode_setting};
+use generation_proto::cluster::{Founding, NodeInfo, Sizing, Verb, encode_setting};
 use generation_proto::map::{Map, NodeState};
 use serde_json::json;
 
 use super::connection::{Connection, block_on, positive_duration};
 use super::{Exit, Failure, Globals, serve};
+use crate::config::EXPECTED_NODES;
 use can_stop::CanStop;
 use narrator::Narrator;
 use recover::{Recover, RecoverShard};
@@ -91,6 +93,12 @@ enum Command {
 struct Init {
     #[command(flatten)]
     connection: Connection,
+    /// Number of nodes that the cluster is expected to reach. It gets one shard for each of their cores [default: 3, or more with --join-seeds]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..), conflicts_with = "shards")]
+    nodes: Option<u16>,
+    /// Number of shards, instead of deriving it from --nodes. It cannot be changed later.
+    #[arg(long, value_name = "S", value_parser = clap::value_parser!(u16).range(1..=generation_proto::limits::MAX_SHARDS as i64))]
+    shards: Option<u16>,
     /// Replicas per shard, once there are enough nodes: 1, 3 or 5.
     #[arg(long, value_name = "N", default_value_t = 3)]
     replication_factor: u8,
@@ -316,37 +324,54 @@ async fn describe_node(client: &Client, node: Option<u64>) -> Result<NodeInfo, F
 }
 
 impl Init {
-    /// Bootstraps a cluster on the node that `client` is connected to.
-    async fn bootstrap(&self, client: &Client) -> Result<(), Failure> {
+    /// Bootstraps a cluster on the node that `client` is connected to, and returns a client of it. `seeds` nodes are about to form it,
+    /// if that is known.
+    async fn bootstrap(&self, client: Client, seeds: usize) -> Result<Client, Failure> {
+        let seeds = u16::try_from(seeds).unwrap_or(u16::MAX);
+        let sizing = Sizing {
+            nodes: self.nodes.unwrap_or(if seeds > EXPECTED_NODES { seeds } else { 0 }),
+            shards: self.shards.unwrap_or(0),
+            epoch: 0,
+        };
+        let info = describe(&client).await?;
+        let client = sizing::apply(client, &self.connection.config()?, &info, sizing).await?;
         let founding = Founding {
             replication_factor: self.replication_factor,
             replace_after_ms: self.replace_after.as_millis() as u64,
         };
-        found(client, &founding).await
+        found(&client, &founding).await?;
+        Ok(client)
     }
 
     fn run(&self, globals: &Globals) -> Result<Exit, Failure> {
         if self.join_seeds {
             let nodes = block_on(seeds::form(self, globals))?;
             let (first, ids) = (&nodes[0], nodes.iter().map(|info| info.node).collect::<Vec<_>>());
-            let json = json!({ "cluster": first.cluster, "node": first.node, "joined": ids[1..] });
+            let json =
+                json!({ "cluster": first.cluster, "node": first.node, "joined": ids[1..], "shards": first.shards });
             return done(
                 globals,
                 &json,
-                &format!("cluster {} has {} nodes", first.cluster, ids.len()),
+                &format!(
+                    "cluster {} has {} nodes and {} shards",
+                    first.cluster,
+                    ids.len(),
+                    first.shards
+                ),
             );
         }
         let info = block_on(async {
             let client = self.connection.connect().await?;
-            self.bootstrap(&client).await?;
+            let client = self.bootstrap(client, 0).await?;
             let info = describe(&client).await?;
             client.close().await;
             Ok(info)
         })?;
-        let json = json!({ "cluster": info.cluster, "node": info.node });
+        let json = json!({ "cluster": info.cluster, "node": info.node, "shards": info.shards });
         let text = format!(
-            "bootstrapped cluster {} on node {} at {}; add nodes with `generation cluster join`",
-            info.cluster, info.node, info.addr
+            "bootstrapped cluster {} on node {} at {} with {} shards; add \
+             nodes with `generation cluster join`",
+            info.cluster, info.node, info.addr, info.shards
         );
         done(globals, &json, &text)
     }
@@ -401,10 +426,18 @@ impl Join {
 pub async fn join(client: &Client, config: &ClientConfig, addr: &str) -> Result<NodeInfo, Failure> {
     let (newcomer, node) = connect_to(config, addr).await?;
     let info = describe_node(&newcomer, Some(node)).await?;
+    let member = member(client, info.node).await?;
+    let (_, records) = show::records_of(client, [member].into_iter()).await?;
+    check_format(&records, &newcomer, node).await?;
+    // A node of another cluster is left as it is; the controller refuses it below.
+    let is_ours = records.config().is_some_and(|config| config.id == info.cluster_id);
+    let newcomer = match sizing::of_cluster(&records).filter(|_| is_ours) {
+        Some(sizing) => sizing::apply(newcomer, config, &info, sizing).await?,
+        None => newcomer,
+    };
+    let info = describe_node(&newcomer, Some(node)).await?;
     let mut body = BytesMut::new();
     info.encode(&mut body);
-    let member = member(client, info.node).await?;
-    check_format(client, member, &newcomer, node).await?;
     client.ask_cluster(Some(member), Verb::Join, &body).await?;
     // Whoever is asked may not have heard of it yet.
     let mut adopted = Ok(Bytes::new());
@@ -421,9 +454,12 @@ pub async fn join(client: &Client, config: &ClientConfig, addr: &str) -> Result<
     Ok(info)
 }
 
-/// Refuses a node whose release does not support the format that `member`'s cluster uses.
-async fn check_format(client: &Client, member: u64, newcomer: &Client, node: u64) -> Result<(), Failure> {
-    let (_, records) = show::records_of(client, [member].into_iter()).await?;
+/// Refuses a node whose release does not support the format that the cluster of `records` uses.
+async fn check_format(
+    records: &generation_node::records::Cluster,
+    newcomer: &Client,
+    node: u64,
+) -> Result<(), Failure> {
     let in_use = records.config().map_or(format::FIRST, |config| config.format);
     let counters = newcomer.stats_of(node).await?.stats;
     let newest = counters.iter().find(|(name, _)| name == "node.newest_format");

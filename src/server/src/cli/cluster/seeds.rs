@@ -21,9 +21,10 @@ pub(super) async fn form(init: &Init, globals: &Globals) -> Result<Vec<NodeInfo>
         seeds.push((addr, client, info));
     }
     let member = seeds.iter().position(|(_, _, info)| info.records > 0);
-    let (_, client, first) = seeds.remove(member.unwrap_or(0));
+    let (_, mut client, mut first) = seeds.remove(member.unwrap_or(0));
     if member.is_none() {
-        init.bootstrap(&client).await?;
+        client = init.bootstrap(client, config.seeds.len()).await?;
+        first = describe_node(&client, Some(first.node)).await?;
     }
     let mut nodes = vec![first];
     for (addr, other, _) in seeds {

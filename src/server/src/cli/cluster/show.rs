@@ -248,7 +248,7 @@ impl View {
             json!({
                 "id": node.id, "addr": node.addr.to_string(), "zone": node.zone, "cores": node.cores, "state": node.state.name(),
                 "liveness": self.liveness(node.id), "replicas": replicas, "leads": leads, "operations_per_s": self.load_of(node.id),
-                "warnings": self.warnings(node.id),
+                "warnings": self.warnings(node.id), "name": self.records.name_of(node.id),
             })
         });
         let shards = self.records.shards().map(|shard| {

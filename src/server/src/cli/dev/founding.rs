@@ -307,7 +307,7 @@ mod tests {
         assert!(data.join("node-1").exists());
         for (line, wanted) in [
             (&["--nodes", "1"][..], "--nodes 3, not 1"),
-            (&["--nodes", "3", "--shards", "4"], "--shards 8, not 4"),
+            (&["--nodes", "3", "--shards", "4"], "--shards 3, not 4"),
             (&["--nodes", "3", "--port", "9000"], "--port 7400, not 9000"),
             (&["--nodes", "3", "--zones", "3"], "--zones 0, not 3"),
             (

@@ -21,12 +21,11 @@ use std::time::{Duration, Instant};
 
 use bytesize::ByteSize;
 use generation_node::settings::Key;
-use generation_proto::limits::MAX_SHARDS;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
 use super::{Exit, Failure, Globals, serve};
-use crate::config::{Durability, Log, gossip_port};
+use crate::config::{Durability, EXPECTED_NODES, Log, fitting_shards, gossip_port};
 use crate::directory::DataDirectory;
 use crate::logging;
 use crate::node::NodeError;
@@ -39,9 +38,6 @@ use nodes::Running;
 
 /// Most nodes that are started on one machine.
 const MAX_NODES: u16 = 100;
-
-/// Shards for each core of a node, unless something else is asked for.
-const SHARDS_PER_CORE: u16 = 8;
 
 /// Name of the cluster.
 const CLUSTER: &str = "dev";
@@ -79,8 +75,8 @@ pub struct Args {
     /// Number of cores per node.
     #[arg(long, value_name = "C", default_value_t = 1)]
     cores: u16,
-    /// Number of shards [default: eight per core of a node]
-    #[arg(long, value_name = "S")]
+    /// Number of shards [default: one per core of all nodes; a single node with a disk counts as three]
+    #[arg(long, value_name = "S", value_parser = clap::value_parser!(u16).range(1..))]
     shards: Option<u16>,
     /// Memory budget for entries, per node.
     #[arg(long, value_name = "SIZE", default_value = "256MiB")]
@@ -143,11 +139,11 @@ impl Args {
         if self.nodes == 5 { 5 } else { 3 }
     }
 
-    /// How many shards the keys are spread over, if nobody says: eight for each core of a node, so that three nodes lead three, three and
-    /// two of them; and one at least for each core of all nodes. More would only make more entries of the log out of the same writes.
+    /// The default shard count. A single node that nodes can be added to is sized for three.
     fn fitting_shards(&self) -> u16 {
-        let shards = usize::from(self.cores) * usize::from(self.nodes.max(SHARDS_PER_CORE));
-        shards.next_power_of_two().min(MAX_SHARDS) as u16
+        let may_grow = self.nodes == 1 && !self.is_alone();
+        let nodes = if may_grow { EXPECTED_NODES } else { self.nodes };
+        fitting_shards(nodes, self.cores, self.memory.as_u64(), self.max_records)
     }
 }
 

@@ -44,6 +44,9 @@ impl Node {
         if !options.contains(&"--memory") {
             command.args(["--memory", "64MiB"]);
         }
+        if !options.contains(&"--shards") {
+            command.args(["--shards", "8"]);
+        }
         let log = directory.path().join("log");
         let mut child = command
             .args(options)

@@ -1,0 +1,78 @@
+//! Giving a node the shard count and the epoch of the cluster that it is about to bootstrap or join.
+//!
+//! Both are fixed while a node runs, so it restarts to change them. The count changes only on a node without records and without
+//! replicas, and from the decision on the node accepts neither.
+
+use std::cell::Cell;
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use generation_proto::Status;
+use generation_proto::cluster::{Sizing, SizingReply};
+
+use super::asking::refused;
+use super::{Answer, Controller};
+use crate::env::disk::Disk;
+use crate::types::host::{Layout, Restarter};
+
+/// What a controller needs to change its node's layout.
+pub(super) struct Resizer {
+    restarter: Option<Arc<dyn Restarter>>,
+    /// Some core had a replica when the node started.
+    has_replicas: bool,
+    is_restarting: Cell<bool>,
+}
+
+impl Resizer {
+    pub(super) const fn new(restarter: Option<Arc<dyn Restarter>>, has_replicas: bool) -> Self {
+        Self {
+            restarter,
+            has_replicas,
+            is_restarting: Cell::new(false),
+        }
+    }
+
+    /// Refuses a request that would store something on a node that is about to restart.
+    pub(super) fn check(&self) -> Result<(), (Status, String)> {
+        if self.is_restarting.get() {
+            let message = "the node is restarting with another shard count; try again";
+            return Err((Status::Busy, message.to_owned()));
+        }
+        Ok(())
+    }
+}
+
+impl<D: Disk> Controller<D> {
+    /// Answers a [`Sizing`], and has the node restart if it runs with another layout.
+    pub(super) fn resize(&self, sizing: Sizing) -> Answer {
+        let node = self.own.info.node;
+        let current = Layout {
+            shards: self.own.info.shards,
+            epoch: self.own.epoch,
+        };
+        let is_member = self.cluster.borrow().version() > 0 || self.views.with(|view| !view.controller.is_empty());
+        let restarter = self.resizer.restarter.as_ref().filter(|_| !is_member);
+        let shards = match restarter {
+            Some(restarter) if !self.resizer.has_replicas => restarter.shards_for(&sizing).map_err(refused)?,
+            _ if [0, current.shards].contains(&sizing.shards) => current.shards,
+            _ => {
+                return Err(refused(format!(
+                    "node {node} holds data in {} shards and cannot change to {}; give it an empty data directory",
+                    current.shards, sizing.shards
+                )));
+            }
+        };
+        let epoch = if sizing.epoch == 0 { current.epoch } else { sizing.epoch };
+        let wanted = Layout { shards, epoch };
+        let restarter = restarter.filter(|_| wanted != current);
+        if let Some(restarter) = restarter {
+            tracing::info!(shards, epoch, "restarting with the cluster's shard count and epoch");
+            self.resizer.is_restarting.set(true);
+            restarter.restart(wanted);
+        }
+        let mut out = BytesMut::new();
+        let restarts = restarter.is_some();
+        SizingReply { shards, restarts }.encode(&mut out);
+        Ok(out.freeze())
+    }
+}

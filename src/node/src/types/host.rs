@@ -1,0 +1,38 @@
+//! What a node asks of the process that runs it: where other nodes may be, and a restart with another layout.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::net::SocketAddr;
+
+use generation_proto::cluster::Sizing;
+
+/// Finds nodes that are not at their recorded address. Its answers are hints: a node is identified by its certificate and its data
+/// directory, wherever it answers. Any core may call it, and no method blocks.
+pub trait AddressBook: Debug + Send + Sync {
+    /// The DNS name and port that this node advertises, if it has one.
+    fn own_name(&self) -> Option<&str>;
+
+    /// Replaces the DNS names of the other nodes, by id.
+    fn set_names(&self, names: BTreeMap<u64, String>);
+
+    /// The addresses that `node` is believed to have, best first. The call also has its name resolved again in the background.
+    fn locate(&self, node: u64) -> Vec<SocketAddr>;
+}
+
+/// What all nodes of a cluster must be started with.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Layout {
+    /// Number of shards.
+    pub shards: u16,
+    /// The epoch in which the shards were created.
+    pub epoch: u32,
+}
+
+/// Restarts a node that belongs to no cluster yet. No method blocks.
+pub trait Restarter: Debug + Send + Sync {
+    /// The shard count for `sizing`, or why the node's configuration rules it out.
+    fn shards_for(&self, sizing: &Sizing) -> Result<u16, String>;
+
+    /// Stops the node gracefully and starts it with `layout`. If the shard count changes, the shards' journals are discarded.
+    fn restart(&self, layout: Layout);
+}

@@ -1,0 +1,93 @@
+//! Gives a node its cluster's shard count, before it bootstraps or joins that cluster.
+
+use std::time::Duration;
+
+use bytes::BytesMut;
+use generation_client::{Client, ClientConfig};
+use generation_node::records::Cluster;
+use generation_proto::cluster::{NodeInfo, Sizing, SizingReply, Verb};
+use tokio::time::{Instant, sleep};
+
+use super::{PAUSE, connect_to};
+use crate::cli::{Exit, Failure};
+
+/// How long a node may take to restart.
+const RESTART_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// What a node must run with to join the cluster of `records`.
+pub(super) fn of_cluster(records: &Cluster) -> Option<Sizing> {
+    let first = records.shard(0)?;
+    let recoveries = first.recovery.map_or(0, |recovery| recovery.times);
+    Some(Sizing {
+        nodes: 0,
+        shards: records.config()?.shards,
+        epoch: first.epoch.saturating_sub(recoveries.into()),
+    })
+}
+
+/// Has the node of `info` run as `sizing` says, and returns a client of it. `client` is connected to it, and is replaced if it restarts.
+pub(super) async fn apply(
+    mut client: Client,
+    config: &ClientConfig,
+    info: &NodeInfo,
+    sizing: Sizing,
+) -> Result<Client, Failure> {
+    if info.records > 0 || !info.is_managed {
+        return Ok(client);
+    }
+    match ask(&client, info.node, sizing).await {
+        Ok(reply) if reply.restarts => {}
+        Ok(_) => return Ok(client),
+        // A release that cannot change its count refuses the request as a cluster without replicas.
+        Err(failure) if failure.message.contains("replication factor 0") && sizing.nodes == 0 => {
+            if [0, info.shards].contains(&sizing.shards) {
+                return Ok(client);
+            }
+            let message = format!(
+                "node {} has {} shards, and its release cannot change that; set `shards = {}` there, and start it with an empty \
+                 data directory",
+                info.node, info.shards, sizing.shards
+            );
+            return Err(Failure::new(Exit::Rejected, message));
+        }
+        // The reply may have been lost in the restart.
+        Err(failure) if matches!(failure.exit, Exit::Unavailable | Exit::InDoubt) => {}
+        Err(failure) => return Err(failure),
+    }
+    client.close().await;
+    let deadline = Instant::now() + RESTART_TIMEOUT;
+    loop {
+        sleep(PAUSE).await;
+        let reason = match connect_to(config, &info.addr.to_string()).await {
+            Ok((connected, _)) => {
+                client = connected;
+                let reply = ask(&client, info.node, sizing).await;
+                if reply.as_ref().is_ok_and(|reply| !reply.restarts) {
+                    return Ok(client);
+                }
+                client.close().await;
+                match reply {
+                    Err(failure) if failure.exit == Exit::Rejected => return Err(failure),
+                    Err(failure) => failure.message,
+                    Ok(_) => "it is still stopping".to_owned(),
+                }
+            }
+            Err(failure) => failure.message,
+        };
+        if Instant::now() >= deadline {
+            let message = format!(
+                "node {} did not come back from its restart with the cluster's shard count ({reason}); check its log, and repeat the \
+                 command",
+                info.node
+            );
+            return Err(Failure::new(Exit::Unavailable, message));
+        }
+    }
+}
+
+async fn ask(client: &Client, node: u64, sizing: Sizing) -> Result<SizingReply, Failure> {
+    let mut body = BytesMut::new();
+    sizing.encode(&mut body);
+    let reply = client.ask_cluster(Some(node), Verb::Found, &body).await?;
+    SizingReply::decode(&reply).ok_or_else(|| Failure::new(Exit::Rejected, "cannot decode the node's reply"))
+}
