@@ -267,6 +267,15 @@ impl Follower {
         loop {
             let mut moved = std::pin::pin!(inner.moved.notified());
             moved.as_mut().enable();
+            if usize::from(inner.read_routes().shards()) != self.begun.len() {
+                let error = NotSent::Protocol {
+                    peer: inner.settings.cluster.clone(),
+                    reason: "the cluster was bootstrapped with another shard count; start the watch again".to_owned(),
+                };
+                // The consumer may have gone.
+                let _ = out.send(vec![Update::Failed(error.into())]).await;
+                return;
+            }
             self.follow_leaders();
             let now = Instant::now();
             let is_alone = self.alone().next().is_some();

@@ -232,16 +232,17 @@ impl Inner {
     pub(crate) fn observe(&self, shard: u16, epoch: u32, index: u64) {
         // An index has 48 bits.
         let digest = u64::from(epoch) << 48 ^ index;
-        let Some(last) = self.last_seen.get(usize::from(shard)) else {
-            return;
-        };
-        if index == 0 || last.load(Ordering::Acquire) == digest {
+        // A client that connected before its cluster was bootstrapped may have learnt of more shards since.
+        let last = self.last_seen.get(usize::from(shard));
+        if index == 0 || last.is_some_and(|last| last.load(Ordering::Acquire) == digest) {
             return;
         }
         let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(seen) = seen.get_mut(usize::from(shard)) {
             *seen = (*seen).max((epoch, index));
-            last.store(digest, Ordering::Release);
+            if let Some(last) = last {
+                last.store(digest, Ordering::Release);
+            }
         }
     }
 

@@ -39,16 +39,18 @@ fn all_nodes_return_at_new_addresses_and_at_each_others() {
     let has_ipv6 = UdpSocket::bind("[::1]:0").is_ok();
     let host = if has_ipv6 { "[::1]" } else { "127.0.0.1" };
     let [a, b, c] = free_ports();
-    for (name, ports) in [("moved", [a, b, c]), ("rotated", [b, c, a])] {
+    let mut load = None;
+    for ports in [[a, b, c], [b, c, a]] {
         (1..=3).for_each(|id| site.stop(id));
         let addrs = start_at(&mut site, host, ports);
         let config = site.seeds(&addrs);
         site.wait_for_nodes("cluster status", "addr", &addrs);
-        let load = Load::start(config.clone(), name);
+        // The second time, a running client finds another node at each of its addresses.
+        let load = load.get_or_insert_with(|| Load::start(config, "after"));
         load.wait_for_more(200);
-        keys.extend(load.finish());
-        assert_all_there(&config, &keys);
     }
+    keys.extend(load.unwrap().finish());
+    assert_all_there(&site.path("ops.toml"), &keys);
 }
 
 #[test]

@@ -2,7 +2,10 @@
 
 use std::fs;
 
-use crate::load::{Load, assert_all_there};
+use futures_util::{FutureExt as _, TryStreamExt as _};
+
+use crate::load::{Load, assert_all_there, block_on, connect};
+use crate::processes::PATIENCE;
 use crate::site::{MANAGED, Site, free_ports};
 
 #[test]
@@ -14,8 +17,28 @@ fn init_chooses_the_shard_count_and_joining_nodes_adopt_it() {
         site.start(id);
     }
     let config = site.seeds(&addrs[..1]);
-    let said = site.run("cluster init --nodes 5 --timeout 30s");
-    assert!(said.contains("with 5 shards"), "{said}");
+    block_on(async {
+        let early = connect(&config).await;
+        assert_eq!(early.known_map().shards.len(), 3);
+        let mut watch = Box::pin(async { early.watch("").patience(PATIENCE).start().await?.try_next().await });
+        assert!(watch.as_mut().now_or_never().is_none());
+        let said = site.run("cluster init --nodes 5 --timeout 30s");
+        assert!(said.contains("with 5 shards"), "{said}");
+        let deadline = std::time::Instant::now() + PATIENCE;
+        while early.map().await.is_err() {
+            assert!(std::time::Instant::now() < deadline);
+        }
+        let ended = watch.await.unwrap_err().to_string();
+        assert!(ended.contains("another shard count"), "{ended}");
+        // Read-your-writes covers the shards that the client did not know at first.
+        for key in 0.. {
+            let _ = early.put(format!("early-{key}"), "value").await;
+            if early.session_token().seen(4).1 > 0 {
+                break;
+            }
+            assert!(key < 1_000);
+        }
+    });
     assert!(site.refusal("cluster init --shards 2", 1).contains("already belongs"));
     let load = Load::start(config.clone(), "kept");
     load.wait_for_more(100);
