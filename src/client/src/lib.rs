@@ -33,6 +33,8 @@
 //! # });
 //! ```
 //!
+//! [`Client::transaction`] and [`Client::update`] change several keys atomically, and [`Client::lock`] is a distributed lock.
+//!
 //! Programs that are not asynchronous use [`blocking::Client`], which has the same operations.
 //!
 //! # A cluster of many nodes
@@ -86,17 +88,20 @@ pub use self::core::error::{ConnectError, Error, InDoubt, NotSent, Rejected, Sta
 pub use self::core::hedge::{HedgeDelay, HedgePolicy};
 pub use self::core::metrics::{Metrics, NodeMetrics};
 pub use self::core::near::NearMetrics;
-pub use self::core::reply::{Entry, GetReply, Meta, NodeStats, ScanEntry, WriteReply};
+pub use self::core::reply::{Entry, GetReply, Meta, NodeStats, ScanEntry, SwapReply, WriteReply};
 pub use self::core::retry::RetryPolicy;
 pub use self::core::session::{ParseTokenError, SessionToken};
+pub use self::core::transaction::{Condition, Op, OpResult, Transaction, TransactionReply};
 pub use self::core::watch::WatchToken;
 #[cfg(feature = "tokio")]
 pub use self::front::blocking;
 #[cfg(feature = "tokio")]
 pub use self::front::{
-    Change, ChangeKind, Client, ClientBuilder, ClientConfig, ConfigError, Credential, Cursor, Delete, Get, Incr, Item,
-    MultiDelete, MultiGet, MultiPut, ParseCursorError, Put, PutItem, Refused, Resolve, Resolving, Scan, ScanPage,
-    ScanStream, Touch, Watch, WatchEvent, WatchStream, probed_udp_payload,
+    Change, ChangeKind, Client, ClientBuilder, ClientConfig, ConfigError, Credential, Cursor, Delete, DeletePrefix,
+    DeletePrefixError, Election, Get, Holder, Incr, Item, Lock, LockGuard, LockLost, MultiDelete, MultiGet, MultiPut,
+    Observer, ParseCursorError, Put, PutItem, Refused, Resolve, Resolving, Scan, ScanPage, ScanStream, Touch, Transact,
+    Update, Watch, WatchEvent, WatchStream, probed_udp_payload,
 };
 pub use generation_proto::Map;
 pub use generation_proto::trace::{ParseTraceError, TraceContext};
+pub use generation_proto::txn::{Outcome, Relation};

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use generation_proto::{Class, Status};
+use generation_proto::txn::Outcome;
+use generation_proto::{Class, RequestError, Status};
 
 /// Why a request failed.
 ///
@@ -139,13 +140,21 @@ pub enum NotSent {
     /// The client was closed.
     #[error("the client was closed: create a new one")]
     Closed,
+    /// Other writers changed the keys of an update on every attempt.
+    #[error(
+        "other writers changed the keys during each of {attempts} attempts; nothing was written: try again, or allow more time (`timeout`)"
+    )]
+    Conflict {
+        /// How often the update was tried.
+        attempts: u32,
+    },
 }
 
 /// The cluster's answer is no, and it will be the same again.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Rejected {
-    /// `if_absent` or `if_version` did not hold.
+    /// The condition of a write did not hold.
     #[error(
         "the condition does not hold: {}",
         if *.current == 0 { "the key is absent".to_owned() } else { format!("the entry is at version {}", .current) }
@@ -201,6 +210,29 @@ pub enum Rejected {
         /// What the node says.
         message: String,
     },
+    /// `incr` past one of its bounds.
+    #[error("the increment would pass its bound; the counter stays at {counter}")]
+    OutOfBounds {
+        /// The counter, which is unchanged.
+        counter: i64,
+        /// Its remaining time to live: for a rate limit, the time until the next window.
+        ttl: Option<Duration>,
+    },
+    /// The keys of a transaction are in several slots.
+    #[error("{}", RequestError::CrossSlot)]
+    CrossSlot,
+    /// An operation failed, so its transaction changed nothing.
+    #[error(
+        "{}{}; nothing was changed",
+        .operation.map(|index| format!("operation {index} (counted from 0) aborted the transaction: ")).unwrap_or_default(),
+        .reason.message()
+    )]
+    Aborted {
+        /// The operation's index in the list that ran; `None` outside a transaction.
+        operation: Option<u16>,
+        /// Why it failed.
+        reason: Outcome,
+    },
 }
 
 /// A write left and its result is not known. Without a session the client does not send it again by itself.
@@ -238,6 +270,11 @@ pub enum InDoubt {
         /// What the node says.
         message: String,
     },
+    /// An exactly-once write was executed, but the previous value that it was to return is lost.
+    #[error(
+        "the write was executed, but its reply was lost, and the previous value was too long for the session to keep"
+    )]
+    PreviousValueLost,
 }
 
 /// Why a node could not be connected to.
@@ -384,6 +421,7 @@ impl Error {
                 NotSent::Other { .. } => "not_proposed",
                 NotSent::Protocol { .. } => "protocol",
                 NotSent::Closed => "client_closed",
+                NotSent::Conflict { .. } => "conflict",
             },
             Self::Rejected(error) => match error {
                 Rejected::ConditionFailed { .. } => "condition_failed",
@@ -397,11 +435,24 @@ impl Error {
                 Rejected::PermissionDenied(_) => "permission_denied",
                 Rejected::SessionExpired => "session_expired",
                 Rejected::Other { .. } => "rejected",
+                Rejected::OutOfBounds { .. } => "out_of_bounds",
+                Rejected::CrossSlot => "cross_slot",
+                Rejected::Aborted { reason, .. } => match reason {
+                    Outcome::NotANumber => "not_a_number",
+                    Outcome::Overflow => "overflow",
+                    Outcome::OutOfBounds => "out_of_bounds",
+                    Outcome::ValueTooLarge => "value_too_large",
+                    Outcome::OutOfMemory => "out_of_memory",
+                    Outcome::PinLimit => "pin_limit",
+                    Outcome::TooLarge => "transaction_too_large",
+                    _ => "rejected",
+                },
             },
             Self::InDoubt(error) => match error {
                 InDoubt::Timeout { .. } => "timeout",
                 InDoubt::ConnectionLost { .. } => "connection_lost",
                 InDoubt::Unknown { .. } => "in_doubt",
+                InDoubt::PreviousValueLost => "previous_value_lost",
             },
         }
     }

@@ -25,4 +25,5 @@ pub mod retry;
 pub mod routing;
 pub mod session;
 pub mod silence;
+pub mod transaction;
 pub mod watch;

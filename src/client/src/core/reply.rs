@@ -131,6 +131,18 @@ impl WriteReply {
     }
 }
 
+/// Reply to a write that returns the previous value.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SwapReply {
+    /// The value before the write; `None`: the key was absent.
+    pub previous: Option<Bytes>,
+    /// The version before the write; 0: absent.
+    pub previous_version: u64,
+    /// The write's own result.
+    pub write: WriteReply,
+}
+
 /// An entry, or only its key, from a scan.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScanEntry {
@@ -168,6 +180,6 @@ impl NodeStats {
 }
 
 /// What is left of a time to live by the node's own clock, so that the caller's clock does not matter.
-fn ttl(expires_at_ms: Option<u64>, server_time_ms: u64) -> Option<Duration> {
+pub(super) fn ttl(expires_at_ms: Option<u64>, server_time_ms: u64) -> Option<Duration> {
     expires_at_ms.map(|expires_at_ms| Duration::from_millis(expires_at_ms.saturating_sub(server_time_ms)))
 }

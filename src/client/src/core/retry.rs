@@ -237,6 +237,7 @@ impl Attempts {
                 | NotSent::NoQuorum { .. }
                 | NotSent::NoLeader { .. }
                 | NotSent::ShuttingDown { .. }
+                | NotSent::Conflict { .. }
                 | NotSent::Other { .. } => true,
             },
         }

@@ -354,15 +354,24 @@ fn check_value(operation: &Operation<'_>, connection: &Connection) -> Result<(),
             .into());
         }
     }
+    if let Operation::Txn(txn) | Operation::TxnRead(txn) = operation {
+        let (len, limit) = (txn.body().len(), connection.peer.limits.max_txn_len());
+        if len > limit {
+            let message = format!("the transaction has {len} bytes, more than the limit of {limit}: split it");
+            return Err(Rejected::InvalidArgument(message).into());
+        }
+    }
     Ok(())
 }
 
-/// Approximate encoded size of a single-key request, in bytes.
+/// Approximate encoded size of a request to one shard, in bytes.
 pub(super) fn request_len(operation: &Operation<'_>) -> usize {
     const FIXED: usize = 64;
     FIXED
         + match operation {
             Operation::Put { key, value } => key.len() + value.len(),
+            Operation::Txn(txn) | Operation::TxnRead(txn) => txn.body().len(),
+            Operation::DeletePrefix(step) => step.prefix.len(),
             other => other.key().map_or(0, <[u8]>::len),
         }
 }

@@ -34,7 +34,7 @@
 
 use std::sync::Arc;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures_util::StreamExt;
 use generation_proto::Map;
@@ -42,6 +42,7 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
+pub use self::atomic::{Election, Lock, LockGuard, Observer};
 use super::client::ClientBuilder;
 use super::feeds::WatchEvent;
 use super::multi::{MultiDelete, MultiGet, MultiPut, PutItem};
@@ -51,7 +52,7 @@ use super::watch::WatchStream;
 use crate::core::consistency::Consistency;
 use crate::core::error::{ConnectError, Error};
 use crate::core::metrics::Metrics;
-use crate::core::reply::{GetReply, NodeStats, ScanEntry, WriteReply};
+use crate::core::reply::{GetReply, NodeStats, ScanEntry, SwapReply, WriteReply};
 use crate::core::session::SessionToken;
 use crate::core::watch::WatchToken;
 
@@ -352,6 +353,9 @@ macro_rules! send {
     };
 }
 
+// Below the macros that it uses.
+mod atomic;
+
 /// What a request on several keys does when it is sent.
 macro_rules! send_all {
     ($reply:ty) => {
@@ -377,20 +381,40 @@ impl<K: AsRef<[u8]>, V: AsRef<[u8]>> Request<'_, Put<'_, K, V>> {
         ttl(ttl: Duration);
         if_absent();
         if_version(version: u64);
+        if_present();
+        if_value(value: impl AsRef<[u8]>);
+        expires_at(time: SystemTime);
+        keep_ttl();
+        pinned();
     }
     send!(WriteReply);
+
+    /// As [`crate::Put::swap`].
+    pub fn swap(self) -> Result<SwapReply, Error> {
+        self.background.run(self.request.swap())?
+    }
 }
 
 impl<K: AsRef<[u8]>> Request<'_, Delete<'_, K>> {
     options! { Delete:
         timeout(timeout: Duration);
         if_version(version: u64);
+        if_value(value: impl AsRef<[u8]>);
     }
     send!(WriteReply);
+
+    /// As [`crate::Delete::take`].
+    pub fn take(self) -> Result<SwapReply, Error> {
+        self.background.run(self.request.take())?
+    }
 }
 
 impl<K: AsRef<[u8]>> Request<'_, Incr<'_, K>> {
     options! { Incr:
+        ttl(ttl: Duration);
+        expires_at(time: SystemTime);
+        at_least(min: i64);
+        at_most(max: i64);
         timeout(timeout: Duration);
     }
     send!(WriteReply);
@@ -398,6 +422,8 @@ impl<K: AsRef<[u8]>> Request<'_, Incr<'_, K>> {
 
 impl<K: AsRef<[u8]>> Request<'_, Touch<'_, K>> {
     options! { Touch:
+        expires_at(time: SystemTime);
+        if_value(value: impl AsRef<[u8]>);
         timeout(timeout: Duration);
         ttl(ttl: Duration);
     }

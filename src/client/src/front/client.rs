@@ -15,14 +15,17 @@ use super::announcements::listen;
 use super::attempt::{TRACE, To};
 use super::config::{ClientConfig, Credential};
 use super::handle::Client;
+use super::lock::{Election, Lock};
 use super::maps::refresh_periodically;
 use super::multi::{MultiDelete, MultiGet, MultiPut, PutItem};
 use super::near::Near;
 use super::ops::{Delete, Get, Incr, Put, Touch};
+use super::prefix::DeletePrefix;
 use super::scan::Scan;
 use super::seeds::{Resolve, Resolver};
 use super::state::{FOREVER, Inner, Settings};
 use super::tls::Identity;
+use super::transaction::{Transact, Update};
 use super::watch::Watch;
 use crate::core::consistency::Consistency;
 use crate::core::error::{ConnectError, Error, NotSent};
@@ -31,6 +34,7 @@ use crate::core::metrics::Metrics;
 use crate::core::reply::{Meta, NodeStats};
 use crate::core::retry::RetryPolicy;
 use crate::core::session::SessionToken;
+use crate::core::transaction::Transaction;
 
 /// Time allowed for a request unless set otherwise.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -72,6 +76,7 @@ impl Client {
             inner: Arc::clone(&self.inner),
             sessions: Some(Arc::default()),
             near: self.near.clone(),
+            hints: Arc::clone(&self.hints),
         }
     }
 
@@ -176,6 +181,82 @@ impl Client {
     /// Removes several entries: a result per key, in the order given, and no atomicity across them.
     pub fn multi_delete<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>) -> MultiDelete<'_, K> {
         MultiDelete::new(self, keys.into_iter().collect())
+    }
+
+    /// Executes a transaction atomically. One that only reads is linearizable, and does not go through the log.
+    ///
+    /// ```no_run
+    /// # async fn example(client: generation_client::Client) -> Result<(), generation_client::Error> {
+    /// use generation_client::{Condition, Op, Transaction};
+    ///
+    /// let order = Transaction::new()
+    ///     .when("{shop}:order:7", Condition::Absent)
+    ///     .then(Op::incr("{shop}:stock", -1).at_least(0))
+    ///     .then(Op::put("{shop}:order:7", "placed"))
+    ///     .otherwise(Op::get("{shop}:order:7"));
+    /// let reply = client.transaction(&order).await?;
+    /// println!("new: {}, results: {:?}", reply.succeeded, reply.results);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub const fn transaction<'c>(&'c self, transaction: &'c Transaction) -> Transact<'c> {
+        Transact::new(self, transaction)
+    }
+
+    /// Reads keys of one slot, computes writes from them, and commits those if the keys are unchanged. It retries on conflict; see
+    /// [`Update::run`].
+    ///
+    /// ```no_run
+    /// # async fn example(client: generation_client::Client) -> Result<(), generation_client::Error> {
+    /// use generation_client::{Error, Op};
+    ///
+    /// let update = client.update(["log"]).run(|entries, writes| {
+    ///     let old = entries[0].as_ref().map_or(&[][..], |entry| &entry.value);
+    ///     writes.push(Op::put("log", [old, b"one more line\n"].concat()));
+    ///     Ok::<_, Error>(())
+    /// });
+    /// update.await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn update<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>) -> Update<'_, K> {
+        Update::new(self, keys.into_iter().collect())
+    }
+
+    /// Removes all keys that begin with `prefix`, which must not be empty, and returns their number.
+    ///
+    /// The nodes do the work in bounded steps, and it goes on after a failover. It is not atomic: every key that was present at the start
+    /// and not written since is gone at the end, and one written meanwhile may or may not be.
+    pub fn delete_prefix(&self, prefix: impl AsRef<[u8]>) -> DeletePrefix<'_> {
+        DeletePrefix::new(self, Some(prefix.as_ref().to_vec()))
+    }
+
+    /// As [`Client::delete_prefix`], for every key.
+    pub const fn delete_all(&self) -> DeletePrefix<'_> {
+        DeletePrefix::new(self, None)
+    }
+
+    /// A lock, kept in the key `name`. Its entry is pinned, so it is never evicted, and it expires if its holder dies.
+    ///
+    /// ```no_run
+    /// # async fn write_report(token: u64) {}
+    /// # async fn example(client: generation_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// let guard = client.lock("locks/report").acquire().await?;
+    /// tokio::select! {
+    ///     () = write_report(guard.token()) => {}
+    ///     lost = guard.lost() => return Err(lost.into()),
+    /// }
+    /// guard.release().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn lock(&self, name: impl AsRef<[u8]>) -> Lock {
+        Lock::new(self, name.as_ref())
+    }
+
+    /// A leader election, kept in the key `name`.
+    pub fn election(&self, name: impl AsRef<[u8]>) -> Election {
+        Election(self.lock(name))
     }
 
     /// Lists keys, of the whole cluster or of one shard.
@@ -703,6 +784,7 @@ impl ClientBuilder {
             inner,
             sessions: None,
             near,
+            hints: Arc::default(),
         })
     }
 }

@@ -60,7 +60,7 @@ impl Inner {
         let mut attempts = Attempts::new(allowed, false).tolerating_mismatches(self.mismatches(to));
         let is_read = matches!(
             operation,
-            Operation::Get { .. } | Operation::Keys(_) | Operation::Entries(_)
+            Operation::Get { .. } | Operation::TxnRead(_) | Operation::Keys(_) | Operation::Entries(_)
         );
         if is_read {
             attempts = attempts.of_read();
@@ -152,7 +152,7 @@ impl Inner {
     /// one, as long as there is spare retry budget.
     pub(super) fn until(&self, operation: &Operation<'_>, begun: Instant, deadline: Instant) -> Instant {
         let timeout = match operation {
-            Operation::Get { .. } | Operation::MultiGet(_) => READ_ATTEMPT_TIMEOUT,
+            Operation::Get { .. } | Operation::MultiGet(_) | Operation::TxnRead(_) => READ_ATTEMPT_TIMEOUT,
             // A page can be megabytes.
             Operation::Keys(_) | Operation::Entries(_) => {
                 READ_ATTEMPT_TIMEOUT.max(deadline.saturating_duration_since(begun) / 2)

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use super::hints::Hints;
 use super::near::Near;
 use super::once::Sessions;
 use super::state::Inner;
@@ -18,6 +19,8 @@ pub struct Client {
     pub(super) sessions: Option<Arc<Sessions>>,
     /// The near cache, if configured.
     pub(super) near: Option<Arc<Near>>,
+    /// The watches of its locks.
+    pub(super) hints: Arc<Hints>,
 }
 
 impl fmt::Debug for Client {

@@ -7,8 +7,8 @@
 //! | transport | [`config`], [`tls`], [`mtu`], [`probe`], [`health`], [`mailbox`], [`streams`], [`connection`], [`pool`], [`answer`] |
 //! | cluster state | [`seeds`], [`state`], [`leaders`], [`maps`], [`announcements`] |
 //! | requests | [`attempt`], [`targets`], [`hedging`], [`dispatch`], [`get`], [`once`], [`scatter`] |
-//! | listing and watching | [`options`], [`scan`], [`feeds`], [`watch`], [`near`] |
-//! | interface | [`handle`], [`ops`], [`multi`], [`client`], [`blocking`] |
+//! | listing and watching | [`options`], [`scan`], [`feeds`], [`watch`], [`near`], [`hints`] |
+//! | interface | [`handle`], [`transaction`], [`ops`], [`multi`], [`prefix`], [`lease`], [`lock`], [`client`], [`blocking`] |
 
 mod announcements;
 mod answer;
@@ -23,7 +23,10 @@ mod get;
 mod handle;
 mod health;
 mod hedging;
+mod hints;
 mod leaders;
+mod lease;
+mod lock;
 mod mailbox;
 mod maps;
 mod mtu;
@@ -33,6 +36,7 @@ mod once;
 mod ops;
 mod options;
 mod pool;
+mod prefix;
 mod probe;
 mod scan;
 mod scatter;
@@ -41,16 +45,21 @@ mod state;
 mod streams;
 mod targets;
 mod tls;
+mod transaction;
 mod watch;
 
 pub use client::ClientBuilder;
 pub use config::{ClientConfig, ConfigError, Credential};
 pub use feeds::{Change, ChangeKind, WatchEvent};
 pub use handle::Client;
+pub use lease::{LockGuard, LockLost};
+pub use lock::{Election, Holder, Lock, Observer};
 pub use mtu::probed_udp_payload;
 pub use multi::{Item, MultiDelete, MultiGet, MultiPut, PutItem};
 pub use ops::{Delete, Get, Incr, Put, Touch};
+pub use prefix::{DeletePrefix, DeletePrefixError};
 pub use scan::{Cursor, ParseCursorError, Scan, ScanPage, ScanStream};
 pub use seeds::{Resolve, Resolving};
 pub use tls::Refused;
+pub use transaction::{Transact, Update};
 pub use watch::{Watch, WatchStream};

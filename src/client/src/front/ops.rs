@@ -1,19 +1,24 @@
 //! Requests about one key: each is a value that gathers options and runs when it is awaited.
 
 use std::future::IntoFuture;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use generation_proto::{Condition, Operation, RequestOptions};
+use generation_proto::txn::Expiry;
+use generation_proto::{Condition as Wire, Operation, RequestOptions};
 
 use super::answer::Answer;
-use super::attempt::{To, request_len};
 use super::dispatch::check_key;
 use super::handle::Client;
 use super::options::{Sending, common_options, read_options, ttl_ms};
+use super::transaction::{self, execute_alone};
 use crate::core::consistency::Consistency;
 use crate::core::error::{Error, Rejected};
-use crate::core::reply::{GetReply, WriteReply};
+use crate::core::reply::{GetReply, SwapReply, WriteReply};
 use crate::core::session::SessionToken;
+use crate::core::transaction::{Condition, Op};
+
+/// A write with an option that only a transaction's operation has. Other writes keep their shorter encoding.
+type Extended = Option<Box<Op>>;
 
 /// A read of one entry; see [`Client::get`].
 #[must_use = "a request is sent when it is awaited"]
@@ -79,6 +84,7 @@ pub struct Put<'c, K, V> {
     key: K,
     value: V,
     options: RequestOptions,
+    extended: Extended,
     timeout: Option<Duration>,
 }
 
@@ -89,6 +95,7 @@ impl<'c, K: AsRef<[u8]>, V: AsRef<[u8]>> Put<'c, K, V> {
             key,
             value,
             options: RequestOptions::default(),
+            extended: None,
             timeout: None,
         }
     }
@@ -98,12 +105,15 @@ impl<'c, K: AsRef<[u8]>, V: AsRef<[u8]>> Put<'c, K, V> {
     /// Time until the entry expires, in whole milliseconds and at least one, counted by the cluster from when it takes the write.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.options.ttl_ms = Some(ttl_ms(ttl));
+        if let Some(op) = &mut self.extended {
+            op.expiry = None;
+        }
         self
     }
 
     /// Writes only if the key is absent; else [`Rejected::ConditionFailed`].
     pub const fn if_absent(mut self) -> Self {
-        self.options.condition = Condition::IfAbsent;
+        self.options.condition = Wire::IfAbsent;
         self
     }
 
@@ -113,10 +123,55 @@ impl<'c, K: AsRef<[u8]>, V: AsRef<[u8]>> Put<'c, K, V> {
         self
     }
 
+    /// Writes only if the key exists; else [`Rejected::ConditionFailed`].
+    pub fn if_present(self) -> Self {
+        self.extend(|op| op.only_if(Condition::Present))
+    }
+
+    /// Writes only if the entry has this value; else [`Rejected::ConditionFailed`].
+    pub fn if_value(self, value: impl AsRef<[u8]>) -> Self {
+        self.extend(|op| op.only_if(Condition::value(value)))
+    }
+
+    /// Sets the expiry to a time on the clock of the shard's leader. A time in the past deletes the entry.
+    pub fn expires_at(self, time: SystemTime) -> Self {
+        self.extend(|op| op.expires_at(time))
+    }
+
+    /// Keeps the expiry and the pin of the entry that is replaced.
+    pub fn keep_ttl(self) -> Self {
+        self.extend(Op::keep_ttl)
+    }
+
+    /// Exempts the entry from eviction. It needs an expiry, and pinned entries may take a quarter of a shard's budget.
+    pub fn pinned(self) -> Self {
+        self.extend(Op::pinned)
+    }
+
     /// Sends it.
     pub async fn send(self) -> Result<WriteReply, Error> {
+        if let Some(op) = self.extended {
+            return Ok(write_extended(self.client, op, self.options, self.timeout).await?.write);
+        }
         let (key, value) = (self.key.as_ref(), self.value.as_ref());
         write(self.client, Operation::Put { key, value }, self.options, self.timeout).await
+    }
+
+    /// Sends it, and returns the value that it replaced.
+    #[expect(clippy::missing_panics_doc, reason = "`extend` sets the operation")]
+    pub async fn swap(self) -> Result<SwapReply, Error> {
+        let request = self.extend(Op::returning_previous);
+        let op = request.extended.expect("invariant: the request was just extended");
+        write_extended(request.client, op, request.options, request.timeout).await
+    }
+
+    fn extend(mut self, option: impl FnOnce(Op) -> Op) -> Self {
+        let op = self
+            .extended
+            .take()
+            .map_or_else(|| Op::put(&self.key, &self.value), |op| *op);
+        self.extended = Some(Box::new(option(op)));
+        self
     }
 }
 
@@ -140,6 +195,7 @@ pub struct Delete<'c, K> {
     client: &'c Client,
     key: K,
     options: RequestOptions,
+    extended: Extended,
     timeout: Option<Duration>,
 }
 
@@ -149,6 +205,7 @@ impl<'c, K: AsRef<[u8]>> Delete<'c, K> {
             client,
             key,
             options: RequestOptions::default(),
+            extended: None,
             timeout: None,
         }
     }
@@ -157,18 +214,46 @@ impl<'c, K: AsRef<[u8]>> Delete<'c, K> {
 
     /// Removes it only if it has this version; else [`Rejected::ConditionFailed`].
     pub const fn if_version(mut self, version: u64) -> Self {
-        self.options.condition = Condition::IfVersion(version);
+        self.options.condition = Wire::IfVersion(version);
         self
+    }
+
+    /// Removes it only if the entry has this value; else [`Rejected::ConditionFailed`].
+    pub fn if_value(self, value: impl AsRef<[u8]>) -> Self {
+        self.extend(|op| op.only_if(Condition::value(value)))
     }
 
     /// Sends it. [`WriteReply::found`] says whether there was an entry.
     pub async fn send(self) -> Result<WriteReply, Error> {
-        if self.options.condition == Condition::IfVersion(0) {
-            let reason = "version 0 means absent, and an absent key cannot be deleted: pass the version that was read";
-            return Err(Rejected::InvalidArgument(reason.to_owned()).into());
+        self.check()?;
+        if let Some(op) = self.extended {
+            return Ok(write_extended(self.client, op, self.options, self.timeout).await?.write);
         }
         let key = self.key.as_ref();
         write(self.client, Operation::Delete { key }, self.options, self.timeout).await
+    }
+
+    /// Sends it, and returns the value that it removed.
+    #[expect(clippy::missing_panics_doc, reason = "`extend` sets the operation")]
+    pub async fn take(self) -> Result<SwapReply, Error> {
+        self.check()?;
+        let request = self.extend(Op::returning_previous);
+        let op = request.extended.expect("invariant: the request was just extended");
+        write_extended(request.client, op, request.options, request.timeout).await
+    }
+
+    fn check(&self) -> Result<(), Rejected> {
+        if self.options.condition == Wire::IfVersion(0) {
+            let reason = "version 0 means absent, and an absent key cannot be deleted: pass the version that was read";
+            return Err(Rejected::InvalidArgument(reason.to_owned()));
+        }
+        Ok(())
+    }
+
+    fn extend(mut self, option: impl FnOnce(Op) -> Op) -> Self {
+        let op = self.extended.take().map_or_else(|| Op::delete(&self.key), |op| *op);
+        self.extended = Some(Box::new(option(op)));
+        self
     }
 }
 
@@ -188,6 +273,7 @@ pub struct Incr<'c, K> {
     client: &'c Client,
     key: K,
     delta: i64,
+    extended: Extended,
     timeout: Option<Duration>,
 }
 
@@ -197,17 +283,52 @@ impl<'c, K: AsRef<[u8]>> Incr<'c, K> {
             client,
             key,
             delta,
+            extended: None,
             timeout: None,
         }
     }
 
     common_options!();
 
+    /// The time to live of a counter that this increment creates. An existing one keeps its own.
+    pub fn ttl(self, ttl: Duration) -> Self {
+        self.extend(|op| op.ttl(ttl))
+    }
+
+    /// As [`Incr::ttl`], with a time on the clock of the shard's leader.
+    pub fn expires_at(self, time: SystemTime) -> Self {
+        self.extend(|op| op.expires_at(time))
+    }
+
+    /// Refuses a smaller result with [`Rejected::OutOfBounds`].
+    pub fn at_least(self, min: i64) -> Self {
+        self.extend(|op| op.at_least(min))
+    }
+
+    /// Refuses a larger result with [`Rejected::OutOfBounds`].
+    pub fn at_most(self, max: i64) -> Self {
+        self.extend(|op| op.at_most(max))
+    }
+
     /// Sends it. [`WriteReply::counter`] is the number after it.
     pub async fn send(self) -> Result<WriteReply, Error> {
+        if let Some(op) = self.extended {
+            return Ok(write_extended(self.client, op, RequestOptions::default(), self.timeout)
+                .await?
+                .write);
+        }
         let (key, delta) = (self.key.as_ref(), self.delta);
         let operation = Operation::Incr { key, delta };
         write(self.client, operation, RequestOptions::default(), self.timeout).await
+    }
+
+    fn extend(mut self, option: impl FnOnce(Op) -> Op) -> Self {
+        let op = self
+            .extended
+            .take()
+            .map_or_else(|| Op::incr(&self.key, self.delta), |op| *op);
+        self.extended = Some(Box::new(option(op)));
+        self
     }
 }
 
@@ -227,6 +348,7 @@ pub struct Touch<'c, K> {
     client: &'c Client,
     key: K,
     options: RequestOptions,
+    extended: Extended,
     timeout: Option<Duration>,
 }
 
@@ -236,6 +358,7 @@ impl<'c, K: AsRef<[u8]>> Touch<'c, K> {
             client,
             key,
             options: RequestOptions::default(),
+            extended: None,
             timeout: None,
         }
     }
@@ -245,13 +368,35 @@ impl<'c, K: AsRef<[u8]>> Touch<'c, K> {
     /// Time until the entry expires, in whole milliseconds and at least one. Without it the entry will not expire.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.options.ttl_ms = Some(ttl_ms(ttl));
+        if let Some(op) = &mut self.extended {
+            op.expiry = None;
+        }
         self
+    }
+
+    /// Sets the expiry to a time on the clock of the shard's leader. A time in the past deletes the entry.
+    pub fn expires_at(self, time: SystemTime) -> Self {
+        self.extend(|op| op.expires_at(time))
+    }
+
+    /// Changes it only if the entry has this value; else [`Rejected::ConditionFailed`].
+    pub fn if_value(self, value: impl AsRef<[u8]>) -> Self {
+        self.extend(|op| op.only_if(Condition::value(value)))
     }
 
     /// Sends it. [`WriteReply::found`] says whether there was an entry.
     pub async fn send(self) -> Result<WriteReply, Error> {
+        if let Some(op) = self.extended {
+            return Ok(write_extended(self.client, op, self.options, self.timeout).await?.write);
+        }
         let key = self.key.as_ref();
         write(self.client, Operation::Touch { key }, self.options, self.timeout).await
+    }
+
+    fn extend(mut self, option: impl FnOnce(Op) -> Op) -> Self {
+        let op = self.extended.take().map_or_else(|| Op::touch(&self.key), |op| *op);
+        self.extended = Some(Box::new(option(op)));
+        self
     }
 }
 
@@ -264,10 +409,10 @@ impl<'c, K: AsRef<[u8]> + Send + Sync + 'c> IntoFuture for Touch<'c, K> {
     }
 }
 
-const fn if_version(version: u64) -> Condition {
+const fn if_version(version: u64) -> Wire {
     match version {
-        0 => Condition::IfAbsent,
-        version => Condition::IfVersion(version),
+        0 => Wire::IfAbsent,
+        version => Wire::IfVersion(version),
     }
 }
 
@@ -277,20 +422,41 @@ async fn write(
     options: RequestOptions,
     timeout: Option<Duration>,
 ) -> Result<WriteReply, Error> {
-    let inner = &client.inner;
     let key = operation.key().expect("invariant: every write here is about one key");
     check_key(key)?;
-    let to = To::Shard(inner.shard_of(key));
-    let answer = match &client.sessions {
-        None => inner.call(to, operation, options, None, timeout).await?,
-        Some(sessions) => {
-            let allowed = inner.allowed(timeout);
-            let (shard, len) = (inner.shard_of(key), request_len(&operation));
-            let call = inner.call_once(sessions, shard, 1, operation, len, options, allowed, |_| None);
-            Box::pin(call).await.map_err(|unanswered| unanswered.error)?
-        }
-    };
+    let answer = transaction::write(client, client.inner.shard_of(key), operation, options, timeout).await?;
     write_reply(&operation, &answer)
+}
+
+/// Sends a write as a transaction of one operation. The future is boxed, so that it does not make every write's future larger.
+fn write_extended(
+    client: &Client,
+    op: Box<Op>,
+    options: RequestOptions,
+    timeout: Option<Duration>,
+) -> Sending<'_, Result<SwapReply, Error>> {
+    Box::pin(async move {
+        let mut op = match options.condition {
+            Wire::None => *op,
+            Wire::IfAbsent => op.only_if(Condition::Absent),
+            Wire::IfVersion(version) => op.only_if(Condition::version(version)),
+        };
+        op.expiry = op.expiry.or(options.ttl_ms.map(Expiry::After));
+        let (result, mut meta) = execute_alone(client, &op, timeout).await?;
+        if result.version != 0 {
+            meta.version = result.version;
+        }
+        Ok(SwapReply {
+            previous: result.value,
+            previous_version: result.previous_version,
+            write: WriteReply {
+                found: result.found,
+                counter: result.counter,
+                expires_at_ms: result.expires_at_ms,
+                meta,
+            },
+        })
+    })
 }
 
 fn write_reply(operation: &Operation<'_>, answer: &Answer) -> Result<WriteReply, Error> {

@@ -1,7 +1,8 @@
 //! Options and types that the request builders share.
 
 use std::pin::Pin;
-use std::time::Duration;
+
+pub(super) use crate::core::transaction::whole_ms as ttl_ms;
 
 /// The boxed future of an awaited request. Calling `send` instead avoids the allocation.
 pub(super) type Sending<'c, T> = Pin<Box<dyn Future<Output = T> + Send + 'c>>;
@@ -60,8 +61,3 @@ macro_rules! database_option {
 }
 
 pub(super) use {common_options, database_option, read_options};
-
-/// A TTL in its wire form: whole milliseconds, at least one.
-pub(super) fn ttl_ms(ttl: Duration) -> u64 {
-    u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1)
-}
