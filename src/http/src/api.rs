@@ -2,18 +2,22 @@
 
 mod batch;
 mod body;
+mod document;
 mod idempotency;
 mod kv;
 mod openapi;
 mod params;
+mod prefix;
 mod row;
 mod scan;
 mod status;
+mod txn;
 mod watch;
 
 use axum::Router;
 use axum::routing::{get, post};
 
+pub use self::document::{TransactionResults, parse_transaction};
 use crate::state::AppState;
 
 pub(crate) fn routes() -> Router<AppState> {
@@ -30,7 +34,8 @@ pub(crate) fn routes() -> Router<AppState> {
     }
     router
         .route("/v1/batch", post(batch::batch))
-        .route("/v1/keys", get(scan::keys))
+        .route("/v1/txn", post(txn::txn))
+        .route("/v1/keys", get(scan::keys).delete(prefix::delete_prefix))
         .route("/v1/entries", get(scan::entries))
         .route("/v1/watch", get(watch::watch))
         .route("/v1/status", get(status::status))

@@ -163,6 +163,20 @@ impl From<ReplyError> for ApiError {
     }
 }
 
+impl From<generation_client::Rejected> for ApiError {
+    fn from(error: generation_client::Rejected) -> Self {
+        let error = generation_client::Error::from(error);
+        let status = match error.code() {
+            "condition_failed" => StatusCode::PRECONDITION_FAILED,
+            "not_a_number" | "overflow" | "out_of_bounds" => StatusCode::CONFLICT,
+            "out_of_memory" | "pin_limit" => StatusCode::INSUFFICIENT_STORAGE,
+            "key_too_large" | "value_too_large" | "transaction_too_large" => StatusCode::PAYLOAD_TOO_LARGE,
+            _ => StatusCode::BAD_REQUEST,
+        };
+        Self::new(status, error.code(), error.to_string())
+    }
+}
+
 impl From<generation_client::Error> for ApiError {
     fn from(error: generation_client::Error) -> Self {
         let status = match error {

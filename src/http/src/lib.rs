@@ -28,6 +28,7 @@ mod state;
 mod trace;
 mod watchers;
 
+pub use api::{TransactionResults, parse_transaction};
 pub use caller::Caller;
 pub use error::{ApiError, Outcome};
 pub use pipe::{Answer, Mailbox};

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::marker::PhantomData;
 use std::sync::Mutex;
 
 use axum::extract::{Request, State};
@@ -10,7 +11,7 @@ use futures_util::{StreamExt as _, stream};
 use generation_client::Consistency;
 use generation_proto::{Condition, Operation, RequestOptions, ShardSession};
 use http::{StatusCode, header};
-use serde::de::{Deserializer, Error as _, SeqAccess, Visitor};
+use serde::de::{DeserializeOwned, Deserializer, Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use utoipa::ToSchema;
@@ -36,14 +37,14 @@ pub(super) const PARAMS: &[Param] = &[CONSISTENCY, SESSION_TOKEN, TIMEOUT, IDEMP
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct Batch {
-    #[serde(deserialize_with = "bounded")]
+    #[serde(deserialize_with = "bounded::<_, _, MAX_OPERATIONS>")]
     #[schema(max_items = 1000)]
     operations: Vec<Item>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-enum Verb {
+pub(super) enum Verb {
     Get,
     Put,
     Delete,
@@ -142,7 +143,7 @@ pub(super) async fn batch(
     }
     let sessions = Sessions::of(&parts.headers, caller.identity())?;
     let mut received = body::read(&state, &parts.headers, body).await?;
-    let batch = parse(&std::mem::take(&mut received.bytes)).map_err(|error| {
+    let batch: Batch = parse(&std::mem::take(&mut received.bytes)).map_err(|error| {
         let error: String = error.to_string().chars().take(300).collect();
         ApiError::invalid(format!(
             "the body must be {{\"operations\": [{{\"op\": …, \"key\": …}}]}}: {error}"
@@ -188,6 +189,19 @@ pub(super) async fn batch(
     Ok(([(header::CONTENT_TYPE, "application/json")], json).into_response())
 }
 
+impl Verb {
+    /// Refuses a field that is set and does not go with this verb. Each is a name, whether it is set, and the verbs that take it.
+    pub(super) fn check(self, fields: &[(&str, bool, &[Self])]) -> Result<(), ApiError> {
+        match fields
+            .iter()
+            .find(|(_, is_set, verbs)| *is_set && !verbs.contains(&self))
+        {
+            Some((name, ..)) => Err(ApiError::invalid(format!("`{name}` does not go with this `op`"))),
+            None => Ok(()),
+        }
+    }
+}
+
 impl Item {
     fn validate(self, consistency: &Consistency, routes: &Routes) -> Result<Step, ApiError> {
         use Verb::{Delete, Get, Incr, Put, Touch};
@@ -198,12 +212,7 @@ impl Item {
             ("if_version", self.if_version.is_some(), &[Put, Delete]),
             ("by", self.by.is_some(), &[Incr]),
         ];
-        if let Some((name, ..)) = fields
-            .iter()
-            .find(|(_, is_set, verbs)| *is_set && !verbs.contains(&self.op))
-        {
-            return Err(ApiError::invalid(format!("`{name}` does not go with this `op`")));
-        }
+        self.op.check(&fields)?;
         let key = binary("key", self.key, self.key_b64)?;
         params::check_key(&key)?;
         let shard = routes.slots.shard_of(&key);
@@ -344,12 +353,12 @@ impl Run<'_> {
 }
 
 /// Skips the byte order mark that Windows tools write.
-fn parse(json: &[u8]) -> serde_json::Result<Batch> {
+pub(super) fn parse<T: DeserializeOwned>(json: &[u8]) -> serde_json::Result<T> {
     serde_json::from_slice(json.strip_prefix("\u{feff}".as_bytes()).unwrap_or(json))
 }
 
 /// A field that is given as text or, under `NAME_b64`, in base64.
-fn binary(name: &str, text: Option<String>, encoded: Option<String>) -> Result<Vec<u8>, ApiError> {
+pub(super) fn binary(name: &str, text: Option<String>, encoded: Option<String>) -> Result<Vec<u8>, ApiError> {
     match (text, encoded) {
         (Some(text), None) => Ok(text.into_bytes()),
         (None, Some(encoded)) => params::from_base64(&format!("{name}_b64"), encoded.as_bytes()),
@@ -358,21 +367,23 @@ fn binary(name: &str, text: Option<String>, encoded: Option<String>) -> Result<V
 }
 
 /// Stops at the first operation too many, before a long list takes memory.
-fn bounded<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Item>, D::Error> {
-    struct Items;
+pub(super) fn bounded<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(
+    deserializer: D,
+) -> Result<Vec<T>, D::Error> {
+    struct Items<T>(usize, PhantomData<T>);
 
-    impl<'de> Visitor<'de> for Items {
-        type Value = Vec<Item>;
+    impl<'de, T: Deserialize<'de>> Visitor<'de> for Items<T> {
+        type Value = Vec<T>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
             f.write_str("a list of operations")
         }
 
-        fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Vec<Item>, A::Error> {
+        fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Vec<T>, A::Error> {
             let mut items = Vec::new();
             while let Some(item) = list.next_element()? {
-                if items.len() == MAX_OPERATIONS {
-                    return Err(A::Error::custom(format!("more than {MAX_OPERATIONS} operations")));
+                if items.len() == self.0 {
+                    return Err(A::Error::custom(format!("more than {} operations", self.0)));
                 }
                 items.push(item);
             }
@@ -380,5 +391,5 @@ fn bounded<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Item>, D::E
         }
     }
 
-    deserializer.deserialize_seq(Items)
+    deserializer.deserialize_seq(Items(MAX, PhantomData))
 }

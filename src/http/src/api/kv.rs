@@ -1,19 +1,30 @@
 //! Operations on one key.
 
+use std::sync::Arc;
+
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse as _, Response};
+use bytes::BytesMut;
+use generation_client::{Op, Rejected};
+use generation_proto::txn::TxnReply;
 use generation_proto::{Condition, Operation, Reply, RequestOptions, ShardSession, Status};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 
 use super::body;
+use super::document::Options;
 use super::idempotency::{self, IDEMPOTENCY_KEY, Sessions};
-use super::params::{self, CONSISTENCY, IF_MATCH, KEY, KEY_B64, Kind, Param, Query, SESSION_TOKEN, TIMEOUT, TTL};
+use super::params::{
+    self, BASE64, CONSISTENCY, IF_MATCH, KEY, KEY_B64, Kind, Param, Query, SESSION_TOKEN, TIMEOUT, TTL,
+};
 use super::row::{self, Row};
 use crate::caller::Caller;
 use crate::error::{ApiError, ErrorBody};
+use crate::pipe::Answer;
 use crate::state::{AppState, Routes};
+
+const TTL_HEADER: HeaderName = HeaderName::from_static("generation-ttl-ms");
 
 const BY: Param = Param::query("by", Kind::Integer(i64::MIN), "The amount to add; 1 by default.");
 const IF_ABSENT: Param = Param::header("If-None-Match", r"^\*$", "Only if the key does not exist.");
@@ -22,12 +33,71 @@ const IF_CHANGED: Param = Param::header(
     "",
     "ETags. If the entry has one of them, the answer is 304.",
 );
+const EXPIRES_AT: Param = Param::query(
+    "expires_at_ms",
+    Kind::Integer(params::MIN_EXPIRES_AT_MS.cast_signed()),
+    "The expiry in milliseconds since the Unix epoch, instead of `ttl`. A time in the past deletes the entry.",
+);
+const KEEP_TTL: Param = Param::query("keep_ttl", Kind::Flag, "Keep the entry's expiry, instead of `ttl`.");
+const PIN: Param = Param::query("pin", Kind::Flag, "Never evict the entry. It needs an expiry.");
+const PREVIOUS: Param = Param::query("previous", Kind::Flag, "Return the value from before the write.");
+const IF_PRESENT: Param = Param::query("if_present", Kind::Flag, "Only if the key exists.");
+const IF_VALUE: Param = Param::query("if_value", Kind::Text, "Only if the entry has this value.");
+const IF_VALUE_B64: Param = Param::query("if_value_b64", BASE64, "That value in base64, instead of `if_value`.");
+const MIN: Param = Param::query("min", Kind::Integer(i64::MIN), "The smallest result allowed.");
+const MAX: Param = Param::query("max", Kind::Integer(i64::MIN), "The largest result allowed.");
+
+/// The parameters that only a transaction's operation can carry. A write without them keeps its shorter encoding.
+const EXTENDED: &[Param] = &[
+    EXPIRES_AT,
+    KEEP_TTL,
+    PIN,
+    PREVIOUS,
+    IF_PRESENT,
+    IF_VALUE,
+    IF_VALUE_B64,
+    MIN,
+    MAX,
+];
 
 pub(super) const GET: &[Param] = &[KEY, KEY_B64, CONSISTENCY, SESSION_TOKEN, TIMEOUT, IF_MATCH, IF_CHANGED];
-pub(super) const PUT: &[Param] = &[KEY, KEY_B64, TTL, TIMEOUT, IF_MATCH, IF_ABSENT, IDEMPOTENCY_KEY];
-pub(super) const DELETE: &[Param] = &[KEY, KEY_B64, TIMEOUT, IF_MATCH, IDEMPOTENCY_KEY];
-pub(super) const INCR: &[Param] = &[KEY, KEY_B64, BY, TIMEOUT, IDEMPOTENCY_KEY];
-pub(super) const TOUCH: &[Param] = &[KEY, KEY_B64, TTL, TIMEOUT, IDEMPOTENCY_KEY];
+pub(super) const PUT: &[Param] = &[
+    KEY,
+    KEY_B64,
+    TTL,
+    EXPIRES_AT,
+    KEEP_TTL,
+    PIN,
+    PREVIOUS,
+    IF_PRESENT,
+    IF_VALUE,
+    IF_VALUE_B64,
+    TIMEOUT,
+    IF_MATCH,
+    IF_ABSENT,
+    IDEMPOTENCY_KEY,
+];
+pub(super) const DELETE: &[Param] = &[
+    KEY,
+    KEY_B64,
+    PREVIOUS,
+    IF_VALUE,
+    IF_VALUE_B64,
+    TIMEOUT,
+    IF_MATCH,
+    IDEMPOTENCY_KEY,
+];
+pub(super) const INCR: &[Param] = &[KEY, KEY_B64, BY, TTL, EXPIRES_AT, MIN, MAX, TIMEOUT, IDEMPOTENCY_KEY];
+pub(super) const TOUCH: &[Param] = &[
+    KEY,
+    KEY_B64,
+    TTL,
+    EXPIRES_AT,
+    IF_VALUE,
+    IF_VALUE_B64,
+    TIMEOUT,
+    IDEMPOTENCY_KEY,
+];
 
 /// Raw bytes.
 #[derive(utoipa::ToSchema)]
@@ -81,7 +151,7 @@ pub(super) async fn get(State(state): State<AppState>, caller: Caller, request: 
     describe(headers, &reply, &*state.routes(&caller, reply.meta.map_epoch).await?);
     if let Some(at) = reply.options.expires_at_ms {
         let left = at.saturating_sub(reply.meta.server_time_ms);
-        headers.insert(const { HeaderName::from_static("generation-ttl-ms") }, left.into());
+        headers.insert(TTL_HEADER, left.into());
         headers.insert(const { HeaderName::from_static("generation-expires-at-ms") }, at.into());
     }
     if answer.status() == Some(Status::Ok) {
@@ -98,6 +168,7 @@ pub(super) async fn get(State(state): State<AppState>, caller: Caller, request: 
     request_body(content = inline(Option<Octets>), content_type = "application/octet-stream"),
     responses(
         (status = 200, description = "The value was written.", body = Row),
+        (status = 410, description = "A retry with `previous`: the write was executed, but the value was too long to keep.", body = ErrorBody),
         (status = 412, description = "The condition does not hold. `ETag` is the current version.", body = ErrorBody),
     ),
 )]
@@ -111,6 +182,9 @@ pub(super) async fn put(State(state): State<AppState>, caller: Caller, request: 
         ..RequestOptions::default()
     };
     let value = body::read(&state, &parts.headers, body).await?;
+    if query.has_any(EXTENDED) {
+        return write_extended(&state, &caller, &parts.headers, &query, Op::put(&key, &value.bytes)).await;
+    }
     let operation = Operation::Put {
         key: &key,
         value: &value.bytes,
@@ -121,6 +195,7 @@ pub(super) async fn put(State(state): State<AppState>, caller: Caller, request: 
 /// Delete an entry.
 #[utoipa::path(delete, path = "/v1/kv/{key}", responses(
     (status = 200, description = "The entry was deleted.", body = Row),
+    (status = 410, description = "A retry with `previous`: the write was executed, but the value was too long to keep.", body = ErrorBody),
     (status = 404, description = "The key does not exist.", body = ErrorBody),
     (status = 412, description = "The condition does not hold. `ETag` is the current version.", body = ErrorBody),
 ))]
@@ -139,6 +214,9 @@ pub(super) async fn delete(
     if options.condition == Condition::IfAbsent {
         return Err(ApiError::invalid("DELETE does not take If-None-Match"));
     }
+    if query.has_any(EXTENDED) {
+        return write_extended(&state, &caller, &parts.headers, &query, Op::delete(&key)).await;
+    }
     write(
         &state,
         &caller,
@@ -151,10 +229,10 @@ pub(super) async fn delete(
 
 /// Add to a counter.
 ///
-/// A missing key counts as 0. The time to live is kept.
+/// A missing key counts as 0. `ttl` applies only to a counter that this request creates.
 #[utoipa::path(post, path = "/v1/incr/{key}", responses(
     (status = 200, description = "`value` is the new number.", body = Row),
-    (status = 409, description = "The value is not a number, or the result overflows 64 bits.", body = ErrorBody),
+    (status = 409, description = "The value is not a number, or the result overflows 64 bits or passes `min` or `max`.", body = ErrorBody),
 ))]
 pub(super) async fn incr(
     State(state): State<AppState>,
@@ -166,6 +244,9 @@ pub(super) async fn incr(
     let (key, caller) = (query.key(&parts.uri)?, query.timed(caller)?);
     let delta = query.get(BY, "a 64-bit integer")?.unwrap_or(1);
     expect_plain(&state, &parts.headers, body).await?;
+    if query.has_any(EXTENDED) || query.has_any(&[TTL]) {
+        return write_extended(&state, &caller, &parts.headers, &query, Op::incr(&key, delta)).await;
+    }
     let operation = Operation::Incr { key: &key, delta };
     write(&state, &caller, &parts.headers, operation, RequestOptions::default()).await
 }
@@ -173,6 +254,7 @@ pub(super) async fn incr(
 /// Set or remove a time to live.
 #[utoipa::path(post, path = "/v1/touch/{key}", responses(
     (status = 200, description = "The time to live was changed.", body = Row),
+    (status = 412, description = "The condition does not hold. `ETag` is the current version.", body = ErrorBody),
     (status = 404, description = "The key does not exist.", body = ErrorBody),
 ))]
 pub(super) async fn touch(
@@ -188,7 +270,37 @@ pub(super) async fn touch(
         ..RequestOptions::default()
     };
     expect_plain(&state, &parts.headers, body).await?;
+    if query.has_any(EXTENDED) {
+        return write_extended(&state, &caller, &parts.headers, &query, Op::touch(&key)).await;
+    }
     write(&state, &caller, &parts.headers, Operation::Touch { key: &key }, options).await
+}
+
+/// Executes an operation on one shard; a write under the request's idempotency key.
+pub(super) async fn execute(
+    state: &AppState,
+    caller: &Caller,
+    headers: &HeaderMap,
+    operation: Operation<'_>,
+    mut options: RequestOptions,
+) -> Result<(Answer, Arc<Routes>), ApiError> {
+    let (key, deadline) = (operation.key().unwrap_or_default(), caller.deadline());
+    // Fetched first, since an error after the write would hide its result.
+    let routes = state.routes(caller, 0).await?;
+    if let Some(mut sessions) = Sessions::of(headers, caller.identity())?
+        && operation.opcode().is_write()
+    {
+        let shard = routes.slots.shard_of(key);
+        sessions.add(operation, options);
+        let id = options.session.insert(sessions.number(shard)).id;
+        idempotency::open(caller, deadline, ShardSession { id, shard }).await?;
+    }
+    let answer = caller.call_until(deadline, operation, options).await?;
+    let routes = state
+        .routes(caller, answer.reply().meta.map_epoch)
+        .await
+        .unwrap_or(routes);
+    Ok((answer, routes))
 }
 
 async fn write(
@@ -196,26 +308,90 @@ async fn write(
     caller: &Caller,
     headers: &HeaderMap,
     operation: Operation<'_>,
-    mut options: RequestOptions,
+    options: RequestOptions,
 ) -> Result<Response, ApiError> {
-    let (key, deadline) = (operation.key().unwrap_or_default(), caller.deadline());
-    // Fetched first, since an error after the write would hide its result.
-    let routes = state.routes(caller, 0).await?;
-    if let Some(mut sessions) = Sessions::of(headers, caller.identity())? {
-        let shard = routes.slots.shard_of(key);
-        sessions.add(operation, options);
-        let id = options.session.insert(sessions.number(shard)).id;
-        idempotency::open(caller, deadline, ShardSession { id, shard }).await?;
-    }
-    let answer = caller.call_until(deadline, operation, options).await?;
-    let reply = answer.reply();
-    let routes = state.routes(caller, reply.meta.map_epoch).await.unwrap_or(routes);
+    let (answer, routes) = execute(state, caller, headers, operation, options).await?;
+    let (key, reply) = (operation.key().unwrap_or_default(), answer.reply());
     let mut response = match answer.status() {
         Some(Status::Ok) => Json(Row::of_reply(key, &reply, options.ttl_ms, &routes)?).into_response(),
         _ => ApiError::of_reply(&reply).into_response(),
     };
     describe(response.headers_mut(), &reply, &routes);
     Ok(response)
+}
+
+/// Applies the request's options to `op`, and sends it as a transaction. The future is boxed, so that other writes' futures stay small.
+fn write_extended<'a>(
+    state: &'a AppState,
+    caller: &'a Caller,
+    headers: &'a HeaderMap,
+    query: &'a Query<'a>,
+    op: Op,
+) -> futures_util::future::BoxFuture<'a, Result<Response, ApiError>> {
+    Box::pin(async move {
+        let (op, mut buffer) = (with_options(op, query, headers)?, BytesMut::new());
+        let operation = op.encode(&mut buffer)?.operation();
+        let (answer, routes) = execute(state, caller, headers, operation, RequestOptions::default()).await?;
+        let answer = answer.ok()?;
+        let mut reply = answer.reply();
+        let results = TxnReply::decode(reply.body)?;
+        let mut response = match op.result(&results, reply.meta.server_time_ms) {
+            Ok(_) if results.values_omitted => {
+                let error = generation_client::Error::from(generation_client::InDoubt::PreviousValueLost);
+                // Not 504: a retry would get the same answer.
+                ApiError {
+                    status: StatusCode::GONE,
+                    ..error.into()
+                }
+                .into_response()
+            }
+            Ok(result) if result.found => {
+                if result.version != 0 {
+                    reply.meta.version = result.version;
+                }
+                Json(Row::of_result(&op, &result, &reply.meta, &routes)).into_response()
+            }
+            Ok(_) => ApiError::new(StatusCode::NOT_FOUND, "not_found", "the key does not exist").into_response(),
+            Err(rejected) => {
+                let mut response = ApiError::from(rejected.clone()).into_response();
+                match rejected {
+                    Rejected::ConditionFailed { current } => reply.meta.version = current,
+                    Rejected::OutOfBounds { ttl: Some(ttl), .. } => {
+                        response
+                            .headers_mut()
+                            .insert(TTL_HEADER, (ttl.as_millis() as u64).into());
+                    }
+                    _ => {}
+                }
+                response
+            }
+        };
+        describe(response.headers_mut(), &reply, &routes);
+        Ok(response)
+    })
+}
+
+fn with_options(op: Op, query: &Query<'_>, headers: &HeaderMap) -> Result<Op, ApiError> {
+    use generation_client::Condition as Test;
+    let options = Options {
+        ttl_ms: query.ttl_ms()?,
+        expires_at_ms: query.get(EXPIRES_AT, "milliseconds since the Unix epoch")?,
+        keep_ttl: query.flag(KEEP_TTL)?,
+        pin: query.flag(PIN)?,
+        previous: query.flag(PREVIOUS)?,
+        min: query.get(MIN, "a 64-bit integer")?,
+        max: query.get(MAX, "a 64-bit integer")?,
+    };
+    let conditions = [
+        match params::condition(headers)? {
+            Condition::None => None,
+            Condition::IfAbsent => Some(Test::Absent),
+            Condition::IfVersion(version) => Some(Test::version(version)),
+        },
+        query.flag(IF_PRESENT)?.then_some(Test::Present),
+        query.binary(IF_VALUE, IF_VALUE_B64)?.map(Test::value),
+    ];
+    Ok(conditions.into_iter().flatten().fold(options.apply(op)?, Op::only_if))
 }
 
 /// Refuses the conditions and the body that an operation would ignore.

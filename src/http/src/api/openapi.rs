@@ -12,7 +12,7 @@ use utoipa::openapi::{
 };
 
 use super::params::{KEY, KEY_B64, Kind, Param};
-use super::{batch, kv, scan, status, watch};
+use super::{batch, kv, prefix, scan, status, txn, watch};
 
 const ERRORS: &[(&str, &str)] = &[
     ("400", "The request is invalid."),
@@ -35,7 +35,10 @@ const WRITE_ERRORS: &[(&str, &str)] = &[
         "504",
         "In doubt: the write may have been executed. Retry only with the same `Idempotency-Key`.",
     ),
-    ("507", "The shard's memory is full, and its policy is `no-evict`."),
+    (
+        "507",
+        "The shard's memory is full, and its policy is `no-evict`; or pinned entries have used up their share.",
+    ),
 ];
 
 #[derive(utoipa::OpenApi)]
@@ -51,7 +54,9 @@ const WRITE_ERRORS: &[(&str, &str)] = &[
         kv::incr,
         kv::touch,
         batch::batch,
+        txn::txn,
         scan::keys,
+        prefix::delete_prefix,
         scan::entries,
         watch::watch,
         status::status,
@@ -134,6 +139,8 @@ fn params_of(operation: &str) -> &'static [Param] {
         "incr" => kv::INCR,
         "touch" => kv::TOUCH,
         "batch" => batch::PARAMS,
+        "txn" => txn::PARAMS,
+        "delete_prefix" => prefix::PARAMS,
         "keys" | "entries" => scan::PARAMS,
         "watch" => watch::PARAMS,
         _ => &[],

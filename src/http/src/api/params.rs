@@ -5,7 +5,7 @@
 use std::borrow::Cow;
 use std::ops::RangeInclusive;
 use std::str::FromStr;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
@@ -22,6 +22,9 @@ const TIMEOUTS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration
 
 /// The longest time to live. It keeps expiry times exact as JSON numbers.
 pub(super) const MAX_TTL_MS: u64 = 1 << 52;
+
+/// The earliest expiry time, a date in 1973. A time in seconds stays below it, and would delete the entry.
+pub(super) const MIN_EXPIRES_AT_MS: u64 = 100_000_000_000;
 
 /// Characters of a client's text that an error message repeats.
 const QUOTED_CHARS: usize = 64;
@@ -64,7 +67,7 @@ impl Param {
     }
 }
 
-const BASE64: Kind = Kind::Pattern("^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{3}=|[A-Za-z0-9+/]{2}==)?$");
+pub(super) const BASE64: Kind = Kind::Pattern("^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{3}=|[A-Za-z0-9+/]{2}==)?$");
 pub(super) const POSITIONS: &str = r"^([0-9]{1,3}\.[0-9]{1,9}\.[0-9]{1,19},?)*$";
 
 pub(super) const KEY: Param = Param::query("key", Kind::Text, "The key, percent-encoded.");
@@ -137,6 +140,12 @@ impl<'a> Query<'a> {
             .iter()
             .find(|(name, _)| *name == param.name)
             .map(|(_, value)| value)
+    }
+
+    pub(super) fn has_any(&self, params: &[Param]) -> bool {
+        self.0
+            .iter()
+            .any(|(name, _)| params.iter().any(|param| param.name == *name))
     }
 
     /// A parameter's value. `expected` describes it in the error.
@@ -255,6 +264,15 @@ pub(super) fn check_ttl(ttl_ms: u64) -> Result<u64, ApiError> {
     }
     let message = format!("a time to live must be 1 to {MAX_TTL_MS} ms; leave it out for no expiry");
     Err(ApiError::invalid(message))
+}
+
+pub(super) fn expiry(at_ms: u64) -> Result<SystemTime, ApiError> {
+    if (MIN_EXPIRES_AT_MS..=MAX_TTL_MS).contains(&at_ms) {
+        return Ok(UNIX_EPOCH + Duration::from_millis(at_ms));
+    }
+    Err(ApiError::invalid(format!(
+        "`expires_at_ms` must be {MIN_EXPIRES_AT_MS} to {MAX_TTL_MS}: milliseconds since 1970, not seconds"
+    )))
 }
 
 pub(super) fn check_key(key: &[u8]) -> Result<(), ApiError> {

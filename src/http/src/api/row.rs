@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use generation_client::{Op, OpResult};
 use generation_proto::{Consistency, Opcode, Reply, ReplyMeta, Status};
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -34,6 +35,21 @@ pub(super) struct Content<'a> {
     value_b64: Option<String>,
 }
 
+/// The entry from before a write, if it was asked for and the key existed.
+#[derive(Debug, Default, Serialize, ToSchema)]
+#[expect(clippy::struct_field_names, reason = "they are flattened into an entry")]
+pub(super) struct Previous<'a> {
+    /// With `previous`: the value before the write, if the key existed and the value is UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    previous_value: Option<Cow<'a, str>>,
+    /// That value in base64, if it is not UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    previous_value_b64: Option<String>,
+    /// With `previous`: the version before the write; "0" if the key did not exist.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    previous_version: Option<String>,
+}
+
 /// A key with its state. Numbers that can pass 2^53 are decimal strings.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = Entry)]
@@ -61,6 +77,9 @@ pub(super) struct Row<'a> {
     consistency: &'static str,
     /// For later reads with `consistency=session`.
     session_token: String,
+    #[serde(flatten)]
+    #[schema(inline)]
+    previous: Previous<'a>,
 }
 
 impl<'a> Key<'a> {
@@ -74,6 +93,32 @@ impl<'a> Content<'a> {
     pub(super) fn new(bytes: &'a [u8]) -> Self {
         let (value, value_b64) = text_or_base64(bytes);
         Self { value, value_b64 }
+    }
+
+    /// What a get read, or an increment computed.
+    pub(super) fn of_result(op: &Op, result: &'a OpResult) -> Self {
+        match &result.value {
+            _ if op.is_incr() => Self {
+                value: Some(result.counter.to_string().into()),
+                value_b64: None,
+            },
+            Some(value) if op.is_get() => Self::new(value),
+            _ => Self::default(),
+        }
+    }
+}
+
+impl<'a> Previous<'a> {
+    pub(super) fn of_result(op: &Op, result: &'a OpResult) -> Self {
+        if !op.returns_previous() {
+            return Self::default();
+        }
+        let (previous_value, previous_value_b64) = result.value.as_deref().map(text_or_base64).unwrap_or_default();
+        Self {
+            previous_value,
+            previous_value_b64,
+            previous_version: Some(result.previous_version.to_string()),
+        }
     }
 }
 
@@ -97,6 +142,21 @@ impl<'a> Row<'a> {
             index: meta.index.to_string(),
             consistency: consistency(meta),
             session_token: session_token(meta, routes),
+            previous: Previous::default(),
+        }
+    }
+
+    /// The result of a write that was sent as a transaction.
+    pub(super) fn of_result(op: &'a Op, result: &'a OpResult, meta: &ReplyMeta, routes: &Routes) -> Self {
+        Self {
+            previous: Previous::of_result(op, result),
+            ..Self::new(
+                op.key(),
+                Content::of_result(op, result),
+                result.expires_at_ms,
+                meta,
+                routes,
+            )
         }
     }
 

@@ -1,0 +1,156 @@
+//! Deletion by prefix, in bounded steps of a few shards at a time.
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use axum::Json;
+use axum::extract::{Request, State};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use generation_proto::prefix::{DeletePrefix, Deleted};
+use generation_proto::{Condition, Operation, RequestOptions, ShardSession};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use super::body;
+use super::idempotency::{self, IDEMPOTENCY_KEY, Sessions};
+use super::params::{self, Kind, PREFIX, PREFIX_B64, Param, Query, TIMEOUT};
+use crate::caller::Caller;
+use crate::error::{ApiError, Outcome};
+use crate::pipe::lock;
+use crate::state::AppState;
+
+/// Entries that one step examines.
+const STEP_ENTRIES: u32 = 1024;
+/// Shards with a step in flight.
+const CONCURRENCY: usize = 4;
+/// How often a step that is in doubt is repeated.
+const REPETITIONS: u32 = 3;
+
+const ALL: Param = Param::query("all", Kind::Flag, "Every key, instead of a prefix.");
+const DRY_RUN: Param = Param::query("dry_run", Kind::Flag, "Count the keys and delete none.");
+
+pub(super) const PARAMS: &[Param] = &[PREFIX, PREFIX_B64, ALL, DRY_RUN, TIMEOUT, IDEMPOTENCY_KEY];
+
+/// The result of a deletion by prefix.
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct Deletion {
+    /// The keys that were deleted, or would be.
+    count: u64,
+    /// Whether they were only counted.
+    dry_run: bool,
+}
+
+struct Run<'a> {
+    caller: &'a Caller,
+    /// The first step of shard 0.
+    first: DeletePrefix<'a>,
+    sessions: Option<Mutex<Sessions>>,
+    count: AtomicU64,
+}
+
+/// Delete all keys with a prefix.
+///
+/// It is not atomic, and is safe to repeat. `timeout` applies to each step. Every key that was present at the start and not written since is
+/// gone at the end.
+#[utoipa::path(delete, path = "/v1/keys", responses(
+    (status = 200, description = "All shards are done.", body = Deletion),
+))]
+pub(super) async fn delete_prefix(
+    State(state): State<AppState>,
+    caller: Caller,
+    request: Request,
+) -> Result<Json<Deletion>, ApiError> {
+    let (parts, body) = request.into_parts();
+    let query = Query::parse(&parts.uri, PARAMS)?;
+    let (prefix, dry_run) = (
+        query.binary(PREFIX, PREFIX_B64)?.unwrap_or_default(),
+        query.flag(DRY_RUN)?,
+    );
+    if prefix.is_empty() != query.flag(ALL)? {
+        return Err(ApiError::invalid(
+            "give either a `prefix` that is not empty, or `all=true` to delete every key",
+        ));
+    }
+    if params::condition(&parts.headers)? != Condition::None {
+        return Err(ApiError::invalid("this route does not take If-Match or If-None-Match"));
+    }
+    body::expect_none(&state, &parts.headers, body).await?;
+    let caller = query.timed(caller)?;
+    let shards = state.routes(&caller, 0).await?.map.shards.len() as u16;
+    let first = DeletePrefix {
+        shard: 0,
+        dry_run,
+        limit: STEP_ENTRIES,
+        cursor: 0,
+        prefix: &prefix,
+    };
+    let sessions = Sessions::of(&parts.headers, caller.identity())?.map(|mut sessions| {
+        sessions.add(Operation::DeletePrefix(first), RequestOptions::default());
+        Mutex::new(sessions)
+    });
+    let run = Run {
+        caller: &caller,
+        first,
+        sessions,
+        count: AtomicU64::new(0),
+    };
+    let shards = stream::iter(0..shards).map(Ok);
+    let result = shards
+        .try_for_each_concurrent(CONCURRENCY, |shard| run.shard(shard))
+        .await;
+    let count = run.count.into_inner();
+    match result {
+        Ok(()) => Ok(Json(Deletion { count, dry_run })),
+        Err(error) if dry_run || (count == 0 && error.state == Outcome::Rejected) => Err(error),
+        // Other shards may have deleted keys, so this is not "nothing was executed".
+        Err(error) => Err(ApiError::in_doubt(
+            error.code,
+            format!("the deletion stopped after {count} keys, and is safe to repeat: {error}"),
+        )),
+    }
+}
+
+impl Run<'_> {
+    async fn shard(&self, shard: u16) -> Result<(), ApiError> {
+        let mut next = Some(0);
+        while let Some(cursor) = next {
+            let session = self.sessions.as_ref().map(|sessions| lock(sessions).number(shard));
+            if let Some(session) = session.filter(|session| session.seq == 1) {
+                idempotency::open(
+                    self.caller,
+                    self.caller.deadline(),
+                    ShardSession { id: session.id, shard },
+                )
+                .await?;
+            }
+            let step = Operation::DeletePrefix(DeletePrefix {
+                shard,
+                cursor,
+                ..self.first
+            });
+            let deleted = self
+                .step(
+                    step,
+                    RequestOptions {
+                        session,
+                        ..RequestOptions::default()
+                    },
+                )
+                .await?;
+            self.count.fetch_add(deleted.count.into(), Ordering::Relaxed);
+            next = deleted.next;
+        }
+        Ok(())
+    }
+
+    async fn step(&self, step: Operation<'_>, options: RequestOptions) -> Result<Deleted, ApiError> {
+        let mut repetitions = 0;
+        loop {
+            match self.caller.call(step, options).await.and_then(crate::pipe::Answer::ok) {
+                Ok(answer) => return Ok(Deleted::decode(answer.reply().body)?),
+                Err(error) if error.state == Outcome::InDoubt && repetitions < REPETITIONS => repetitions += 1,
+                Err(error) => return Err(error),
+            }
+        }
+    }
+}
