@@ -114,7 +114,7 @@ impl From<Error> for Failure {
         }
         let (exit, state) = match error.state() {
             generation_client::State::NotSent => (Exit::Unavailable, State::NotSent),
-            generation_client::State::Rejected if error.current_version().is_some() => {
+            generation_client::State::Rejected if matches!(error.code(), "condition_failed" | "out_of_bounds") => {
                 (Exit::ConditionFailed, State::Rejected)
             }
             generation_client::State::Rejected => (Exit::Rejected, State::Rejected),

@@ -14,6 +14,7 @@ pub mod dev;
 pub mod diagnostics;
 pub mod exit;
 pub mod kv;
+pub mod lock;
 pub mod repair;
 mod restart;
 mod running;
@@ -82,6 +83,8 @@ pub enum Command {
     Repair(repair::Args),
     /// Read and write entries.
     Kv(kv::Args),
+    /// Run a command while holding a lock.
+    Lock(lock::Args),
     /// Print a completion script for a shell.
     Completions(completions::Args),
 }
@@ -120,6 +123,10 @@ pub fn main() -> ExitCode {
         Command::Backup(args) => backup::run(&args, &globals),
         Command::Repair(args) => repair::run(&args, &globals),
         Command::Kv(args) => kv::run(&args, &globals),
+        Command::Lock(args) => match lock::run(&args, &globals) {
+            Ok(code) => return code,
+            Err(failure) => Err(failure),
+        },
         Command::Completions(args) => completions::run(&args),
     };
     result

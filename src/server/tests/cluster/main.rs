@@ -3,6 +3,7 @@
 
 mod access;
 mod addresses;
+mod atomic;
 mod backups;
 mod clients;
 mod cores;

@@ -4,28 +4,28 @@
 //! of a request, see [`crate::cli::Exit`]. Routing, retries and the meaning of errors belong to the client library.
 
 pub(super) mod bulk;
+mod change;
 mod export;
 mod import;
 mod output;
 pub(super) mod progress;
 mod records;
+mod txn;
 mod watch;
 mod write;
 
 use std::ffi::OsString;
-use std::io::Read as _;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use clap::Subcommand;
-use generation_client::{Client, Consistency, Meta, Scan, SessionToken, WriteReply};
-use generation_node::MAX_VALUE_BYTES;
+use generation_client::{Client, Consistency, Meta, Scan, SessionToken};
 
 use self::bulk::Bulk;
 use self::output::{Output, Row, Stop, escape};
-use super::connection::{Connection, block_on, positive_duration};
+use super::connection::{Connection, block_on};
 use super::{Exit, Failure, Globals};
 
 /// Options of `generation kv`.
@@ -52,13 +52,15 @@ enum KvCommand {
     /// Print the value of a key; exit code 3 if it does not exist.
     Get(Get),
     /// Store a value, replacing any previous value and time to live.
-    Put(Put),
-    /// Delete a key; exit code 3 if it does not exist.
-    Delete(Delete),
+    Put(change::Put),
+    /// Delete a key, with exit code 3 if it does not exist, or all keys with a prefix.
+    Delete(change::Delete),
     /// Increment a decimal integer and print the result; a missing key counts as 0.
-    Incr(Incr),
+    Incr(change::Incr),
     /// Change the time to live of a key; exit code 3 if it does not exist.
-    Touch(Touch),
+    Touch(change::Touch),
+    /// Execute a transaction: compare, then change several keys atomically.
+    Txn(txn::Args),
     /// Print the values of several keys.
     Mget(Mget),
     /// List keys.
@@ -169,86 +171,6 @@ struct Get {
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
-    generation kv put greeting 'hello, world'\n  \
-    generation kv put photo - < photo.jpg             # `-` reads standard input\n  \
-    generation kv put session:7 alice --ttl 30m\n  \
-    generation kv put lock me --if-absent             # exit code 4 when it exists\n  \
-    generation kv put config new --if-version 65536   # compare and swap; get --json and put print versions")]
-struct Put {
-    key: OsString,
-    /// The value; `-` reads it from standard input.
-    #[arg(allow_hyphen_values = true)]
-    value: OsString,
-    /// Time until the entry expires, such as 30s or 1h 30m.
-    #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
-    ttl: Option<Duration>,
-    /// Store only if the key does not exist.
-    #[arg(long, conflicts_with = "if_version")]
-    if_absent: bool,
-    /// Store only if the entry has this version (0: only if it does not exist).
-    #[arg(long, value_name = "VERSION")]
-    if_version: Option<u64>,
-    #[command(flatten)]
-    keys: KeyOptions,
-    #[command(flatten)]
-    write: WriteOptions,
-}
-
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:\n  \
-    generation kv delete greeting\n  \
-    generation kv delete config --if-version 65536    # exit code 4 if the version has changed")]
-struct Delete {
-    key: OsString,
-    /// Delete only if the entry has this version.
-    #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(1..))]
-    if_version: Option<u64>,
-    #[command(flatten)]
-    keys: KeyOptions,
-    #[command(flatten)]
-    write: WriteOptions,
-}
-
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:\n  \
-    generation kv incr visits             # prints the new value\n  \
-    generation kv incr stock -3\n  \
-    generation kv incr visits --exactly-once   # a retry never counts twice\n\n\
-    The value is a signed 64-bit integer in ASCII decimal. Its time to live is unchanged.")]
-struct Incr {
-    key: OsString,
-    /// Amount to add.
-    #[arg(default_value_t = 1, allow_negative_numbers = true)]
-    delta: i64,
-    #[command(flatten)]
-    keys: KeyOptions,
-    #[command(flatten)]
-    write: WriteOptions,
-}
-
-#[derive(Debug, clap::Args)]
-#[command(
-    group = clap::ArgGroup::new("change").required(true),
-    after_help = "Examples:\n  \
-    generation kv touch session:7 --ttl 30m\n  \
-    generation kv touch session:7 --persist"
-)]
-struct Touch {
-    key: OsString,
-    /// Time until the entry expires, from now.
-    #[arg(long, value_name = "DURATION", value_parser = positive_duration, group = "change")]
-    ttl: Option<Duration>,
-    /// Remove the time to live, so that the entry never expires.
-    #[arg(long, group = "change")]
-    persist: bool,
-    #[command(flatten)]
-    keys: KeyOptions,
-    #[command(flatten)]
-    write: WriteOptions,
-}
-
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:\n  \
     generation kv mget user:1 user:2\n  \
     generation kv mget user:1 user:2 --json | jq .value\n\n\
     Prints key, tab, value, with control characters and backslashes escaped; --json is for\n\
@@ -343,54 +265,11 @@ async fn execute(command: &KvCommand, connection: &Connection, json: bool, out: 
             client.close().await;
             exit
         }
-        KvCommand::Put(args) => {
-            let (key, value) = (args.keys.key(&args.key)?, value(&args.value)?);
-            let client = args.write.of(connection.connect().await?);
-            let mut request = client.put(&key, value);
-            if let Some(ttl) = args.ttl {
-                request = request.ttl(ttl);
-            }
-            if args.if_absent {
-                request = request.if_absent();
-            }
-            if let Some(version) = args.if_version {
-                request = request.if_version(version);
-            }
-            let reply = request.await;
-            client.close().await;
-            written(&key, &reply?, None, args.ttl, json, out)
-        }
-        KvCommand::Delete(args) => {
-            let key = args.keys.key(&args.key)?;
-            let client = args.write.of(connection.connect().await?);
-            let mut request = client.delete(&key);
-            if let Some(version) = args.if_version {
-                request = request.if_version(version);
-            }
-            let reply = request.await;
-            client.close().await;
-            written(&key, &reply?, None, None, json, out)
-        }
-        KvCommand::Incr(args) => {
-            let key = args.keys.key(&args.key)?;
-            let client = args.write.of(connection.connect().await?);
-            let reply = client.incr(&key, args.delta).await;
-            client.close().await;
-            let reply = reply?;
-            let sum = reply.counter.to_string();
-            written(&key, &reply, Some(&sum), reply.ttl(), json, out)
-        }
-        KvCommand::Touch(args) => {
-            let key = args.keys.key(&args.key)?;
-            let client = args.write.of(connection.connect().await?);
-            let mut request = client.touch(&key);
-            if let Some(ttl) = args.ttl {
-                request = request.ttl(ttl);
-            }
-            let reply = request.await;
-            client.close().await;
-            written(&key, &reply?, None, args.ttl, json, out)
-        }
+        KvCommand::Put(args) => args.run(connection, json, out).await,
+        KvCommand::Delete(args) => args.run(connection, json, out).await,
+        KvCommand::Incr(args) => args.run(connection, json, out).await,
+        KvCommand::Touch(args) => args.run(connection, json, out).await,
+        KvCommand::Txn(args) => txn::run(args, connection, json, out).await,
         KvCommand::Keys(args) => {
             let consistency = args.read.consistency()?;
             let client = args.bulk.connect(connection).await?;
@@ -426,27 +305,6 @@ fn key_line(key: &[u8], null: bool, out: &mut Output) -> Result<(), Stop> {
     out.raw(if null { b"\0" } else { b"\n" })
 }
 
-/// The value of a `put`: the argument, or standard input, which is read no further than the longest possible value.
-fn value(argument: &OsString) -> Result<Vec<u8>, Failure> {
-    if argument != "-" {
-        return Ok(argument.clone().into_vec());
-    }
-    let mut value = Vec::new();
-    std::io::stdin()
-        .lock()
-        .take(MAX_VALUE_BYTES as u64 + 1)
-        .read_to_end(&mut value)
-        .map_err(|error| Failure::usage(format!("standard input: {error}")))?;
-    if value.len() > MAX_VALUE_BYTES {
-        let message = format!(
-            "the value is longer than {MAX_VALUE_BYTES} bytes, the highest limit a node can have (`max_value`); \
-             split it over several keys"
-        );
-        return Err(Failure::new(Exit::Rejected, message).with_code("value_too_large"));
-    }
-    Ok(value)
-}
-
 async fn get(
     client: &Client,
     key: &[u8],
@@ -467,10 +325,7 @@ async fn get(
             meta: &reply.meta,
         })?;
     } else if let Some(value) = value {
-        out.raw(value)?;
-        if out.is_terminal && !value.ends_with(b"\n") {
-            out.raw(b"\n")?;
-        }
+        out.value(value)?;
     } else {
         not_found(key);
     }
@@ -516,35 +371,6 @@ async fn mget(
         Some(error) => Err(error.into()),
         None => Ok(Exit::Ok),
     }
-}
-
-/// Prints the reply to a write. `value`: what the entry holds now, where the reply says so.
-fn written(
-    key: &[u8],
-    reply: &WriteReply,
-    value: Option<&str>,
-    ttl: Option<Duration>,
-    json: bool,
-    out: &mut Output,
-) -> Result<Exit, Stop> {
-    if json {
-        out.json(&Row {
-            key,
-            found: reply.found,
-            value: value.map(str::as_bytes),
-            ttl: ttl.filter(|_| reply.found),
-            expires_at_ms: reply.expires_at_ms,
-            version: reply.version(),
-            meta: &reply.meta,
-        })?;
-    } else if !reply.found {
-        not_found(key);
-    } else if let Some(value) = value {
-        out.line(value)?;
-    } else {
-        out.line(&format!("version {}", reply.version()))?;
-    }
-    Ok(if reply.found { Exit::Ok } else { Exit::NotFound })
 }
 
 /// Says that a key does not exist. In JSON `found` says it.

@@ -89,6 +89,15 @@ impl Output {
         Ok(self.out.write_all(bytes)?)
     }
 
+    /// Writes a value as it is, and ends its line on a terminal.
+    pub(crate) fn value(&mut self, value: &[u8]) -> Result<(), Stop> {
+        self.raw(value)?;
+        if self.is_terminal && !value.ends_with(b"\n") {
+            self.raw(b"\n")?;
+        }
+        Ok(())
+    }
+
     /// Writes a line of text.
     pub(crate) fn line(&mut self, text: &str) -> Result<(), Stop> {
         self.raw(text.as_bytes())?;

@@ -1,6 +1,7 @@
 //! The HTTP API of real nodes. TLS and HTTP/2 are tested with curl, in `tests/http`.
 
 mod api;
+mod atomic;
 mod faults;
 mod limits;
 mod streams;
@@ -21,6 +22,9 @@ fn any_node_serves_any_key_through_failures() {
     api::counters_and_consistency(&nodes);
     api::batches(&nodes);
     api::mistakes(&nodes[0]);
+    atomic::options(&nodes);
+    atomic::transactions(&nodes);
+    atomic::prefixes(&nodes);
     streams::scans(&nodes);
     streams::watches(&nodes);
     streams::the_policy_applies(&cluster, &nodes);

@@ -1,0 +1,80 @@
+//! Atomic operations as users meet them: through the clients and the command line. `http::atomic` tests them over HTTP.
+
+mod commands;
+mod failover;
+mod locks;
+mod requests;
+
+#[path = "../../../../client/examples/cache_aside.rs"]
+#[expect(dead_code, reason = "the test calls `run` instead of `main`")]
+mod cache_aside;
+#[path = "../../../../client/examples/fenced_lock.rs"]
+#[expect(dead_code, reason = "the test calls `run` instead of `main`")]
+mod fenced_lock;
+#[path = "../../../../client/examples/rate_limiter.rs"]
+#[expect(dead_code, reason = "the test calls `run` instead of `main`")]
+mod rate_limiter;
+
+use std::time::Duration;
+
+use generation_client::{Client, ClientBuilder, ClientConfig};
+
+use crate::load::block_on;
+use crate::processes::{Cluster, PATIENCE};
+
+/// A time to live that no test outlasts, so that only a watch can explain a prompt reaction.
+const HOUR: Duration = Duration::from_hours(1);
+
+fn builder(cluster: &Cluster) -> ClientBuilder {
+    Client::builder()
+        .config(ClientConfig::load(cluster.config()).unwrap())
+        .timeout(PATIENCE)
+}
+
+async fn connect(cluster: &Cluster) -> Client {
+    builder(cluster).connect().await.unwrap()
+}
+
+async fn soon<T>(work: impl Future<Output = T>) -> T {
+    tokio::time::timeout(PATIENCE, work).await.expect("waited in vain")
+}
+
+/// The cluster is small enough for a test to fill, and evicts.
+#[test]
+fn the_clients_and_the_examples_work() {
+    let cluster = Cluster::start(&["--shards", "2", "--max-records", "20000", "--durability", "memory"]);
+    block_on(async {
+        let client = connect(&cluster).await;
+        requests::counters(&client).await;
+        requests::options(&client).await;
+        requests::transactions(&client).await;
+        requests::updates(&client).await;
+        requests::prefixes(&client).await;
+        cache_aside::run(&client).await.unwrap();
+        rate_limiter::run(&client).await.unwrap();
+        fenced_lock::run(&client).await.unwrap();
+        locks::exclusion(&client).await;
+        locks::waiting_and_loss(&client).await;
+        locks::renewal(&client).await;
+        locks::more_locks_than_streams(&client).await;
+        locks::election(&client).await;
+        locks::eviction(&client).await;
+    });
+    locks::without_async(&cluster);
+}
+
+#[test]
+fn the_command_line_works() {
+    let cluster = Cluster::start(&["--shards", "2", "--durability", "memory"]);
+    commands::single_keys(&cluster);
+    commands::transactions(&cluster);
+    commands::prefixes(&cluster);
+    commands::locks(&cluster);
+}
+
+#[test]
+fn transfers_locks_and_deletions_survive_a_killed_leader() {
+    let cluster = Cluster::start(&["--nodes", "3", "--shards", "2"]);
+    cluster.wait_until_alike(3);
+    block_on(failover::run(&cluster));
+}
