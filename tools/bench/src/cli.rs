@@ -193,6 +193,9 @@ pub struct WorkloadArgs {
     /// Write a key after a read misses it (cache-aside)
     #[arg(long)]
     pub refill: bool,
+    /// Send each put as a transaction: one comparison, then puts of two keys
+    #[arg(long, conflicts_with = "ttl")]
+    pub transactions: bool,
     /// Replay a trace instead of generating keys (.gz, .zst, .xz are decompressed)
     #[arg(long, value_name = "FILE")]
     pub trace: Option<PathBuf>,
@@ -218,6 +221,7 @@ impl WorkloadArgs {
                 .map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
             multiget_keys: self.multiget_keys,
             refill: self.refill,
+            transactions: self.transactions,
             trace: self.trace.clone(),
             trace_format: self.trace_format,
             seed: self.seed,

@@ -427,6 +427,10 @@ impl<'a> Generator<'a> {
             Class::Incr => Request::Incr {
                 key: self.keys.as_bytes(),
             },
+            Class::Put if self.spec.transactions => Request::Transaction {
+                keys: self.keys.pair(),
+                value: self.values.value(operation.key, operation.value_len),
+            },
             Class::Put | Class::Refill => Request::Put {
                 key: self.keys.as_bytes(),
                 value: self.values.value(operation.key, operation.value_len),

@@ -394,6 +394,7 @@ impl Target for ClusterTarget {
             Request::Get { key, .. }
             | Request::Put { key, .. }
             | Request::PutIfVersion { key, .. }
+            | Request::Transaction { keys: [key, _], .. }
             | Request::Incr { key } => key,
             Request::MultiGet { keys, key_len } => &keys[..key_len],
         };

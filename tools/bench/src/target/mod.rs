@@ -53,6 +53,13 @@ pub enum Request<'a> {
         /// The version a read has returned.
         version: u64,
     },
+    /// Compare the version of the first key, in a way that always holds, and write both keys atomically.
+    Transaction {
+        /// Two keys of one slot.
+        keys: [&'a [u8]; 2],
+        /// The value of each.
+        value: &'a [u8],
+    },
     /// Add one to a counter; a missing one starts at zero.
     Incr {
         /// The key.
@@ -286,6 +293,13 @@ fn try_requests(
         (spec.mix.has(Class::Put) || spec.refill, put),
         (spec.mix.has(Class::Cas), get(true)),
         (spec.mix.has(Class::Cas), swap),
+        (
+            spec.transactions,
+            Request::Transaction {
+                keys: [key; 2],
+                value: key,
+            },
+        ),
         (spec.mix.has(Class::Incr), Request::Incr { key }),
         (spec.mix.has(Class::MultiGet), several),
     ];

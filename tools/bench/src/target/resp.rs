@@ -71,6 +71,7 @@ impl StreamProtocol for Resp {
                     push_bulk(out, ttl_ms.to_string().as_bytes());
                 }
             }
+            Request::Transaction { .. } => return Err("transaction with a comparison"),
             Request::Incr { key } => {
                 out.extend_from_slice(b"*2\r\n$4\r\nINCR\r\n");
                 push_bulk(out, key);
@@ -275,6 +276,7 @@ impl Target for ClusterTarget {
             Request::Get { key, .. }
             | Request::Put { key, .. }
             | Request::PutIfVersion { key, .. }
+            | Request::Transaction { keys: [key, _], .. }
             | Request::Incr { key } => key,
             Request::MultiGet { .. } => {
                 return Err(TargetError::Unsupported {

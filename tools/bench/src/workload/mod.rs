@@ -160,6 +160,9 @@ pub struct WorkloadSpec {
     pub multiget_keys: usize,
     /// Whether a missed read is followed by a write of that key, as an application in front of a database does.
     pub refill: bool,
+    /// Whether each put is a transaction that writes two keys.
+    #[serde(default)]
+    pub transactions: bool,
     /// A trace to replay instead of drawing keys.
     pub trace: Option<PathBuf>,
     /// Format of the trace; by its name and first line when absent.
@@ -179,6 +182,7 @@ impl Default for WorkloadSpec {
             ttl_ms: 0,
             multiget_keys: 16,
             refill: false,
+            transactions: false,
             trace: None,
             trace_format: None,
             seed: 42,
@@ -361,6 +365,16 @@ impl KeyBuffer {
         let start = self.bytes.len();
         self.push(key);
         self.bytes[start] = b'c';
+    }
+
+    /// Replaces the one key in the buffer by two of its slot, `{KEY}a` and `{KEY}b`, and returns them.
+    pub fn pair(&mut self) -> [&[u8]; 2] {
+        self.bytes.insert(0, b'{');
+        self.bytes.extend_from_slice(b"}a");
+        let len = self.bytes.len();
+        self.bytes.extend_from_within(..len - 1);
+        self.bytes.push(b'b');
+        self.bytes.split_at(len).into()
     }
 
     /// Appends one key.

@@ -38,7 +38,7 @@ mod messages {
         pub value: Vec<u8>,
     }
 
-    /// `target` 2 is MOD, `result` 0 is EQUAL.
+    /// `target` 2 is MOD, `result` 0 is EQUAL and 3 is `NOT_EQUAL`.
     #[derive(Clone, PartialEq, Message)]
     pub(super) struct Compare {
         #[prost(int32, tag = "1")]
@@ -159,6 +159,23 @@ pub(super) fn encode(request: &Request<'_>) -> Result<(Call, Bytes), &'static st
             let request = TxnRequest {
                 compare: vec![compare],
                 success: vec![success],
+            };
+            (Call::Swap, frame(&request))
+        }
+        Request::Transaction { keys, value } => {
+            let compare = Compare {
+                result: 3,
+                target: 2,
+                key: keys[0].to_vec(),
+                mod_revision: Some(i64::MAX),
+            };
+            let success = keys.map(|key| RequestOp {
+                range: None,
+                put: Some(put(key, value)),
+            });
+            let request = TxnRequest {
+                compare: vec![compare],
+                success: success.into(),
             };
             (Call::Swap, frame(&request))
         }

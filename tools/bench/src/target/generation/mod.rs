@@ -18,7 +18,8 @@ use std::time::{Duration, Instant};
 use bytes::BytesMut;
 use generation_client::ClientConfig;
 use generation_proto::request::KeyList;
-use generation_proto::{Condition, Map, Operation, RequestOptions};
+use generation_proto::txn::{Compare, Program, Relation, Step, Test};
+use generation_proto::{Condition, Limits, Map, Operation, RequestOptions};
 use generation_quic::ClientCrypto;
 use mio::{Events, Poll};
 use quinn_udp::BATCH_SIZE;
@@ -230,6 +231,20 @@ impl Target for GenerationTarget {
             Request::PutIfVersion { key, value, version } => {
                 options.condition = Condition::IfVersion(version);
                 (key, Operation::Put { key, value })
+            }
+            Request::Transaction { keys, value } => {
+                let test = Test::Version(Relation::NotEqual, u64::MAX);
+                let program = Program {
+                    compares: &[Compare { key: keys[0], test }],
+                    then: &keys.map(|key| Step::put(key, value)),
+                    ..Program::default()
+                };
+                let txn = program.build(&Limits::default(), &mut self.keys);
+                (
+                    keys[0],
+                    txn.map_err(|error| TargetError::Settings(error.to_string()))?
+                        .operation(),
+                )
             }
             Request::Incr { key } => (key, Operation::Incr { key, delta: 1 }),
             Request::MultiGet { keys, key_len } => {

@@ -2,6 +2,7 @@
 
 use generation_proto::options::Moved;
 use generation_proto::reply::MultiResult;
+use generation_proto::txn::TxnReply;
 use generation_proto::{Frame, Map, Opcode, Reply, Status};
 
 use crate::target::{Completion, Failure, Outcome, Token};
@@ -79,6 +80,14 @@ fn outcome(reply: &Reply<'_>) -> Result<Outcome, String> {
                 }
             }
             Outcome::Multi { hits, misses }
+        }
+        Status::Ok if reply.opcode == Opcode::Txn.code() => {
+            let txn = TxnReply::decode(reply.body).map_err(|error| error.to_string())?;
+            match txn.abort {
+                Some(_) => Outcome::Failed(Failure::Rejected),
+                None if txn.succeeded => Outcome::Stored,
+                None => Outcome::Conflict,
+            }
         }
         Status::Ok => Outcome::Stored,
         Status::NotFound => Outcome::Miss,
