@@ -22,6 +22,10 @@ pub struct Readme;
 #[doc = include_str!("../../docs/client.md")]
 pub struct ClientGuide;
 
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/atomic.md")]
+pub struct AtomicGuide;
+
 /// The root of the workspace.
 pub fn workspace_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
