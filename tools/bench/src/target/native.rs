@@ -7,7 +7,9 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use generation_client::{Client, ClientConfig, Error, GetReply, NotSent, Rejected, WriteReply};
+use generation_client::{
+    Client, ClientConfig, Condition, Error, GetReply, NotSent, Op, Rejected, Relation, Transaction, WriteReply,
+};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Notify;
 
@@ -82,6 +84,7 @@ enum Call {
         ttl_ms: u64,
         version: Option<u64>,
     },
+    Transaction(Transaction),
     Incr(Vec<u8>),
     MultiGet(Vec<Vec<u8>>),
 }
@@ -98,6 +101,15 @@ impl Call {
             Request::Get { key, .. } => Self::Get(key.to_vec()),
             Request::Put { key, value, ttl_ms } => put(key, value, ttl_ms, None),
             Request::PutIfVersion { key, value, version } => put(key, value, 0, Some(version)),
+            Request::Transaction {
+                keys: [first, second],
+                value,
+            } => Self::Transaction(
+                Transaction::new()
+                    .when(first, Condition::Version(Relation::NotEqual, u64::MAX))
+                    .then(Op::put(first, value))
+                    .then(Op::put(second, value)),
+            ),
             Request::Incr { key } => Self::Incr(key.to_vec()),
             Request::MultiGet { keys, key_len } => Self::MultiGet(keys.chunks(key_len).map(<[u8]>::to_vec).collect()),
         }
@@ -121,6 +133,11 @@ impl Call {
                 }
                 written(put.await)
             }
+            Self::Transaction(transaction) => match client.transaction(&transaction).await {
+                Ok(reply) if reply.succeeded => Outcome::Stored,
+                Ok(_) => Outcome::Conflict,
+                Err(error) => failed(&error),
+            },
             Self::Incr(key) => written(client.incr(key, 1).await),
             Self::MultiGet(keys) => {
                 let (mut hits, mut misses) = (0, 0);
