@@ -167,12 +167,12 @@ fn propose_one_by_one(
     }
 }
 
-fn applied(answer: Answer) -> (u64, Version) {
+fn applied(answer: &Answer) -> (u64, Version) {
     match answer {
         Answer::Applied {
             index,
             reply: Reply::Outcome(EngineOutcome::Applied { version }),
-        } => (index, version),
+        } => (*index, *version),
         other => panic!("{other:?}"),
     }
 }
@@ -187,14 +187,14 @@ fn a_turn_is_an_entry_with_its_victims_in_front() {
         let mut proposer = Proposer::new(Duration::from_secs(1), Linger::default());
         let commands = [put(b"a", b"1", 0), put(b"b", b"1", 0), put(b"c", b"1", 0)];
         let answers = propose(&bench, &mut proposer, &replica, 1_000, &commands).await;
-        let (index, first) = applied(answers[0]);
+        let (index, first) = applied(&answers[0]);
         assert_eq!(first, Version::new(index, 0));
-        assert_eq!(applied(answers[2]), (index, Version::new(index, 2)));
+        assert_eq!(applied(&answers[2]), (index, Version::new(index, 2)));
         // Overwriting takes no room, and what is new takes the coldest's.
         let answers = propose(&bench, &mut proposer, &replica, 1_000, &[put(b"a", b"2", 0)]).await;
-        assert_eq!(applied(answers[0]).1, Version::new(index + 1, 0));
+        assert_eq!(applied(&answers[0]).1, Version::new(index + 1, 0));
         let answers = propose(&bench, &mut proposer, &replica, 1_000, &[put(b"d", b"1", 0)]).await;
-        assert_eq!(applied(answers[0]).1, Version::new(index + 2, 1));
+        assert_eq!(applied(&answers[0]).1, Version::new(index + 2, 1));
         let gone = replica.machine().with(|machine| machine.shard().peek(b"b").is_none());
         assert!(gone);
         assert_eq!(proposer.in_flight(), 0);
@@ -247,7 +247,7 @@ fn what_comes_while_entries_are_on_their_way_gathers_in_one() {
             Runtime::sleep(Duration::from_millis(1)).await;
             let now = super::runtime::Ambient::now(&bench);
             proposer.drain(&replica, now, 1_000, &wake, |token, answer| {
-                indexes.insert(token, applied(answer).0);
+                indexes.insert(token, applied(&answer).0);
             });
         }
         let first = indexes[&0];
@@ -272,7 +272,7 @@ fn an_entry_waits_for_those_just_answered_and_not_for_long() {
         let indexes = RefCell::new(BTreeMap::new());
         let drain = |proposer: &mut Proposer<usize>| {
             proposer.drain(&replica, now(), 1_000, &wake, |token, answer| {
-                indexes.borrow_mut().insert(token, applied(answer).0);
+                indexes.borrow_mut().insert(token, applied(&answer).0);
             });
         };
         // One leaves at once; three gather meanwhile, and wait for the one that was answered.
@@ -553,8 +553,8 @@ fn what_the_journal_would_not_take_is_refused_and_the_rest_is_written() {
             limit: replica.entry_bytes(),
         });
         assert_eq!(answers[1], refused);
-        let (first, second) = (applied(answers[0]).0, applied(answers[2]).0);
-        assert_eq!((second, applied(answers[3]).0), (first + 1, first + 1));
+        let (first, second) = (applied(&answers[0]).0, applied(&answers[2]).0);
+        assert_eq!((second, applied(&answers[3]).0), (first + 1, first + 1));
         assert!(replica.leads() && !replica.has_ended());
         journal.stop();
     });
