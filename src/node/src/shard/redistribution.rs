@@ -188,18 +188,21 @@ async fn move_quarantine<D: Disk>(root: &D, count: CoreId, cores: CoreId) -> io:
     Ok(())
 }
 
-/// A shard without a replica is on its home core, which must know that its group was formed.
+/// A shard without a replica is on its home core, which must know that its group was formed, and whether it was superseded.
 async fn copy_marks<D: Disk>(root: &D, count: CoreId, cores: CoreId) -> io::Result<()> {
-    let place = |core| format!("{}/{MARKS}", directory(core));
-    let mut marks = BTreeSet::new();
-    for core in 0..count {
-        marks.extend(root.list(&place(core)).await?.into_iter().map(|name| (core, name)));
-    }
-    for (_, name) in marks.clone() {
-        if let Some(to) = home_of(&name, cores)
-            && marks.insert((to, name.clone()))
-        {
-            root.create_directory(&format!("{}/{name}", place(to))).await?;
+    for (inner, suffix) in [(MARKS, ""), (quarantine::DIRECTORY, ".superseded")] {
+        let place = |core| format!("{}/{inner}", directory(core));
+        let mut marks = BTreeSet::new();
+        for core in 0..count {
+            let names = root.list(&place(core)).await?.into_iter();
+            marks.extend(names.filter(|name| name.ends_with(suffix)).map(|name| (core, name)));
+        }
+        for (_, name) in marks.clone() {
+            if let Some(to) = home_of(&name, cores)
+                && marks.insert((to, name.clone()))
+            {
+                root.create_directory(&format!("{}/{name}", place(to))).await?;
+            }
         }
     }
     Ok(())

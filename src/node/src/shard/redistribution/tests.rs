@@ -191,7 +191,7 @@ fn config(core: CoreId, cores: CoreId) -> ShardsConfig {
     }
 }
 
-/// Starts each shard's replica on its home core, has `work` done with it, and returns its term and its state.
+/// Starts each shard's replica as a node does, has `work` done with it, and returns its term and its state.
 fn serve(
     tree: &Tree,
     (cores, beginning): (CoreId, Beginning),
@@ -199,12 +199,21 @@ fn serve(
 ) -> BTreeMap<u16, (u64, u128)> {
     let (bench, mut states) = (Bench::new(), BTreeMap::new());
     bench.run(async {
+        let (mut opened, mut held) = (Vec::new(), Vec::new());
         for core in 0..cores {
             let disk = Rooted::open(tree.clone(), &directory(core)).await.unwrap();
             let shards = Shards::open(bench.ambient(), disk, Nobody, config(core, cores))
                 .await
                 .unwrap();
-            let own: BTreeSet<u16> = (0..SHARDS).filter(|shard| home(*shard, cores) == core).collect();
+            held.push(shards.held().await.unwrap());
+            opened.push(shards);
+        }
+        let assignment = Assignment::of(SHARDS, &held).unwrap();
+        for (core, shards) in (0..).zip(opened) {
+            shards.tidy(|shard| assignment.core(shard) == core).await.unwrap();
+            let own: BTreeSet<u16> = (0..SHARDS).filter(|shard| assignment.core(*shard) == core).collect();
+            // Only a node that returns to its old number of cores keeps what a crash has left.
+            assert!(cores == 2 || own.iter().all(|shard| home(*shard, cores) == core));
             for &shard in &own {
                 let config = ReplicaConfig {
                     id: 1,
