@@ -276,12 +276,15 @@ mod tests {
 
     #[test]
     fn a_name_yields_only_addresses_that_the_socket_can_reach() {
-        let [v4, v6, both] = ["0.0.0.0:1", "[::1]:1", "[::]:1"].map(|listen| listen.parse().unwrap());
-        assert_eq!(look_up("localhost:9", v4).unwrap(), ["127.0.0.1:9".parse().unwrap()]);
+        let [v4, v6, both] = ["0.0.0.0:1", "[::1]:1", "[::]:1"].map(|listen| listen.parse::<SocketAddr>().unwrap());
+        assert_eq!(
+            look_up("localhost:9", v4).unwrap(),
+            [SocketAddr::from(([127, 0, 0, 1], 9))]
+        );
         assert!(look_up("127.0.0.1:9", v6).unwrap_err().to_string().contains("no IPv6"));
         assert!(look_up("[::1]:9", v4).unwrap_err().to_string().contains("no IPv4"));
         for name in ["127.0.0.1:9", "[::1]:9"] {
-            assert_eq!(look_up(name, both).unwrap(), [name.parse().unwrap()]);
+            assert_eq!(look_up(name, both).unwrap(), [name.parse::<SocketAddr>().unwrap()]);
         }
     }
 }
