@@ -308,14 +308,14 @@ tests:
   - name: CertificateExpiring fires
     interval: 1m
     input_series:
-      - {series: 'generation_certificate_expiry_timestamp_seconds{job="generation",instance="a",certificate="node"}', values: '900000x40'}
+      - {series: 'generation_certificate_expiry_timestamp_seconds{job="generation",instance="a",certificate="node"}', values: '2500000x40'}
     alert_rule_test:
       - {alertname: GenerationCertificateExpiring, eval_time: 9m}
       - alertname: GenerationCertificateExpiring
         eval_time: 30m
         exp_alerts:
           - exp_labels: {job: generation, instance: a, certificate: node, severity: warning}
-            exp_annotations: {summary: "The node certificate of a expires within 14 days."}
+            exp_annotations: {summary: "The node certificate of a expires within 30 days."}
   - name: ClockSkew is silent
     interval: 1m
     input_series:

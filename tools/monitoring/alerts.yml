@@ -104,11 +104,11 @@ groups:
         annotations:
           summary: "No backup has succeeded since the last failure. `generation status` shows the error."
       - alert: GenerationCertificateExpiring
-        expr: generation_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        expr: generation_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires within 14 days."
+          summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires within 30 days."
       - alert: GenerationClockSkew
         expr: generation_clock_skew_seconds > 0.5
         for: 5m

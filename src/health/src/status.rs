@@ -8,7 +8,7 @@ use generation_proto::map::{Map, Node};
 use serde_json::{Value, json};
 
 use crate::memory::Memory;
-use crate::survey::{Group, Health, Survey};
+use crate::survey::{Group, Health, NOT_INITIALISED, Survey};
 use crate::{Schedules, warnings};
 
 /// The nodes, shards and backups of a cluster at one moment.
@@ -67,6 +67,14 @@ impl Status {
 
     fn warnings(&self, node: u64) -> Vec<String> {
         warnings::of_node(&self.survey, node, self.map.shards.len())
+    }
+
+    /// A node that is in no cluster has lost no majority, and must not be told to recover one.
+    fn problems(&self) -> Vec<String> {
+        match self.map.epoch {
+            0 => vec![NOT_INITIALISED.to_owned()],
+            _ => self.survey.problems(&self.shards),
+        }
     }
 
     /// A shard's state as its replicas' nodes tell it, or as the map does where they do not.
@@ -139,7 +147,7 @@ impl Status {
             "epoch": self.map.epoch,
             "nodes": nodes,
             "shards": shards,
-            "problems": self.survey.problems(&self.shards),
+            "problems": self.problems(),
             "backup": self.backups.json(),
         })
     }
@@ -220,6 +228,9 @@ impl Status {
                 let _ = writeln!(text, "  WARNING: {warning}");
             }
         }
+        if map.epoch == 0 {
+            return format!("{text}PROBLEM: {NOT_INITIALISED}\n");
+        }
         let _ = writeln!(
             text,
             "{:>5}  {:>6}  {:>4}  {:>9}  {:>10}  {:>9}  lag",
@@ -228,7 +239,7 @@ impl Status {
         for (id, view) in views.iter().enumerate() {
             let _ = writeln!(text, "{id:>5}  {}", view.line());
         }
-        for problem in self.survey.problems(&self.shards) {
+        for problem in self.problems() {
             let _ = writeln!(text, "PROBLEM: {problem}");
         }
         text + &self.backups.text()

@@ -25,6 +25,10 @@ pub(crate) const RESTORE_MAJORITY: &str = "to restore the majority, start the mi
     their data is permanently lost, see `generation cluster recover --help` to continue from one node's data, or \
     `generation cluster recover-shard --help` to recreate shards empty";
 
+/// What to say of a node that belongs to no cluster.
+pub const NOT_INITIALISED: &str = "the cluster is not initialised, or this node has not joined it; start a new cluster with \
+    `generation cluster init`, or add the node to an existing one with `generation cluster join`";
+
 /// A Raft group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Group {

@@ -17,6 +17,9 @@ pub(crate) const LEASE_READS: &str =
 /// An access policy that may be out of date for longer is worth a warning, in milliseconds.
 const TOLERATED_POLICY_AGE_MS: u64 = 2_000;
 
+/// How long ahead the end of a certificate is announced, in seconds.
+const EXPIRY_NOTICE_S: u64 = 30 * 86_400;
+
 /// All warnings about a node of a cluster with `shards` shards.
 pub fn of_node(survey: &Survey, node: u64, shards: usize) -> Vec<String> {
     let get = |counter| survey.get(node, counter).filter(|value| *value != 0);
@@ -53,10 +56,30 @@ pub fn of_node(survey: &Survey, node: u64, shards: usize) -> Vec<String> {
             "runs an older release than other nodes; the cluster keeps its format until it is upgraded".to_owned(),
         );
     }
+    for kind in ["node", "ca", "http"] {
+        let expiry = survey.get(node, &format!("node.{kind}_certificate_expires_s"));
+        warnings.extend(expiry.and_then(|expiry| of_expiry(kind, expiry)));
+    }
     warnings.extend(of_access(survey, node));
     warnings.extend(of_replicas(survey, node, shards));
     warnings.extend(of_distance(survey, node));
     warnings
+}
+
+/// A warning if a certificate ends within 30 days. `kind` is `node`, `ca`, `http` or `client`, and `expires_s` is Unix time.
+pub fn of_expiry(kind: &str, expires_s: u64) -> Option<String> {
+    let when = match expires_s.saturating_sub(crate::now_ms() / 1000) {
+        0 => "has expired".to_owned(),
+        left @ ..7_200 => format!("expires in {} min", left.div_ceil(60)),
+        left @ ..172_800 => format!("expires in {} hours", left / 3_600),
+        left @ ..=EXPIRY_NOTICE_S => format!("expires in {} days", left / 86_400),
+        _ => return None,
+    };
+    Some(match kind {
+        "ca" => format!("the CA certificate {when}; replace it with `generation certs rotate-ca`"),
+        "http" => format!("the certificate in `http.certificate` {when}; replace the file"),
+        _ => format!("the {kind} certificate {when}; renew it with `generation certs renew`"),
+    })
 }
 
 /// A warning if a node's round trip to others is too long for its heartbeat interval.
@@ -181,6 +204,20 @@ mod tests {
             warning.contains("`cluster.heartbeat` to at least \"300ms\""),
             "{warning}"
         );
+    }
+
+    #[test]
+    fn the_end_of_a_certificate_is_announced_thirty_days_ahead() {
+        let now_s = crate::now_ms() / 1000;
+        let ends = [
+            ("node.node_certificate_expires_s", now_s + EXPIRY_NOTICE_S - 60),
+            ("node.ca_certificate_expires_s", now_s + EXPIRY_NOTICE_S + 3_600),
+            ("node.http_certificate_expires_s", now_s - 1),
+        ];
+        let warnings = of_node(&Survey::of_counters(1, ends), 1, 0);
+        assert_eq!(warnings.len(), 2, "{warnings:?}");
+        assert!(warnings[0].starts_with("the node certificate expires in 29 days"));
+        assert!(warnings[1].contains("`http.certificate` has expired"));
     }
 
     #[test]

@@ -260,6 +260,7 @@ impl<E: Env> Core<E> {
         while let Some((key, event)) = self.socket.driver.poll_event() {
             match self.peers.event(now, &mut self.socket.driver, key, &event) {
                 Routed::Peer => {}
+                Routed::Early => self.service.stats().connections_unauthorized += 1,
                 Routed::Refused(remote, reason) => self.service.refused_peer(remote, &reason),
                 Routed::Other => self.connections.event(context!(self, now), key, &event),
             }

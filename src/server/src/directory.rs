@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use generation_node::host::Layout;
+use rustix::fs::Access;
 
 use crate::config::Durability;
 
@@ -118,7 +119,8 @@ pub enum DirectoryError {
 #[derive(Debug)]
 pub struct DataDirectory {
     path: PathBuf,
-    _lock: File,
+    /// `None` in a dry run, which writes nothing.
+    lock: Option<File>,
 }
 
 impl DataDirectory {
@@ -144,23 +146,37 @@ impl DataDirectory {
             .map_err(at(&file))?;
         match lock.try_lock() {
             Ok(()) => {}
-            Err(TryLockError::WouldBlock) => {
-                let pid = fs::read_to_string(&file).unwrap_or_default();
-                let pid = pid.trim();
-                let pid = if pid.is_empty() { "unknown" } else { pid }.to_owned();
-                return Err(DirectoryError::Held {
-                    path: path.to_owned(),
-                    pid,
-                });
-            }
+            Err(TryLockError::WouldBlock) => return Err(held(path)),
             Err(TryLockError::Error(error)) => return Err(at(&file)(error)),
         }
         lock.set_len(0).map_err(at(&file))?;
         writeln!(lock, "{}", std::process::id()).map_err(at(&file))?;
         Ok(Self {
             path: path.to_owned(),
-            _lock: lock,
+            lock: Some(lock),
         })
+    }
+
+    /// Fails where [`DataDirectory::open`] would, but creates nothing. The methods of the result check and answer as usual, and write nothing.
+    pub fn dry_run(path: &Path) -> Result<Self, DirectoryError> {
+        let lock = path.join("lock");
+        let exists = |path: &&Path| path.symlink_metadata().is_ok();
+        let nearest = path.ancestors().find(exists).unwrap_or(Path::new("."));
+        let not_writable = |path: &Path, error| DirectoryError::NotWritable {
+            path: path.to_owned(),
+            error,
+        };
+        // The dot makes a plain file fail too.
+        rustix::fs::access(nearest.join("."), Access::WRITE_OK | Access::EXEC_OK)
+            .map_err(|error| not_writable(path, error.into()))?;
+        match File::options().read(true).write(true).open(&lock) {
+            Ok(file) if matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)) => Err(held(path)),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(not_writable(&lock, error)),
+            _ => Ok(Self {
+                path: path.to_owned(),
+                lock: None,
+            }),
+        }
     }
 
     /// Remembers what acknowledged means here, and refuses a directory that was made for something else: what lies in it would
@@ -291,6 +307,9 @@ impl DataDirectory {
 
     /// Writes a file of one line durably, in place of the one before. Only this process's user can read it.
     fn keep(&self, path: &Path, line: &str) -> Result<(), DirectoryError> {
+        if self.lock.is_none() {
+            return Ok(());
+        }
         let failure = |error| DirectoryError::NotWritable {
             path: path.to_owned(),
             error,
@@ -302,6 +321,15 @@ impl DataDirectory {
         File::open(&self.path)
             .and_then(|directory| directory.sync_all())
             .map_err(failure)
+    }
+}
+
+fn held(directory: &Path) -> DirectoryError {
+    let pid = fs::read_to_string(directory.join("lock")).unwrap_or_default();
+    let pid = pid.trim();
+    DirectoryError::Held {
+        path: directory.to_owned(),
+        pid: if pid.is_empty() { "unknown" } else { pid }.to_owned(),
     }
 }
 

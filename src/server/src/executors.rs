@@ -14,8 +14,9 @@ use glommio::{ExecutorJoinHandle, LocalExecutorBuilder, Placement};
 use crate::env::{CoreParts, GlommioEnv, MESH_CAPACITY, Shared, mesh};
 use crate::net::port::Port;
 
-/// Memory registered with io_uring per executor, in bytes; it counts against `RLIMIT_MEMLOCK`.
-pub const IO_MEMORY_BYTES: usize = 512 << 10;
+/// Memory that glommio registers with io_uring per executor, in bytes. It counts against `RLIMIT_MEMLOCK` and nothing here uses it, so
+/// this is the least that glommio takes.
+pub const IO_MEMORY_BYTES: usize = 64 << 10;
 
 /// glommio's preemption timer: never, in effect. When it fires between two steps of the executor, that sleeps although a task is
 /// runnable; [`GlommioEnv`] has the core look at its timers and files itself.
@@ -188,10 +189,13 @@ impl<T: Send + 'static> Executors<T> {
                 Ok((_, Ok(()))) => {}
                 Ok((_, Err(failure))) => return Err(executors.abandon(failure)),
                 Err(mpsc::RecvError) => {
-                    let error = io::Error::other(
-                        "the executor failed to start: io_uring is unavailable, or the locked memory limit is too low",
-                    );
-                    return Err(executors.abandon(start(0, error)));
+                    // An executor failed before it ran anything. Its thread has the reason.
+                    executors.shared.stop();
+                    let (core, reason) = match executors.join() {
+                        Err(ExecutorError::Panicked { core, message }) => (core, message),
+                        _ => (0, "the executor ended".to_owned()),
+                    };
+                    return Err(start(core, io::Error::other(reason)));
                 }
             }
         }

@@ -145,7 +145,26 @@ impl Http {
     }
 }
 
-fn collector(config: &Config) -> Result<Option<Collector>, HttpError> {
+/// Fails where [`Unstarted::bind`] would, but leaves nothing bound and takes no connection.
+pub(crate) fn probe(config: &Config) -> Result<(), HttpError> {
+    let http = &config.http;
+    for (key, address) in [
+        ("http.listen", http.listen),
+        ("http.metrics_listen", http.metrics_listen),
+    ] {
+        let Some(address) = address else { continue };
+        let socket = socket2::Socket::new(socket2::Domain::for_address(address), socket2::Type::STREAM, None);
+        let bound = socket.and_then(|socket| {
+            socket
+                .set_reuse_address(true)
+                .and_then(|()| socket.bind(&address.into()))
+        });
+        bound.map_err(|error| HttpError::Listen { key, address, error })?;
+    }
+    Ok(())
+}
+
+pub(crate) fn collector(config: &Config) -> Result<Option<Collector>, HttpError> {
     let headers = std::env::var("OTEL_EXPORTER_OTLP_HEADERS").unwrap_or_default();
     let url = config.monitoring.otlp_endpoint.as_deref();
     url.map(|url| Collector::new(url, &headers).map_err(HttpError::Collector))

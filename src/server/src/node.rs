@@ -1,5 +1,8 @@
 //! One node of this process: from a checked configuration to running cores, and from a request to stop to their end.
 
+mod dry_run;
+mod read_only;
+
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -116,6 +119,7 @@ impl NodeError {
                 files.find(|(_, path)| path == error.path()).map(|(key, _)| key)
             }
             Self::PolicyFile(_) => Some("access.policy_file"),
+            Self::Preflight(error) => error.key(),
             Self::Port(_) => Some("listen"),
             Self::GossipKeys(_) => Some("gossip.key_file"),
             Self::Gossip(GossipError::Port(_)) => Some("gossip.listen"),
@@ -214,6 +218,7 @@ impl Prepared {
                 .into_iter()
                 .chain(config.backup.warning())
                 .chain(addresses::warning(config, node_id(&certificates.identity())))
+                .chain(preflight::socket_warning(config))
                 .reduce(|first, second| format!("{first}; {second}")),
             certificates,
             layout: Layout {
@@ -318,10 +323,7 @@ impl Node {
         core.backup_schedule = report;
         core.bridge = bridge;
         let http = Unstarted::bind(config, &mut core, address, cores, https)?;
-        let cpus: Option<Vec<usize>> = config.pin.then(|| {
-            let cpus = config.cpus.clone().unwrap_or_else(preflight::cpus);
-            cpus.into_iter().take(cores.into()).collect()
-        });
+        let cpus = preflight::pinned(config, cores);
         let executors = Executors::open(
             port,
             cpus.as_deref(),

@@ -1,15 +1,35 @@
 //! What the machine must have before a node starts. Each check names its remedy.
 
+mod cgroup;
+pub mod shortage;
+
 use std::io;
 
 use bytesize::ByteSize;
+use io_uring::opcode;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::thread::{CpuSet, sched_getaffinity};
 
 use crate::config::Config;
 
-/// Memory one executor locks for its rings and buffers.
-pub const LOCKED_PER_CORE_BYTES: u64 = 512 << 10;
+/// The least limit on locked memory that glommio starts with, whatever the number of cores and the process's capabilities.
+const LOCKED_BYTES: u64 = 512 << 10;
+
+/// Open files that a process needs to start, and more for each core: rings, event files, a socket and the first journal segments.
+const FILES: u64 = 24;
+const FILES_PER_CORE: u64 = 16;
+
+/// The operations of the disk ring. glommio's own are all older than the last two, which came with Linux 5.11.
+const OPERATIONS: [(u8, &str); 8] = [
+    (opcode::Read::CODE, "READ"),
+    (opcode::Write::CODE, "WRITE"),
+    (opcode::Fsync::CODE, "FSYNC"),
+    (opcode::Fallocate::CODE, "FALLOCATE"),
+    (opcode::OpenAt::CODE, "OPENAT"),
+    (opcode::Close::CODE, "CLOSE"),
+    (opcode::RenameAt::CODE, "RENAMEAT"),
+    (opcode::UnlinkAt::CODE, "UNLINKAT"),
+];
 
 /// Addresses that a shard reserves, with no memory behind them. One of more than 4 GiB reserves more, which no limit that is above this for all
 /// shards is likely to forbid.
@@ -19,29 +39,43 @@ const ADDRESSES_PER_SHARD_BYTES: u64 = 9 << 30;
 #[derive(Debug, thiserror::Error)]
 pub enum PreflightError {
     /// The kernel has no io_uring.
-    #[error("this kernel has no io_uring (io_uring_setup: {0}); run Linux 5.8 or newer with CONFIG_IO_URING")]
+    #[error("this kernel has no io_uring (io_uring_setup: {0}); run Linux 5.11 or newer with CONFIG_IO_URING")]
     NoRing(io::Error),
     /// io_uring is forbidden.
     #[error(
-        "io_uring is forbidden here (io_uring_setup: {0}); set the sysctl kernel.io_uring_disabled to 0, or allow io_uring_setup, \
+        "io_uring is forbidden here ({0}); set the sysctl kernel.io_uring_disabled to 0, or allow io_uring_setup, \
          io_uring_enter and io_uring_register in the container's seccomp profile"
     )]
     RingForbidden(io::Error),
     /// io_uring fails for another reason.
     #[error("io_uring cannot be used: {0}")]
     Ring(io::Error),
+    /// io_uring is too old.
+    #[error("this kernel's io_uring lacks the operation {0}; run Linux 5.11 or newer")]
+    Operation(&'static str),
+    /// Too few files may be open.
+    #[error(
+        "{cores} cores need at least {need} open files, and this process may have {have}; raise it with `ulimit -n 65536`, \
+         LimitNOFILE=65536 in the systemd unit or --ulimit nofile=65536 of the container"
+    )]
+    Files {
+        /// Cores asked for.
+        cores: u16,
+        /// Files they need.
+        need: u64,
+        /// Files the limit allows.
+        have: u64,
+    },
     /// Too little memory may be locked.
     #[error(
-        "{cores} cores need {need} of locked memory, and this process may lock {have}; raise it with `ulimit -l {need_kib}`, \
-         LimitMEMLOCK={need_bytes} in the systemd unit or --ulimit memlock={need_bytes} of the container, or serve with fewer cores",
+        "a node needs {need} of locked memory, and this process may lock {have}; raise it with `ulimit -l {need_kib}`, \
+         LimitMEMLOCK={need_bytes} in the systemd unit or --ulimit memlock={need_bytes} of the container",
         need = ByteSize::b(*.need_bytes).display().iec(),
         have = ByteSize::b(*.have_bytes).display().iec(),
         need_kib = .need_bytes >> 10,
     )]
     Locked {
-        /// Cores asked for.
-        cores: u16,
-        /// Bytes they need.
+        /// Bytes needed.
         need_bytes: u64,
         /// Bytes the limit allows.
         have_bytes: u64,
@@ -84,8 +118,8 @@ pub enum PreflightError {
     },
     /// More memory than the machine has.
     #[error(
-        "a memory budget of {} is configured and this machine or container has {}; lower `memory.budget` and leave some \
-         for the system",
+        "a memory budget of {} is configured and this machine or control group has {}; lower `memory.budget` and leave some \
+         for the system, or raise the limit (MemoryMax in the systemd unit, or the container's)",
         ByteSize::b(*.budget_bytes).display().iec(),
         ByteSize::b(*.total_bytes).display().iec()
     )]
@@ -97,9 +131,21 @@ pub enum PreflightError {
     },
 }
 
+impl PreflightError {
+    /// The configuration key that asks for too much, if one does.
+    pub fn key(&self) -> Option<&'static str> {
+        match self {
+            Self::Cores { .. } => Some("cores"),
+            Self::Processor { .. } => Some("cpus"),
+            Self::Memory { .. } => Some("memory.budget"),
+            _ => None,
+        }
+    }
+}
+
 /// Checks all that can be checked without starting. The port and the files are checked as they are opened.
 pub fn check(config: &Config, cores: u16) -> Result<(), PreflightError> {
-    let processors = processors();
+    let processors = cpus().len().clamp(1, 256) as u16;
     if config.pin && cores > processors {
         return Err(PreflightError::Cores { cores, processors });
     }
@@ -125,31 +171,65 @@ pub fn check(config: &Config, cores: u16) -> Result<(), PreflightError> {
             have_bytes,
         });
     }
-    ring()?;
-    let need_bytes = LOCKED_PER_CORE_BYTES * u64::from(cores);
-    match getrlimit(Resource::Memlock).current {
-        Some(have_bytes) if have_bytes < need_bytes && !may_lock() => Err(PreflightError::Locked {
-            cores,
-            need_bytes,
-            have_bytes,
-        }),
-        _ => Ok(()),
+    let (need, have) = (FILES + FILES_PER_CORE * u64::from(cores), raise_open_files());
+    if have < need {
+        return Err(PreflightError::Files { cores, need, have });
     }
+    let (need_bytes, have_bytes) = (LOCKED_BYTES, raise(Resource::Memlock));
+    if have_bytes < need_bytes {
+        return Err(PreflightError::Locked { need_bytes, have_bytes });
+    }
+    ring()
+}
+
+/// A warning if the kernel grants smaller socket buffers than `network.socket_buffer`, which it does without an error.
+pub fn socket_warning(config: &Config) -> Option<String> {
+    let wanted = config.network.socket_buffer.as_u64() as usize;
+    let socket = socket2::Socket::new(socket2::Domain::for_address(config.listen), socket2::Type::DGRAM, None).ok()?;
+    socket.set_recv_buffer_size(wanted).ok()?;
+    socket.set_send_buffer_size(wanted).ok()?;
+    // Linux reports twice what it granted, for its own bookkeeping.
+    let granted = [
+        ("rmem_max", socket.recv_buffer_size().ok()? / 2),
+        ("wmem_max", socket.send_buffer_size().ok()? / 2),
+    ];
+    let short = granted.iter().filter(|(_, bytes)| *bytes + 1 < wanted);
+    let least = short.clone().map(|(_, bytes)| *bytes).min()?;
+    let sysctls: Vec<String> = short.map(|(name, _)| format!("net.core.{name}={wanted}")).collect();
+    Some(format!(
+        "the kernel caps socket buffers at {}, below `network.socket_buffer`, so bursts will lose packets; run \
+         `sysctl -w {}` on the host",
+        ByteSize::b(least as u64).display().iec(),
+        sysctls.join(" ")
+    ))
 }
 
 /// Raises this process's limit on open files as far as it may, and returns it. Each journal segment is an open file, and the usual soft
 /// limit of 1,024 exists only for programs that use `select`.
 pub fn raise_open_files() -> u64 {
-    let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-    // If it is refused, the journals stay within the old limit.
+    raise(Resource::Nofile)
+}
+
+/// Raises a soft limit to the hard one, and returns the result.
+fn raise(resource: Resource) -> u64 {
+    let Rlimit { maximum, .. } = getrlimit(resource);
+    // If it is refused, the old limit stays.
     let _ = setrlimit(
-        Resource::Nofile,
+        resource,
         Rlimit {
             current: maximum,
             maximum,
         },
     );
-    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
+    getrlimit(resource).current.unwrap_or(u64::MAX)
+}
+
+/// The processors to pin `cores` cores to. Under a CPU quota there are none unless `cpus` names them: other containers share the
+/// machine, and all would choose the same.
+pub fn pinned(config: &Config, cores: u16) -> Option<Vec<usize>> {
+    let unless_shared = || Some(cpus()).filter(|all| all.len().min(256) <= processors().into());
+    let cpus = config.cpus.clone().or_else(unless_shared).filter(|_| config.pin)?;
+    Some(cpus.into_iter().take(cores.into()).collect())
 }
 
 /// Processors this process may run on, by number.
@@ -160,51 +240,40 @@ pub fn cpus() -> Vec<usize> {
     }
 }
 
-/// How many processors this process may run on, at most 256: a core's number is one byte of its connection ids.
+/// How many processors this process can keep busy: those it may run on, or its control group's CPU quota, rounded down. At most 256,
+/// because a core's number is one byte of its connection ids.
 pub fn processors() -> u16 {
-    cpus().len().clamp(1, 256) as u16
+    let usable = std::thread::available_parallelism().map_or_else(|_| cpus().len(), usize::from);
+    usable.clamp(1, 256) as u16
 }
 
-/// Tries to make a ring and lets it go again.
+/// Makes a ring, and tries each of the three system calls on it.
 fn ring() -> Result<(), PreflightError> {
-    match io_uring::IoUring::new(1) {
-        Ok(_) => Ok(()),
-        Err(error) => Err(match error.raw_os_error() {
-            Some(libc::ENOSYS) => PreflightError::NoRing(error),
-            Some(libc::EPERM | libc::EACCES) => PreflightError::RingForbidden(error),
-            _ => PreflightError::Ring(error),
-        }),
+    let failed = |error: io::Error| match error.raw_os_error() {
+        Some(libc::ENOSYS) => PreflightError::NoRing(error),
+        Some(libc::EPERM | libc::EACCES) => PreflightError::RingForbidden(error),
+        _ => PreflightError::Ring(error),
+    };
+    let ring = io_uring::IoUring::new(1).map_err(failed)?;
+    let mut probe = io_uring::Probe::new();
+    match ring.submitter().register_probe(&mut probe) {
+        Err(error) if error.raw_os_error() == Some(libc::EINVAL) => return Err(PreflightError::Operation("PROBE")),
+        probed => probed.map_err(failed)?,
     }
-}
-
-/// Whether the limit on locked memory does not apply to this process (the capability `IPC_LOCK`).
-fn may_lock() -> bool {
-    const IPC_LOCK: u32 = 14;
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let effective = status
-        .lines()
-        .find_map(|line| line.strip_prefix("CapEff:"))
-        .map(str::trim);
-    effective
-        .and_then(|hex| u64::from_str_radix(hex, 16).ok())
-        .is_some_and(|bits| bits & (1 << IPC_LOCK) != 0)
+    if let Some((_, name)) = OPERATIONS.iter().find(|(code, _)| !probe.is_supported(*code)) {
+        return Err(PreflightError::Operation(name));
+    }
+    ring.submit().map(drop).map_err(failed)
 }
 
 /// Memory of the machine, or of the control group where that is less.
-fn memory_bytes() -> u64 {
+pub fn memory_bytes() -> u64 {
     let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let kib = text
         .lines()
         .find_map(|line| line.strip_prefix("MemTotal:"))
         .and_then(|rest| rest.split_whitespace().next())
         .and_then(|number| number.parse::<u64>().ok());
-    // Version 2 of the control groups, then version 1; "max" and huge numbers mean no limit.
-    let limits = [
-        "/sys/fs/cgroup/memory.max",
-        "/sys/fs/cgroup/memory/memory.limit_in_bytes",
-    ];
-    let limit = limits
-        .iter()
-        .find_map(|path| std::fs::read_to_string(path).ok()?.trim().parse::<u64>().ok());
-    kib.map_or(u64::MAX, |kib| kib << 10).min(limit.unwrap_or(u64::MAX))
+    kib.map_or(u64::MAX, |kib| kib << 10)
+        .min(cgroup::memory_limit().unwrap_or(u64::MAX))
 }

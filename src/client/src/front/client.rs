@@ -779,6 +779,9 @@ impl ClientBuilder {
             Arc::downgrade(&inner),
             inner.settings.refresh_interval,
         ));
+        if inner.pool.identity.has_files() {
+            tokio::spawn(super::renewal::follow(Arc::downgrade(&inner.pool)));
+        }
         let near = self.near.map(|(prefix, bytes)| Near::start(&inner, &prefix, bytes));
         Ok(Client {
             inner,

@@ -92,7 +92,7 @@ impl ClientConfig {
 /// A path or a text is turned into the file of that path, so `builder.ca("ca.pem")` reads a file.
 #[derive(Clone)]
 pub enum Credential {
-    /// A PEM file, read when the client connects.
+    /// A PEM file. It is read again every second, so a renewed certificate needs no restart.
     File(PathBuf),
     /// PEM text.
     Pem(Vec<u8>),

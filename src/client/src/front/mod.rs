@@ -38,6 +38,7 @@ mod options;
 mod pool;
 mod prefix;
 mod probe;
+mod renewal;
 mod scan;
 mod scatter;
 mod seeds;

@@ -37,6 +37,8 @@ const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 /// What is kept for retransmission on a connection, in bytes.
 const SEND_WINDOW_BYTES: u64 = 16 << 20;
+/// The buffers of each socket, in bytes. Linux's default of 208 KiB loses packets of large replies.
+const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 /// Silence after which a connection is given up.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Silence after which a connection is probed, so that an idle one stays open and a dead node is noticed.
@@ -69,7 +71,7 @@ impl Key {
 }
 
 pub(crate) struct Pool {
-    identity: Identity,
+    pub(super) identity: Identity,
     cluster: String,
     name: String,
     connect_timeout: Duration,
@@ -227,6 +229,16 @@ impl Pool {
         if matches!(state.links.get(&key), Some(Link::Open(open)) if Arc::ptr_eq(open, connection)) {
             state.links.remove(&key);
         }
+    }
+
+    /// Puts a new connection in the place of `old`, which stays open for what is under way. Fails if none could be opened.
+    pub(super) async fn replace(&self, key: Key, old: &Arc<Connection>) -> Result<(), ConnectError> {
+        let new = self.connect(key, Some(old.peer.node)).await?;
+        match self.lock().links.get_mut(&key) {
+            Some(Link::Open(open)) if Arc::ptr_eq(open, old) => *open = new,
+            _ => new.close("another connection is used"),
+        }
+        Ok(())
     }
 
     /// Has the next request connect at once, whatever came of the last attempt.
@@ -497,6 +509,7 @@ impl Pool {
             (Ipv4Addr::UNSPECIFIED, 0).into()
         };
         let socket = std::net::UdpSocket::bind(local)?;
+        size_buffers(&socket);
         let mut config = EndpointConfig::default();
         config
             .max_udp_payload_size(MAX_UDP_PAYLOAD)
@@ -504,6 +517,21 @@ impl Pool {
         let endpoint = Endpoint::new(config, None, socket, Arc::new(TokioRuntime))?;
         state.endpoints.insert(place, endpoint.clone());
         Ok(endpoint)
+    }
+}
+
+/// Asks for buffers that hold a burst of replies. The kernel may grant less without an error.
+fn size_buffers(socket: &std::net::UdpSocket) {
+    let socket = socket2::SockRef::from(socket);
+    let asked = socket
+        .set_recv_buffer_size(SOCKET_BUFFER_BYTES)
+        .and(socket.set_send_buffer_size(SOCKET_BUFFER_BYTES));
+    let granted = asked.and(socket.recv_buffer_size());
+    if !granted.as_ref().is_ok_and(|bytes| *bytes >= SOCKET_BUFFER_BYTES) {
+        tracing::debug!(
+            ?granted,
+            "the socket buffer is small; raise net.core.rmem_max and net.core.wmem_max to 4 MiB"
+        );
     }
 }
 

@@ -5,13 +5,14 @@
 //! without the host name); the signature of the handshake as always.
 
 use std::fmt;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
+use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
@@ -19,13 +20,35 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use super::config::{ClientConfig, Credential};
 use crate::core::error::ConnectError;
 
-/// What a client shows and whom it trusts; read once, when the client connects.
+/// What a client shows and whom it trusts.
 pub(crate) struct Identity {
     cluster: Arc<str>,
+    /// The authority, the certificate and the key.
+    sources: [Credential; 3],
+    current: Mutex<Arc<Loaded>>,
+    provider: Arc<CryptoProvider>,
+}
+
+struct Loaded {
     roots: Arc<RootCertStore>,
     certificate: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
-    provider: Arc<CryptoProvider>,
+}
+
+impl Loaded {
+    fn read([ca, certificate, key]: &[Credential; 3]) -> Result<Self, ConnectError> {
+        let mut roots = RootCertStore::empty();
+        for root in ca.certificates("the CA certificate (`ca`)")? {
+            roots
+                .add(root)
+                .map_err(|error| ConnectError::Config(format!("the CA certificate (`ca`) is invalid: {error}")))?;
+        }
+        Ok(Self {
+            roots: Arc::new(roots),
+            certificate: certificate.certificates("the client's certificate (`certificate`)")?,
+            key: key.key("the client's private key (`key`)")?,
+        })
+    }
 }
 
 impl fmt::Debug for Identity {
@@ -44,32 +67,43 @@ impl Identity {
         certificate: Option<&Credential>,
         key: Option<&Credential>,
     ) -> Result<Self, ConnectError> {
-        let mut roots = RootCertStore::empty();
-        for root in ca.certificates("the CA certificate (`ca`)")? {
-            roots
-                .add(root)
-                .map_err(|error| ConnectError::Config(format!("the CA certificate (`ca`) is invalid: {error}")))?;
-        }
-        let (certificate, key) = match (certificate, key) {
-            (Some(certificate), Some(key)) => (
-                certificate.certificates("the client's certificate (`certificate`)")?,
-                key.key("the client's private key (`key`)")?,
-            ),
-            _ => {
-                return Err(ConnectError::Config(
-                    "a client needs a certificate and its key: create them with `generation certs client` and \
-                     set `certificate` and `key`"
-                        .to_owned(),
-                ));
-            }
+        let (Some(certificate), Some(key)) = (certificate, key) else {
+            return Err(ConnectError::Config(
+                "a client needs a certificate and its key: create them with `generation certs client` and \
+                 set `certificate` and `key`"
+                    .to_owned(),
+            ));
         };
+        let sources = [ca, certificate, key].map(Credential::clone);
         Ok(Self {
             cluster: cluster.into(),
-            roots: Arc::new(roots),
-            certificate,
-            key,
+            current: Mutex::new(Arc::new(Loaded::read(&sources)?)),
+            sources,
             provider: Arc::new(rustls::crypto::ring::default_provider()),
         })
+    }
+
+    /// Whether any credential comes from a file, and so can change.
+    pub(crate) fn has_files(&self) -> bool {
+        self.sources.iter().any(|source| matches!(source, Credential::File(_)))
+    }
+
+    /// Reads the credentials again, and returns whether the certificate has changed. On an error those in use stay in use.
+    pub(crate) fn reload(&self) -> Result<bool, ConnectError> {
+        let (new, old) = (Loaded::read(&self.sources)?, self.current());
+        let is_renewed = new.certificate != old.certificate;
+        if is_renewed || new.key != old.key {
+            // One of the two files may have been replaced before the other.
+            CertifiedKey::from_der(new.certificate.clone(), new.key.clone_key(), &self.provider).map_err(|error| {
+                ConnectError::Config(format!("the client's certificate and key cannot be used: {error}"))
+            })?;
+        }
+        *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
+        Ok(is_renewed)
+    }
+
+    fn current(&self) -> Arc<Loaded> {
+        Arc::clone(&self.current.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Fills `bytes` with random ones.
@@ -85,10 +119,11 @@ impl Identity {
         let unusable = |error: rustls::Error| {
             ConnectError::Config(format!("the client's certificate and key cannot be used: {error}"))
         };
+        let current = self.current();
         let verifier = NodeVerifier {
             cluster: self.cluster.clone(),
             node,
-            roots: self.roots.clone(),
+            roots: current.roots.clone(),
             provider: self.provider.clone(),
             refused,
         };
@@ -97,7 +132,7 @@ impl Identity {
             .map_err(unusable)?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier))
-            .with_client_auth_cert(self.certificate.clone(), self.key.clone_key())
+            .with_client_auth_cert(current.certificate.clone(), current.key.clone_key())
             .map_err(unusable)?;
         tls.alpn_protocols = vec![generation_proto::ALPN_CLIENT.to_vec()];
         // A resumed handshake shows no certificate, and the certificate is what a node is known by.

@@ -8,6 +8,7 @@ mod connecting;
 mod locating;
 mod measuring;
 mod reading;
+mod renewal;
 mod strangers;
 mod writing;
 
@@ -150,6 +151,7 @@ pub(super) struct Exchange {
     config: PeersConfig,
     authorize: Authorize,
     certificates: certificates::Certificates,
+    renewal: renewal::Renewal,
     cluster: String,
     /// Of the node's replicas, if it has any.
     timing: Option<Timing>,
@@ -214,6 +216,7 @@ impl Exchange {
             own,
             authorize: config.authorize.clone(),
             certificates: certificates::Certificates::new(config.access.certificates.clone()),
+            renewal: renewal::Renewal::default(),
             cluster: config.cluster.clone(),
             timing: config.replication.as_ref().map(|replication| replication.timing),
             cores,

@@ -234,6 +234,8 @@ pub(crate) enum Routed {
     Peer,
     /// Somebody's who asked for the peer protocol and was turned away, with its address and the reason.
     Refused(Option<std::net::SocketAddr>, String),
+    /// The same for a node that may be joining, which is not logged yet.
+    Early,
     /// Not a peer's.
     Other,
 }

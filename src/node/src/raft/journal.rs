@@ -57,7 +57,7 @@ pub use generation_engine::journal::RecoveryError;
 pub use identity::{Identity, IdentityError};
 pub(crate) use memory::URGENT_FILL;
 pub(crate) use open::IDENTITY;
-pub(super) use open::has_segments;
+pub(super) use open::{has_segments, inspect};
 pub use store::LogStore;
 
 use generation_engine::journal::{LogId as DiskLogId, Vote as DiskVote};

@@ -175,6 +175,32 @@ impl<D: Disk, T> std::fmt::Debug for Shards<D, T> {
     }
 }
 
+/// Fails where [`Shards::open`] would for what lies on the disk, and changes nothing. Returns whether replicas have run there.
+pub async fn inspect<D: Disk>(
+    disk: &D,
+    identity: super::journal::Identity,
+    durability: Durability,
+) -> Result<bool, ShardsError> {
+    let has_run = account_for_snapshots(disk, durability).await?;
+    if durability == Durability::Sync {
+        super::journal::inspect(disk, identity).await?;
+    }
+    Ok(has_run)
+}
+
+/// Refuses snapshots in a directory where no replica has run, and returns whether one has.
+async fn account_for_snapshots<D: Disk>(disk: &D, durability: Durability) -> Result<bool, ShardsError> {
+    // A replica that keeps nothing leaves a mark before it writes a snapshot.
+    let has_run = match durability {
+        Durability::Sync => has_segments(disk).await?,
+        Durability::Memory => !marks(disk).await?.is_empty(),
+    };
+    if !has_run && let Some(file) = quarantine::snapshots(disk, None).await?.into_iter().next() {
+        return Err(ShardsError::Unaccounted { file });
+    }
+    Ok(has_run)
+}
+
 impl<D: Disk, T: Transport> Shards<D, T> {
     /// Opens the journal. Replicas are [started](Shards::start) one by one.
     pub async fn open(
@@ -185,14 +211,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     ) -> Result<Self, ShardsError> {
         let cores = config.journal.identity.cores;
         let marks = marks(&disk).await?;
-        // A replica that keeps nothing leaves a mark before it writes a snapshot.
-        let has_run = match config.durability {
-            Durability::Sync => has_segments(&disk).await?,
-            Durability::Memory => !marks.is_empty(),
-        };
-        if !has_run && let Some(file) = quarantine::snapshots(&disk, None).await?.into_iter().next() {
-            return Err(ShardsError::Unaccounted { file });
-        }
+        account_for_snapshots(&disk, config.durability).await?;
         let journal = match config.durability {
             Durability::Sync => Journal::open(Rc::clone(&ambient), disk.clone(), config.journal).await?,
             Durability::Memory => {

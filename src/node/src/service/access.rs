@@ -182,6 +182,9 @@ impl Access {
         stats::encode_of_node("access_policy_age_ms", age.as_millis() as u64, out);
         let has_error = unusable_for.is_some() || self.is_policy_unknown();
         stats::encode_of_node("access_policy_error", has_error.into(), out);
+        for (kind, expires_s) in self.config.certificates.iter().flat_map(|check| check.expiries()) {
+            stats::encode_of_node(&format!("{kind}_certificate_expires_s"), expires_s, out);
+        }
     }
 
     fn is_policy_unknown(&self) -> bool {

@@ -48,6 +48,12 @@ pub trait CertificateCheck: Send + Sync {
     /// How often an authority has been removed since the start.
     fn removals(&self) -> u64;
 
+    /// How often the node's own certificate has changed since the start.
+    fn renewals(&self) -> u64;
+
+    /// The kinds of certificate that the node uses, and when each expires, in seconds since the Unix epoch.
+    fn expiries(&self) -> Vec<(&'static str, u64)>;
+
     /// Verifies a chain against the authorities that are trusted at present.
     fn verify(&self, chain: &[CertificateDer<'_>]) -> Result<(), String>;
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use generation_client::{Client, ClientConfig, ConnectError, Error, NotSent};
+use generation_health::survey::NOT_INITIALISED;
 
 use super::client_config::Selection;
 use super::{Exit, Failure, State};
@@ -59,6 +60,26 @@ impl Connection {
                 Ok(other) => other.close().await,
                 Err(_) => {}
             }
+        }
+        Ok(client)
+    }
+
+    /// As [`Connection::connect`], for commands that need data.
+    pub async fn connect_for_data(&self) -> Result<Client, Failure> {
+        self.require_cluster(self.connect().await?).await
+    }
+
+    /// Fails if the node that `client` has reached is in no cluster, which retries would not change.
+    pub async fn require_cluster(&self, client: Client) -> Result<Client, Failure> {
+        /// A node that was bootstrapped a moment ago may not say so yet.
+        const GRACE: Duration = Duration::from_secs(1);
+        let until = tokio::time::Instant::now() + GRACE.min(self.timeout);
+        while !is_in_cluster(&client) && client.map().await?.epoch == 0 {
+            if tokio::time::Instant::now() >= until {
+                client.close().await;
+                return Err(Failure::new(Exit::Unavailable, NOT_INITIALISED).with_code("not_initialised"));
+            }
+            tokio::time::sleep(GRACE / 10).await;
         }
         Ok(client)
     }

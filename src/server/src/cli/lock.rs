@@ -60,7 +60,7 @@ pub fn run(args: &Args, globals: &Globals) -> Result<ExitCode, Failure> {
         return Ok(become_command(parent, &args.command, globals));
     }
     block_on(async {
-        let client = args.connection.connect().await?;
+        let client = args.connection.connect_for_data().await?;
         let owner = args.owner.clone().unwrap_or_else(|| {
             format!(
                 "{}:{}",

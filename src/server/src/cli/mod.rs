@@ -15,6 +15,7 @@ pub mod diagnostics;
 pub mod exit;
 pub mod kv;
 pub mod lock;
+pub mod man;
 pub mod repair;
 mod restart;
 mod running;
@@ -87,6 +88,8 @@ pub enum Command {
     Lock(lock::Args),
     /// Print a completion script for a shell.
     Completions(completions::Args),
+    /// Write the manual pages of all commands.
+    Man(man::Args),
 }
 
 /// Parses the arguments of the process, runs the command, reports its failure; the exit code is the command's.
@@ -128,6 +131,7 @@ pub fn main() -> ExitCode {
             Err(failure) => Err(failure),
         },
         Command::Completions(args) => completions::run(&args),
+        Command::Man(args) => man::run(&args),
     };
     result
         .unwrap_or_else(|failure| {

@@ -106,6 +106,7 @@ pub(super) fn run(
     notify(NotifyState::Ready);
     let shared = node.shared();
     loop {
+        files.remind(&node.certificates);
         match happened.recv_timeout(reload::INTERVAL) {
             Ok(Happened::Signal(SIGHUP)) => files.reload(|| node.reload_certificates()),
             Err(mpsc::RecvTimeoutError::Timeout) => files.poll(|| node.reload_certificates()),

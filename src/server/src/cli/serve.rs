@@ -10,8 +10,8 @@ use bytesize::ByteSize;
 use super::{Exit, Failure, Globals, restart, running};
 use crate::config::{self, Config, ConfigError, Sources};
 use crate::directory::{DataDirectory, DirectoryError};
-use crate::logging;
 use crate::node::{NodeError, Prepared};
+use crate::{logging, preflight};
 
 /// Options of `generation serve`. Flags override environment variables, which override the configuration file.
 #[derive(Debug, clap::Args)]
@@ -191,6 +191,9 @@ pub(super) fn exact_size(size: ByteSize) -> String {
 fn explain(error: NodeError, sources: &Sources, config: &Config) -> Failure {
     let key = error.key(config);
     let mut failure = Failure::from(error);
+    if let Some(remedy) = preflight::shortage::remedy(&failure.message) {
+        failure.message = format!("{}; {remedy}", failure.message);
+    }
     if let Some(key) = key {
         if !failure.message.starts_with(&format!("{key}: ")) {
             failure.message = format!("{key}: {}", failure.message);
@@ -228,6 +231,9 @@ fn check(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     logging::check(&config.log).map_err(Failure::usage)?;
     let prepared = Prepared::new(&config).map_err(|error| explain(error, &sources, &config))?;
     let identity = prepared.certificates.identity();
+    let skipped = prepared.dry_run(&config);
+    warnings.extend(skipped.map_err(|error| explain(error, &sources, &config))?);
+    warnings.extend(prepared.certificates.expiry_warnings());
     warnings.extend(prepared.warning);
     if globals.json {
         let checked = serde_json::json!({ "ok": true, "identity": identity.to_string(), "warnings": warnings });

@@ -1,9 +1,12 @@
 //! `generation status`: the cluster's map and what its nodes say of their shards.
 
 use generation_health::Status;
+use generation_health::warnings::of_expiry;
 
 use super::connection::{Connection, block_on};
 use super::{Exit, Failure, Globals, serve};
+use crate::tls::check::facts;
+use crate::tls::issue::certificate_blocks;
 
 /// Options of `generation status`.
 #[derive(Debug, clap::Args)]
@@ -26,6 +29,17 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
         client.close().await;
         Ok(status)
     })?;
+    let own = std::fs::read_to_string(args.connection.config()?.certificate).unwrap_or_default();
+    let expires_s = certificate_blocks(&own)
+        .filter_map(|(_, der)| facts(&der))
+        .map(|facts| facts.expires_ms / 1000);
+    if let Some(warning) = expires_s
+        .min()
+        .and_then(|expiry| of_expiry("client", expiry))
+        .filter(|_| !globals.json)
+    {
+        eprintln!("warning: {warning}");
+    }
     serve::print(&if globals.json {
         format!("{}\n", status.json())
     } else {

@@ -241,7 +241,10 @@ impl File for RingFile {
     }
 
     async fn allocate(&self, len: u64) -> io::Result<()> {
-        self.ring.allocate(self.file(), len).await
+        match self.ring.allocate(self.file(), len).await {
+            Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => self.fill(len).await,
+            allocated => allocated,
+        }
     }
 
     fn read_at(&self, offset: u64, len: usize) -> impl Future<Output = io::Result<RingBytes>> {
@@ -293,6 +296,24 @@ impl File for RingFile {
 impl RingFile {
     fn file(&self) -> &Rc<OwnedFd> {
         self.file.as_ref().expect("invariant: it is open until it is dropped")
+    }
+
+    /// Extends the file to `len` with zeros, where the file system has no `fallocate`. A hole would not reserve the space.
+    async fn fill(&self, len: u64) -> io::Result<()> {
+        const BLOCK: u64 = BLOCK_BYTES as u64;
+        let before = self.len().await?;
+        if before >= len {
+            return Ok(());
+        }
+        // In small pieces, so that the journal's writes get their turns.
+        let zeros = vec![0; RELEASE_BYTES as usize];
+        let end = len.next_multiple_of(BLOCK);
+        for offset in (before.next_multiple_of(BLOCK)..end).step_by(zeros.len()) {
+            self.write(offset, &zeros[..RELEASE_BYTES.min(end - offset) as usize], false)
+                .await?;
+            super::pass().await;
+        }
+        Ok(rustix::fs::ftruncate(self.file(), len)?)
     }
 
     /// Writes all of `bytes`, each piece durably if that `is_durable`.

@@ -116,7 +116,7 @@ pub(crate) fn open_one(address: SocketAddr) -> Result<UdpSocket, PortError> {
 }
 
 /// Fails if anybody else holds the port. A shared port would let a second server of the same user in without a word.
-fn probe(address: SocketAddr) -> Result<(), PortError> {
+pub(crate) fn probe(address: SocketAddr) -> Result<(), PortError> {
     claim(address).map(drop)
 }
 

@@ -45,6 +45,14 @@ impl CertificateCheck for Certificates {
         self.removed_authorities()
     }
 
+    fn renewals(&self) -> u64 {
+        self.renewed()
+    }
+
+    fn expiries(&self) -> Vec<(&'static str, u64)> {
+        self.all_expiries()
+    }
+
     fn verify(&self, chain: &[CertificateDer<'_>]) -> Result<(), String> {
         let (leaf, intermediates) = chain.split_first().ok_or("no certificate was presented")?;
         let verified = self.verify_client_cert(leaf, intermediates, UnixTime::now());

@@ -38,6 +38,7 @@ impl Https {
     pub(crate) fn reload(&self) -> Result<(), LoadError> {
         if let Some((certificate, key)) = &self.files {
             let loaded = Arc::new(certified_key(certificate, key)?);
+            self.node.set_http_expiry(loaded.cert.iter().filter_map(expiry).min());
             *self.own.write().unwrap_or_else(PoisonError::into_inner) = Some(loaded);
         }
         Ok(())
@@ -45,11 +46,7 @@ impl Https {
 
     /// The kinds of certificate in use, and when each expires, in seconds since the Unix epoch.
     pub(crate) fn expiries(&self) -> Vec<(&'static str, u64)> {
-        let (node, authority) = self.node.expiries();
-        let own = self.own.read().unwrap_or_else(PoisonError::into_inner);
-        let http = own.as_ref().and_then(|own| own.cert.iter().filter_map(expiry).min());
-        let all = [("node", node), ("ca", authority), ("http", http)].into_iter();
-        all.filter_map(|(kind, expiry)| Some((kind, expiry?))).collect()
+        self.node.all_expiries()
     }
 
     /// TLS 1.2 and 1.3. Nothing is resumed, since that would skip the verification of the client's certificate.

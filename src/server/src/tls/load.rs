@@ -166,6 +166,8 @@ pub struct Material {
     certified: Arc<CertifiedKey>,
     verifier: Arc<dyn ClientCertVerifier>,
     roots: Arc<RootCertStore>,
+    /// When the node's own chain expires.
+    expiry: Option<u64>,
     /// The latest expiry among the roots. During a rotation the older one does not matter.
     roots_expiry: Option<u64>,
     provider: Arc<CryptoProvider>,
@@ -225,6 +227,7 @@ pub fn load(files: &TlsFiles) -> Result<Material, LoadError> {
         certified: Arc::new(certified),
         verifier,
         roots,
+        expiry: chain.iter().filter_map(expiry).min(),
         roots_expiry,
         provider,
     })
@@ -324,6 +327,9 @@ pub struct Certificates {
     files: TlsFiles,
     current: RwLock<Arc<Material>>,
     removals: AtomicU64,
+    renewals: AtomicU64,
+    /// When `http.certificate` expires; 0 if there is none.
+    http_expiry: AtomicU64,
 }
 
 impl Certificates {
@@ -334,6 +340,8 @@ impl Certificates {
             files,
             current: RwLock::new(material),
             removals: AtomicU64::new(0),
+            renewals: AtomicU64::new(0),
+            http_expiry: AtomicU64::new(0),
         }))
     }
 
@@ -351,8 +359,10 @@ impl Certificates {
         }
         let is_kept = |root| material.roots.roots.contains(root);
         let keeps_all = self.material().roots.roots.iter().all(is_kept);
+        let is_renewed = material.certified.cert != self.material().certified.cert;
         *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(material);
         self.removals.fetch_add(u64::from(!keeps_all), Ordering::Release);
+        self.renewals.fetch_add(is_renewed.into(), Ordering::Release);
         Ok(())
     }
 
@@ -366,13 +376,28 @@ impl Certificates {
         self.material().identity.clone()
     }
 
-    /// When the node's chain expires, and when its authority does.
-    pub(super) fn expiries(&self) -> (Option<u64>, Option<u64>) {
+    /// How many reloads have changed the node's own certificate.
+    pub(super) fn renewed(&self) -> u64 {
+        self.renewals.load(Ordering::Acquire)
+    }
+
+    pub(super) fn set_http_expiry(&self, expiry: Option<u64>) {
+        self.http_expiry.store(expiry.unwrap_or(0), Ordering::Relaxed);
+    }
+
+    /// The kinds of certificate in use, and when each expires, in seconds since the Unix epoch.
+    pub(super) fn all_expiries(&self) -> Vec<(&'static str, u64)> {
         let material = self.material();
-        (
-            material.certified.cert.iter().filter_map(expiry).min(),
-            material.roots_expiry,
-        )
+        let http = Some(self.http_expiry.load(Ordering::Relaxed)).filter(|expiry| *expiry != 0);
+        let all = [("node", material.expiry), ("ca", material.roots_expiry), ("http", http)].into_iter();
+        all.filter_map(|(kind, expiry)| Some((kind, expiry?))).collect()
+    }
+
+    /// A warning for each certificate in use that expires soon.
+    pub fn expiry_warnings(&self) -> Vec<String> {
+        let all = self.all_expiries().into_iter();
+        all.filter_map(|(kind, expiry)| generation_health::warnings::of_expiry(kind, expiry))
+            .collect()
     }
 
     fn material(&self) -> Arc<Material> {

@@ -1,4 +1,4 @@
-//! Notices that certificate files have changed.
+//! Notices that certificate files have changed, and that certificates are about to expire.
 //!
 //! The files are read by path and compared by content. That sees a rewrite, a rename and a swapped symbolic link alike, on any file system.
 
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use ring::digest::{Context, SHA256};
 
-use super::load::LoadError;
+use super::load::{Certificates, LoadError};
 use crate::config::Config;
 
 /// How often the files are read. A change counts once two reads agree, so that a file is not taken while it is being written.
@@ -18,6 +18,9 @@ pub(crate) const INTERVAL: Duration = Duration::from_millis(500);
 
 /// How often unusable files are tried again. A certificate that is not valid yet becomes usable without a change.
 const RETRY: Duration = Duration::from_mins(1);
+
+/// How often the log repeats that a certificate expires soon.
+const REMINDER: Duration = Duration::from_hours(1);
 
 /// How much of a file is compared.
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -43,6 +46,7 @@ pub(crate) struct Watcher {
     previous: Vec<u8>,
     handled: Vec<u8>,
     failed_at: Option<Instant>,
+    reminded_at: Option<Instant>,
 }
 
 impl Watcher {
@@ -54,6 +58,7 @@ impl Watcher {
             handled: previous.clone(),
             previous,
             failed_at: None,
+            reminded_at: None,
         }
     }
 
@@ -67,13 +72,26 @@ impl Watcher {
         self.previous = current;
     }
 
+    /// Logs the certificates that expire soon, unless it did so lately.
+    pub(crate) fn remind(&mut self, certificates: &Certificates) {
+        if self.reminded_at.is_none_or(|at| at.elapsed() >= REMINDER) {
+            self.reminded_at = Some(Instant::now());
+            for warning in certificates.expiry_warnings() {
+                tracing::warn!("{warning}");
+            }
+        }
+    }
+
     /// Calls `load`, and logs the outcome.
     pub(crate) fn reload(&mut self, load: impl FnOnce() -> Result<(), LoadError>) {
         self.handled = digest(&self.paths);
         let loaded = load();
         self.failed_at = loaded.is_err().then(Instant::now);
         match loaded {
-            Ok(()) => tracing::info!("certificates reloaded"),
+            Ok(()) => {
+                self.reminded_at = None;
+                tracing::info!("certificates reloaded");
+            }
             Err(error) => tracing::error!("certificate reload failed, keeping the current certificates: {error}"),
         }
     }

@@ -4,3 +4,4 @@ mod certs;
 mod kv;
 mod node;
 mod raft;
+mod setup;

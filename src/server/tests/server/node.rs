@@ -788,7 +788,7 @@ fn a_kernel_without_io_uring_is_named_with_its_remedy() {
     let deployment = Deployment::new();
     let message = serve_without_io_uring(&deployment, libc::ENOSYS);
     assert!(
-        message.contains("io_uring") && message.contains("Linux 5.8"),
+        message.contains("io_uring") && message.contains("Linux 5.11"),
         "{message}"
     );
     let message = serve_without_io_uring(&deployment, libc::EPERM);

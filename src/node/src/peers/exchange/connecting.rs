@@ -57,9 +57,9 @@ impl Exchange {
     pub(super) fn accept(&mut self, driver: &mut Driver, key: ConnectionKey) -> Routed {
         let named = self.named(driver, key);
         if let Ok(id) = named
-            && self.await_hello(driver, key, id)
+            && self.place_of(id).is_none()
         {
-            return Routed::Refused(driver.remote(key), strangers::refusal(id));
+            return self.turn_away(driver, key, id);
         }
         let known = named.and_then(|id| self.place_of(id).ok_or_else(|| strangers::refusal(id)));
         let verdict = known.and_then(|node| {
@@ -300,6 +300,7 @@ impl Exchange {
         self.links[link].succeeded();
         self.incarnation(driver, node, incarnation);
         if !dialled {
+            self.retire_outdated(driver, link, key);
             // Whoever dials again has given the connection before up.
             if let Some(old) = self.links[link].accepted.replace(key) {
                 self.close(driver, old, close_code::NONE, "replaced by another connection");
@@ -431,8 +432,9 @@ impl Exchange {
             Some(close_code::WRONG_NODE) => {
                 tracing::warn!(node = id, %reason, "a peer reports an identity mismatch with this node");
             }
-            // So it is for a moment where this node has just joined.
-            Some(close_code::UNAUTHORIZED) => tracing::info!(node = id, %reason, "a peer refused this node"),
+            Some(close_code::UNAUTHORIZED) if self.strangers.keeps_refusing(id, self.now) => {
+                tracing::info!(node = id, %reason, "a peer refused this node");
+            }
             _ => tracing::debug!(node = id, %reason, "peer connection ended"),
         }
         self.count_loss(key, code.unwrap_or(close_code::PROTOCOL));

@@ -6,17 +6,34 @@
 //!
 //! Nothing is sent to a stranger, so a certificate alone does not reveal the directory.
 
-use std::time::Instant;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
 
 use generation_proto::close_code;
 use generation_proto::peer::{Class, HEADER_LEN, PeerDecoder, PeerHello, control};
 use generation_quic::{ConnectionKey, Driver, Event};
 
 use super::Exchange;
+use crate::peers::Routed;
 use crate::types::peers::PeerNode;
 
 /// Connections of strangers whose hello is awaited, and strangers that are reported and not yet taken.
 const MAX_STRANGERS: usize = 8;
+
+/// For how long refusals are normal: the nodes of a cluster learn of a new member at slightly different times.
+const JOINING: Duration = Duration::from_secs(5);
+
+/// Strangers whose refusals are held back from the log. Those of further ones are logged at once.
+const MAX_EARLY: usize = 64;
+
+/// The first refusal of a stranger.
+#[derive(Debug)]
+struct Early {
+    at: Instant,
+    remote: Option<SocketAddr>,
+    is_logged: bool,
+}
 
 #[derive(Debug)]
 struct Waiting {
@@ -32,6 +49,16 @@ pub(super) struct Strangers {
     is_enabled: bool,
     waiting: Vec<Waiting>,
     reported: Vec<PeerNode>,
+    early: BTreeMap<u64, Early>,
+    /// When each peer first refused this node.
+    refused_at: BTreeMap<u64, Instant>,
+}
+
+impl Strangers {
+    /// Notes that `node` has refused this one, and returns whether it has done so for longer than a join explains.
+    pub(super) fn keeps_refusing(&mut self, node: u64, now: Instant) -> bool {
+        *self.refused_at.entry(node).or_insert(now) + JOINING <= now
+    }
 }
 
 /// The reason with which a stranger is refused.
@@ -53,8 +80,40 @@ impl Exchange {
         self.strangers.reported.pop()
     }
 
+    /// Refuses `node`, which is not listed.
+    pub(super) fn turn_away(&mut self, driver: &mut Driver, key: ConnectionKey, node: u64) -> Routed {
+        let (remote, at) = (driver.remote(key), self.now);
+        if !self.await_hello(driver, key, node) {
+            driver.close(at, key, close_code::UNAUTHORIZED, &refusal(node));
+        }
+        let early = &mut self.strangers.early;
+        if early.len() < MAX_EARLY {
+            early.entry(node).or_insert(Early {
+                at,
+                remote,
+                is_logged: false,
+            });
+        }
+        match early.get(&node) {
+            Some(first) if !first.is_logged => Routed::Early,
+            _ => Routed::Refused(remote, refusal(node)),
+        }
+    }
+
+    /// Forgets the refusals of nodes that have joined, and logs those of nodes that have not.
+    pub(super) fn review_strangers(&mut self, now: Instant) {
+        self.strangers.early.retain(|node, first| {
+            let is_stranger = !self.places.contains_key(node);
+            if is_stranger && first.at + JOINING <= now && !std::mem::replace(&mut first.is_logged, true) {
+                let address = first.remote.map(tracing::field::display);
+                tracing::info!(target: "audit", address, reason = refusal(*node), "peer connection refused");
+            }
+            is_stranger
+        });
+    }
+
     /// Keeps the connection of `node` until its hello, if it is a stranger and hellos are read. Returns whether it did.
-    pub(super) fn await_hello(&mut self, driver: &mut Driver, key: ConnectionKey, node: u64) -> bool {
+    fn await_hello(&mut self, driver: &mut Driver, key: ConnectionKey, node: u64) -> bool {
         let is_stranger = ![0, self.own.node].contains(&node) && self.place_of(node).is_none();
         if !self.strangers.is_enabled || !is_stranger || self.stopped {
             return false;

@@ -98,11 +98,12 @@ impl Exchange {
         let link = &self.links[index];
         let is_open = |key: &ConnectionKey| self.place(*key).is_some_and(|place| self.connections[place].open);
         let dialled = link.dialled.filter(is_open);
-        if self.own.node < link.peer.node {
+        let current = if self.own.node < link.peer.node {
             dialled.or(link.accepted)
         } else {
             link.accepted.or(dialled)
-        }
+        };
+        self.stand_in(index).or(current)
     }
 
     /// Appends a message to a connection's output, which is written in this turn or the next.

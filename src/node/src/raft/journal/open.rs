@@ -12,7 +12,7 @@ use generation_engine::journal::{
 };
 
 use super::log::{ShardLog, from_record};
-use super::{IdentityError, Inner, Journal, JournalConfig, OpenError, Segment, State, flush};
+use super::{Identity, IdentityError, Inner, Journal, JournalConfig, OpenError, Segment, State, flush};
 use crate::env::disk::{Disk, File, Open};
 use crate::raft::runtime::{Ambient, within};
 use generation_engine::mutants::{Mutant, active};
@@ -29,16 +29,7 @@ pub(super) async fn open<D: Disk>(
     mut config: JournalConfig,
 ) -> Result<Journal<D>, OpenError> {
     config.identity.journal = identify(&*ambient, &disk, &config).await?;
-    let mut segments = Vec::new();
-    for name in disk.list(DIRECTORY).await.map_err(io_error("list", DIRECTORY))? {
-        if name.starts_with(SEGMENT_PREFIX) {
-            let path = format!("{DIRECTORY}/{name}");
-            let file = disk.open(&path, Open::Write).await.map_err(io_error("open", &path))?;
-            let file = Rc::new(file);
-            segments.push(Segment { name: path, file });
-        }
-    }
-    segments.sort_by(|a: &Segment<D>, b| a.name.cmp(&b.name));
+    let segments = open_segments(&disk).await?;
     let (recovered, logs) = recover(&config, &segments).await?;
     if let Some((file, offset, fault)) = &recovered.torn {
         tracing::warn!(
@@ -124,11 +115,37 @@ async fn whole<D: Disk>(disk: &D, segment: Segment<D>, segment_bytes: u64) -> Re
     }
 }
 
-/// Reads the journal's id, or makes one where there is no journal.
-async fn identify<D: Disk>(ambient: &dyn Ambient, disk: &D, config: &JournalConfig) -> Result<u128, OpenError> {
-    disk.create_directory(DIRECTORY)
-        .await
-        .map_err(io_error("create", DIRECTORY))?;
+async fn open_segments<D: Disk>(disk: &D) -> Result<Vec<Segment<D>>, OpenError> {
+    let mut segments = Vec::new();
+    for name in disk.list(DIRECTORY).await.map_err(io_error("list", DIRECTORY))? {
+        if name.starts_with(SEGMENT_PREFIX) {
+            let path = format!("{DIRECTORY}/{name}");
+            let file = disk.open(&path, Open::Write).await.map_err(io_error("open", &path))?;
+            let file = Rc::new(file);
+            segments.push(Segment { name: path, file });
+        }
+    }
+    segments.sort_by(|a: &Segment<D>, b| a.name.cmp(&b.name));
+    Ok(segments)
+}
+
+/// Reads a journal back as opening it would, if there is one, and changes nothing.
+pub(crate) async fn inspect<D: Disk>(disk: &D, identity: Identity) -> Result<(), OpenError> {
+    let Some(journal) = existing_id(disk, &identity).await? else {
+        return Ok(());
+    };
+    let config = JournalConfig {
+        identity: Identity { journal, ..identity },
+        segment_bytes: 0,
+        segments: 0,
+        kept_bytes: 0,
+        awaited_bytes: 0,
+    };
+    recover(&config, &open_segments(disk).await?).await.map(drop)
+}
+
+/// The id of the journal in the directory, which must be that of `identity`.
+async fn existing_id<D: Disk>(disk: &D, identity: &Identity) -> Result<Option<u128>, OpenError> {
     let names = disk.list(DIRECTORY).await.map_err(io_error("list", DIRECTORY))?;
     if names.iter().any(|name| name == "identity") {
         let read = async {
@@ -136,10 +153,21 @@ async fn identify<D: Disk>(ambient: &dyn Ambient, disk: &D, config: &JournalConf
             file.read_at(0, BLOCK_BYTES).await
         };
         let bytes = read.await.map_err(io_error("read", IDENTITY))?;
-        return Ok(config.identity.check(&bytes)?);
+        return Ok(Some(identity.check(&bytes)?));
     }
     if names.iter().any(|name| name.starts_with(SEGMENT_PREFIX)) {
         return Err(IdentityError::Damaged.into());
+    }
+    Ok(None)
+}
+
+/// Reads the journal's id, or makes one where there is no journal.
+async fn identify<D: Disk>(ambient: &dyn Ambient, disk: &D, config: &JournalConfig) -> Result<u128, OpenError> {
+    disk.create_directory(DIRECTORY)
+        .await
+        .map_err(io_error("create", DIRECTORY))?;
+    if let Some(id) = existing_id(disk, &config.identity).await? {
+        return Ok(id);
     }
     let mut id = [0; 16];
     ambient.fill_random(&mut id);

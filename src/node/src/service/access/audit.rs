@@ -50,7 +50,7 @@ impl Audit {
         }
     }
 
-    /// Logs a refused peer. It is no warning, because a node that has just joined is refused for a moment.
+    /// Logs a refused peer. It is no warning, because a removed node goes on dialling until it is stopped.
     pub(super) fn peer_refusal(
         &mut self,
         now: Option<Instant>,

@@ -26,7 +26,7 @@ impl Bulk {
             .retry(retry_policy())
             .connect()
             .await?;
-        Ok(client)
+        connection.require_cluster(client).await
     }
 }
 

@@ -183,7 +183,7 @@ impl Put {
     pub(super) async fn run(&self, connection: &Connection, json: bool, out: &mut Output) -> Result<Exit, Stop> {
         use generation_client::Put;
         let (key, value) = (self.keys.key(&self.key)?, value(&self.value)?);
-        let client = self.write.of(connection.connect().await?);
+        let client = self.write.of(connection.connect_for_data().await?);
         let mut request = with(client.put(&key, value), self.ttl, Put::ttl);
         request = with(request, self.expires_at, Put::expires_at);
         request = flagged(request, self.keep_ttl, Put::keep_ttl);
@@ -214,7 +214,7 @@ impl Delete {
             return self.by_prefix(connection, json, out).await;
         };
         let key = self.keys.key(key)?;
-        let client = self.write.of(connection.connect().await?);
+        let client = self.write.of(connection.connect_for_data().await?);
         let mut request = with(client.delete(&key), self.if_version, Delete::if_version);
         request = with(
             request,
@@ -268,7 +268,7 @@ impl Incr {
         if self.min.zip(self.max).is_some_and(|(min, max)| min > max) {
             return Err(Failure::usage("--min is above --max").into());
         }
-        let client = self.write.of(connection.connect().await?);
+        let client = self.write.of(connection.connect_for_data().await?);
         let mut request = with(client.incr(&key, self.delta), self.ttl, Incr::ttl);
         request = with(request, self.expires_at, Incr::expires_at);
         request = with(request, self.min, Incr::at_least);
@@ -283,7 +283,7 @@ impl Touch {
     pub(super) async fn run(&self, connection: &Connection, json: bool, out: &mut Output) -> Result<Exit, Stop> {
         use generation_client::Touch;
         let key = self.keys.key(&self.key)?;
-        let client = self.write.of(connection.connect().await?);
+        let client = self.write.of(connection.connect_for_data().await?);
         let mut request = with(client.touch(&key), self.ttl, Touch::ttl);
         request = with(request, self.expires_at, Touch::expires_at);
         let reply = with(

@@ -248,7 +248,7 @@ async fn execute(command: &KvCommand, connection: &Connection, json: bool, out: 
     match command {
         KvCommand::Get(args) => {
             let (key, consistency) = (args.keys.key(&args.key)?, args.read.consistency()?);
-            let client = connection.connect().await?;
+            let client = connection.connect_for_data().await?;
             let exit = get(&client, &key, consistency, json, out).await;
             client.close().await;
             exit

@@ -37,7 +37,7 @@ pub(super) struct Args {
 
 pub(super) async fn run(args: &Args, connection: &Connection, json: bool, out: &mut Output) -> Result<Exit, Stop> {
     let transaction = args.read()?;
-    let client = args.write.of(connection.connect().await?);
+    let client = args.write.of(connection.connect_for_data().await?);
     let reply = client.transaction(&transaction).await;
     client.close().await;
     let reply = reply?;

@@ -92,7 +92,7 @@ impl Serialize for Line<'_> {
 /// Runs `kv watch`.
 pub(crate) async fn run(args: &Args, connection: &Connection, json: bool, out: &mut Output) -> Result<Exit, Stop> {
     let prefix = args.keys.key(&args.prefix)?;
-    let client = connection.connect().await?;
+    let client = connection.connect_for_data().await?;
     let watch = if args.key {
         client.watch_key(&prefix)
     } else {

@@ -1,0 +1,116 @@
+//! Replaces peer connections after a certificate was renewed, without losing a call.
+//!
+//! A connection is judged by the certificates that it was made with, so it would be cut when they expire or their authority is removed.
+//! The node with the new certificate therefore *retires* its connections and dials again, and its peers retire theirs when they see that
+//! certificate. A retired connection carries new messages until its successor is greeted, and is closed once it is quiet.
+
+use std::time::{Duration, Instant};
+
+use generation_proto::close_code;
+use generation_quic::{ConnectionKey, Driver};
+
+use super::Exchange;
+use crate::peers::lane::{BULK, PROMPT};
+
+/// For how long a retired connection must have been unused.
+const QUIET: Duration = Duration::from_secs(1);
+
+/// After this, one that has a successor is closed even if it is in use: an older release may go on sending on it.
+const LIMIT: Duration = Duration::from_mins(1);
+
+#[derive(Debug)]
+struct Retired {
+    key: ConnectionKey,
+    link: usize,
+    at: Instant,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct Renewal {
+    /// The renewals of this node's certificate that have been acted on.
+    seen: u64,
+    /// Connections with this node's old certificate. Each is retired once it is greeted.
+    outdated: Vec<ConnectionKey>,
+    retired: Vec<Retired>,
+}
+
+impl Exchange {
+    /// The periodic work. `renewals` counts the changes of this node's certificate.
+    pub(super) fn follow_renewals(&mut self, now: Instant, driver: &mut Driver, renewals: u64) {
+        if std::mem::replace(&mut self.renewal.seen, renewals) != renewals {
+            self.renewal.outdated = self.connections.iter().map(|(_, connection)| connection.key).collect();
+        }
+        for key in std::mem::take(&mut self.renewal.outdated) {
+            self.now = now;
+            match self.place(key).map(|place| self.connections[place].greeted) {
+                Some(true) => self.retire(key),
+                Some(false) => self.renewal.outdated.push(key),
+                None => {}
+            }
+        }
+        for retired in std::mem::take(&mut self.renewal.retired) {
+            self.now = now;
+            let Some(place) = self.place(retired.key) else { continue };
+            let connection = &self.connections[place];
+            let is_quiet = connection.last_used.max(retired.at) + QUIET <= now
+                && connection.incoming + connection.waiting(PROMPT) + connection.waiting(BULK) == 0
+                && !self.calls.any_on(retired.key);
+            if self.has_successor(retired.link) && (is_quiet || retired.at + LIMIT <= now) {
+                self.close(driver, retired.key, close_code::NONE, "a certificate was renewed");
+            } else {
+                // Does nothing if the link has a connection, or rests after a failure.
+                self.dial(driver, retired.link);
+                self.renewal.retired.push(retired);
+            }
+        }
+    }
+
+    /// Retires the connections of a link on which the peer showed another certificate than on `newest`.
+    pub(super) fn retire_outdated(&mut self, driver: &mut Driver, link: usize, newest: ConnectionKey) {
+        for key in [self.links[link].dialled, self.links[link].accepted]
+            .into_iter()
+            .flatten()
+        {
+            let is_greeted = self.place(key).is_some_and(|place| self.connections[place].greeted);
+            if is_greeted && driver.peer_certificates(key) != driver.peer_certificates(newest) {
+                self.retire(key);
+            }
+        }
+    }
+
+    /// The retired connection that a link still sends on, if there is one.
+    pub(super) fn stand_in(&self, link: usize) -> Option<ConnectionKey> {
+        let mut newest_first = self.renewal.retired.iter().rev();
+        let retired = newest_first.find(|retired| retired.link == link && self.place(retired.key).is_some())?;
+        (!self.has_successor(link)).then_some(retired.key)
+    }
+
+    fn has_successor(&self, link: usize) -> bool {
+        let keys = [self.links[link].dialled, self.links[link].accepted]
+            .into_iter()
+            .flatten();
+        keys.filter_map(|key| self.place(key))
+            .any(|place| self.connections[place].greeted)
+    }
+
+    fn retire(&mut self, key: ConnectionKey) {
+        let Some(link) = self.place(key).and_then(|place| self.connections[place].link) else {
+            return;
+        };
+        let own = &mut self.links[link];
+        let is_key = |held: &mut ConnectionKey| *held == key;
+        if own
+            .dialled
+            .take_if(is_key)
+            .or_else(|| own.accepted.take_if(is_key))
+            .is_some()
+        {
+            self.renewal.retired.push(Retired {
+                key,
+                link,
+                at: self.now,
+            });
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! The rest of a start, without changing anything: the data directory, the ports and the journals.
+//!
+//! Each step calls the code of the start itself, so that both give the same verdict in the same words.
+
+use std::io;
+
+use futures_util::FutureExt as _;
+use generation_node::env::disk::Disk as _;
+use generation_node::raft::journal::{Identity, OpenError};
+use generation_node::raft::shards::inspect;
+use generation_node::{CONTROLLER_DIRECTORY, Durability};
+
+use super::read_only::ReadOnly;
+use super::{NodeError, Prepared, node_id};
+use crate::config::{self, Config};
+use crate::directory::{DataDirectory, DirectoryError};
+use crate::executors::core_directory;
+use crate::gossip::GossipError;
+use crate::http;
+use crate::net::port;
+
+impl Prepared {
+    /// Fails where a start would. If a node is running from the data directory, its ports and files are its own: they are left alone,
+    /// and the result is a warning that says so.
+    pub fn dry_run(&self, config: &Config) -> Result<Option<String>, NodeError> {
+        http::collector(config)?;
+        let directory = match DataDirectory::dry_run(&config.data_dir) {
+            Err(DirectoryError::Held { pid, .. }) => {
+                return Ok(Some(format!(
+                    "process {pid} is serving from the data directory, so the directory and the ports were not checked"
+                )));
+            }
+            directory => directory?,
+        };
+        directory.made_for(config.durability)?;
+        port::probe(config.listen)?;
+        let own = directory.identity()?;
+        if self.journal.is_none() || (config.cluster.nodes.is_empty() && !config.cluster.is_managed()) {
+            directory.first_epoch()?;
+        }
+        directory.secret()?;
+        let identity = self.certificates.identity();
+        if let Some(gossip) = config.gossip_settings(config.listen, node_id(&identity), &identity.cluster, 0) {
+            directory.next_generation()?;
+            // Where the node's own port is chosen at the start, so is this one.
+            if config.listen.port() != 0 || config.gossip.listen.is_some() {
+                port::probe(gossip.listen).map_err(GossipError::from)?;
+            }
+        }
+        http::probe(config)?;
+        self.inspect_journals(config, config.cluster.id.unwrap_or(own))?;
+        Ok(None)
+    }
+
+    fn inspect_journals(&self, config: &Config, cluster: u128) -> Result<(), NodeError> {
+        let Some(journal) = self.journal else { return Ok(()) };
+        let (data, node) = (&config.data_dir, node_id(&self.certificates.identity()));
+        let durability = match config.durability {
+            config::Durability::Sync => Durability::Sync,
+            config::Durability::Memory => Durability::Memory,
+        };
+        let identity = |core, cores, shards| Identity {
+            cluster,
+            journal: 0,
+            node,
+            core,
+            cores,
+            shards,
+        };
+        let cores = (0..self.cores).map(|core| {
+            (
+                core_directory(data, core),
+                identity(core, self.cores, config.shards),
+                durability,
+            )
+        });
+        let controller = (
+            core_directory(data, 0).join(CONTROLLER_DIRECTORY),
+            identity(0, 1, 1),
+            Durability::Sync,
+        );
+        let mut needed_bytes = 0;
+        for (path, identity, durability) in cores.chain(config.cluster.is_managed().then_some(controller)) {
+            let disk = ReadOnly(path.clone());
+            let inspected = inspect(&disk, identity, durability).now_or_never();
+            let failed = |error| NodeError::of_directory(data, path.clone(), error);
+            let has_run = inspected.expect("invariant: this disk never waits").map_err(failed)?;
+            if !has_run && durability == Durability::Sync && !path.ends_with(CONTROLLER_DIRECTORY) {
+                needed_bytes += journal.segment_bytes;
+                if disk.available_bytes().is_ok_and(|bytes| bytes < needed_bytes) {
+                    let (action, error) = ("allocate a segment in", io::Error::from_raw_os_error(libc::ENOSPC));
+                    return Err(failed(
+                        OpenError::Io {
+                            action,
+                            path: "journal".into(),
+                            error,
+                        }
+                        .into(),
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,99 @@
+//! What `setup`, `certs renew` and `certs rotate-ca` write, and what they refuse.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+
+use generation_server::config::Config;
+use generation_server::tls::check::facts;
+use generation_server::tls::issue::{Holder, certificate_blocks};
+
+use super::Site;
+
+#[test]
+fn every_directory_is_ready_and_none_has_the_key_of_the_ca() {
+    let site = Site::new(3, "--zones a,b,c --set memory.policy=no-evict");
+    let steps = site.ok("setup --cluster prod --add 127.0.0.1:9 --zones d");
+    assert!(
+        steps.contains("node-4/install") && steps.contains("cluster join 127.0.0.1:9"),
+        "{steps}"
+    );
+    let ca_key = site.read("prod/ca/ca.key");
+    for name in ["node-1", "node-2", "node-3", "node-4", "admin", "client"] {
+        let directory = site.path(&format!("prod/{name}"));
+        assert_eq!(fs::metadata(&directory).unwrap().permissions().mode() & 0o077, 0);
+        for file in fs::read_dir(directory).unwrap() {
+            assert!(!fs::read_to_string(file.unwrap().path()).unwrap().contains(&ca_key));
+        }
+    }
+    let [first, added] = [1, 4].map(|id| Config::load(&site.path(&format!("prod/node-{id}/node.toml"))).unwrap());
+    assert_eq!((added.cluster.id, &added.memory), (first.cluster.id, &first.memory));
+    assert_eq!([first.cluster.zone, added.cluster.zone], ["a", "d"]);
+    assert_eq!(added.gossip.seeds.len(), 3);
+    assert!(
+        site.ok("serve --config prod/node-3/node.toml --check-config")
+            .contains("generation://prod/node/3")
+    );
+}
+
+#[test]
+fn a_mistake_is_named_and_writes_nothing() {
+    let site = Site::new(1, "");
+    for (words, wanted) in [
+        ("127.0.0.1 127.0.0.1:7400", "named twice"),
+        ("127.0.0.1 127.0.0.2 --zones a", "one for each host"),
+        ("127.0.0.1 --set budget=1GiB", "did you mean `memory.budget`"),
+        ("127.0.0.1 --set cores=0", "cores: must be"),
+        ("127.0.0.1 --set cores", "KEY=VALUE"),
+        ("127.0.0.1 --id 12", "--id: cluster.id"),
+        ("127.0.0.1 --cluster ../x", "--cluster"),
+        ("127.0.0.1 --ca prod/ca", "--cluster prod"),
+        ("127.0.0.1 --add", "earlier `generation setup`"),
+        ("0.0.0.0", "can reach"),
+    ] {
+        site.fails(&format!("setup --out other {words}"), 2, wanted);
+        assert!(!site.path("other").exists(), "{words}");
+    }
+    let key = site.read("prod/ca/ca.key");
+    site.fails("setup --cluster prod 127.0.0.1", 2, "--add");
+    assert_eq!(site.read("prod/ca/ca.key"), key);
+}
+
+#[test]
+fn a_renewal_keeps_identity_hosts_and_key_and_signs_no_foreign_certificate() {
+    let site = Site::new(1, "--days 10");
+    let leaf = || certificate_blocks(&site.read("prod/node-1/node.pem")).next().unwrap().1;
+    let (old, key) = (leaf(), site.read("prod/node-1/node.key"));
+    site.ok("certs ca --cluster prod --out foreign");
+    site.ok("certs admin intruder --ca foreign --out prod/client");
+    let foreign = site.read("prod/client/admin-intruder.pem");
+
+    assert!(!site.ok("certs renew prod --within 5d").contains("renewed"));
+    assert_eq!(leaf(), old);
+    assert_eq!(site.ok("certs renew prod --within 30d").matches("renewed").count(), 3);
+    let [before, after] = [&old, &leaf()].map(|der| Holder::of(der).unwrap());
+    assert_eq!(
+        (&after.identity, &after.hosts),
+        (&before.identity, &vec!["127.0.0.1".to_owned()])
+    );
+    assert!(after.expires > before.expires);
+    assert_ne!(facts(&leaf()).unwrap().serial, facts(&old).unwrap().serial);
+    assert_eq!(site.read("prod/node-1/node.key"), key);
+    assert_eq!(site.read("prod/client/admin-intruder.pem"), foreign);
+    site.fails("certs renew prod/client/admin-intruder.pem", 2, "another CA");
+
+    site.ok("certs rotate-ca prod");
+    let both = site.read("prod/node-1/ca.pem");
+    site.ok("certs rotate-ca prod");
+    assert_eq!(
+        (certificate_blocks(&both).count(), &site.read("prod/admin/ca.pem")),
+        (2, &both)
+    );
+    site.ok("certs renew prod/node-1/node.pem --new-key");
+    assert_ne!(site.read("prod/node-1/node.key"), key);
+    site.fails(
+        "certs rotate-ca prod --finish",
+        2,
+        "admin.pem is still signed by the old CA",
+    );
+    site.ok("serve --config prod/node-1/node.toml --check-config");
+}
