@@ -1,0 +1,19 @@
+# From the top of the repository: docker build -f tools/packaging/docker/Dockerfile -t generation .
+FROM rust:1-bookworm AS build
+WORKDIR /source
+COPY . .
+RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/source/target \
+    cargo build --locked --release --package generation-server \
+    && strip -o /generation target/release/generation
+
+FROM debian:bookworm-slim
+# The root certificates are for backups to S3 and PostgreSQL, and for trace collectors.
+COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
+COPY --from=build /generation /usr/local/bin/
+RUN useradd --uid 10001 --user-group --home-dir /var/lib/generation --no-create-home --shell /usr/sbin/nologin generation \
+    && install -d -o generation -g generation /etc/generation /var/lib/generation
+USER 10001:10001
+WORKDIR /var/lib/generation
+EXPOSE 7400/udp 7400/tcp 17400/udp
+ENTRYPOINT ["generation"]
+CMD ["serve", "--config", "/etc/generation/node.toml"]

@@ -1,0 +1,8 @@
+apiVersion: v2
+name: generation
+description: A sharded, replicated, in-memory key-value store and cache
+type: application
+version: 0.1.0
+appVersion: "0.1.0"
+# Pod ordinals start at 1, as node ids do.
+kubeVersion: ">=1.31.0-0"

@@ -1,0 +1,25 @@
+# Gives each pod its host name. Nodes must find each other before they are ready.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector:
+    {{- include "generation.selector" . | nindent 4 }}
+  ports:
+    - {name: quic, port: 7400, protocol: UDP}
+    - {name: gossip, port: 17400, protocol: UDP}
+    - {name: metrics, port: 9400}
+---
+# The HTTP API and the console, on any node that is ready.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}-http
+spec:
+  selector:
+    {{- include "generation.selector" . | nindent 4 }}
+  ports:
+    - {name: https, port: 7400}

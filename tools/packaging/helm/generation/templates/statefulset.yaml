@@ -1,0 +1,101 @@
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ .Release.Name }}
+spec:
+  serviceName: {{ .Release.Name }}
+  replicas: {{ int .Values.nodes }}
+  ordinals: {start: 1}
+  # No node is ready without a majority, so they must start together.
+  podManagementPolicy: Parallel
+  minReadySeconds: 5
+  selector:
+    matchLabels:
+      {{- include "generation.selector" . | nindent 6 }}
+  template:
+    metadata:
+      labels:
+        {{- include "generation.selector" . | nindent 8 }}
+      annotations:
+        checksum/config: {{ include "generation.config" . | sha256sum | quote }}
+        prometheus.io/scrape: "true"
+        prometheus.io/port: "9400"
+    spec:
+      {{- include "generation.pod" . | nindent 6 }}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: {{ .Values.zones.whenUnsatisfiable }}
+          labelSelector:
+            matchLabels:
+              {{- include "generation.selector" . | nindent 14 }}
+      {{- if not .Values.shareMachines }}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels:
+                  {{- include "generation.selector" . | nindent 18 }}
+      {{- end }}
+      containers:
+        - name: generation
+          {{- include "generation.container" . | nindent 10 }}
+          args: [serve, --config, /etc/generation/config/node.toml]
+          env:
+            - name: NODE_ID
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
+            - name: GENERATION_CLUSTER_ZONE
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+            - name: GENERATION_CLUSTER_ID
+              valueFrom: {secretKeyRef: {name: {{ .Release.Name }}-nodes, key: cluster-id}}
+            - name: GENERATION_ADVERTISE
+              value: {{ .Release.Name }}-$(NODE_ID).{{ include "generation.domain" . }}:7400
+            - name: GENERATION_TLS_CERTIFICATE
+              value: /etc/generation/certs/node-$(NODE_ID).pem
+            - name: GENERATION_TLS_KEY
+              value: /etc/generation/certs/node-$(NODE_ID).key
+            {{- with .Values.env }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+          ports:
+            - {name: https, containerPort: 7400}
+            - {name: quic, containerPort: 7400, protocol: UDP}
+            - {name: gossip, containerPort: 17400, protocol: UDP}
+            - {name: metrics, containerPort: 9400}
+          # A start loads all data, which can take minutes.
+          startupProbe:
+            httpGet: {path: /livez, port: metrics}
+            periodSeconds: 5
+            failureThreshold: 360
+          livenessProbe:
+            httpGet: {path: /livez, port: metrics}
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: metrics}
+            periodSeconds: 2
+            timeoutSeconds: 5
+          resources:
+            requests: {cpu: {{ int .Values.cores | quote }}, memory: {{ .Values.memory | quote }}}
+            limits: {memory: {{ .Values.memory | quote }}}
+          volumeMounts:
+            - {name: config, mountPath: /etc/generation/config, readOnly: true}
+            - {name: certs, mountPath: /etc/generation/certs, readOnly: true}
+            - {name: data, mountPath: /var/lib/generation}
+      volumes:
+        - name: config
+          configMap: {name: {{ .Release.Name }}}
+        - name: certs
+          # Mode 0440.
+          secret: {secretName: {{ .Release.Name }}-nodes, defaultMode: 288}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.storage.className }}
+        storageClassName: {{ . | quote }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ .Values.storage.size | quote }}}
