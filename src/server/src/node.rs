@@ -176,10 +176,12 @@ impl NodeError {
 pub struct Prepared {
     /// The node's certificates.
     pub certificates: Arc<Certificates>,
-    /// What works, but probably not as well as intended.
+    /// What works, but probably not as well as intended: one line for each.
     pub warning: Option<String>,
     /// The shard count and the epoch that it is to serve with.
     pub layout: Layout,
+    /// The most memory that it will take.
+    pub memory_bound: generation_node::MemoryBound,
     /// With how many cores it is to serve.
     cores: u16,
     /// What its journals take, if it has any.
@@ -212,6 +214,7 @@ impl Prepared {
             .then(|| config.journal_share(cores, preflight::raise_open_files()))
             .transpose()?;
         Ok(Self {
+            memory_bound: config.memory_bound(cores),
             https: Https::load(&config.http, &certificates)?,
             warning: journal
                 .and_then(|share| config.journal_warning(&share, cores))
@@ -219,7 +222,8 @@ impl Prepared {
                 .chain(config.backup.warning())
                 .chain(addresses::warning(config, node_id(&certificates.identity())))
                 .chain(preflight::socket_warning(config))
-                .reduce(|first, second| format!("{first}; {second}")),
+                .chain(config.memory_warning(cores, preflight::memory_bytes()))
+                .reduce(|first, second| format!("{first}\n{second}")),
             certificates,
             layout: Layout {
                 shards: config.shards,
@@ -283,8 +287,9 @@ impl Node {
             journal,
             destination,
             https,
+            ..
         } = Prepared::new(config)?;
-        if let Some(warning) = warning {
+        for warning in warning.iter().flat_map(|all| all.lines()) {
             tracing::warn!("{warning}");
         }
         let directory = match directory {

@@ -234,17 +234,32 @@ fn check(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     let skipped = prepared.dry_run(&config);
     warnings.extend(skipped.map_err(|error| explain(error, &sources, &config))?);
     warnings.extend(prepared.certificates.expiry_warnings());
-    warnings.extend(prepared.warning);
+    warnings.extend(prepared.warning.iter().flat_map(|all| all.lines()).map(str::to_owned));
+    let bound = prepared.memory_bound;
     if globals.json {
-        let checked = serde_json::json!({ "ok": true, "identity": identity.to_string(), "warnings": warnings });
+        let parts = bound
+            .parts
+            .iter()
+            .map(|(name, bytes)| ((*name).to_owned(), bytes.to_string().into()));
+        let memory = serde_json::json!({
+            "bound_bytes": bound.total_bytes().to_string(),
+            "parts": serde_json::Value::Object(parts.collect()),
+        });
+        let checked =
+            serde_json::json!({ "ok": true, "identity": identity.to_string(), "warnings": warnings, "memory": memory });
         return print(&format!("{checked}\n"));
     }
     for warning in warnings {
         eprintln!("warning: {warning}");
     }
+    let iec = |bytes| ByteSize::b(bytes).display().iec();
+    let parts = bound.parts.iter().filter(|(_, bytes)| *bytes > 0);
+    let parts: Vec<String> = parts.map(|(name, bytes)| format!("{name} {}", iec(*bytes))).collect();
     print(&format!(
-        "{}: configuration is valid for {identity}\n",
-        sources.name().display()
+        "{}: configuration is valid for {identity}\nmemory: at most {} ({})\n",
+        sources.name().display(),
+        iec(bound.total_bytes()),
+        parts.join(", ")
     ))
 }
 

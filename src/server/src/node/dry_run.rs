@@ -67,12 +67,13 @@ impl Prepared {
             cores,
             shards,
         };
-        let cores = (0..self.cores).map(|core| {
-            (
-                core_directory(data, core),
-                identity(core, self.cores, config.shards),
-                durability,
-            )
+        // A start redistributes the shards if the number of cores has changed, so each journal may name another.
+        let existing = (0..).take_while(|core| *core < self.cores || core_directory(data, *core).is_dir());
+        let cores = existing.map(|core| {
+            let path = core_directory(data, core);
+            let found = Identity::decode(&std::fs::read(path.join("journal/identity")).unwrap_or_default());
+            let cores = found.map_or(self.cores, |found| found.cores);
+            (path, identity(core, cores, self.layout.shards), durability)
         });
         let controller = (
             core_directory(data, 0).join(CONTROLLER_DIRECTORY),

@@ -14,7 +14,7 @@ imagePullSecrets: []
 # Threads that serve. Each node requests as many CPUs.
 cores: 2
 # The memory of a pod. `generation serve --check-config` prints what a budget needs.
-memory: 3Gi
+memory: 4Gi
 storage:
   # Six times the budget.
   size: 10Gi
@@ -24,6 +24,8 @@ storage:
 # Any key of the node's configuration, by its section and name.
 config:
   memory.budget: 1GiB
+  # The default would need 1 GiB for each core.
+  limits.connections_per_core: 2048
 # Further variables, for example a backup destination from a secret.
 env: []
 

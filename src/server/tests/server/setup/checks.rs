@@ -85,12 +85,17 @@ fn the_check_agrees_with_a_start_and_changes_nothing() {
     );
     drop(node);
     wait_until("the directory is free", || {
-        !site.ok(&format!("{SERVE} --check-config")).contains("warning")
+        !site.ok(&format!("{SERVE} --check-config")).contains("is serving")
     });
 
+    assert!(
+        site.ok(&format!("{SERVE} --check-config --cores 2"))
+            .contains("memory: at most")
+    );
     for (name, value, wanted) in [
         ("GENERATION_DURABILITY", "memory", "GENERATION_DURABILITY: durability: "),
         ("GENERATION_CLUSTER_ID", &"1".repeat(32), "the journal belongs to"),
+        ("GENERATION_SHARDS", "4", "of 2 shards"),
         ("GENERATION_DATA_DIR", "node.toml/data", "data_dir: "),
         ("GENERATION_TLS_KEY", "missing.key", "tls.key: "),
         ("GENERATION_GOSSIP_KEY_FILE", "ca.pem", "gossip.key_file: "),
@@ -162,6 +167,17 @@ fn a_short_resource_is_named_with_its_remedy() {
 }
 
 #[test]
+fn several_cores_need_no_more_locked_memory_than_one() {
+    let site = Site::new(1, "");
+    // The limit does not bind a process that has the capability.
+    let is_root = rustix::process::geteuid().is_root();
+    let without = if is_root { "setpriv --bounding-set -ipc_lock --inh-caps -ipc_lock" } else { "" };
+    let mut limited = Command::new("sh");
+    limited.args(["-c", &format!("ulimit -l 512 && exec {without} \"$0\" {SERVE} --cores 4"), BINARY]);
+    site.start(limited.current_dir(site.path("")), "log");
+}
+
+#[test]
 fn a_file_system_without_fallocate_serves() {
     let site = Site::new(1, "--set limits.max_value=64KiB --set journal.segment=2MiB");
     let mount = "mkdir ram; mount -t ramfs none ram; if fallocate -l 4096 ram/probe; then exit 1; fi";
@@ -205,4 +221,5 @@ fn the_limits_of_the_control_group_count() {
         "log",
     );
     assert!(site.ok("status").contains(" 1 cores"));
+    assert!(site.read("log").contains("this machine or container has 8.0 MiB"));
 }
