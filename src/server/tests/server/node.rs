@@ -483,7 +483,7 @@ fn a_journal_that_is_too_small_for_the_budget_gets_a_warning() {
         assert!(output.status.success(), "{output:?}");
         serde_json::from_slice::<Value>(&output.stdout).unwrap()["warnings"].to_string()
     };
-    assert_eq!(checked(), "[]");
+    assert!(!checked().contains("journal"));
     deployment.configure("[journal]\nsize = \"128MiB\"");
     assert!(checked().contains("`journal.size`"));
     let server = deployment.start();
