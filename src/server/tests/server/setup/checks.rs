@@ -171,9 +171,17 @@ fn several_cores_need_no_more_locked_memory_than_one() {
     let site = Site::new(1, "");
     // The limit does not bind a process that has the capability.
     let is_root = rustix::process::geteuid().is_root();
-    let without = if is_root { "setpriv --bounding-set -ipc_lock --inh-caps -ipc_lock" } else { "" };
+    let without = if is_root {
+        "setpriv --bounding-set -ipc_lock --inh-caps -ipc_lock"
+    } else {
+        ""
+    };
     let mut limited = Command::new("sh");
-    limited.args(["-c", &format!("ulimit -l 512 && exec {without} \"$0\" {SERVE} --cores 4"), BINARY]);
+    limited.args([
+        "-c",
+        &format!("ulimit -l 512 && exec {without} \"$0\" {SERVE} --cores 4"),
+        BINARY,
+    ]);
     site.start(limited.current_dir(site.path("")), "log");
 }
 
