@@ -98,12 +98,16 @@ pub struct ReplyError(pub &'static str);
 impl<'a> Reply<'a> {
     /// Reads the reply in `frame`.
     pub fn decode(frame: &'a Frame) -> Result<Self, ReplyError> {
-        let mut rest = &frame.payload[..];
+        Self::from_parts(frame.request_id, frame.opcode, frame.options_len, &frame.payload)
+    }
+
+    #[inline]
+    fn from_parts(id: u64, opcode: u8, options_len: u16, mut rest: &'a [u8]) -> Result<Self, ReplyError> {
         let meta: &MetaWire = take(&mut rest).ok_or(ReplyError("fixed part"))?;
-        let options = take_bytes(&mut rest, usize::from(frame.options_len)).ok_or(ReplyError("options"))?;
+        let options = take_bytes(&mut rest, usize::from(options_len)).ok_or(ReplyError("options"))?;
         Ok(Self {
-            id: frame.request_id,
-            opcode: frame.opcode,
+            id,
+            opcode,
             meta: ReplyMeta {
                 version: meta.version.get(),
                 index: meta.index.get(),
@@ -116,6 +120,19 @@ impl<'a> Reply<'a> {
             options: ReplyOptions::decode(options).ok_or(ReplyError("options"))?,
             body: rest,
         })
+    }
+
+    /// Reads the first of the encoded replies in `bytes` without sharing their memory, and advances `bytes` past it.
+    #[inline]
+    pub fn decode_first(bytes: &mut &'a [u8]) -> Result<Self, ReplyError> {
+        let header: &frame::Header = take(bytes).ok_or(ReplyError("header"))?;
+        let payload = take_bytes(bytes, header.len.get() as usize).ok_or(ReplyError("payload"))?;
+        Self::from_parts(
+            header.request_id.get(),
+            header.opcode,
+            header.options_len.get(),
+            payload,
+        )
     }
 
     /// Appends the reply as one frame: one copy of the body, from where it lies to `out`.

@@ -14,6 +14,7 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
     ("generation-engine", &[]),
     ("generation-access", &[]),
     ("generation-quic", &[]),
+    ("generation-redis", &["generation-proto"]),
     (
         "generation-node",
         &[
@@ -21,6 +22,7 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
             "generation-engine",
             "generation-proto",
             "generation-quic",
+            "generation-redis",
         ],
     ),
     (
@@ -90,6 +92,7 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
             "generation-cluster-load",
             "generation-engine",
             "generation-proto",
+            "generation-redis",
             "generation-sim",
         ],
     ),
@@ -128,6 +131,7 @@ const UNREACHABLE: &[(&str, &[&[&str]])] = &[
     ("generation-proto", &[WORLD, BEYOND_PURE]),
     ("generation-quic", &[WORLD, &["openraft"]]),
     ("generation-node", &[WORLD]),
+    ("generation-redis", &[WORLD, BEYOND_PURE]),
 ];
 
 /// The feature that plants bugs, for the simulator to find. Only a command line may ask for it.

@@ -43,6 +43,7 @@ targets! {
     peer_decoder: "../fuzz/src/bin/peer_decoder.rs", ".peer.hex";
     reply_decoder: "../fuzz/src/bin/reply_decoder.rs", ".reply.hex";
     request_decoder: "../fuzz/src/bin/request_decoder.rs", ".request.hex";
+    resp_parser: "../fuzz/src/bin/resp_parser.rs", ".resp.hex";
     transactions: "../fuzz/src/bin/transactions.rs", ".request.hex";
 }
 

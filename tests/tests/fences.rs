@@ -55,6 +55,7 @@ fn pure_crates_touch_no_clock_thread_socket_or_file() {
         "src/access/src",
         "src/engine/src",
         "src/quic/src",
+        "src/redis/src",
         "src/node/src",
     ] {
         let (findings, files) = source::effects_below(&workspace_root().join(directory));
@@ -65,7 +66,7 @@ fn pure_crates_touch_no_clock_thread_socket_or_file() {
 
 #[test]
 fn pure_crates_have_lints_that_ban_effects() {
-    for directory in ["proto", "src/access", "src/engine", "src/quic", "src/node"] {
+    for directory in ["proto", "src/access", "src/engine", "src/quic", "src/redis", "src/node"] {
         let path = workspace_root().join(directory).join(".clippy.toml");
         let text = std::fs::read_to_string(&path).unwrap_or_default();
         for ban in [

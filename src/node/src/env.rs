@@ -16,6 +16,7 @@ use crate::types::mesh::MeshMessage;
 
 pub mod disk;
 pub mod rooted;
+pub mod tcp;
 
 /// Where and how a buffer of outgoing datagrams goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

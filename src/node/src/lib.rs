@@ -14,7 +14,7 @@
 //! | `cluster` | controller, agreed settings, leader placement, quiescing |
 //! | `shard` | one shard on this core: entry planning, proposing, relocation |
 //! | `service` | requests of any protocol |
-//! | `frontend` | QUIC, and the bridge to other threads |
+//! | `frontend` | QUIC, Redis, and the bridge to other threads |
 //! | `reactor` | start-up and the loop |
 //!
 //! Not here: sockets, threads, clocks and files ([`env::Env`] has them), and the interpretation of certificates (the caller's).
@@ -31,10 +31,12 @@ mod types;
 
 pub use cluster::controller::CONTROLLER_DIRECTORY;
 pub use cluster::controller::persisted::RECORDS_FILE;
+pub use frontend::redis::RedisListener;
 pub use generation_engine::cluster as records;
 pub use generation_engine::{MAX_VALUE_BYTES, Policy, ShardConfig};
 pub use generation_engine::{format, settings};
 pub use generation_proto::close_code;
+pub use generation_redis::Config as RedisConfig;
 pub use raft::handover::Ambiguous;
 pub use reactor::{Core, StartError, open, run, run_with_peers};
 pub use shard::redistribution::REMOVED_CORE_PREFIX;

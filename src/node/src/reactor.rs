@@ -19,6 +19,7 @@ use crate::env::rooted::Rooted;
 use crate::env::{CoreId, Env};
 use crate::frontend::bridge::Pipes;
 use crate::frontend::quic::{self, Connections};
+use crate::frontend::redis::{RedisFrontend, RedisListener};
 use crate::peers::{Peers, Routed};
 use crate::raft::runtime::{Ambient, ambient, within};
 use crate::raft::shards::Shards;
@@ -113,8 +114,9 @@ pub struct Core<E: Env> {
     peers: Peers,
     connections: Connections,
     pipes: Option<Pipes>,
-    /// The front ends take turns to submit first, so that neither starves the other.
-    pipes_first: bool,
+    redis: Option<Box<RedisFrontend>>,
+    /// The front ends take turns to submit first, so that none starves another.
+    first_frontend: u8,
     service: Service<E::Disk>,
     /// `None` on a node without Raft groups.
     control: Option<Control<E>>,
@@ -142,6 +144,11 @@ impl<E: Env> Core<E> {
         Some(&self.control.as_ref()?.context().controller.as_ref()?.shards)
     }
 
+    /// Has the core serve Redis clients too. `config` is the one that it was opened with.
+    pub fn serve_redis(&mut self, listener: RedisListener, config: &CoreConfig) {
+        self.redis = Some(Box::new(RedisFrontend::new(listener, &self.env, config)));
+    }
+
     /// Serves until the node has been asked to stop and has stopped: in-flight requests answered, connections closed.
     pub async fn run(self) {
         // openraft finds the environment through the ambient.
@@ -164,7 +171,8 @@ impl<E: Env> Core<E> {
             socket: Socket::new(&env, config),
             connections: Connections::new(config),
             pipes: config.bridge.clone().map(|bridge| Pipes::new(env.core(), bridge)),
-            pipes_first: false,
+            redis: None,
+            first_frontend: 0,
             service: Service::new(config, (env.core(), env.cores()), &peers, shared),
             control: groups.map(|groups| {
                 Control::new(
@@ -247,6 +255,7 @@ impl<E: Env> Core<E> {
         more || self.service.has_backlog()
             || self.connections.has_readable()
             || self.pipes.as_ref().is_some_and(Pipes::has_readable)
+            || self.redis.as_deref_mut().is_some_and(RedisFrontend::has_work)
     }
 
     /// Takes in datagrams, other cores' messages and other nodes'. Returns whether there is more.
@@ -297,13 +306,14 @@ impl<E: Env> Core<E> {
     /// Has the front ends submit their requests, and executes them.
     fn execute(&mut self, moment: Moment) {
         self.service.begin(moment);
-        self.pipes_first = !self.pipes_first;
-        if let Some(pipes) = self.pipes.as_mut().filter(|_| self.pipes_first) {
-            pipes.read(&mut self.service, moment.now, moment.stopping);
-        }
-        self.connections.read(context!(self, moment.now));
-        if let Some(pipes) = self.pipes.as_mut().filter(|_| !self.pipes_first) {
-            pipes.read(&mut self.service, moment.now, moment.stopping);
+        self.first_frontend = (self.first_frontend + 1) % 3;
+        for frontend in self.first_frontend..self.first_frontend + 3 {
+            match (frontend % 3, &mut self.pipes, &mut self.redis) {
+                (0, ..) => self.connections.read(context!(self, moment.now)),
+                (1, Some(pipes), _) => pipes.read(&mut self.service, moment.now, moment.stopping),
+                (2, _, Some(redis)) => redis.read(&mut self.service, moment),
+                _ => {}
+            }
         }
         let driver = &self.socket.driver;
         self.service.stats().add_driver(&driver.stats(), driver.connections());
@@ -320,6 +330,9 @@ impl<E: Env> Core<E> {
         self.connections.write(context!(self, now));
         if let Some(pipes) = &mut self.pipes {
             pipes.write(&mut self.service);
+        }
+        if let Some(redis) = &mut self.redis {
+            redis.write(&mut self.service);
         }
     }
 
@@ -369,6 +382,9 @@ impl<E: Env> Core<E> {
         self.clock.judge(verdict, &clock);
         self.service.set_clock_step(self.clock.held_ms());
         self.service.tick_watches(now);
+        if let Some(redis) = &mut self.redis {
+            redis.tick();
+        }
     }
 
     fn review_peers(&mut self, now: Instant, now_ms: u64) {
@@ -387,6 +403,7 @@ impl<E: Env> Core<E> {
             self.socket.driver.next_timeout(),
             self.connections.next_deadline(),
             self.peers.next_deadline(),
+            self.redis.as_deref().and_then(RedisFrontend::next_deadline),
             self.service.next_deadline(),
             self.stopping.as_ref().map(|stopping| stopping.deadline),
         ];

@@ -107,6 +107,7 @@ macro_rules! executor {
 pub(crate) struct Service<D: Disk> {
     limits: Limits,
     node_limits: NodeLimits,
+    eviction_policy: String,
     access: Access,
     clients: Clients,
     inbox: Inbox,
@@ -206,6 +207,16 @@ impl<D: Disk> Service<D> {
         self.clients.take_closing(frontend)
     }
 
+    /// The longest key and value, and the unacknowledged writes that a session may have.
+    pub(crate) fn write_limits(&self) -> (Limits, u64) {
+        (self.limits, self.node_limits.session_window)
+    }
+
+    /// The eviction policy in force, as the configuration names it.
+    pub(crate) fn eviction_policy(&self) -> String {
+        self.eviction_policy.clone()
+    }
+
     pub(crate) fn stats(&mut self) -> &mut NodeStats {
         &mut self.counters.stats
     }
@@ -247,6 +258,12 @@ impl<D: Disk> Service<D> {
         Self {
             limits: config.limits,
             node_limits: config.node_limits.clone(),
+            eviction_policy: match config.shard.policy {
+                generation_engine::Policy::Lru => "lru",
+                generation_engine::Policy::S3Fifo => "s3-fifo",
+                generation_engine::Policy::NoEvict => "no-evict",
+            }
+            .to_owned(),
             access: Access::new(config, core, has_replicas),
             clients,
             inbox: Inbox::default(),
@@ -457,6 +474,9 @@ impl<D: Disk> Service<D> {
 
     /// Applies the cluster's settings. Returns the longest value, if one is set.
     pub(crate) fn set_agreed(&mut self, agreed: &Agreed) -> Option<usize> {
+        if let Some(policy) = agreed.effective.get(Key::Policy) {
+            self.eviction_policy = Key::Policy.display(policy, 1);
+        }
         if let Some(window) = agreed.effective.get(Key::SessionWindow) {
             self.node_limits.session_window = window;
         }

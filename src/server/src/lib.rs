@@ -19,4 +19,5 @@ pub mod net;
 pub mod node;
 pub mod policy_file;
 pub mod preflight;
+pub mod redis;
 pub mod tls;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use generation_backup::destination::Destination;
 use generation_node::access::{AccessConfig, PolicyFile};
 use generation_node::bridge::Bridge;
-use generation_node::env::CoreId;
+use generation_node::env::{CoreId, Env as _};
 use generation_node::gossip::{Fact, Gossip, Place, Update};
 use generation_node::host::Layout;
 use generation_node::peers::{PeerLimits, PeerNode, Peers, PeersConfig};
@@ -36,6 +36,7 @@ use crate::layout::{self, Restart};
 use crate::net::port::{self, PortError};
 use crate::policy_file::{self, PolicyFileError, Reloaded};
 use crate::preflight::{self, PreflightError};
+use crate::redis::{ListenError, Listener};
 use crate::tls::https::Https;
 use crate::tls::identity::{Identity, Role};
 use crate::tls::load::{Certificates, LoadError};
@@ -80,6 +81,9 @@ pub enum NodeError {
     /// The HTTP server.
     #[error(transparent)]
     Http(#[from] HttpError),
+    /// The Redis listener.
+    #[error(transparent)]
+    Redis(#[from] ListenError),
     /// The executors.
     #[error(transparent)]
     Executors(#[from] ExecutorError),
@@ -114,6 +118,7 @@ impl NodeError {
     pub fn key(&self, config: &Config) -> Option<&'static str> {
         match self {
             Self::Config(ConfigError::Value { key, .. }) | Self::Http(HttpError::Listen { key, .. }) => Some(key),
+            Self::Redis(_) => Some("redis.listen"),
             Self::Tls(error) => {
                 let mut files = reload::files(config).into_iter();
                 files.find(|(_, path)| path == error.path()).map(|(key, _)| key)
@@ -189,6 +194,7 @@ pub struct Prepared {
     /// Where its backups go, if it takes any.
     destination: Option<Arc<dyn Destination>>,
     https: Arc<Https>,
+    redis_tls: Arc<Https>,
 }
 
 impl Prepared {
@@ -215,7 +221,16 @@ impl Prepared {
             .transpose()?;
         Ok(Self {
             memory_bound: config.memory_bound(cores),
-            https: Https::load(&config.http, &certificates)?,
+            https: Https::load(
+                config.http.certificate.as_deref(),
+                config.http.key.as_deref(),
+                &certificates,
+            )?,
+            redis_tls: Https::load(
+                config.redis.certificate.as_deref(),
+                config.redis.key.as_deref(),
+                &certificates,
+            )?,
             warning: journal
                 .and_then(|share| config.journal_warning(&share, cores))
                 .into_iter()
@@ -256,6 +271,7 @@ pub struct Node {
     gossip: Option<Arc<UdpGossip>>,
     backups: Option<Backups>,
     http: Option<Http>,
+    redis: Option<(SocketAddr, Arc<Https>)>,
     executors: Executors<()>,
     directory: DataDirectory,
 }
@@ -287,6 +303,7 @@ impl Node {
             journal,
             destination,
             https,
+            redis_tls,
             ..
         } = Prepared::new(config)?;
         for warning in warning.iter().flat_map(|all| all.lines()) {
@@ -328,6 +345,9 @@ impl Node {
         core.backup_schedule = report;
         core.bridge = bridge;
         let http = Unstarted::bind(config, &mut core, address, cores, https)?;
+        let listener = Listener::bind(&config.redis, cores, &redis_tls)?;
+        let redis = listener.as_ref().map(|listener| (listener.address, redis_tls));
+        let data = directory.path().to_owned();
         let cpus = preflight::pinned(config, cores);
         let executors = Executors::open(
             port,
@@ -337,13 +357,21 @@ impl Node {
                 let mut core = core.clone();
                 core.mtu_discovery = !env.may_fragment();
                 let peers = Peers::new(&env, &core);
-                async move { Ok(generation_node::open(env, core, peers).await?.run()) }
+                let (listener, data) = (listener.clone(), data.clone());
+                async move {
+                    let opened = generation_node::open(env.clone(), core.clone(), peers).await;
+                    let mut opened = opened.map_err(|error| NodeError::of_core(&data, env.core(), error))?;
+                    if let Some(listener) = listener {
+                        opened.serve_redis(listener.open(&env)?, &core);
+                    }
+                    Ok::<_, NodeError>(opened.run())
+                }
             },
             ended,
         );
         let executors = executors.map_err(|failure| match failure {
             StartFailure::Executor(error) => error.into(),
-            StartFailure::Open { core, error } => NodeError::of_core(directory.path(), core, error),
+            StartFailure::Open { error, .. } => error,
         })?;
         directory.delete_removed_cores();
         restart.attach(executors.shared());
@@ -358,6 +386,7 @@ impl Node {
             restart,
             gossip,
             http: http.map(|http| http.start(executors.shared())).transpose()?,
+            redis,
             backups: schedule.map(Backups::start).transpose().map_err(NodeError::Backups)?,
             executors,
             directory,
@@ -379,6 +408,11 @@ impl Node {
         self.http.as_ref()?.urls.api.as_deref()
     }
 
+    /// Where it listens for Redis clients, if it does.
+    pub fn redis_address(&self) -> Option<SocketAddr> {
+        self.redis.as_ref().map(|(address, _)| *address)
+    }
+
     /// The URL of its metrics listener, if it has one.
     pub fn metrics_url(&self) -> Option<&str> {
         self.http.as_ref()?.urls.metrics.as_deref()
@@ -387,6 +421,7 @@ impl Node {
     /// Reads its certificates again. On an error those in use stay in use.
     pub fn reload_certificates(&self) -> Result<(), LoadError> {
         self.certificates.reload()?;
+        self.redis.iter().try_for_each(|(_, tls)| tls.reload())?;
         self.http.as_ref().map_or(Ok(()), Http::reload_certificates)
     }
 

@@ -19,6 +19,12 @@ const PLAIN: &[(&str, u64, MetricType, &str, &str)] = &[
     ("slow_requests", 1, Counter, "slow_requests", "Entries added to the slow-request log."),
     ("requests_to_other_nodes", 1, Counter, "forwarded_requests", "Attempts to execute a request on another node."),
     ("connections", 1, Gauge, "connections", "Open QUIC connections, of clients and peers."),
+    ("redis_connections", 1, Gauge, "redis_connections", "Open Redis connections."),
+    ("redis_commands", 1, Counter, "redis_commands", "Redis commands read."),
+    ("redis_unsupported", 1, Counter, "redis_unsupported_commands", "Redis commands that are not supported."),
+    ("redis_retries", 1, Counter, "redis_retries", "Requests for Redis commands that the node sent again."),
+    ("redis_scripts", 1, Counter, "redis_script_runs", "Runs of Lua scripts, repeated ones included."),
+    ("redis_conflicts", 1, Counter, "redis_script_conflicts", "Rounds of scripts repeated because their keys had changed."),
     ("watchers", 1, Gauge, "watchers", "Active watches, counted on each core that serves one."),
     ("snapshots", 1, Counter, "snapshots", "Snapshots written."),
     ("snapshot_failures", 1, Counter, "snapshot_failures", "Failed attempts to write a snapshot."),
@@ -42,6 +48,12 @@ const REFUSALS: &[(&str, &str)] = &[
     ("connections_timed_out", "timeout"),
     ("connections_overloading", "overloading"),
     ("connections_malformed", "malformed"),
+    ("redis_connections_refused", "redis_limit"),
+    ("redis_connections_timed_out", "redis_timeout"),
+    ("redis_connections_overloading", "redis_overloading"),
+    ("redis_connections_malformed", "redis_malformed"),
+    ("redis_connections_in_doubt", "redis_in_doubt"),
+    ("redis_tls_failures", "redis_tls"),
 ];
 
 /// The counters `shard.N.*` that are summed, with their help.

@@ -11,7 +11,7 @@ use generation_proto::{Limits, MAJOR, MINOR, Operation, ReplyOptions, Request, S
 
 use super::access::{Access, Decision};
 use super::channels::is_heavy;
-use super::clients::{ClientId, Clients};
+use super::clients::{ClientId, Clients, Frontend};
 use super::replies::Replies;
 use crate::types::config::CoreConfig;
 use crate::types::ids::CoreId;
@@ -24,6 +24,8 @@ pub(super) enum Verdict {
     Execute,
     /// Execute it, on another node if need be.
     Forward,
+    /// As `Forward`, but its client retries, so it skips the forwarder if this node seems to lead its shard.
+    ForwardUnlessLeading,
     /// Try it again when its channel has room.
     Defer,
     /// It has been answered, or its channel is closed.
@@ -33,6 +35,8 @@ pub(super) enum Verdict {
 /// A channel whose `Get` and `Put` requests are admitted, but for their keys.
 pub(super) struct Plain {
     pub(super) channel: ChannelRef,
+    /// Only for shards that this node leads.
+    pub(super) needs_leader: bool,
     restriction: Option<Rc<Grants>>,
 }
 
@@ -87,9 +91,13 @@ impl Admission {
     ) -> Option<Plain> {
         let channels = replies.channels();
         let client = clients.get(channels.get(channel)?.client())?;
-        let is_admitted = !stopping && !channels.is_full(channel) && client.is_greeted && !client.forwards;
+        let is_admitted = !stopping
+            && !channels.is_full(channel)
+            && client.is_greeted
+            && (!client.forwards || client.frontend == Frontend::Redis);
         is_admitted.then(|| Plain {
             channel,
+            needs_leader: client.forwards,
             restriction: client.principal.restriction(),
         })
     }
@@ -132,6 +140,9 @@ impl Admission {
                 .access
                 .decide((&mut client.principal, client.remote), request, cx.stats)
             {
+                Decision::Execute if client.forwards && client.frontend == Frontend::Redis => {
+                    return Verdict::ForwardUnlessLeading;
+                }
                 Decision::Execute if client.forwards => return Verdict::Forward,
                 Decision::Execute => return Verdict::Execute,
                 Decision::Answer(body) => cx.replies.ok(origin, &body),

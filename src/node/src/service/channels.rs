@@ -25,6 +25,7 @@ const HANDED_OVER: std::ops::RangeInclusive<usize> = 2 << 10..=64 << 10;
 /// Heavy requests that one channel executes at a time. The forwarder's channel serves many clients.
 const HEAVY: u32 = 4;
 const HEAVY_FORWARDED: u32 = 256;
+const HEAVY_REDIS: u32 = 64;
 
 /// Whether an operation's reply may be long even if values are short.
 #[inline]
@@ -126,6 +127,7 @@ impl Channel {
         let most = match self.frontend {
             Frontend::Forwarder => HEAVY_FORWARDED,
             Frontend::Quic | Frontend::Bridge => HEAVY,
+            Frontend::Redis => HEAVY_REDIS,
         };
         self.heavy >= most
     }

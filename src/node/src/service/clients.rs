@@ -15,12 +15,14 @@ pub(crate) enum Frontend {
     Quic,
     /// Other threads. Their requests are forwarded to the shard's leader.
     Bridge,
+    /// Redis clients. Their requests are forwarded too, unless this node seems to lead the shard: the gateway retries after `Moved`.
+    Redis,
     /// The forwarder's own channel. Its requests were authorized on the node that received them.
     Forwarder,
 }
 
 impl Frontend {
-    pub(crate) const COUNT: usize = 3;
+    pub(crate) const COUNT: usize = 4;
 }
 
 /// Identifies a client. Indexes are reused; serials are not, before 2^32 clients.
@@ -89,7 +91,7 @@ impl Clients {
         let serial = self.serial;
         let forwards = match frontend {
             Frontend::Quic => self.forward_native,
-            Frontend::Bridge => true,
+            Frontend::Bridge | Frontend::Redis => true,
             Frontend::Forwarder => false,
         };
         let index = self.slab.insert(Client {

@@ -131,18 +131,17 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         {
             return false;
         }
+        let shard = self.router.shard_of(key);
         if let Source::Channel(channel) = incoming.source {
             if admitted.as_ref().is_none_or(|plain| plain.channel != channel) {
                 *admitted = Admission::admit_plain(self.clients, self.replies, channel, self.moment.stopping);
             }
-            if !admitted
-                .as_ref()
-                .is_some_and(|plain| plain.allows(key, value.is_some()))
-            {
+            if !admitted.as_ref().is_some_and(|plain| {
+                plain.allows(key, value.is_some()) && (!plain.needs_leader || self.map.leads(shard))
+            }) {
                 return false;
             }
         }
-        let shard = self.router.shard_of(key);
         if !self.router.is_local(shard) {
             return false;
         }
@@ -207,7 +206,14 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         };
         match verdict {
             Verdict::Execute => self.execute(&admitted),
-            Verdict::Forward => self.forward(&admitted),
+            Verdict::ForwardUnlessLeading
+                if self
+                    .shard_of(&request.operation)
+                    .is_some_and(|shard| self.map.leads(shard)) =>
+            {
+                self.execute(&admitted);
+            }
+            Verdict::Forward | Verdict::ForwardUnlessLeading => self.forward(&admitted),
             Verdict::Defer => self.deferred.push(place),
             Verdict::Done => {}
         }

@@ -52,6 +52,14 @@ impl ShardMap {
         &self.map.shards[usize::from(shard)]
     }
 
+    /// Whether this node leads a shard, as far as the map knows.
+    pub(super) fn leads(&self, shard: u16) -> bool {
+        self.map
+            .shards
+            .get(usize::from(shard))
+            .is_some_and(|shard| shard.leader == self.node)
+    }
+
     pub(super) fn announcer(&mut self) -> &mut Announcer {
         &mut self.announcer
     }

@@ -136,6 +136,36 @@ NodeStats {
     requests_of_other_nodes,
     /// Times a stream was paused because its replies were not read.
     streams_paused,
+    /// Gauge: Redis connections.
+    redis_connections,
+    /// Redis connections accepted.
+    redis_connections_accepted,
+    /// Redis connections refused because of their number.
+    redis_connections_refused,
+    /// Redis connections closed for a protocol error.
+    redis_connections_malformed,
+    /// Redis connections closed for stalling, or for not authenticating.
+    redis_connections_timed_out,
+    /// Redis connections closed for the size of their buffers.
+    redis_connections_overloading,
+    /// Redis connections closed because a write's outcome is unknown.
+    redis_connections_in_doubt,
+    /// Redis connections closed for a TLS error.
+    redis_tls_failures,
+    /// Redis commands read.
+    redis_commands,
+    /// Redis commands that are not supported.
+    redis_unsupported,
+    /// Requests for Redis commands that were sent again.
+    redis_retries,
+    /// Runs of Lua scripts, repeated ones included.
+    redis_scripts,
+    /// Rounds of scripts that were repeated because another client had written their keys.
+    redis_conflicts,
+    /// Bytes of Redis commands.
+    redis_received_bytes,
+    /// Bytes of replies to Redis commands.
+    redis_sent_bytes,
     /// Leader announcements pushed to clients.
     leaders_told,
     /// Gauge: watchers, including those on behalf of another core.

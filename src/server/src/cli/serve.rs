@@ -46,6 +46,9 @@ pub struct Args {
     /// Address and TCP port of the HTTP API.
     #[arg(long, value_name = "ADDR:PORT")]
     http_listen: Option<SocketAddr>,
+    /// Address and TCP port for Redis clients.
+    #[arg(long, value_name = "ADDR:PORT")]
+    redis_listen: Option<SocketAddr>,
     /// Directory for persistent data.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
@@ -115,6 +118,9 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
                     own[name] = url.into();
                 }
             }
+            if let Some(address) = node.redis_address() {
+                own["redis"] = address.to_string().into();
+            }
             let nodes = [own];
             print(&format!("{}\n", serde_json::json!({ "ready": true, "nodes": nodes })))?;
         }
@@ -156,6 +162,7 @@ fn load(args: &Args) -> Result<Loaded, Failure> {
         ("--listen", "listen", text(args.listen.as_ref())),
         ("--advertise", "advertise", text(args.advertise.as_ref())),
         ("--http-listen", "http.listen", text(args.http_listen.as_ref())),
+        ("--redis-listen", "redis.listen", text(args.redis_listen.as_ref())),
         ("--data-dir", "data_dir", data_dir),
         ("--cores", "cores", text(args.cores.as_ref())),
         ("--shards", "shards", text(args.shards.as_ref())),

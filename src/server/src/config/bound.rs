@@ -51,6 +51,7 @@ impl Config {
                 ("buffers", per_core(self.buffer_bytes(cores))),
                 ("connections", per_core(connections)),
                 ("http", http),
+                ("redis", self.redis.memory_bound(cores, self.unfinished_bytes(cores))),
             ],
         }
     }
@@ -78,7 +79,7 @@ impl Config {
         let sixteenth = size(self.buffer_bytes(cores) / 16);
         NodeLimits {
             upload_bytes: 4 * sixteenth,
-            unfinished_bytes: 5 * sixteenth,
+            unfinished_bytes: self.unfinished_bytes(cores),
             // Reads are served up to twice this, and a stream that is paused for it holds its receive window.
             unread_bytes: 2 * sixteenth,
             unacknowledged_bytes: 2 * sixteenth,
@@ -129,6 +130,10 @@ impl Config {
 
     fn snapshot_copy_bytes(&self, cores: u16) -> u64 {
         (self.budget_per_core(cores) / 16).max(MIN_LIMIT_BYTES + 4 * self.limits.max_value.as_u64())
+    }
+
+    fn unfinished_bytes(&self, cores: u16) -> usize {
+        usize::try_from(self.buffer_bytes(cores) / 16 * 5).unwrap_or(usize::MAX)
     }
 
     fn buffer_bytes(&self, cores: u16) -> u64 {

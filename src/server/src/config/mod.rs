@@ -12,6 +12,7 @@ mod cluster;
 mod gossip;
 mod http;
 mod monitoring;
+mod redis;
 mod shards;
 mod sources;
 
@@ -23,6 +24,7 @@ use bytesize::ByteSize;
 use generation_proto::limits::SESSION_WINDOW;
 use serde::Deserialize;
 
+pub use self::redis::Redis;
 use crate::tls::load::TlsFiles;
 pub use access::Access;
 pub use address::{Address, AddressError};
@@ -79,6 +81,8 @@ pub struct Config {
     pub network: Network,
     /// `[http]`.
     pub http: Http,
+    /// `[redis]`.
+    pub redis: Redis,
     /// `[backup]`.
     pub backup: Backup,
     /// `[monitoring]`.
@@ -210,6 +214,7 @@ impl Default for Config {
             limits: Limits::default(),
             network: Network::default(),
             http: Http::default(),
+            redis: Redis::default(),
             backup: Backup::default(),
             monitoring: Monitoring::default(),
             log: Log::default(),
@@ -353,6 +358,8 @@ impl Config {
             .chain(&mut config.access.policy_file)
             .chain(config.http.certificate.as_mut())
             .chain(config.http.key.as_mut())
+            .chain(config.redis.certificate.as_mut())
+            .chain(config.redis.key.as_mut())
         {
             *file = directory.join(&*file);
         }
@@ -407,6 +414,7 @@ impl Config {
         self.cluster.validate()?;
         self.validate_gossip()?;
         self.http.validate()?;
+        self.redis.validate()?;
         self.monitoring.validate()?;
         let shard_bytes = self.memory.budget.as_u64() / u64::from(self.shards);
         let max_value = self.limits.max_value.as_u64();

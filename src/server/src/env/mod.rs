@@ -17,13 +17,14 @@ mod mesh;
 mod ring;
 mod spin;
 mod tasks;
+mod tcp;
 mod timers;
 mod wake;
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::future::{Future, poll_fn};
 use std::io;
-use std::net::{SocketAddr, UdpSocket};
+use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -32,6 +33,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use generation_node::env::tcp::Tcp;
 use generation_node::env::{CoreId, Datagram, Env, Transmit};
 use generation_node::mesh::MeshMessage;
 use glommio::TaskQueueHandle;
@@ -46,6 +48,7 @@ use crate::net::probe::Probe;
 use ring::Ring;
 use spin::Spin;
 use tasks::Runnable;
+use tcp::TcpRing;
 use timers::Timers;
 
 /// Messages each ring of the mesh holds. With requests of a few kilobytes a full ring is some megabytes.
@@ -127,6 +130,7 @@ struct Core {
     shared: Arc<Shared>,
     disk: RingDisk,
     ring: Ring,
+    tcp: OnceCell<Rc<TcpRing>>,
     timers: Rc<Timers>,
     runnable: Runnable,
     /// Spawned tasks that have not ended.
@@ -153,6 +157,7 @@ impl GlommioEnv {
                 shared: parts.shared,
                 disk: RingDisk::new(ring.clone(), parts.directory)?,
                 ring,
+                tcp: OnceCell::new(),
                 timers: Rc::default(),
                 runnable: Runnable::default(),
                 under_way: Cell::new(0),
@@ -186,6 +191,14 @@ impl GlommioEnv {
         }
         drop(task);
         output.expect("invariant: a task that has ended has its output")
+    }
+
+    /// Takes the core's one TCP listener. Its events end a park, so they must be polled in every turn.
+    pub fn listen(&self, listener: TcpListener) -> io::Result<Rc<dyn Tcp>> {
+        let tcp = Rc::new(TcpRing::new(listener)?);
+        let taken = self.core.tcp.set(Rc::clone(&tcp));
+        taken.map_err(|_| io::Error::other("the core has a TCP listener already"))?;
+        Ok(tcp)
     }
 
     /// Whether the kernel may fragment what is sent, in which case a path's MTU cannot be probed.
@@ -385,6 +398,7 @@ impl Core {
     fn has_work(&self) -> bool {
         self.mesh.has_ready()
             || self.socket.has_ready()
+            || self.tcp.get().is_some_and(|tcp| tcp.has_work())
             || self.shared.notified[usize::from(self.id)].load(Ordering::Relaxed)
             || (!self.stop_seen.get() && self.shared.stopping.load(Ordering::Acquire))
     }
@@ -430,7 +444,7 @@ impl Core {
     }
 
     /// Blocks the thread until the socket is readable (or writable, if that is waited for), the bell rings, an operation of the ring
-    /// completes or the deadline comes. Says whether it was one of the first two, and whether it was the bell.
+    /// completes or the deadline comes. Says whether it was one of the first two or a TCP event, and whether it was the bell.
     fn sleep(&self, deadline: Option<Instant>) -> (bool, bool) {
         let bell = &self.shared.bells[usize::from(self.id)];
         let mut interest = PollFlags::IN;
@@ -438,15 +452,18 @@ impl Core {
             interest |= PollFlags::OUT;
         }
         let timeout = deadline.map(|deadline| timespec(deadline.saturating_duration_since(Instant::now())));
+        let tcp = self.tcp.get().map(|tcp| tcp.descriptor());
         let mut descriptors = [
             PollFd::from_borrowed_fd(self.socket.descriptor(), interest),
             PollFd::from_borrowed_fd(bell.descriptor(), PollFlags::IN),
             self.ring.poll_fd(),
+            // Without a listener this one is left out below.
+            PollFd::from_borrowed_fd(tcp.unwrap_or_else(|| bell.descriptor()), PollFlags::IN),
         ];
         // An error (a signal came) is an early return.
-        let _ = poll(&mut descriptors, timeout.as_ref());
+        let _ = poll(&mut descriptors[..3 + usize::from(tcp.is_some())], timeout.as_ref());
         let ready = |index: usize| !descriptors[index].revents().is_empty();
-        (ready(0) || ready(1), ready(1))
+        (ready(0) || ready(1) || ready(3), ready(1))
     }
 }
 

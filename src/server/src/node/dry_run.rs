@@ -48,6 +48,7 @@ impl Prepared {
             }
         }
         http::probe(config)?;
+        crate::redis::probe(&config.redis)?;
         self.inspect_journals(config, config.cluster.id.unwrap_or(own))?;
         Ok(None)
     }

@@ -1,7 +1,7 @@
-//! TLS for the HTTP listeners. It differs from QUIC's: a client certificate is optional, since a token will do, and the server may show a
+//! TLS for the HTTP and Redis listeners. It differs from QUIC's: a client certificate is optional, since a token will do, and the server may show a
 //! certificate that browsers trust.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use rustls::client::danger::HandshakeSignatureValid;
@@ -12,22 +12,25 @@ use rustls::{DigitallySignedStruct, DistinguishedName, ServerConfig, SignatureSc
 use rustls_pki_types::{CertificateDer, UnixTime};
 
 use super::load::{Certificates, LoadError, certified_key, expiry, provider};
-use crate::config::Http;
 
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct Https {
     node: Arc<Certificates>,
-    /// The files of `http.certificate` and `http.key`, and what they held.
+    /// The listener's own certificate and key files, and what they held.
     files: Option<(PathBuf, PathBuf)>,
     own: RwLock<Option<Arc<CertifiedKey>>>,
 }
 
 impl Https {
-    pub(crate) fn load(config: &Http, node: &Arc<Certificates>) -> Result<Arc<Self>, LoadError> {
+    pub(crate) fn load(
+        certificate: Option<&Path>,
+        key: Option<&Path>,
+        node: &Arc<Certificates>,
+    ) -> Result<Arc<Self>, LoadError> {
         let https = Self {
             node: Arc::clone(node),
-            files: config.certificate.clone().zip(config.key.clone()),
+            files: certificate.map(Path::to_owned).zip(key.map(Path::to_owned)),
             own: RwLock::default(),
         };
         https.reload()?;

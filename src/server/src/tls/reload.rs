@@ -33,6 +33,8 @@ pub(crate) fn files(config: &Config) -> Vec<(&'static str, PathBuf)> {
         ("tls.key", Some(&config.tls.key)),
         ("http.certificate", config.http.certificate.as_ref()),
         ("http.key", config.http.key.as_ref()),
+        ("redis.certificate", config.redis.certificate.as_ref()),
+        ("redis.key", config.redis.key.as_ref()),
     ];
     all.into_iter()
         .filter_map(|(key, path)| Some((key, path?.clone())))

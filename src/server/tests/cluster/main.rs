@@ -18,6 +18,7 @@ mod memory;
 mod monitoring;
 mod processes;
 mod recency;
+mod redis_clients;
 mod settings;
 mod site;
 mod snapshots;

@@ -33,6 +33,8 @@ pub(crate) struct Cluster {
     pids: Vec<Pid>,
     /// The URLs of the nodes' HTTP listeners.
     urls: Vec<Value>,
+    /// The addresses of their Redis listeners.
+    redis: Vec<Value>,
 }
 
 impl Cluster {
@@ -52,6 +54,7 @@ impl Cluster {
             dev: None,
             pids: Vec::new(),
             urls: Vec::new(),
+            redis: Vec::new(),
         };
         cluster.start_again();
         cluster
@@ -75,6 +78,7 @@ impl Cluster {
         let nodes = ready["nodes"].as_array().unwrap();
         self.pids = nodes.iter().map(|node| pid(&node["pid"])).collect();
         self.urls = nodes.iter().map(|node| node["http"].clone()).collect();
+        self.redis = nodes.iter().map(|node| node["redis"].clone()).collect();
     }
 
     /// Changes an option that it was started with, for its next start.
@@ -144,6 +148,11 @@ impl Cluster {
     /// The URL of a node's HTTP listener.
     pub(crate) fn http(&self, id: usize) -> &str {
         self.urls[id - 1].as_str().unwrap()
+    }
+
+    /// The address of a node's Redis listener, which a restart keeps.
+    pub(crate) fn redis(&self, id: usize) -> &str {
+        self.redis[id - 1].as_str().unwrap()
     }
 
     /// An administrator's token.

@@ -48,6 +48,9 @@ pub(super) enum Answer {
         /// The URL of its HTTP API.
         #[serde(default)]
         http: Option<String>,
+        /// Its Redis listener.
+        #[serde(default)]
+        redis: Option<String>,
     },
     /// Why not.
     Refused(String),

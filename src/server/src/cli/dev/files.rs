@@ -221,9 +221,20 @@ fn node_config(plan: &NodePlan, args: &Args, founding: &Founding, zone: &str, cp
     );
     text += &gossip_section(founding, args, plan.listen);
     let _ = write!(text, "\n[http]\nlisten = \"{}\"\ntls = false\n", plan.listen);
+    let _ = write!(
+        text,
+        "\n[redis]\nlisten = \"{}\"\ntls = false\n",
+        redis_address(plan.listen)
+    );
     // A filter is a free text; Rust's escapes are TOML's for what can stand on a command line.
     let _ = write!(text, "\n[log]\nfilter = {:?}\n", args.log);
     text
+}
+
+/// Where a node would like to listen for Redis clients: from 6379 on beside the default ports, and otherwise on any free port.
+pub(super) fn redis_address(listen: SocketAddr) -> SocketAddr {
+    let place = listen.port().checked_sub(7_400).filter(|place| *place < 100);
+    SocketAddr::new(listen.ip(), place.map_or(0, |place| 6_379 + place))
 }
 
 /// Records the URL of the first node's HTTP listener, for scripts.

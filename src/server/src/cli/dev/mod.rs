@@ -12,8 +12,9 @@ mod growing;
 mod interrupt;
 mod nodes;
 
+use std::collections::BTreeMap;
 use std::io;
-use std::net::{Ipv4Addr, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::thread;
@@ -179,6 +180,7 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
         nodes: plans.into_iter().map(|plan| (plan, None)).collect(),
         tell,
         interrupt,
+        redis: BTreeMap::new(),
         args,
         founding,
     };
@@ -207,10 +209,16 @@ fn durability(text: &str) -> Result<Durability, String> {
 /// Has the `generation dev` that runs on `data` do something.
 fn tell(data: &Path, request: &Request, globals: &Globals) -> Result<Exit, Failure> {
     match control::ask(data, request)? {
-        Answer::Running { id, addr, pid, http } => serve::print(&if globals.json {
+        Answer::Running {
+            id,
+            addr,
+            pid,
+            http,
+            redis,
+        } => serve::print(&if globals.json {
             format!(
                 "{}\n",
-                serde_json::json!({ "id": id, "addr": addr, "pid": pid, "http": http })
+                serde_json::json!({ "id": id, "addr": addr, "pid": pid, "http": http, "redis": redis })
             )
         } else {
             format!("node {id} is listening on {addr} with pid {pid}\n")
@@ -289,6 +297,8 @@ struct Supervisor<'a> {
     nodes: Vec<(NodePlan, Option<Running>)>,
     tell: mpsc::Sender<Happened>,
     interrupt: Interrupt,
+    /// By place: where a node has listened for Redis clients, so that a restart keeps the port.
+    redis: BTreeMap<usize, SocketAddr>,
     args: &'a Args,
     founding: Founding,
 }
@@ -341,7 +351,7 @@ impl Supervisor<'_> {
         let mut starting = Vec::new();
         for &place in places {
             let tell = self.tell.clone();
-            let started = nodes::start(&self.nodes[place].0, move |id| {
+            let started = nodes::start(&self.nodes[place].0, self.redis.get(&place).copied(), move |id| {
                 // Nobody listens any more while everything is being stopped.
                 let _ = tell.send(Happened::NodeEnded(id));
             })?;
@@ -349,6 +359,7 @@ impl Supervisor<'_> {
         }
         for (place, started) in starting {
             let running = self.nodes[place].1.insert(started.wait(&self.interrupt)?);
+            self.redis.extend(running.redis.map(|address| (place, address)));
             if let Some(url) = running.http.as_ref().filter(|_| place == 0) {
                 files::write_http_url(&self.args.data, url)?;
             }
@@ -407,6 +418,7 @@ impl Supervisor<'_> {
                     addr: running.addr.to_string(),
                     pid: running.pid,
                     http: running.http.clone(),
+                    redis: running.redis.map(|address| address.to_string()),
                 },
                 None => Answer::Refused(format!("node {id} exited right after starting")),
             },
@@ -463,6 +475,7 @@ impl Supervisor<'_> {
                 addr: running.addr.to_string(),
                 pid: running.pid,
                 http: running.http.clone(),
+                redis: running.redis.map(|address| address.to_string()),
             }),
             None => Ok(Answer::Refused(format!("node {id} exited right after starting"))),
         }
@@ -503,7 +516,7 @@ fn announcement(
     if json {
         let nodes: Vec<_> = running
             .iter()
-            .map(|node| serde_json::json!({ "id": node.id, "addr": node.addr.to_string(), "pid": node.pid, "http": node.http }))
+            .map(|node| serde_json::json!({ "id": node.id, "addr": node.addr.to_string(), "pid": node.pid, "http": node.http, "redis": node.redis }))
             .collect();
         return format!(
             "{}\n",
@@ -519,13 +532,19 @@ fn announcement(
     let addresses: Vec<String> = running.iter().map(|node| node.addr.to_string()).collect();
     let (cores, memory) = (args.cores, args.memory.display().iec());
     let durability = args.durability.name();
+    let redis: Vec<String> = running
+        .iter()
+        .filter_map(|node| Some(node.redis?.to_string()))
+        .collect();
+    let redis = redis.join(", ");
     let http = running.iter().find_map(|node| node.http.as_deref()).unwrap_or_default();
     format!(
         "Generation is listening on {} (UDP, QUIC): cores {cores}, shards {shards}, memory {memory}, durability \
          {durability}. Press Ctrl-C to stop.\n\
          Client configuration: {}\n\
          Administrator's token: {token}\n\
-         HTTP API: {http}/v1, web console: {http}/console/\n\n\
+         HTTP API: {http}/v1, web console: {http}/console/\n\
+         Redis: {redis} (the password is the token)\n\n\
          Try, in another terminal:\n  \
          generation kv put{option} greeting hello\n  \
          generation kv get{option} greeting\n  \

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde::Deserialize;
 
-use super::files::NodePlan;
+use super::files::{NodePlan, redis_address};
 use super::interrupt::{Interrupt, POLL};
 use crate::cli::{Exit, Failure};
 
@@ -29,6 +29,8 @@ pub(super) struct Running {
     pub(super) addr: SocketAddr,
     /// The URL of its HTTP API.
     pub(super) http: Option<String>,
+    /// Its Redis listener.
+    pub(super) redis: Option<SocketAddr>,
     /// Its process.
     pub(super) pid: u32,
     /// The process itself: its number may be another's once it has ended.
@@ -47,6 +49,7 @@ struct Ready {
 struct ReadyNode {
     addr: SocketAddr,
     http: Option<String>,
+    redis: Option<SocketAddr>,
 }
 
 /// A process that was started and does not serve yet.
@@ -61,8 +64,13 @@ pub(super) struct Starting {
 }
 
 /// Starts the node of `plan`. `on_end` is called on a thread of its own when it has ended, however it ends. Must be called on a
-/// thread that lives as long as this process: the node dies with the thread that started it.
-pub(super) fn start(plan: &NodePlan, on_end: impl FnOnce(u64) + Send + 'static) -> Result<Starting, Failure> {
+/// thread that lives as long as this process: the node dies with the thread that started it. `redis` is where the node listened for Redis
+/// clients before.
+pub(super) fn start(
+    plan: &NodePlan,
+    redis: Option<SocketAddr>,
+    on_end: impl FnOnce(u64) + Send + 'static,
+) -> Result<Starting, Failure> {
     let id = plan.id;
     let failed = |error: &dyn std::fmt::Display| {
         Failure::new(
@@ -73,6 +81,11 @@ pub(super) fn start(plan: &NodePlan, on_end: impl FnOnce(u64) + Send + 'static) 
     let program = std::env::current_exe().map_err(|error| failed(&error))?;
     // HTTP has the TCP port with the number of the node's UDP port, or any free one.
     let is_taken = TcpListener::bind(plan.listen).is_err();
+    let redis = match redis {
+        Some(before) => crate::redis::bind_alone(before).map(|_| before),
+        None => TcpListener::bind(redis_address(plan.listen)).map(|_| redis_address(plan.listen)),
+    };
+    let redis = redis.unwrap_or(SocketAddr::new(plan.listen.ip(), 0));
     let mut command = Command::new(program);
     // Its configuration file alone decides.
     for variable in crate::config::Sources::variables() {
@@ -88,6 +101,7 @@ pub(super) fn start(plan: &NodePlan, on_end: impl FnOnce(u64) + Send + 'static) 
         ])
         .arg(&plan.config)
         .args(is_taken.then_some("--http-listen=127.0.0.1:0"))
+        .arg(format!("--redis-listen={redis}"))
         // The filter is in the file; the environment's would win over it.
         .env_remove("GENERATION_LOG")
         .stdin(Stdio::null())
@@ -155,10 +169,10 @@ impl Starting {
     /// as it is, to be stopped with the others.
     pub(super) fn wait(self, interrupt: &Interrupt) -> Result<Running, Failure> {
         let until = Instant::now() + START;
-        let (addr, http) = loop {
+        let (addr, http, redis) = loop {
             match self.ready.recv_timeout(POLL) {
-                Ok(Some(node)) => break (node.addr, node.http),
-                Err(mpsc::RecvTimeoutError::Timeout) if interrupt.is_set() => break (self.listen, None),
+                Ok(Some(node)) => break (node.addr, node.http, node.redis),
+                Err(mpsc::RecvTimeoutError::Timeout) if interrupt.is_set() => break (self.listen, None, None),
                 Err(mpsc::RecvTimeoutError::Timeout) if Instant::now() < until => {}
                 Ok(None) | Err(mpsc::RecvTimeoutError::Timeout) => {
                     signal(&self.process, Signal::KILL);
@@ -183,6 +197,7 @@ impl Starting {
             id: self.id,
             addr,
             http,
+            redis,
             pid: self.pid,
             process: self.process,
             ended: self.ended,

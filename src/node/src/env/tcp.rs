@@ -1,0 +1,45 @@
+//! The TCP listener of one core, and its connections. Operations are queued, start at a flush, and are reported as events.
+
+use std::net::SocketAddr;
+
+/// Identifies an open socket. It may be reused after the socket is closed.
+pub type SocketId = usize;
+
+/// What has happened on a socket.
+#[derive(Debug)]
+pub enum Event<'a> {
+    /// It is new, from this address.
+    Accepted(SocketAddr),
+    /// Bytes have arrived.
+    Received(&'a [u8]),
+    /// Some of a send is done, and this many bytes are left.
+    Sent(usize),
+    /// The peer sends no more.
+    Ended,
+    /// It can neither receive nor send.
+    Broken,
+}
+
+/// See the module. An event ends [`super::Env::park`]. No method blocks.
+pub trait Tcp {
+    /// Reports the events so far. `handle` must not call this object.
+    fn poll(&self, handle: &mut dyn FnMut(SocketId, Event<'_>));
+
+    /// Asks for one [`Event::Received`], unless that is asked for already.
+    fn receive(&self, socket: SocketId);
+
+    /// Takes `bytes` to send them, and leaves an empty buffer. The socket's previous send must be complete.
+    fn send(&self, socket: SocketId, bytes: &mut Vec<u8>);
+
+    /// Closes a socket, which gets no more events. `last` is sent first, if that is possible at once.
+    fn close(&self, socket: SocketId, last: &[u8]);
+
+    /// Starts the queued operations. Returns whether there are events.
+    fn flush(&self) -> bool;
+
+    /// Resumes accepting if an error, such as a lack of file descriptors, has suspended it.
+    fn resume(&self);
+
+    /// Closes the listener.
+    fn stop_accepting(&self);
+}

@@ -1,0 +1,329 @@
+//! The Redis front end: TCP sockets on one side of a [`Gateway`], and the service's channels on the other. Each authenticated connection
+//! is one client with one channel, whose output is always taken at once.
+
+mod socket;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Instant;
+
+use generation_redis::{Config, ConnectionId, Gateway, Host, Node, State};
+use rustls::{ServerConfig, ServerConnection};
+
+use self::socket::Socket;
+use crate::env::Env;
+use crate::env::disk::Disk;
+use crate::env::tcp::{Event, SocketId, Tcp};
+use crate::service::{ClientId, Frontend, Intake, Moment, Service};
+use crate::types::config::{CoreConfig, Durability};
+use crate::types::identity::Credentials;
+use crate::types::origin::ChannelRef;
+
+const CROWDED: &[u8] = b"-ERR max number of clients reached\r\n";
+
+/// What one core needs to serve Redis clients.
+pub struct RedisListener {
+    /// The core's listener.
+    pub tcp: Rc<dyn Tcp>,
+    /// `None`: plaintext.
+    pub tls: Option<Arc<ServerConfig>>,
+    /// Limits and timeouts.
+    pub config: Config,
+}
+
+#[derive(Default)]
+struct Peer {
+    /// `None` once it is closed.
+    socket: Option<Socket>,
+    /// `None` until it has authenticated.
+    client: Option<(ClientId, ChannelRef)>,
+}
+
+#[derive(Default)]
+struct Peers {
+    connections: Vec<Peer>,
+    by_socket: Vec<Option<ConnectionId>>,
+    by_client: BTreeMap<ClientId, ConnectionId>,
+}
+
+/// The Redis connections of one core.
+pub(crate) struct RedisFrontend {
+    tcp: Rc<dyn Tcp>,
+    tls: Option<Arc<ServerConfig>>,
+    gateway: Gateway,
+    peers: Peers,
+    /// Channels with deferred requests.
+    stalled: Vec<ChannelRef>,
+    touched: Vec<ChannelRef>,
+    /// Requests at the front of the gateway's list whose channels take none at present.
+    paused: usize,
+    is_stopping: bool,
+}
+
+impl RedisFrontend {
+    pub(crate) fn new<E: Env>(listener: RedisListener, env: &E, config: &CoreConfig) -> Self {
+        let mut seed = [0; 16];
+        env.fill_random(&mut seed);
+        let replication = config.replication.as_ref();
+        let node = Node {
+            id: config.node,
+            software: config.software.clone(),
+            core: env.core(),
+            cores: env.cores(),
+            shards: config.shards,
+            is_replicated: replication.is_some(),
+            is_durable: replication.is_some_and(|replication| replication.durability == Durability::Sync),
+            buffer_bytes: config
+                .node_limits
+                .unfinished_bytes
+                .max(listener.config.min_buffer_bytes()),
+            seed: u128::from_le_bytes(seed),
+        };
+        let moment = generation_redis::Moment {
+            now: env.now(),
+            unix_ms: env.unix_ms(),
+            limits: config.limits,
+            session_window: config.node_limits.session_window,
+        };
+        let env = env.clone();
+        Self {
+            gateway: Gateway::new(listener.config, node, Rc::new(move || env.now()), moment),
+            tcp: listener.tcp,
+            tls: listener.tls,
+            peers: Peers::default(),
+            stalled: Vec::new(),
+            touched: Vec::new(),
+            paused: 0,
+            is_stopping: false,
+        }
+    }
+
+    /// Takes what has arrived, and submits requests while the turn has room.
+    pub(crate) fn read<D: Disk>(&mut self, service: &mut Service<D>, moment: Moment) {
+        let (limits, session_window) = service.write_limits();
+        let (now, unix_ms) = (moment.now, moment.clock.wall_ms);
+        self.gateway.begin(generation_redis::Moment {
+            now,
+            unix_ms,
+            limits,
+            session_window,
+        });
+        if moment.stopping && !std::mem::replace(&mut self.is_stopping, true) {
+            self.tcp.stop_accepting();
+        }
+        self.poll(service);
+        self.gateway.advance(&mut Authenticator {
+            service,
+            peers: &mut self.peers,
+        });
+        self.stalled
+            .retain(|&channel| matches!(service.intake(channel), Intake::Retrying));
+        self.submit(service, now);
+        self.count(service);
+    }
+
+    /// Whether there is more to do at once.
+    pub(crate) fn has_work(&mut self) -> bool {
+        self.gateway.has_work() || !self.stalled.is_empty() || self.gateway.requests().len() > self.paused
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        self.gateway.next_deadline()
+    }
+
+    /// Gives the gateway its replies, and the sockets their output.
+    pub(crate) fn write<D: Disk>(&mut self, service: &mut Service<D>) {
+        let channels = service.channels();
+        channels.take_touched(Frontend::Redis, &mut self.touched);
+        for &channel in &self.touched {
+            let output = channels.get(channel).map_or(&[][..], |channel| channel.output());
+            let len = output.len();
+            self.gateway.replies(output);
+            channels.consume(channel, len);
+            if channels.written(channel) {
+                self.stalled.push(channel);
+            }
+        }
+        for closing in service.take_closing(Frontend::Redis) {
+            if let Some(&connection) = self.peers.by_client.get(&closing.client) {
+                self.gateway.halt(connection);
+            }
+        }
+        self.update_sockets(service);
+        // Most sends complete at once. Taking their events here saves a turn.
+        if self.tcp.flush() {
+            self.poll(service);
+            self.update_sockets(service);
+            self.tcp.flush();
+        }
+    }
+
+    /// The periodic work.
+    pub(crate) fn tick(&mut self) {
+        self.gateway.tick();
+        self.tcp.resume();
+    }
+
+    fn poll<D: Disk>(&mut self, service: &mut Service<D>) {
+        let mut refused = Vec::new();
+        Rc::clone(&self.tcp).poll(&mut |socket, event| {
+            if let Event::Accepted(remote) = event {
+                refused.extend(self.accept(socket, remote).is_none().then_some(socket));
+            } else if let Some(&Some(connection)) = self.peers.by_socket.get(socket) {
+                self.handle(service, connection, &event);
+            }
+        });
+        for socket in refused {
+            self.tcp.close(socket, if self.tls.is_none() { CROWDED } else { &[] });
+        }
+    }
+
+    fn accept(&mut self, socket: SocketId, remote: SocketAddr) -> Option<()> {
+        let tls = self.tls.clone().map(ServerConnection::new).transpose().ok()?;
+        let connection = self.gateway.open(remote)?;
+        *place(&mut self.peers.by_socket, socket) = Some(connection);
+        place(&mut self.peers.connections, connection).socket = Some(Socket::new(socket, remote, tls));
+        Some(())
+    }
+
+    fn handle<D: Disk>(&mut self, service: &mut Service<D>, connection: ConnectionId, event: &Event<'_>) {
+        let Some(socket) = &mut self.peers.connections[connection].socket else {
+            return;
+        };
+        match *event {
+            Event::Accepted(_) => {}
+            Event::Received(bytes) => match socket.received(bytes, connection, &mut self.gateway) {
+                Ok(false) => {}
+                Ok(true) => {
+                    let mut host = Authenticator {
+                        service,
+                        peers: &mut self.peers,
+                    };
+                    if let Ok(identity) = host.authenticate(connection, None) {
+                        self.gateway.admit(connection, &identity);
+                    }
+                }
+                Err(error) => {
+                    tracing::debug!(remote = %socket.remote, %error, "TLS of a Redis connection failed");
+                    service.stats().redis_tls_failures += 1;
+                    self.gateway.ended(connection, true);
+                }
+            },
+            Event::Sent(left) => {
+                socket.is_sending = left > 0;
+                self.gateway.sent(connection, left);
+            }
+            Event::Ended => self.gateway.ended(connection, false),
+            Event::Broken => self.gateway.ended(connection, true),
+        }
+    }
+
+    /// Submits the gateway's requests, which come in runs of one connection.
+    fn submit<D: Disk>(&mut self, service: &mut Service<D>, now: Instant) {
+        let requests = self.gateway.requests();
+        let (mut paused, mut crowded) = (Vec::new(), Vec::new());
+        let mut rest = requests.drain(..).peekable();
+        while let Some(&(connection, _)) = rest.peek() {
+            let run = std::iter::from_fn(|| rest.next_if(|(next, _)| *next == connection));
+            let (_, channel) = self.peers.connections[connection]
+                .client
+                .expect("invariant: it has authenticated");
+            if !service.has_room() {
+                crowded.extend(run);
+                continue;
+            }
+            match service.intake(channel) {
+                Intake::Open(mut submitter) => run.for_each(|(_, frame)| submitter.submit(frame, now)),
+                Intake::Retrying => crowded.extend(run),
+                Intake::Paused => paused.extend(run),
+            }
+        }
+        drop(rest);
+        self.paused = paused.len();
+        requests.extend(paused.into_iter().chain(crowded));
+    }
+
+    fn update_sockets<D: Disk>(&mut self, service: &mut Service<D>) {
+        while let Some(connection) = self.gateway.poll_changed() {
+            let slot = &mut self.peers.connections[connection].socket;
+            if let Some(socket) = slot {
+                socket.send(connection, &mut self.gateway, &*self.tcp);
+            }
+            let state = self.gateway.state(connection);
+            if let (Some(socket), State::Reading) = (&slot, state) {
+                self.tcp.receive(socket.id);
+            }
+            if let Some(socket) = slot.take_if(|_| matches!(state, State::Closing | State::Closed)) {
+                self.peers.by_socket[socket.id] = None;
+                socket.close(&*self.tcp);
+            }
+            if state == State::Closed {
+                self.peers.disconnect(service, connection);
+                self.gateway.release(connection);
+            }
+        }
+    }
+
+    fn count<D: Disk>(&self, service: &mut Service<D>) {
+        let (counters, stats) = (self.gateway.counters(), service.stats());
+        stats.redis_connections = counters.connections;
+        stats.redis_connections_accepted = counters.accepted;
+        stats.redis_connections_refused = counters.refused;
+        stats.redis_connections_malformed = counters.malformed;
+        stats.redis_connections_timed_out = counters.timed_out;
+        stats.redis_connections_overloading = counters.overloading;
+        stats.redis_connections_in_doubt = counters.in_doubt;
+        stats.redis_commands = counters.commands;
+        stats.redis_unsupported = counters.unsupported;
+        stats.redis_retries = counters.retries;
+        stats.redis_scripts = counters.scripts;
+        stats.redis_conflicts = counters.conflicts;
+        stats.redis_received_bytes = counters.received_bytes;
+        stats.redis_sent_bytes = counters.sent_bytes;
+    }
+}
+
+impl Peers {
+    fn disconnect<D: Disk>(&mut self, service: &mut Service<D>, connection: ConnectionId) {
+        if let Some((client, channel)) = self.connections[connection].client.take() {
+            self.by_client.remove(&client);
+            service.close(channel);
+            service.disconnect(client);
+        }
+    }
+}
+
+struct Authenticator<'a, D: Disk> {
+    service: &'a mut Service<D>,
+    peers: &'a mut Peers,
+}
+
+impl<D: Disk> Host for Authenticator<'_, D> {
+    fn authenticate(&mut self, connection: ConnectionId, token: Option<&str>) -> Result<String, String> {
+        let socket = self.peers.connections[connection]
+            .socket
+            .as_ref()
+            .ok_or("the connection is closed")?;
+        let token = token.map(|token| Credentials::Token(token.to_owned()));
+        let credentials = token.or_else(|| socket.certificate()).ok_or("no certificate")?;
+        let client = self.service.connect(Frontend::Redis, &credentials, socket.remote)?;
+        self.peers.disconnect(self.service, connection);
+        self.peers.connections[connection].client = Some((client, self.service.open(client, Frontend::Redis)));
+        self.peers.by_client.insert(client, connection);
+        Ok(self.service.identity(client).unwrap_or_default().to_owned())
+    }
+
+    fn eviction_policy(&self) -> String {
+        self.service.eviction_policy()
+    }
+}
+
+/// An element of a table that grows on demand.
+fn place<T: Default>(table: &mut Vec<T>, index: usize) -> &mut T {
+    if table.len() <= index {
+        table.resize_with(index + 1, T::default);
+    }
+    &mut table[index]
+}

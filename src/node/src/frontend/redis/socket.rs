@@ -1,0 +1,111 @@
+//! The socket of one Redis connection, with its TLS.
+
+use std::io::{self, BufRead as _, Write as _};
+use std::net::SocketAddr;
+
+use generation_redis::{ConnectionId, Gateway};
+use rustls::ServerConnection;
+
+use crate::env::tcp::{SocketId, Tcp};
+use crate::types::identity::Credentials;
+
+pub(super) struct Socket {
+    pub(super) id: SocketId,
+    pub(super) remote: SocketAddr,
+    tls: Option<Box<ServerConnection>>,
+    pub(super) is_sending: bool,
+}
+
+impl Socket {
+    pub(super) fn new(id: SocketId, remote: SocketAddr, tls: Option<ServerConnection>) -> Self {
+        let tls = tls.map(|mut tls| {
+            // The gateway bounds the output.
+            tls.set_buffer_limit(None);
+            Box::new(tls)
+        });
+        Self {
+            id,
+            remote,
+            tls,
+            is_sending: false,
+        }
+    }
+
+    /// The certificate that the client has proved to own.
+    pub(super) fn certificate(&self) -> Option<Credentials> {
+        let chain = self
+            .tls
+            .as_ref()
+            .filter(|tls| !tls.is_handshaking())?
+            .peer_certificates()?;
+        Some(Credentials::Certificates(chain.to_vec()))
+    }
+
+    /// Gives the gateway what has arrived. Returns whether that has completed the TLS handshake.
+    pub(super) fn received(
+        &mut self,
+        mut bytes: &[u8],
+        connection: ConnectionId,
+        gateway: &mut Gateway,
+    ) -> io::Result<bool> {
+        let Some(tls) = &mut self.tls else {
+            gateway.received(connection, bytes);
+            return Ok(false);
+        };
+        let was_handshaking = tls.is_handshaking();
+        // Also without plaintext, the socket needs its next operations.
+        gateway.received(connection, &[]);
+        while !bytes.is_empty() && tls.read_tls(&mut bytes)? > 0 {
+            let state = tls.process_new_packets().map_err(io::Error::other)?;
+            let mut reader = tls.reader();
+            while let Ok(plain @ [_, ..]) = reader.fill_buf() {
+                let len = plain.len();
+                gateway.received(connection, plain);
+                reader.consume(len);
+            }
+            if state.peer_has_closed() {
+                gateway.ended(connection, false);
+            }
+        }
+        Ok(was_handshaking && !tls.is_handshaking())
+    }
+
+    /// Sends the connection's output, unless a send is in progress.
+    pub(super) fn send(&mut self, connection: ConnectionId, gateway: &mut Gateway, tcp: &dyn Tcp) {
+        if self.is_sending {
+            return;
+        }
+        gateway.take_output(connection, |output| {
+            if let Some(tls) = &mut self.tls {
+                tls.writer()
+                    .write_all(output)
+                    .expect("invariant: the buffer has no limit");
+                output.clear();
+            } else {
+                tcp.send(self.id, output);
+                self.is_sending = true;
+            }
+        });
+        if let mut records = self.records()
+            && !records.is_empty()
+        {
+            tcp.send(self.id, &mut records);
+            self.is_sending = true;
+        }
+    }
+
+    pub(super) fn close(mut self, tcp: &dyn Tcp) {
+        self.tls.iter_mut().for_each(|tls| tls.send_close_notify());
+        tcp.close(self.id, &self.records());
+    }
+
+    /// Takes the TLS records that are to be sent.
+    fn records(&mut self) -> Vec<u8> {
+        let mut records = Vec::new();
+        while let Some(tls) = self.tls.as_mut().filter(|tls| tls.wants_write()) {
+            tls.write_tls(&mut records)
+                .expect("invariant: a vector takes every write");
+        }
+        records
+    }
+}

@@ -1,0 +1,79 @@
+//! What a gateway is made from.
+
+use std::time::Duration;
+
+use crate::script::{CACHE_BYTES, MEMORY_BYTES, ScriptCache};
+
+/// The settings of a node's Redis listener. Its cores get clones of one value.
+#[derive(Debug, Clone)]
+pub struct Config {
+    /// Connections of the node. Each core takes its share.
+    pub max_connections: usize,
+    /// The longest command or `MULTI` block, in bytes; below 4 GiB.
+    pub max_request_bytes: usize,
+    /// Unsent replies of one connection at which its commands wait, in bytes. Also the longest reply that is gathered from many keys.
+    pub max_output_bytes: usize,
+    /// Whether multi-key commands and blocks may span slots, without atomicity.
+    pub cross_slot: bool,
+    /// For how long a command is retried.
+    pub request_timeout: Duration,
+    /// How long a client may take to authenticate, and may stall within a command or a reply.
+    pub io_timeout: Duration,
+    /// The listener's port, for `INFO`.
+    pub port: u16,
+    /// The process, for `INFO`.
+    pub process_id: u32,
+    /// The node's scripts.
+    pub scripts: ScriptCache,
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Self {
+            max_connections: 10_000,
+            max_request_bytes: 64 << 20,
+            max_output_bytes: 64 << 20,
+            cross_slot: true,
+            request_timeout: Duration::from_secs(10),
+            io_timeout: Duration::from_secs(30),
+            port: 0,
+            process_id: 0,
+            scripts: ScriptCache::default(),
+        }
+    }
+}
+
+impl Config {
+    /// The memory of each core's Lua interpreter, in bytes.
+    pub const INTERPRETER_BYTES: usize = MEMORY_BYTES;
+    /// The memory of the node's script cache, in bytes.
+    pub const SCRIPT_CACHE_BYTES: usize = CACHE_BYTES;
+
+    /// The least that a core must be able to buffer, so that one connection may use its limits.
+    pub fn min_buffer_bytes(&self) -> usize {
+        2 * self.max_request_bytes.max(self.max_output_bytes)
+    }
+}
+
+/// The core that a gateway runs on.
+#[derive(Debug, Clone)]
+pub struct Node {
+    /// The node's id.
+    pub id: u64,
+    /// The name and version of its software.
+    pub software: String,
+    /// This core.
+    pub core: u16,
+    /// How many cores the node has.
+    pub cores: u16,
+    /// How many shards the cluster has.
+    pub shards: u16,
+    /// Whether shards are replicated, so that a write can be in doubt and needs a session.
+    pub is_replicated: bool,
+    /// Whether acknowledged writes are on disk.
+    pub is_durable: bool,
+    /// Bytes that all connections of this core may buffer. Above it, those with the most are closed.
+    pub buffer_bytes: usize,
+    /// Random bits for session ids.
+    pub seed: u128,
+}

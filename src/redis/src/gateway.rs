@@ -1,0 +1,307 @@
+//! The Redis connections of one core.
+//!
+//! # Invariants
+//! - A connection's replies leave in the order of its commands, and its commands on one slot take effect in that order.
+//! - A write executes at most once. One whose outcome stays unknown ends its connection without a reply.
+//! - A connection is released only when no request is in flight on its behalf.
+
+mod block;
+mod calls;
+mod connection;
+mod dispatch;
+mod frames;
+mod gather;
+mod handshake;
+mod info;
+mod job;
+mod pipeline;
+mod render;
+mod rounds;
+mod sessions;
+mod shared;
+mod tasks;
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::time::Instant;
+
+use generation_proto::{Frame, Limits, Reply};
+use slab::Slab;
+
+pub use self::calls::ConnectionId;
+use self::calls::Owner;
+use self::connection::Connection;
+use self::rounds::Rounds;
+use self::shared::Shared;
+pub use self::shared::{Counters, Host};
+use crate::config::{Config, Node};
+use crate::script::Clock;
+
+/// Commands that one turn starts.
+const COMMANDS_PER_TURN: usize = 4_096;
+
+/// The time and the settings of a turn.
+#[derive(Debug, Clone, Copy)]
+pub struct Moment {
+    /// The monotonic clock.
+    pub now: Instant,
+    /// The wall clock, in milliseconds since the Unix epoch.
+    pub unix_ms: u64,
+    /// The longest key and value.
+    pub limits: Limits,
+    /// The unacknowledged writes that a session may have.
+    pub session_window: u64,
+}
+
+/// What a connection needs of its socket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum State {
+    /// More input is welcome.
+    Reading,
+    /// It has enough input for now.
+    Full,
+    /// The socket is to be closed. Requests are still in flight.
+    Closing,
+    /// The socket and the channel are to be closed, and the connection [released](Gateway::release).
+    Closed,
+}
+
+/// See the module.
+pub struct Gateway {
+    connections: Slab<Connection>,
+    shared: Shared,
+    rounds: Rounds,
+    /// Connections that can start commands, and those whose output or state may have changed.
+    runnable: VecDeque<ConnectionId>,
+    changed: Vec<ConnectionId>,
+    /// The sum of what the connections last reported to hold, in bytes.
+    buffered: usize,
+}
+
+impl Gateway {
+    /// A gateway without connections. The clock bounds scripts.
+    pub fn new(config: Config, node: Node, clock: Clock, moment: Moment) -> Self {
+        let mut gateway = Self {
+            connections: Slab::new(),
+            shared: Shared::new(config, node, clock, moment.now, moment.unix_ms),
+            rounds: Rounds::default(),
+            runnable: VecDeque::new(),
+            changed: Vec::new(),
+            buffered: 0,
+        };
+        gateway.begin(moment);
+        gateway
+    }
+
+    /// Starts a turn.
+    pub fn begin(&mut self, moment: Moment) {
+        (self.shared.context.limits, self.shared.context.unix_ms) = (moment.limits, moment.unix_ms);
+        self.shared.calls.set_session_window(moment.session_window);
+        self.shared.begin(moment.now);
+    }
+
+    /// Adds a connection that is not authenticated. Returns `None` if this core has its share of them.
+    pub fn open(&mut self, remote: SocketAddr) -> Option<ConnectionId> {
+        let Shared {
+            config, node, counters, ..
+        } = &mut self.shared;
+        if self.connections.len() >= config.max_connections.div_ceil(node.cores.into()) {
+            counters.refused += 1;
+            return None;
+        }
+        let number = counters.accepted * u64::from(node.cores) + u64::from(node.core) + 1;
+        counters.accepted += 1;
+        let entry = self.connections.vacant_entry();
+        let id = entry.key();
+        entry.insert(Connection::new(id, number, remote, self.shared.now));
+        self.touch(id);
+        Some(id)
+    }
+
+    /// Notes that a client's certificate has authenticated it.
+    pub fn admit(&mut self, id: ConnectionId, identity: &str) {
+        self.connections[id].client.identity = Some(identity.into());
+    }
+
+    /// Adds bytes from a client.
+    pub fn received(&mut self, id: ConnectionId, bytes: &[u8]) {
+        self.shared.counters.received_bytes += bytes.len() as u64;
+        self.connections[id].receive(bytes, self.shared.now);
+        self.schedule(id);
+        self.touch(id);
+    }
+
+    /// Notes that a client sends no more. Its complete commands are still executed. If the socket is broken, their replies are dropped.
+    pub fn ended(&mut self, id: ConnectionId, is_broken: bool) {
+        self.connections[id].end_input(is_broken);
+        self.touch(id);
+    }
+
+    /// Closes a connection once the commands that it has started are answered.
+    pub fn halt(&mut self, id: ConnectionId) {
+        self.connections[id].halt();
+        self.touch(id);
+    }
+
+    /// Offers a connection's output to `send`, which takes all of it or nothing. What it takes counts until it is [sent](Self::sent).
+    pub fn take_output(&mut self, id: ConnectionId, send: impl FnOnce(&mut Vec<u8>)) {
+        self.shared.counters.sent_bytes += self.connections[id].take_output(self.shared.now, send) as u64;
+    }
+
+    /// Notes progress of a connection's output, of which `left` bytes are not sent yet.
+    pub fn sent(&mut self, id: ConnectionId, left: usize) {
+        self.connections[id].sent(left, self.shared.now);
+        self.touch(id);
+    }
+
+    /// Starts the commands, retries and scripts that are due, up to a turn's work.
+    pub fn advance(&mut self, host: &mut dyn Host) {
+        self.shared.calls.retry_due(self.shared.now);
+        let mut commands = 0;
+        for _ in 0..self.runnable.len() {
+            let has_room = commands < COMMANDS_PER_TURN && self.shared.calls.requests().len() < COMMANDS_PER_TURN;
+            let Some(id) = has_room.then(|| self.runnable.pop_front()).flatten() else {
+                break;
+            };
+            if let Some(connection) = self.connections.get_mut(id) {
+                connection.is_scheduled = false;
+                commands += connection.run(&mut self.shared, host);
+                self.touch(id);
+            }
+        }
+        for id in self.rounds.advance(&mut self.shared, &mut self.connections) {
+            self.touch(id);
+        }
+    }
+
+    /// The requests to execute, each on its connection's channel. The caller removes those that it submits, in any order.
+    pub fn requests(&mut self) -> &mut Vec<(ConnectionId, Frame)> {
+        self.shared.calls.requests()
+    }
+
+    /// Handles the output of a channel.
+    ///
+    /// # Panics
+    /// If it is anything but whole replies to this gateway's requests, one for each.
+    pub fn replies(&mut self, mut output: &[u8]) {
+        while !output.is_empty() {
+            let reply = Reply::decode_first(&mut output).expect("invariant: the service writes whole replies");
+            let is_abandoned = |id: ConnectionId| self.connections[id].is_ended();
+            let Some((call, ending)) = self.shared.calls.replied(&reply, self.shared.now, is_abandoned) else {
+                continue;
+            };
+            let id = call.connection;
+            self.connections[id].pending -= 1;
+            if let Owner::Round(slot) = call.owner {
+                for id in self
+                    .rounds
+                    .ended(slot, &reply, ending, &mut self.shared, &mut self.connections)
+                {
+                    self.touch(id);
+                }
+            } else {
+                self.connections[id].call_ended(call, &reply, ending, &mut self.shared);
+            }
+            self.touch(id);
+        }
+    }
+
+    /// The next connection that may have output or another [state](Self::state).
+    pub fn poll_changed(&mut self) -> Option<ConnectionId> {
+        loop {
+            if self.changed.is_empty() {
+                self.bound_buffers();
+            }
+            let id = self.changed.pop()?;
+            let Some(connection) = self.connections.get_mut(id) else {
+                continue;
+            };
+            connection.is_changed = false;
+            connection.settle(&mut self.shared);
+            let buffered = connection.buffered();
+            self.buffered = self.buffered + buffered - std::mem::replace(&mut connection.accounted, buffered);
+            self.schedule(id);
+            return Some(id);
+        }
+    }
+
+    /// What a connection needs of its socket.
+    pub fn state(&self, id: ConnectionId) -> State {
+        let connection = &self.connections[id];
+        match (connection.is_over(), connection.pending) {
+            (true, 0) => State::Closed,
+            (true, _) => State::Closing,
+            _ if connection.wants_input() => State::Reading,
+            _ => State::Full,
+        }
+    }
+
+    /// Forgets a connection that is [`State::Closed`].
+    pub fn release(&mut self, id: ConnectionId) {
+        self.buffered -= self.connections.remove(id).accounted;
+    }
+
+    /// Enforces the timeouts. To be called about ten times a second.
+    pub fn tick(&mut self) {
+        self.rounds.tick(self.shared.now);
+        let changed = self
+            .connections
+            .iter_mut()
+            .filter_map(|(id, connection)| connection.tick(&mut self.shared).then_some(id));
+        for id in changed.collect::<Vec<_>>() {
+            self.touch(id);
+        }
+    }
+
+    /// Whether [`Gateway::advance`] has something to do at once.
+    pub fn has_work(&self) -> bool {
+        !self.runnable.is_empty() || !self.shared.jobs.is_empty() || self.rounds.has_work()
+    }
+
+    /// When [`Gateway::advance`] will have something to do.
+    pub fn next_deadline(&self) -> Option<Instant> {
+        self.shared
+            .calls
+            .next_retry()
+            .into_iter()
+            .chain(self.rounds.next_deadline())
+            .min()
+    }
+
+    /// This core's counters.
+    pub fn counters(&self) -> Counters {
+        Counters {
+            connections: self.connections.len() as u64,
+            retries: self.shared.calls.retries(),
+            ..self.shared.counters
+        }
+    }
+
+    #[inline]
+    fn touch(&mut self, id: ConnectionId) {
+        if !std::mem::replace(&mut self.connections[id].is_changed, true) {
+            self.changed.push(id);
+        }
+    }
+
+    fn schedule(&mut self, id: ConnectionId) {
+        let connection = &mut self.connections[id];
+        if connection.can_run(&self.shared) && !std::mem::replace(&mut connection.is_scheduled, true) {
+            self.runnable.push_back(id);
+        }
+    }
+
+    /// Drops the connection that holds the most, if all together hold too much.
+    fn bound_buffers(&mut self) {
+        if self.buffered > self.shared.node.buffer_bytes
+            && let Some((id, heaviest)) = self
+                .connections
+                .iter_mut()
+                .max_by_key(|(_, connection)| connection.accounted)
+        {
+            heaviest.abort();
+            self.shared.counters.overloading += 1;
+            self.touch(id);
+        }
+    }
+}

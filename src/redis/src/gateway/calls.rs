@@ -1,0 +1,253 @@
+//! A *call* is a native request with its retries. It ends once: executed, refused, or lost.
+//!
+//! On a replicated node every write carries a session, so it can be sent again when it is in doubt. From then on only an answer that it
+//! was executed settles it. A refusal says nothing about the earlier attempt.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+use std::time::{Duration, Instant};
+
+use generation_proto::map::SlotRange;
+use generation_proto::{Class, Frame, Map, Opcode, Operation, Reply, RequestOptions, ShardSession, Status};
+use slab::Slab;
+
+use super::frames::Frames;
+use super::sessions::{Sessions, Ticket};
+use crate::config::Node;
+use crate::value::Error;
+
+/// The first and the longest pause between attempts.
+const FIRST_PAUSE: Duration = Duration::from_millis(1);
+const LONGEST_PAUSE: Duration = Duration::from_millis(50);
+
+/// Identifies a connection on its core. It is reused after the connection is released.
+pub type ConnectionId = usize;
+
+/// Who gets a call's ending.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Owner {
+    /// An entry of the connection's pipeline.
+    Entry(u64),
+    /// So many entries of one slot, from this one on.
+    Chain(u64, usize),
+    /// The connection's task, for this shard.
+    Task(u16),
+    /// The round of this slot.
+    Round(u16),
+}
+
+/// Where a call goes.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Target {
+    Slot(u16),
+    Shard(u16),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Ending {
+    /// The reply holds the result.
+    Executed,
+    /// It was not executed, and would be refused again.
+    Refused(Error),
+    /// It was not executed by its deadline.
+    TimedOut(Error),
+    /// It may have been executed.
+    InDoubt,
+    /// It was not executed, and the client has to go elsewhere.
+    Stopping,
+}
+
+#[derive(Debug)]
+pub(super) struct Call {
+    pub(super) connection: ConnectionId,
+    pub(super) owner: Owner,
+    pub(super) frame: Frame,
+    deadline: Instant,
+    /// The shard, if it needs a session there.
+    shard: Option<u16>,
+    ticket: Option<Ticket>,
+    attempts: u8,
+    is_in_doubt: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Calls {
+    slab: Slab<Call>,
+    requests: Vec<(ConnectionId, Frame)>,
+    waiting: BinaryHeap<Reverse<(Instant, usize)>>,
+    /// `None` on a standalone node, where no write is ever in doubt.
+    sessions: Option<Sessions>,
+    ranges: Vec<SlotRange>,
+    frames: Frames,
+    retries: u64,
+}
+
+impl Calls {
+    pub(super) fn new(node: &Node) -> Self {
+        Self {
+            slab: Slab::new(),
+            requests: Vec::new(),
+            waiting: BinaryHeap::new(),
+            sessions: node.is_replicated.then(|| Sessions::new(node.shards, node.seed)),
+            ranges: Map::even_ranges(node.shards),
+            frames: Frames::default(),
+            retries: 0,
+        }
+    }
+
+    pub(super) fn set_session_window(&mut self, window: u64) {
+        if let Some(sessions) = &mut self.sessions {
+            sessions.window_len = window as usize;
+        }
+    }
+
+    pub(super) fn requests(&mut self) -> &mut Vec<(ConnectionId, Frame)> {
+        &mut self.requests
+    }
+
+    pub(super) fn retries(&self) -> u64 {
+        self.retries
+    }
+
+    /// Starts a call. It is attempted at least once, whatever its deadline.
+    #[inline]
+    pub(super) fn start(
+        &mut self,
+        (connection, owner): (ConnectionId, Owner),
+        target: Target,
+        frame: Frame,
+        (now, deadline): (Instant, Instant),
+    ) {
+        let shard = (self.sessions.is_some() && is_write(&frame)).then(|| match target {
+            Target::Shard(shard) => shard,
+            Target::Slot(slot) => self.ranges[self.ranges.partition_point(|range| range.last < slot)].shard,
+        });
+        let call = Call {
+            connection,
+            owner,
+            frame,
+            deadline,
+            shard,
+            ticket: None,
+            attempts: 0,
+            is_in_doubt: false,
+        };
+        let key = self.slab.insert(call);
+        self.attempt(key, now);
+    }
+
+    /// Handles a reply. Returns its call if that has ended. The calls of an abandoned connection are not retried.
+    #[inline]
+    pub(super) fn replied(
+        &mut self,
+        reply: &Reply<'_>,
+        now: Instant,
+        is_abandoned: impl FnOnce(ConnectionId) -> bool,
+    ) -> Option<(Call, Ending)> {
+        let key = reply.id as usize;
+        let is_executed = matches!(Status::class_of_code(reply.meta.status), Class::Ok | Class::Answer);
+        let ending = if is_executed && reply.opcode == self.slab[key].frame.opcode {
+            Ending::Executed
+        } else {
+            let call = &self.slab[key];
+            let may_retry = matches!(call.owner, Owner::Round(_)) || !is_abandoned(call.connection);
+            self.unsettled(key, reply, now, may_retry)?
+        };
+        let call = self.slab.remove(key);
+        if let (Some(sessions), Some((shard, ticket))) = (&mut self.sessions, call.shard.zip(call.ticket)) {
+            sessions.release(shard, ticket);
+        }
+        Some((call, ending))
+    }
+
+    pub(super) fn retry_due(&mut self, now: Instant) {
+        while let Some(&Reverse((_, key))) = self.waiting.peek().filter(|Reverse((at, _))| *at <= now) {
+            self.waiting.pop();
+            self.attempt(key, now);
+        }
+    }
+
+    pub(super) fn next_retry(&self) -> Option<Instant> {
+        self.waiting.peek().map(|Reverse((at, _))| *at)
+    }
+
+    #[inline]
+    fn attempt(&mut self, key: usize, now: Instant) {
+        let call = &mut self.slab[key];
+        let mut frame = match (&mut self.sessions, call.shard) {
+            (Some(sessions), Some(shard)) => {
+                let known = call.ticket.and_then(|ticket| sessions.option(shard, ticket));
+                let option = known.or_else(|| {
+                    call.ticket = sessions.acquire(shard);
+                    sessions.option(shard, call.ticket?)
+                });
+                match option {
+                    // The session that could tell has expired. A reply to anything ends the call.
+                    _ if known.is_none() && call.is_in_doubt => self
+                        .frames
+                        .request(Operation::Ping { payload: &[] }, RequestOptions::default()),
+                    Some((session, true)) => self.frames.in_session(&call.frame, &session),
+                    // Opening is idempotent, so each write that needs the session asks for it.
+                    Some((session, false)) => {
+                        let open = Operation::OpenSession(ShardSession { id: session.id, shard });
+                        self.frames.request(open, RequestOptions::default())
+                    }
+                    None => return self.waiting.push(Reverse((now + LONGEST_PAUSE, key))),
+                }
+            }
+            _ => call.frame.clone(),
+        };
+        frame.request_id = key as u64;
+        self.requests.push((call.connection, frame));
+    }
+
+    /// Handles a reply that is not the call's result. Returns the ending, unless the call goes on.
+    #[cold]
+    fn unsettled(&mut self, key: usize, reply: &Reply<'_>, now: Instant, may_retry: bool) -> Option<Ending> {
+        let call = &mut self.slab[key];
+        let status = reply.meta.status().unwrap_or(Status::Internal);
+        let session = self.sessions.as_mut().zip(call.shard.zip(call.ticket));
+        let message = reply.options.message.unwrap_or(status.name());
+        let is_transient = match (status, session) {
+            (Status::Ok, Some((sessions, (shard, ticket)))) if reply.opcode == Opcode::OpenSession.code() => {
+                sessions.opened(shard, ticket);
+                self.attempt(key, now);
+                return None;
+            }
+            (Status::SessionExpired, Some((sessions, (shard, ticket)))) => {
+                sessions.expired(shard, ticket);
+                !call.is_in_doubt
+            }
+            (Status::InDoubt | Status::Internal, session) => {
+                call.is_in_doubt |= reply.opcode == call.frame.opcode && is_write(&call.frame);
+                session.is_some() || !call.is_in_doubt
+            }
+            (Status::Busy | Status::NoQuorum | Status::Moved | Status::TooStale | Status::DeadlineExceeded, _) => true,
+            _ => false,
+        };
+        if is_transient && may_retry && now < call.deadline {
+            let backoff = (FIRST_PAUSE * (1 << call.attempts.min(10))).min(LONGEST_PAUSE);
+            let asked = Duration::from_millis(reply.options.retry_after_ms.unwrap_or(0).into());
+            call.attempts = call.attempts.saturating_add(1);
+            self.retries += 1;
+            self.waiting
+                .push(Reverse(((now + backoff.max(asked)).min(call.deadline), key)));
+            return None;
+        }
+        let error = |code: &str| Error::from(format!("{code} {message}"));
+        Some(match status {
+            _ if call.is_in_doubt => Ending::InDoubt,
+            Status::ShuttingDown => Ending::Stopping,
+            Status::NoQuorum => Ending::TimedOut(error("CLUSTERDOWN The command was not executed:")),
+            _ if is_transient => Ending::TimedOut(error("TRYAGAIN The command was not executed:")),
+            Status::PermissionDenied => Ending::Refused(error("NOPERM")),
+            Status::ReadOnly | Status::DiskFailed => Ending::Refused(error("MISCONF")),
+            _ => Ending::Refused(error("ERR")),
+        })
+    }
+}
+
+#[inline]
+pub(super) fn is_write(frame: &Frame) -> bool {
+    Opcode::from_code(frame.opcode).is_some_and(Opcode::is_write)
+}

@@ -1,0 +1,202 @@
+//! Encodes native requests. Their payloads share chunks of memory, so that most need no allocation.
+
+use bytes::{Buf as _, BufMut as _, BytesMut};
+use generation_proto::frame::HEADER_LEN;
+use generation_proto::options::request_tag;
+use generation_proto::txn::{Action, Compare, ExpireIf, Expiry, Program, Step, Test};
+use generation_proto::{Condition, Frame, Limits, Operation, Request, RequestOptions, Session};
+
+use crate::value::{Error, PAGE};
+
+/// The size of a chunk, and the room below which the next one starts.
+const CHUNK_BYTES: usize = 16 << 10;
+const ROOM_BYTES: usize = 512;
+
+/// The session option with its tag and length.
+const SESSION_BYTES: u8 = 34;
+
+/// Where a frame's header has the length of the options.
+const OPTIONS_LEN_AT: usize = 6;
+
+#[derive(Debug, Default)]
+pub(super) struct Frames {
+    chunk: BytesMut,
+}
+
+impl Frames {
+    #[inline]
+    pub(super) fn request(&mut self, operation: Operation<'_>, options: RequestOptions) -> Frame {
+        self.make_room();
+        Request {
+            id: 0,
+            options,
+            operation,
+        }
+        .encode(&mut self.chunk);
+        let options_len = u16::from_le_bytes([self.chunk[OPTIONS_LEN_AT], self.chunk[OPTIONS_LEN_AT + 1]]);
+        self.chunk.advance(HEADER_LEN);
+        self.finish(operation.opcode().code(), options_len)
+    }
+
+    pub(super) fn in_database(&mut self, database: u8, operation: Operation<'_>) -> Frame {
+        self.request(
+            operation,
+            RequestOptions {
+                database,
+                ..RequestOptions::default()
+            },
+        )
+    }
+
+    /// A request for some steps: a plain operation if there is one for them, which is cheaper, or else a transaction.
+    #[inline]
+    pub(super) fn steps(&mut self, database: u8, steps: &[Step<'_>], limits: &Limits) -> Result<Frame, Error> {
+        if let [step] = steps
+            && let Some((operation, ttl_ms, condition)) = plain(step)
+        {
+            return Ok(self.request(
+                operation,
+                RequestOptions {
+                    ttl_ms,
+                    condition,
+                    database,
+                    ..RequestOptions::default()
+                },
+            ));
+        }
+        self.transaction(database, &[], steps, limits)
+    }
+
+    /// A transaction in which, as in Redis, a step's error does not stop the others.
+    pub(super) fn transaction(
+        &mut self,
+        database: u8,
+        compares: &[Compare<'_>],
+        then: &[Step<'_>],
+        limits: &Limits,
+    ) -> Result<Frame, Error> {
+        let program = Program {
+            continue_on_error: true,
+            compares,
+            then,
+            otherwise: &[],
+        };
+        let mut body = BytesMut::with_capacity(128);
+        match program.build(limits, &mut body) {
+            Ok(txn) => Ok(self.in_database(database, txn.operation())),
+            Err(error) => Err(format!("ERR too much for one atomic step: {error}, see {PAGE}").into()),
+        }
+    }
+
+    /// A copy of a write, in a session.
+    pub(super) fn in_session(&mut self, frame: &Frame, session: &Session) -> Frame {
+        self.make_room();
+        self.chunk.put_slice(&[request_tag::SESSION, SESSION_BYTES - 2]);
+        self.chunk.put_u128_le(session.id);
+        self.chunk.put_u64_le(session.seq);
+        self.chunk.put_u64_le(session.first_unacked);
+        self.chunk.put_slice(&frame.payload);
+        self.finish(frame.opcode, frame.options_len + u16::from(SESSION_BYTES))
+    }
+
+    #[inline]
+    fn make_room(&mut self) {
+        if self.chunk.capacity() < ROOM_BYTES {
+            self.chunk = BytesMut::with_capacity(CHUNK_BYTES);
+        }
+    }
+
+    #[inline]
+    fn finish(&mut self, opcode: u8, options_len: u16) -> Frame {
+        // Later frames must not keep a long value's memory alive.
+        let is_long = self.chunk.len() > CHUNK_BYTES;
+        let payload = if is_long {
+            std::mem::take(&mut self.chunk)
+        } else {
+            self.chunk.split()
+        };
+        Frame {
+            opcode,
+            options_len,
+            request_id: 0,
+            payload: payload.freeze(),
+        }
+    }
+}
+
+/// The plain operation that does what a step does, with its TTL and its condition.
+#[inline]
+fn plain<'a>(step: &Step<'a>) -> Option<(Operation<'a>, Option<u64>, Condition)> {
+    let key = step.key;
+    let (operation, expiry) = match (step.action, step.condition, step.returns_value) {
+        (Action::Get, Test::Always, true) => (Operation::Get { key }, Expiry::Never),
+        (Action::Put { value, expiry, .. }, Test::Always | Test::Absent, false) => {
+            (Operation::Put { key, value }, expiry)
+        }
+        (Action::Delete, Test::Always, false) => (Operation::Delete { key }, Expiry::Never),
+        (Action::Incr { delta, .. }, Test::Always, false) => (Operation::Incr { key, delta }, Expiry::Never),
+        (
+            Action::Expire {
+                expiry,
+                only: ExpireIf::Always,
+            },
+            Test::Always,
+            false,
+        ) => (Operation::Touch { key }, expiry),
+        _ => return None,
+    };
+    let condition = if step.condition == Test::Absent {
+        Condition::IfAbsent
+    } else {
+        Condition::None
+    };
+    match expiry {
+        Expiry::Never => Some((operation, None, condition)),
+        Expiry::After(ms) => Some((operation, Some(ms), condition)),
+        Expiry::Keep | Expiry::At(_) => None,
+    }
+}
+
+/// The steps that a write was made from, if they can join others in one transaction. Those that return values cannot, because a session
+/// keeps only so much of a reply.
+pub(super) fn mergeable_steps<'a>(frame: &'a Frame, limits: &Limits) -> Option<Vec<Step<'a>>> {
+    let request = Request::decode(frame, limits).ok()?;
+    let expiry = request.options.ttl_ms.map_or(Expiry::Never, Expiry::After);
+    let (key, action) = match request.operation {
+        Operation::Put { key, value } => (
+            key,
+            Action::Put {
+                value,
+                expiry,
+                pin: false,
+            },
+        ),
+        Operation::Delete { key } => (key, Action::Delete),
+        Operation::Incr { key, delta } => (
+            key,
+            Action::Incr {
+                delta,
+                min: i64::MIN,
+                max: i64::MAX,
+                expiry,
+            },
+        ),
+        Operation::Touch { key } => (
+            key,
+            Action::Expire {
+                expiry,
+                only: ExpireIf::Always,
+            },
+        ),
+        Operation::Txn(txn) if txn.compares().next().is_none() && txn.then().all(|step| !step.returns_value) => {
+            return Some(txn.then().collect());
+        }
+        _ => return None,
+    };
+    let is_if_absent = request.options.condition == Condition::IfAbsent;
+    Some(vec![Step::new(key, action).when(if is_if_absent {
+        Test::Absent
+    } else {
+        Test::Always
+    })])
+}

@@ -1,0 +1,139 @@
+//! `HELLO`, `AUTH`, `RESET` and `CLIENT`.
+
+use super::dispatch::Dispatcher;
+use super::info::REDIS_VERSION;
+use crate::command::Word;
+use crate::number::parse_i64;
+use crate::parser::Args;
+use crate::value::{Error, Protocol, Value, shown};
+
+/// The longest name of a client or its library, in bytes.
+const MAX_LABEL_BYTES: usize = 256;
+
+/// Places in a client's labels.
+const NAME: usize = 0;
+const LIBRARY: usize = 1;
+const LIBRARY_VERSION: usize = 2;
+
+pub(super) fn hello(cx: &mut Dispatcher<'_>, args: Args<'_>) -> Result<Value<'static>, Error> {
+    let protocol = match args.get(1).map(parse_i64) {
+        None => cx.pipeline.protocol,
+        Some(Some(2)) => Protocol::Resp2,
+        Some(Some(3)) => Protocol::Resp3,
+        Some(Some(_)) => return Err(Error::new("NOPROTO unsupported protocol version")),
+        Some(None) => return Err(Error::new("ERR Protocol version is not an integer or out of range")),
+    };
+    let (mut token, mut name) = (None, None);
+    let mut options = args.from(2);
+    while let Some(option) = options.next() {
+        let syntax = || Error::from(format!("ERR Syntax error in HELLO option '{}'", shown(option)));
+        match Word::new(option).as_str() {
+            "auth" => token = Some(options.nth(1).ok_or_else(syntax)?),
+            "setname" => name = Some(label("Client names", options.next().ok_or_else(syntax)?)?),
+            _ => return Err(syntax()),
+        }
+    }
+    if let Some(token) = token {
+        authenticate(cx, token)?;
+    }
+    if cx.client.identity.is_none() {
+        return Err(Error::new(
+            "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> \
+             option can be used to authenticate the client and select the RESP protocol version at the same time",
+        ));
+    }
+    if let Some(name) = name {
+        cx.client.labels[NAME] = name;
+    }
+    cx.pipeline.protocol = protocol;
+    let fields = [
+        ("server", Value::bulk("redis")),
+        ("version", Value::bulk(REDIS_VERSION)),
+        ("proto", Value::Integer(protocol as i64)),
+        ("id", Value::count(cx.client.number)),
+        ("mode", Value::bulk("standalone")),
+        ("role", Value::bulk("master")),
+        ("modules", Value::Array(Vec::new())),
+    ];
+    Ok(Value::Map(
+        fields
+            .into_iter()
+            .flat_map(|(name, value)| [Value::bulk(name), value])
+            .collect(),
+    ))
+}
+
+/// The password is a token. It says who the client is, so the user name is ignored.
+pub(super) fn auth(cx: &mut Dispatcher<'_>, args: Args<'_>) -> Result<Value<'static>, Error> {
+    if args.len() > 3 {
+        return Err(Error::SYNTAX);
+    }
+    authenticate(cx, args.at(args.len() - 1)).map(|()| Value::OK)
+}
+
+pub(super) fn reset(cx: &mut Dispatcher<'_>) -> Value<'static> {
+    cx.client.clear();
+    if cx.client.identity.is_some() {
+        cx.client.anonymous_since = cx.shared.now;
+        cx.client.identity = cx.host.authenticate(cx.client.id, None).ok().map(Into::into);
+    }
+    (cx.client.database, cx.pipeline.protocol) = (0, Protocol::Resp2);
+    cx.client.labels[NAME].clear();
+    Value::status("RESET")
+}
+
+pub(super) fn client(cx: &mut Dispatcher<'_>, args: Args<'_>) -> Result<Value<'static>, Error> {
+    let client = &mut *cx.client;
+    match (Word::new(args.at(1)).as_str(), args.len()) {
+        ("id", 2) => return Ok(Value::count(client.number)),
+        ("getname", 2) if client.labels[NAME].is_empty() => return Ok(Value::Nil),
+        ("getname", 2) => return Ok(Value::bulk(client.labels[NAME].as_str())),
+        ("setname", 3) => client.labels[NAME] = label("Client names", args.at(2))?,
+        ("setinfo", 4) => match Word::new(args.at(2)).as_str() {
+            "lib-name" => client.labels[LIBRARY] = label("lib-name", args.at(3))?,
+            "lib-ver" => client.labels[LIBRARY_VERSION] = label("lib-ver", args.at(3))?,
+            _ => return Err(format!("ERR Unrecognized option '{}'", shown(args.at(2))).into()),
+        },
+        // Other clients may belong to other identities, so they are not listed.
+        ("info" | "list", 2) => {
+            let [name, library, version] = &client.labels;
+            return Ok(Value::Verbatim(format!(
+                "id={} addr={} name={name} age={} idle=0 flags=N db={} sub=0 psub=0 multi=-1 watch={} user={} resp={} \
+                 lib-name={library} lib-ver={version}\n",
+                client.number,
+                client.remote,
+                cx.shared.now.saturating_duration_since(client.since).as_secs(),
+                client.database,
+                client.watches.len(),
+                client.identity.as_deref().unwrap_or_default(),
+                cx.pipeline.protocol as u8,
+            )));
+        }
+        (name @ ("id" | "getname" | "setname" | "setinfo" | "info" | "list"), _) => {
+            return Err(Error::arity(&format!("client|{name}")));
+        }
+        _ => return Err(Error::subcommand(args.at(1))),
+    }
+    Ok(Value::OK)
+}
+
+fn authenticate(cx: &mut Dispatcher<'_>, token: &[u8]) -> Result<(), Error> {
+    let verdict = cx
+        .host
+        .authenticate(cx.client.id, Some(&String::from_utf8_lossy(token)));
+    cx.client.is_throttled = verdict.is_err();
+    let identity =
+        verdict.map_err(|reason| format!("WRONGPASS invalid username-password pair or user is disabled: {reason}"))?;
+    cx.client.identity = Some(identity.into());
+    Ok(())
+}
+
+fn label(what: &str, text: &[u8]) -> Result<String, Error> {
+    if text.len() > MAX_LABEL_BYTES {
+        return Err(format!("ERR {what} may have {MAX_LABEL_BYTES} bytes").into());
+    }
+    if !text.iter().all(u8::is_ascii_graphic) {
+        return Err(format!("ERR {what} cannot contain spaces, newlines or special characters.").into());
+    }
+    Ok(String::from_utf8_lossy(text).into_owned())
+}

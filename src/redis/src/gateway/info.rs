@@ -1,0 +1,247 @@
+//! The replies to `INFO`, `CONFIG GET` and `COMMAND`. A figure that Generation does not have is left out.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+use generation_proto::keyspace::{DATABASES, KeyCounts};
+use generation_proto::reply::Stat;
+
+use super::shared::Shared;
+use crate::command::{Command, Keys, Kind, Word};
+use crate::glob::Glob;
+use crate::parser::{Args, OwnedArgs};
+use crate::value::{Error, Value};
+
+/// The version of Redis whose string commands are served. Libraries choose their commands by it.
+pub(super) const REDIS_VERSION: &str = "7.2.4";
+
+/// The sections of `INFO`.
+const SECTIONS: [&str; 8] = [
+    "Server",
+    "Clients",
+    "Memory",
+    "Persistence",
+    "Stats",
+    "Replication",
+    "Cluster",
+    "Keyspace",
+];
+
+/// A node's counters: its own by name, and the sums over its replicas by `shard.NAME`.
+#[derive(Debug, Default)]
+pub(super) struct Figures(BTreeMap<String, u64>);
+
+impl Figures {
+    /// Reads the reply to `Stats`.
+    pub(super) fn new(body: &[u8]) -> Self {
+        let mut figures = BTreeMap::new();
+        for Stat { name, value } in Stat::decode_all(body).flatten() {
+            if let Some(name) = name.strip_prefix("node.") {
+                figures.insert(name.to_owned(), value);
+            } else if let Some((_, name)) = name.strip_prefix("shard.").and_then(|rest| rest.split_once('.')) {
+                let sum: &mut u64 = figures.entry(format!("shard.{name}")).or_default();
+                *sum = sum.wrapping_add(value);
+            }
+        }
+        Self(figures)
+    }
+
+    fn get(&self, name: &str) -> u64 {
+        self.0.get(name).copied().unwrap_or(0)
+    }
+}
+
+/// The sections that the arguments of `INFO` choose.
+pub(super) fn sections(args: Args<'_>) -> Vec<&'static str> {
+    let is_chosen = |section: &&str| {
+        let names = |name| matches!(Word::new(name).as_str(), "all" | "default" | "everything");
+        args.len() == 1
+            || args
+                .from(1)
+                .any(|name| names(name) || name.eq_ignore_ascii_case(section.as_bytes()))
+    };
+    SECTIONS.into_iter().filter(is_chosen).collect()
+}
+
+/// `counts` is `None` if a shard did not tell its own.
+pub(super) fn info(
+    sections: &[&str],
+    figures: &Figures,
+    counts: Option<&KeyCounts>,
+    shared: &Shared,
+) -> Value<'static> {
+    let mut text = String::new();
+    for section in sections {
+        let _ = write!(text, "{}# {section}\r\n", if text.is_empty() { "" } else { "\r\n" });
+        for (name, value) in fields(section, figures, shared) {
+            let _ = write!(text, "{name}:{value}\r\n");
+        }
+        let counts = counts
+            .filter(|_| *section == "Keyspace")
+            .into_iter()
+            .flat_map(|counts| counts.0);
+        for (database, count) in counts.enumerate().filter(|(_, count)| count.keys > 0) {
+            let _ = write!(
+                text,
+                "db{database}:keys={},expires={},avg_ttl=0\r\n",
+                count.keys, count.expiring
+            );
+        }
+    }
+    Value::Verbatim(text)
+}
+
+fn fields(section: &str, figures: &Figures, shared: &Shared) -> Vec<(&'static str, String)> {
+    let figure = |name| figures.get(name).to_string();
+    let uptime_s = shared.now.saturating_duration_since(shared.started).as_secs();
+    match section {
+        "Server" => vec![
+            ("redis_version", REDIS_VERSION.to_owned()),
+            ("redis_mode", "standalone".to_owned()),
+            ("server_name", "generation".to_owned()),
+            ("generation_version", shared.node.software.clone()),
+            ("generation_node", shared.node.id.to_string()),
+            ("arch_bits", usize::BITS.to_string()),
+            ("process_id", shared.config.process_id.to_string()),
+            ("tcp_port", shared.config.port.to_string()),
+            ("server_time_usec", (shared.context.unix_ms * 1_000).to_string()),
+            ("uptime_in_seconds", uptime_s.to_string()),
+            ("uptime_in_days", (uptime_s / 86_400).to_string()),
+        ],
+        "Clients" => vec![
+            ("connected_clients", figure("redis_connections")),
+            ("maxclients", shared.config.max_connections.to_string()),
+            ("blocked_clients", "0".to_owned()),
+        ],
+        "Memory" => vec![
+            ("used_memory", figure("shard.used_bytes")),
+            ("used_memory_human", human(figures.get("shard.used_bytes"))),
+            ("maxmemory", figure("shard.budget_bytes")),
+            ("maxmemory_human", human(figures.get("shard.budget_bytes"))),
+            ("maxmemory_policy", eviction_policy(shared)),
+        ],
+        "Persistence" => vec![
+            ("loading", "0".to_owned()),
+            ("aof_enabled", u8::from(shared.node.is_durable).to_string()),
+        ],
+        "Stats" => vec![
+            ("total_connections_received", figure("redis_connections_accepted")),
+            ("total_commands_processed", figure("redis_commands")),
+            ("total_net_input_bytes", figure("redis_received_bytes")),
+            ("total_net_output_bytes", figure("redis_sent_bytes")),
+            ("rejected_connections", figure("redis_connections_refused")),
+            ("expired_keys", figure("shard.expirations")),
+            ("evicted_keys", figure("shard.evictions")),
+            ("keyspace_hits", figure("shard.hits")),
+            ("keyspace_misses", figure("shard.misses")),
+        ],
+        "Replication" => vec![("role", "master".to_owned())],
+        "Cluster" => vec![("cluster_enabled", "0".to_owned())],
+        _ => Vec::new(),
+    }
+}
+
+fn eviction_policy(shared: &Shared) -> String {
+    match shared.eviction_policy.as_str() {
+        "no-evict" => "noeviction".to_owned(),
+        policy => format!("allkeys-{policy}"),
+    }
+}
+
+fn human(bytes: u64) -> String {
+    match bytes.max(1).ilog2() / 10 {
+        0 => format!("{bytes}B"),
+        power => format!(
+            "{:.2}{}",
+            bytes as f64 / (1_u64 << (10 * power)) as f64,
+            char::from(b" KMGTPE"[power as usize])
+        ),
+    }
+}
+
+pub(super) fn config(patterns: &[Glob], figures: &Figures, shared: &Shared) -> Value<'static> {
+    let settings = [
+        (
+            "appendonly",
+            if shared.node.is_durable { "yes" } else { "no" }.to_owned(),
+        ),
+        ("client-query-buffer-limit", shared.config.max_request_bytes.to_string()),
+        ("cluster-enabled", "no".to_owned()),
+        ("databases", DATABASES.to_string()),
+        ("maxclients", shared.config.max_connections.to_string()),
+        ("maxmemory", figures.get("shard.budget_bytes").to_string()),
+        ("maxmemory-policy", eviction_policy(shared)),
+        ("notify-keyspace-events", String::new()),
+        ("port", shared.config.port.to_string()),
+        ("proto-max-bulk-len", shared.context.limits.max_value_len.to_string()),
+        ("save", String::new()),
+        ("timeout", "0".to_owned()),
+    ];
+    let is_asked = |name: &str| {
+        patterns
+            .iter()
+            .any(|glob| glob.matches(name.as_bytes(), &mut 10_000) == Ok(true))
+    };
+    let asked = settings.into_iter().filter(|(name, _)| is_asked(name));
+    Value::Map(
+        asked
+            .flat_map(|(name, value)| [Value::bulk(name), Value::bulk(value)])
+            .collect(),
+    )
+}
+
+/// `COMMAND` and its subcommands.
+pub(super) fn commands(args: Args<'_>) -> Result<Value<'static>, Error> {
+    let all = Command::ALL.iter().copied();
+    match (Word::new(args.get(1).unwrap_or(b"info")).as_str(), args.len()) {
+        ("info", ..=2) => Ok(Value::Array(all.map(describe).collect())),
+        ("info", ..=1_024) => Ok(Value::Array(
+            args.from(2)
+                .map(|name| Command::find(name).map_or(Value::Nil, describe))
+                .collect(),
+        )),
+        ("count", 2) => Ok(Value::count(all.len())),
+        ("list", 2) => Ok(Value::Array(
+            all.map(|command| Value::bulk(command.spec().name)).collect(),
+        )),
+        ("getkeys", 3..) => {
+            let mut inner = OwnedArgs::default();
+            args.from(2).for_each(|argument| inner.push(argument));
+            let command = Command::find(args.at(2)).ok_or(Error::new("ERR Invalid command specified"))?;
+            if command.spec().keys == Keys::None {
+                return Err(Error::new("ERR The command has no key arguments"));
+            }
+            if !command.takes(args.len() - 2) {
+                return Err(Error::new("ERR Invalid number of arguments specified for command"));
+            }
+            Ok(Value::Array(command.keys(inner.args()).map(Value::bulk).collect()))
+        }
+        (name @ ("info" | "count" | "list" | "getkeys"), _) => Err(Error::arity(&format!("command|{name}"))),
+        // Also `DOCS`: `redis-cli` then uses the help that it was built with.
+        _ => Err(Error::subcommand(args.at(1))),
+    }
+}
+
+fn describe(command: Command) -> Value<'static> {
+    let spec = command.spec();
+    let (first, last, step) = match spec.keys {
+        Keys::None | Keys::Counted => (0, 0, 0),
+        Keys::First => (1, 1, 1),
+        Keys::Two => (1, 2, 1),
+        Keys::All => (1, -1, 1),
+        Keys::Pairs => (1, -1, 2),
+    };
+    let (flags, categories): (&[_], &[_]) = match spec.kind {
+        Kind::Read => (&["readonly"], &["@read"]),
+        Kind::Write => (&["write"], &["@write"]),
+        Kind::Script => (&["noscript", "movablekeys"], &["@scripting"]),
+        Kind::Constant => (&["fast"], &["@fast"]),
+        Kind::Server => (&["noscript"], &[]),
+    };
+    let set = |words: &[&'static str]| Value::Set(words.iter().copied().map(Value::status).collect());
+    let mut fields = vec![Value::bulk(spec.name), Value::Integer(spec.arity.into()), set(flags)];
+    fields.extend([first, last, step].map(Value::Integer));
+    // Tips, key specifications and subcommands are not described.
+    fields.extend([set(categories), set(&[]), set(&[]), set(&[])]);
+    Value::Array(fields)
+}

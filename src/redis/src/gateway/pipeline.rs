@@ -1,0 +1,269 @@
+//! The commands of one connection that are not answered yet, in their order, and its output.
+//!
+//! Entries of one slot form a list. One may start when its predecessor is done, or together with it if that keeps their order:
+//! - reads of one kind overlap, and one that overtakes or sees an older state is repeated;
+//! - writes that wait are merged into one transaction, a *chain*;
+//! - jobs overlap, since their slot's queue keeps their order.
+//!
+//! So an entry is done only when all earlier ones of its slot are.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use generation_proto::Frame;
+
+use super::job::Job;
+use super::render::Render;
+use crate::plan::Shape;
+use crate::value::{Protocol, Value};
+
+/// Entries of one pipeline.
+pub(super) const MAX_DEPTH: usize = 1_024;
+
+/// The slot of entries without keys.
+pub(super) const NO_SLOT: u16 = u16::MAX;
+
+/// Lists by which an entry finds its predecessor. Slots share them.
+const BUCKETS: usize = 128;
+
+/// Memory for replies that is kept when it is not used, in bytes.
+pub(super) const KEPT_BYTES: usize = 32 << 10;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Class {
+    /// With its opcode.
+    Read(u8),
+    Write,
+    Job,
+}
+
+#[derive(Debug)]
+pub(super) enum State {
+    Held(Frame),
+    HeldJob(Box<Job>),
+    Started,
+    /// In a chain, with its number of steps. It is sent by itself if the chain is refused.
+    Chained(Frame, usize),
+    /// Its reply, among the parked ones.
+    Done(Range<usize>),
+    /// It gets no reply, so the connection ends here.
+    Lost,
+}
+
+#[derive(Debug)]
+pub(super) struct Entry {
+    pub(super) state: State,
+    pub(super) render: Render,
+    pub(super) class: Class,
+    pub(super) slot: u16,
+    pub(super) database: u8,
+    /// It neither overlaps nor joins a chain.
+    pub(super) is_alone: bool,
+    /// Its predecessor timed out, so it gets one attempt.
+    pub(super) is_late: bool,
+    /// The log index that the preceding read saw.
+    pub(super) min_index: u64,
+    /// The memory of its request, in bytes.
+    size: u32,
+    /// Its neighbours of the same slot, and the previous entry of its bucket; 0: none.
+    pub(super) previous: u64,
+    pub(super) next: u64,
+    in_bucket: u64,
+}
+
+impl Entry {
+    #[inline]
+    pub(super) fn new(state: State, class: Class, render: Render, (slot, database): (u16, u8)) -> Self {
+        let size = match &state {
+            State::Held(frame) => frame.payload.len(),
+            State::HeldJob(job) => job.size(),
+            _ => 0,
+        };
+        Self {
+            state,
+            render,
+            class,
+            slot,
+            database,
+            is_alone: false,
+            is_late: false,
+            min_index: 0,
+            size: u32::try_from(size).unwrap_or(u32::MAX),
+            previous: 0,
+            next: 0,
+            in_bucket: 0,
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Pipeline {
+    entries: VecDeque<Entry>,
+    /// The sequence number of the first entry. They start at 1.
+    first: u64,
+    buckets: Box<[u64; BUCKETS]>,
+    /// Replies that wait for earlier ones, and how many of their bytes are still needed.
+    parked: Vec<u8>,
+    parked_live: usize,
+    request_bytes: usize,
+    pub(super) output: Vec<u8>,
+    pub(super) protocol: Protocol,
+    /// Replies are parts of a larger one, so all are parked.
+    pub(super) is_gathering: bool,
+}
+
+impl Pipeline {
+    pub(super) fn new() -> Self {
+        Self {
+            entries: VecDeque::new(),
+            first: 1,
+            buckets: Box::new([0; BUCKETS]),
+            parked: Vec::new(),
+            parked_live: 0,
+            request_bytes: 0,
+            output: Vec::new(),
+            protocol: Protocol::default(),
+            is_gathering: false,
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    /// The sequence numbers of its entries.
+    pub(super) fn seqs(&self) -> Range<u64> {
+        self.first..self.first + self.entries.len() as u64
+    }
+
+    pub(super) fn request_bytes(&self) -> usize {
+        self.request_bytes
+    }
+
+    pub(super) fn reply_bytes(&self) -> usize {
+        self.parked_live + self.output.len()
+    }
+
+    #[inline]
+    pub(super) fn get(&self, seq: u64) -> Option<&Entry> {
+        self.entries.get(seq.checked_sub(self.first)? as usize)
+    }
+
+    #[inline]
+    pub(super) fn get_mut(&mut self, seq: u64) -> Option<&mut Entry> {
+        self.entries.get_mut(seq.checked_sub(self.first)? as usize)
+    }
+
+    #[inline]
+    pub(super) fn push(&mut self, mut entry: Entry) {
+        let seq = self.seqs().end;
+        entry.in_bucket = std::mem::replace(&mut self.buckets[usize::from(entry.slot) % BUCKETS], seq);
+        let mut candidate = entry.in_bucket;
+        while let Some(earlier) = self.get_mut(candidate) {
+            if earlier.slot == entry.slot {
+                (earlier.next, entry.previous) = (seq, candidate);
+                break;
+            }
+            candidate = earlier.in_bucket;
+        }
+        self.request_bytes += entry.size as usize;
+        self.entries.push_back(entry);
+    }
+
+    /// Adds a reply that needs no request.
+    pub(super) fn push_reply(&mut self, value: &Value<'_>) {
+        if self.entries.is_empty() && !self.is_gathering {
+            return value.encode(self.protocol, &mut self.output);
+        }
+        let state = State::Done(self.park(value));
+        self.entries.push_back(Entry::new(
+            state,
+            Class::Write,
+            Render::Command(Shape::Ok),
+            (NO_SLOT, 0),
+        ));
+    }
+
+    /// The predecessor of an entry, unless that is done.
+    #[inline]
+    pub(super) fn blocker(&self, entry: &Entry) -> Option<&Entry> {
+        self.get(entry.previous)
+            .filter(|previous| !matches!(previous.state, State::Done(_)))
+    }
+
+    /// Gives an entry its reply. Returns its successor.
+    #[inline]
+    pub(super) fn finish(&mut self, seq: u64, value: &Value<'_>) -> u64 {
+        if self.get(seq).is_none() {
+            return 0;
+        }
+        let reply = if seq == self.first && !self.is_gathering {
+            value.encode(self.protocol, &mut self.output);
+            0..0
+        } else {
+            self.park(value)
+        };
+        let entry = &mut self.entries[(seq - self.first) as usize];
+        entry.state = State::Done(reply);
+        self.request_bytes -= std::mem::take(&mut entry.size) as usize;
+        let next = entry.next;
+        if seq == self.first && !self.is_gathering {
+            self.flush(Vec::extend_from_slice);
+        }
+        next
+    }
+
+    /// Removes the leading entries that are done, and hands their replies to `take`, with the output.
+    #[inline]
+    pub(super) fn flush(&mut self, mut take: impl FnMut(&mut Vec<u8>, &[u8])) {
+        while let Some(Entry {
+            state: State::Done(reply),
+            ..
+        }) = self.entries.front()
+        {
+            take(&mut self.output, &self.parked[reply.clone()]);
+            self.parked_live -= reply.len();
+            self.entries.pop_front();
+            self.first += 1;
+        }
+    }
+
+    /// Frees the memory of the replies that have left.
+    pub(super) fn compact(&mut self) {
+        if self.parked_live == 0 {
+            self.parked.clear();
+            self.parked.shrink_to(KEPT_BYTES);
+        } else if self.parked.len() > 2 * self.parked_live + KEPT_BYTES {
+            let old = std::mem::take(&mut self.parked);
+            for entry in &mut self.entries {
+                if let State::Done(reply) = &mut entry.state {
+                    let start = self.parked.len();
+                    self.parked.extend_from_slice(&old[reply.clone()]);
+                    *reply = start..self.parked.len();
+                }
+            }
+        }
+    }
+
+    /// Drops all entries. The replies of those in flight are ignored.
+    pub(super) fn clear(&mut self) {
+        self.first = self.seqs().end;
+        (self.entries, self.parked) = Default::default();
+        (self.parked_live, self.request_bytes) = (0, 0);
+    }
+
+    /// Frees the memory that an idle connection does not need.
+    pub(super) fn shrink(&mut self) {
+        self.entries.shrink_to(4);
+        self.parked.shrink_to_fit();
+        self.output.shrink_to_fit();
+    }
+
+    #[inline]
+    fn park(&mut self, value: &Value<'_>) -> Range<usize> {
+        let start = self.parked.len();
+        value.encode(self.protocol, &mut self.parked);
+        self.parked_live += self.parked.len() - start;
+        start..self.parked.len()
+    }
+}

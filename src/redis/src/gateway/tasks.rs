@@ -1,0 +1,312 @@
+//! Commands that visit all shards: `SCAN`, `KEYS`, `DBSIZE`, `FLUSHDB`, `FLUSHALL`, `INFO` and `CONFIG GET`.
+//!
+//! A `SCAN` cursor is a shard in the upper half and a position in the lower. Positions hold on every replica, so no state is kept.
+
+use std::time::Instant;
+
+use generation_proto::keyspace::KeyCounts;
+use generation_proto::limits::MAX_PREFIX_STEP;
+use generation_proto::prefix::{DeletePrefix, Deleted};
+use generation_proto::reply::Page;
+use generation_proto::{Frame, Opcode, Operation, Reply, Scan};
+
+use super::calls::Ending;
+use super::info::{self, Figures};
+use super::shared::Shared;
+use crate::command::{Command, Word, integer};
+use crate::glob::Glob;
+use crate::parser::Args;
+use crate::value::{Error, Value, shown};
+
+/// Keys in one page, and the pages that one `SCAN` reads to find its `COUNT`.
+const PAGE_KEYS: usize = 1_024;
+const PAGES_PER_SCAN: usize = 64;
+
+/// Steps of matching for one page.
+const GLOB_STEPS: usize = 8 << 20;
+
+/// Patterns in one `CONFIG GET`.
+const MAX_PATTERNS: usize = 64;
+
+const UNREADABLE: Error = Error::new("ERR internal error: a shard's reply cannot be read");
+
+/// What a task needs next.
+#[derive(Debug)]
+pub(super) enum Advance {
+    /// Requests with their shards, and their deadline.
+    Calls(Vec<(u16, Frame)>, Instant),
+    Done(Value<'static>),
+}
+
+#[derive(Debug)]
+struct Listing {
+    cursor: u64,
+    glob: Glob,
+    /// Whether the type that was asked for is `string`.
+    wants_strings: bool,
+    /// How many more keys and pages to examine; `None` for `KEYS`.
+    left: Option<(usize, usize)>,
+    keys: Vec<Value<'static>>,
+    bytes: usize,
+}
+
+#[derive(Debug)]
+enum Goal {
+    List(Listing),
+    Size,
+    /// By shard: the databases that are left, a bit for each.
+    Flush(Vec<u16>),
+    Info(Vec<&'static str>),
+    Config(Vec<Glob>),
+}
+
+#[derive(Debug)]
+pub(super) struct Task {
+    goal: Goal,
+    database: u8,
+    /// Its calls in flight.
+    calls: usize,
+    error: Option<Error>,
+    counts: KeyCounts,
+    figures: Figures,
+}
+
+impl Task {
+    pub(super) fn new(command: Command, args: Args<'_>, database: u8, shards: u16) -> Result<Self, Error> {
+        let is_mode = |mode| matches!(Word::new(mode).as_str(), "sync" | "async");
+        let goal = match command {
+            Command::Scan => Goal::List(Listing::scan(args, shards)?),
+            Command::Keys => Goal::List(Listing::new(0, Glob::new(args.at(1))?)),
+            Command::DbSize => Goal::Size,
+            Command::FlushDb | Command::FlushAll if args.len() > 2 || !args.from(1).all(is_mode) => {
+                return Err(Error::SYNTAX);
+            }
+            Command::FlushDb => Goal::Flush(vec![1 << database; shards.into()]),
+            // The counts will tell.
+            Command::FlushAll => Goal::Flush(vec![0; shards.into()]),
+            Command::Info => Goal::Info(info::sections(args)),
+            _ if Word::new(args.at(1)).as_str() != "get" => return Err(Error::subcommand(args.at(1))),
+            _ if !(3..3 + MAX_PATTERNS).contains(&args.len()) => return Err(Error::arity("config|get")),
+            _ => Goal::Config(
+                args.from(2)
+                    .map(|name| Glob::new(&name.to_ascii_lowercase()))
+                    .collect::<Result<_, _>>()?,
+            ),
+        };
+        Ok(Self {
+            goal,
+            database,
+            calls: 0,
+            error: None,
+            counts: KeyCounts::default(),
+            figures: Figures::default(),
+        })
+    }
+
+    /// The memory that it holds, in bytes.
+    pub(super) fn size(&self) -> usize {
+        if let Goal::List(listing) = &self.goal {
+            listing.bytes
+        } else {
+            0
+        }
+    }
+
+    /// Its first calls, unless it has begun.
+    pub(super) fn begin(&mut self, shared: &mut Shared) -> Advance {
+        let count = |shard, databases| (shard, 0, Operation::Count { shard, databases });
+        let (shards, stats) = (0..shared.node.shards, (0, 0, Operation::Stats));
+        let operations: Vec<_> = match &self.goal {
+            _ if self.calls > 0 => Vec::new(),
+            Goal::List(listing) => {
+                let page = listing.request(self.database, shared);
+                return self.proceed(vec![page], shared);
+            }
+            Goal::Size => shards.map(|shard| count(shard, 1 << self.database)).collect(),
+            Goal::Flush(left) if left[0] == 0 => shards.map(|shard| count(shard, u16::MAX)).collect(),
+            Goal::Flush(_) => shards.map(|shard| (shard, self.database, deletion(shard, 0))).collect(),
+            Goal::Info(sections) if sections.contains(&"Keyspace") => {
+                shards.map(|shard| count(shard, u16::MAX)).chain([stats]).collect()
+            }
+            Goal::Info(_) | Goal::Config(_) => vec![stats],
+        };
+        let frames = operations
+            .into_iter()
+            .map(|(shard, database, operation)| (shard, shared.frames.in_database(database, operation)));
+        let frames = frames.collect();
+        self.proceed(frames, shared)
+    }
+
+    /// Handles a call that was executed or refused.
+    pub(super) fn ended(&mut self, shard: u16, reply: &Reply<'_>, ending: Ending, shared: &mut Shared) -> Advance {
+        self.calls -= 1;
+        let next = match ending {
+            Ending::Refused(error) | Ending::TimedOut(error) => Err(error),
+            _ => self.executed(shard, reply, shared),
+        };
+        let next = next.unwrap_or_else(|error| {
+            self.error.get_or_insert(error);
+            None
+        });
+        self.proceed(next.into_iter().collect(), shared)
+    }
+
+    fn proceed(&mut self, calls: Vec<(u16, Frame)>, shared: &Shared) -> Advance {
+        self.calls += calls.len();
+        if self.calls > 0 {
+            // Libraries send INFO when they connect, so it does not wait for a shard that is unavailable.
+            let is_urgent = matches!(self.goal, Goal::Info(_));
+            return Advance::Calls(calls, if is_urgent { shared.now } else { shared.deadline });
+        }
+        Advance::Done(match (&mut self.goal, self.error.take()) {
+            (Goal::Info(sections), error) => {
+                info::info(sections, &self.figures, error.is_none().then_some(&self.counts), shared)
+            }
+            (_, Some(error)) => error.into(),
+            (Goal::List(listing), _) => {
+                let keys = Value::Array(std::mem::take(&mut listing.keys));
+                match listing.left {
+                    Some(_) => Value::Array(vec![Value::bulk(listing.cursor.to_string()), keys]),
+                    None => keys,
+                }
+            }
+            (Goal::Size, _) => Value::count(self.counts.0[usize::from(self.database)].keys),
+            (Goal::Flush(_), _) => Value::OK,
+            (Goal::Config(patterns), _) => info::config(patterns, &self.figures, shared),
+        })
+    }
+
+    /// Takes a result. Returns the request that follows from it.
+    fn executed(&mut self, shard: u16, reply: &Reply<'_>, shared: &mut Shared) -> Result<Option<(u16, Frame)>, Error> {
+        match (&mut self.goal, Opcode::from_code(reply.opcode)) {
+            (Goal::List(listing), _) => {
+                let has_more = listing.add_page(reply.body, shared)?;
+                Ok(has_more.then(|| listing.request(self.database, shared)))
+            }
+            (Goal::Flush(left), opcode) => {
+                let (left, mut cursor) = (&mut left[usize::from(shard)], 0);
+                if opcode == Some(Opcode::Count) {
+                    let counts = KeyCounts::decode(reply.body).ok_or(UNREADABLE)?;
+                    *left = counts
+                        .0
+                        .iter()
+                        .rev()
+                        .fold(0, |mask, count| (mask << 1) | u16::from(count.keys > 0));
+                } else if let Some(next) = Deleted::decode(reply.body).map_err(|_| UNREADABLE)?.next {
+                    cursor = next;
+                } else {
+                    *left &= *left - 1;
+                }
+                let database = left.trailing_zeros() as u8;
+                Ok((*left != 0).then(|| (shard, shared.frames.in_database(database, deletion(shard, cursor)))))
+            }
+            (_, Some(Opcode::Count)) => {
+                let counts = KeyCounts::decode(reply.body).ok_or(UNREADABLE)?;
+                for (sum, count) in self.counts.0.iter_mut().zip(counts.0) {
+                    (sum.keys, sum.expiring) = (sum.keys + count.keys, sum.expiring + count.expiring);
+                }
+                Ok(None)
+            }
+            _ => {
+                self.figures = Figures::new(reply.body);
+                Ok(None)
+            }
+        }
+    }
+}
+
+const fn deletion(shard: u16, cursor: u64) -> Operation<'static> {
+    Operation::DeletePrefix(DeletePrefix {
+        shard,
+        dry_run: false,
+        limit: MAX_PREFIX_STEP,
+        cursor,
+        prefix: &[],
+    })
+}
+
+impl Listing {
+    fn new(cursor: u64, glob: Glob) -> Self {
+        Self {
+            cursor,
+            glob,
+            wants_strings: true,
+            left: None,
+            keys: Vec::new(),
+            bytes: 0,
+        }
+    }
+
+    fn scan(args: Args<'_>, shards: u16) -> Result<Self, Error> {
+        let cursor = str::from_utf8(args.at(1))
+            .ok()
+            .and_then(|text| text.parse::<u64>().ok());
+        let cursor = cursor
+            .filter(|cursor| cursor >> 32 < shards.into())
+            .ok_or(Error::new("ERR invalid cursor"))?;
+        let (mut listing, mut count) = (Self::new(cursor, Glob::new(b"*")?), 10);
+        let mut options = args.from(2);
+        while let Some(option) = options.next() {
+            let value = options.next().ok_or(Error::SYNTAX)?;
+            match Word::new(option).as_str() {
+                "match" => listing.glob = Glob::new(value)?,
+                "count" => {
+                    count = usize::try_from(integer(value)?)
+                        .ok()
+                        .filter(|count| *count > 0)
+                        .ok_or(Error::SYNTAX)?;
+                }
+                "type" => match Word::new(value).as_str() {
+                    name @ ("string" | "list" | "set" | "zset" | "hash" | "stream") => {
+                        listing.wants_strings = name == "string";
+                    }
+                    _ => return Err(format!("ERR unknown type name '{}'", shown(value)).into()),
+                },
+                _ => return Err(Error::SYNTAX),
+            }
+        }
+        listing.left = Some((count, PAGES_PER_SCAN));
+        Ok(listing)
+    }
+
+    fn request(&self, database: u8, shared: &mut Shared) -> (u16, Frame) {
+        let scan = Scan {
+            shard: (self.cursor >> 32) as u16,
+            limit: self.left.map_or(PAGE_KEYS, |(keys, _)| keys.min(PAGE_KEYS)) as u32,
+            cursor: self.cursor & u64::from(u32::MAX),
+            prefix: &self.glob.prefix(),
+        };
+        (scan.shard, shared.frames.in_database(database, Operation::Scan(scan)))
+    }
+
+    /// Returns whether another page is needed.
+    fn add_page(&mut self, body: &[u8], shared: &Shared) -> Result<bool, Error> {
+        let (page, entries) = Page::decode(body).map_err(|_| UNREADABLE)?;
+        let mut steps = GLOB_STEPS;
+        for entry in entries {
+            let key = entry.map_err(|_| UNREADABLE)?.key;
+            if self.wants_strings && self.glob.matches(key, &mut steps)? {
+                self.bytes += key.len() + size_of::<Value<'_>>();
+                self.keys.push(Value::bulk(key));
+            }
+        }
+        let shard = (self.cursor >> 32) + u64::from(page.done);
+        let is_last = shard == u64::from(shared.node.shards);
+        self.cursor = if is_last {
+            0
+        } else {
+            (shard << 32) | if page.done { 0 } else { page.next }
+        };
+        let limit = shared.config.max_output_bytes;
+        match &mut self.left {
+            None if self.bytes > limit => {
+                Err(format!("ERR the reply would be longer than {limit} bytes; use SCAN").into())
+            }
+            None => Ok(!is_last),
+            Some((keys, pages)) => {
+                (*keys, *pages) = (keys.saturating_sub(page.count as usize), *pages - 1);
+                Ok(!is_last && *keys > 0 && *pages > 0 && self.bytes <= limit)
+            }
+        }
+    }
+}

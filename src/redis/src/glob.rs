@@ -1,0 +1,142 @@
+//! The patterns of `KEYS`, `SCAN` and `CONFIG GET`: `*`, `?`, `[a-z]`, `[^a]` and `\x`.
+
+use crate::value::Error;
+
+/// The longest pattern, in bytes.
+const MAX_PATTERN_BYTES: usize = 1_024;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Token {
+    Star,
+    Byte(u8),
+    /// One bit for each byte that matches.
+    Class([u64; 4]),
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct Glob(Vec<Token>);
+
+impl Glob {
+    pub(crate) fn new(mut pattern: &[u8]) -> Result<Self, Error> {
+        if pattern.len() > MAX_PATTERN_BYTES {
+            return Err(format!("ERR a pattern may have {MAX_PATTERN_BYTES} bytes").into());
+        }
+        let mut tokens = Vec::new();
+        loop {
+            let (token, rest) = match pattern {
+                [] => return Ok(Self(tokens)),
+                [b'*', rest @ ..] => (Token::Star, rest),
+                [b'?', rest @ ..] => (Token::Class([u64::MAX; 4]), rest),
+                [b'[', rest @ ..] => class(rest),
+                [b'\\', byte, rest @ ..] | [byte, rest @ ..] => (Token::Byte(*byte), rest),
+            };
+            tokens.push(token);
+            pattern = rest;
+        }
+    }
+
+    /// What every match starts with.
+    pub(crate) fn prefix(&self) -> Vec<u8> {
+        let literal = |token: &Token| {
+            if let Token::Byte(byte) = token {
+                Some(*byte)
+            } else {
+                None
+            }
+        };
+        self.0.iter().map_while(literal).collect()
+    }
+
+    /// Whether `text` matches. Each step is taken from `budget`, and running out of it is an error.
+    pub(crate) fn matches(&self, text: &[u8], budget: &mut usize) -> Result<bool, Error> {
+        let (mut token, mut at) = (0, 0);
+        // Only the last star needs to be retried, so the cost is at most the product of the two lengths.
+        let mut retry = None;
+        while let Some(&byte) = text.get(at) {
+            let spent = Error::new("ERR the pattern is too expensive to match against these keys");
+            *budget = budget.checked_sub(1).ok_or(spent)?;
+            let is_match = match self.0.get(token) {
+                Some(Token::Star) if token + 1 == self.0.len() => return Ok(true),
+                Some(Token::Star) => {
+                    token += 1;
+                    retry = Some((token, at + 1));
+                    continue;
+                }
+                Some(Token::Byte(expected)) => *expected == byte,
+                Some(Token::Class(bits)) => (bits[usize::from(byte / 64)] >> (byte % 64)) & 1 == 1,
+                None => false,
+            };
+            (token, at) = match &mut retry {
+                _ if is_match => (token + 1, at + 1),
+                Some((after_star, next)) => (*after_star, std::mem::replace(next, *next + 1)),
+                None => return Ok(false),
+            };
+        }
+        Ok(self.0[token..].iter().all(|token| *token == Token::Star))
+    }
+}
+
+/// Reads what follows a `[`. As in Redis, the end of the pattern closes a class.
+fn class(pattern: &[u8]) -> (Token, &[u8]) {
+    let negated = pattern.strip_prefix(b"^");
+    let (mut rest, mut bits) = (negated.unwrap_or(pattern), [0_u64; 4]);
+    let after = loop {
+        let (one, other, after) = match rest {
+            [] => break rest,
+            [b']', after @ ..] => break after,
+            [b'\\', byte, after @ ..] => (byte, byte, after),
+            [one, b'-', other, after @ ..] => (one, other, after),
+            [byte, after @ ..] => (byte, byte, after),
+        };
+        for byte in *one.min(other)..=*one.max(other) {
+            bits[usize::from(byte / 64)] |= 1 << (byte % 64);
+        }
+        rest = after;
+    };
+    (
+        Token::Class(if negated.is_some() {
+            bits.map(|word| !word)
+        } else {
+            bits
+        }),
+        after,
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn patterns_match_as_in_redis() {
+        for (pattern, text, expected) in [
+            ("h?llo", "hello", true),
+            ("h*llo", "hllo", true),
+            ("h*l*o", "hellolx", false),
+            ("*a*b", "xaxbab", true),
+            ("h[^e]llo", "hello", false),
+            ("h[c-a]llo", "hbllo", true),
+            ("a\\*", "a*", true),
+            ("a\\*", "ab", false),
+            ("a[b", "ab", true),
+            ("a**", "a", true),
+            ("", "a", false),
+        ] {
+            let glob = Glob::new(pattern.as_bytes()).unwrap();
+            assert_eq!(
+                glob.matches(text.as_bytes(), &mut 100),
+                Ok(expected),
+                "{pattern} {text}"
+            );
+        }
+        assert_eq!(Glob::new(b"a\\?b[c]d").unwrap().prefix(), b"a?b");
+    }
+
+    #[test]
+    fn the_cost_is_bounded() {
+        let nested = Glob::new(format!("{}b", "a*".repeat(100)).as_bytes()).unwrap();
+        assert_eq!(nested.matches(&[b'a'; 1_000], &mut 2_000), Ok(false));
+        let quadratic = Glob::new(format!("*{}b", "a".repeat(500)).as_bytes()).unwrap();
+        assert!(quadratic.matches(&[b'a'; 1_000], &mut 100_000).is_err());
+    }
+}

@@ -1,0 +1,425 @@
+//! Translates a data command into the steps of a native transaction, and their results into its reply.
+
+use std::borrow::Cow;
+
+use generation_proto::Limits;
+use generation_proto::txn::{Action, ExpireIf, Expiry, Outcome, Relation, Step, StepResult, Test};
+
+use crate::command::{Command, Word, integer};
+use crate::number::parse_f64;
+use crate::parser::Args;
+use crate::value::{Error, PAGE, Value, shown};
+
+/// What a command does.
+#[derive(Debug)]
+pub(crate) enum Plan<'a> {
+    One(Step<'a>, Shape),
+    /// One step for each key.
+    Many(Vec<Step<'a>>, Shape),
+    /// `MSETNX`: all of the puts if none of their keys is present.
+    IfAllAbsent(Vec<Step<'a>>),
+    /// `INCRBYFLOAT`, for which there is no step.
+    AddFloat(&'a [u8], f64),
+    Reply(Value<'a>),
+}
+
+/// How results become a reply.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Shape {
+    /// `OK`, or nil if a condition failed.
+    Ok,
+    /// The value before the step.
+    Value,
+    Values,
+    /// The number of steps that were done.
+    Count,
+    /// The counter or the length.
+    Number,
+    Range(i64, i64),
+    Type,
+    Ttl {
+        unit_ms: u64,
+        is_absolute: bool,
+    },
+    Renamed,
+    RenamedIfAbsent,
+}
+
+/// What planning depends on.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Context {
+    pub(crate) limits: Limits,
+    pub(crate) unix_ms: u64,
+}
+
+impl Context {
+    #[inline]
+    pub(crate) fn key(self, key: &[u8]) -> Result<&[u8], Error> {
+        match key.len() {
+            0 => Err(format!("ERR the empty key is not supported, see {PAGE}").into()),
+            len if len > self.limits.max_key_len => {
+                Err(format!("ERR a key may have {} bytes", self.limits.max_key_len).into())
+            }
+            _ => Ok(key),
+        }
+    }
+
+    #[inline]
+    fn value(self, value: &[u8]) -> Result<&[u8], Error> {
+        let limit = self.limits.max_value_len;
+        if value.len() <= limit {
+            Ok(value)
+        } else {
+            Err(Error::too_long(limit))
+        }
+    }
+
+    #[inline]
+    fn put<'a>(self, key: &'a [u8], value: &'a [u8], expiry: Expiry) -> Result<Step<'a>, Error> {
+        let (value, pin) = (self.value(value)?, false);
+        Ok(Step::new(self.key(key)?, Action::Put { value, expiry, pin }))
+    }
+
+    /// Reads an expiry in the unit of an option such as `PXAT`. Only the `EXPIRE` family takes one that is not positive.
+    fn expiry(self, command: Command, unit: Unit, argument: &[u8]) -> Result<Expiry, Error> {
+        let invalid = || Error::from(format!("ERR invalid expire time in '{}' command", command.spec().name));
+        let amount = integer(argument)?;
+        let ms = amount.checked_mul(unit.ms).ok_or_else(invalid)?;
+        let base_ms = if unit.is_absolute {
+            0
+        } else {
+            self.unix_ms.cast_signed()
+        };
+        ms.checked_add(base_ms).ok_or_else(invalid)?;
+        match command {
+            _ if ms > 0 && unit.is_absolute => Ok(Expiry::At(ms.cast_unsigned())),
+            _ if ms > 0 => Ok(Expiry::After(ms.cast_unsigned())),
+            Command::Expire | Command::Pexpire | Command::ExpireAt | Command::PexpireAt => Ok(Expiry::At(1)),
+            _ => Err(invalid()),
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Unit {
+    ms: i64,
+    is_absolute: bool,
+}
+
+const EX: Unit = Unit {
+    ms: 1_000,
+    is_absolute: false,
+};
+const PX: Unit = Unit { ms: 1, ..EX };
+const EXAT: Unit = Unit {
+    is_absolute: true,
+    ..EX
+};
+const PXAT: Unit = Unit { ms: 1, ..EXAT };
+
+impl<'a> Plan<'a> {
+    /// Plans a read, a write or a constant, whose arity has been checked.
+    #[inline]
+    pub(crate) fn new(command: Command, args: Args<'a>, cx: Context) -> Result<Self, Error> {
+        match command {
+            Command::Get => Ok(Self::One(Step::get(cx.key(args.at(1))?), Shape::Value)),
+            Command::Set if args.len() == 3 => Ok(Self::One(cx.put(args.at(1), args.at(2), Expiry::Never)?, Shape::Ok)),
+            Command::Ping if args.len() == 1 => Ok(Self::Reply(Value::status("PONG"))),
+            Command::Ping if args.len() > 2 => Err(Error::arity("ping")),
+            Command::Ping | Command::Echo => Ok(Self::Reply(Value::Bulk(Cow::Borrowed(args.at(1))))),
+            Command::Time => {
+                let parts = [cx.unix_ms / 1_000, cx.unix_ms % 1_000 * 1_000];
+                Ok(Self::Reply(Value::Array(
+                    parts.map(|part| Value::bulk(part.to_string())).into(),
+                )))
+            }
+            // In a `MULTI` block, whose watches end anyway.
+            Command::Unwatch => Ok(Self::Reply(Value::OK)),
+            Command::Mget => each(args, cx, Shape::Values, Step::get),
+            Command::Exists | Command::Touch => each(args, cx, Shape::Count, |key| Step::new(key, Action::Get)),
+            Command::Del | Command::Unlink => each(args, cx, Shape::Count, |key| Step::new(key, Action::Delete)),
+            Command::Mset | Command::MsetNx if args.len().is_multiple_of(2) => Err(Error::arity(command.spec().name)),
+            Command::Mset | Command::MsetNx => {
+                let put = |at| cx.put(args.at(at), args.at(at + 1), Expiry::Never);
+                let steps = (1..args.len()).step_by(2).map(put).collect::<Result<_, _>>()?;
+                Ok(if command == Command::Mset {
+                    Self::Many(steps, Shape::Ok)
+                } else {
+                    Self::IfAllAbsent(steps)
+                })
+            }
+            Command::IncrByFloat => {
+                let delta = parse_f64(args.at(2)).ok_or(Error::NOT_A_FLOAT)?;
+                Ok(Self::AddFloat(cx.key(args.at(1))?, delta))
+            }
+            _ => single(command, args, cx).map(|(step, shape)| Self::One(step, shape)),
+        }
+    }
+
+    /// Its steps and their shape, if that is all it takes.
+    pub(crate) fn steps(&self) -> Option<(&[Step<'a>], Shape)> {
+        match self {
+            Self::One(step, shape) => Some((std::slice::from_ref(step), *shape)),
+            Self::Many(steps, shape) => Some((steps, *shape)),
+            Self::IfAllAbsent(_) | Self::AddFloat(..) | Self::Reply(_) => None,
+        }
+    }
+}
+
+/// Whether a step only reads, or writes regardless of the key's value. A block of such steps is still useful key by key.
+pub(crate) fn is_plain(step: &Step<'_>) -> bool {
+    let is_blind = match step.action {
+        Action::Get => return true,
+        Action::Put { .. } | Action::Delete => true,
+        Action::Expire { expiry, only } => only == ExpireIf::Always || expiry == Expiry::Never,
+        _ => false,
+    };
+    is_blind && step.condition == Test::Always && !step.returns_value
+}
+
+fn each<'a>(args: Args<'a>, cx: Context, shape: Shape, step: fn(&'a [u8]) -> Step<'a>) -> Result<Plan<'a>, Error> {
+    if args.len() == 2 {
+        return Ok(Plan::One(step(cx.key(args.at(1))?), shape));
+    }
+    let steps = args.from(1).map(|key| cx.key(key).map(step));
+    Ok(Plan::Many(steps.collect::<Result<_, _>>()?, shape))
+}
+
+fn single(command: Command, args: Args<'_>, cx: Context) -> Result<(Step<'_>, Shape), Error> {
+    let key = cx.key(args.at(1))?;
+    let step = |action| Step::new(key, action);
+    let ttl = |Unit { ms, is_absolute }| {
+        let unit_ms = ms.cast_unsigned();
+        (step(Action::Get), Shape::Ttl { unit_ms, is_absolute })
+    };
+    let add = |delta| {
+        let (min, max, expiry) = (i64::MIN, i64::MAX, Expiry::Never);
+        (
+            step(Action::Incr {
+                delta,
+                min,
+                max,
+                expiry,
+            }),
+            Shape::Number,
+        )
+    };
+    let put_for = |unit| cx.put(key, args.at(3), cx.expiry(command, unit, args.at(2))?);
+    let expire = |unit| {
+        let only = expire_if(args)?;
+        let expiry = cx.expiry(command, unit, args.at(2))?;
+        Ok::<_, Error>((step(Action::Expire { expiry, only }), Shape::Count))
+    };
+    let rename = |if_absent| cx.key(args.at(2)).map(|to| step(Action::Rename { to, if_absent }));
+    Ok(match command {
+        Command::Strlen => (step(Action::Get), Shape::Number),
+        Command::Type => (step(Action::Get), Shape::Type),
+        Command::GetRange | Command::Substr => {
+            (Step::get(key), Shape::Range(integer(args.at(2))?, integer(args.at(3))?))
+        }
+        Command::Ttl => ttl(EX),
+        Command::Pttl => ttl(PX),
+        Command::ExpireTime => ttl(EXAT),
+        Command::PexpireTime => ttl(PXAT),
+        Command::Set => {
+            let options = Options::parse(command, args, cx)?;
+            let put = cx
+                .put(key, args.at(2), options.expiry.unwrap_or_default())?
+                .when(options.condition);
+            if options.returns_value {
+                (put.returning_value(), Shape::Value)
+            } else {
+                (put, Shape::Ok)
+            }
+        }
+        Command::SetEx => (put_for(EX)?, Shape::Ok),
+        Command::PsetEx => (put_for(PX)?, Shape::Ok),
+        Command::SetNx => (cx.put(key, args.at(2), Expiry::Never)?.when(Test::Absent), Shape::Count),
+        Command::GetSet => (cx.put(key, args.at(2), Expiry::Never)?.returning_value(), Shape::Value),
+        Command::GetEx => {
+            let only = ExpireIf::Always;
+            let action = match Options::parse(command, args, cx)?.expiry {
+                None => Action::Get,
+                Some(expiry @ Expiry::Never) => Action::Expire {
+                    expiry,
+                    only: ExpireIf::Set,
+                },
+                Some(expiry) => Action::Expire { expiry, only },
+            };
+            (step(action).returning_value(), Shape::Value)
+        }
+        Command::GetDel => (step(Action::Delete).returning_value(), Shape::Value),
+        Command::DelIfEq => {
+            let equals = Test::Value(Relation::Equal, cx.value(args.at(2))?);
+            (step(Action::Delete).when(equals), Shape::Count)
+        }
+        Command::Incr => add(1),
+        Command::Decr => add(-1),
+        Command::IncrBy => add(integer(args.at(2))?),
+        Command::DecrBy => add(integer(args.at(2))?
+            .checked_neg()
+            .ok_or(Error::new("ERR decrement would overflow"))?),
+        Command::Append => (
+            step(Action::Append {
+                value: cx.value(args.at(2))?,
+            }),
+            Shape::Number,
+        ),
+        Command::SetRange => (step(set_range(args, cx)?), Shape::Number),
+        Command::Expire => expire(EX)?,
+        Command::Pexpire => expire(PX)?,
+        Command::ExpireAt => expire(EXAT)?,
+        Command::PexpireAt => expire(PXAT)?,
+        Command::Persist => (
+            step(Action::Expire {
+                expiry: Expiry::Never,
+                only: ExpireIf::Set,
+            }),
+            Shape::Count,
+        ),
+        Command::Rename => (rename(false)?, Shape::Renamed),
+        Command::RenameNx => (rename(true)?, Shape::RenamedIfAbsent),
+        _ => unreachable!("invariant: only reads and writes of one key are left"),
+    })
+}
+
+fn set_range(args: Args<'_>, cx: Context) -> Result<Action<'_>, Error> {
+    let offset = usize::try_from(integer(args.at(2))?).map_err(|_| Error::new("ERR offset is out of range"))?;
+    match args.at(3) {
+        [] => Ok(Action::Get),
+        value if offset + value.len() > cx.limits.max_value_len => Err(Error::too_long(cx.limits.max_value_len)),
+        value => Ok(Action::SetRange {
+            offset: offset as u32,
+            value,
+        }),
+    }
+}
+
+fn expire_if(args: Args<'_>) -> Result<ExpireIf, Error> {
+    let [mut nx, mut xx, mut gt, mut lt] = [false; 4];
+    for option in args.from(3) {
+        match Word::new(option).as_str() {
+            "nx" => nx = true,
+            "xx" => xx = true,
+            "gt" => gt = true,
+            "lt" => lt = true,
+            _ => return Err(format!("ERR Unsupported option {}", shown(option)).into()),
+        }
+    }
+    match (nx, xx, gt, lt) {
+        (false, false, false, false) => Ok(ExpireIf::Always),
+        (true, false, false, false) => Ok(ExpireIf::Unset),
+        (true, ..) => Err(Error::new(
+            "ERR NX and XX, GT or LT options at the same time are not compatible",
+        )),
+        (_, _, true, true) => Err(Error::new("ERR GT and LT options at the same time are not compatible")),
+        (_, _, true, _) => Ok(ExpireIf::Later),
+        (_, true, _, true) => Ok(ExpireIf::SetAndEarlier),
+        (_, _, _, true) => Ok(ExpireIf::Earlier),
+        _ => Ok(ExpireIf::Set),
+    }
+}
+
+/// The options of `SET` and `GETEX`.
+#[derive(Debug, Default)]
+struct Options<'a> {
+    condition: Test<'a>,
+    expiry: Option<Expiry>,
+    returns_value: bool,
+}
+
+impl<'a> Options<'a> {
+    fn parse(command: Command, args: Args<'a>, cx: Context) -> Result<Self, Error> {
+        let is_set = command == Command::Set;
+        let (mut options, mut time) = (Self::default(), None);
+        let mut rest = args.from(if is_set { 3 } else { 2 });
+        // An option may be repeated, but not combined with another of its kind.
+        while let Some(option) = rest.next() {
+            match (Word::new(option).as_str(), options.condition) {
+                ("nx", Test::Always | Test::Absent) if is_set => options.condition = Test::Absent,
+                ("xx", Test::Always | Test::Present) if is_set => options.condition = Test::Present,
+                ("ifeq", Test::Always) if is_set => {
+                    options.condition = Test::Value(Relation::Equal, cx.value(rest.next().ok_or(Error::SYNTAX)?)?);
+                }
+                ("get", _) if is_set => options.returns_value = true,
+                ("keepttl", _) if is_set && time.is_none() => options.expiry = Some(Expiry::Keep),
+                ("persist", _) if !is_set && time.is_none() => options.expiry = Some(Expiry::Never),
+                (word, _) => {
+                    let units = [("ex", EX), ("px", PX), ("exat", EXAT), ("pxat", PXAT)];
+                    let (_, unit) = units.into_iter().find(|(name, _)| *name == word).ok_or(Error::SYNTAX)?;
+                    if options.expiry.is_some() || time.is_some_and(|(earlier, _)| earlier != unit) {
+                        return Err(Error::SYNTAX);
+                    }
+                    time = Some((unit, rest.next().ok_or(Error::SYNTAX)?));
+                }
+            }
+        }
+        if let Some((unit, amount)) = time {
+            options.expiry = Some(cx.expiry(command, unit, amount)?);
+        }
+        Ok(options)
+    }
+}
+
+impl Shape {
+    /// The reply for the results of a command's steps, of which there is at least one. `unix_ms` is when they were made.
+    #[inline]
+    pub(crate) fn render<'r>(self, results: &[StepResult<'r>], unix_ms: u64) -> Value<'r> {
+        if let Some(failed) = results.iter().find(|result| result.outcome.is_error()) {
+            return error_of(failed.outcome).into();
+        }
+        let value = |result: &StepResult<'r>| {
+            result
+                .value
+                .map_or(Value::Nil, |value| Value::Bulk(Cow::Borrowed(value)))
+        };
+        let is_done = |result: &&StepResult<'r>| result.outcome == Outcome::Done;
+        let first = &results[0];
+        match (self, first.outcome) {
+            (Self::Value, _) => value(first),
+            (Self::Ok | Self::Renamed, Outcome::Done) => Value::OK,
+            (Self::Ok, _) => Value::Nil,
+            (Self::Values, _) => Value::Array(results.iter().map(value).collect()),
+            (Self::Renamed, _) | (Self::RenamedIfAbsent, Outcome::NotFound) => Error::NO_SUCH_KEY.into(),
+            (Self::Count | Self::RenamedIfAbsent, _) => Value::count(results.iter().filter(is_done).count()),
+            (Self::Number, _) => Value::Integer(first.number),
+            (Self::Range(start, end), _) => {
+                Value::Bulk(Cow::Borrowed(range(first.value.unwrap_or_default(), start, end)))
+            }
+            (Self::Type, Outcome::Done) => Value::status("string"),
+            (Self::Type, _) => Value::status("none"),
+            (Self::Ttl { .. }, Outcome::Done) if first.expires_at_ms == 0 => Value::Integer(-1),
+            (Self::Ttl { unit_ms, is_absolute }, Outcome::Done) => {
+                let ms = first
+                    .expires_at_ms
+                    .saturating_sub(if is_absolute { 0 } else { unix_ms });
+                Value::count(ms.saturating_add(unit_ms / 2) / unit_ms)
+            }
+            (Self::Ttl { .. }, _) => Value::Integer(-2),
+        }
+    }
+}
+
+pub(crate) fn error_of(outcome: Outcome) -> Error {
+    match outcome {
+        Outcome::NotANumber => Error::NOT_AN_INTEGER,
+        Outcome::Overflow | Outcome::OutOfBounds => Error::OVERFLOW,
+        Outcome::OutOfMemory | Outcome::PinLimit => {
+            Error::new("OOM command not allowed when used memory > 'maxmemory'.")
+        }
+        Outcome::ValueTooLarge => Error::new("ERR string exceeds maximum allowed size"),
+        _ => format!("ERR {}", outcome.message()).into(),
+    }
+}
+
+/// The bytes from `start` to `end` inclusive. Negative positions count from the end.
+fn range(value: &[u8], start: i64, end: i64) -> &[u8] {
+    if end < 0 && start < 0 && start > end {
+        return &[];
+    }
+    let position =
+        |at: i64| usize::try_from(at).unwrap_or_else(|_| value.len().saturating_sub(at.unsigned_abs() as usize));
+    value
+        .get(position(start)..(position(end) + 1).min(value.len()))
+        .unwrap_or_default()
+}

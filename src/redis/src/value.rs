@@ -1,0 +1,189 @@
+//! Replies, and their encoding in RESP2 and RESP3.
+
+use std::borrow::Cow;
+
+use crate::number::{format_f64, put_i64};
+
+/// The page that errors about unsupported features name.
+pub(crate) const PAGE: &str = "docs/redis.md";
+
+/// Bytes of a client's text that an error repeats.
+const SHOWN_BYTES: usize = 128;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) enum Protocol {
+    #[default]
+    Resp2 = 2,
+    Resp3 = 3,
+}
+
+/// The text of an error reply. Its first word is the code that clients match.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Error(pub(crate) Cow<'static, str>);
+
+impl Error {
+    pub(crate) const SYNTAX: Self = Self::new("ERR syntax error");
+    pub(crate) const NOT_AN_INTEGER: Self = Self::new("ERR value is not an integer or out of range");
+    pub(crate) const NOT_A_FLOAT: Self = Self::new("ERR value is not a valid float");
+    pub(crate) const OVERFLOW: Self = Self::new("ERR increment or decrement would overflow");
+    pub(crate) const NO_SUCH_KEY: Self = Self::new("ERR no such key");
+    pub(crate) const CROSS_SLOT: Self = Self::new(
+        "CROSSSLOT Keys in request don't hash to the same slot. Give them a common {tag}, as in {user1}:a and {user1}:b",
+    );
+
+    pub(crate) const fn new(text: &'static str) -> Self {
+        Self(Cow::Borrowed(text))
+    }
+
+    pub(crate) fn arity(command: &str) -> Self {
+        format!("ERR wrong number of arguments for '{command}' command").into()
+    }
+
+    pub(crate) fn subcommand(name: &[u8]) -> Self {
+        format!(
+            "ERR unknown subcommand '{}'. Generation supports those in {PAGE}",
+            shown(name)
+        )
+        .into()
+    }
+
+    pub(crate) fn too_long(limit: usize) -> Self {
+        format!("ERR string exceeds maximum allowed size ({limit} bytes)").into()
+    }
+}
+
+impl From<String> for Error {
+    fn from(text: String) -> Self {
+        Self(Cow::Owned(text))
+    }
+}
+
+/// The start of a client's text, for an error.
+pub(crate) fn shown(text: &[u8]) -> Cow<'_, str> {
+    String::from_utf8_lossy(&text[..text.len().min(SHOWN_BYTES)])
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Value<'a> {
+    Nil,
+    /// The reply to an aborted `EXEC`.
+    NilArray,
+    Status(Cow<'static, str>),
+    Error(Error),
+    Integer(i64),
+    Double(f64),
+    Bulk(Cow<'a, [u8]>),
+    /// Text for people, such as the reply to `INFO`.
+    Verbatim(String),
+    Array(Vec<Value<'a>>),
+    Set(Vec<Value<'a>>),
+    /// Keys and values in turn.
+    Map(Vec<Value<'a>>),
+}
+
+impl Value<'_> {
+    pub(crate) const OK: Self = Self::status("OK");
+
+    pub(crate) const fn status(text: &'static str) -> Self {
+        Self::Status(Cow::Borrowed(text))
+    }
+
+    pub(crate) fn bulk(bytes: impl Into<Vec<u8>>) -> Self {
+        Self::Bulk(Cow::Owned(bytes.into()))
+    }
+
+    pub(crate) fn count(count: impl TryInto<i64>) -> Self {
+        Self::Integer(count.try_into().unwrap_or(i64::MAX))
+    }
+
+    pub(crate) fn into_owned(self) -> Value<'static> {
+        let all = |values: Vec<Self>| values.into_iter().map(Self::into_owned).collect();
+        match self {
+            Self::Nil => Value::Nil,
+            Self::NilArray => Value::NilArray,
+            Self::Status(text) => Value::Status(text),
+            Self::Error(error) => Value::Error(error),
+            Self::Integer(number) => Value::Integer(number),
+            Self::Double(number) => Value::Double(number),
+            Self::Bulk(bytes) => Value::bulk(bytes),
+            Self::Verbatim(text) => Value::Verbatim(text),
+            Self::Array(values) => Value::Array(all(values)),
+            Self::Set(values) => Value::Set(all(values)),
+            Self::Map(values) => Value::Map(all(values)),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn encode(&self, protocol: Protocol, out: &mut Vec<u8>) {
+        match self {
+            Self::Bulk(bytes) => put_bulk(out, bytes),
+            Self::Status(text) if text == "OK" => out.extend_from_slice(b"+OK\r\n"),
+            _ => self.encode_other(protocol, out),
+        }
+    }
+
+    fn encode_other(&self, protocol: Protocol, out: &mut Vec<u8>) {
+        let mut aggregate = |marker, len, values: &[Self]| {
+            put_length(out, marker, len);
+            for value in values {
+                value.encode(protocol, out);
+            }
+        };
+        match (self, protocol) {
+            (Self::Set(values), Protocol::Resp3) => aggregate(b'~', values.len(), values),
+            (Self::Map(values), Protocol::Resp3) => aggregate(b'%', values.len() / 2, values),
+            (Self::Array(values) | Self::Set(values) | Self::Map(values), _) => aggregate(b'*', values.len(), values),
+            (Self::Nil | Self::NilArray, Protocol::Resp3) => out.extend_from_slice(b"_\r\n"),
+            (Self::Nil, _) => out.extend_from_slice(b"$-1\r\n"),
+            (Self::NilArray, _) => out.extend_from_slice(b"*-1\r\n"),
+            (Self::Status(text), _) => put_line(out, b'+', text),
+            (Self::Error(error), _) => put_line(out, b'-', &error.0),
+            (Self::Integer(number), _) => put_number(out, b':', *number),
+            (Self::Double(number), Protocol::Resp3) => put_line(out, b',', &format_f64(*number)),
+            (Self::Double(number), _) => put_bulk(out, format_f64(*number).as_bytes()),
+            (Self::Bulk(bytes), _) => put_bulk(out, bytes),
+            (Self::Verbatim(text), Protocol::Resp3) => {
+                put_length(out, b'=', text.len() + 4);
+                out.extend_from_slice(format!("txt:{text}\r\n").as_bytes());
+            }
+            (Self::Verbatim(text), _) => put_bulk(out, text.as_bytes()),
+        }
+    }
+}
+
+impl From<Error> for Value<'_> {
+    fn from(error: Error) -> Self {
+        Self::Error(error)
+    }
+}
+
+/// Appends the line that announces a string or an aggregate.
+#[inline]
+pub(crate) fn put_length(out: &mut Vec<u8>, marker: u8, len: usize) {
+    put_number(out, marker, i64::try_from(len).unwrap_or(i64::MAX));
+}
+
+#[inline]
+pub(crate) fn put_bulk(out: &mut Vec<u8>, bytes: &[u8]) {
+    out.reserve(bytes.len() + 16);
+    put_length(out, b'$', bytes.len());
+    out.extend_from_slice(bytes);
+    out.extend_from_slice(b"\r\n");
+}
+
+#[inline]
+fn put_number(out: &mut Vec<u8>, marker: u8, number: i64) {
+    out.push(marker);
+    put_i64(out, number);
+    out.extend_from_slice(b"\r\n");
+}
+
+/// The text may be a client's, and a line break in it would forge a reply.
+fn put_line(out: &mut Vec<u8>, marker: u8, text: &str) {
+    out.push(marker);
+    out.extend(
+        text.bytes()
+            .map(|byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { byte }),
+    );
+    out.extend_from_slice(b"\r\n");
+}

@@ -1,0 +1,365 @@
+//! Gateways in front of a model shard that reorders, refuses and loses requests, by seed.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use bytes::BytesMut;
+use generation_proto::txn::{Action, Outcome, Step, StepResult, Test, TxnReply};
+use generation_proto::{Frame, Limits, Operation, Reply, ReplyMeta, ReplyOptions, Request, Status};
+use generation_redis::{Config, ConnectionId, Gateway, Host, Moment, Node, State};
+
+struct Anyone;
+
+impl Host for Anyone {
+    fn authenticate(&mut self, _: ConnectionId, _: Option<&str>) -> Result<String, String> {
+        Ok("anyone".to_owned())
+    }
+
+    fn eviction_policy(&self) -> String {
+        "lru".to_owned()
+    }
+}
+
+/// A session's first unacknowledged number, and its replies.
+type Session = (u64, BTreeMap<u64, Vec<u8>>);
+
+/// Counters with their versions, and sessions.
+#[derive(Default)]
+struct Shard {
+    entries: BTreeMap<Vec<u8>, (i64, u64)>,
+    sessions: BTreeMap<u128, Session>,
+    index: u64,
+}
+
+impl Shard {
+    fn execute(&mut self, frame: &Frame) -> BytesMut {
+        let request = Request::decode(frame, &Limits::default()).unwrap();
+        let (status, body) = match (request.operation, request.options.session) {
+            (Operation::OpenSession(session), _) => {
+                self.sessions.entry(session.id).or_default();
+                (Status::Ok, Vec::new())
+            }
+            (operation, None) => {
+                assert!(!operation.opcode().is_write(), "a write without a session");
+                (Status::Ok, self.apply(operation))
+            }
+            (operation, Some(option)) => match self.sessions.remove(&option.id) {
+                None => (Status::SessionExpired, Vec::new()),
+                Some((acked, mut replies)) => {
+                    let acked = acked.max(option.first_unacked);
+                    let body = (option.seq >= acked).then(|| {
+                        replies
+                            .entry(option.seq)
+                            .or_insert_with(|| self.apply(operation))
+                            .clone()
+                    });
+                    self.sessions.insert(option.id, (acked, replies));
+                    body.map_or((Status::InvalidArgument, Vec::new()), |body| (Status::Ok, body))
+                }
+            },
+        };
+        answer(frame, status, self.index, &body)
+    }
+
+    fn apply(&mut self, operation: Operation<'_>) -> Vec<u8> {
+        match operation {
+            Operation::Ping { .. } => Vec::new(),
+            Operation::Get { key } => self.get(key).0.to_string().into(),
+            Operation::Incr { key, delta } => self.set(key, self.get(key).0 + delta).to_le_bytes().into(),
+            Operation::Txn(txn) | Operation::TxnRead(txn) => {
+                let succeeded = txn
+                    .compares()
+                    .all(|compare| matches!(compare.test, Test::Version(_, v) if v == self.get(compare.key).1));
+                let done: Vec<_> = txn.then().filter(|_| succeeded).map(|step| self.step(&step)).collect();
+                let results = done
+                    .iter()
+                    .map(|(result, old)| StepResult {
+                        value: Some(old.as_bytes()),
+                        ..*result
+                    })
+                    .collect();
+                let mut body = BytesMut::new();
+                TxnReply {
+                    succeeded,
+                    results,
+                    ..TxnReply::default()
+                }
+                .encode(&mut body);
+                body.into()
+            }
+            _ => panic!("unexpected: {operation:?}"),
+        }
+    }
+
+    fn step(&mut self, step: &Step<'_>) -> (StepResult<'static>, String) {
+        let (old, version) = self.get(step.key);
+        let number = match step.action {
+            Action::Get => 0,
+            Action::Incr { delta, .. } => self.set(step.key, old + delta),
+            Action::Put { value, .. } => self.set(step.key, str::from_utf8(value).unwrap().parse().unwrap()),
+            action => panic!("unexpected: {action:?}"),
+        };
+        (
+            StepResult {
+                outcome: Outcome::Done,
+                version,
+                number,
+                ..StepResult::default()
+            },
+            old.to_string(),
+        )
+    }
+
+    /// Every key starts as 0.
+    fn get(&self, key: &[u8]) -> (i64, u64) {
+        self.entries.get(key).copied().unwrap_or((0, 1))
+    }
+
+    fn set(&mut self, key: &[u8], value: i64) -> i64 {
+        self.index += 1;
+        self.entries.insert(key.to_vec(), (value, self.index + 1));
+        value
+    }
+}
+
+fn answer(frame: &Frame, status: Status, index: u64, body: &[u8]) -> BytesMut {
+    let meta = ReplyMeta {
+        status: status.code(),
+        index,
+        ..ReplyMeta::default()
+    };
+    let mut out = BytesMut::new();
+    Reply {
+        id: frame.request_id,
+        opcode: frame.opcode,
+        meta,
+        options: ReplyOptions::default(),
+        body,
+    }
+    .encode(&mut out);
+    out
+}
+
+/// One core's gateway, and what its clients have received.
+struct Core {
+    gateway: Gateway,
+    moment: Moment,
+    outputs: Vec<String>,
+}
+
+impl Core {
+    #[expect(clippy::disallowed_methods, reason = "an instant cannot be made otherwise")]
+    fn new(core: u16, inputs: &[&str]) -> Self {
+        let now = Instant::now();
+        let moment = Moment {
+            now,
+            unix_ms: 1,
+            limits: Limits::default(),
+            session_window: 3,
+        };
+        let node = Node {
+            id: 1,
+            software: String::new(),
+            core,
+            cores: 2,
+            shards: 1,
+            is_replicated: true,
+            is_durable: true,
+            buffer_bytes: 1 << 20,
+            seed: u128::from(core) << 64,
+        };
+        let config = Config {
+            request_timeout: Duration::from_mins(1),
+            ..Config::default()
+        };
+        let mut gateway = Gateway::new(config, node, Rc::new(move || now), moment);
+        for input in inputs {
+            let id = gateway.open(([127, 0, 0, 1], 1).into()).unwrap();
+            gateway.admit(id, "anyone");
+            gateway.received(id, input.as_bytes());
+        }
+        Self {
+            gateway,
+            moment,
+            outputs: vec![String::new(); inputs.len()],
+        }
+    }
+
+    /// Lets some time pass. Returns the new requests.
+    fn turn(&mut self) -> Vec<Frame> {
+        self.moment.now += Duration::from_millis(2);
+        self.gateway.begin(self.moment);
+        self.gateway.advance(&mut Anyone);
+        while let Some(id) = self.gateway.poll_changed() {
+            let mut output = Vec::new();
+            self.gateway.take_output(id, |bytes| output.append(bytes));
+            if !output.is_empty() {
+                self.outputs[id] += str::from_utf8(&output).unwrap();
+                self.gateway.sent(id, 0);
+            }
+        }
+        self.gateway.requests().drain(..).map(|(_, frame)| frame).collect()
+    }
+
+    /// Runs for a while, with `handle` as the service.
+    fn run(&mut self, turns: usize, mut handle: impl FnMut(&Frame) -> BytesMut) {
+        for _ in 0..turns {
+            for frame in self.turn() {
+                self.gateway.replies(&handle(&frame));
+            }
+        }
+    }
+}
+
+struct Dice(u64);
+
+impl Dice {
+    fn roll(&mut self, sides: usize) -> usize {
+        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        (self.0 >> 33) as usize % sides
+    }
+
+    fn take<T>(&mut self, items: &mut Vec<T>) -> Option<T> {
+        (!items.is_empty()).then(|| items.swap_remove(self.roll(items.len())))
+    }
+}
+
+const INCR: &str = "EVAL \"return redis.call('incr', KEYS[1])\" 1";
+const GET: &str = "EVAL \"return redis.call('get', KEYS[1])\" 1";
+
+/// A pipeline on keys of its own, two of which are in slots that all clients use, and the replies that it must get.
+fn workload(client: usize, dice: &mut Dice) -> (String, String) {
+    let keys = [format!("{{a}}{client}"), format!("{{b}}{client}"), format!("c{client}")];
+    let (mut values, mut input, mut output) = ([0; 3], String::new(), String::new());
+    let bulk = |value: u64| format!("${}\r\n{value}\r\n", value.to_string().len());
+    for _ in 0..40 {
+        let place = dice.roll(keys.len());
+        let (key, old) = (&keys[place], values[place]);
+        let new = format!(":{}\r\n", old + 1);
+        let (command, reply, step) = match dice.roll(12) {
+            0..3 => (format!("INCR {key}"), new, 1),
+            3..6 => (format!("GET {key}"), bulk(old), 0),
+            6 => (format!("GETSET {key} {}", old + 1), bulk(old), 1),
+            7 | 8 => (format!("{INCR} {key}"), new, 1),
+            9 => (format!("{GET} {key}"), bulk(old), 0),
+            10 => (
+                format!("MULTI\nINCR {key}\nEXEC"),
+                format!("+OK\r\n+QUEUED\r\n*1\r\n{new}"),
+                1,
+            ),
+            _ => (
+                format!("MGET {}", keys.join(" ")),
+                format!("*3\r\n{}", values.map(bulk).concat()),
+                0,
+            ),
+        };
+        values[place] += step;
+        writeln!(input, "{command}").unwrap();
+        output += &reply;
+    }
+    (input, output)
+}
+
+#[test]
+fn commands_take_effect_once_and_in_order_whatever_happens_to_their_requests() {
+    for seed in 0..40 {
+        let (mut dice, mut shard) = (Dice(seed), Shard::default());
+        let (inputs, expected): (Vec<_>, Vec<_>) = (0..3).map(|client| workload(client, &mut dice)).unzip();
+        // Both cores also race for one key, and one reads a key that changes all the time.
+        let (race, reads) = (format!("{INCR} shared\n").repeat(5), "GET clock\n".repeat(20));
+        let mut cores = [
+            Core::new(0, &[&inputs[0], &inputs[1], &inputs[2], &race]),
+            Core::new(1, &[&race, &reads]),
+        ];
+        let (mut requests, mut replies, mut late) = (Vec::new(), Vec::new(), Vec::new());
+        let mut quiet = 0;
+        while quiet < 300 {
+            for (place, core) in cores.iter_mut().enumerate() {
+                requests.extend(core.turn().into_iter().map(|frame| (place, frame)));
+            }
+            quiet = if requests.is_empty() && replies.is_empty() {
+                quiet + 1
+            } else {
+                0
+            };
+            shard.set(b"clock", shard.get(b"clock").0 + 1);
+            if let Some((core, frame)) = dice.take(&mut requests) {
+                let fate = dice.roll(10);
+                let status = [
+                    Status::Busy,
+                    Status::Moved,
+                    Status::InDoubt,
+                    Status::InDoubt,
+                    Status::InDoubt,
+                ]
+                .get(fate);
+                match fate {
+                    3 => drop(shard.execute(&frame)),
+                    4 => late.push(frame.clone()),
+                    _ => {}
+                }
+                replies.push((
+                    core,
+                    status.map_or_else(|| shard.execute(&frame), |status| answer(&frame, *status, 0, &[])),
+                ));
+            }
+            if dice.roll(20) == 0 {
+                dice.take(&mut late).map(|frame| shard.execute(&frame));
+            }
+            if dice.roll(3) > 0
+                && let Some((core, reply)) = dice.take(&mut replies)
+            {
+                cores[core].gateway.replies(&reply);
+            }
+        }
+        assert_eq!(cores[0].outputs[..3], expected, "seed {seed}");
+        let numbers = |output: &str| -> Vec<i64> {
+            output
+                .lines()
+                .filter_map(|line| line.trim_start_matches(':').parse().ok())
+                .collect()
+        };
+        let mut won = [numbers(&cores[0].outputs[3]), numbers(&cores[1].outputs[0])].concat();
+        won.sort_unstable();
+        assert_eq!(won, (1..=10).collect::<Vec<_>>(), "seed {seed}");
+        let seen = numbers(&cores[1].outputs[1]);
+        assert!(seen.len() == 20 && seen.is_sorted(), "seed {seed}: {seen:?}");
+    }
+}
+
+#[test]
+fn an_expired_session_is_replaced_unless_a_write_is_in_doubt() {
+    let (mut core, mut shard) = (Core::new(0, &["INCR a\n"]), Shard::default());
+    core.run(10, |frame| shard.execute(frame));
+    shard.sessions.clear();
+    core.gateway.received(0, b"INCR a\n");
+    core.run(10, |frame| shard.execute(frame));
+    core.gateway.received(0, b"PING\nINCR a\nGETSET a 9\nPING\n");
+    core.run(1, |frame| {
+        shard.execute(frame);
+        shard.sessions.clear();
+        answer(frame, Status::InDoubt, 0, &[])
+    });
+    core.run(100, |frame| shard.execute(frame));
+    assert_eq!(core.outputs[0], ":1\r\n:2\r\n+PONG\r\n");
+    assert_eq!((core.gateway.state(0), shard.get(b"a").0), (State::Closed, 3));
+}
+
+#[test]
+fn at_its_deadline_a_write_fails_only_if_no_attempt_was_in_doubt() {
+    for (first, expected, state) in [
+        (Status::Busy, "-CLUSTERDOWN", State::Reading),
+        (Status::InDoubt, "", State::Closed),
+    ] {
+        let (mut core, mut shard) = (Core::new(0, &["INCR a\n"]), Shard::default());
+        core.run(1, |frame| shard.execute(frame));
+        core.run(1, |frame| answer(frame, first, 0, &[]));
+        core.run(31_000, |frame| answer(frame, Status::NoQuorum, 0, &[]));
+        assert_eq!(
+            (core.outputs[0].split(' ').next(), core.gateway.state(0)),
+            (Some(expected), state)
+        );
+    }
+}

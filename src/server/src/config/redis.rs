@@ -1,0 +1,148 @@
+//! `[redis]`: the listener for Redis clients.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bytesize::ByteSize;
+use generation_node::RedisConfig;
+use serde::Deserialize;
+
+use super::{ConfigError, duration, wrong};
+
+/// What a connection takes beside its buffered commands and replies, in bytes.
+const CONNECTION_BYTES: usize = 16 << 10;
+
+/// `[redis]`.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Redis {
+    /// The listener.
+    pub listen: Option<SocketAddr>,
+    /// Whether it uses TLS.
+    pub tls: bool,
+    /// Whether it may go without TLS on an address other than loopback.
+    pub allow_plaintext: bool,
+    /// The certificate chain that clients see; `None` = the node's.
+    pub certificate: Option<PathBuf>,
+    /// Its private key.
+    pub key: Option<PathBuf>,
+    /// Whether multi-key commands and blocks may span slots, without atomicity.
+    pub cross_slot: bool,
+    /// Open connections.
+    pub max_connections: usize,
+    /// The longest command or `MULTI` block.
+    pub max_request: ByteSize,
+    /// Unread replies of one connection at which its commands wait.
+    pub max_output: ByteSize,
+    /// For how long a command is retried.
+    #[serde(deserialize_with = "duration")]
+    pub request_timeout: Duration,
+    /// How long a client may take to authenticate, and may stall.
+    #[serde(deserialize_with = "duration")]
+    pub io_timeout: Duration,
+}
+
+impl Default for Redis {
+    fn default() -> Self {
+        let defaults = RedisConfig::default();
+        Self {
+            listen: None,
+            tls: true,
+            allow_plaintext: false,
+            certificate: None,
+            key: None,
+            cross_slot: defaults.cross_slot,
+            max_connections: defaults.max_connections,
+            max_request: ByteSize::b(defaults.max_request_bytes as u64),
+            max_output: ByteSize::b(defaults.max_output_bytes as u64),
+            request_timeout: defaults.request_timeout,
+            io_timeout: defaults.io_timeout,
+        }
+    }
+}
+
+impl Redis {
+    /// The settings of the cores' gateways.
+    pub(crate) fn gateway(&self) -> RedisConfig {
+        RedisConfig {
+            max_connections: self.max_connections,
+            max_request_bytes: self.max_request.as_u64() as usize,
+            max_output_bytes: self.max_output.as_u64() as usize,
+            cross_slot: self.cross_slot,
+            request_timeout: self.request_timeout,
+            io_timeout: self.io_timeout,
+            ..RedisConfig::default()
+        }
+    }
+
+    /// The most memory that the listener takes, in bytes. `unfinished_bytes` is a core's limit for incomplete requests.
+    pub(super) fn memory_bound(&self, cores: u16, unfinished_bytes: usize) -> u64 {
+        let per_core = unfinished_bytes.max(self.gateway().min_buffer_bytes()) + RedisConfig::INTERPRETER_BYTES;
+        let connections = self.max_connections.saturating_mul(CONNECTION_BYTES);
+        let total = per_core
+            .saturating_mul(cores.into())
+            .saturating_add(connections)
+            .saturating_add(RedisConfig::SCRIPT_CACHE_BYTES);
+        self.listen.map_or(0, |_| total as u64)
+    }
+
+    pub(super) fn validate(&self) -> Result<(), ConfigError> {
+        let is_exposed = |address: &SocketAddr| !address.ip().to_canonical().is_loopback();
+        if let Some(address) = self.listen.filter(is_exposed)
+            && !self.tls
+            && !self.allow_plaintext
+        {
+            let message = format!(
+                "without TLS, tokens and data on {address} cross the network in clear text; use TLS or a loopback \
+                 address, or set `allow_plaintext = true`"
+            );
+            return wrong("redis.tls", message);
+        }
+        if self.certificate.is_some() != self.key.is_some() {
+            return wrong("redis.certificate", "`certificate` and `key` must be set together");
+        }
+        if !(1..=1_000_000).contains(&self.max_connections) {
+            return wrong("redis.max_connections", "must be 1 to 1000000");
+        }
+        if !(ByteSize::kib(64)..=ByteSize::gib(1)).contains(&self.max_request) {
+            return wrong("redis.max_request", "must be \"64KiB\" to \"1GiB\"");
+        }
+        if !(ByteSize::kib(64)..=ByteSize::mib(128)).contains(&self.max_output) {
+            return wrong("redis.max_output", "must be \"64KiB\" to \"128MiB\"");
+        }
+        if !(Duration::from_millis(10)..=Duration::from_mins(1)).contains(&self.request_timeout) {
+            return wrong("redis.request_timeout", "must be \"10ms\" to \"1m\"");
+        }
+        if !(Duration::from_secs(1)..=Duration::from_hours(1)).contains(&self.io_timeout) {
+            return wrong("redis.io_timeout", "must be \"1s\" to \"1h\"");
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use crate::config::Config;
+
+    #[test]
+    fn mistakes_name_their_key() {
+        for (section, verdict) in [
+            ("listen = \"[::1]:6379\"\ntls = false", "ok"),
+            ("listen = \"0.0.0.0:6379\"", "ok"),
+            ("listen = \"0.0.0.0:6379\"\ntls = false", "redis.tls: without TLS"),
+            ("listen = \"0.0.0.0:6379\"\ntls = false\nallow_plaintext = true", "ok"),
+            ("key = \"a.key\"", "redis.certificate"),
+            ("max_request = 1", "redis.max_request"),
+            ("io_timeout = \"0s\"", "redis.io_timeout"),
+            ("cross_slots = false", "did you mean `cross_slot`"),
+        ] {
+            let config = Config::parse(Path::new("node.toml"), &format!("[redis]\n{section}"));
+            let checked = config.and_then(|config| config.validate());
+            let said = checked.map_or_else(|error| error.to_string(), |()| "ok".to_owned());
+            assert!(said.contains(verdict), "{said}");
+        }
+    }
+}

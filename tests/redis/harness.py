@@ -1,0 +1,170 @@
+"""Real servers on loopback, and a client that shows replies as they are on the wire."""
+
+import json
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+from typing import Any
+
+GENERATION = os.environ["GENERATION_BIN"]
+VALKEY = Path(os.environ["VALKEY_SERVER"])
+TIMEOUT = 90
+
+Word = bytes | str | int | float
+Command = Sequence[Word]
+
+
+class Error(str):
+    """An error reply."""
+
+
+class Status(str):
+    """A simple string."""
+
+
+def wait_until(what: str, condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + TIMEOUT
+    while not condition():
+        assert time.monotonic() < deadline, f"timed out waiting for {what}"
+        time.sleep(0.02)
+
+
+def encode(command: Command) -> bytes:
+    words = [word if isinstance(word, bytes) else str(word).encode() for word in command]
+    return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words)
+
+
+class Wire:
+    """Strings are bytes, integers ints and arrays lists. Any other type is a tuple of its marker and its content."""
+
+    def __init__(self, stream: socket.socket) -> None:
+        stream.settimeout(TIMEOUT)
+        self.socket = stream
+        self.reader = stream.makefile("rb")
+
+    def __call__(self, *command: Word) -> Any:
+        return self.pipeline([command])[0]
+
+    def __del__(self) -> None:
+        self.reader.close()
+        self.socket.close()
+
+    def send(self, commands: Iterable[Command]) -> None:
+        self.socket.sendall(b"".join(map(encode, commands)))
+
+    def pipeline(self, commands: Sequence[Command]) -> list[Any]:
+        self.send(commands)
+        return [self.read() for _ in commands]
+
+    def read(self) -> Any:
+        line = self.reader.readline()
+        if not line:
+            raise EOFError
+        marker, text = chr(line[0]), line[1:-2].decode()
+        if marker in "+-":
+            return Status(text) if marker == "+" else Error(text)
+        if marker == ":":
+            return int(text)
+        if marker in "_,#" or text == "-1":
+            return (marker, text)
+        if marker in "$=":
+            content = self.reader.read(int(text) + 2)[:-2]
+            return content if marker == "$" else (marker, content)
+        items = [self.read() for _ in range(int(text) * (2 if marker == "%" else 1))]
+        return items if marker == "*" else (marker, items)
+
+    def rest(self) -> bytes:
+        """What comes until the server closes the connection."""
+        try:
+            return self.reader.read()
+        except ConnectionResetError:
+            return b""
+
+
+NIL = ("$", "-1")
+
+
+class Cluster:
+    """A `generation dev`. Nodes are numbered from 1."""
+
+    def __init__(self, *options: str) -> None:
+        self.directory = Path(tempfile.mkdtemp(prefix="redis."))
+        self.data = self.directory / ".generation"
+        command = [GENERATION, "dev", "--json", "--port", "0", "--log", "error", *options]
+        self.process = subprocess.Popen(command, cwd=self.directory, stdout=subprocess.PIPE)
+        assert self.process.stdout
+        ready = json.loads(self.process.stdout.readline())
+        self.token: str = ready["token"]
+        self.nodes: dict[int, dict[str, Any]] = {node["id"]: node for node in ready["nodes"]}
+
+    def stop(self) -> None:
+        self.process.terminate()
+        self.process.communicate()
+        shutil.rmtree(self.directory)
+
+    def run(self, *arguments: str) -> str:
+        return subprocess.check_output([GENERATION, *arguments], cwd=self.directory, text=True).strip()
+
+    def port(self, node: int) -> int:
+        return int(self.nodes[node]["redis"].rpartition(":")[2])
+
+    def url(self, node: int, database: int = 0) -> str:
+        return f"redis://:{self.token}@{self.nodes[node]['redis']}/{database}"
+
+    def dial(self, node: int = 1) -> socket.socket:
+        return socket.create_connection(("127.0.0.1", self.port(node)))
+
+    def connect(self, node: int = 1, token: str | None = None) -> Wire:
+        wire = Wire(self.dial(node))
+        assert wire("AUTH", token or self.token) == "OK"
+        return wire
+
+    def signal(self, node: int, number: signal.Signals) -> None:
+        os.kill(self.nodes[node]["pid"], number)
+
+    def restart(self, node: int, **settings: object) -> None:
+        """Restarts a node, with these settings under `[redis]`."""
+        for path in self.data.rglob("*.toml"):
+            head, found, tail = path.read_text().partition("[redis]\n")
+            if found and f"node-{node}.pem" in head:
+                kept = [line for line in tail.split("\n\n")[0].splitlines() if line.split()[0] not in settings]
+                lines = kept + [f"{key} = {json.dumps(value)}" for key, value in settings.items()]
+                path.write_text(head + found + "\n".join(lines) + "\n\n" + tail.partition("\n\n")[2])
+        self.nodes[node] = json.loads(self.run("dev", "restart-node", str(node), "--json"))
+
+    def leaders(self) -> list[int]:
+        """By shard."""
+        command = [GENERATION, "status", "--json"]
+        output = subprocess.run(command, cwd=self.directory, capture_output=True, check=False).stdout
+        return [int(shard["leader"] or 0) for shard in json.loads(output or '{"shards": []}')["shards"]]
+
+    def counter(self, name: str, node: int = 1) -> int:
+        lines = self.run("stats", "--node", str(node)).splitlines()
+        return next(int(line.split()[-1]) for line in lines if line.split()[0].endswith(f"node.{name}"))
+
+
+class Valkey:
+    def __init__(self) -> None:
+        # The path of a socket must be short.
+        self.directory = Path(tempfile.mkdtemp(dir="/tmp"))
+        self.path = self.directory / "socket"
+        command = [str(VALKEY), "--port", "0", "--unixsocket", str(self.path), "--save", ""]
+        self.process = subprocess.Popen(command, cwd=self.directory, stdout=subprocess.DEVNULL)
+        with socket.socket(socket.AF_UNIX) as probe:
+            wait_until("Valkey", lambda: probe.connect_ex(str(self.path)) == 0)
+
+    def stop(self) -> None:
+        self.process.terminate()
+        self.process.wait()
+        shutil.rmtree(self.directory)
+
+    def connect(self) -> Wire:
+        stream = socket.socket(socket.AF_UNIX)
+        stream.connect(str(self.path))
+        return Wire(stream)
