@@ -36,7 +36,7 @@ fn issue(cluster: &Cluster, authority: &Authority, role: Role, file: &str, lifet
     path
 }
 
-async fn client(cluster: &Cluster, name: &str, file: &str) -> Client {
+pub(crate) async fn client(cluster: &Cluster, name: &str, file: &str) -> Client {
     connect(&issue(
         cluster,
         &authority(cluster),

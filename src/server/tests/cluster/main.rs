@@ -7,6 +7,7 @@ mod atomic;
 mod backups;
 mod clients;
 mod cores;
+mod databases;
 mod directories;
 mod disks;
 mod faults;

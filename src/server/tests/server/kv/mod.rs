@@ -5,3 +5,4 @@ mod commands;
 mod configuration;
 mod files;
 mod node;
+mod redis;

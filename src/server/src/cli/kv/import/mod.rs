@@ -5,8 +5,11 @@
 //!
 //! An import stops at the first write that fails for a reason other than its own content. It keeps no state file: it prints the
 //! line to resume from, and every earlier line was stored or reported.
+//!
+//! [`mod@redis`] imports from a running Redis or Valkey instead.
 
 mod queue;
+mod redis;
 mod store;
 
 use std::fmt::Write as _;
@@ -49,7 +52,7 @@ const REPORTED: u64 = 100;
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = IMPORT_HELP)]
 pub(crate) struct Args {
-    /// File to read; `-` is standard input.
+    /// File to read, `-` for standard input, or the URL of a Redis or Valkey server.
     file: PathBuf,
     /// Format [default: csv for *.csv, tsv for *.tsv, else ndjson].
     #[arg(long)]
@@ -72,6 +75,8 @@ pub(crate) struct Args {
     /// Print every bad line, not just the first 100.
     #[arg(long)]
     all_bad_lines: bool,
+    #[command(flatten)]
+    redis: redis::Options,
     #[command(flatten)]
     write: WriteOptions,
     #[command(flatten)]
@@ -97,12 +102,17 @@ only once. While the cluster is busy, each batch is retried for up to --timeout.
 A failed import prints the line to resume from (--resume-from); every earlier line was stored or
 reported. Importing a line twice is safe unless another client wrote the key in between.
 
+From redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE], or rediss:// for TLS, the string keys of a
+running Redis or Valkey are copied with their expiry, and other types are counted. The server may be
+any node of a cluster. Without /DATABASE every database is copied. REDISCLI_AUTH can hold the password.
+
 Examples:
   generation kv import airports.ndjson
   generation kv import users.csv --ttl 24h
   generation kv import users.csv --encoding windows-1252 --ignore comment
   zcat dump.ndjson.gz | generation kv import - --if-absent
-  generation kv import big.ndjson --resume-from 250001";
+  generation kv import big.ndjson --resume-from 250001
+  generation kv import redis://cache.example.com:6379";
 
 /// The result of an import.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -137,6 +147,10 @@ struct Chunk {
 
 /// Runs `kv import`.
 pub(crate) async fn run(args: &Args, connection: &Connection, globals: &Globals) -> Result<Exit, Failure> {
+    if let Some(url) = redis::url(&args.file) {
+        return redis::run(&url, args, connection, globals).await;
+    }
+    args.redis.refuse_for_file()?;
     let options = Options {
         format: args.format.unwrap_or_else(|| Format::of_path(&args.file)),
         encoding: args.encoding,
@@ -291,7 +305,7 @@ impl Import<'_> {
                 && in_flight.len() < WINDOW
                 && let Some(writes) = self.queue.take()
             {
-                in_flight.push(store.write(writes));
+                in_flight.push(store.write(0, writes));
             }
             open &= self.failure.is_none();
             if !open && in_flight.is_empty() {

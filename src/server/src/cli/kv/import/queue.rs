@@ -28,7 +28,7 @@ pub(super) struct Write {
 }
 
 impl Write {
-    fn new(entry: Entry) -> Self {
+    pub(super) fn new(entry: Entry) -> Self {
         Self {
             first_line: entry.line,
             lines: 1,

@@ -56,10 +56,10 @@ impl<'a> Store<'a> {
         Ok(at_ms <= self.now_ms())
     }
 
-    /// Writes entries that [`Store::has_expired`] has checked. If a reply is lost, the unfinished ones get one more timeout.
-    pub(super) async fn write(&self, writes: Vec<Write>) -> (Vec<Write>, Vec<Outcome>) {
+    /// Writes entries that [`Store::has_expired`] has checked into a database. If a reply is lost, the unfinished ones get one more timeout.
+    pub(super) async fn write(&self, database: u8, writes: Vec<Write>) -> (Vec<Write>, Vec<Outcome>) {
         let timeout = self.args.bulk.timeout;
-        let mut outcomes = self.send(writes.iter(), timeout).await;
+        let mut outcomes = self.send(database, writes.iter(), timeout).await;
         let start = Instant::now();
         while self.resends.get() && outcomes.iter().any(|outcome| matches!(outcome, Err(Error::InDoubt(_)))) {
             tokio::time::sleep(RESEND_PAUSE).await;
@@ -71,7 +71,9 @@ impl<'a> Store<'a> {
             let unfinished: Vec<usize> = (0..writes.len())
                 .filter(|&at| matches!(outcomes[at], Err(Error::InDoubt(_) | Error::NotSent(_))))
                 .collect();
-            let again = self.send(unfinished.iter().map(|&at| &writes[at]), left).await;
+            let again = self
+                .send(database, unfinished.iter().map(|&at| &writes[at]), left)
+                .await;
             for (at, outcome) in unfinished.into_iter().zip(again) {
                 if replaces(&outcome, &outcomes[at]) {
                     outcomes[at] = outcome;
@@ -81,7 +83,7 @@ impl<'a> Store<'a> {
         (writes, outcomes)
     }
 
-    async fn send(&self, writes: impl Iterator<Item = &Write>, timeout: Duration) -> Vec<Outcome> {
+    async fn send(&self, database: u8, writes: impl Iterator<Item = &Write>, timeout: Duration) -> Vec<Outcome> {
         let items = writes.map(|Write { entry, .. }| Item {
             key: &entry.key[..],
             value: &entry.value[..],
@@ -91,7 +93,7 @@ impl<'a> Store<'a> {
                 Some(Expiry::At(at_ms)) => Some(Duration::from_millis(at_ms.saturating_sub(self.now_ms()).max(1))),
             },
         });
-        let request = self.client.multi_put(items).timeout(timeout);
+        let request = self.client.multi_put(items).database(database).timeout(timeout);
         let request = if self.args.if_absent {
             request.if_absent()
         } else {

@@ -1,0 +1,272 @@
+//! The Redis server of an import: its URL, its connections, and the primaries of its cluster.
+//!
+//! No message made here holds the URL or its password. A server is named by host and port.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::time::Duration;
+
+use redis::{
+    ClientTlsConfig, ConnectionAddr, ConnectionInfo, ErrorKind, FromRedisValue, IntoConnectionInfo as _, Pipeline,
+    ProtocolVersion, RedisError, RedisResult, TlsCertificates, Value,
+};
+
+use super::Options;
+use crate::cli::{Exit, Failure};
+
+/// The variable from which `redis-cli` takes its password.
+const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
+
+const URL_FORM: &str = "expected redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE], or rediss:// for TLS; percent-encode `/`, `?` and `#` in a password";
+
+/// A host and a port.
+pub(super) type Address = (String, u16);
+
+/// The primary of each range of slots, by its first and last slot.
+pub(super) type Slots = BTreeMap<(u16, u16), Address>;
+
+/// How to reach the server and the other nodes of its cluster.
+pub(super) struct Server {
+    info: ConnectionInfo,
+    /// The address in the URL.
+    pub(super) address: Address,
+    /// The database in the URL.
+    pub(super) database: Option<u32>,
+    tls: Option<TlsCertificates>,
+    timeout: Duration,
+}
+
+impl Server {
+    /// Checks the URL and reads the files. It does not connect.
+    pub(super) fn new(url: &str, options: &Options, timeout: Duration) -> Result<Self, Failure> {
+        let invalid = || Failure::usage(format!("the URL is not valid: {URL_FORM}"));
+        let parsed = redis::parse_redis_url(url).ok_or_else(invalid)?;
+        // With one of these, a part of the password may have been taken for the address.
+        if parsed.query().is_some() || parsed.fragment().is_some() {
+            return Err(invalid());
+        }
+        let database = Some(parsed.path().trim_matches('/')).filter(|path| !path.is_empty());
+        let database = database.map(str::parse).transpose().map_err(|_| invalid())?;
+        if options.into_database.is_some() && database.is_none() {
+            return Err(Failure::usage(
+                "--into-database needs a /DATABASE at the end of the URL",
+            ));
+        }
+        let info = parsed.into_connection_info().map_err(|_| invalid())?;
+        let (address, tls) = match info.addr() {
+            ConnectionAddr::Tcp(..) if options.redis_ca.is_some() || options.redis_cert.is_some() => {
+                return Err(Failure::usage(
+                    "certificates need a rediss:// URL: redis:// does not use TLS",
+                ));
+            }
+            ConnectionAddr::Tcp(host, port) => ((host.clone(), *port), None),
+            ConnectionAddr::TcpTls { host, port, .. } => ((host.clone(), *port), Some(certificates(options)?)),
+            _ => return Err(invalid()),
+        };
+        let mut settings = info
+            .redis_settings()
+            .clone()
+            .set_protocol(ProtocolVersion::RESP2)
+            .set_skip_set_lib_name();
+        if let Ok(password) = std::env::var(PASSWORD_VARIABLE)
+            && settings.password().is_none()
+            && !password.is_empty()
+        {
+            settings = settings.set_password(password);
+        }
+        Ok(Self {
+            info: info.set_redis_settings(settings),
+            address,
+            database,
+            tls,
+            timeout,
+        })
+    }
+
+    /// Connects to a node, with a database selected.
+    pub(super) fn connect(&self, address: &Address, database: u32) -> Result<Link<'_>, Failure> {
+        let (host, port) = address.clone();
+        let settings = self.info.redis_settings().clone().set_db(database.into());
+        let info = self.info.clone().set_redis_settings(settings);
+        let client = match &self.tls {
+            None => redis::Client::open(info.set_addr(ConnectionAddr::Tcp(host, port))),
+            Some(tls) => {
+                let addr = ConnectionAddr::TcpTls {
+                    host,
+                    port,
+                    insecure: false,
+                    tls_params: None,
+                };
+                redis::Client::build_with_tls(info.set_addr(addr), tls.clone())
+            }
+        };
+        let connected = client.and_then(|client| {
+            let connection = client.get_connection_with_timeout(self.timeout)?;
+            connection.set_read_timeout(Some(self.timeout))?;
+            connection.set_write_timeout(Some(self.timeout))?;
+            Ok(connection)
+        });
+        let connection = connected.map_err(|error| self.failure(address, "connecting", &error))?;
+        Ok(Link {
+            server: self,
+            address: address.clone(),
+            connection,
+        })
+    }
+
+    fn failure(&self, address: &Address, what: &str, error: &RedisError) -> Failure {
+        let mut text = error.to_string();
+        // A server may repeat the arguments of a command that it refuses.
+        if let Some(password) = self
+            .info
+            .redis_settings()
+            .password()
+            .filter(|password| !password.is_empty())
+        {
+            text = text.replace(password, "***");
+        }
+        let (exit, advice) = match (error.kind(), error.code()) {
+            (ErrorKind::AuthenticationFailed, _) | (_, Some("NOAUTH" | "WRONGPASS")) => (
+                Exit::Rejected,
+                "; put the user and password into the URL, or the password into REDISCLI_AUTH",
+            ),
+            (_, Some("NOPERM")) => (
+                Exit::Rejected,
+                "; the user needs every key, and the commands CLUSTER, INFO, SELECT, SCAN, STRLEN, TYPE, GET and PTTL",
+            ),
+            (_, Some("MOVED" | "ASK")) => (
+                Exit::Unavailable,
+                "; slots are moving: run the import when that has ended",
+            ),
+            (ErrorKind::InvalidClientConfig, _) => (Exit::Usage, ""),
+            _ if text.contains("UnknownIssuer") => (
+                Exit::Unavailable,
+                "; name the server's certificate authority with --redis-ca",
+            ),
+            _ if error.is_timeout() => (Exit::Unavailable, "; no answer within --timeout"),
+            _ => (Exit::Unavailable, ""),
+        };
+        let text: String = text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
+        refusal(exit, address, &format!("{what} failed: {text}{advice}"))
+    }
+}
+
+/// A failure that is about the node at `address`.
+pub(super) fn refusal(exit: Exit, (host, port): &Address, problem: &str) -> Failure {
+    Failure::new(exit, format!("Redis at {}:{port}: {problem}", host.escape_debug())).with_code("redis")
+}
+
+fn certificates(options: &Options) -> Result<TlsCertificates, Failure> {
+    // The crate `redis` uses the process's provider. It is an error only if there is one already.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let read =
+        |path: &Path| std::fs::read(path).map_err(|error| Failure::usage(format!("{}: {error}", path.display())));
+    let client_tls = match options.redis_cert.as_deref().zip(options.redis_key.as_deref()) {
+        Some((certificate, key)) => Some(ClientTlsConfig {
+            client_cert: read(certificate)?,
+            client_key: read(key)?,
+        }),
+        None => None,
+    };
+    Ok(TlsCertificates {
+        client_tls,
+        root_cert: options.redis_ca.as_deref().map(read).transpose()?,
+    })
+}
+
+/// A connection to one node.
+pub(super) struct Link<'s> {
+    server: &'s Server,
+    address: Address,
+    connection: redis::Connection,
+}
+
+impl Link<'_> {
+    /// Sends one command, which is its words.
+    pub(super) fn ask<T: FromRedisValue>(&mut self, words: &[&str]) -> Result<T, Failure> {
+        self.try_ask(words).map_err(|error| self.failure(words[0], &error))
+    }
+
+    /// Sends `commands`, which messages call `what`, and returns each one's result.
+    pub(super) fn ask_all<T: FromRedisValue>(
+        &mut self,
+        what: &str,
+        commands: &mut Pipeline,
+    ) -> Result<Vec<RedisResult<T>>, Failure> {
+        if commands.is_empty() {
+            return Ok(Vec::new());
+        }
+        let results = commands.ignore_errors().query(&mut self.connection);
+        results.map_err(|error| self.failure(what, &error))
+    }
+
+    pub(super) fn failure(&self, what: &str, error: &RedisError) -> Failure {
+        self.server.failure(&self.address, what, error)
+    }
+
+    /// The slots of the node's cluster. `None`: it is a standalone server.
+    pub(super) fn slots(&mut self) -> Result<Option<Slots>, Failure> {
+        let error = match self.try_ask::<Vec<Vec<Value>>>(&["CLUSTER", "SLOTS"]) {
+            Ok(ranges) => {
+                let slots: Option<Slots> = ranges.into_iter().map(|range| self.parse_range(range)).collect();
+                let slots = slots.filter(|slots| !slots.is_empty());
+                let problem = "CLUSTER SLOTS does not list the primaries of its cluster";
+                return slots
+                    .map(Some)
+                    .ok_or_else(|| refusal(Exit::Unavailable, &self.address, problem));
+            }
+            Err(error) if matches!(error.code(), Some("ERR" | "NOPERM")) => error,
+            Err(error) => return Err(self.failure("CLUSTER SLOTS", &error)),
+        };
+        // A node of a cluster may refuse the command too, and copying it alone would leave keys out. HELLO needs no permission.
+        let mut hello: BTreeMap<String, Value> = self.try_ask(&["HELLO", "2"]).unwrap_or_default();
+        match hello
+            .remove("mode")
+            .and_then(|mode| String::from_redis_value(mode).ok())
+            .as_deref()
+        {
+            Some("cluster") => Err(self.failure("CLUSTER SLOTS", &error)),
+            Some("sentinel") => Err(refusal(
+                Exit::Usage,
+                &self.address,
+                "it is a Sentinel: name the primary instead",
+            )),
+            _ => Ok(None),
+        }
+    }
+
+    /// Fails if this node of a cluster is handing slots over. Their keys could be missed by the scans of both nodes.
+    pub(super) fn check_settled(&mut self) -> Result<(), Failure> {
+        if self.ask::<String>(&["CLUSTER", "NODES"])?.contains("->-") {
+            let problem = "slots are moving: run the import when that has ended";
+            return Err(refusal(Exit::Unavailable, &self.address, problem));
+        }
+        Ok(())
+    }
+
+    /// The node's databases that have keys.
+    pub(super) fn databases(&mut self) -> Result<BTreeSet<u32>, Failure> {
+        let info: String = self.ask(&["INFO", "keyspace"]).map_err(|mut failure| {
+            failure.message += "; a /DATABASE at the end of the URL makes INFO unnecessary";
+            failure
+        })?;
+        let number = |line: &str| line.strip_prefix("db")?.split_once(':')?.0.parse().ok();
+        Ok(info.lines().filter_map(number).collect())
+    }
+
+    fn try_ask<T: FromRedisValue>(&mut self, words: &[&str]) -> RedisResult<T> {
+        redis::cmd(words[0]).arg(&words[1..]).query(&mut self.connection)
+    }
+
+    /// Reads the first slot, the last slot and the primary. A node that does not know the host means the one it was reached at.
+    fn parse_range(&self, range: Vec<Value>) -> Option<((u16, u16), Address)> {
+        fn next<T: FromRedisValue>(values: &mut impl Iterator<Item = Value>) -> Option<T> {
+            T::from_redis_value(values.next()?).ok()
+        }
+        let range = &mut range.into_iter();
+        let slots = (next(range)?, next(range)?);
+        let primary = &mut next::<Vec<Value>>(range)?.into_iter();
+        let host = next::<Option<String>>(primary)?.filter(|host| !host.is_empty());
+        Some((slots, (host.unwrap_or_else(|| self.address.0.clone()), next(primary)?)))
+    }
+}

@@ -1,0 +1,251 @@
+//! `kv import redis://` from a real Valkey, whose binary `VALKEY_SERVER` names. Without it those tests pass vacuously; the `redis` stage of
+//! `tests/run` sets it.
+
+use std::fs;
+use std::net::TcpListener;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+use generation_client::{Client, ClientConfig, ScanEntry};
+use serde_json::{Value, json};
+
+use super::node::{Node, PATIENCE, Run, generation, wait_until};
+
+const PASSWORD: &str = "s3cr3t/#";
+const ENCODED: &str = "s3cr3t%2F%23";
+
+/// A server on loopback that ends with this value.
+struct Valkey {
+    child: Child,
+    port: u16,
+    bus_port: u16,
+    tls_port: u16,
+}
+
+impl Valkey {
+    /// `options` may hold `TLS_PORT`.
+    fn start(directory: &Path, options: &str) -> Option<Self> {
+        let binary = std::env::var_os("VALKEY_SERVER")?;
+        let listeners = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+        let [port, bus_port, tls_port] = listeners.map(|listener| listener.local_addr().unwrap().port());
+        let options = options.replace("TLS_PORT", &tls_port.to_string());
+        let options = format!(
+            "--bind 127.0.0.1 --port {port} --cluster-port {bus_port} --cluster-config-file {port}.conf --requirepass {PASSWORD} {options}"
+        );
+        let mut command = Command::new(binary);
+        command
+            .current_dir(directory)
+            .args(["--save", ""])
+            .args(options.split_whitespace());
+        let child = command.stdout(Stdio::null()).spawn().unwrap();
+        let valkey = Self {
+            child,
+            port,
+            bus_port,
+            tls_port,
+        };
+        wait_until("Valkey to listen", || valkey.connect(0).is_ok());
+        Some(valkey)
+    }
+
+    fn url(&self) -> String {
+        format!("redis://:{ENCODED}@127.0.0.1:{}", self.port)
+    }
+
+    fn connect(&self, database: u8) -> redis::RedisResult<redis::Connection> {
+        redis::Client::open(format!("{}/{database}", self.url()))?.get_connection()
+    }
+
+    /// Runs commands that are separated by semicolons, and returns the last reply.
+    fn ask<T: redis::FromRedisValue>(&self, commands: &str) -> T {
+        let (mut connection, mut reply) = (self.connect(0).unwrap(), redis::Value::Nil);
+        for command in commands.split(';') {
+            let words: Vec<&str> = command.split_whitespace().collect();
+            reply = redis::cmd(words[0]).arg(&words[1..]).query(&mut connection).unwrap();
+        }
+        T::from_redis_value(reply).unwrap()
+    }
+}
+
+impl Drop for Valkey {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+/// Runs an import, which must exit with `code` and never show the password.
+#[track_caller]
+fn import(node: &Node, url: &str, options: &[&str], code: i32) -> Run {
+    let run = node.kv(&[&["import", url, "--json", "--timeout", "60s"], options].concat());
+    assert_eq!(run.code, code, "{run:?}");
+    assert!(
+        !run.stderr.contains("s3cr3t") && !run.text().contains("s3cr3t"),
+        "{run:?}"
+    );
+    run
+}
+
+/// The entries of a database in the order of their keys.
+fn entries(node: &Node, database: u8) -> Vec<ScanEntry> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
+    let mut entries: Vec<ScanEntry> = runtime.block_on(async {
+        let config = ClientConfig::load(node.config()).unwrap();
+        let client = Client::builder()
+            .config(config)
+            .timeout(PATIENCE)
+            .connect()
+            .await
+            .unwrap();
+        futures_util::TryStreamExt::try_collect(client.entries().database(database).stream())
+            .await
+            .unwrap()
+    });
+    entries.sort_by(|a, b| a.key.cmp(&b.key));
+    entries
+}
+
+fn counts(run: &Run) -> Value {
+    let summary = run.json();
+    json!([
+        summary["imported"],
+        summary["kept"],
+        summary["bad_keys"],
+        summary["skipped"]
+    ])
+}
+
+#[test]
+fn strings_of_every_database_are_copied_with_their_expiry() {
+    let directory = tempfile::tempdir().unwrap();
+    let Some(valkey) = Valkey::start(directory.path(), "--databases 32") else {
+        return;
+    };
+    let node = Node::start(&["--shards", "2"]);
+    let mut fill = redis::pipe();
+    for number in 0..5_000 {
+        fill.set(format!("key:{number:04}"), format!("{number:0500}"));
+    }
+    fill.set(&b"\xff\0"[..], &b"\r\n\xfe"[..])
+        .set("empty", "")
+        .exec(&mut valkey.connect(0).unwrap())
+        .unwrap();
+    valkey.ask::<()>("HSET h f v; HSET h2 f v; RPUSH l a; SELECT 3; SET key:0000 three EX 3600; SADD s a");
+
+    let run = import(&node, &valkey.url(), &[], 0);
+    assert_eq!(counts(&run), json!([5_003, 0, 0, { "hash": 2, "list": 1, "set": 1 }]));
+    let copied = entries(&node, 0);
+    assert_eq!(copied.len(), 5_002);
+    assert!(copied[0].value.is_empty() && copied.iter().all(|entry| entry.expires_at_ms.is_none()));
+    assert!((0..5_000).all(|number| copied[number + 1].value == format!("{number:0500}")));
+    assert_eq!(
+        (&copied[5_001].key[..], &copied[5_001].value[..]),
+        (&b"\xff\0"[..], &b"\r\n\xfe"[..])
+    );
+    let [three] = &entries(&node, 3)[..] else {
+        panic!("one entry")
+    };
+    let expires_at_ms: u64 = valkey.ask("SELECT 3; PEXPIRETIME key:0000");
+    assert!(three.value == "three" && three.expires_at_ms.unwrap().abs_diff(expires_at_ms) < 60_000);
+
+    let run = import(&node, &format!("{}/3", valkey.url()), &["--if-absent"], 0);
+    assert_eq!(counts(&run), json!([0, 1, 0, { "set": 1 }]));
+
+    // What cannot be stored is named, and the rest is copied.
+    valkey.ask::<()>("SELECT 20; SET fits v; SETRANGE long 9000000 x; SETRANGE longer 17000000 x");
+    redis::cmd("SET")
+        .arg("")
+        .arg("v")
+        .exec(&mut valkey.connect(20).unwrap())
+        .unwrap();
+    let run = import(&node, &valkey.url(), &[], 2);
+    assert!(
+        run.stderr.contains("--into-database") && run.json()["imported"] == 0,
+        "{run:?}"
+    );
+    let run = import(&node, &format!("{}/20", valkey.url()), &["--into-database", "15"], 1);
+    assert_eq!(counts(&run), json!([1, 0, 3, {}]));
+    assert!(run.stderr.contains("longer"), "{run:?}");
+    assert_eq!(entries(&node, 15).len(), 1);
+
+    let bare = format!("redis://127.0.0.1:{}/3", valkey.port);
+    for url in [bare.clone(), valkey.url().replace("%23", "")] {
+        assert!(import(&node, &url, &[], 1).stderr.contains("REDISCLI_AUTH"));
+    }
+    let mut command = generation(node.directory());
+    command.args(["kv", "import", &bare, "--config"]).arg(node.config());
+    let output = command.env("REDISCLI_AUTH", PASSWORD).output().unwrap();
+    assert!(
+        String::from_utf8_lossy(&output.stdout).contains("skipped, of type set: 1"),
+        "{output:?}"
+    );
+}
+
+#[test]
+fn a_cluster_is_copied_from_any_of_its_nodes_over_tls_too() {
+    let directory = tempfile::tempdir().unwrap();
+    let issued = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    let [certificate, key] = ["cert.pem", "key.pem"].map(|name| directory.path().join(name).display().to_string());
+    fs::write(&certificate, issued.cert.pem()).unwrap();
+    fs::write(&key, issued.signing_key.serialize_pem()).unwrap();
+    let options = "--cluster-enabled yes --tls-port TLS_PORT --tls-cert-file cert.pem --tls-key-file key.pem --tls-ca-cert-file cert.pem";
+    let [Some(first), Some(second)] = [(); 2].map(|()| Valkey::start(directory.path(), options)) else {
+        return;
+    };
+    second.ask::<()>("CLUSTER ADDSLOTSRANGE 8192 16383");
+    first.ask::<()>(&format!(
+        "CLUSTER ADDSLOTSRANGE 0 8191; CLUSTER MEET 127.0.0.1 {} {}",
+        second.port, second.bus_port
+    ));
+    let node = Node::start(&["--shards", "2"]);
+    for valkey in [&first, &second] {
+        wait_until("the cluster to form", || {
+            valkey.ask::<String>("CLUSTER INFO").contains("cluster_state:ok")
+        });
+    }
+    first.ask::<()>("SET b 1; SET {b}2 2; HSET {b}h f v");
+    second.ask::<()>("SET a 3 EX 3600");
+
+    let wanted = json!([3, 0, 0, { "hash": 1 }]);
+    assert_eq!(counts(&import(&node, &second.url(), &[], 0)), wanted);
+    assert!(entries(&node, 0).iter().map(|entry| &entry.key).eq(["a", "b", "{b}2"]));
+
+    let url = format!("rediss://:{ENCODED}@127.0.0.1:{}", first.tls_port);
+    let identity = ["--redis-cert", &certificate, "--redis-key", &key];
+    assert!(import(&node, &url, &identity, 5).stderr.contains("--redis-ca"));
+    let trusting = [&identity[..], &["--redis-ca", &certificate]].concat();
+    assert_eq!(counts(&import(&node, &url, &trusting, 0)), wanted);
+
+    // One node alone must not pass for the whole.
+    first.ask::<()>("ACL SETUSER limited on >s3cr3t ~* +@all -cluster");
+    let limited = format!("redis://limited:s3cr3t@127.0.0.1:{}", first.port);
+    assert!(import(&node, &limited, &[], 1).stderr.contains("CLUSTER"));
+    let id: String = second.ask("CLUSTER MYID");
+    first.ask::<()>(&format!("CLUSTER SETSLOT 1 MIGRATING {id}"));
+    assert!(import(&node, &second.url(), &[], 5).stderr.contains("slots are moving"));
+}
+
+#[test]
+fn a_bad_url_is_refused_without_showing_it() {
+    let node = Node::shared();
+    // It accepts connections, and never answers.
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = silent.local_addr().unwrap();
+    for (url, options) in [
+        (format!("redis://:s3cr3t/x@{address}"), &[][..]),
+        (format!("redis://{address}#s3cr3t@{address}"), &[]),
+        (format!("redis://:s3cr3t@{address}/-1"), &[]),
+        (format!("redis+sentinel://:s3cr3t@{address}"), &[]),
+        (format!("redis://:s3cr3t@{address}"), &["--format", "csv"]),
+        (format!("redis://:s3cr3t@{address}"), &["--into-database", "1"]),
+        (format!("redis://:s3cr3t@{address}"), &["--redis-ca", "ca.pem"]),
+        ("-".to_owned(), &["--into-database", "1"]),
+    ] {
+        import(&node, &url, options, 2);
+    }
+    let run = node.kv(&["import", &format!("redis://:s3cr3t@{address}"), "--timeout", "2s"]);
+    assert!(run.code == 5 && !run.stderr.contains("s3cr3t"), "{run:?}");
+}
