@@ -12,6 +12,7 @@
 //! then sleeps, although a task is runnable, until anything else completes. So that timer never fires ([`crate::executors`]), and
 //! the executor never sleeps of its own: the core's own task is always runnable, or blocks the thread where it knows that it may.
 
+mod allocator;
 mod disk;
 mod mesh;
 mod ring;
@@ -142,6 +143,7 @@ struct Core {
     /// Arrivals since the last park.
     arrivals: Cell<usize>,
     spin: RefCell<Spin>,
+    collector: allocator::Collector,
 }
 
 impl GlommioEnv {
@@ -164,6 +166,7 @@ impl GlommioEnv {
                 stop_seen: Cell::new(false),
                 woken: Cell::new(false),
                 arrivals: Cell::new(0),
+                collector: allocator::Collector::default(),
                 spin: RefCell::new(Spin::default()),
             }),
         })
@@ -344,6 +347,7 @@ impl Env for GlommioEnv {
                 core.spin.borrow_mut().record(before.elapsed(), arrivals);
                 return;
             }
+            core.collector.idle(now);
             let bell = &core.shared.bells[usize::from(core.id)];
             bell.before_sleep();
             if core.has_work() {
