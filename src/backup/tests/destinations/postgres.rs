@@ -54,13 +54,14 @@ async fn the_tables_serve_psql_and_are_checked() {
 
 async fn a_schema_without_databases_is_read_and_extended(server: &Postgres) {
     let place = open(&server.socket_url("schema=first"), &[]).unwrap();
+    let (first, second) = (id(0), id(1));
     let old = [entry("k", "0")];
-    store(&*place, &id(0), &old).await;
+    store(&*place, &first, &old).await;
     server.psql(
         "DROP VIEW first.latest, first.latest_all; ALTER TABLE first.entries DROP database, DROP pinned;
          CREATE VIEW first.latest AS SELECT key, value, version, now() AS expires_at, expires_at_ms, shard, backup FROM first.entries",
     );
-    assert_eq!(read(&*place, &id(0), 0).await.unwrap(), old);
+    assert_eq!(read(&*place, &first, 0).await.unwrap(), old);
 
     let new = [
         entry("k", "0"),
@@ -71,9 +72,9 @@ async fn a_schema_without_databases_is_read_and_extended(server: &Postgres) {
             ..entry("k", "2")
         },
     ];
-    store(&*place, &id(1), &new).await;
-    assert_eq!(read(&*place, &id(0), 0).await.unwrap(), old);
-    assert_eq!(read(&*place, &id(1), 0).await.unwrap(), new);
+    store(&*place, &second, &new).await;
+    assert_eq!(read(&*place, &first, 0).await.unwrap(), old);
+    assert_eq!(read(&*place, &second, 0).await.unwrap(), new);
     assert_eq!(server.psql("SELECT value FROM first.latest"), "\\x30");
     assert_eq!(
         server.psql("SELECT database, pinned FROM first.latest_all ORDER BY 1"),
