@@ -12,9 +12,9 @@
 //! then sleeps, although a task is runnable, until anything else completes. So that timer never fires ([`crate::executors`]), and
 //! the executor never sleeps of its own: the core's own task is always runnable, or blocks the thread where it knows that it may.
 
-mod allocator;
 mod disk;
 mod mesh;
+mod purge;
 mod ring;
 mod spin;
 mod tasks;
@@ -143,7 +143,7 @@ struct Core {
     /// Arrivals since the last park.
     arrivals: Cell<usize>,
     spin: RefCell<Spin>,
-    collector: allocator::Collector,
+    collector: purge::Collector,
 }
 
 impl GlommioEnv {
@@ -166,7 +166,7 @@ impl GlommioEnv {
                 stop_seen: Cell::new(false),
                 woken: Cell::new(false),
                 arrivals: Cell::new(0),
-                collector: allocator::Collector::default(),
+                collector: purge::Collector::default(),
                 spin: RefCell::new(Spin::default()),
             }),
         })

@@ -8,9 +8,6 @@
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-// Links the library that has `mi_collect`.
-use mimalloc as _;
-
 /// The least time between two collections of a core. It is mimalloc's own delay, so memory that is reused sooner is never returned.
 const INTERVAL: Duration = Duration::from_secs(1);
 
