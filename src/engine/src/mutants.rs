@@ -142,6 +142,8 @@ mutants! {
     StepConditionIgnored = "step-condition-ignored",
     /// A transaction that aborts keeps the writes of its earlier steps.
     AbortCommitted = "abort-committed",
+    /// An entry that is to be pinned can be evicted.
+    PinIgnored = "pin-ignored",
     /// All writes of an entry have one version.
     PositionStuck = "position-stuck",
     /// A write that comes again is executed again.

@@ -3,6 +3,8 @@
 //! The format is NDJSON, version 1, described in the crate's README: a header, then one event a line in order of time. Anything
 //! that writes it can be judged by [`crate::check`], and anything that reads it can judge ours.
 
+pub mod txn;
+
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
@@ -107,6 +109,8 @@ pub enum Op {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         ttl_ms: Option<u64>,
     },
+    /// Runs a transaction.
+    Txn(txn::Txn),
     /// Reads the keys of a shard, page by page, to the end.
     Scan {
         /// The shard.
@@ -115,7 +119,7 @@ pub enum Op {
 }
 
 impl Op {
-    /// The key it is about.
+    /// The key it is about, unless it is a scan or a transaction.
     pub fn key(&self) -> Option<&str> {
         match self {
             Self::Get { key, .. }
@@ -123,20 +127,25 @@ impl Op {
             | Self::Delete { key, .. }
             | Self::Incr { key, .. }
             | Self::Touch { key, .. } => Some(key),
-            Self::Scan { .. } => None,
+            Self::Txn(_) | Self::Scan { .. } => None,
         }
     }
 
     /// Whether it may change anything.
     pub fn is_write(&self) -> bool {
-        !matches!(self, Self::Get { .. } | Self::Scan { .. })
+        match self {
+            Self::Get { .. } | Self::Scan { .. } => false,
+            Self::Txn(txn) => txn.written_keys().next().is_some(),
+            _ => true,
+        }
     }
 }
 
 /// What a reply says.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reply {
-    /// The status's name: `ok`, `not_found`, `condition_failed`, `not_a_number`, `overflow`, `out_of_memory`.
+    /// The status's name: `ok`, `not_found`, `condition_failed`, `not_a_number`, `overflow`, `out_of_memory`. Of a transaction also
+    /// `aborted`, and `unchanged` if it could have written and did not.
     pub status: String,
     /// The entry's version; 0 where there is none. Of a deletion, its own; of a condition that failed, the entry's.
     #[serde(default, with = "decimal", skip_serializing_if = "is_zero")]
@@ -166,6 +175,9 @@ pub struct Reply {
     /// The keys a scan found.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub keys: Vec<String>,
+    /// What a transaction did, unless it aborted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub txn: Option<Box<txn::TxnReply>>,
 }
 
 impl Default for Reply {
@@ -181,6 +193,7 @@ impl Default for Reply {
             expires_at_ms: None,
             clock_ms: None,
             keys: Vec::new(),
+            txn: None,
         }
     }
 }

@@ -44,5 +44,5 @@ pub use network::{Bandwidth, Bottleneck, ClosedPorts, Host, Weather};
 pub use pki::{Authority, ClientIdentity};
 pub use points::{Ambush, Kill, Strike};
 pub use sim::{NodeSetup, Sim};
-pub use workload::{Counts, Workload, WorkloadSetup};
+pub use workload::{Counts, Transactions, Workload, WorkloadSetup};
 pub use world::Counters;

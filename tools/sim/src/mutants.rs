@@ -80,6 +80,8 @@ fn scenarios_of(mutant: Mutant) -> &'static [&'static str] {
         Mutant::DoubtRefused | Mutant::LossRefused => DOUBTING,
         Mutant::ForwardedTwice => &["forwarded-doubts"],
         Mutant::PingConfirms | Mutant::ConfirmsAnybody => &["cluster-deposed"],
+        Mutant::CompareIgnored | Mutant::AbortCommitted => &["bank"],
+        Mutant::StepConditionIgnored | Mutant::PinIgnored => &["locks"],
         Mutant::VotesTwice => CONTESTING,
         Mutant::ChecksumIgnored => ROTTING,
         Mutant::WatchRepeats => WATCHING,

@@ -9,6 +9,7 @@ mod managed;
 mod mistakes;
 mod single;
 mod storage;
+mod transactions;
 
 use std::fmt;
 use std::time::Duration;
@@ -84,6 +85,8 @@ pub const SCENARIOS: &[Scenario] = &[
     mistakes::MANAGED_ROLLBACK,
     cluster::DEPOSED,
     forwarded::DOUBTS,
+    transactions::BANK,
+    transactions::LOCKS,
 ];
 
 impl Scenario {

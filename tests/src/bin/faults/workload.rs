@@ -342,6 +342,7 @@ impl Agent<'_> {
                 reply.value = Some(answer.counter.to_string());
                 Ok((reply, answer.meta))
             }
+            Op::Txn(_) => unreachable!("invariant: this workload chooses no transactions"),
             Op::Scan { shard } => {
                 let mut entries = client.keys().shard(*shard).page_size(PAGE).stream();
                 let mut keys = Vec::new();

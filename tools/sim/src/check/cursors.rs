@@ -19,11 +19,16 @@ pub(super) fn check(history: &History, report: &mut Report) {
     if scans.is_empty() {
         return;
     }
-    let written: BTreeSet<&str> = operations
+    let mut written: BTreeSet<&str> = operations
         .iter()
         .filter(|operation| operation.op.is_write())
         .filter_map(|operation| operation.op.key())
         .collect();
+    for operation in &operations {
+        if let Op::Txn(txn) = &operation.op {
+            written.extend(txn.written_keys());
+        }
+    }
     let mut by_key: BTreeMap<&str, Vec<&Operation>> = BTreeMap::new();
     for operation in &operations {
         if let Some(key) = operation.op.key() {

@@ -3,6 +3,7 @@
 //! A check takes a history and says what contradicts its property, naming the operations. It never complains about a history
 //! that keeps to it; what each can and cannot see is said in its module.
 
+mod bank;
 mod bounded_stale;
 mod cursors;
 mod durability;
@@ -10,6 +11,7 @@ mod exactly_once;
 mod expiry;
 mod leaders;
 pub mod linearizability;
+mod locks;
 mod memory;
 mod monotonic;
 mod recovery;
@@ -17,6 +19,7 @@ mod resurrection;
 mod sessions;
 mod state_hashes;
 mod timeline;
+mod transactions;
 mod watches;
 
 use std::collections::BTreeMap;
@@ -85,6 +88,18 @@ pub const PROPERTIES: &[Property] = &[
     Property {
         name: "linearizability",
         check: linearizability::check,
+    },
+    Property {
+        name: "transactions",
+        check: transactions::check,
+    },
+    Property {
+        name: "bank",
+        check: bank::check,
+    },
+    Property {
+        name: "locks",
+        check: locks::check,
     },
     Property {
         name: "sessions",

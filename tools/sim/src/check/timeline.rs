@@ -382,7 +382,7 @@ fn effect(op: &Op, reply_value: Option<&String>) -> (State, Before) {
             (state, Before::Plus(*delta))
         }
         Op::Touch { .. } => (State::Unknown, Before::Same),
-        Op::Get { .. } | Op::Scan { .. } => unreachable!("invariant: reads make no state"),
+        Op::Get { .. } | Op::Scan { .. } | Op::Txn(_) => unreachable!("invariant: it is a write of one key"),
     }
 }
 

@@ -253,6 +253,7 @@ fn command(op: &Op) -> Command<'_> {
             expires_at_ms: 0,
         },
         Op::Get { .. } | Op::Scan { .. } => unreachable!("invariant: reads are not proposed"),
+        Op::Txn(_) => unreachable!("invariant: only whole nodes are sent transactions"),
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
+use bytes::BytesMut;
 use generation_client::SessionToken;
 use generation_client::core::error::{Error, InDoubt, NotSent, Refusal, Rejected, State};
 use generation_client::core::retry::{Attempts, Doubt};
@@ -16,7 +17,7 @@ use generation_proto::{Condition, Consistency, Operation, RequestOptions, Sessio
 use generation_quic::ConnectionKey;
 
 use super::endpoint::{Endpoint, Way};
-use super::{Log, WorkloadSetup};
+use super::{Log, WorkloadSetup, txns};
 use crate::client::Response;
 use crate::dice::Dice;
 use crate::history::{Freshness, Op, Outcome, Reply};
@@ -112,6 +113,7 @@ pub(super) struct Agent {
     sessions: BTreeMap<u16, WriteSession>,
     /// Versions it has seen, for conditions.
     versions: BTreeMap<String, u64>,
+    txns: txns::Memory,
     dice: Dice,
 }
 
@@ -135,6 +137,7 @@ impl Agent {
             token: SessionToken::new(),
             sessions: BTreeMap::new(),
             versions: BTreeMap::new(),
+            txns: txns::Memory::default(),
             dice: Dice::new(seed),
         }
     }
@@ -286,6 +289,11 @@ impl Agent {
     /// An operation by chance.
     fn choose(&mut self, endpoint: &Endpoint, setup: &WorkloadSetup, log: &mut Log) -> Op {
         let dice = &mut log.dice;
+        if let Some(kind) = setup.transactions
+            && dice.chance(500)
+        {
+            return Op::Txn(self.txns.choose(kind, dice, log.next_id + 1));
+        }
         if setup.counters > 0 && dice.chance(200) {
             let key = counter(dice.below(setup.counters));
             return if dice.chance(700) {
@@ -399,9 +407,17 @@ impl Agent {
                 shard,
             })
         });
+        let mut buffer = BytesMut::new();
         let operation = match current.opening {
             Some(session) => Operation::OpenSession(session),
-            None => operation(&current.op, &self.token, shard, current.cursor, &mut options),
+            None => operation(
+                &current.op,
+                &self.token,
+                shard,
+                current.cursor,
+                &mut options,
+                &mut buffer,
+            ),
         };
         let request = sim.clients[endpoint.client].send(key, stream, operation, options);
         sim.wake_at(now + patience);
@@ -487,7 +503,7 @@ impl Agent {
                 Stage::Sent { node, clock, .. } if sim.wall_clock(node).1 == clock.1 => Some(clock.0),
                 _ => None,
             };
-            return Attempt::Done(Reply {
+            let mut reply = Reply {
                 status: snake(status),
                 version: meta.version,
                 value,
@@ -497,8 +513,12 @@ impl Agent {
                 age_ms: response.age_ms.map(u64::from),
                 expires_at_ms: response.expires_at_ms,
                 clock_ms: clock_ms.filter(|_| response.expires_at_ms.is_some()),
-                keys: Vec::new(),
-            });
+                ..Reply::default()
+            };
+            if let Op::Txn(txn) = &current.op {
+                txns::read_reply(txn, &response.body, &mut reply);
+            }
+            return Attempt::Done(reply);
         }
         assert!(
             !setup.any_node || status != Some(Status::Moved),
@@ -547,6 +567,9 @@ impl Agent {
         {
             sessions.end(session);
         }
+        if let Op::Txn(txn) = &current.op {
+            self.txns.note(txn, &outcome);
+        }
         log.returned(sim.elapsed().as_nanos() as u64, current.id, outcome);
         let pause = if self.queue.is_empty() {
             Duration::from_nanos(log.dice.below(log.think.as_nanos() as u64 + 1))
@@ -592,6 +615,7 @@ fn operation<'a>(
     shard: u16,
     cursor: u64,
     options: &mut RequestOptions,
+    buffer: &'a mut BytesMut,
 ) -> Operation<'a> {
     match op {
         Op::Get { key, freshness } => {
@@ -636,6 +660,7 @@ fn operation<'a>(
             options.ttl_ms = *ttl_ms;
             Operation::Touch { key: key.as_bytes() }
         }
+        Op::Txn(txn) => txns::operation(txn, buffer),
         Op::Scan { shard } => Operation::Keys(Scan {
             shard: *shard,
             limit: PAGE_KEYS,
@@ -648,6 +673,7 @@ fn operation<'a>(
 fn shard_of(routes: &Routes, op: &Op) -> u16 {
     match op {
         Op::Scan { shard } => *shard,
+        Op::Txn(txn) => routes.shard_of(txn.then[0].key.as_bytes()),
         _ => routes.shard_of(op.key().expect("invariant: all but scans have a key").as_bytes()),
     }
 }

@@ -6,6 +6,7 @@
 
 mod agent;
 mod endpoint;
+mod txns;
 mod watcher;
 
 use std::time::Duration;
@@ -13,6 +14,7 @@ use std::time::Duration;
 use self::agent::Agent;
 pub(crate) use self::agent::late;
 pub(crate) use self::endpoint::{Endpoint, Way};
+pub use self::txns::Transactions;
 use self::watcher::Watcher;
 use crate::dice::Dice;
 use crate::history::{Event, Header, History, Op, Outcome};
@@ -58,6 +60,8 @@ pub struct WorkloadSetup {
     pub any_node: bool,
     /// Clients that watch every key.
     pub watchers: usize,
+    /// The transactions that make up half of the operations, if any.
+    pub transactions: Option<Transactions>,
 }
 
 impl Default for WorkloadSetup {
@@ -81,6 +85,7 @@ impl Default for WorkloadSetup {
             roams: false,
             any_node: false,
             watchers: 0,
+            transactions: None,
         }
     }
 }
@@ -216,6 +221,7 @@ impl Clients for Workload {
         if self.setup.scans {
             reads.extend((0..shards).map(|shard| Op::Scan { shard }));
         }
+        reads.extend(self.setup.transactions.into_iter().flat_map(txns::audits).map(Op::Txn));
         let writes = (0..self.setup.keys).map(|number| agent::late(self.audits, number));
         let count = self.agents.len();
         for (number, op) in reads.into_iter().chain(writes).enumerate() {

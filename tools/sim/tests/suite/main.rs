@@ -23,4 +23,5 @@ mod runner;
 mod runs;
 mod serving;
 mod sessions;
+mod transactions;
 mod watches;

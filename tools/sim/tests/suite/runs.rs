@@ -74,6 +74,8 @@ fn every_property_is_held_against_something() {
         "cluster-bytes",
         "cluster-pressure",
         "cluster-network",
+        "bank",
+        "locks",
     ] {
         for seed in 1..4 {
             let run = run(Scenario::of_name(scenario).unwrap(), seed, &Omission::default());

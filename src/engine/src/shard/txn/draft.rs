@@ -274,7 +274,7 @@ impl<'s, 'a> Draft<'s, 'a> {
             value,
             version: self.next_version(),
             expires_at_ms,
-            pinned: pinned && expires_at_ms != 0,
+            pinned: pinned && expires_at_ms != 0 && !active(Mutant::PinIgnored),
         };
         self.set(
             slot,

@@ -1,0 +1,215 @@
+//! Transactions and prefix deletions through whole nodes.
+
+use std::time::Duration;
+
+use bytes::BytesMut;
+use generation_engine::ShardConfig;
+use generation_proto::prefix::{DeletePrefix, Deleted};
+use generation_proto::txn::{Action, Compare, Expiry, Outcome, Program, Step, Test, TxnReply};
+use generation_proto::{Limits, Map, Operation, RequestOptions, Session, ShardSession, Status};
+use generation_sim::runner::{Omission, replay_line, run};
+use generation_sim::scenario::Scenario;
+use generation_sim::{Host, Kill, NodeSetup, Response, Sim};
+
+use crate::common::*;
+use crate::replicated::{complete_with, eventually, key_of, keys_of, setup};
+
+fn txn(then: &[Step<'_>]) -> Operation<'static> {
+    build(&Program {
+        then,
+        ..Program::default()
+    })
+}
+
+fn build(program: &Program<'_>) -> Operation<'static> {
+    let buffer: &mut BytesMut = Box::leak(Box::default());
+    program.build(&Limits::default(), buffer).unwrap().operation()
+}
+
+/// Repeats a request until it is answered `Ok`.
+fn insist(sim: &mut Sim, lane: Lane, operation: Operation<'_>, options: RequestOptions) -> Response {
+    eventually(sim, |sim| {
+        Some(call_with(sim, lane, operation, options)).filter(|response| status(response) == Status::Ok)
+    })
+}
+
+/// Three forwarding nodes, a lane to the first, a shard that another node leads, and that node. Session 9 is open in the shard.
+fn cluster(seed: u64) -> (Sim, Lane, u16, usize) {
+    let (mut sim, lane) = complete_with(
+        seed,
+        &NodeSetup {
+            forwards: true,
+            ..setup()
+        },
+    );
+    eventually(&mut sim, |sim| (stat(sim, lane, "node.format") >= 5).then_some(()));
+    let map = Map::decode(&call(&mut sim, lane, Operation::Map).body).unwrap();
+    let (shard, led) = (0..).zip(&map.shards).find(|(_, shard)| shard.leader != 1).unwrap();
+    insist(
+        &mut sim,
+        lane,
+        Operation::OpenSession(ShardSession { id: 9, shard }),
+        RequestOptions::default(),
+    );
+    (sim, lane, shard, led.leader as usize - 1)
+}
+
+fn numbered(seq: u64) -> RequestOptions {
+    RequestOptions {
+        session: Some(Session {
+            id: 9,
+            seq,
+            first_unacked: seq,
+        }),
+        ..RequestOptions::default()
+    }
+}
+
+#[test]
+fn a_forwarded_transaction_whose_leader_dies_is_executed_once_and_keeps_its_reply() {
+    let (mut sim, lane, shard, leader) = cluster(1);
+    let key = &key_of(shard);
+    insist(&mut sim, lane, txn(&[Step::put(key, b"a")]), numbered(1));
+    let append = txn(&[Step::new(key, Action::Append { value: b"b" }).returning_value()]);
+    sim.cut(&[Host::Node(leader)], &[Host::Node(0)]);
+    assert_eq!(status(&call_with(&mut sim, lane, append, numbered(2))), Status::InDoubt);
+    sim.kill(leader, Kill::Power);
+    sim.heal();
+    let response = insist(&mut sim, lane, append, numbered(2));
+    let result = TxnReply::decode(&response.body).unwrap().results[0];
+    assert_eq!(
+        (result.value, result.number, result.version),
+        (Some(&b"a"[..]), 2, response.meta.version)
+    );
+    assert_eq!(get(&mut sim, lane, key).unwrap(), b"ab");
+}
+
+#[test]
+fn a_read_only_transaction_writes_nothing_and_serves_nothing_late() {
+    let standalone = one_node(2, &NodeSetup::default());
+    let (sim, lane, shard, _) = cluster(2);
+    for (mut sim, lane) in [standalone, (sim, lane)] {
+        let key = &key_of(shard);
+        let options = RequestOptions {
+            database: 3,
+            ..RequestOptions::default()
+        };
+        let (value, expiry, pin) = (&b"v"[..], Expiry::After(3_000), true);
+        let written = insist(
+            &mut sim,
+            lane,
+            txn(&[Step::new(key, Action::Put { value, expiry, pin })]),
+            options,
+        );
+        let expires_at_ms = TxnReply::decode(&written.body).unwrap().results[0].expires_at_ms;
+        assert!((2_900..=3_000).contains(&(expires_at_ms - written.meta.server_time_ms)));
+        assert_eq!(get(&mut sim, lane, key), None, "it is in another database");
+        loop {
+            let read = insist(&mut sim, lane, txn(&[Step::get(key)]), options);
+            let result = TxnReply::decode(&read.body).unwrap().results[0];
+            if result.outcome == Outcome::NotFound {
+                assert!(read.meta.server_time_ms >= expires_at_ms);
+                break;
+            }
+            assert!(read.meta.server_time_ms < expires_at_ms);
+            assert_eq!((result.value, read.meta.index), (Some(value), written.meta.index));
+            sim.run_for(Duration::from_millis(7));
+        }
+    }
+}
+
+#[test]
+fn a_prefix_deletion_goes_on_under_the_next_leader_with_an_exact_count() {
+    let (mut sim, lane, shard, leader) = cluster(3);
+    let keys: Vec<_> = keys_of(shard).take(300).collect();
+    multi_put(
+        &mut sim,
+        lane,
+        &keys.iter().map(|key| (&key[..], &b"v"[..])).collect::<Vec<_>>(),
+    );
+    let (prefix, limit) = (&b"key-1"[..], 40);
+    let (mut count, mut next, mut seq) = (0, Some(0), 0);
+    while let Some(cursor) = next {
+        seq += 1;
+        let step = Operation::DeletePrefix(DeletePrefix {
+            shard,
+            dry_run: false,
+            limit,
+            cursor,
+            prefix,
+        });
+        if seq == 3 {
+            sim.cut(&[Host::Node(leader)], &[Host::Node(0)]);
+            assert_eq!(status(&call_with(&mut sim, lane, step, numbered(seq))), Status::InDoubt);
+            sim.kill(leader, Kill::Power);
+            sim.heal();
+        }
+        let deleted = Deleted::decode(&insist(&mut sim, lane, step, numbered(seq)).body).unwrap();
+        (count, next) = (count + deleted.count as usize, deleted.next);
+    }
+    assert_eq!(
+        (count, seq),
+        (keys.iter().filter(|key| key.starts_with(prefix)).count(), 8)
+    );
+    for key in &keys {
+        assert_eq!(get(&mut sim, lane, key).is_none(), key.starts_with(prefix));
+    }
+}
+
+#[test]
+fn the_oldest_key_survives_a_transaction_that_compares_it_and_needs_room() {
+    let shard = ShardConfig {
+        max_records: Some(3),
+        ..ShardConfig::default()
+    };
+    let (mut sim, lane) = one_node(
+        4,
+        &NodeSetup {
+            shards: 1,
+            shard,
+            ..NodeSetup::default()
+        },
+    );
+    for key in [&b"{t}old"[..], b"second", b"third"] {
+        put(&mut sim, lane, key, b"v");
+    }
+    let guarded = build(&Program {
+        compares: &[Compare {
+            key: b"{t}old",
+            test: Test::Present,
+        }],
+        then: &[Step::put(b"{t}new", b"v")],
+        ..Program::default()
+    });
+    call(&mut sim, lane, guarded);
+    let held = [&b"{t}old"[..], b"{t}new", b"second"].map(|key| get(&mut sim, lane, key).is_some());
+    assert_eq!(held, [true, true, false]);
+}
+
+#[test]
+fn transactions_wait_until_every_node_is_known_to_support_them() {
+    let mut sim = Sim::new(5, generation_sim::Weather::default());
+    sim.node(&setup());
+    let client = sim.client(generation_quic::Limits::default());
+    let lane = lane(&mut sim, client, 0);
+    let response = call(&mut sim, lane, txn(&[Step::put(b"k", b"v")]));
+    assert_eq!(status(&response), Status::Busy);
+    assert!(response.message.unwrap().contains("every node runs this release"));
+}
+
+#[test]
+fn banks_and_locks_hold_under_fixed_seeds() {
+    for name in ["bank", "locks"] {
+        let scenario = Scenario::of_name(name).unwrap();
+        for seed in 4..6 {
+            let run = run(scenario, seed, &Omission::default());
+            assert_eq!(
+                run.violations,
+                [],
+                "{}",
+                replay_line(scenario, seed, &Omission::default())
+            );
+            assert!(run.judged["transactions"] > 0);
+        }
+    }
+}
