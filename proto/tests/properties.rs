@@ -35,6 +35,7 @@ struct Owned {
 }
 
 impl Owned {
+    #[expect(clippy::too_many_lines, reason = "one arm for each opcode")]
     fn with<T>(&self, take: impl FnOnce(&Request<'_>) -> T) -> T {
         let mut buffer = BytesMut::new();
         let (key, value) = (&self.key[..], &self.value[..]);

@@ -74,7 +74,7 @@ fn a_retried_incr_counts_once_and_takes_no_position() {
             Reply::SessionExpired,
             Reply::SessionOpened,
             first.clone(),
-            first,
+            first.clone(),
             second
         ]
     );
