@@ -6,10 +6,11 @@
 //! first block, count, two ignored), `sized` (lines of time, key, size; the size is ignored). The cache holds 1, 5, 10 and 20 % of
 //! the trace's distinct keys. `engine lru` and `engine s3-fifo` are the engine itself; the others are plain simulations.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io::Read;
 
 use generation_benches::engine::{Random, key};
+use generation_benches::trace::{parse, renumber};
 use generation_engine::{Command, Condition, Policy, Shard, ShardConfig, Victim};
 
 #[global_allocator]
@@ -73,39 +74,6 @@ fn main() {
             ratios[6] - best
         );
     }
-}
-
-fn parse(format: &str, input: &[u8]) -> Option<Vec<u64>> {
-    let lines = || {
-        input
-            .split(|&byte| byte == b'\n')
-            .map(|line| String::from_utf8_lossy(line).into_owned())
-    };
-    let field = |line: &str, at: usize| line.split_whitespace().nth(at)?.parse::<u64>().ok();
-    Some(match format {
-        "u32be" => input
-            .chunks_exact(4)
-            .map(|key| u64::from(u32::from_be_bytes([key[0], key[1], key[2], key[3]])))
-            .collect(),
-        "lines" => lines().filter_map(|line| field(&line, 0)).collect(),
-        "sized" => lines().filter_map(|line| field(&line, 1)).collect(),
-        "blocks" => lines()
-            .filter_map(|line| Some((field(&line, 0)?, field(&line, 1)?)))
-            .flat_map(|(first, count)| first..first + count)
-            .collect(),
-        _ => return None,
-    })
-}
-
-/// Keys from zero on, in order of first appearance.
-fn renumber(raw: &[u64]) -> Vec<u32> {
-    let mut numbers = BTreeMap::new();
-    raw.iter()
-        .map(|&key| {
-            let next = numbers.len() as u32;
-            *numbers.entry(key).or_insert(next)
-        })
-        .collect()
 }
 
 /// The engine as its leader runs it: a miss inserts, preceded by the victim it needs.

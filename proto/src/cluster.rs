@@ -11,6 +11,9 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 use crate::limits::MAX_NAME_LEN;
 use crate::wire::{take, take_bytes};
 
+/// Marks a [`Verb::Decommission`] that is only checked. From protocol 1.10.
+pub const DRY_RUN: u64 = 1;
+
 /// What is asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
@@ -30,7 +33,8 @@ pub enum Verb {
     Drain = 6,
     /// Has it lead again: u64 node.
     Resume = 7,
-    /// Has a node's replicas move away, and then the node leave: u64 node.
+    /// Has a node's replicas move away, and then the node leave: u64 node. With u64 [`DRY_RUN`] behind it nothing changes, and the reply
+    /// is u64 bytes stored in the cluster and u64 bytes that would be evicted.
     Decommission = 8,
     /// Has another node's replicas come in the place of a dead one's, without waiting: u64 dead node, u64 node or 0 for any.
     Replace = 9,

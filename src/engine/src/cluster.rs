@@ -19,6 +19,7 @@
 
 mod leaders;
 mod load;
+pub mod memory;
 mod observed;
 pub mod placement;
 pub mod planner;

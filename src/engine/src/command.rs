@@ -67,6 +67,18 @@ pub enum Command<'a> {
     },
 }
 
+impl Command<'_> {
+    /// What it adds to a shard at most, by [`crate::cost`].
+    #[inline]
+    pub fn max_cost(&self) -> u64 {
+        match self {
+            Self::Put { key, value, .. } => crate::cost(key.len(), value.len()),
+            Self::Incr { key, .. } => crate::cost(key.len(), crate::shard::MAX_COUNTER_LEN),
+            _ => 0,
+        }
+    }
+}
+
 /// What a command did. A function of the log alone: every replica gives the same.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {

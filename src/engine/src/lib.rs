@@ -43,6 +43,7 @@ mod version;
 
 pub mod atomic;
 pub mod batch;
+pub mod budget;
 pub mod cluster;
 mod codec;
 pub mod journal;

@@ -2,7 +2,7 @@
 //!
 //! # Encoding
 //! One little-endian u64 per [`Key`], in the order of [`Key::ALL`]; 0 means not set. The policy is 1 for `lru`, 2 for `s3-fifo` and 3 for
-//! `no-evict`. Budgets are per shard, and a record limit of `u64::MAX` means none.
+//! `no-evict`. Budgets are per shard (the even share that it starts with), and a record limit of `u64::MAX` means none.
 
 use std::ops::RangeInclusive;
 
@@ -162,6 +162,11 @@ impl Settings {
         Some(self.0[key as usize]).filter(|value| *value != 0)
     }
 
+    /// The eviction policy, if it is set.
+    pub fn policy(&self) -> Option<Policy> {
+        self.get(Key::Policy).and_then(policy).map(|(policy, _)| policy)
+    }
+
     /// The same settings with `key` set to `value`; 0 unsets it.
     #[must_use]
     pub const fn with(mut self, key: Key, value: u64) -> Self {
@@ -199,10 +204,7 @@ impl Settings {
             .get(Key::MaxRecords)
             .map(|limit| (limit != UNLIMITED).then_some(limit));
         Configuration {
-            policy: self
-                .get(Key::Policy)
-                .and_then(policy)
-                .map_or(configuration.policy, |(policy, _)| policy),
+            policy: self.policy().unwrap_or(configuration.policy),
             budget_bytes: self.get(Key::Budget).unwrap_or(configuration.budget_bytes),
             max_records: max_records.unwrap_or(configuration.max_records),
             sessions: SessionLimits {

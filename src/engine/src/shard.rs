@@ -106,7 +106,7 @@ pub struct Shard {
 }
 
 /// What a counter written by `Incr` may take, in bytes: the digits of the smallest `i64`.
-const MAX_COUNTER_LEN: usize = 20;
+pub(crate) const MAX_COUNTER_LEN: usize = 20;
 
 /// How often victims are looked for with what commands need exactly, before what they need at most is made room for.
 const ROUNDS: usize = 4;
@@ -739,6 +739,17 @@ impl Shard {
             self.config.policy = policy;
             self.store.set_policy(policy);
         }
+    }
+
+    /// The sum of [`Shard::cost`] over its entries.
+    #[inline]
+    pub fn used_bytes(&self) -> u64 {
+        self.store.used_bytes()
+    }
+
+    /// See [`Store::coldest`].
+    pub(crate) fn coldest(&mut self, ends_generation: bool) -> crate::store::Coldest {
+        self.store.coldest(ends_generation)
     }
 
     /// The configuration in force.

@@ -11,7 +11,10 @@
 //! Invariants ([`Store::check`]): every live slot is in the index once and in the one list its flags name; the offered entries of a list are
 //! its oldest; without a snapshot under way all entries have the store's parity.
 
+mod coldest;
 mod recency;
+
+pub(crate) use coldest::Coldest;
 
 use crate::arena::{NEVER, NIL, Ref, Slots};
 use crate::census::Census;
@@ -61,11 +64,13 @@ pub(crate) const LEVELS: usize = SnapshotEntry::HOTTEST as usize + 1;
 const MOVES_PER_WRITE: usize = 4;
 
 /// Strict LRU's approximate ages, for snapshots: entries carry the number (modulo 8) of the generation that last used them, and a
-/// generation is over when a quarter of all entries have been used in it.
+/// generation is over when a quarter of all entries have been used in it, provided that the next number is free.
 #[derive(Debug, Default)]
 struct Age {
     generation: u8,
     used: u64,
+    /// Generations so far.
+    count: u64,
 }
 
 /// How far a list has been fetched ahead of the choice of victims. A list can be followed only as fast as memory answers, a miss an
@@ -173,7 +178,10 @@ impl Store {
         self.ghost = Ghost::default();
         self.readmits = false;
         self.full_bytes = 0;
-        self.age = Age::default();
+        self.age = Age {
+            count: self.age.count,
+            ..Age::default()
+        };
     }
 
     #[inline]
@@ -732,10 +740,7 @@ impl Store {
     fn count_use(&mut self) {
         self.age.used += 1;
         if self.age.used > self.len() / 4 {
-            self.age = Age {
-                generation: (self.age.generation + 1) % LEVELS as u8,
-                used: 0,
-            };
+            self.end_generation();
         }
     }
 

@@ -1,6 +1,7 @@
 //! What the nodes decide together: the controller, the agreed format and settings, leader placement, and the quiescing of idle groups.
 
 pub(crate) mod agreement;
+pub(crate) mod budgets;
 pub(crate) mod controller;
 pub(crate) mod leadership;
 pub(crate) mod quiescer;

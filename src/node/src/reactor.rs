@@ -319,6 +319,7 @@ impl<E: Env> Core<E> {
         self.service.stats().add_driver(&driver.stats(), driver.connections());
         self.service.stats().allocations = self.env.allocations();
         self.service.turn(moment);
+        self.service.balance(moment);
         let control = self.control.as_ref();
         if control.is_some_and(|control| control.context().ready.take_leader_change()) {
             self.service.publish_shards();

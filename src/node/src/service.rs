@@ -21,6 +21,7 @@ mod admission;
 mod announcer;
 mod atomic;
 mod batcher;
+mod budgets;
 mod channels;
 mod clients;
 mod counters;
@@ -52,6 +53,7 @@ use self::access::Access;
 use self::admin::Admin;
 use self::admission::Admission;
 use self::batcher::Batcher;
+use self::budgets::Budgets;
 pub(crate) use self::channels::{Channel, Channels};
 use self::clients::Clients;
 pub(crate) use self::clients::{ClientId, Closing, Frontend};
@@ -114,6 +116,7 @@ pub(crate) struct Service<D: Disk> {
     admission: Admission,
     router: Router,
     batcher: Batcher<'static>,
+    budgets: Budgets,
     shards: LocalShards<D>,
     replies: Replies,
     /// `None` on a node without Raft groups.
@@ -255,7 +258,9 @@ impl<D: Disk> Service<D> {
             let channel = replies.channels_mut().open(client, Frontend::Forwarder);
             Forwarder::new(context, peers.clone(), channel, mailbox)
         });
+        let shared = context.as_ref().map(|context| Rc::clone(&context.agreement.budgets));
         Self {
+            budgets: Budgets::new(config, core, peers.clone(), shared),
             limits: config.limits,
             node_limits: config.node_limits.clone(),
             eviction_policy: match config.shard.policy {
@@ -337,7 +342,9 @@ impl<D: Disk> Service<D> {
         batcher.prefetch(&self.shards);
         let mut executor = executor!(self, moment);
         self.batcher = batcher.drain(|shard, batch| {
-            executor.execute(shard, self.shards.member_mut(shard), batch);
+            let member = self.shards.member_mut(shard);
+            self.budgets.admit(shard, member, batch, executor.replies, moment.now);
+            executor.execute(shard, member, batch);
             self.shards.occupy(shard);
         });
         self.shards.flush(moment.now, &moment.clock);
@@ -346,11 +353,43 @@ impl<D: Disk> Service<D> {
         self.forward(moment.now, Forwarder::has_work, Forwarder::advance);
     }
 
+    /// Advances the shards' budgets, and executes the writes that have waited for a loan.
+    #[inline]
+    pub(crate) fn balance(&mut self, moment: Moment) {
+        if self.budgets.is_due(moment.now) {
+            self.advance_budgets(moment);
+        }
+    }
+
+    fn advance_budgets(&mut self, moment: Moment) {
+        let released = self.budgets.advance(&mut budgets::Context {
+            moment,
+            shards: &mut self.shards,
+            replies: &mut self.replies,
+            router: &self.router,
+        });
+        for (shard, held) in &released {
+            let (mut batch, member) = (held.batch(), self.shards.member_mut(*shard));
+            self.budgets
+                .refuse_oversized(*shard, member, &mut batch, &mut self.replies);
+            executor!(self, moment).execute(*shard, member, &mut batch);
+            // The shard has left this core.
+            for (origin, _) in batch.operations.drain(..) {
+                self.replies.moving(origin);
+            }
+            self.shards.occupy(*shard);
+        }
+        if !released.is_empty() {
+            self.shards.flush(moment.now, &moment.clock);
+        }
+    }
+
     /// Whether another turn must follow at once.
     pub(crate) fn has_backlog(&self) -> bool {
         let forwarder = self.forwarder.as_ref();
         !self.inbox.requests().is_empty()
             || self.clients.has_closing()
+            || self.budgets.has_backlog()
             || forwarder.is_some_and(|forwarder| forwarder.has_work(&self.replies))
     }
 
@@ -363,6 +402,7 @@ impl<D: Disk> Service<D> {
             }
             MeshMessage::Replies(replies) => self.replies.answered(core, replies),
             MeshMessage::Shards(views) => views.into_iter().for_each(|view| self.map.update(view)),
+            MeshMessage::Budget(mail) => self.budgets.receive(mail),
             MeshMessage::Hints(hints) => self.set_hints(&hints),
             MeshMessage::Watch(request) => {
                 if let Ok(decoded) = Request::decode(&request.frame, &self.limits)

@@ -1,5 +1,6 @@
 //! One shard on this core, standalone or replicated: planning and proposing its log entries, and moving it to another core.
 
+pub(crate) mod allotment;
 pub(crate) mod assignment;
 pub(crate) mod balancer;
 pub(crate) mod confirmer;

@@ -394,6 +394,17 @@ pub enum Event {
         /// Bytes allowed.
         budget: u64,
     },
+    /// The sum of the newest committed budgets of the shards on a node.
+    Budgets {
+        /// When.
+        at: u64,
+        /// The node.
+        node: u32,
+        /// The sum, in bytes.
+        allotted: u64,
+        /// The node's budget.
+        budget: u64,
+    },
     /// Something was done to the cluster.
     Fault {
         /// When.
@@ -420,6 +431,7 @@ impl Event {
             | Self::Replica { at, .. }
             | Self::Told { at, .. }
             | Self::Memory { at, .. }
+            | Self::Budgets { at, .. }
             | Self::Fault { at, .. }
             | Self::Calm { at } => *at,
         }

@@ -36,6 +36,8 @@ pub(crate) struct Seen {
     hash: u128,
     used: u64,
     budget: u64,
+    /// The nodes of its group's voters and learners.
+    members: Vec<u64>,
     /// Its group has too few voters to have acknowledged anything. When its founder is lost, another begins in its place.
     is_forming: bool,
 }
@@ -70,6 +72,7 @@ impl Seen {
             hash: status.state_hash,
             used: memory.used_bytes,
             budget: memory.budget_bytes,
+            members: replica.members().all.values().map(|place| place.node).collect(),
             is_forming: replica.voters() < least_voters,
         }
     }
@@ -120,6 +123,10 @@ impl Seen {
 pub(crate) struct Observer {
     next: Duration,
     seen: BTreeMap<(usize, u16), Seen>,
+    /// By shard: the state that has applied the most.
+    newest: BTreeMap<u16, Seen>,
+    /// By node: the sum of its shards' budgets that was noted last.
+    allotted: BTreeMap<usize, u64>,
 }
 
 impl Observer {
@@ -139,6 +146,9 @@ impl Observer {
                 self.note(seen, clients);
             }
         }
+        for node in 0..nodes {
+            self.note_budgets(sim, node, clients);
+        }
         // Nodes that are alone have no replicas, and others have started within this.
         self.next = elapsed + if any { LOOK } else { 10 * LOOK };
         if any {
@@ -146,7 +156,29 @@ impl Observer {
         }
     }
 
+    /// A shard that was never written holds nothing, and has no budget in its log.
+    fn note_budgets(&mut self, sim: &Sim, node: usize, clients: &mut dyn Clients) {
+        let is_held = |seen: &&Seen| seen.time_ms > 0 && seen.members.contains(&(node as u64 + 1));
+        let allotted = self.newest.values().filter(is_held).map(|seen| seen.budget).sum();
+        if self.allotted.insert(node, allotted).unwrap_or(0) != allotted {
+            clients.note(Event::Budgets {
+                at: sim.elapsed().as_nanos() as u64,
+                node: node as u32,
+                allotted,
+                budget: sim.memory_budget(node),
+            });
+        }
+    }
+
     fn note(&mut self, seen: Seen, clients: &mut dyn Clients) {
+        let rank = |seen: &Seen| (seen.epoch, seen.applied, seen.leads);
+        if self
+            .newest
+            .get(&seen.shard)
+            .is_none_or(|known| rank(known) <= rank(&seen))
+        {
+            self.newest.insert(seen.shard, seen.clone());
+        }
         // Or it died before it had said anything of what it knows.
         if seen.is_forming || (seen.term == 0 && seen.applied > 0) {
             return;

@@ -1,5 +1,6 @@
 //! What is run: a cluster, what its clients do, and what is done to it, all drawn from the seed.
 
+mod budgets;
 mod cluster;
 mod forwarded;
 mod group;
@@ -87,6 +88,8 @@ pub const SCENARIOS: &[Scenario] = &[
     forwarded::DOUBTS,
     transactions::BANK,
     transactions::LOCKS,
+    budgets::FIXED,
+    budgets::MANAGED,
 ];
 
 impl Scenario {

@@ -276,7 +276,7 @@ impl Sim {
                             controllers.borrow_mut().insert(node, controller.clone());
                         }
                         relocators.borrow_mut()[node].extend(core.relocator().cloned());
-                        core.run().await;
+                        Box::pin(core.run()).await;
                     }
                     // It was asked to while it started.
                     Err(StartError::Stopped) => {}
@@ -452,6 +452,12 @@ impl Sim {
             all.map(move |(shard, replica)| Seen::new(at, node, start, (core, shard), &replica, least_voters))
         };
         (0..).zip(&replicas[node]).flat_map(of_core).collect()
+    }
+
+    /// The memory budget that a node was set up with, in bytes.
+    pub(crate) fn memory_budget(&self, node: usize) -> u64 {
+        let setup = self.setups[node].as_ref();
+        setup.map_or(0, |setup| setup.shard.budget_bytes.saturating_mul(setup.shards.into()))
     }
 
     /// What replicas were when their nodes died, since this was asked last.

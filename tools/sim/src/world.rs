@@ -278,6 +278,7 @@ impl World {
             MeshMessage::Relocation(_) => (17, 0),
             MeshMessage::Failed => (18, 0),
             MeshMessage::Agreed(_) => (19, 0),
+            MeshMessage::Budget(_) => (20, 0),
         };
         self.note(&[u64::from(from), u64::from(to), kind, size as u64]);
     }

@@ -1,9 +1,12 @@
-//! Whether the entries of a restore fit the cluster, shard by shard and by the engine's own accounting.
+//! Whether the entries of a restore fit the cluster, node by node and by the engine's own accounting.
 
 use generation_client::Client;
 use generation_engine::PINNED_SHARE;
+use generation_engine::budget::MIN_SHARE;
+use generation_engine::format;
 use generation_engine::settings::Key;
 use generation_proto::SlotTable;
+use generation_proto::map::NodeState;
 
 use super::databases::{occupied, slot_table};
 use super::{Existing, RestoreOptions};
@@ -107,7 +110,8 @@ impl Demand {
         };
         let evicts = target.iter().all(evicts);
         let mut freed = Loads::new(client)?;
-        if self.excess(target, &freed).is_none() {
+        let nodes = Node::all(client).await;
+        if self.excess(target, &nodes, &freed).is_none() {
             return Ok(false);
         }
         // It takes another pass to count what the restore deletes or overwrites, so that is done only if it matters.
@@ -116,7 +120,7 @@ impl Demand {
             Existing::Replace if !options.prefix.is_empty() => freed.add_existing(client, options).await?,
             Existing::Replace | Existing::Refuse => freed.shards = target.iter().map(Load::of).collect(),
         }
-        let Some(excess) = self.excess(target, &freed) else {
+        let Some(excess) = self.excess(target, &nodes, &freed) else {
             return Ok(false);
         };
         if options.allow_eviction && evicts {
@@ -150,8 +154,35 @@ impl Demand {
         Ok(())
     }
 
-    /// Describes the limit that the fullest shard would exceed, if any.
-    fn excess(&self, target: &[Shard], freed: &Loads) -> Option<String> {
+    /// Describes the node whose budget would be exceeded most, if any.
+    fn excess_of_nodes(&self, target: &[Shard], nodes: &[Node], freed: &Loads) -> Option<String> {
+        let over = nodes.iter().filter_map(|node| {
+            let least = node.budget_bytes / node.shards.len().max(1) as u64 / MIN_SHARE;
+            let of_shard = |&number: &usize| {
+                let kept = target[number].used_bytes.saturating_sub(freed.shards[number].bytes);
+                least.max(kept + self.incoming.shards[number].bytes)
+            };
+            let held: u64 = node.shards.iter().map(of_shard).sum();
+            // Shards do not lend each other the very last of a node's budget.
+            let needed = held + if node.shards.len() > 1 { held / 32 } else { 0 };
+            let is_written = node
+                .shards
+                .iter()
+                .any(|&number| self.incoming.shards[number].records > 0);
+            (is_written && needed > node.budget_bytes)
+                .then(|| (needed - node.budget_bytes, held, node.id, node.budget_bytes))
+        });
+        let (lack, held, node, budget) = over.max()?;
+        Some(format!(
+            "node {node} would hold {held} bytes. Raise `{}` from {} to at least {}",
+            Key::Budget.name(),
+            Key::Budget.display(budget, 1),
+            Key::Budget.display((budget + lack).next_multiple_of(1 << 20), 1),
+        ))
+    }
+
+    /// Describes the limit that the fullest node or shard would exceed, if any.
+    fn excess(&self, target: &[Shard], nodes: &[Node], freed: &Loads) -> Option<String> {
         let count = target.len() as u16;
         let of_key = |key: Key, unit: &str, amount: fn(Load) -> u64| {
             let over = target.iter().enumerate().filter_map(|(number, shard)| {
@@ -169,8 +200,56 @@ impl Demand {
                 key.display(needed.next_multiple_of(step), count),
             ))
         };
-        of_key(Key::Budget, "bytes", |load| load.bytes)
-            .or_else(|| of_key(Key::MaxRecords, "entries", |load| load.records))
+        let of_bytes = match nodes {
+            [] => of_key(Key::Budget, "bytes", |load| load.bytes),
+            _ => self.excess_of_nodes(target, nodes, freed),
+        };
+        of_bytes.or_else(|| of_key(Key::MaxRecords, "entries", |load| load.records))
+    }
+}
+
+/// A node whose shards share its budget.
+#[derive(Debug)]
+struct Node {
+    id: u64,
+    budget_bytes: u64,
+    shards: Vec<usize>,
+}
+
+impl Node {
+    /// The nodes that answer; none if each shard still has a fixed share.
+    async fn all(client: &Client) -> Vec<Self> {
+        let map = client.known_map();
+        let mut nodes = Vec::new();
+        for node in map.nodes.iter().filter(|node| node.state != NodeState::Down) {
+            let Ok(counters) = client.stats_of(node.id).await else {
+                continue;
+            };
+            let get = |name| {
+                counters
+                    .stats
+                    .iter()
+                    .find(|(key, _)| key == name)
+                    .map(|(_, value)| *value)
+            };
+            let is_shared = get("node.format").is_none_or(|in_use| in_use >= format::ATOMIC.into());
+            let is_held = |number: &usize| {
+                map.shards[*number]
+                    .replicas
+                    .iter()
+                    .any(|replica| replica.node == node.id)
+            };
+            nodes.extend(
+                get("node.memory_budget_bytes")
+                    .filter(|_| is_shared)
+                    .map(|budget_bytes| Self {
+                        id: node.id,
+                        budget_bytes,
+                        shards: (0..map.shards.len()).filter(is_held).collect(),
+                    }),
+            );
+        }
+        nodes
     }
 }
 

@@ -171,7 +171,7 @@ pub enum Rejected {
     Overflow,
     /// The shard's budget is used up and nothing may be evicted.
     #[error(
-        "the shard is out of memory or entries and its policy is no-evict: delete entries, or raise the cluster's `memory.budget` or `memory.max_records`"
+        "the shard is out of memory or entries, and nothing may be evicted (the policy is no-evict, or pinned entries are at their limit): delete entries, or raise the cluster's `memory.budget` or `memory.max_records`"
     )]
     OutOfMemory,
     /// The key is empty.

@@ -34,6 +34,8 @@ pub struct NodeSeen {
     pub used_bytes: u64,
     /// Bytes that they may take; 0 where that is not known, or not limited.
     pub limit_bytes: u64,
+    /// The memory budget in its configuration file; 0 where that is not known.
+    pub file_budget_bytes: u64,
     /// Version of the newest record that it has said it keeps; 0 where it has said nothing lately.
     pub records: u64,
     /// Whether it has been behind on the records for seconds without progress, as happens when its disk is full.
@@ -60,6 +62,8 @@ pub struct GroupSeen {
     pub silent: BTreeSet<u64>,
     /// Bytes of a replica, roughly; 0: next to none.
     pub bytes: u64,
+    /// Of those, the pinned entries.
+    pub pinned_bytes: u64,
     /// Operations that its leader serves a second; `None` before it has measured for long enough, and while that changes.
     pub load: Option<u64>,
 }

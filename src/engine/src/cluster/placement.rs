@@ -4,7 +4,7 @@
 //! 1. As many replicas as the replication factor says, or as there are nodes: with no more nodes than that, all hold everything.
 //! 2. **Zones**: at most half of a shard's replicas, rounded down, in one zone, so that no zone takes a majority with it; where
 //!    zones are too few or too small for that, as few in one as they allow. Nodes without a zone count as one zone.
-//! 3. **Fair shares**: replicas in proportion to cores, as even as the rules above allow (see [`shares`](super::shares)).
+//! 3. **Fair shares**: replicas in proportion to the nodes' memory budgets (to cores until those are recorded), as even as the rules above allow (see [`shares`](super::shares)).
 //! 4. Where all that leaves a choice, rendezvous hashing makes it.
 //!
 //! A layout is changed from what it is, by as few replicas as make it fair: a node that joins takes its share from the others, and

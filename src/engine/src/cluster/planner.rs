@@ -39,6 +39,7 @@ use rules::Rules;
 
 use super::leaders::{eased, homes};
 use super::load::{next_level, rate_of};
+use super::memory;
 use super::observed::{GroupSeen, Observed};
 use super::placement::controller_size;
 use super::preflight::form_again;
@@ -177,6 +178,11 @@ pub fn plan(cluster: &Cluster, seen: &Observed) -> Plan {
         );
         return plan;
     }
+    if let Some(step) = memory::record(cluster, seen) {
+        // Placement goes by the budgets, so they come first.
+        plan.steps.push(step);
+        return plan;
+    }
     let staying = cluster.nodes().filter(|node| node.state.keeps_replicas()).count();
     let mut budget = Budget::new(config);
 
@@ -309,7 +315,7 @@ impl Plan {
             // The newcomer that is lost must not keep its own successor waiting.
             let rest = budget.without(&group, report);
             let may_take = |node: u64, paced: bool| {
-                rules.has_room(&rest, node, report.bytes) && (!paced || rest.allows(leader, node))
+                rules.has_room(&rest, &shard.targets, node, report.bytes) && (!paced || rest.allows(leader, node))
             };
             match rules.redirect(&group, report, may_take) {
                 None => {}
@@ -334,7 +340,7 @@ impl Plan {
         let is_sound = needs.is_empty() && self.stuck.iter().all(|stuck| stuck.about == RecordKey::Controller);
         for (need, shard, leader, report) in needs {
             let group = Group::of(shard);
-            let has_room = |node: u64| rules.has_room(&budget, node, report.bytes);
+            let has_room = |node: u64| rules.has_room(&budget, &shard.targets, node, report.bytes);
             match rules.change(&group, report, need, |node, paced| {
                 has_room(node) && (!paced || budget.allows(leader, node))
             }) {
@@ -378,7 +384,7 @@ impl Plan {
             let Some((shard, leader, report)) = movable.get(&first.shard).copied() else {
                 break;
             };
-            if !rules.has_room(&budget, first.to, report.bytes) {
+            if !rules.has_room(&budget, &shard.targets, first.to, report.bytes) {
                 full.insert(first.to);
                 continue;
             }

@@ -8,17 +8,20 @@
 //! [`planner`](super::planner) does the rest.
 
 mod recovery;
+mod removal;
 mod settings;
 #[cfg(test)]
 mod tests;
 
 pub(super) use recovery::form_again;
 pub use recovery::{LOST_AFTER_MS, recover};
-pub use settings::{SETTINGS, Setting, set_config};
+pub use removal::{Removal, removal};
+pub use settings::{SETTINGS, Setting, node_budget_setting, set_config};
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
+use super::memory;
 use super::observed::Observed;
 use super::placement::Layout;
 use super::records::{Config, Node, NodeState, Record, RecordError};
@@ -103,6 +106,22 @@ pub enum Refusal {
         /// Bytes that the others could take.
         free: u64,
     },
+    /// Entries that cannot be evicted would not fit the other nodes.
+    #[error(
+        "without node {node}, {excess} bytes of entries that cannot be evicted would not fit: add a node, or memory, \
+         or delete entries first"
+    )]
+    DoesNotFit {
+        /// The node.
+        node: u64,
+        /// Bytes that would be left over.
+        excess: u64,
+    },
+    /// Nodes have no budgets of their own yet.
+    #[error(
+        "a node's own budget can be set once every node is up and runs this release: check that `format` is at least 5"
+    )]
+    NoNodeBudgets,
     /// A node that is to be replaced as dead answers.
     #[error("node {node} is alive: decommission it, which keeps full replication, or stop it first")]
     Alive {
@@ -369,9 +388,10 @@ pub fn decommission(cluster: &Cluster, seen: &Observed, node: u64) -> Result<Vec
     let promised = cluster.nodes().filter(|other| other.state == NodeState::Leaving);
     let promised = promised.fold(0_u64, |sum, other| sum.saturating_add(used_by(other.id)));
     let free = free_bytes(seen, &others).map(|free| free.saturating_sub(promised));
-    if let Some(free) = free.filter(|free| *free < used) {
+    if let Some(free) = free.filter(|free| *free < used && !memory::can_evict(cluster)) {
         return Err(Refusal::NoRoom { node, used, free });
     }
+    removal(cluster, seen, node)?;
     set_state(
         cluster,
         leaving,

@@ -4,7 +4,7 @@
 //! `count² / weight`: with equal weights that is the most even distribution there is, in the least maximum, the greatest minimum and
 //! everything between. It is reached when no *path* leads from a node to another that it would be better to hold one more:
 //! the first node gives a thing to a second, that one another thing to a third, and so on (Harvey, Ladner, Lovász and Tamir,
-//! *Semi-Matchings for Bipartite Graphs and Load Balancing*, 2006). Weights are cores and counts are small, so everything is exact
+//! *Semi-Matchings for Bipartite Graphs and Load Balancing*, 2006). Weights are cores or KiB and counts are small, so everything is exact
 //! in integers.
 
 use std::cmp::Ordering;

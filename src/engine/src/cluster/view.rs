@@ -194,6 +194,11 @@ impl Cluster {
         self.entries.get(&name_key(node)).map_or(0, |entry| entry.version)
     }
 
+    /// The value and the version of any record.
+    pub(super) fn raw_record(&self, key: &[u8]) -> Option<(&[u8], u64)> {
+        self.entries.get(key).map(|entry| (&entry.value[..], entry.version))
+    }
+
     /// Group 0; `None` before the cluster is founded.
     pub fn controller(&self) -> Option<&Controller> {
         self.controller.as_ref()

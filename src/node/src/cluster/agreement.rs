@@ -23,11 +23,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use generation_engine::batch::Configuration;
+use generation_engine::cluster::memory;
 use generation_engine::format;
 use generation_engine::settings::{Key, Settings};
 use generation_proto::peer::Refusal;
 use openraft_rt::AsyncRuntime as _;
 
+use crate::cluster::budgets::SharedBudgets;
 use crate::peers::{PeerError, PeerId, Peers};
 use crate::raft::runtime::Runtime;
 use crate::types::config::CoreConfig;
@@ -85,6 +87,8 @@ impl Announcement {
 #[derive(Debug)]
 pub(crate) struct Agreement {
     node: u64,
+    shards: u64,
+    pub(crate) budgets: Rc<SharedBudgets>,
     file: Settings,
     value_capacity: u64,
     agreed: Cell<Agreed>,
@@ -114,6 +118,8 @@ impl Agreement {
             .with(Key::SessionWindow, config.node_limits.session_window);
         Rc::new(Self {
             node: config.node,
+            shards: config.shards.into(),
+            budgets: Rc::default(),
             file,
             value_capacity: (entry_bytes as u64).saturating_sub(ENTRY_OVERHEAD_BYTES).max(max_value),
             agreed: Cell::new(Agreed {
@@ -149,7 +155,48 @@ impl Agreement {
         self.differing.get()
     }
 
-    /// How many bytes of entries this node may be given, if its file allows `by_file`. A node that ran with the cluster's budget follows
+    /// Whether shards borrow budget from each other.
+    pub(crate) fn shares_budgets(&self) -> bool {
+        self.get().format >= format::ATOMIC
+    }
+
+    /// The memory budget in this node's file, in bytes.
+    pub(crate) fn file_budget(&self) -> u64 {
+        self.whole_budget(&self.file).unwrap_or(0)
+    }
+
+    /// The memory budget that all files of a fixed node list have, if they agree.
+    pub(crate) fn decided_budget(&self) -> Option<u64> {
+        self.whole_budget(&self.get().decided)
+    }
+
+    /// The budget of a known file that `bytes` falls just short of, since not every byte is allotted; otherwise `bytes`.
+    pub(crate) fn nearest_file_budget(&self, bytes: u64) -> u64 {
+        let heard = self.heard.borrow();
+        let files = heard
+            .values()
+            .map(|announcement| announcement.file)
+            .chain([self.file, self.get().effective]);
+        let budgets = files.filter_map(|file| self.whole_budget(&file));
+        budgets
+            .filter(|budget| (bytes..=bytes.saturating_add(bytes / 16)).contains(budget))
+            .min()
+            .unwrap_or(bytes)
+    }
+
+    /// This node's memory budget in bytes, once shards borrow and it is known.
+    pub(crate) fn node_budget(&self, view: &View) -> Option<u64> {
+        match &view.cluster {
+            Some(cluster) => memory::budget_of(cluster, self.node),
+            None => self.decided_budget().or(self.budgets.announced_bytes.get()),
+        }
+    }
+
+    fn whole_budget(&self, settings: &Settings) -> Option<u64> {
+        Some(settings.get(Key::Budget)?.saturating_mul(self.shards))
+    }
+
+    /// Until budgets are recorded: how many bytes of entries this node may be given, if its file allows `by_file`. A node that ran with the cluster's budget follows
     /// a change of it, since no file can change without a restart.
     pub(crate) fn memory_limit(&self, by_file: u64) -> u64 {
         match (self.get().decided.get(Key::Budget), self.file.get(Key::Budget)) {
@@ -272,7 +319,10 @@ impl Agreement {
     pub(crate) fn compare(&self, in_shard: Option<Configuration>, view: &View) {
         let agreed = self.get();
         let in_shard = in_shard.as_ref().map_or_else(Settings::default, Settings::of_shard);
-        let cluster = agreed.decided.or(in_shard).or(agreed.effective);
+        let mut cluster = agreed.decided.or(in_shard).or(agreed.effective);
+        if self.shares_budgets() {
+            cluster = cluster.with(Key::Budget, self.node_budget(view).unwrap_or(0) / self.shards);
+        }
         let shards = view.targets.len() as u16;
         let mut differing = 0;
         for key in Key::ALL {
@@ -284,7 +334,12 @@ impl Agreement {
             }
             differing |= key.bit();
             if self.differing.get() & key.bit() == 0 {
-                let remedy = if view.managed {
+                let remedy = if view.managed && key == Key::Budget {
+                    format!(
+                        "correct the file, or run `generation cluster config set memory_budget VALUE --node {}`",
+                        self.node
+                    )
+                } else if view.managed {
                     format!(
                         "correct the file, or run `generation cluster config set {} VALUE`",
                         key.name()

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::cluster::agreement::{self, Agreement};
+use crate::cluster::budgets;
 use crate::cluster::controller::{self, Controller};
 use crate::cluster::quiescer::{self, Quiescer};
 use crate::env::Env;
@@ -171,6 +172,9 @@ impl<E: Env> Handler for PeerHandler<E> {
     }
 
     fn message(&self, from: PeerId, shard: u16, kind: u8, payload: Bytes) {
+        if (shard, kind) == (CONTROLLER, budgets::KIND) {
+            return self.agreement.budgets.receive(from.node, payload);
+        }
         if shard == CONTROLLER {
             return self.message_to_controller(from, kind, payload);
         }

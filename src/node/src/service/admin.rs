@@ -8,7 +8,10 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use generation_engine::cluster::preflight::Setting;
+use generation_engine::settings::Key;
 use generation_proto::Status;
+use generation_proto::cluster::{Verb, decode_setting};
 
 pub(super) use self::backup::{BackupContext, Backups};
 use super::replies::Replies;
@@ -54,6 +57,15 @@ impl<D: Disk> Admin<D> {
         fallback: Bytes,
     ) {
         let Some(controller) = shards.context().and_then(|context| context.controller.clone()) else {
+            if let (None, Question::Cluster(Verb::Configure)) = (shards.context(), question)
+                && let Some((name, value)) = decode_setting(&body)
+                && matches!(Setting::find(name), Ok(Setting::Shared(Key::Budget)))
+            {
+                return match shards.set_standalone_budget(value) {
+                    Ok(()) => replies.ok(origin, &[]),
+                    Err(message) => replies.refuse(origin, Status::InvalidArgument, &message),
+                };
+            }
             let message = "this node is standalone or has a static node list, so its cluster cannot be changed; for dynamic \
                  membership, set `cluster.id` without `cluster.nodes`";
             return replies.refuse(origin, Status::InvalidArgument, message);

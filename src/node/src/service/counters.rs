@@ -78,6 +78,7 @@ impl Counters {
         let core = self.core;
         let context = shards.context().cloned();
         let controller = context.as_ref().and_then(|context| context.controller.as_ref());
+        let node_budget = shards.node_budget();
         let members = shards.members_mut();
         let entries = members.iter().map(|member| match member {
             Member::Elsewhere => 0,
@@ -95,6 +96,7 @@ impl Counters {
             stats::encode_of_core(core, "replicas_rebuilt", rebuilt, out);
         }
         if core == 0 {
+            stats::encode_of_node("memory_budget_bytes", node_budget, out);
             stats::encode_of_node("clock_step_ms", self.clock_step_ms, out);
             if let Some(context) = &context {
                 stats::encode_of_node("format", context.agreement.get().format.into(), out);

@@ -14,6 +14,9 @@ const LEADERLESS_RETRY: Duration = Duration::from_millis(50);
 /// How long a client waits for the log to free memory.
 const MEMORY_RETRY: Duration = Duration::from_millis(50);
 
+/// How long a client waits for its shard to borrow budget.
+const LOAN_RETRY: Duration = Duration::from_millis(20);
+
 /// How long a client waits for sessions to expire.
 const CROWDED_RETRY: Duration = Duration::from_secs(10);
 
@@ -81,6 +84,16 @@ impl Replies {
     /// Refuses another core's request for a shard that this core does not own. Passing it on could make it circle.
     pub(super) fn moving(&mut self, origin: Origin) {
         self.refuse(origin, Status::Busy, "the shard is moving to another core of the node");
+    }
+
+    /// Refuses a write whose shard has yet to get the budget for it.
+    pub(super) fn awaiting_memory(&mut self, shard: u16, origin: Origin) {
+        self.retry_after(
+            shard,
+            origin,
+            LOAN_RETRY,
+            "the shard is waiting for memory from other shards",
+        );
     }
 
     /// Refuses a new low-priority session.

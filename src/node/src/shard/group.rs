@@ -18,6 +18,7 @@
 //!
 //! Not here: the kinds of request, and the encoding of replies.
 
+mod budget;
 mod settings;
 
 use std::cell::{Cell, LazyCell, RefCell};
@@ -50,6 +51,7 @@ pub(crate) use crate::raft::transport::PeerReplica as Replica;
 use crate::raft::transport::PeerTransport;
 use crate::raft::types::ReplicaId;
 use crate::raft::wire::{self, kind};
+use crate::shard::allotment::Allotment;
 use crate::shard::assignment::Assignment;
 use crate::shard::confirmer::{Confirmed, Confirmer, Reads};
 use crate::shard::linger::Linger;
@@ -290,7 +292,10 @@ pub(crate) struct Group<D: Disk> {
     hints: Hints,
     /// The replica whose leader changes are reported to the reactor.
     watched: Option<ReplicaId>,
-    agreement: Rc<Agreement>,
+    pub(crate) agreement: Rc<Agreement>,
+    /// The change of the budget, and the replica and the term that it belongs to.
+    pub(crate) allotment: Allotment,
+    allotted: Option<(ReplicaId, u64)>,
     /// The replica and the term in which an adjustment is under way.
     adjusting: Option<(ReplicaId, u64)>,
     pub(crate) clock: ShardClock,
@@ -387,6 +392,8 @@ impl<D: Disk> Group<D> {
             hints: Rc::clone(&context.hints),
             watched: None,
             agreement: Rc::clone(&context.agreement),
+            allotment: Allotment::default(),
+            allotted: None,
             adjusting: None,
             clock: ShardClock::default(),
             index_offset: 0,

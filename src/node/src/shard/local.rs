@@ -1,10 +1,14 @@
 //! The shards of one core, and which of them have requests waiting. A turn costs nothing for the others.
 
+mod budget;
+
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Instant;
 
 use generation_engine::Shard;
 use generation_engine::session::SessionTable;
+use generation_engine::settings::Key;
 
 use super::group::{Group, GroupContext};
 use super::standalone::Standalone;
@@ -88,6 +92,8 @@ pub(crate) struct LocalShards<D: Disk> {
     occupied: Vec<u16>,
     /// The epoch of standalone shards.
     epoch: u32,
+    /// A standalone node's budget, divided by the number of shards. Only core 0 learns of a change.
+    standalone_share: Cell<u64>,
     context: Option<Rc<GroupContext<D>>>,
 }
 
@@ -107,12 +113,47 @@ impl<D: Disk> LocalShards<D> {
             members: (0..config.shards).map(member).collect(),
             occupied: Vec::new(),
             epoch: config.epoch,
+            standalone_share: Cell::new(config.shard.budget_bytes),
             context,
         }
     }
 
     pub(crate) fn context(&self) -> Option<&Rc<GroupContext<D>>> {
         self.context.as_ref()
+    }
+
+    /// The budget that this node's replicas share, in bytes.
+    pub(crate) fn node_budget(&self) -> u64 {
+        let Some(context) = &self.context else {
+            return self.standalone_share.get().saturating_mul(self.members.len() as u64);
+        };
+        let agreement = &context.agreement;
+        context
+            .views
+            .with(|view| agreement.node_budget(view))
+            .unwrap_or_else(|| agreement.file_budget())
+    }
+
+    /// The `memory_budget` setting divided by the number of shards, for a shard whose budget is `own_bytes`.
+    pub(crate) fn even_share(&self, own_bytes: u64) -> u64 {
+        let Some(context) = &self.context else {
+            return self.standalone_share.get();
+        };
+        let agreed = context.agreement.get();
+        let settings = if context.agreement.shares_budgets() {
+            agreed.effective
+        } else {
+            agreed.decided
+        };
+        settings.get(Key::Budget).unwrap_or(own_bytes)
+    }
+
+    /// Changes a standalone node's budget until it stops. The error is for the administrator.
+    pub(crate) fn set_standalone_budget(&self, text: &str) -> Result<(), String> {
+        let share = Key::Budget.parse(text, self.members.len() as u16);
+        self.standalone_share
+            .set(share.map_err(|expected| format!("invalid value {text:?} for memory_budget: expected {expected}"))?);
+        Ok(())
     }
 
     pub(crate) fn epoch(&self) -> u32 {

@@ -142,6 +142,8 @@ pub struct Proposer<K> {
     held: bool,
     /// Eviction is suspended.
     spares_all: bool,
+    /// A budget that is in the log or about to be, and not applied yet.
+    expected_budget: Option<u64>,
     led: bool,
     /// An entry that may contain evictions was abandoned. Its victims would stay marked as offered, and never be evicted.
     gave_up: bool,
@@ -169,6 +171,7 @@ impl<K> Proposer<K> {
             entry_bytes: usize::MAX,
             held: false,
             spares_all: false,
+            expected_budget: None,
             led: false,
             gave_up: false,
         }
@@ -203,6 +206,16 @@ impl<K> Proposer<K> {
     /// Stops or resumes choosing victims, whatever the applied policy says.
     pub(crate) fn suspend_eviction(&mut self, is_suspended: bool) {
         self.spares_all = is_suspended;
+    }
+
+    /// Has evictions planned for a budget that is not applied yet, if it is lower.
+    pub(crate) fn expect_budget(&mut self, budget_bytes: Option<u64>) {
+        self.expected_budget = budget_bytes;
+    }
+
+    /// What this leader's unapplied writes may add.
+    pub(crate) fn pending_bytes(&self) -> u64 {
+        self.bytes
     }
 
     /// Whether the backlog is too large to accept more writes.
@@ -604,22 +617,28 @@ impl<K> Proposer<K> {
         growth
     }
 
-    /// The growth of the unapplied writes of this leader and of earlier ones.
+    /// The growth of the unapplied writes of this leader and of earlier ones, and what unapplied cuts take off the budget.
     fn pending<D: Disk, T: Transport>(&self, replica: &Replica<D, T>) -> Growth {
         let inherited = replica.inherited();
         replica.machine().with(|machine| {
             let mut pending = (self.bytes, self.records);
+            let applied = machine.shard().config().budget_bytes;
+            let mut lowest = self.expected_budget.map_or(applied, |budget| budget.min(applied));
             for batch in inherited.iter().filter_map(|commands| Batch::parse(&commands.0).ok()) {
                 for operation in batch.operations() {
                     let growth = match &operation {
                         Operation::Command { command, .. } => machine.shard().growth(command),
                         Operation::Atomic(atomic) => machine.shard().atomic_growth(atomic),
+                        Operation::Configure(configuration) => {
+                            lowest = lowest.min(configuration.budget_bytes);
+                            (0, 0)
+                        }
                         _ => (0, 0),
                     };
                     pending = sum(pending, growth);
                 }
             }
-            pending
+            sum(pending, (applied - lowest, 0))
         })
     }
 

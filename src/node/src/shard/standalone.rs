@@ -10,6 +10,7 @@ use generation_engine::machine::{Machine, Reply};
 use generation_engine::session::SessionLimits;
 use generation_engine::{Command, Shard, ShardConfig, Version};
 
+use super::allotment::Allotment;
 use super::planner::{Log, Planner, expiry};
 use crate::raft::history::History;
 use crate::types::time::{Reading, ShardClock, ShardTime};
@@ -26,6 +27,7 @@ pub(crate) struct Standalone<T> {
     /// Results of the batch being applied.
     results: Vec<Reply>,
     clock: ShardClock,
+    pub(crate) allotment: Allotment,
 }
 
 /// The state machine and its place in the log.
@@ -56,6 +58,7 @@ impl<T> Standalone<T> {
             replies: Vec::new(),
             results: Vec::new(),
             clock: ShardClock::default(),
+            allotment: Allotment::default(),
         }
     }
 
@@ -135,6 +138,22 @@ impl<T> Standalone<T> {
         for &(hash, version) in expired {
             self.state.append(&expiry(hash, version));
         }
+    }
+
+    /// Applies the next step towards the ordered budget, behind the evictions that it needs.
+    pub(crate) fn step_budget(&mut self, now_ms: u64) {
+        let mut configuration = self.state.machine.head().configuration;
+        let budget_bytes = self.allotment.next(self.state.machine.shard());
+        let applied = std::mem::replace(&mut configuration.budget_bytes, budget_bytes);
+        if applied == budget_bytes {
+            return;
+        }
+        self.state.next_entry(now_ms);
+        if applied > budget_bytes {
+            self.planner
+                .make_room(&mut self.state, std::iter::empty(), (applied - budget_bytes, 0));
+        }
+        self.state.append(&Operation::Configure(configuration));
     }
 
     /// One bounded step of the expiry sweep.

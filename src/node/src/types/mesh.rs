@@ -61,6 +61,29 @@ pub enum MeshMessage {
     AssignedElsewhere(u64, u16, CoreId),
     /// A step in moving a replica between the sender and the receiver.
     Relocation(Relocation),
+    /// A message about shard budgets.
+    Budget(BudgetMail),
+}
+
+/// An encoded message between the budget coordinator and a shard's leader.
+#[derive(Debug)]
+pub enum BudgetMail {
+    /// For the receiving core.
+    Inbound {
+        /// The node that sent it.
+        from: u64,
+        /// The message.
+        payload: Bytes,
+    },
+    /// For core 0 to send on.
+    Outbound {
+        /// The node that it is for.
+        to: u64,
+        /// The message.
+        payload: Bytes,
+        /// If not, it can wait for other traffic.
+        is_urgent: bool,
+    },
 }
 
 /// A watch request that includes shards of another core.

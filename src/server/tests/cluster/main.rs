@@ -5,6 +5,7 @@ mod access;
 mod addresses;
 mod atomic;
 mod backups;
+mod budgets;
 mod clients;
 mod cores;
 mod databases;

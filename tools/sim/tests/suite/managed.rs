@@ -454,6 +454,19 @@ fn a_node_does_not_leave_where_the_others_have_no_room_for_what_it_holds() {
         sim.run_for(Duration::from_secs(5));
         *lane = admin(&mut sim, node);
     }
+    assert_eq!(
+        stat(&mut sim, lanes[0], "node.memory_budget_bytes"),
+        96 << 20,
+        "a file lowers no budget"
+    );
+    let small = format!("{}KiB", 64 * SHARDS);
+    let budgets = (1..=3).map(|node| (format!("node.{node}.memory_budget"), small.as_str()));
+    for (name, value) in [("policy".to_owned(), "no-evict")].into_iter().chain(budgets) {
+        let mut body = BytesMut::new();
+        generation_proto::cluster::encode_setting(&name, value, &mut body);
+        order(&mut sim, lanes[0], Verb::Configure, &body);
+        sim.run_for(Duration::from_secs(1));
+    }
     let message = eventually(&mut sim, |sim| {
         let asked = ask(sim, lanes[1], Verb::Decommission, &node_body(4));
         if status(&asked) == Status::Ok {

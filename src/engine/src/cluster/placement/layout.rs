@@ -3,9 +3,14 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use crate::cluster::memory;
 use crate::cluster::records::Node;
 use crate::cluster::rendezvous::score;
 use crate::cluster::shares::{Move, Share, Shares, fairer};
+use crate::cluster::view::Cluster;
+
+/// A weight times twice the number of shards must fit 64 bits.
+const MAX_WEIGHT: u64 = 1 << 40;
 
 /// The nodes that hold each shard.
 ///
@@ -47,6 +52,22 @@ impl<'a> Layout<'a> {
             targets: BTreeMap::new(),
             shares,
         }
+    }
+
+    /// Weighs the members by their memory budgets, if any is recorded. One without counts like the smallest.
+    pub(in crate::cluster) fn weighted_by_memory(mut self, cluster: &Cluster) -> Self {
+        let weight = |id: &u64| memory::budget_of(cluster, *id).map(|bytes| (bytes >> 10).clamp(1, MAX_WEIGHT));
+        if let Some(smallest) = self.shares.keys().filter_map(weight).min() {
+            for (id, share) in &mut self.shares {
+                share.weight = weight(id).unwrap_or(smallest);
+            }
+        }
+        self
+    }
+
+    /// How many shards a member is to hold.
+    pub(in crate::cluster) fn count(&self, node: u64) -> u64 {
+        self.shares.get(&node).map_or(0, |share| share.count)
     }
 
     /// Takes a shard as it is.

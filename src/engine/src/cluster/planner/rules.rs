@@ -2,6 +2,7 @@
 
 use super::change::{Change, Group};
 use super::{Budget, Reason};
+use crate::cluster::memory;
 use crate::cluster::observed::{GroupSeen, Observed};
 use crate::cluster::placement::{Layout, with, without};
 use crate::cluster::records::{Cause, Config, Node, NodeState, RecordKey};
@@ -44,7 +45,7 @@ impl<'a> Rules<'a> {
         let members = cluster
             .nodes()
             .filter(|node| node.state.keeps_replicas() && !is_lost(node.id));
-        let mut layout = Layout::new(members, size);
+        let mut layout = Layout::new(members, size).weighted_by_memory(cluster);
         for shard in cluster.shards() {
             layout.set(shard.number, &shard.targets);
         }
@@ -78,16 +79,29 @@ impl<'a> Rules<'a> {
 
     /// Whether a node can be given replicas.
     pub(super) fn is_usable(&self, id: u64) -> bool {
-        self.node(id).is_some_and(|node| node.state == NodeState::Up) && self.seen.is_whole(id)
+        let has_budget = !memory::is_recorded(self.cluster) || memory::budget_of(self.cluster, id).is_some();
+        self.node(id).is_some_and(|node| node.state == NodeState::Up) && self.seen.is_whole(id) && has_budget
     }
 
-    /// Whether a replica of so many bytes fits a node, beside what is on its way there.
-    pub(super) fn has_room(&self, budget: &Budget, id: u64, bytes: u64) -> bool {
+    /// Whether a replica of so many bytes, of a shard with these targets, fits a node beside what is on its way there.
+    ///
+    /// A cache is always full, so under a policy that evicts, room is made. That is not done for a node so small that the shard would
+    /// lose much by it, unless an operator is removing one of the shard's nodes.
+    pub(super) fn has_room(&self, budget: &Budget, targets: &[u64], id: u64, bytes: u64) -> bool {
         let Some(node) = self.seen.nodes.get(&id) else {
             return false;
         };
         let taken = node.used_bytes.saturating_add(budget.bytes(id)).saturating_add(bytes);
-        node.limit_bytes == 0 || taken <= node.limit_bytes
+        if node.limit_bytes == 0 || taken <= node.limit_bytes {
+            return true;
+        }
+        let is_acceptable = |target: &u64| {
+            let limit = self.seen.nodes.get(target).map_or(0, |seen| seen.limit_bytes);
+            let share = limit / self.layout.count(*target).max(1);
+            let keeps_half = node.limit_bytes / (self.layout.count(id) + 1) >= share / 2;
+            self.is_leaving(*target) || node.limit_bytes >= limit || (targets.len() >= self.size && keeps_half)
+        };
+        memory::can_evict(self.cluster) && targets.iter().any(is_acceptable)
     }
 
     /// Whether all nodes that are targets answer.

@@ -1,7 +1,8 @@
 //! The settings of a cluster, by name.
 
-use super::{Refusal, config};
-use crate::cluster::records::{Config, REPLICATION_FACTORS, Record};
+use super::{Refusal, config, member};
+use crate::cluster::memory;
+use crate::cluster::records::{Config, NodeState, REPLICATION_FACTORS, Record};
 use crate::cluster::step::Step;
 use crate::cluster::view::Cluster;
 use crate::format;
@@ -102,9 +103,41 @@ impl Setting {
     }
 }
 
+/// The name under which [`set_config`] changes the memory budget of one node.
+pub fn node_budget_setting(node: u64) -> String {
+    format!("node.{node}.{}", Key::Budget.name())
+}
+
+fn set_node_budget(cluster: &Cluster, node: u64, value: &str) -> Result<Vec<Step>, Refusal> {
+    member(cluster, node)?;
+    if !memory::is_recorded(cluster) {
+        return Err(Refusal::NoNodeBudgets);
+    }
+    let shards = config(cluster)?.shards;
+    let each = Key::Budget.parse(value, shards).map_err(|expected| Refusal::Value {
+        key: Key::Budget.name(),
+        value: value.to_owned(),
+        expected,
+    })?;
+    let text = format!(
+        "memory budget of node {node} set to {}",
+        Key::Budget.display(each, shards)
+    );
+    Ok(Vec::from_iter(memory::set(
+        cluster,
+        [node].into_iter(),
+        each * u64::from(shards),
+        text,
+    )))
+}
+
 /// Changes a setting. Names may be written with `-` for `_`; times are whole numbers of `ms`, `s`, `m` or `h`.
 pub fn set_config(cluster: &Cluster, key: &str, value: &str) -> Result<Vec<Step>, Refusal> {
     let now = config(cluster)?;
+    let node = key.split('.').nth(1).and_then(|node| node.parse().ok());
+    if let Some(node) = node.filter(|node| node_budget_setting(*node) == key) {
+        return set_node_budget(cluster, node, value);
+    }
     let setting = Setting::find(key)?;
     let refuse = |expected| Refusal::Value {
         key: setting.name(),
@@ -140,8 +173,15 @@ pub fn set_config(cluster: &Cluster, key: &str, value: &str) -> Result<Vec<Step>
         Setting::Shared(key) if now.format < format::SETTINGS => return Err(Refusal::Upgrading { key: key.name() }),
         Setting::Shared(key) => next.settings = now.settings.with(key, key.parse(value, now.shards).map_err(refuse)?),
     }
+    let mut steps = Vec::new();
+    if setting == Setting::Shared(Key::Budget) && memory::is_recorded(cluster) {
+        let bytes = next.settings.get(Key::Budget).unwrap_or(0) * u64::from(next.shards);
+        let nodes = cluster.nodes().filter(|node| node.state != NodeState::Gone);
+        let text = format!("memory budget of every node set to {}", setting.value(&next));
+        steps.extend(memory::set(cluster, nodes.map(|node| node.id), bytes, text));
+    }
     if next == *now {
-        return Ok(Vec::new());
+        return Ok(steps);
     }
     let text = format!(
         "{} set to {} (was {})",
@@ -149,15 +189,14 @@ pub fn set_config(cluster: &Cluster, key: &str, value: &str) -> Result<Vec<Step>
         setting.value(&next),
         setting.value(now)
     );
-    Ok(vec![Step::new(cluster, &Record::Config(next), text)?])
+    steps.push(Step::new(cluster, &Record::Config(next), text)?);
+    Ok(steps)
 }
 
 /// While nodes leave, the factor may not be raised above what remains: they could never go.
 fn check_replication(cluster: &Cluster, next: &Config, now: u8) -> Result<(), Refusal> {
     let nodes = cluster.nodes().filter(|node| node.state.keeps_replicas()).count();
-    let leave = cluster
-        .nodes()
-        .any(|node| node.state == crate::cluster::records::NodeState::Leaving);
+    let leave = cluster.nodes().any(|node| node.state == NodeState::Leaving);
     if leave && next.replication > now && usize::from(next.replication) > nodes {
         return Err(Refusal::BelowReplication {
             nodes,

@@ -101,9 +101,7 @@ impl Shard {
         let most_records = self.ceiling(self.config.max_records.unwrap_or(u64::MAX), self.tolerated.records);
         let [then, otherwise] = [true, false].map(|succeeded| {
             let steps = txn.program.steps(succeeded);
-            let (bytes, records) = steps
-                .map(|step| self.step_growth(txn, &step, &cost_of))
-                .fold((0, 0), sum);
+            let (bytes, records) = steps.map(|step| step_growth(txn, &step, &cost_of)).fold((0, 0), sum);
             // Everything would be evicted in vain for a list that the shard cannot hold.
             if bytes > most_bytes || records > most_records {
                 (0, 0)
@@ -113,27 +111,41 @@ impl Shard {
         });
         (then.0.max(otherwise.0), then.1.max(otherwise.1))
     }
+}
 
-    fn step_growth(&self, txn: &Txn<'_>, step: &Step<'_>, cost_of: impl Fn(&[u8]) -> Option<u64>) -> Growth {
-        // What so many more bytes add to an entry's cost, whichever way that is rounded.
-        let extension = |len| self.cost(0, len) - self.cost(0, 0) + 1;
-        let len = match step.action {
-            Action::Get | Action::Delete | Action::Expire { .. } => return (0, 0),
-            Action::Rename { to, .. } => return (extension(to.len().saturating_sub(step.key.len())), 0),
-            Action::Append { value } => {
-                return match cost_of(step.key) {
-                    Some(_) => (extension(value.len()), 0),
-                    None => (self.cost(step.key.len(), value.len()), 1),
-                };
-            }
-            Action::Put { value, .. } => value.len(),
-            Action::Incr { .. } => MAX_COUNTER_LEN,
-            Action::SetRange { offset, value } => match offset as usize + value.len() {
-                end if value.is_empty() || end > txn.max_value_len as usize => return (0, 0),
-                end => end,
-            },
+impl Atomic<'_> {
+    /// What it adds to a shard at most, by [`crate::cost`].
+    pub fn max_cost(&self) -> u64 {
+        let Request::Txn(txn) = &self.request else { return 0 };
+        let of_list = |succeeded| {
+            txn.program
+                .steps(succeeded)
+                .map(|step| step_growth(txn, &step, |_| None).0)
+                .sum::<u64>()
         };
-        let cost = self.cost(step.key.len(), len);
-        cost_of(step.key).map_or((cost, 1), |old| (cost.saturating_sub(old), 0))
+        of_list(true).max(of_list(false))
     }
+}
+
+fn step_growth(txn: &Txn<'_>, step: &Step<'_>, cost_of: impl Fn(&[u8]) -> Option<u64>) -> Growth {
+    // What so many more bytes add to an entry's cost, whichever way that is rounded.
+    let extension = |len| crate::cost(0, len) - crate::cost(0, 0) + 1;
+    let len = match step.action {
+        Action::Get | Action::Delete | Action::Expire { .. } => return (0, 0),
+        Action::Rename { to, .. } => return (extension(to.len().saturating_sub(step.key.len())), 0),
+        Action::Append { value } => {
+            return match cost_of(step.key) {
+                Some(_) => (extension(value.len()), 0),
+                None => (crate::cost(step.key.len(), value.len()), 1),
+            };
+        }
+        Action::Put { value, .. } => value.len(),
+        Action::Incr { .. } => MAX_COUNTER_LEN,
+        Action::SetRange { offset, value } => match offset as usize + value.len() {
+            end if value.is_empty() || end > txn.max_value_len as usize => return (0, 0),
+            end => end,
+        },
+    };
+    let cost = crate::cost(step.key.len(), len);
+    cost_of(step.key).map_or((cost, 1), |old| (cost.saturating_sub(old), 0))
 }

@@ -19,6 +19,7 @@ mod access;
 mod addresses;
 mod asking;
 mod gossiping;
+mod memory;
 pub(crate) mod persisted;
 mod planning;
 mod recovery;
@@ -564,6 +565,7 @@ impl<D: Disk> Controller<D> {
             silent: voters.filter(|node| silent.contains_key(node)).copied().collect(),
             has_failed: self.has_failed.get(),
             limit_bytes: self.agreement.memory_limit(self.own.limit_bytes),
+            file_budget_bytes: self.agreement.file_budget(),
             led,
         }
     }

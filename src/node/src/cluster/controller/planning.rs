@@ -11,7 +11,9 @@ use generation_engine::cluster::preflight::Membership;
 use generation_engine::cluster::records::{Node, RecordKey, parse_key};
 use generation_engine::cluster::{GroupSeen, NodeSeen, Observed, Step, preflight};
 use generation_proto::Status;
-use generation_proto::cluster::{NodeInfo, Progress, Verb, decode_nodes, decode_setting, decode_shards, encode_shards};
+use generation_proto::cluster::{
+    DRY_RUN, NodeInfo, Progress, Verb, decode_nodes, decode_setting, decode_shards, encode_shards,
+};
 use openraft_rt::Instant as _;
 
 use super::asking::{Question, malformed, refused};
@@ -66,6 +68,7 @@ impl<D: Disk> Controller<D> {
             if let Some(seen) = seen.nodes.get_mut(&node) {
                 seen.has_failed = report.has_failed;
                 seen.limit_bytes = report.limit_bytes;
+                seen.file_budget_bytes = report.file_budget_bytes;
                 seen.records = report.records;
             }
             for led in &report.led {
@@ -84,6 +87,7 @@ impl<D: Disk> Controller<D> {
                 }
             }
         }
+        self.observe_memory(&cluster, &mut seen);
         // Once of each group: who led it before may have said so a moment ago.
         for group in seen.shards.values() {
             for voter in &group.voters {
@@ -130,6 +134,9 @@ impl<D: Disk> Controller<D> {
         self.planned.set(now);
         let planned = plan(&self.cluster.borrow(), &self.observe(now));
         for step in planned.steps.into_iter().chain(self.upgrade()) {
+            if !self.has_budget_for(&step, CoreInstant::now().get()) {
+                continue;
+            }
             tracing::info!(step = step.text, "controller is updating a record");
             // What was not changed is planned again.
             if self.change(vec![step]).await.is_err() {
@@ -191,7 +198,16 @@ impl<D: Disk> Controller<D> {
             }
             Verb::Drain => preflight::drain(&cluster, &seen, one()?),
             Verb::Resume => preflight::resume(&cluster, one()?),
-            Verb::Decommission => preflight::decommission(&cluster, &seen, one()?),
+            Verb::Decommission => match decode_nodes::<2>(body) {
+                Some([node, DRY_RUN]) => {
+                    let removal = preflight::decommission(&cluster, &seen, node)
+                        .and_then(|_| preflight::removal(&cluster, &seen, node));
+                    let removal = removal.map_err(|refusal| refused(refusal.to_string()))?;
+                    let sizes = [removal.stored_bytes, removal.evicted_bytes].map(u64::to_le_bytes);
+                    return Ok((Vec::new(), sizes.concat().into()));
+                }
+                _ => preflight::decommission(&cluster, &seen, one()?),
+            },
             Verb::Replace => {
                 let [dead, with] = decode_nodes::<2>(body).ok_or_else(|| malformed(verb))?;
                 let any = || seen.fit(&cluster).into_iter().find(|node| *node != dead);
@@ -199,7 +215,12 @@ impl<D: Disk> Controller<D> {
                 preflight::replace(&cluster, &seen, dead, with)
             }
             // It is what the planner is at in any case; whoever asks does not wait for its next look.
-            Verb::Rebalance => Ok(plan(&cluster, &seen).steps),
+            Verb::Rebalance => {
+                let steps = plan(&cluster, &seen).steps.into_iter();
+                Ok(steps
+                    .filter(|step| self.has_budget_for(step, CoreInstant::now().get()))
+                    .collect())
+            }
             Verb::Recover => {
                 let shards = decode_shards(body).ok_or_else(|| malformed(verb))?;
                 let steps =
@@ -224,7 +245,7 @@ impl<D: Disk> Controller<D> {
                 let next = planned.steps.iter().map(|step| step.text.clone());
                 let progress = Progress {
                     leader: self.own.info.node,
-                    steps: under_way.chain(next).collect(),
+                    steps: under_way.chain(next).chain(Self::unrecorded(&cluster, &seen)).collect(),
                     stuck: planned.stuck.iter().map(ToString::to_string).collect(),
                 };
                 let mut out = BytesMut::new();
@@ -266,6 +287,7 @@ fn group_seen(node: u64, led: &Led, silent: &BTreeSet<u64>) -> GroupSeen {
         changing: led.changing,
         silent: led.voters.intersection(silent).copied().collect(),
         bytes: led.bytes,
+        pinned_bytes: 0,
         load: led.load,
         voters: led.voters.clone(),
     }

@@ -12,6 +12,7 @@
 //!     u64  bytes that the entries of its replicas may take, if it had one of every shard; 0: not known
 //!     u64  for each node above that does not vote yet, in that order: log entries that it lacks, roughly
 //!     u64  for each shard above: version of its record that its core goes by
+//!     u64  the memory budget in its configuration file; 0: not known
 //! ```
 //! What comes after the shards was added release by release: whoever says less is understood, and so is whoever says more.
 
@@ -32,6 +33,8 @@ pub(crate) struct Report {
     pub(crate) has_failed: bool,
     /// Bytes that the entries of its replicas may take; 0: not known.
     pub(crate) limit_bytes: u64,
+    /// The memory budget in its configuration file; 0: not known.
+    pub(crate) file_budget_bytes: u64,
     pub(crate) led: Vec<Led>,
 }
 
@@ -76,6 +79,7 @@ impl Report {
         for led in self.led.iter().take(count) {
             out.put_u64_le(led.record);
         }
+        out.put_u64_le(self.file_budget_bytes);
         out.freeze()
     }
 
@@ -115,6 +119,7 @@ impl Report {
             silent,
             has_failed,
             limit_bytes,
+            file_budget_bytes: bytes.try_get_u64_le().unwrap_or(0),
             led,
         })
     }
@@ -133,6 +138,7 @@ mod tests {
             silent: [5, 6].into(),
             has_failed: true,
             limit_bytes: 3 << 30,
+            file_budget_bytes: 2 << 30,
             led: vec![
                 Led {
                     shard: 3,
@@ -171,10 +177,11 @@ mod tests {
         );
         // Older releases end with the shards, with the failure, with the limit, or with the lags.
         let mut of_older = report;
+        of_older.file_budget_bytes = 0;
         for led in &mut of_older.led {
             led.record = of_older.records;
         }
-        let len = bytes.len() - 2 * 8;
+        let len = bytes.len() - 3 * 8;
         assert_eq!(Report::decode(bytes.slice(..len)), Some(of_older.clone()));
         for lag in of_older.led.iter_mut().flat_map(|led| led.learners.values_mut()) {
             *lag = 0;

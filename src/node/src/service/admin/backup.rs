@@ -146,6 +146,7 @@ fn describe<D: Disk>(cx: &mut BackupContext<'_, D>, shard: u16) {
     let pending = agreed.map(|agreed| if is_written { agreed.decided } else { agreed.effective });
     let mut settings = Vec::new();
     Settings::of_shard(&pending.unwrap_or_default().applied_to(head.configuration))
+        .with(Key::Budget, cx.shards.even_share(head.configuration.budget_bytes))
         .with(Key::MaxValue, cx.max_value_len as u64)
         .with(Key::SessionWindow, cx.session_window)
         .encode(&mut settings);

@@ -25,7 +25,8 @@ impl<D: Disk> Group<D> {
 
     /// Whether the shard's first write has to wait, because it would fix a configuration that only this node's file vouches for.
     pub(super) fn awaits_settings(&self, replica: &Replica<D>) -> bool {
-        !self.agreement.get().is_informed && replica.machine().with(|machine| machine.shard().shard_time_ms() == 0)
+        replica.machine().with(|machine| machine.shard().shard_time_ms() == 0)
+            && (!self.agreement.get().is_informed || (self.agreement.shares_budgets() && self.may_be_written(replica)))
     }
 
     /// The operation that must precede this leader's next writes, if any. It is returned once, until [`Group::adjusted`].
@@ -46,9 +47,10 @@ impl<D: Disk> Group<D> {
     /// Proposes an adjustment without waiting for a write. Call it periodically, after [`Group::time`].
     pub(crate) fn adjust(&mut self, now: Instant, reading: &Reading) {
         let has_data = |replica: &Replica<D>| replica.machine().with(|machine| machine.shard().shard_time_ms() > 0);
-        let Some(replica) = self.replica().filter(|replica| replica.leads() && has_data(replica)) else {
+        let Some(replica) = self.leading() else { return };
+        if !has_data(&replica) && (!self.allotment.is_active() || self.awaits_settings(&replica)) {
             return;
-        };
+        }
         if self.next_adjustment(&replica, reading).is_some() && self.may_propose(now).is_ok() {
             let mut writes = Vec::from_iter(self.adjustment(&replica, reading));
             let now_ms = self.clock.last().now_ms;
@@ -63,6 +65,11 @@ impl<D: Disk> Group<D> {
         let mut wanted = agreed.decided.applied_to(head.configuration);
         if !may_reconfigure {
             wanted.policy = head.configuration.policy;
+        }
+        let mut first = agreed.effective.applied_to(head.configuration);
+        if self.agreement.shares_budgets() {
+            wanted.budget_bytes = self.next_budget(replica);
+            first.budget_bytes = wanted.budget_bytes;
         }
         let applied = head.configuration;
         let evicts = applied.policy != Policy::NoEvict;
@@ -81,7 +88,7 @@ impl<D: Disk> Group<D> {
         }
         if head.time_ms == 0 {
             // Until the first write each replica has the configuration of its own node's file.
-            return Some(Operation::Configure(agreed.effective.applied_to(head.configuration)));
+            return Some(Operation::Configure(first));
         }
         if replica.machine().applied()?.leader_id.term != term {
             // An earlier leader's adjustment may not be applied yet.
@@ -91,7 +98,8 @@ impl<D: Disk> Group<D> {
             return Some(Operation::Reconfigure(wanted));
         }
         // A shard above a lowered limit does not wait for writes: each proposal carries some of the evictions.
-        let is_decided = [Key::Budget, Key::MaxRecords].map(|key| agreed.decided.get(key).is_some()) != [false; 2];
+        let is_decided = [Key::Budget, Key::MaxRecords].map(|key| agreed.decided.get(key).is_some()) != [false; 2]
+            || self.agreement.shares_budgets();
         if wanted != head.configuration || (is_overfull && is_decided) {
             return Some(Operation::Configure(wanted));
         }

@@ -6,6 +6,7 @@
 mod can_stop;
 mod narrator;
 mod recover;
+mod removal;
 mod seeds;
 mod show;
 mod sizing;
@@ -18,6 +19,7 @@ use std::time::Duration;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use generation_client::{Client, ClientConfig};
 use generation_node::format;
+use generation_node::records::preflight;
 use generation_node::settings::Key;
 use generation_proto::cluster::{Founding, NodeInfo, Sizing, Verb, encode_setting};
 use generation_proto::map::{Map, NodeState};
@@ -29,6 +31,7 @@ use crate::config::EXPECTED_NODES;
 use can_stop::CanStop;
 use narrator::Narrator;
 use recover::{Recover, RecoverShard};
+use removal::Decommission;
 
 /// How often it is looked how far something is.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -74,7 +77,7 @@ enum Command {
     /// Allow a drained node to lead shards again.
     Resume(OfNode),
     /// Move a node's replicas to other nodes, then remove it from the cluster.
-    Decommission(OfNode),
+    Decommission(Decommission),
     /// Permanently remove a dead node and rebuild its replicas now, without waiting for `replace-after`.
     Replace(Replace),
     /// Start rebalancing replicas now, and report progress.
@@ -198,13 +201,17 @@ enum What {
     #[command(after_help = "Examples:\n  \
         generation cluster config set replication 5\n  \
         generation cluster config set policy no-evict\n  \
-        generation cluster config set memory_budget 4GiB\n\n\
+        generation cluster config set memory_budget 4GiB            # of every node\n  \
+        generation cluster config set memory_budget 8GiB --node 3\n\n\
         `generation cluster config get` lists all settings.")]
     Set {
         /// Name of the setting.
         name: String,
         /// New value.
         value: String,
+        /// Change the `memory_budget` of this node only.
+        #[arg(long, value_name = "NODE")]
+        node: Option<u64>,
     },
 }
 
@@ -217,7 +224,7 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
         Command::CanStop(can_stop) => can_stop.run(globals),
         Command::Drain(of) => of.run(Verb::Drain, globals),
         Command::Resume(of) => of.run(Verb::Resume, globals),
-        Command::Decommission(of) => of.run(Verb::Decommission, globals),
+        Command::Decommission(decommission) => decommission.run(globals),
         Command::Replace(replace) => replace.run(globals),
         Command::Rebalance(rebalance) => rebalance.run(globals),
         Command::MoveShard(moved) => moved.run(globals),
@@ -225,7 +232,7 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
         Command::Recover(recover) => recover.run(globals),
         Command::Config(setting) => match &setting.what {
             What::Get { name } => show::setting(&setting.connection, name.as_deref(), globals),
-            What::Set { name, value } => set(&setting.connection, name, value, globals),
+            What::Set { name, value, node } => set(&setting.connection, name, value, *node, globals),
         },
     }
 }
@@ -530,6 +537,9 @@ impl OfNode {
         let node = self.node;
         block_on(async {
             let client = self.connection.connect().await?;
+            if verb == Verb::Decommission {
+                removal::warn(&client, node).await;
+            }
             ask(&client, verb, &node.to_le_bytes()).await?;
             let is_done = |view: &View| match verb {
                 Verb::Drain => view.led_by(node) == 0,
@@ -567,6 +577,7 @@ impl Replace {
             let mut body = BytesMut::new();
             body.put_u64_le(self.dead);
             body.put_u64_le(self.with);
+            removal::warn(&client, self.dead).await;
             ask(&client, Verb::Replace, &body).await?;
             client.close().await;
             Ok(())
@@ -642,7 +653,19 @@ async fn check_upgraded(client: &Client, name: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-fn set(connection: &Connection, name: &str, value: &str, globals: &Globals) -> Result<Exit, Failure> {
+fn set(
+    connection: &Connection,
+    name: &str,
+    value: &str,
+    node: Option<u64>,
+    globals: &Globals,
+) -> Result<Exit, Failure> {
+    if node.is_some() && preflight::Setting::find(name) != Ok(preflight::Setting::Shared(Key::Budget)) {
+        return Err(Failure::usage(
+            "--node applies only to `memory_budget`; other settings are the same on all nodes",
+        ));
+    }
+    let name = &node.map_or_else(|| name.to_owned(), preflight::node_budget_setting);
     block_on(async {
         let client = connection.connect().await?;
         check_upgraded(&client, name).await?;

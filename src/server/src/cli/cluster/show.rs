@@ -2,12 +2,13 @@
 
 use std::fmt::Write as _;
 
+use bytesize::ByteSize;
 use generation_client::Client;
 use generation_health::survey::{self as health, Group, Health, Member, Survey};
 use generation_health::{Schedules, warnings};
 use generation_node::records::preflight::SETTINGS;
 use generation_node::records::records::{Config, NodeState};
-use generation_node::records::{Cluster, rate_of};
+use generation_node::records::{Cluster, memory, rate_of};
 use generation_proto::cluster::{Progress, Verb};
 use generation_proto::map::{Map, NodeState as Liveness};
 use serde_json::{Value, json};
@@ -249,6 +250,7 @@ impl View {
                 "id": node.id, "addr": node.addr.to_string(), "zone": node.zone, "cores": node.cores, "state": node.state.name(),
                 "liveness": self.liveness(node.id), "replicas": replicas, "leads": leads, "operations_per_s": self.load_of(node.id),
                 "warnings": self.warnings(node.id), "name": self.records.name_of(node.id),
+                "memory_budget_bytes": memory::budget_of(&self.records, node.id),
             })
         });
         let shards = self.records.shards().map(|shard| {
@@ -291,14 +293,14 @@ impl View {
         let _ = writeln!(out, "cluster {name}: controller on nodes {members:?}, {led}\n");
         let _ = writeln!(
             out,
-            "{:>6}  {:<22} {:<10} {:>5}  {:<9} {:<8} {:>8} {:>5} {:>9}",
-            "node", "address", "zone", "cores", "state", "liveness", "replicas", "leads", "op/s"
+            "{:>6}  {:<22} {:<10} {:>5}  {:<9} {:<8} {:>8} {:>5} {:>9} {:>10}",
+            "node", "address", "zone", "cores", "state", "liveness", "replicas", "leads", "op/s", "memory"
         );
         for node in self.records.nodes() {
             let (replicas, leads) = held_and_led(&self.map, node.id);
             let _ = writeln!(
                 out,
-                "{:>6}  {:<22} {:<10} {:>5}  {:<9} {:<8} {replicas:>8} {leads:>5} {:>9}",
+                "{:>6}  {:<22} {:<10} {:>5}  {:<9} {:<8} {replicas:>8} {leads:>5} {:>9} {:>10}",
                 node.id,
                 node.addr.to_string(),
                 node.zone,
@@ -306,6 +308,10 @@ impl View {
                 node.state.name(),
                 self.liveness(node.id),
                 self.load_of(node.id),
+                memory::budget_of(&self.records, node.id).map_or_else(
+                    || "-".to_owned(),
+                    |bytes| ByteSize::b(bytes).display().iec().to_string()
+                ),
             );
         }
         for node in self.survey.nodes() {

@@ -8,7 +8,7 @@ use crate::cluster::planner::{Plan, plan};
 use crate::cluster::records::{
     Cause, Config, Controller, Node, NodeState, Record, RecordKey, Shard, key_of, parse_key,
 };
-use crate::cluster::{Cluster, GroupSeen, NodeSeen, Observed, Step, leaders};
+use crate::cluster::{Cluster, GroupSeen, NodeSeen, Observed, Step, leaders, memory};
 
 /// Bytes of a replica.
 pub(in crate::cluster) const REPLICA_BYTES: u64 = 100;
@@ -29,6 +29,8 @@ pub(in crate::cluster) struct World {
     /// Whether members are exchanged in one change; otherwise one is added, then one removed.
     pub(in crate::cluster) swaps: bool,
     pub(in crate::cluster) limit_bytes: u64,
+    /// The budgets in the nodes' configuration files.
+    pub(in crate::cluster) files: BTreeMap<u64, u64>,
     pub(in crate::cluster) loads: BTreeMap<u16, u64>,
     /// Nodes whose clocks are wrong.
     pub(in crate::cluster) astray: BTreeSet<u64>,
@@ -61,6 +63,7 @@ impl World {
             voters,
             swaps: true,
             limit_bytes: 0,
+            files: BTreeMap::new(),
             loads: BTreeMap::new(),
             astray: BTreeSet::new(),
             leaders: BTreeMap::new(),
@@ -171,6 +174,7 @@ impl World {
             changing: false,
             silent: voters.iter().copied().filter(|id| !alive(id)).collect(),
             bytes: self.replica_bytes,
+            pinned_bytes: 0,
             load,
             voters,
         }
@@ -188,7 +192,8 @@ impl World {
                 clock_ok: !self.astray.contains(id),
                 has_failed: false,
                 used_bytes: self.used(*id),
-                limit_bytes: self.limit_bytes,
+                limit_bytes: memory::budget_of(&self.cluster, *id).unwrap_or(self.limit_bytes),
+                file_budget_bytes: self.files.get(id).copied().unwrap_or(0),
                 records: self.cluster.version(),
                 records_stalled: false,
             };
@@ -223,6 +228,9 @@ impl World {
     }
 
     fn check(&self, step: &Step) {
+        if step.key == memory::KEY {
+            return;
+        }
         let key = parse_key(&step.key).unwrap();
         assert_eq!(step.expected_version, self.cluster.version_of(key), "{}", step.text);
         match Record::decode(key, &step.value).unwrap() {
@@ -364,7 +372,7 @@ impl World {
 
     pub(in crate::cluster) fn layout(&self) -> Layout<'_> {
         let members = self.cluster.nodes().filter(|node| node.state.keeps_replicas());
-        let mut layout = Layout::new(members, usize::from(self.config().replication));
+        let mut layout = Layout::new(members, usize::from(self.config().replication)).weighted_by_memory(&self.cluster);
         for shard in self.cluster.shards() {
             layout.set(shard.number, &shard.targets);
         }

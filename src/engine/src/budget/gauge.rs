@@ -1,0 +1,133 @@
+//! Measures how fast a shard grows and how old its next victims are, from periodic looks at it.
+//!
+//! Entries carry no time of last use. Two lower bounds stand in for it: when the newest of the next victims was written, and, under LRU,
+//! when the generation of their stamp began. Two short timelines turn log indexes and generations into times.
+
+use std::collections::VecDeque;
+
+use super::Usage;
+use super::graph::scale;
+use crate::shard::Shard;
+use crate::stats::ShardStats;
+
+/// Points of a timeline.
+const POINTS: usize = 64;
+
+/// The time over which inflow is summed.
+const INFLOW_MS: u64 = 1_000;
+
+/// For how long a shard counts as evicting after it last did.
+const EVICTING_MS: u64 = 10_000;
+
+/// A generation lasts at most this fraction of the victims' age, as a divisor.
+const GENERATIONS_PER_AGE: u64 = 4;
+
+/// When a counter was first seen at each of some values.
+#[derive(Debug, Default)]
+struct Timeline(VecDeque<(u64, u64)>);
+
+impl Timeline {
+    fn note(&mut self, value: u64, now_ms: u64) {
+        if self.0.back().is_some_and(|(last, _)| *last == value) {
+            return;
+        }
+        self.0.push_back((value, now_ms));
+        if self.0.len() > POINTS {
+            let gap = |at: &usize| self.0[at + 1].1 - self.0[at - 1].1;
+            self.0.remove((1..POINTS).min_by_key(gap).unwrap_or(1));
+        }
+    }
+
+    /// When the counter reached `value`. Forgets what lies before, since victims only get newer.
+    fn reached(&mut self, value: u64) -> u64 {
+        while self.0.len() > 1 && self.0[0].0 < value {
+            self.0.pop_front();
+        }
+        self.0.front().map_or(0, |(_, at_ms)| *at_ms)
+    }
+}
+
+/// See the module. Times are milliseconds of any monotonic clock.
+#[derive(Debug, Default)]
+pub struct Gauge {
+    /// The last look, and the log index then.
+    last: Option<(u64, u64, ShardStats)>,
+    indexes: Timeline,
+    generations: Timeline,
+    /// About when the next victims were last used.
+    used_at_ms: u64,
+    evicted_at_ms: Option<u64>,
+    inflow_bytes: u64,
+}
+
+impl Gauge {
+    /// Looks at a shard. Call it several times a second, on every replica so that a new leader has the history.
+    pub fn measure(&mut self, shard: &mut Shard, now_ms: u64) {
+        let (index, stats) = (shard.applied_index(), shard.stats());
+        if self
+            .last
+            .is_some_and(|(_, last_index, last)| index < last_index || stats.evictions < last.evictions)
+        {
+            // It is another replica, or was replaced by a snapshot.
+            *self = Self::default();
+        }
+        let last = self.last.replace((now_ms, index, stats));
+        let (then_ms, last_index, before) = last.unwrap_or((now_ms, index, stats));
+        self.count(now_ms.saturating_sub(then_ms), now_ms, &before, &stats);
+        let was_read = stats.hits != before.hits;
+        if last.is_some() && index == last_index && !was_read {
+            return;
+        }
+        let began_ms = self.generations.0.back().map_or(now_ms, |(_, at_ms)| *at_ms);
+        let age_ms = now_ms.saturating_sub(self.used_at_ms);
+        let coldest = shard.coldest(now_ms.saturating_sub(began_ms) > age_ms / GENERATIONS_PER_AGE);
+        self.indexes.note(index, now_ms);
+        self.generations.note(coldest.present_generation, now_ms);
+        let written_ms = coldest.written_index.map(|index| self.indexes.reached(index));
+        let stamped_ms = coldest
+            .generation
+            .map(|generation| self.generations.reached(generation));
+        let is_in_use = stats.records == 0 || (coldest.written_index.is_none() && was_read);
+        let bounds = [written_ms, stamped_ms, is_in_use.then_some(now_ms)];
+        self.used_at_ms = bounds.into_iter().flatten().fold(self.used_at_ms, u64::max);
+    }
+
+    /// A shard's usage if no write and no change of its budget is under way.
+    pub fn usage(&self, shard: &Shard, now_ms: u64) -> Usage {
+        let stats = shard.stats();
+        let can_evict = shard.config().policy != crate::Policy::NoEvict;
+        // An evicting shard may pass its budget by a little, which nodes allow for.
+        let is_overfull = !can_evict || stats.used_bytes > shard.config().most_bytes();
+        Usage {
+            budget_bytes: stats.budget_bytes,
+            ceiling_bytes: stats.budget_bytes.max(if is_overfull { stats.used_bytes } else { 0 }),
+            used_bytes: if is_overfull {
+                stats.used_bytes
+            } else {
+                stats.used_bytes.min(stats.budget_bytes)
+            },
+            pinned_bytes: shard.pinned().0,
+            waiting_bytes: 0,
+            largest_bytes: 0,
+            inflow_bytes: self.inflow_bytes,
+            age_ms: now_ms.saturating_sub(self.used_at_ms),
+            can_evict,
+            is_unwritten: shard.shard_time_ms() == 0,
+            is_evicting: self.evicted_at_ms.is_some_and(|at_ms| now_ms < at_ms + EVICTING_MS),
+        }
+    }
+
+    fn count(&mut self, elapsed_ms: u64, now_ms: u64, before: &ShardStats, stats: &ShardStats) {
+        let ever_held = |stats: &ShardStats| stats.records + stats.evictions + stats.expirations;
+        let inserted = ever_held(stats).saturating_sub(ever_held(before));
+        let added =
+            scale(inserted, stats.used_bytes, stats.records).max(stats.used_bytes.saturating_sub(before.used_bytes));
+        self.inflow_bytes = scale(self.inflow_bytes, INFLOW_MS.saturating_sub(elapsed_ms), INFLOW_MS) + added;
+        // More bytes would not help a shard that is at its limit of entries.
+        let is_at_max_records = stats.max_records.is_some_and(|max| stats.records >= max);
+        let was_only_cut = inserted == 0 && stats.budget_bytes < before.budget_bytes;
+        if stats.evictions > before.evictions && !is_at_max_records && !was_only_cut {
+            self.evicted_at_ms = Some(now_ms);
+        }
+    }
+}

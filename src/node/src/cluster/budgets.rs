@@ -1,0 +1,70 @@
+//! What a core shares about memory budgets between its service, its peer handler and the controller.
+//!
+//! The allocation rule is in `generation_engine::budget`, and the protocol is driven by `service::budgets`.
+
+pub(crate) mod message;
+
+use std::cell::{Cell, RefCell};
+use std::time::Instant;
+
+use bytes::Bytes;
+use generation_engine::budget::Ledger;
+
+/// The peer message kind of budget messages. They travel between cores 0, under the controller's shard number.
+pub(crate) const KIND: u8 = 100;
+
+/// Messages that wait for the service. More are dropped; their senders repeat them.
+const MAX_MAIL: usize = 4_096;
+
+/// The ledger of a core that coordinates.
+#[derive(Debug)]
+pub(crate) struct OpenLedger {
+    pub(crate) ledger: Ledger,
+    since: Instant,
+    /// Something has changed since the last round.
+    pub(crate) has_news: bool,
+}
+
+impl OpenLedger {
+    pub(crate) fn new(since: Instant) -> Self {
+        Self {
+            ledger: Ledger::default(),
+            since,
+            has_news: true,
+        }
+    }
+
+    /// The ledger's clock.
+    pub(crate) fn now_ms(&self, now: Instant) -> u64 {
+        now.saturating_duration_since(self.since).as_millis() as u64
+    }
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct SharedBudgets {
+    /// `None` unless this core coordinates.
+    pub(crate) open: RefCell<Option<OpenLedger>>,
+    /// This node's budget in bytes, as the coordinator last announced it.
+    pub(crate) announced_bytes: Cell<Option<u64>>,
+    mail: RefCell<Vec<(u64, Bytes)>>,
+}
+
+impl SharedBudgets {
+    /// Queues another node's message.
+    pub(crate) fn receive(&self, from: u64, payload: Bytes) {
+        let mut mail = self.mail.borrow_mut();
+        if mail.len() < MAX_MAIL {
+            mail.push((from, payload));
+        }
+    }
+
+    #[inline]
+    pub(crate) fn has_mail(&self) -> bool {
+        !self.mail.borrow().is_empty()
+    }
+
+    pub(crate) fn take_mail(&self) -> Vec<(u64, Bytes)> {
+        self.mail.take()
+    }
+}

@@ -1,0 +1,253 @@
+//! The messages between the budget coordinator and the shards' leaders. None is answered, and all are repeated.
+//!
+//! Numbers are little-endian, and later releases may append fields.
+//! ```text
+//! tenure   u32 epoch, u64 term, u64 nonce
+//! head     u8 1 (notice) | 2 (reports), u64 the coordinator's node, its tenure
+//! notice   head, u64 the receiver's budget (0: not known),
+//!          u16 count of { u16 shard, u8 1 if it can borrow, u64 limit },
+//!          u16 count of { u16 shard, tenure, u64 number, u64 budget, u8 1 if it may evict }
+//! reports  head, u16 count of { u16 shard, tenure, u64 last order, u8 count of { u64 member },
+//!          u64 budget, ceiling, used, pinned, waiting, largest, inflow, age in ms, u8 1 can evict + 2 is evicting + 4 is unwritten }
+//! ```
+
+use bytes::{Buf as _, BufMut as _, Bytes};
+use generation_engine::budget::{Order, Report, Tenure, Terms, Usage};
+
+const NOTICE: u8 = 1;
+const REPORTS: u8 = 2;
+
+/// One coordinator: its node, and its tenure as the leader of the group that elects it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Ballot {
+    pub(crate) node: u64,
+    pub(crate) tenure: Tenure,
+}
+
+/// What the coordinator tells one node.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Notice {
+    pub(crate) node_bytes: u64,
+    pub(crate) terms: Vec<(u16, Terms)>,
+    pub(crate) orders: Vec<Order>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Message {
+    Notice(Ballot, Notice),
+    Reports(Ballot, Vec<Report>),
+}
+
+impl Message {
+    /// Whether encoded bytes are for all cores of a node, rather than for its coordinator.
+    pub(crate) fn is_notice(payload: &[u8]) -> bool {
+        payload.first() == Some(&NOTICE)
+    }
+
+    pub(crate) fn encode(&self) -> Bytes {
+        let (kind, ballot) = match self {
+            Self::Notice(ballot, _) => (NOTICE, ballot),
+            Self::Reports(ballot, _) => (REPORTS, ballot),
+        };
+        let mut out = vec![kind];
+        out.put_u64_le(ballot.node);
+        put_tenure(&mut out, ballot.tenure);
+        match self {
+            Self::Notice(_, notice) => {
+                out.put_u64_le(notice.node_bytes);
+                put_list(&mut out, &notice.terms, |out, (shard, terms)| {
+                    out.put_u16_le(*shard);
+                    out.put_u8(terms.can_borrow.into());
+                    out.put_u64_le(terms.limit_bytes);
+                });
+                put_list(&mut out, &notice.orders, |out, order| {
+                    out.put_u16_le(order.shard);
+                    put_tenure(out, order.tenure);
+                    out.put_u64_le(order.number);
+                    out.put_u64_le(order.budget_bytes);
+                    out.put_u8(order.may_evict.into());
+                });
+            }
+            Self::Reports(_, reports) => put_list(&mut out, reports, put_report),
+        }
+        out.into()
+    }
+
+    /// `None`: malformed, or of a later release.
+    pub(crate) fn decode(mut bytes: &[u8]) -> Option<Self> {
+        let from = &mut bytes;
+        let kind = from.try_get_u8().ok()?;
+        let ballot = Ballot {
+            node: word(from)?,
+            tenure: tenure(from)?,
+        };
+        match kind {
+            NOTICE => {
+                let notice = Notice {
+                    node_bytes: word(from)?,
+                    terms: list(from, terms)?,
+                    orders: list(from, order)?,
+                };
+                Some(Self::Notice(ballot, notice))
+            }
+            REPORTS => Some(Self::Reports(ballot, list(from, report)?)),
+            _ => None,
+        }
+    }
+}
+
+/// A list has at most one item for each shard.
+fn put_list<T>(out: &mut Vec<u8>, items: &[T], put: impl Fn(&mut Vec<u8>, &T)) {
+    out.put_u16_le(items.len() as u16);
+    for item in items {
+        put(out, item);
+    }
+}
+
+fn put_tenure(out: &mut Vec<u8>, tenure: Tenure) {
+    out.put_u32_le(tenure.epoch);
+    out.put_u64_le(tenure.term);
+    out.put_u64_le(tenure.nonce);
+}
+
+fn put_report(out: &mut Vec<u8>, report: &Report) {
+    out.put_u16_le(report.shard);
+    put_tenure(out, report.tenure);
+    out.put_u64_le(report.acknowledged);
+    let members = report.members.iter().take(u8::MAX.into());
+    out.put_u8(members.len() as u8);
+    let usage = &report.usage;
+    let sizes = [
+        usage.budget_bytes,
+        usage.ceiling_bytes,
+        usage.used_bytes,
+        usage.pinned_bytes,
+        usage.waiting_bytes,
+        usage.largest_bytes,
+        usage.inflow_bytes,
+        usage.age_ms,
+    ];
+    for word in members.chain(&sizes) {
+        out.put_u64_le(*word);
+    }
+    out.put_u8(u8::from(usage.can_evict) | u8::from(usage.is_evicting) << 1 | u8::from(usage.is_unwritten) << 2);
+}
+
+fn word(from: &mut &[u8]) -> Option<u64> {
+    from.try_get_u64_le().ok()
+}
+
+fn list<T>(from: &mut &[u8], item: impl Fn(&mut &[u8]) -> Option<T>) -> Option<Vec<T>> {
+    (0..from.try_get_u16_le().ok()?).map(|_| item(from)).collect()
+}
+
+fn tenure(from: &mut &[u8]) -> Option<Tenure> {
+    Some(Tenure {
+        epoch: from.try_get_u32_le().ok()?,
+        term: word(from)?,
+        nonce: word(from)?,
+    })
+}
+
+fn terms(from: &mut &[u8]) -> Option<(u16, Terms)> {
+    let shard = from.try_get_u16_le().ok()?;
+    let terms = Terms {
+        can_borrow: from.try_get_u8().ok()? != 0,
+        limit_bytes: word(from)?,
+    };
+    Some((shard, terms))
+}
+
+fn order(from: &mut &[u8]) -> Option<Order> {
+    Some(Order {
+        shard: from.try_get_u16_le().ok()?,
+        tenure: tenure(from)?,
+        number: word(from)?,
+        budget_bytes: word(from).filter(|bytes| *bytes > 0)?,
+        may_evict: from.try_get_u8().ok()? != 0,
+    })
+}
+
+fn report(from: &mut &[u8]) -> Option<Report> {
+    let (shard, tenure, acknowledged) = (from.try_get_u16_le().ok()?, tenure(from)?, word(from)?);
+    let members = (0..from.try_get_u8().ok()?)
+        .map(|_| word(from))
+        .collect::<Option<_>>()?;
+    let mut usage = Usage {
+        budget_bytes: word(from)?,
+        ceiling_bytes: word(from)?,
+        used_bytes: word(from)?,
+        pinned_bytes: word(from)?,
+        waiting_bytes: word(from)?,
+        largest_bytes: word(from)?,
+        inflow_bytes: word(from)?,
+        age_ms: word(from)?,
+        ..Usage::default()
+    };
+    let flags = from.try_get_u8().ok()?;
+    [usage.can_evict, usage.is_evicting, usage.is_unwritten] = [1, 2, 4].map(|bit| flags & bit != 0);
+    Some(Report {
+        shard,
+        tenure,
+        acknowledged,
+        members,
+        usage,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_round_trip_and_truncated_ones_are_refused() {
+        let tenure = Tenure {
+            epoch: 1,
+            term: 2,
+            nonce: 3,
+        };
+        let ballot = Ballot { node: 4, tenure };
+        let terms = Terms {
+            can_borrow: true,
+            limit_bytes: 5,
+        };
+        let order = Order {
+            shard: 6,
+            tenure,
+            number: 7,
+            budget_bytes: 8,
+            may_evict: true,
+        };
+        let notice = Notice {
+            node_bytes: 9,
+            terms: vec![(10, terms)],
+            orders: vec![order],
+        };
+        let usage = Usage {
+            budget_bytes: 11,
+            ceiling_bytes: 12,
+            used_bytes: 13,
+            pinned_bytes: 14,
+            waiting_bytes: 15,
+            largest_bytes: 16,
+            inflow_bytes: 17,
+            age_ms: 18,
+            can_evict: false,
+            is_evicting: true,
+            is_unwritten: true,
+        };
+        let report = Report {
+            shard: 19,
+            tenure,
+            acknowledged: 20,
+            members: vec![21, 22],
+            usage,
+        };
+        for message in [Message::Notice(ballot, notice), Message::Reports(ballot, vec![report])] {
+            let bytes = message.encode();
+            assert_eq!(Message::is_notice(&bytes), matches!(message, Message::Notice(..)));
+            assert!((0..bytes.len()).all(|len| Message::decode(&bytes[..len]).is_none()));
+            assert_eq!(Message::decode(&[&bytes[..], b"later"].concat()), Some(message));
+        }
+    }
+}

@@ -1,0 +1,281 @@
+//! One shard's dealings with the coordinator, on the core that owns it.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use generation_engine::Policy;
+use generation_engine::batch::Operation;
+use generation_engine::budget::{Gauge, Order, Report, Tenure, Terms, Usage};
+use generation_proto::Status;
+
+use super::post::REPEAT;
+use super::waiting::{self, Demand, Held, Waiting};
+use crate::env::disk::Disk;
+use crate::service::batcher::Batch;
+use crate::service::inbox::Moment;
+use crate::service::replies::Replies;
+use crate::shard::allotment::Room;
+use crate::shard::local::Member;
+
+/// How long writes wait for a loan before they are executed without it.
+pub(super) const WAIT: Duration = Duration::from_secs(3);
+
+/// For how long no write waits after a loan has failed to arrive.
+const BACKOFF: Duration = Duration::from_secs(5);
+
+/// A leader that reports to the present coordinator.
+#[derive(Debug)]
+struct Reporting {
+    tenure: Tenure,
+    /// The result of confirming its leadership.
+    confirmed: Rc<Cell<Option<bool>>>,
+    acknowledged: u64,
+    last: Option<(Instant, Report)>,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct Account {
+    pub(super) gauge: Gauge,
+    /// `None` until the coordinator has been heard. Followers keep them too, for when they lead.
+    pub(super) terms: Option<Terms>,
+    pub(super) waiting: Waiting,
+    backoff_until: Option<Instant>,
+    reporting: Option<Reporting>,
+    /// Whether to confirm the leadership without waiting for the next look.
+    is_new: bool,
+}
+
+impl Account {
+    /// Whether it needs attention in every turn.
+    pub(super) fn is_busy(&self) -> bool {
+        let is_confirming = self
+            .reporting
+            .as_ref()
+            .is_some_and(|reporting| reporting.confirmed.get().is_none());
+        is_confirming || self.waiting.front().is_some()
+    }
+
+    /// Voids the orders of the last coordinator.
+    pub(super) fn resign(&mut self) {
+        (self.reporting, self.is_new) = (None, true);
+    }
+
+    /// Whether new writes must wait, for a loan or behind others.
+    pub(super) fn must_wait<D: Disk>(&self, member: &mut Member<D>, room: Room, demand: Demand, now: Instant) -> bool {
+        self.waiting.front().is_some() || self.awaits_loan(member, room, demand, now)
+    }
+
+    /// Refuses the writes of a batch that cannot fit, and copies the rest if they must wait. Returns whether any do.
+    pub(super) fn hold<D: Disk>(
+        &mut self,
+        shard: u16,
+        member: &mut Member<D>,
+        batch: &mut Batch<'_>,
+        replies: &mut Replies,
+        (now, has_space): (Instant, bool),
+    ) -> bool {
+        batch.write_hashes.clear();
+        let plain = batch
+            .writes
+            .drain(..)
+            .map(|(origin, command)| (origin, Operation::from(command)));
+        batch.operations.splice(..0, plain);
+        self.refuse_oversized(shard, member, batch, replies, true);
+        let demand = waiting::demand(batch);
+        if !member
+            .room()
+            .is_some_and(|room| self.must_wait(member, room, demand, now))
+        {
+            self.refuse_oversized(shard, member, batch, replies, false);
+            return false;
+        }
+        if has_space {
+            self.waiting.push(shard, now, &mut batch.operations, replies);
+        }
+        for (origin, _) in batch.operations.drain(..) {
+            replies.awaiting_memory(shard, origin);
+        }
+        self.waiting.front().is_some()
+    }
+
+    /// Refuses the entries that are larger than any budget that the shard can get. Unless they `may_wait`, those that are larger than
+    /// its present budget are answered `Busy`, where others would be evicted to make room for them.
+    pub(super) fn refuse_oversized<D: Disk>(
+        &self,
+        shard: u16,
+        member: &mut Member<D>,
+        batch: &mut Batch<'_>,
+        replies: &mut Replies,
+        may_wait: bool,
+    ) {
+        let Some(Room { budget_bytes, .. }) = member.room() else {
+            return;
+        };
+        let limit_bytes = self.terms(member).limit_bytes.max(budget_bytes);
+        let (can_evict, pinned_bytes) = evictable(member);
+        batch.operations.retain(|(origin, operation)| {
+            let cost = waiting::cost(operation);
+            if cost > limit_bytes {
+                let message = format!(
+                    "the write is too large for the memory budget: it takes {cost} bytes, and a shard can get at most {limit_bytes}; \
+                     store a smaller value, or raise `memory.budget`"
+                );
+                replies.fail(shard, *origin, Status::ValueTooLarge, &message);
+                return false;
+            }
+            let is_early = !may_wait && can_evict && cost > budget_bytes && cost + pinned_bytes <= limit_bytes;
+            if is_early {
+                replies.awaiting_memory(shard, *origin);
+            }
+            !is_early
+        });
+    }
+
+    /// Takes the oldest waiting writes, if they fit or have no loan to wait for.
+    pub(super) fn release<D: Disk>(&mut self, member: &mut Member<D>, moment: Moment) -> Option<Held> {
+        let (since, demand) = self.waiting.front().map(|(since, held)| (*since, held.demand))?;
+        let now = moment.now;
+        if since + WAIT <= now {
+            self.backoff_until = Some(now + BACKOFF);
+            self.terms = Some(Terms {
+                can_borrow: false,
+                ..self.terms(member)
+            });
+        }
+        if !moment.stopping
+            && member
+                .room()
+                .is_some_and(|room| self.awaits_loan(member, room, demand, now))
+        {
+            return None;
+        }
+        self.waiting.pop()
+    }
+
+    /// Follows the shard's leadership, and has a new leader confirmed. A failure is retried at the next look.
+    pub(super) fn confirm<D: Disk>(&mut self, member: &mut Member<D>, now: Instant, is_look: bool, nonce: &mut u64) {
+        let term = member.leading_term();
+        self.reporting.take_if(|reporting| {
+            term != Some((reporting.tenure.epoch, reporting.tenure.term)) || reporting.confirmed.get() == Some(false)
+        });
+        let is_due = std::mem::take(&mut self.is_new) || is_look;
+        if let Some((epoch, term)) = term.filter(|_| is_due && self.reporting.is_none()) {
+            *nonce = nonce.wrapping_add(1);
+            self.reporting = Some(Reporting {
+                tenure: Tenure {
+                    epoch,
+                    term,
+                    nonce: *nonce,
+                },
+                confirmed: member.confirm_leadership(now),
+                acknowledged: 0,
+                last: None,
+            });
+        }
+    }
+
+    /// Carries out an order, if it is for this leader and newer than the last.
+    pub(super) fn accept<D: Disk>(&mut self, member: &mut Member<D>, order: &Order, now_ms: u64) {
+        let is_leader = member.leading_term() == Some((order.tenure.epoch, order.tenure.term));
+        if let Some(usage) = self.usage(member, now_ms).filter(|_| is_leader)
+            && let Some(reporting) = &mut self.reporting
+            && reporting.tenure == order.tenure
+            && reporting.acknowledged < order.number
+            && let Some(allotment) = member.allotment()
+        {
+            reporting.acknowledged = order.number;
+            allotment.order(order.budget_bytes, order.may_evict, &usage);
+        }
+    }
+
+    /// The leader's report if one is due, and whether it has news. Between looks only what the coordinator waits for is news.
+    pub(super) fn report<D: Disk>(
+        &mut self,
+        shard: u16,
+        member: &mut Member<D>,
+        (now, now_ms): (Instant, u64),
+        is_look: bool,
+    ) -> Option<(Report, bool)> {
+        self.reporting
+            .as_ref()
+            .filter(|reporting| reporting.confirmed.get() == Some(true))?;
+        let usage = self.usage(member, now_ms)?;
+        let reporting = self.reporting.as_mut()?;
+        let report = Report {
+            shard,
+            tenure: reporting.tenure,
+            acknowledged: reporting.acknowledged,
+            members: member.nodes(),
+            usage,
+        };
+        let (is_news, is_due) = reporting.last.as_ref().map_or((true, true), |(at, last)| {
+            let old = &last.usage;
+            let is_awaited = (last.acknowledged, old.ceiling_bytes) != (report.acknowledged, usage.ceiling_bytes)
+                || usage.largest_bytes > old.largest_bytes
+                || (usage.needed_bytes() > usage.budget_bytes
+                    && old.needed_bytes() <= old.budget_bytes
+                    && usage.waiting_bytes > 0);
+            let has_changed = usage.used_bytes.abs_diff(old.used_bytes) > usage.budget_bytes / 64
+                || (usage.is_evicting && usage.inflow_bytes > 0)
+                || usage.waiting_bytes > 0
+                || old.waiting_bytes > 0
+                || last.members != report.members;
+            (is_awaited || (is_look && has_changed), is_look && *at + REPEAT <= now)
+        });
+        (is_news || is_due).then(|| {
+            reporting.last = Some((now, report.clone()));
+            (report, is_news)
+        })
+    }
+
+    fn usage<D: Disk>(&self, member: &mut Member<D>, now_ms: u64) -> Option<Usage> {
+        let waiting = self.waiting.demand();
+        let usage = Usage {
+            waiting_bytes: waiting.bytes,
+            largest_bytes: waiting.largest_bytes,
+            ..member.with(|shard| self.gauge.usage(shard, now_ms))?
+        };
+        member.refine(usage)
+    }
+
+    /// Until the coordinator is heard, a loan is assumed to be possible.
+    fn terms<D: Disk>(&self, member: &Member<D>) -> Terms {
+        self.terms.unwrap_or_else(|| {
+            let can_borrow = member.shares_budgets();
+            Terms {
+                can_borrow,
+                limit_bytes: if can_borrow { u64::MAX } else { 0 },
+            }
+        })
+    }
+
+    fn awaits_loan<D: Disk>(&self, member: &mut Member<D>, room: Room, demand: Demand, now: Instant) -> bool {
+        if room.used_bytes + demand.bytes <= room.budget_bytes
+            || demand.bytes == 0
+            || self.backoff_until.is_some_and(|until| now < until)
+        {
+            return false;
+        }
+        let terms = self.terms(member);
+        if demand.largest_bytes > terms.limit_bytes.max(room.budget_bytes) {
+            return false;
+        }
+        if terms.can_borrow {
+            return true;
+        }
+        // Under pressure only what the shard cannot make room for by itself waits for the others to evict.
+        let (can_evict, pinned_bytes) = evictable(member);
+        let least_bytes = pinned_bytes + demand.largest_bytes;
+        let is_oversized = least_bytes > room.budget_bytes && least_bytes <= terms.limit_bytes;
+        (can_evict && is_oversized) || (room.is_rising && self.waiting.front().is_some())
+    }
+}
+
+/// Whether a shard's policy evicts, and its pinned bytes.
+fn evictable<D: Disk>(member: &mut Member<D>) -> (bool, u64) {
+    member
+        .with(|shard| (shard.config().policy != Policy::NoEvict, shard.pinned().0))
+        .unwrap_or_default()
+}

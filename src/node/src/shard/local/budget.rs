@@ -1,0 +1,102 @@
+//! A shard's budget, whether it is standalone or replicated.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Instant;
+
+use generation_engine::budget::Usage;
+
+use super::Member;
+use crate::env::disk::Disk;
+use crate::shard::allotment::{Allotment, Room};
+use crate::types::time::Reading;
+
+impl<D: Disk> Member<D> {
+    /// Whether the cluster's format lets its budget change.
+    pub(crate) fn shares_budgets(&self) -> bool {
+        self.group().is_none_or(|group| group.agreement.shares_budgets())
+    }
+
+    /// The epoch and term in which this core leads the shard, if it does.
+    pub(crate) fn leading_term(&mut self) -> Option<(u32, u64)> {
+        match self {
+            Self::Elsewhere => None,
+            Self::Standalone(_) => Some((0, 0)),
+            Self::Group(group) => group
+                .leading()
+                .map(|replica| (replica.config().machine.epoch, replica.term())),
+        }
+    }
+
+    /// Starts confirming that this core leads the shard and has applied its log. The result becomes `Some` when it is known.
+    pub(crate) fn confirm_leadership(&mut self, now: Instant) -> Rc<Cell<Option<bool>>> {
+        if let Self::Group(group) = self
+            && let Some(replica) = group.leading()
+        {
+            return group.confirm_leadership(replica, now);
+        }
+        Rc::new(Cell::new(Some(matches!(self, Self::Standalone(_)))))
+    }
+
+    /// The nodes of the shard's voters and learners.
+    pub(crate) fn nodes(&self) -> Vec<u64> {
+        let members = self
+            .group()
+            .and_then(super::Group::replica)
+            .map(|replica| replica.members());
+        members
+            .iter()
+            .flat_map(|members| members.all.values())
+            .map(|place| place.node)
+            .collect()
+    }
+
+    /// What the shard can store, if this core leads it.
+    #[inline]
+    pub(crate) fn room(&mut self) -> Option<Room> {
+        match self {
+            Self::Elsewhere => None,
+            Self::Standalone(standalone) => {
+                let shard = standalone.shard();
+                Some(
+                    standalone
+                        .allotment
+                        .room(shard.config().budget_bytes, shard.used_bytes()),
+                )
+            }
+            Self::Group(group) => group.room(),
+        }
+    }
+
+    /// Completes the usage of the applied state with what is under way, if this core leads the shard.
+    pub(crate) fn refine(&mut self, usage: Usage) -> Option<Usage> {
+        match self {
+            Self::Elsewhere => None,
+            Self::Standalone(standalone) => Some(standalone.allotment.refine(usage, usage.budget_bytes, 0)),
+            Self::Group(group) => group.refine(usage),
+        }
+    }
+
+    /// The change of the budget, if this core leads the shard.
+    pub(crate) fn allotment(&mut self) -> Option<&mut Allotment> {
+        match self {
+            Self::Elsewhere => None,
+            Self::Standalone(standalone) => Some(&mut standalone.allotment),
+            Self::Group(group) => group.leading().map(|_| &mut group.allotment),
+        }
+    }
+
+    /// Makes the next step of a change of the budget. Returns whether the change is still under way.
+    pub(crate) fn advance_budget(&mut self, now: Instant, reading: &Reading) -> bool {
+        if !self.allotment().is_some_and(|allotment| allotment.is_active()) {
+            return false;
+        }
+        let now_ms = self.time(reading).now_ms;
+        match self {
+            Self::Elsewhere => {}
+            Self::Standalone(standalone) => standalone.step_budget(now_ms),
+            Self::Group(group) => group.adjust(now, reading),
+        }
+        self.allotment().is_some_and(|allotment| allotment.is_active())
+    }
+}
