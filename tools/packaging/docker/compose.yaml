@@ -23,6 +23,8 @@ x-node: &node
     GENERATION_PIN: "false"
     GENERATION_HTTP_METRICS_LISTEN: 0.0.0.0:9400
     GENERATION_HTTP_METRICS_TLS: "false"
+    # The names by which Prometheus scrapes.
+    GENERATION_HTTP_HOSTS: node-1,node-2,node-3
 
 x-admin: &admin
   <<: *generation
