@@ -278,7 +278,9 @@ pub(super) fn message(error: &toml::de::Error) -> String {
     if error.message().contains("://") || error.message().contains("password=") {
         "an address does not belong here; a backup destination is `destination = \"…\"` under [backup]".to_owned()
     } else {
-        error.message().split_whitespace().collect::<Vec<_>>().join(" ")
+        let message = error.message().split_whitespace().collect::<Vec<_>>().join(" ");
+        // That is all that the library for sizes says.
+        message.replace("expected parsable string", "expected a size such as \"256MiB\"")
     }
 }
 

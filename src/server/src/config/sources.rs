@@ -187,7 +187,7 @@ fn overridden(origin: &str, key: &str, message: &str) -> ConfigError {
 }
 
 fn is_misspelling(name: &str, known: &str) -> bool {
-    let edits = (known.len() - PREFIX.len()).div_ceil(8);
+    let edits = ((known.len() - PREFIX.len()) / 5).min(2);
     strsim::damerau_levenshtein(&name.to_ascii_uppercase(), known) <= edits
 }
 
@@ -294,7 +294,7 @@ mod tests {
             ("GENERATION_MEMORY_BUGDET", "1GiB"),
             ("GENERATION_PORT", "udp://10.0.0.1:7400"),
             ("GENERATION_CONFIG", "client.toml"),
-            ("GENERATION_BIN_DIRECTORY", "x"),
+            ("GENERATION_BIN", "x"),
         ])
         .unwrap();
         let config = sources.config().unwrap();
