@@ -56,7 +56,7 @@ pub fn of_node(survey: &Survey, node: u64, shards: usize) -> Vec<String> {
             "runs an older release than other nodes; the cluster keeps its format until it is upgraded".to_owned(),
         );
     }
-    for kind in ["node", "ca", "http"] {
+    for kind in ["node", "ca", "http", "redis"] {
         let expiry = survey.get(node, &format!("node.{kind}_certificate_expires_s"));
         warnings.extend(expiry.and_then(|expiry| of_expiry(kind, expiry)));
     }
@@ -66,7 +66,7 @@ pub fn of_node(survey: &Survey, node: u64, shards: usize) -> Vec<String> {
     warnings
 }
 
-/// A warning if a certificate ends within 30 days. `kind` is `node`, `ca`, `http` or `client`, and `expires_s` is Unix time.
+/// A warning if a certificate ends within 30 days. `kind` is `node`, `ca`, `http`, `redis` or `client`, and `expires_s` is Unix time.
 pub fn of_expiry(kind: &str, expires_s: u64) -> Option<String> {
     let when = match expires_s.saturating_sub(crate::now_ms() / 1000) {
         0 => "has expired".to_owned(),
@@ -77,7 +77,7 @@ pub fn of_expiry(kind: &str, expires_s: u64) -> Option<String> {
     };
     Some(match kind {
         "ca" => format!("the CA certificate {when}; replace it with `generation certs rotate-ca`"),
-        "http" => format!("the certificate in `http.certificate` {when}; replace the file"),
+        "http" | "redis" => format!("the certificate in `{kind}.certificate` {when}; replace the file"),
         _ => format!("the {kind} certificate {when}; renew it with `generation certs renew`"),
     })
 }

@@ -222,11 +222,13 @@ impl Prepared {
         Ok(Self {
             memory_bound: config.memory_bound(cores),
             https: Https::load(
+                "http",
                 config.http.certificate.as_deref(),
                 config.http.key.as_deref(),
                 &certificates,
             )?,
             redis_tls: Https::load(
+                "redis",
                 config.redis.certificate.as_deref(),
                 config.redis.key.as_deref(),
                 &certificates,

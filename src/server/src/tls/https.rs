@@ -17,6 +17,8 @@ use super::load::{Certificates, LoadError, certified_key, expiry, provider};
 #[derive(Debug)]
 pub(crate) struct Https {
     node: Arc<Certificates>,
+    /// The listener's section of the configuration.
+    section: &'static str,
     /// The listener's own certificate and key files, and what they held.
     files: Option<(PathBuf, PathBuf)>,
     own: RwLock<Option<Arc<CertifiedKey>>>,
@@ -24,12 +26,14 @@ pub(crate) struct Https {
 
 impl Https {
     pub(crate) fn load(
+        section: &'static str,
         certificate: Option<&Path>,
         key: Option<&Path>,
         node: &Arc<Certificates>,
     ) -> Result<Arc<Self>, LoadError> {
         let https = Self {
             node: Arc::clone(node),
+            section,
             files: certificate.map(Path::to_owned).zip(key.map(Path::to_owned)),
             own: RwLock::default(),
         };
@@ -41,7 +45,8 @@ impl Https {
     pub(crate) fn reload(&self) -> Result<(), LoadError> {
         if let Some((certificate, key)) = &self.files {
             let loaded = Arc::new(certified_key(certificate, key)?);
-            self.node.set_http_expiry(loaded.cert.iter().filter_map(expiry).min());
+            self.node
+                .set_listener_expiry(self.section, loaded.cert.iter().filter_map(expiry).min());
             *self.own.write().unwrap_or_else(PoisonError::into_inner) = Some(loaded);
         }
         Ok(())

@@ -3,6 +3,7 @@
 //! Every error names the file and what to do about it. What [`load`] accepts, handshakes accept: the node's own certificate is
 //! verified against the authority with the very verifier that clients are verified with.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::os::unix::fs::PermissionsExt as _;
@@ -328,8 +329,8 @@ pub struct Certificates {
     current: RwLock<Arc<Material>>,
     removals: AtomicU64,
     renewals: AtomicU64,
-    /// When `http.certificate` expires; 0 if there is none.
-    http_expiry: AtomicU64,
+    /// When the certificates expire that listeners have of their own, by section.
+    listeners: RwLock<BTreeMap<&'static str, Option<u64>>>,
 }
 
 impl Certificates {
@@ -341,7 +342,7 @@ impl Certificates {
             current: RwLock::new(material),
             removals: AtomicU64::new(0),
             renewals: AtomicU64::new(0),
-            http_expiry: AtomicU64::new(0),
+            listeners: RwLock::default(),
         }))
     }
 
@@ -381,15 +382,18 @@ impl Certificates {
         self.renewals.load(Ordering::Acquire)
     }
 
-    pub(super) fn set_http_expiry(&self, expiry: Option<u64>) {
-        self.http_expiry.store(expiry.unwrap_or(0), Ordering::Relaxed);
+    pub(super) fn set_listener_expiry(&self, section: &'static str, expiry: Option<u64>) {
+        let mut listeners = self.listeners.write().unwrap_or_else(PoisonError::into_inner);
+        listeners.insert(section, expiry);
     }
 
     /// The kinds of certificate in use, and when each expires, in seconds since the Unix epoch.
     pub(super) fn all_expiries(&self) -> Vec<(&'static str, u64)> {
         let material = self.material();
-        let http = Some(self.http_expiry.load(Ordering::Relaxed)).filter(|expiry| *expiry != 0);
-        let all = [("node", material.expiry), ("ca", material.roots_expiry), ("http", http)].into_iter();
+        let listeners = self.listeners.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let all = [("node", material.expiry), ("ca", material.roots_expiry)]
+            .into_iter()
+            .chain(listeners);
         all.filter_map(|(kind, expiry)| Some((kind, expiry?))).collect()
     }
 

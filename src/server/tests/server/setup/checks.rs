@@ -128,7 +128,14 @@ fn the_check_agrees_with_a_start_and_changes_nothing() {
 fn the_end_of_a_certificate_is_announced_until_it_is_renewed() {
     const WARNING: &str = "the node certificate expires in 19 days";
     let site = Site::new(1, "--days 20");
-    let node = site.start(&mut site.command(SERVE), "log");
+    site.ok("certs node 1 --days 3 --ca prod/ca --out prod/redis");
+    let mut serve = site.command(SERVE);
+    serve.env("GENERATION_REDIS_LISTEN", "127.0.0.1:0");
+    serve
+        .env("GENERATION_REDIS_CERTIFICATE", "../redis/node-1.pem")
+        .env("GENERATION_REDIS_KEY", "../redis/node-1.key");
+    let node = site.start(&mut serve, "log");
+    assert!(site.ok("status").contains("`redis.certificate` expires in"));
     wait_until("the log warns", || {
         site.read("log").contains("the node certificate expires in")
     });
