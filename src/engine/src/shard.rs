@@ -748,8 +748,8 @@ impl Shard {
     }
 
     /// See [`Store::coldest`].
-    pub(crate) fn coldest(&mut self, ends_generation: bool) -> crate::store::Coldest {
-        self.store.coldest(ends_generation)
+    pub(crate) fn coldest(&mut self, may_end: bool) -> crate::store::Coldest {
+        self.store.coldest(may_end)
     }
 
     /// The configuration in force.

@@ -64,7 +64,7 @@ pub(crate) const LEVELS: usize = SnapshotEntry::HOTTEST as usize + 1;
 const MOVES_PER_WRITE: usize = 4;
 
 /// Strict LRU's approximate ages, for snapshots: entries carry the number (modulo 8) of the generation that last used them, and a
-/// generation is over when a quarter of all entries have been used in it, provided that the next number is free.
+/// generation is over when a quarter of all entries have been used in it.
 #[derive(Debug, Default)]
 struct Age {
     generation: u8,

@@ -19,9 +19,6 @@ const INFLOW_MS: u64 = 1_000;
 /// For how long a shard counts as evicting after it last did.
 const EVICTING_MS: u64 = 10_000;
 
-/// A generation lasts at most this fraction of the victims' age, as a divisor.
-const GENERATIONS_PER_AGE: u64 = 4;
-
 /// When a counter was first seen at each of some values.
 #[derive(Debug, Default)]
 struct Timeline(VecDeque<(u64, u64)>);
@@ -54,8 +51,12 @@ pub struct Gauge {
     last: Option<(u64, u64, ShardStats)>,
     indexes: Timeline,
     generations: Timeline,
+    /// The next victims' stamp at the last look.
+    stamp: Option<u8>,
     /// About when the next victims were last used.
     used_at_ms: u64,
+    /// Until the next look they count as new.
+    may_be_in_use: bool,
     evicted_at_ms: Option<u64>,
     inflow_bytes: u64,
 }
@@ -75,18 +76,21 @@ impl Gauge {
         let (then_ms, last_index, before) = last.unwrap_or((now_ms, index, stats));
         self.count(now_ms.saturating_sub(then_ms), now_ms, &before, &stats);
         let was_read = stats.hits != before.hits;
+        self.may_be_in_use = false;
         if last.is_some() && index == last_index && !was_read {
             return;
         }
-        let began_ms = self.generations.0.back().map_or(now_ms, |(_, at_ms)| *at_ms);
-        let age_ms = now_ms.saturating_sub(self.used_at_ms);
-        let coldest = shard.coldest(now_ms.saturating_sub(began_ms) > age_ms / GENERATIONS_PER_AGE);
+        // Where evictions move the tail, extra generations would make the stamps wrap for good.
+        let coldest = shard.coldest(was_read && !self.is_evicting(now_ms));
+        self.may_be_in_use = coldest.is_undated;
         self.indexes.note(index, now_ms);
         self.generations.note(coldest.present_generation, now_ms);
         let written_ms = coldest.written_index.map(|index| self.indexes.reached(index));
-        let stamped_ms = coldest
+        // An unused entry's stamp comes round again, so it counts only when it has changed.
+        let stamped = coldest
             .generation
-            .map(|generation| self.generations.reached(generation));
+            .filter(|(stamp, _)| self.stamp.replace(*stamp).is_some_and(|last| last != *stamp));
+        let stamped_ms = stamped.map(|(_, generation)| self.generations.reached(generation));
         let is_in_use = stats.records == 0 || (coldest.written_index.is_none() && was_read);
         let bounds = [written_ms, stamped_ms, is_in_use.then_some(now_ms)];
         self.used_at_ms = bounds.into_iter().flatten().fold(self.used_at_ms, u64::max);
@@ -110,11 +114,19 @@ impl Gauge {
             waiting_bytes: 0,
             largest_bytes: 0,
             inflow_bytes: self.inflow_bytes,
-            age_ms: now_ms.saturating_sub(self.used_at_ms),
+            age_ms: if self.may_be_in_use {
+                0
+            } else {
+                now_ms.saturating_sub(self.used_at_ms)
+            },
             can_evict,
             is_unwritten: shard.shard_time_ms() == 0,
-            is_evicting: self.evicted_at_ms.is_some_and(|at_ms| now_ms < at_ms + EVICTING_MS),
+            is_evicting: self.is_evicting(now_ms),
         }
+    }
+
+    fn is_evicting(&self, now_ms: u64) -> bool {
+        self.evicted_at_ms.is_some_and(|at_ms| now_ms < at_ms + EVICTING_MS)
     }
 
     fn count(&mut self, elapsed_ms: u64, now_ms: u64, before: &ShardStats, stats: &ShardStats) {

@@ -17,17 +17,16 @@ const MAX_WRITES_EXAMINED: usize = 16;
 pub(crate) struct Coldest {
     /// The log index of the newest write among them. `None` if S3-FIFO would spare them all, or there are none.
     pub(crate) written_index: Option<u64>,
-    /// Under LRU, the generation in which the newest of them was last used.
-    pub(crate) generation: Option<u64>,
+    /// Under LRU, the stamp of the newest of them, and the latest generation with that stamp. Stamps wrap around.
+    pub(crate) generation: Option<(u8, u64)>,
     pub(crate) present_generation: u64,
+    /// They have the present generation's stamp, and so may have been used a moment ago.
+    pub(crate) is_undated: bool,
 }
 
 impl Store {
-    /// Examines the next victims, after ending LRU's generation if asked to.
-    pub(crate) fn coldest(&mut self, ends_generation: bool) -> Coldest {
-        if ends_generation && self.policy == Policy::Lru {
-            self.end_generation();
-        }
+    /// Examines the next victims. If they are of LRU's present generation, `may_end` ends it, so that their next use shows.
+    pub(crate) fn coldest(&mut self, may_end: bool) -> Coldest {
         let written = |entry: Ref| Version::from(self.entries.header(entry).version.get()).index();
         let mut coldest = Coldest {
             present_generation: self.age.count,
@@ -37,8 +36,9 @@ impl Store {
             Policy::Lru => {
                 coldest.written_index = self.oldest(FIRST).take(MAX_WRITES_EXAMINED).map(written).max();
                 coldest.generation = self.oldest(FIRST).last().map(|entry| {
-                    let behind = self.age.generation.wrapping_sub(self.entries.header(entry).stamp()) % LEVELS as u8;
-                    self.age.count.saturating_sub(behind.into())
+                    let stamp = self.entries.header(entry).stamp();
+                    let behind = self.age.generation.wrapping_sub(stamp) % LEVELS as u8;
+                    (stamp, self.age.count.saturating_sub(behind.into()))
                 });
             }
             Policy::S3Fifo => {
@@ -49,19 +49,22 @@ impl Store {
             }
             Policy::NoEvict => {}
         }
+        if may_end
+            && coldest
+                .generation
+                .is_some_and(|(stamp, _)| stamp == self.age.generation)
+        {
+            coldest.is_undated = true;
+            self.end_generation();
+        }
         coldest
     }
 
-    /// Begins LRU's next generation, unless the oldest entry still has its stamp and would seem new.
-    #[cold]
+    /// Begins LRU's next generation.
     pub(super) fn end_generation(&mut self) {
-        let next = (self.age.generation + 1) % LEVELS as u8;
-        let oldest = self.kept[FIRST];
+        self.age.generation = (self.age.generation + 1) % LEVELS as u8;
         self.age.used = 0;
-        if oldest == NIL || self.entries.header(oldest).stamp() != next {
-            self.age.generation = next;
-            self.age.count += 1;
-        }
+        self.age.count += 1;
     }
 
     fn oldest(&self, list: usize) -> impl Iterator<Item = Ref> {
