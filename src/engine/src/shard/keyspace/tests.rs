@@ -238,7 +238,7 @@ fn the_log_carries_the_database_and_watchers_see_database_0() {
     );
     let (hash, version) = (watched.shard().hash_in(3, b"k"), Version::new(1, 0));
     watched.apply_operation_telling(&Command::Evict { hash, version }.into(), |change| {
-        told.push(change.version)
+        told.push(change.version);
     });
     assert_eq!((told, watched.shard().stats().records), (vec![Version::new(1, 1)], 2));
 
