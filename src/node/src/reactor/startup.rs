@@ -280,7 +280,8 @@ async fn read_back<E: Env>(
     }
     let own = (0..config.shards).filter(|&shard| assignment.core(shard) == env.core());
     // Smallest first: the logs that wait in memory then never take more than the states that have yet to be loaded leave free.
-    let sizes = snapshot::sizes(&env.disk()).await?;
+    // A snapshot that cannot be read is reported by its replica.
+    let sizes = snapshot::sizes(&env.disk()).await.unwrap_or_default();
     let mut own: Vec<u16> = own.collect();
     own.sort_by_key(|shard| sizes.get(shard));
     let settling = own

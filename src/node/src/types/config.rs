@@ -115,7 +115,7 @@ impl Default for NodeLimits {
             session_bytes: SessionLimits::default().max_bytes,
             memory_bound: MemoryBound::default(),
             resident_bytes: None,
-            balance_cores: true,
+            balance_cores: false,
             forwarded: 16_384,
             forwarded_reply_bytes: 16 << 20,
             page_bytes: 256 << 10,
