@@ -64,8 +64,11 @@ impl Counters {
             stats::encode_of_core(self.core, &format!("memory.{part}.used_bytes"), bytes, out);
         }
         if self.core == 0 {
-            for (part, bytes) in &self.memory_bound.parts {
-                stats::encode_of_node(&format!("memory.{part}.limit_bytes"), *bytes, out);
+            // The budget may have been changed online.
+            let entries = MemoryBound::entries_bytes(shards.node_budget());
+            for &(part, bytes) in &self.memory_bound.parts {
+                let bytes = if part == "entries" { entries } else { bytes };
+                stats::encode_of_node(&format!("memory.{part}.limit_bytes"), bytes, out);
             }
             if let Some(resident_bytes) = self.resident_bytes {
                 stats::encode_of_node("memory.resident_bytes", resident_bytes(), out);

@@ -101,7 +101,9 @@ fn one_of_two_busy_shards_leaves_their_core() {
     let ranges = generation_proto::Map::even_ranges(4);
     let table = generation_proto::SlotTable::new(&ranges, 4).unwrap();
     let keys = (0..1_000).map(|number| format!("key-{number}"));
-    let keys: Vec<String> = keys.filter(|key| table.shard_of(key.as_bytes()) % 2 == 0).collect();
+    let keys: Vec<String> = keys
+        .filter(|key| table.shard_of(key.as_bytes()).is_multiple_of(2))
+        .collect();
     let (start, core) = (Instant::now(), |shard| {
         cluster.replica(shard, 1).unwrap()["core"].clone()
     });

@@ -195,7 +195,7 @@ fn config(core: CoreId, cores: CoreId) -> ShardsConfig {
 fn serve(
     tree: &Tree,
     (cores, beginning): (CoreId, Beginning),
-    work: impl AsyncFn(u16, &Replica<Rooted<Tree>, Nobody>),
+    work: &impl AsyncFn(u16, &Replica<Rooted<Tree>, Nobody>),
 ) -> BTreeMap<u16, (u64, u128)> {
     let (bench, mut states) = (Bench::new(), BTreeMap::new());
     bench.run(async {
@@ -261,7 +261,7 @@ fn run(tree: &Tree, cores: CoreId) -> bool {
 #[test]
 fn after_a_crash_at_any_step_every_replica_is_whole_with_any_number_of_cores() {
     let made = Tree::default();
-    let before = serve(&made, (2, Beginning::Form), async |shard, replica| {
+    let before = serve(&made, (2, Beginning::Form), &async |shard, replica| {
         for key in 0..4_u8 {
             let put = Command::Put {
                 key: &[key],
@@ -290,7 +290,7 @@ fn after_a_crash_at_any_step_every_replica_is_whole_with_any_number_of_cores() {
                 let tree = crashed.restarted(None);
                 assert!(run(&tree, then));
                 let case = format!("2 to {cores} cores, a crash after {changes} changes, then {then} cores");
-                let after = serve(&tree.restarted(None), (then, Beginning::Resume), async |_, _| ());
+                let after = serve(&tree.restarted(None), (then, Beginning::Resume), &async |_, _| ());
                 for (shard, (term, hash)) in &before {
                     assert!(
                         after[shard].0 > *term && after[shard].1 == *hash,
