@@ -16,6 +16,9 @@
 //! request:  u32 milliseconds left (0: no deadline), u8 opcode, u16 length of the options, the frame's payload
 //! reply:    u16 length of the options, the reply frame's payload
 //! ```
+//! Several of them can travel as a [`bundle`].
+
+mod bundle;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -28,6 +31,7 @@ use generation_engine::mutants::{Mutant, active};
 use generation_proto::{Decoder, Frame, Opcode, Reply, Side, Status, reply};
 use slab::Slab;
 
+use self::bundle::Bundle;
 use super::clients::Frontend;
 use super::inbox::{Inbox, Intake};
 use super::map::ShardMap;
@@ -89,6 +93,8 @@ pub(super) struct Forward {
 enum Recipient {
     Client(Origin),
     Peer(PeerId, Answer),
+    /// A bundle, and the position in it.
+    Bundle(usize, usize),
 }
 
 #[derive(Debug)]
@@ -159,6 +165,7 @@ pub(super) struct Forwarder<D: Disk> {
     channel: ChannelRef,
     mailbox: Rc<Mailbox>,
     tickets: Slab<Ticket>,
+    bundles: Slab<Bundle>,
     ticket_bytes: usize,
     serial: u32,
     /// Tickets whose first attempt is due.
@@ -177,6 +184,7 @@ impl<D: Disk> Forwarder<D> {
             channel,
             mailbox,
             tickets: Slab::new(),
+            bundles: Slab::new(),
             ticket_bytes: 0,
             serial: 0,
             fresh: VecDeque::new(),
@@ -279,12 +287,30 @@ impl<D: Disk> Forwarder<D> {
     fn accept(&mut self, cx: &mut Context<'_>, request: Request) {
         let (from, shard) = (request.from, request.shard);
         let (payload, answer) = request.into_answer();
-        let Some((left_ms, frame)) = decode_request(payload) else {
-            return;
-        };
+        if let Some(request) = decode_request(payload.clone()) {
+            return self.execute_for_peer(cx, Recipient::Peer(from, answer), shard, request);
+        }
+        let decode = |part| decode_request(part).filter(|(_, frame)| bundle::accepts(frame));
+        let writes =
+            bundle::split(&payload).and_then(|parts| parts.into_iter().map(decode).collect::<Option<Vec<_>>>());
+        if let Some(writes) = writes.filter(|writes| !writes.is_empty()) {
+            let bundle = self.bundles.insert(Bundle::new(answer, writes.len()));
+            for (position, write) in writes.into_iter().enumerate() {
+                self.execute_for_peer(cx, Recipient::Bundle(bundle, position), shard, write);
+            }
+        }
+    }
+
+    fn execute_for_peer(
+        &mut self,
+        cx: &mut Context<'_>,
+        recipient: Recipient,
+        shard: u16,
+        (left_ms, frame): (u32, Frame),
+    ) {
         cx.stats.requests_of_other_nodes += 1;
         let deadline = (left_ms > 0).then(|| cx.now + Duration::from_millis(left_ms.into()));
-        let key = self.insert(Recipient::Peer(from, answer), shard, frame, deadline, cx.now);
+        let key = self.insert(recipient, shard, frame, deadline, cx.now);
         self.execute_here(cx, key);
     }
 
@@ -372,33 +398,71 @@ impl<D: Disk> Forwarder<D> {
             }
             link.calls > 0
         });
+        let may_bundle = due.len() > 1 && self.context.agreement.get().format >= format::ATOMIC;
+        let mut bundled: BTreeMap<(u64, u16), Vec<usize>> = BTreeMap::new();
         for (key, node, is_expired) in due {
-            if !is_expired {
-                self.call(cx, key, node);
+            let ticket = &self.tickets[key];
+            if !is_expired && may_bundle && bundle::accepts(&ticket.frame) {
+                bundled.entry((node, ticket.shard)).or_default().push(key);
+            } else if !is_expired {
+                self.call(cx, &[key], node);
             } else if self.tickets[key].deadline.is_some_and(|at| at <= cx.now) {
                 self.end(cx, key, |replies, _, origin| replies.late(origin));
             } else {
                 self.end(cx, key, congested);
             }
         }
+        for ((node, _), keys) in bundled {
+            let mut rest = &keys[..];
+            while !rest.is_empty() {
+                let (some, others) = rest.split_at(bundle::fitting(rest.iter().map(|&key| &self.tickets[key].frame)));
+                self.call(cx, some, node);
+                rest = others;
+            }
+        }
     }
 
-    fn call(&mut self, cx: &mut Context<'_>, key: usize, node: u64) {
+    /// Sends one ticket, or several of one shard as a bundle.
+    fn call(&mut self, cx: &mut Context<'_>, keys: &[usize], node: u64) {
         self.serial = self.serial.wrapping_add(1).max(1);
-        let (ticket, serial) = (&mut self.tickets[key], self.serial);
-        (ticket.serial, ticket.is_calling) = (serial, true);
-        cx.stats.requests_to_other_nodes += 1;
-        let payload = encode_request(&ticket.frame, ticket.deadline.map(|at| at - cx.now));
+        let (serial, shard) = (self.serial, self.tickets[keys[0]].shard);
+        let (mut requests, mut deadline) = (Vec::with_capacity(keys.len()), None);
+        for &key in keys {
+            let ticket = &mut self.tickets[key];
+            (ticket.serial, ticket.is_calling) = (serial, true);
+            requests.push(encode_request(&ticket.frame, ticket.deadline.map(|at| at - cx.now)));
+            deadline = deadline.max(ticket.deadline);
+        }
+        cx.stats.requests_to_other_nodes += keys.len() as u64;
+        let payload = if keys.len() == 1 {
+            requests.remove(0)
+        } else {
+            bundle::join(&requests)
+        };
         let timeout = cx.now + CALL_TIMEOUT + CALL_TIME_PER_BYTE * payload.len() as u32;
-        let timeout = ticket.deadline.map_or(timeout, |deadline| deadline.max(timeout));
-        let core = self.context.views.core(node, ticket.shard).unwrap_or(0);
-        let call = self
-            .peers
-            .call(PeerId { node, core }, ticket.shard, KIND, payload, timeout);
-        let (mailbox, ready) = (Rc::clone(&self.mailbox), Rc::clone(&self.context.ready));
+        let timeout = deadline.map_or(timeout, |deadline| deadline.max(timeout));
+        let core = self.context.views.core(node, shard).unwrap_or(0);
+        let call = self.peers.call(PeerId { node, core }, shard, KIND, payload, timeout);
+        let (mailbox, ready, keys) = (Rc::clone(&self.mailbox), Rc::clone(&self.context.ready), keys.to_vec());
         self.context.shards.spawn(async move {
-            let result = call.await;
-            mailbox.results.borrow_mut().push((key, serial, result));
+            let replies = call.await.map(|reply| {
+                if keys.len() == 1 {
+                    vec![reply]
+                } else {
+                    bundle::split(&reply).unwrap_or_default()
+                }
+            });
+            // A missing reply is as unreadable as an empty one.
+            let reply = |position: usize| {
+                replies
+                    .as_ref()
+                    .map(|replies| replies.get(position).cloned().unwrap_or_default())
+            };
+            let results = keys
+                .iter()
+                .enumerate()
+                .map(|(position, &key)| (key, serial, reply(position).map_err(|error| *error)));
+            mailbox.results.borrow_mut().extend(results);
             ready.wake();
         });
     }
@@ -437,6 +501,10 @@ impl<D: Disk> Forwarder<D> {
             return self.unanswered(cx, key);
         };
         let is_write = ticket.is_write();
+        if let Recipient::Bundle(bundle, position) = ticket.recipient {
+            self.remove(key);
+            return self.answer_part(bundle, position, encode_reply(frame));
+        }
         if let Recipient::Peer(from, _) = ticket.recipient {
             let link = self.peers.link_state(from, ticket.shard).unwrap_or_default();
             let is_congested = !is_write && link.queued_bytes >= REPLY_BYTES_PER_LINK;
@@ -459,12 +527,21 @@ impl<D: Disk> Forwarder<D> {
     /// Removes a client's ticket, and has `reply` answer it.
     fn end(&mut self, cx: &mut Context<'_>, key: usize, reply: impl FnOnce(&mut Replies, u16, Origin)) {
         let ticket = self.remove(key);
+        if let Recipient::Bundle(bundle, position) = ticket.recipient {
+            self.answer_part(bundle, position, Bytes::new());
+        }
         if let Recipient::Client(origin) = ticket.recipient {
             reply(cx.replies, ticket.shard, origin);
             if ticket.nodes.iter().any(|node| *node != self.context.node) {
                 cx.observer
                     .forwarded(origin, ticket.shard, &ticket.frame, ticket.since, cx.now);
             }
+        }
+    }
+
+    fn answer_part(&mut self, bundle: usize, position: usize, reply: Bytes) {
+        if self.bundles[bundle].add(position, reply) {
+            self.bundles.remove(bundle).reply();
         }
     }
 
