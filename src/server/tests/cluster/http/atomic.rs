@@ -44,6 +44,18 @@ pub(super) fn options(nodes: &[Api]) {
     nodes[0]
         .ask("DELETE /v1/kv/opt?previous=true")
         .assert_error(404, "not_found");
+
+    // A retry must not report a value that the session could not keep as absent.
+    put("", &vec![b'v'; 100_000]).ok();
+    let take = || {
+        nodes[1].send(
+            "DELETE /v1/kv/opt?previous=true&timeout=1m",
+            &["Idempotency-Key: take"],
+            b"",
+        )
+    };
+    assert_eq!(take().ok_json()["previous_value"].as_str().unwrap().len(), 100_000);
+    take().assert_error(410, "previous_value_lost");
 }
 
 pub(super) fn transactions(nodes: &[Api]) {

@@ -109,11 +109,18 @@ pub(super) fn the_policy_applies(cluster: &Cluster, nodes: &[Api]) {
         "GET /v1/kv/n",
         "PUT /v1/kv/n",
         "GET /v1/entries",
+        "DELETE /v1/keys?prefix=ap",
+        "DELETE /v1/keys?all=true&dry_run=true",
+        "DELETE /v1/kv/n?previous=true",
         "GET /v1/watch?prefix=ap",
         "GET /v1/watch?prefix=feed/&entries=true",
     ] {
         app.ask(request).assert_error(403, "permission_denied");
     }
+    app.ask("DELETE /v1/keys?prefix=app/none&timeout=1m").ok();
+    let peek = br#"{"compare": [{"key": "{n}", "exists": true}], "then": [{"op": "get", "key": "app/{n}"}]}"#;
+    app.send("POST /v1/txn", &[], peek)
+        .assert_error(403, "permission_denied");
     let results = batch(
         &app,
         &[],
