@@ -116,8 +116,8 @@ fn fields(section: &str, figures: &Figures, shared: &Shared) -> Vec<(&'static st
         "Memory" => vec![
             ("used_memory", figure("shard.used_bytes")),
             ("used_memory_human", human(figures.get("shard.used_bytes"))),
-            ("maxmemory", figure("shard.budget_bytes")),
-            ("maxmemory_human", human(figures.get("shard.budget_bytes"))),
+            ("maxmemory", figure("memory_budget_bytes")),
+            ("maxmemory_human", human(figures.get("memory_budget_bytes"))),
             ("maxmemory_policy", eviction_policy(shared)),
         ],
         "Persistence" => vec![
@@ -169,7 +169,7 @@ pub(super) fn config(patterns: &[Glob], figures: &Figures, shared: &Shared) -> V
         ("cluster-enabled", "no".to_owned()),
         ("databases", DATABASES.to_string()),
         ("maxclients", shared.config.max_connections.to_string()),
-        ("maxmemory", figures.get("shard.budget_bytes").to_string()),
+        ("maxmemory", figures.get("memory_budget_bytes").to_string()),
         ("maxmemory-policy", eviction_policy(shared)),
         ("notify-keyspace-events", String::new()),
         ("port", shared.config.port.to_string()),
