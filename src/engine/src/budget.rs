@@ -64,6 +64,15 @@ impl Usage {
         }
     }
 
+    /// Takes into account that `bytes` of its entries were written only `age_ms` ago. If one cut could reach them, they count as its next
+    /// victims. Otherwise a few old entries would get a large new one evicted with them.
+    pub fn note_written(&mut self, bytes: u64, age_ms: u64) {
+        // A round cuts an eighth, and may be planned on a report that is one cut behind.
+        if bytes > self.used_bytes - self.used_bytes / 4 {
+            self.age_ms = self.age_ms.min(age_ms);
+        }
+    }
+
     /// What it holds once the waiting writes are stored.
     pub const fn needed_bytes(&self) -> u64 {
         self.used_bytes.saturating_add(self.waiting_bytes)

@@ -1,8 +1,9 @@
-//! The client library as a target, and the nodes' counts, on a real node.
+//! The client library as a target, and the nodes' counts, on a real node. `cargo test --workspace` builds that.
 
+use std::path::Path;
 use std::process::Command;
 
-use generation_bench::peers::{DevSettings, Durability, Server, generation_program};
+use generation_bench::peers::{DevSettings, Durability, Server};
 use generation_bench::report::Report;
 
 #[test]
@@ -10,7 +11,7 @@ fn every_operation_runs_through_the_client_library_and_the_node_counts_its_cost(
     let directory = tempfile::tempdir().unwrap();
     let server = Server::start_generation(&DevSettings {
         name: "generation".to_owned(),
-        program: generation_program(None).unwrap(),
+        program: Path::new(env!("CARGO_BIN_EXE_generation-bench")).with_file_name("generation"),
         nodes: 1,
         memory_mib: 64,
         cpus: Vec::new(),

@@ -59,6 +59,8 @@ pub struct Gauge {
     may_be_in_use: bool,
     evicted_at_ms: Option<u64>,
     inflow_bytes: u64,
+    /// The largest growth between two looks that the shard may still hold: its bytes, and when it was seen.
+    burst: (u64, u64),
 }
 
 impl Gauge {
@@ -102,7 +104,10 @@ impl Gauge {
         let can_evict = shard.config().policy != crate::Policy::NoEvict;
         // An evicting shard may pass its budget by a little, which nodes allow for.
         let is_overfull = !can_evict || stats.used_bytes > shard.config().most_bytes();
-        Usage {
+        let unseen = self
+            .last
+            .map_or(0, |(_, _, last)| stats.used_bytes.saturating_sub(last.used_bytes));
+        let mut usage = Usage {
             budget_bytes: stats.budget_bytes,
             ceiling_bytes: stats.budget_bytes.max(if is_overfull { stats.used_bytes } else { 0 }),
             used_bytes: if is_overfull {
@@ -122,7 +127,10 @@ impl Gauge {
             can_evict,
             is_unwritten: shard.shard_time_ms() == 0,
             is_evicting: self.is_evicting(now_ms),
-        }
+        };
+        usage.note_written(self.burst.0, now_ms.saturating_sub(self.burst.1));
+        usage.note_written(unseen, 0);
+        usage
     }
 
     fn is_evicting(&self, now_ms: u64) -> bool {
@@ -135,6 +143,10 @@ impl Gauge {
         let added =
             scale(inserted, stats.used_bytes, stats.records).max(stats.used_bytes.saturating_sub(before.used_bytes));
         self.inflow_bytes = scale(self.inflow_bytes, INFLOW_MS.saturating_sub(elapsed_ms), INFLOW_MS) + added;
+        let growth = stats.used_bytes.saturating_sub(before.used_bytes);
+        if growth >= self.burst.0 || stats.used_bytes < self.burst.0 / 2 {
+            self.burst = (growth, now_ms);
+        }
         // More bytes would not help a shard that is at its limit of entries.
         let is_at_max_records = stats.max_records.is_some_and(|max| stats.records >= max);
         let was_only_cut = inserted == 0 && stats.budget_bytes < before.budget_bytes;

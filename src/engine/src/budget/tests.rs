@@ -364,3 +364,24 @@ fn an_idle_shard_gives_its_budget_back_and_one_that_is_only_read_keeps_what_is_r
         );
     }
 }
+
+#[test]
+fn a_large_new_entry_is_not_evicted_with_the_old_entries_of_its_shard() {
+    let mut node = Node::new(2, 8_000, Policy::Lru);
+    (0..400).for_each(|key| node.put(0, key));
+    (0..300).for_each(|_| node.tick());
+    let large = vec![0; 3_000 * cost(8, VALUE.len()) as usize];
+    node.shards[0].0.apply(&Command::Put {
+        key: b"large",
+        value: &large,
+        expires_at_ms: 0,
+        condition: Condition::None,
+    });
+    // The other shard runs out of room while its victims are as old as the large entry.
+    (0..4_000).for_each(|key| node.put(1, key));
+    for tick in 1..=12 {
+        (0..200).for_each(|number| node.put(1, tick * 10_000 + number));
+        node.tick();
+    }
+    assert!(node.shards[0].0.get(b"large").is_some());
+}

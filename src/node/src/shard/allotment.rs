@@ -89,6 +89,7 @@ impl Allotment {
         usage.budget_bytes = self.target.or(self.step).unwrap_or(applied);
         usage.ceiling_bytes = self.ceiling(applied).max(overfull);
         usage.used_bytes = usage.used_bytes.saturating_add(pending_bytes).min(usage.ceiling_bytes);
+        usage.note_written(pending_bytes, 0);
         usage
     }
 }

@@ -35,7 +35,7 @@ fn every_limit_refuses_clearly_and_recovers() {
             .status
             == 507
     };
-    assert!((0..10).any(is_full));
+    assert!((0..60).any(is_full));
     // An open watch does not hold up a stop, and is told of it.
     let mut watch = api.stream("GET /v1/watch?key=none", &[]);
     watch.event();
