@@ -105,7 +105,12 @@ impl Key {
         let total = value.saturating_mul(shards.into());
         match self {
             Self::Policy => policy(value).map_or_else(|| value.to_string(), |(_, name)| name.to_owned()),
-            Self::Budget => with_unit(total, &SIZE_UNITS),
+            Self::Budget => {
+                // Dividing among the shards may have dropped a few bytes of a round size.
+                let round = total.checked_next_multiple_of(1 << 10);
+                let round = round.filter(|round| round - total < u64::from(shards));
+                with_unit(round.unwrap_or(total), &SIZE_UNITS)
+            }
             Self::MaxRecords if value == UNLIMITED => "unlimited".to_owned(),
             Self::MaxRecords => total.to_string(),
             Self::MaxValue => with_unit(value, &SIZE_UNITS),
@@ -292,6 +297,13 @@ mod tests {
         ] {
             assert!(key.parse(text, 4).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn a_budget_that_the_shards_do_not_divide_is_shown_as_it_was_set() {
+        let each = Key::Budget.parse("16MiB", 3).unwrap();
+        assert_eq!(Key::Budget.display(each, 3), "16MiB");
+        assert_eq!(Key::Budget.display(each - 1, 3), "16777212B");
     }
 
     #[test]

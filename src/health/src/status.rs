@@ -213,7 +213,10 @@ impl Status {
                     "  {} entries, {} of {} used; {} hits, {} misses, {} evicted, {} expired",
                     sum("records"),
                     iec(sum("used_bytes")),
-                    iec(sum("budget_bytes")),
+                    iec(self
+                        .survey
+                        .get(id, "node.memory_budget_bytes")
+                        .unwrap_or_else(|| sum("budget_bytes"))),
                     sum("hits"),
                     sum("misses"),
                     sum("evictions"),

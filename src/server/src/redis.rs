@@ -52,10 +52,11 @@ impl Listener {
         tls.alpn_protocols.clear();
         // The journals may take half of the open files, and HTTP a quarter.
         let files = usize::try_from(preflight::raise_open_files() / 5).unwrap_or(usize::MAX);
-        if files < redis.max_connections {
+        // The default asks for nothing in particular.
+        if files < redis.max_connections && redis.max_connections != Redis::default().max_connections {
             tracing::warn!("the limit on open files (`ulimit -n`) lowers `redis.max_connections` to {files}");
         }
-        tracing::info!(%address, tls = redis.tls, "redis.listen");
+        tracing::info!(%address, tls = redis.tls, max_connections = redis.max_connections.min(files), "redis.listen");
         Ok(Some(Arc::new(Self {
             address,
             sockets: Mutex::new(sockets.into_iter().map(Some).collect()),
