@@ -70,6 +70,9 @@ const SNAPSHOT_ASKED: Duration = Duration::from_millis(50);
 /// For how long followers get their entries without delay after one of them has asked for a read index, or is to lead.
 const HURRY: Duration = Duration::from_millis(100);
 
+/// The pause between attempts to renew a lease.
+const RENEW_RETRY: Duration = Duration::from_millis(1);
+
 /// Payloads of appends above which a replica without a vote is catching up, and leaves most of its core to others.
 const CATCHING_UP_BYTES: usize = 64 << 10;
 
@@ -1171,7 +1174,8 @@ impl<D: Disk, T: Transport> Replica<D, T> {
         let asking = async {
             loop {
                 match self.confirm_by_openraft(ReadPolicy::ReadIndex).await {
-                    Err(ReadError::NoQuorum) => {}
+                    // openraft may refuse at once, and the core must go on with what would change that.
+                    Err(ReadError::NoQuorum) => Runtime::sleep(RENEW_RETRY).await,
                     confirmed => return confirmed.is_ok(),
                 }
             }
