@@ -204,7 +204,9 @@ impl Ledger {
         let demands: Vec<Demand> = accounts.iter().copied().enumerate().map(demand).collect();
         let tier = |(shard, demand): (usize, &Demand)| Tiers::new(*demand, graph.even_share(shard));
         let tiers: Vec<Tiers> = demands.iter().enumerate().map(tier).collect();
-        let is_unsure = |held: &Vec<usize>| held.iter().any(|&shard| accounts[shard].is_none());
+        // A shard that has not reported may still be on nodes that it is leaving, and only its report names those.
+        let is_early = now_ms < UNKNOWN_MS && accounts.iter().any(Option::is_none);
+        let is_unsure = |held: &Vec<usize>| is_early || held.iter().any(|&shard| accounts[shard].is_none());
         let plan = Plan {
             goals: allocate(&graph, &tiers),
             is_unsure: graph.held.iter().map(is_unsure).collect(),

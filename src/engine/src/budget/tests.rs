@@ -154,6 +154,30 @@ fn nothing_is_lent_beside_a_shard_that_has_never_reported() {
     assert_eq!(cluster.budgets(), [MIB; 2]);
 }
 
+#[test]
+fn a_new_coordinator_lends_nothing_on_a_node_that_a_silent_shard_may_be_leaving() {
+    let topology = Topology {
+        nodes: [(1, 16 * MIB), (2, 16 * MIB)].into(),
+        shards: vec![vec![1], vec![2]],
+    };
+    let usage = Usage {
+        waiting_bytes: MIB,
+        ..idle(MIB, MIB)
+    };
+    let mut ledger = Ledger::default();
+    for (now_ms, orders) in [(0, 0), (10_000, 1)] {
+        ledger.hear(
+            1,
+            Report {
+                usage,
+                ..Report::default()
+            },
+            now_ms,
+        );
+        assert_eq!(ledger.round(&topology, now_ms).orders.len(), orders);
+    }
+}
+
 /// A shard whose leader accepts an order at one time and commits it at another.
 #[derive(Debug, Clone, Default)]
 struct Slow {
