@@ -1097,3 +1097,29 @@ fn a_deposed_leader_that_loses_power_while_it_truncates_its_log_converges() {
     });
     assert_eq!(&value[..], b"last");
 }
+
+#[test]
+fn a_node_that_loses_power_while_it_recycles_a_segment_keeps_what_was_acknowledged() {
+    let (mut sim, lane) = complete(41);
+    sim.ambush(generation_sim::Ambush {
+        node: Some(2),
+        point: Some(points::SEGMENT_RECYCLED.to_owned()),
+        skip: 0,
+        strike: generation_sim::Strike::Kill(Kill::Power),
+    });
+    let shard = (0..SHARDS).find(|shard| leader(&mut sim, lane, *shard) == Some(0));
+    let (key, mut value) = (&key_of(shard.unwrap()), vec![0_u8; 20_000]);
+    let lanes = [lane, lane_of(&mut sim, lane.client, 1)];
+    eventually(&mut sim, |sim| {
+        value[0] = value[0].wrapping_add(1);
+        put_somewhere(sim, &lanes, key, &value);
+        (!sim.is_up(2)).then_some(())
+    });
+    sim.start(2);
+    let lane = lane_of(&mut sim, lane.client, 2);
+    let found = eventually(&mut sim, |sim| {
+        let response = call(sim, lane, Operation::Get { key });
+        (status(&response) == Status::Ok).then_some(response.body)
+    });
+    assert!(found[..] == value[..]);
+}

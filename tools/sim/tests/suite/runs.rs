@@ -92,9 +92,9 @@ fn every_property_is_held_against_something() {
 fn nodes_are_struck_at_every_point_of_their_code_and_hold() {
     let scenario = Scenario::of_name("cluster-points").unwrap();
     // Nobody leaves a cluster of listed nodes: `managed-ambushes` strikes there. Nor does a shard change cores: `relocation` has them do it.
-    // A truncation is rare, so `replicated` arranges one.
-    let elsewhere =
-        |point: &&str| [points::REPLICA_RETIRED, points::LOG_TRUNCATED].contains(point) || point.starts_with("move.");
+    // Truncations and recycled segments are rare, so `replicated` arranges them.
+    let arranged = [points::REPLICA_RETIRED, points::LOG_TRUNCATED, points::SEGMENT_RECYCLED];
+    let elsewhere = |point: &&str| arranged.contains(point) || point.starts_with("move.");
     let mut struck: BTreeSet<&str> = points::ALL.iter().copied().filter(elsewhere).collect();
     // Which seed reaches which point shifts with every change to the node, so there are more than it takes.
     for seed in 1..100 {
