@@ -204,6 +204,16 @@ impl<'a> Operation<'a> {
         }
     }
 
+    /// The most that it adds to a shard, by [`crate::cost`].
+    #[inline]
+    pub fn max_cost(&self) -> u64 {
+        match self {
+            Self::Command { command, .. } => command.max_cost(),
+            Self::Atomic(atomic) => atomic.max_cost(),
+            _ => 0,
+        }
+    }
+
     /// The command on entries with its database, if it is one.
     pub fn scoped_command(&self) -> Option<(u8, &Command<'a>)> {
         self.command().map(|command| (self.database(), command))

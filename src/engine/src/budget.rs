@@ -44,8 +44,10 @@ pub struct Usage {
     pub largest_bytes: u64,
     /// What was added in about the last second.
     pub inflow_bytes: u64,
-    /// For how long its next victims have been unused.
-    pub age_ms: u64,
+    /// It gives up budget only to shards whose victims are younger than this.
+    pub least_age_ms: u64,
+    /// It takes budget only from shards whose victims are older than this.
+    pub most_age_ms: u64,
     /// Whether its policy evicts.
     pub can_evict: bool,
     /// Whether it has recently evicted to make room for writes.
@@ -69,7 +71,7 @@ impl Usage {
     pub fn note_written(&mut self, bytes: u64, age_ms: u64) {
         // A round cuts an eighth, and may be planned on a report that is one cut behind.
         if bytes > self.used_bytes - self.used_bytes / 4 {
-            self.age_ms = self.age_ms.min(age_ms);
+            self.least_age_ms = self.least_age_ms.min(age_ms);
         }
     }
 

@@ -748,8 +748,8 @@ impl Shard {
     }
 
     /// See [`Store::coldest`].
-    pub(crate) fn coldest(&mut self, may_end: bool) -> crate::store::Coldest {
-        self.store.coldest(may_end)
+    pub(crate) fn coldest(&mut self, may_age: bool) -> crate::store::Coldest {
+        self.store.coldest(may_age)
     }
 
     /// The configuration in force.

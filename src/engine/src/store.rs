@@ -1042,13 +1042,18 @@ impl Store {
             if !spared {
                 return list;
             }
-            self.delist(entry);
-            let header = self.entries.header_mut(entry);
-            header.set(MAIN, true);
-            header.set_uses(if from_small { 0 } else { uses - 1 });
-            self.enlist(entry);
+            self.spare(entry, if from_small { 0 } else { uses - 1 });
         }
         unreachable!("an entry is taken regardless after so many")
+    }
+
+    /// Moves an entry to the front of S3-FIFO's main queue.
+    fn spare(&mut self, entry: Ref, uses: u8) {
+        self.delist(entry);
+        let header = self.entries.header_mut(entry);
+        header.set(MAIN, true);
+        header.set_uses(uses);
+        self.enlist(entry);
     }
 
     /// Panics on a broken invariant.

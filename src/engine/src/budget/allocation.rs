@@ -11,9 +11,12 @@
 //! | 5 | the size at which the shard's victims are as old as those of the others on its nodes |
 //! | 6 | all entries and waiting writes |
 //! | 7 | what an evicting shard is about to add |
-//! | 8 | headroom for growth |
-//! | 9 | the present budget, so that nothing changes without need |
-//! | 10 | all that is left |
+//! | 8 | the headroom that a growing shard has, up to what keeps it from being short |
+//! | 9 | twice the entries of a shard that is short of headroom |
+//! | 10 | the present budget, so that nothing changes without need |
+//! | 11 | all that is left |
+//!
+//! Tier 8 keeps growing shards from taking headroom from each other in turn, round after round.
 
 use super::graph::{Graph, scale};
 use super::{MIN_SHARE, Usage};
@@ -21,9 +24,6 @@ use crate::settings::SHARD_BYTES;
 
 /// Added to every age, because they are measured only so often.
 const AGE_RESOLUTION_MS: u64 = 200;
-
-/// Ages within this many thousandths of each other count as equal.
-const AGE_TOLERANCE: u64 = 50;
 
 /// The highest age that is told apart: about 35 years.
 const MAX_AGE_MS: u64 = 1 << 40;
@@ -52,10 +52,12 @@ pub(super) struct Tiers {
     /// The same once the waiting writes are stored.
     pub(super) claimed: u64,
     wanted: u64,
+    kept: u64,
     roomy: u64,
     present: u64,
     most: u64,
-    age_ms: u64,
+    least_age_ms: u64,
+    most_age_ms: u64,
 }
 
 impl Tiers {
@@ -94,7 +96,8 @@ impl Tiers {
         });
         let claimed = occupied.max(needed).max(largest);
         let growth = if usage.is_evicting { inflow.max(used / 16) } else { 0 };
-        let is_short = (inflow > 0 || usage.waiting_bytes > 0) && needed + budget / 4 > budget;
+        let is_growing = inflow > 0 || usage.waiting_bytes > 0;
+        let enough = if is_growing { needed + needed / 3 } else { 0 };
         Self {
             fixed,
             floor,
@@ -103,14 +106,12 @@ impl Tiers {
             occupied,
             claimed,
             wanted: claimed.max(needed + growth),
-            roomy: if is_short {
-                2 * needed + inflow
-            } else {
-                budget.min(needed + needed / 2 + inflow)
-            },
+            kept: budget.min(enough + inflow),
+            roomy: if budget < enough { 2 * needed + inflow } else { 0 },
             present: budget,
             most,
-            age_ms: usage.age_ms.min(MAX_AGE_MS) + AGE_RESOLUTION_MS,
+            least_age_ms: usage.least_age_ms.min(MAX_AGE_MS),
+            most_age_ms: usage.most_age_ms.min(MAX_AGE_MS) + AGE_RESOLUTION_MS,
         }
     }
 
@@ -120,11 +121,11 @@ impl Tiers {
 
     /// The next size on the way to victims of this age: half of the way, if size is proportional to age.
     fn at_age(&self, age_ms: u64) -> u64 {
-        let ratio = scale(1_000, age_ms, self.age_ms);
-        let bytes = if ratio > 1_000 + AGE_TOLERANCE {
-            scale(self.needed, ratio - AGE_TOLERANCE + 1_000, 2_000).max(self.claimed)
-        } else if ratio < 1_000 - AGE_TOLERANCE {
-            scale(self.needed, ratio + AGE_TOLERANCE + 1_000, 2_000)
+        let towards = |own_ms: u64| scale(self.needed, own_ms + age_ms, 2 * own_ms);
+        let bytes = if age_ms > self.most_age_ms {
+            towards(self.most_age_ms).max(self.claimed)
+        } else if age_ms < self.least_age_ms {
+            towards(self.least_age_ms)
         } else {
             self.claimed
         };
@@ -138,13 +139,14 @@ pub(super) fn allocate(graph: &Graph, tiers: &[Tiers]) -> Vec<u64> {
         .map(|node| eviction_age(graph, tiers, node))
         .collect();
     let by_age = |shard: usize| tiers[shard].at_age(graph.least(shard, |node| ages[node]));
-    let goals: [&dyn Fn(usize) -> u64; 9] = [
+    let goals: [&dyn Fn(usize) -> u64; 10] = [
         &|shard| tiers[shard].floor,
         &|shard| tiers[shard].largest,
         &|shard| tiers[shard].least(),
         &by_age,
         &|shard| tiers[shard].claimed,
         &|shard| tiers[shard].wanted,
+        &|shard| tiers[shard].kept,
         &|shard| tiers[shard].roomy,
         &|shard| tiers[shard].present,
         &|shard| tiers[shard].most,

@@ -1,7 +1,10 @@
 //! Measures how fast a shard grows and how old its next victims are, from periodic looks at it.
 //!
-//! Entries carry no time of last use. Two lower bounds stand in for it: when the newest of the next victims was written, and, under LRU,
-//! when the generation of their stamp began. Two short timelines turn log indexes and generations into times.
+//! Entries carry no time of last use. A shard's *turnover time* stands in for the age of its victims: how long it took for as many entries
+//! to arrive as it holds. That is a count over many entries, so shards under the same load agree on it closely.
+//!
+//! It says nothing about reads, so a second, rougher estimate protects a shard whose entries are in use: when the newest of the next
+//! victims was written, and, under LRU, when the generation of their stamp began. Short timelines turn all these counters into times.
 
 use std::collections::VecDeque;
 
@@ -19,12 +22,26 @@ const INFLOW_MS: u64 = 1_000;
 /// For how long a shard counts as evicting after it last did.
 const EVICTING_MS: u64 = 10_000;
 
+/// Turnover times within this many thousandths of each other count as equal.
+const TOLERANCE: u64 = 50;
+
+/// The tolerance for a shard of one entry; it falls with the square root of their number. It is four standard deviations of random
+/// arrivals, because budget that moves by chance costs hits.
+const NOISE: u64 = 4_000;
+
+/// Hits make the victims of an ordinary shard younger than its turnover time, by up to about this factor.
+const IDLE_FACTOR: u64 = 2;
+
 /// When a counter was first seen at each of some values.
 #[derive(Debug, Default)]
 struct Timeline(VecDeque<(u64, u64)>);
 
 impl Timeline {
+    /// If the counter has fallen, it reaches the higher values anew.
     fn note(&mut self, value: u64, now_ms: u64) {
+        while self.0.back().is_some_and(|(last, _)| *last > value) {
+            self.0.pop_back();
+        }
         if self.0.back().is_some_and(|(last, _)| *last == value) {
             return;
         }
@@ -51,6 +68,10 @@ pub struct Gauge {
     last: Option<(u64, u64, ShardStats)>,
     indexes: Timeline,
     generations: Timeline,
+    /// The entries that it holds or has evicted.
+    arrivals: Timeline,
+    /// When the next victims would have arrived if entries left in order of arrival.
+    arrived_at_ms: u64,
     /// The next victims' stamp at the last look.
     stamp: Option<u8>,
     /// About when the next victims were last used.
@@ -85,6 +106,8 @@ impl Gauge {
         // Where evictions move the tail, extra generations would make the stamps wrap for good.
         let coldest = shard.coldest(was_read && !self.is_evicting(now_ms));
         self.may_be_in_use = coldest.is_undated;
+        self.arrivals.note(stats.records + stats.evictions, now_ms);
+        self.arrived_at_ms = self.arrivals.reached(stats.evictions + stats.records / 16 + 1);
         self.indexes.note(index, now_ms);
         self.generations.note(coldest.present_generation, now_ms);
         let written_ms = coldest.written_index.map(|index| self.indexes.reached(index));
@@ -107,6 +130,13 @@ impl Gauge {
         let unseen = self
             .last
             .map_or(0, |(_, _, last)| stats.used_bytes.saturating_sub(last.used_bytes));
+        let turnover_ms = now_ms.saturating_sub(self.arrived_at_ms);
+        let idle_ms = if self.may_be_in_use {
+            0
+        } else {
+            now_ms.saturating_sub(self.used_at_ms)
+        };
+        let spread = (NOISE / stats.records.max(1).isqrt()).max(TOLERANCE);
         let mut usage = Usage {
             budget_bytes: stats.budget_bytes,
             ceiling_bytes: stats.budget_bytes.max(if is_overfull { stats.used_bytes } else { 0 }),
@@ -119,11 +149,8 @@ impl Gauge {
             waiting_bytes: 0,
             largest_bytes: 0,
             inflow_bytes: self.inflow_bytes,
-            age_ms: if self.may_be_in_use {
-                0
-            } else {
-                now_ms.saturating_sub(self.used_at_ms)
-            },
+            least_age_ms: scale(turnover_ms, 1_000, 1_000 + spread).min(idle_ms.saturating_mul(IDLE_FACTOR)),
+            most_age_ms: scale(turnover_ms, 1_000 + spread, 1_000),
             can_evict,
             is_unwritten: shard.shard_time_ms() == 0,
             is_evicting: self.is_evicting(now_ms),

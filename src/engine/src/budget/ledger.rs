@@ -264,8 +264,9 @@ impl Plan<'_> {
     }
 
     fn is_waiting(&self, shard: usize) -> bool {
-        let usage = self.usage(shard);
-        usage.is_some_and(|usage| usage.waiting_bytes > 0 && self.goals[shard] > usage.budget_bytes)
+        self.usage(shard).is_some_and(|usage| {
+            usage.waiting_bytes > 0 && usage.needed_bytes().min(self.goals[shard]) > usage.budget_bytes
+        })
     }
 
     fn orders(&self, number: u64, now_ms: u64) -> Vec<(u64, Order)> {
@@ -280,6 +281,8 @@ impl Plan<'_> {
             graph.load(node, budget) > graph.capacities[node] || held.iter().any(|&shard| self.is_waiting(shard))
         };
         let is_tight: Vec<bool> = graph.held.iter().enumerate().map(is_tight).collect();
+        let is_exceeded = |(node, capacity): (usize, &u64)| graph.load(node, ceiling) > *capacity;
+        let is_exceeded: Vec<bool> = graph.capacities.iter().enumerate().map(is_exceeded).collect();
         let mut free = graph.free(ceiling);
         let mut shards: Vec<usize> = (0..self.goals.len()).collect();
         shards.sort_by_key(|&shard| !self.is_waiting(shard));
@@ -293,8 +296,10 @@ impl Plan<'_> {
             }
             let room = graph.least(shard, |node| if self.is_unsure[node] { 0 } else { free[node] });
             let mut budget_bytes = self.goals[shard].min(ceiling(shard).saturating_add(room));
-            if usage.is_unwritten && usage.needed_bytes() == 0 {
-                // A raise would be its first log entry, and a new cluster would no longer count as empty.
+            // A raise would be its first log entry, and a new cluster would no longer count as empty.
+            let stays_empty = usage.is_unwritten && usage.needed_bytes() == 0;
+            // Its ceiling may be that of an overtaken report, and the room below it lent already.
+            if stays_empty || graph.any(shard, |node| is_exceeded[node]) {
                 budget_bytes = budget_bytes.min(usage.budget_bytes);
             }
             let is_needed = if budget_bytes < usage.budget_bytes {

@@ -213,7 +213,8 @@ proptest! {
                     shard.report.usage = Usage {
                         ceiling_bytes: budget_bytes.max(shard.committed),
                         waiting_bytes: if bytes % 3 == 0 { bytes } else { 0 },
-                        age_ms: bytes % 10_000,
+                        least_age_ms: bytes % 10_000,
+                        most_age_ms: bytes % 10_000 + bytes % 1_000,
                         is_evicting: bytes % 2 == 0,
                         ..idle(budget_bytes, bytes.min(shard.committed))
                     };
@@ -249,11 +250,32 @@ proptest! {
     }
 
     #[test]
+    fn growing_shards_do_not_take_headroom_from_each_other_for_ever(
+        shards in prop::collection::vec((0..MIB, 0..MIB / 4, any::<bool>(), any::<bool>()), 2..9),
+        spare in 0..4 * MIB,
+    ) {
+        let usage = |&(used, inflow_bytes, waits, is_evicting): &(u64, u64, bool, bool)| Usage {
+            inflow_bytes,
+            waiting_bytes: if waits { inflow_bytes } else { 0 },
+            is_evicting,
+            ..idle(used + 1, used)
+        };
+        let shards: Vec<Usage> = shards.iter().map(usage).collect();
+        let needed: u64 = shards.iter().map(|usage| usage.needed_bytes() + 1).sum();
+        Obedient::new(one_node(needed + spare, shards.len()), shards).settle();
+    }
+
+    #[test]
     fn orders_cease_and_evict_nothing_that_fits(
         capacity in 8 * MIB..64 * MIB,
         shards in prop::collection::vec((0..2 * MIB, 0..100_000_u64, any::<bool>()), 1..17),
     ) {
-        let usage = |&(used, age_ms, can_evict): &(u64, u64, bool)| Usage { age_ms, can_evict, ..idle(2 * MIB, used) };
+        let usage = |&(used, age_ms, can_evict): &(u64, u64, bool)| Usage {
+            least_age_ms: age_ms,
+            most_age_ms: age_ms,
+            can_evict,
+            ..idle(2 * MIB, used)
+        };
         let mut cluster = Obedient::new(one_node(capacity, shards.len()), shards.iter().map(usage).collect());
         let fixed: u64 = cluster.shards.iter().map(|usage| usage.fixed_bytes() + 1).sum();
         let used = |cluster: &Obedient| cluster.shards.iter().map(|usage| usage.used_bytes).sum::<u64>();
@@ -354,6 +376,37 @@ fn shards_that_are_written_at_different_rates_keep_their_entries_equally_long() 
         .map(|(shard, rate)| node.records(shard) / rate)
         .collect();
     assert!(ticks.iter().all(|ticks| (80..=125).contains(ticks)), "{ticks:?}");
+}
+
+#[test]
+fn shards_under_the_same_load_hit_as_often_as_with_even_shares() {
+    let hits = |policy, borrows: bool| {
+        let mut node = Node::new(16, 3_200, policy);
+        let (mut random, mut hits) = (1_u64, 0);
+        for access in 1..=100_000_u64 {
+            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            // A loop that just fits, and keys that are used once.
+            let key = if random >> 62 == 0 {
+                random >> 20
+            } else {
+                access % 1_700
+            };
+            let shard = (key.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 60) as usize;
+            if node.shards[shard].0.get(&key.to_le_bytes()).is_some() {
+                hits += 1;
+            } else {
+                node.put(shard, key);
+            }
+            if borrows && access % 64 == 0 {
+                node.tick();
+            }
+        }
+        hits
+    };
+    for policy in [Policy::Lru, Policy::S3Fifo] {
+        let (even, borrowing) = (hits(policy, false), hits(policy, true));
+        assert!(borrowing + 500 > even, "{policy:?}: {borrowing} against {even}");
+    }
 }
 
 #[test]

@@ -25,8 +25,12 @@ pub(crate) struct Coldest {
 }
 
 impl Store {
-    /// Examines the next victims. If they are of LRU's present generation, `may_end` ends it, so that their next use shows.
-    pub(crate) fn coldest(&mut self, may_end: bool) -> Coldest {
+    /// Examines the next victims. `may_age` does what evictions would, so that later calls see more: it ends LRU's present generation if
+    /// they belong to it, and passes over the oldest entries that S3-FIFO would spare.
+    pub(crate) fn coldest(&mut self, may_age: bool) -> Coldest {
+        if may_age && self.policy == Policy::S3Fifo {
+            self.pass_over_used();
+        }
         let written = |entry: Ref| Version::from(self.entries.header(entry).version.get()).index();
         let mut coldest = Coldest {
             present_generation: self.age.count,
@@ -44,12 +48,17 @@ impl Store {
             Policy::S3Fifo => {
                 let uses = |entry: Ref| self.entries.header(entry).uses();
                 let small = self.oldest(FIRST).find(|&entry| uses(entry) < PROMOTE_AT).map(written);
-                let main = self.oldest(SECOND).filter(|&entry| uses(entry) == 0).map(written);
-                coldest.written_index = small.or_else(|| main.max());
+                let main = self.oldest(SECOND).filter(|&entry| uses(entry) == 0).map(written).max();
+                // The small queue turns over quickly by design, so it counts only while it has more than its share.
+                coldest.written_index = if self.bytes[FIRST] > self.bytes[SECOND] / 4 {
+                    small.into_iter().chain(main).min()
+                } else {
+                    main
+                };
             }
             Policy::NoEvict => {}
         }
-        if may_end
+        if may_age
             && coldest
                 .generation
                 .is_some_and(|(stamp, _)| stamp == self.age.generation)
@@ -65,6 +74,20 @@ impl Store {
         self.age.generation = (self.age.generation + 1) % LEVELS as u8;
         self.age.used = 0;
         self.age.count += 1;
+    }
+
+    fn pass_over_used(&mut self) {
+        for (list, least_uses) in [(FIRST, PROMOTE_AT), (SECOND, 1)] {
+            for _ in 0..self.oldest(list).count() {
+                let entry = self.kept[list];
+                let uses = self.entries.header(entry).uses();
+                if uses < least_uses {
+                    break;
+                }
+                self.catch_up(list);
+                self.spare(entry, if list == FIRST { 0 } else { uses - 1 });
+            }
+        }
     }
 
     fn oldest(&self, list: usize) -> impl Iterator<Item = Ref> {

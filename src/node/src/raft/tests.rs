@@ -260,6 +260,41 @@ fn what_comes_while_entries_are_on_their_way_gathers_in_one() {
 }
 
 #[test]
+fn writes_that_span_two_entries_count_once_while_only_the_first_is_applied() {
+    let bench = Bench::new();
+    let disk = MemoryDisk::on(&bench);
+    bench.run(async {
+        let config = JournalConfig {
+            segment_bytes: 4 << 20,
+            ..JOURNAL
+        };
+        let journal = Journal::open(bench.ambient(), disk.clone(), config).await.unwrap();
+        let starting = Replica::start(bench.ambient(), &journal, disk.clone(), Nobody, replica_config(&[1]));
+        let replica: Alone = starting.await.unwrap();
+        leads(&replica).await;
+        let mut proposer = Proposer::new(Duration::from_secs(1), Linger::default());
+        let wake: Rc<dyn Fn()> = Rc::new(|| ());
+        let now = || super::runtime::Ambient::now(&bench);
+        let (keys, value) = ([b"a", b"b", b"c"], vec![0; 300 << 10]);
+        let write = |token: usize| Write {
+            token,
+            operation: put(keys[token], &value, 0).into(),
+        };
+        proposer.propose(&replica, now(), 1_000, &mut (0..3).map(write).collect(), &wake);
+        let (total, mut answered) = (proposer.pending_bytes(), 0);
+        proposer.hold(true);
+        while answered == 0 {
+            Runtime::sleep(Duration::from_millis(1)).await;
+            proposer.drain(&replica, now(), 1_000, &wake, |_, _| answered += 1);
+        }
+        assert_eq!(answered, 2);
+        let used = replica.machine().with(|machine| machine.shard().used_bytes());
+        assert_eq!(used + proposer.pending_bytes(), total);
+        journal.stop();
+    });
+}
+
+#[test]
 fn an_entry_waits_for_those_just_answered_and_not_for_long() {
     let bench = Bench::new();
     let disk = MemoryDisk::on(&bench);

@@ -98,6 +98,18 @@ struct Flight<K> {
 struct Gathering<K> {
     batch: BatchWriter,
     flight: Flight<K>,
+    /// The most that the writes of the present call add to the shard.
+    added_bytes: u64,
+}
+
+impl<K> Gathering<K> {
+    const fn new(batch: BatchWriter, flight: Flight<K>) -> Self {
+        Self {
+            batch,
+            flight,
+            added_bytes: 0,
+        }
+    }
 }
 
 /// The state of a leadership confirmation.
@@ -240,14 +252,26 @@ impl<K> Proposer<K> {
         }
         self.entry_bytes = replica.entry_bytes();
         self.linger.arrive(now, writes.len());
-        let (bytes, records) = self.plan(replica, now, writes);
+        let growth = self.plan(replica, now, writes);
+        self.apportion(growth);
+        self.send(replica, now, now_ms, wake);
+    }
+
+    /// Charges the growth of one call to the entries that hold its writes. Bytes charged to a later entry would count twice once the
+    /// earlier one is applied, and entries that fit would be evicted. Where the split is not known, the later entry gets the most it can add.
+    fn apportion(&mut self, (bytes, records): Growth) {
+        let mut left = bytes;
+        for entry in self.gathering.iter_mut().rev() {
+            let share = std::mem::take(&mut entry.added_bytes).min(left);
+            entry.flight.bytes += share;
+            left -= share;
+        }
         if let Some(last) = self.gathering.back_mut() {
-            last.flight.bytes += bytes;
+            last.flight.bytes += left;
             last.flight.records += records;
             self.bytes += bytes;
             self.records += records;
         }
-        self.send(replica, now, now_ms, wake);
     }
 
     /// Adds an operation to the current batch, and returns its ordinal there.
@@ -266,7 +290,7 @@ impl<K> Proposer<K> {
         let pushed = batch.push(operation)?;
         self.gathered_bytes += batch.len_bytes();
         let flight = self.flight(now);
-        self.gathering.push_back(Gathering { batch, flight });
+        self.gathering.push_back(Gathering::new(batch, flight));
         Ok(pushed)
     }
 
@@ -275,6 +299,7 @@ impl<K> Proposer<K> {
         match (self.push(now, operation), self.gathering.back_mut()) {
             (Ok(ordinal), Some(last)) => {
                 last.flight.tokens.push((token, ordinal));
+                last.added_bytes += operation.max_cost();
                 if last.flight.first.is_none() {
                     last.flight.first = describe(operation);
                 }
@@ -301,7 +326,7 @@ impl<K> Proposer<K> {
             // An empty entry advances shard time.
             let (batch, flight) = (BatchWriter::new(), self.flight(now));
             self.gathered_bytes += batch.len_bytes();
-            self.gathering.push_back(Gathering { batch, flight });
+            self.gathering.push_back(Gathering::new(batch, flight));
         }
         self.send(replica, now, now_ms, wake);
     }
@@ -535,7 +560,7 @@ impl<K> Proposer<K> {
             return;
         }
         while self.has_room_in_flight(replica)
-            && let Some(Gathering { batch, mut flight }) = self.take_gathered()
+            && let Some(Gathering { batch, mut flight, .. }) = self.take_gathered()
         {
             flight.proposed = now;
             flight.len_bytes = batch.len_bytes();

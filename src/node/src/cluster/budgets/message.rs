@@ -8,7 +8,8 @@
 //!          u16 count of { u16 shard, u8 1 if it can borrow, u64 limit },
 //!          u16 count of { u16 shard, tenure, u64 number, u64 budget, u8 1 if it may evict }
 //! reports  head, u16 count of { u16 shard, tenure, u64 last order, u8 count of { u64 member },
-//!          u64 budget, ceiling, used, pinned, waiting, largest, inflow, age in ms, u8 1 can evict + 2 is evicting + 4 is unwritten }
+//!          u64 budget, ceiling, used, pinned, waiting, largest, inflow, least and most age in ms,
+//!          u8 1 can evict + 2 is evicting + 4 is unwritten }
 //! ```
 
 use bytes::{Buf as _, BufMut as _, Bytes};
@@ -125,7 +126,8 @@ fn put_report(out: &mut Vec<u8>, report: &Report) {
         usage.waiting_bytes,
         usage.largest_bytes,
         usage.inflow_bytes,
-        usage.age_ms,
+        usage.least_age_ms,
+        usage.most_age_ms,
     ];
     for word in members.chain(&sizes) {
         out.put_u64_le(*word);
@@ -181,7 +183,8 @@ fn report(from: &mut &[u8]) -> Option<Report> {
         waiting_bytes: word(from)?,
         largest_bytes: word(from)?,
         inflow_bytes: word(from)?,
-        age_ms: word(from)?,
+        least_age_ms: word(from)?,
+        most_age_ms: word(from)?,
         ..Usage::default()
     };
     let flags = from.try_get_u8().ok()?;
@@ -231,7 +234,8 @@ mod tests {
             waiting_bytes: 15,
             largest_bytes: 16,
             inflow_bytes: 17,
-            age_ms: 18,
+            least_age_ms: 18,
+            most_age_ms: 28,
             can_evict: false,
             is_evicting: true,
             is_unwritten: true,

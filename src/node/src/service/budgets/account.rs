@@ -116,7 +116,7 @@ impl Account {
         let limit_bytes = self.terms(member).limit_bytes.max(budget_bytes);
         let (can_evict, pinned_bytes) = evictable(member);
         batch.operations.retain(|(origin, operation)| {
-            let cost = waiting::cost(operation);
+            let cost = operation.max_cost();
             if cost > limit_bytes {
                 let message = format!(
                     "the write is too large for the memory budget: it takes {cost} bytes, and a shard can get at most {limit_bytes}; \

@@ -20,6 +20,9 @@ use crate::env::disk::Disk;
 /// A round takes time in proportion to the shards. With more than this many, only a look begins one.
 const SHARDS_AT_ONCE: usize = 1_024;
 
+/// Rounds between two looks. Orders and reports on one node follow each other without any wait, and must not occupy its core.
+const ROUNDS_PER_LOOK: u32 = 64;
+
 /// The result of a confirmation of leadership, once it is known.
 type Confirmation = Rc<Cell<Option<bool>>>;
 
@@ -29,6 +32,8 @@ struct Office {
     /// The confirmation under way, and the orders that wait for it.
     confirming: Option<(Confirmation, Vec<(u64, Order)>)>,
     is_urgent: bool,
+    /// Rounds since the last look.
+    rounds: u32,
     /// The last round's time and input.
     planned: Option<(Instant, Option<Topology>)>,
     /// The last notice to each node, without orders.
@@ -108,6 +113,7 @@ impl Coordinator {
                 },
                 confirming: Some((confirm(cx), Vec::new())),
                 is_urgent: true,
+                rounds: 0,
                 planned: None,
                 notified: BTreeMap::new(),
                 fixed_bytes: None,
@@ -115,11 +121,15 @@ impl Coordinator {
         }
         let Some(office) = &mut self.office else { return };
         office.send_confirmed(cx, post);
-        let is_urgent = office.is_urgent && cx.router.shards() <= SHARDS_AT_ONCE;
+        if is_look {
+            office.rounds = 0;
+        }
+        let is_urgent = office.is_urgent && office.rounds < ROUNDS_PER_LOOK && cx.router.shards() <= SHARDS_AT_ONCE;
         if office.confirming.is_none()
             && (is_urgent || is_look)
             && let Some(open) = &mut *self.shared.open.borrow_mut()
         {
+            office.rounds += 1;
             office.plan(cx, post, open);
         }
         office.send_confirmed(cx, post);

@@ -33,17 +33,8 @@ impl Demand {
 pub(super) fn demand(batch: &Batch<'_>) -> Demand {
     let plain = batch.writes.iter().map(|(_, command)| command.max_cost());
     plain
-        .chain(batch.operations.iter().map(|(_, operation)| cost(operation)))
+        .chain(batch.operations.iter().map(|(_, operation)| operation.max_cost()))
         .fold(Demand::default(), Demand::with)
-}
-
-/// What an operation adds at most.
-pub(super) fn cost(operation: &Operation<'_>) -> u64 {
-    match operation {
-        Operation::Command { command, .. } => command.max_cost(),
-        Operation::Atomic(atomic) => atomic.max_cost(),
-        _ => 0,
-    }
 }
 
 /// Writes of one turn, encoded as a log entry.
@@ -107,7 +98,7 @@ impl Waiting {
             match pushed {
                 Ok(_) => {
                     held.origins.push(origin);
-                    held.demand = held.demand.with(cost(&operation));
+                    held.demand = held.demand.with(operation.max_cost());
                 }
                 Err(error) => replies.fail(shard, origin, Status::ValueTooLarge, &error.to_string()),
             }
