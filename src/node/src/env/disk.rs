@@ -8,10 +8,54 @@
 
 use std::future::Future;
 use std::io;
-use std::ops::Deref;
+use std::ops::{Deref, DerefMut};
+
+use zerocopy::{FromBytes, FromZeros as _, Immutable, IntoBytes, KnownLayout};
 
 /// Offsets and lengths of writes are multiples of this, so that they can bypass the page cache.
 pub const BLOCK_BYTES: usize = 4096;
+
+#[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C, align(4096))]
+struct Block([u8; BLOCK_BYTES]);
+
+/// A buffer of whole blocks, aligned for I/O that bypasses the page cache.
+#[derive(Debug, Default)]
+pub struct Blocks {
+    /// It never shrinks, so that a buffer that is reused is not zeroed again.
+    memory: Vec<Block>,
+    len: usize,
+}
+
+impl Blocks {
+    /// Sets the length to `len` bytes, rounded up to whole blocks. Added bytes are zeros, or what the buffer held there earlier.
+    pub fn resize(&mut self, len: usize) {
+        self.len = len.div_ceil(BLOCK_BYTES);
+        if self.memory.len() < self.len {
+            self.memory.reserve_exact(self.len - self.memory.len());
+            self.memory.resize_with(self.len, Block::new_zeroed);
+        }
+    }
+
+    /// The most bytes that it has had.
+    pub fn capacity(&self) -> usize {
+        self.memory.len() * BLOCK_BYTES
+    }
+}
+
+impl Deref for Blocks {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        self.memory[..self.len].as_bytes()
+    }
+}
+
+impl DerefMut for Blocks {
+    fn deref_mut(&mut self) -> &mut [u8] {
+        self.memory[..self.len].as_mut_bytes()
+    }
+}
 
 /// How a file is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,6 +126,23 @@ pub trait File: 'static {
             result?;
             self.sync_data().await
         }
+    }
+
+    /// A buffer of `len` bytes for [`File::write_blocks`], with any contents.
+    fn blocks(&self, len: usize) -> Blocks {
+        let mut blocks = Blocks::default();
+        blocks.resize(len);
+        blocks
+    }
+
+    /// As [`File::write_durably`], without a copy where the system can write from the buffer itself.
+    fn write_blocks(
+        &self,
+        offset: u64,
+        blocks: Blocks,
+        written: impl FnOnce(),
+    ) -> impl Future<Output = io::Result<()>> {
+        async move { self.write_durably(offset, &blocks, written).await }
     }
 
     /// Makes everything durable whose write had completed when this was called.

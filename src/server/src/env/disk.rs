@@ -13,10 +13,10 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use generation_node::env::disk::{BLOCK_BYTES, Disk, File, Open};
+use generation_node::env::disk::{BLOCK_BYTES, Blocks, Disk, File, Open};
 use rustix::fs::{OFlags, fcntl_setfl, fstat, statvfs};
 
-use super::ring::{Buffer, Ring, is_open_once};
+use super::ring::{Ring, is_open_once};
 
 /// Longest write in one piece, in bytes.
 const PIECE_BYTES: usize = 4 << 20;
@@ -215,7 +215,7 @@ impl std::fmt::Debug for RingFile {
 /// What was read from a [`RingFile`], in the buffer that the kernel has filled.
 pub struct RingBytes {
     ring: Ring,
-    buffer: Buffer,
+    buffer: Blocks,
     wanted: Range<usize>,
 }
 
@@ -223,7 +223,7 @@ impl Deref for RingBytes {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        &self.buffer.bytes()[self.wanted.clone()]
+        &self.buffer[self.wanted.clone()]
     }
 }
 
@@ -283,6 +283,25 @@ impl File for RingFile {
         result
     }
 
+    fn blocks(&self, len: usize) -> Blocks {
+        self.ring.buffer(len)
+    }
+
+    async fn write_blocks(&self, offset: u64, blocks: Blocks, written: impl FnOnce()) -> io::Result<()> {
+        if blocks.is_empty() || blocks.len() > PIECE_BYTES || !offset.is_multiple_of(BLOCK_BYTES as u64) {
+            return self.write_durably(offset, &blocks, written).await;
+        }
+        let writing = async {
+            let (count, blocks) = self.write_piece(offset, blocks, true).await?;
+            let rest = self.write(offset + count as u64, &blocks[count..], true).await;
+            self.ring.recycle(blocks);
+            rest
+        };
+        let result = writing.await;
+        written();
+        result
+    }
+
     async fn sync_data(&self) -> io::Result<()> {
         self.ring.sync(self.file(), true).await
     }
@@ -327,17 +346,21 @@ impl RingFile {
             let left = &bytes[written..];
             let piece = &left[..left.len().min(PIECE_BYTES)];
             let mut buffer = self.ring.buffer(piece.len());
-            buffer.bytes_mut()[..piece.len()].copy_from_slice(piece);
-            let count = self
-                .ring
-                .write(self.file(), buffer, offset + written as u64, is_durable)
-                .await?;
-            // What goes on from the middle of a block cannot bypass the page cache.
-            if count == 0 || (count < piece.len() && !count.is_multiple_of(BLOCK_BYTES)) {
-                return Err(ErrorKind::WriteZero.into());
-            }
+            buffer.copy_from_slice(piece);
+            let (count, buffer) = self.write_piece(offset + written as u64, buffer, is_durable).await?;
+            self.ring.recycle(buffer);
             written += count;
         }
         Ok(())
+    }
+
+    /// Writes at least one whole block of `buffer`. Returns how many bytes, and the buffer.
+    async fn write_piece(&self, offset: u64, buffer: Blocks, is_durable: bool) -> io::Result<(usize, Blocks)> {
+        let (count, buffer) = self.ring.write(self.file(), buffer, offset, is_durable).await?;
+        // What goes on from the middle of a block cannot bypass the page cache.
+        if count == 0 || !count.is_multiple_of(BLOCK_BYTES) {
+            return Err(ErrorKind::WriteZero.into());
+        }
+        Ok((count, buffer))
     }
 }

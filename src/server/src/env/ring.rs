@@ -20,11 +20,10 @@ use std::rc::Rc;
 use std::task::{Poll, Waker};
 
 use futures_util::TryFutureExt as _;
-use generation_node::env::disk::BLOCK_BYTES;
+use generation_node::env::disk::Blocks;
 use io_uring::{IoUring, opcode, squeue, types};
 use rustix::event::{PollFd, PollFlags};
 use slab::Slab;
-use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout};
 
 /// Operations submitted and not completed that the kernel takes without waiting.
 const ENTRIES: u32 = 128;
@@ -32,32 +31,11 @@ const ENTRIES: u32 = 128;
 /// Buffers kept for the next operations.
 const SPARE_BUFFERS: usize = 8;
 
-/// Buffers longer than this are not kept, in blocks.
-const SPARE_BLOCKS: usize = 256;
+/// Buffers longer than this are not kept.
+const SPARE_BYTES: usize = 1 << 20;
 
 /// Longest read in one operation, in bytes: its result is an `i32`.
 const READ_BYTES: usize = 1 << 30;
-
-/// Memory as an operation past the page cache wants it.
-#[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
-#[repr(C, align(4096))]
-struct Block([u8; BLOCK_BYTES]);
-
-/// A buffer of whole blocks.
-#[derive(Default)]
-pub(super) struct Buffer(Vec<Block>);
-
-impl Buffer {
-    /// Its bytes.
-    pub(super) fn bytes(&self) -> &[u8] {
-        self.0.as_slice().as_bytes()
-    }
-
-    /// Its bytes, to be changed.
-    pub(super) fn bytes_mut(&mut self) -> &mut [u8] {
-        self.0.as_mut_slice().as_mut_bytes()
-    }
-}
 
 /// What an operation has in the kernel's hands.
 #[derive(Default)]
@@ -68,7 +46,7 @@ impl Buffer {
 struct Held {
     /// The file, which must not be closed meanwhile: its number could be another's.
     file: Option<Rc<OwnedFd>>,
-    buffer: Buffer,
+    buffer: Blocks,
     paths: Vec<CString>,
 }
 
@@ -96,7 +74,7 @@ struct Operation {
 struct Inner {
     ring: IoUring,
     operations: Slab<Operation>,
-    spare: Vec<Buffer>,
+    spare: Vec<Blocks>,
     /// Of whom something has completed, and who has not been woken yet.
     woken: Vec<Waker>,
 }
@@ -157,16 +135,16 @@ impl Ring {
     }
 
     /// A buffer of `len` bytes, rounded up to whole blocks. What is in it is anything.
-    pub(super) fn buffer(&self, len: usize) -> Buffer {
+    pub(super) fn buffer(&self, len: usize) -> Blocks {
         let mut buffer = self.inner.borrow_mut().spare.pop().unwrap_or_default();
-        buffer.0.resize_with(len.div_ceil(BLOCK_BYTES), Block::new_zeroed);
+        buffer.resize(len);
         buffer
     }
 
     /// Takes a buffer back.
-    pub(super) fn recycle(&self, buffer: Buffer) {
+    pub(super) fn recycle(&self, buffer: Blocks) {
         let spare = &mut self.inner.borrow_mut().spare;
-        if spare.len() < SPARE_BUFFERS && buffer.0.len() <= SPARE_BLOCKS {
+        if spare.len() < SPARE_BUFFERS && buffer.capacity() <= SPARE_BYTES {
             spare.push(buffer);
         }
     }
@@ -175,11 +153,11 @@ impl Ring {
     pub(super) fn read(
         &self,
         file: &Rc<OwnedFd>,
-        mut buffer: Buffer,
+        mut buffer: Blocks,
         from: usize,
         offset: u64,
-    ) -> impl Future<Output = io::Result<(usize, Buffer)>> + use<> {
-        let bytes = &mut buffer.bytes_mut()[from..];
+    ) -> impl Future<Output = io::Result<(usize, Blocks)>> + use<> {
+        let bytes = &mut buffer[from..];
         let (at, len) = (bytes.as_mut_ptr(), bytes.len().min(READ_BYTES) as u32);
         let entry = opcode::Read::new(types::Fd(file.as_raw_fd()), at, len).offset(offset);
         let held = Held {
@@ -190,16 +168,15 @@ impl Ring {
         read.map_ok(|(count, held)| (count.cast_unsigned() as usize, held.buffer))
     }
 
-    /// Writes a buffer, and makes it durable before this returns if that `is_durable`. Returns how many bytes.
+    /// Writes a buffer, and makes it durable before this returns if that `is_durable`. Returns how many bytes, and the buffer.
     pub(super) async fn write(
         &self,
         file: &Rc<OwnedFd>,
-        buffer: Buffer,
+        buffer: Blocks,
         offset: u64,
         is_durable: bool,
-    ) -> io::Result<usize> {
-        let bytes = buffer.bytes();
-        let (at, len) = (bytes.as_ptr(), bytes.len() as u32);
+    ) -> io::Result<(usize, Blocks)> {
+        let (at, len) = (buffer.as_ptr(), buffer.len() as u32);
         let flags = if is_durable { libc::RWF_DSYNC } else { 0 };
         let entry = opcode::Write::new(types::Fd(file.as_raw_fd()), at, len)
             .offset(offset)
@@ -209,8 +186,7 @@ impl Ring {
             ..Held::of(file)
         };
         let (count, held) = self.run(&entry.build(), held).await?;
-        self.recycle(held.buffer);
-        Ok(count.cast_unsigned() as usize)
+        Ok((count.cast_unsigned() as usize, held.buffer))
     }
 
     /// Makes the bytes of a file durable, with what is needed to find them, or everything about it.

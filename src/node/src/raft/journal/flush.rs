@@ -13,7 +13,7 @@ use openraft_rt::AsyncRuntime;
 use super::log::{is_commands, record_of};
 use super::open::{directory, segment_path};
 use super::{FRAME_BYTES, IN_FLIGHT, Journal, Owned, Queued, Segment, State, Waiting};
-use crate::env::disk::{Disk, File, Open};
+use crate::env::disk::{Blocks, Disk, File, Open};
 use crate::raft::runtime::{Runtime, within, yield_now};
 use crate::types::failpoints;
 use generation_engine::mutants::{Mutant, active};
@@ -36,7 +36,7 @@ const MARK_BYTES: usize = Record::Committed { shard: 0, log_id: None }.len_bytes
 struct Write<D: Disk> {
     file: Rc<D::File>,
     offset: u64,
-    bytes: Vec<u8>,
+    bytes: Blocks,
     sequence: u64,
 }
 
@@ -169,7 +169,8 @@ fn seal<D: Disk>(journal: &Journal<D>, state: &mut State<D>) -> Result<Option<Wr
         }
         return begin_segment(journal, state);
     }
-    let mut bytes = vec![0; size];
+    let file = Rc::clone(&state.segments[&state.writer.generation()].file);
+    let mut bytes = file.blocks(size);
     let mut frame = FrameBuilder::new(&mut bytes);
     for queued in state.queue.iter().take(count) {
         let pushed = frame.push(&queued.record.as_record());
@@ -188,7 +189,7 @@ fn seal<D: Disk>(journal: &Journal<D>, state: &mut State<D>) -> Result<Option<Wr
     let placement = state.writer.seal(frame)?.placement;
     let (sequence, offset) = (placement.sequence, placement.offset);
     // There was room for marks that wait. What is behind the frame is the next one's, which may be written first.
-    bytes.truncate(placement.len as usize);
+    bytes.resize(placement.len as usize);
     state.written_bytes += placement.len;
     if count == 0 {
         state.idle_after = sequence;
@@ -205,7 +206,6 @@ fn seal<D: Disk>(journal: &Journal<D>, state: &mut State<D>) -> Result<Option<Wr
     if !waiting.is_empty() {
         state.waiting.push_back((sequence, waiting));
     }
-    let file = Rc::clone(&state.segments[&state.writer.generation()].file);
     Ok(Some(Write {
         file,
         offset,
@@ -345,7 +345,8 @@ fn begin_segment<D: Disk>(journal: &Journal<D>, state: &mut State<D>) -> Result<
     };
     let mut nonce = [0; 8];
     journal.0.ambient.fill_random(&mut nonce);
-    let mut bytes = vec![0; state.writer.opening_bytes()];
+    let mut bytes = segment.file.blocks(state.writer.opening_bytes());
+    bytes.fill(0);
     let opened = state.writer.open_segment(u64::from_le_bytes(nonce), &mut bytes)?;
     let sequence = opened.placement.sequence;
     let file = Rc::clone(&segment.file);
@@ -376,23 +377,22 @@ async fn finish<D: Disk>(journal: Journal<D>, write: Write<D>) {
             failpoints::FRAME_WRITTEN
         });
     };
-    let began = journal.0.ambient.now();
+    let (began, len) = (journal.0.ambient.now(), bytes.len());
     let result = if active(Mutant::FrameUnsynced) {
         let result = file.write_at(offset, &bytes).await;
         written();
         result
     } else {
-        file.write_durably(offset, &bytes, written).await
+        file.write_blocks(offset, bytes, written).await
     };
     let took = journal.0.ambient.now().saturating_duration_since(began);
     if took >= SLOW_WRITE {
         tracing::info!(
             ?took,
-            bytes = bytes.len(),
+            bytes = len,
             "slow journal write: the disk or the machine has stalled"
         );
     }
-    drop(bytes);
     D::point(failpoints::FRAME_SYNCED);
     let mut state = journal.0.state.borrow_mut();
     state.in_flight -= 1;
