@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use serde::Deserialize;
 
-use super::{ConfigError, duration, wrong};
+use super::{ConfigError, duration, listener, wrong};
 
 /// `[http]`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -72,20 +72,8 @@ impl Default for Http {
 
 impl Http {
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
-        let is_exposed = |address: &SocketAddr| !address.ip().to_canonical().is_loopback();
-        if let Some(address) = self.listen.filter(is_exposed)
-            && !self.tls
-            && !self.allow_plaintext
-        {
-            let message = format!(
-                "without TLS, tokens and data on {address} cross the network in clear text; use TLS or a loopback \
-                 address, or set `allow_plaintext = true`"
-            );
-            return wrong("http.tls", message);
-        }
-        if self.certificate.is_some() != self.key.is_some() {
-            return wrong("http.certificate", "`certificate` and `key` must be set together");
-        }
+        listener::check_plaintext("http.tls", self.listen, self.tls || self.allow_plaintext)?;
+        listener::check_pair("http.certificate", [self.certificate.as_deref(), self.key.as_deref()])?;
         let is_name = |host: &&String| {
             !host.is_empty()
                 && host

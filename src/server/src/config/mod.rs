@@ -11,6 +11,7 @@ mod check;
 mod cluster;
 mod gossip;
 mod http;
+mod listener;
 mod monitoring;
 mod redis;
 mod shards;

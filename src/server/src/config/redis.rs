@@ -8,7 +8,7 @@ use bytesize::ByteSize;
 use generation_node::RedisConfig;
 use serde::Deserialize;
 
-use super::{ConfigError, duration, wrong};
+use super::{ConfigError, duration, listener, wrong};
 
 /// What a connection takes beside its buffered commands and replies, in bytes.
 const CONNECTION_BYTES: usize = 16 << 10;
@@ -88,20 +88,8 @@ impl Redis {
     }
 
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
-        let is_exposed = |address: &SocketAddr| !address.ip().to_canonical().is_loopback();
-        if let Some(address) = self.listen.filter(is_exposed)
-            && !self.tls
-            && !self.allow_plaintext
-        {
-            let message = format!(
-                "without TLS, tokens and data on {address} cross the network in clear text; use TLS or a loopback \
-                 address, or set `allow_plaintext = true`"
-            );
-            return wrong("redis.tls", message);
-        }
-        if self.certificate.is_some() != self.key.is_some() {
-            return wrong("redis.certificate", "`certificate` and `key` must be set together");
-        }
+        listener::check_plaintext("redis.tls", self.listen, self.tls || self.allow_plaintext)?;
+        listener::check_pair("redis.certificate", [self.certificate.as_deref(), self.key.as_deref()])?;
         if !(1..=1_000_000).contains(&self.max_connections) {
             return wrong("redis.max_connections", "must be 1 to 1000000");
         }

@@ -86,6 +86,8 @@ impl Sources {
                 self.set(key, text, name)?;
             } else if let Some(meant) = keys.keys().find(|known| is_misspelling(name, known)) {
                 warnings.push(format!("the variable {name} is ignored; did you mean {meant}?"));
+            } else if let Some(meant) = keys.keys().find(|known| is_section_of(name, known)) {
+                warnings.push(format!("the variable {name} is ignored; name a key, as in {meant}"));
             }
         }
         Ok(warnings)
@@ -184,6 +186,10 @@ fn overridden(origin: &str, key: &str, message: &str) -> ConfigError {
         key: key.to_owned(),
         message: message.to_owned(),
     }
+}
+
+fn is_section_of(name: &str, known: &str) -> bool {
+    known.strip_prefix(name).is_some_and(|rest| rest.starts_with('_'))
 }
 
 fn is_misspelling(name: &str, known: &str) -> bool {
@@ -302,6 +308,12 @@ mod tests {
         assert_eq!(config.gossip.seeds, ["a:1", "[::1]:2"]);
         assert_eq!((config.cpus, config.pin, config.cores), (Some(vec![3]), false, None));
         assert!(matches!(&warnings[..], [only] if only.ends_with("GENERATION_MEMORY_BUDGET?")));
+    }
+
+    #[test]
+    fn a_variable_that_names_only_a_section_is_pointed_out() {
+        let (_, warnings) = of_environment(&[("GENERATION_MEMORY", "1GiB")]).unwrap();
+        assert!(matches!(&warnings[..], [only] if only.ends_with("as in GENERATION_MEMORY_BUDGET")));
     }
 
     #[test]
