@@ -243,7 +243,8 @@ impl Exchange {
         }
         if hello.core >= node.cores {
             return Err(wrong(format!(
-                "no core {} on node {}, which has {} in this node's configuration",
+                "no core {} on node {}, which has {} in this node's configuration (after a change of `cores`, this lasts until \
+                 every node knows of it)",
                 hello.core, node.id, node.cores
             )));
         }

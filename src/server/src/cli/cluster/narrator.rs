@@ -1,22 +1,27 @@
 //! Says on standard error what a cluster is at while a command waits for it.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::io::Write as _;
+use std::time::{Duration, Instant};
 
 use super::{Globals, View};
+
+/// How long a group must be stuck before that is said. A new group is, until it has elected its first leader.
+const STUCK_AFTER: Duration = Duration::from_secs(3);
 
 /// Tells people, a line for whatever was not so at the last look. Programs that asked for JSON are told nothing: there standard error is for
 /// errors alone.
 pub(super) struct Narrator {
     is_silent: bool,
-    told: BTreeSet<String>,
+    /// The lines of the last look, each with the time of its first unless it has been told.
+    known: BTreeMap<String, Option<Instant>>,
 }
 
 impl Narrator {
     pub(super) fn new(globals: &Globals) -> Self {
         Self {
             is_silent: globals.json,
-            told: BTreeSet::new(),
+            known: BTreeMap::new(),
         }
     }
 
@@ -30,24 +35,26 @@ impl Narrator {
         if self.is_silent {
             return;
         }
-        let news = self.news(lines);
+        let news = self.news(lines, Instant::now());
         // Standard error may be closed; then there is nobody to tell.
         let _ = std::io::stderr().write_all(news.as_bytes());
     }
 
     /// The lines that were not there before.
-    fn news(&mut self, lines: impl Iterator<Item = String>) -> String {
+    fn news(&mut self, lines: impl Iterator<Item = String>, now: Instant) -> String {
         // Some of it comes from the nodes, and a line is to stay one.
         let lines = lines.map(|line| line.replace(char::is_control, " "));
-        let (mut now, mut news) = (BTreeSet::new(), String::new());
+        let (mut known, mut news) = (BTreeMap::new(), String::new());
         for line in lines {
-            if !self.told.contains(&line) {
+            let mut since = self.known.get(&line).copied().unwrap_or(Some(now));
+            let is_due = |since: &mut Instant| !line.starts_with("stuck: ") || now >= *since + STUCK_AFTER;
+            if since.take_if(is_due).is_some() {
                 news += &line;
                 news.push('\n');
             }
-            now.insert(line);
+            known.insert(line, since);
         }
-        self.told = now;
+        self.known = known;
         news
     }
 }
@@ -57,9 +64,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_group_is_called_stuck_only_when_that_lasts() {
+        let (mut narrator, start) = (Narrator::new(&Globals { json: false }), Instant::now());
+        let mut news = |line: &str, after| narrator.news([line.to_owned()].into_iter(), start + after);
+        assert_eq!(news("stuck: a", Duration::ZERO), "");
+        assert_eq!(news("stuck: b", STUCK_AFTER), "");
+        assert_eq!(news("stuck: b", 2 * STUCK_AFTER), "stuck: b\n");
+        assert_eq!(news("stuck: b", 3 * STUCK_AFTER), "");
+    }
+
+    #[test]
     fn what_is_so_still_is_not_told_again() {
         let mut narrator = Narrator::new(&Globals { json: false });
-        let mut news = |lines: &[&str]| narrator.news(lines.iter().map(|line| (*line).to_owned()));
+        let mut news = |lines: &[&str]| narrator.news(lines.iter().map(|line| (*line).to_owned()), Instant::now());
         assert_eq!(
             news(&["in progress: a", "node 1 has 2 replicas left"]),
             "in progress: a\nnode 1 has 2 replicas left\n"

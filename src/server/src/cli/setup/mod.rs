@@ -5,6 +5,7 @@
 
 mod host;
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -362,6 +363,14 @@ fn next_steps(out: &Path, nodes: &[Node<'_>], is_addition: bool) -> String {
     );
     for node in nodes {
         let (id, name, directory) = (node.id, &node.host.name, quoted(&node.directory(out)));
+        if nodes.iter().filter(|other| other.host.name == *name).count() > 1 {
+            // The installer sets up one node on a host.
+            let _ = writeln!(
+                text,
+                "   on {name}, with a copy of {directory}: GENERATION_DATA_DIR=data generation serve --config node-{id}/node.toml"
+            );
+            continue;
+        }
         let target = if name.contains(':') {
             format!("'[{name}]:'")
         } else {
@@ -372,12 +381,15 @@ fn next_steps(out: &Path, nodes: &[Node<'_>], is_addition: bool) -> String {
             "   scp -rp {directory} {target} && ssh -t {name} sudo node-{id}/install"
         );
     }
-    let port = nodes[0].host.port;
-    let _ = writeln!(
-        text,
-        "\n   Open port {port} (UDP, and TCP for HTTPS) to nodes and clients, and UDP port {} between nodes.\n",
-        gossip_port(port)
-    );
+    text.push('\n');
+    for port in nodes.iter().map(|node| node.host.port).collect::<BTreeSet<_>>() {
+        let _ = writeln!(
+            text,
+            "   Open port {port} (UDP, and TCP for HTTPS) to nodes and clients, and UDP port {} between nodes.",
+            gossip_port(port)
+        );
+    }
+    text.push('\n');
     let admin = quoted(&out.join("admin/client.toml"));
     let _ = if is_addition {
         let hosts: Vec<String> = nodes.iter().map(|node| node.host.to_string()).collect();

@@ -36,6 +36,17 @@ fn every_directory_is_ready_and_none_has_the_key_of_the_ca() {
 }
 
 #[test]
+fn nodes_that_share_a_host_are_started_without_the_installer() {
+    let steps = Site::new(1, "").ok("setup --out other 127.0.0.1:7401 127.0.0.1:7402 127.0.0.2:7401");
+    let installed = [1, 2, 3].map(|id| steps.contains(&format!("node-{id}/install")));
+    assert_eq!(installed, [false, false, true], "{steps}");
+    assert!(
+        steps.contains("serve --config node-2/node.toml") && steps.contains("Open port 7402"),
+        "{steps}"
+    );
+}
+
+#[test]
 fn a_mistake_is_named_and_writes_nothing() {
     let site = Site::new(1, "");
     for (words, wanted) in [
