@@ -22,24 +22,51 @@ use crate::raft::types::Place;
 
 const SHARDS: u16 = 3;
 
-type Content = Rc<RefCell<Vec<u8>>>;
+#[derive(Clone, Default)]
+struct Stored {
+    written: Vec<u8>,
+    synced: Vec<u8>,
+}
+
+type Content = Rc<RefCell<Stored>>;
+type Names = BTreeMap<String, Content>;
+
+/// What an end of the process takes with it, if it was not synced.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Loss {
+    Nothing,
+    Bytes,
+    Everything,
+}
 
 /// A directory tree whose process dies after so many changes. Directories are empty files.
 #[derive(Clone, Default)]
 struct Tree {
-    files: Rc<RefCell<BTreeMap<String, Content>>>,
+    files: Rc<RefCell<Names>>,
+    synced: Rc<RefCell<Names>>,
     changes_left: Rc<Cell<Option<u32>>>,
 }
 
 impl Tree {
     /// A copy, as the next process finds it.
-    fn restarted(&self, changes_left: Option<u32>) -> Self {
-        let files = self.files.borrow();
-        let copies = files
-            .iter()
-            .map(|(path, content)| (path.clone(), Rc::new((**content).clone())));
+    fn restarted(&self, loss: Loss, changes_left: Option<u32>) -> Self {
+        let names = if loss == Loss::Everything {
+            &self.synced
+        } else {
+            &self.files
+        };
+        let copy = |(path, content): (&String, &Content)| {
+            let mut stored = content.borrow().clone();
+            if loss != Loss::Nothing {
+                stored.written.clone_from(&stored.synced);
+            }
+            stored.synced.clone_from(&stored.written);
+            (path.clone(), Rc::new(RefCell::new(stored)))
+        };
+        let files: Names = names.borrow().iter().map(copy).collect();
         Self {
-            files: Rc::new(RefCell::new(copies.collect())),
+            synced: Rc::new(RefCell::new(files.clone())),
+            files: Rc::new(RefCell::new(files)),
             changes_left: Rc::new(Cell::new(changes_left)),
         }
     }
@@ -71,7 +98,9 @@ impl Disk for Tree {
     async fn create_directory(&self, directory: &str) -> io::Result<()> {
         if !self.files.borrow().contains_key(directory) {
             self.change().await;
-            self.files.borrow_mut().insert(directory.to_owned(), Rc::default());
+            for names in [&self.files, &self.synced] {
+                names.borrow_mut().insert(directory.to_owned(), Rc::default());
+            }
         }
         Ok(())
     }
@@ -108,7 +137,18 @@ impl Disk for Tree {
             .ok_or(ErrorKind::NotFound)?)
     }
 
-    async fn sync_directory(&self, _: &str) -> io::Result<()> {
+    async fn sync_directory(&self, directory: &str) -> io::Result<()> {
+        self.change().await;
+        let directory = directory.trim_end_matches('/');
+        let is_inside = |path: &str| path.rsplit_once('/').unwrap_or(("", path)).0 == directory;
+        let (files, mut synced) = (self.files.borrow(), self.synced.borrow_mut());
+        let is_gone = |path: &&String| is_inside(path) && !files.contains_key(*path);
+        for gone in synced.keys().filter(is_gone).cloned().collect::<Vec<_>>() {
+            synced.retain(|path, _| *path != gone && !path.starts_with(&format!("{gone}/")));
+        }
+        for (path, content) in files.iter().filter(|(path, _)| is_inside(path)) {
+            synced.insert(path.clone(), Rc::clone(content));
+        }
         Ok(())
     }
 
@@ -121,24 +161,24 @@ impl crate::env::disk::File for (Tree, Content) {
     type Bytes = Vec<u8>;
 
     async fn len(&self) -> io::Result<u64> {
-        Ok(self.1.borrow().len() as u64)
+        Ok(self.1.borrow().written.len() as u64)
     }
 
     async fn allocate(&self, len: u64) -> io::Result<()> {
-        let zeros = vec![0; len as usize - self.1.borrow().len()];
-        self.1.borrow_mut().extend_from_slice(&zeros);
+        let zeros = vec![0; len as usize - self.1.borrow().written.len()];
+        self.1.borrow_mut().written.extend_from_slice(&zeros);
         Ok(())
     }
 
     async fn read_at(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
-        let content = self.1.borrow();
+        let content = &self.1.borrow().written;
         let rest = content.get(offset as usize..).unwrap_or_default();
         Ok(rest[..len.min(rest.len())].to_vec())
     }
 
     async fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.0.change().await;
-        let (mut content, end) = (self.1.borrow_mut(), offset as usize + bytes.len());
+        let (content, end) = (&mut self.1.borrow_mut().written, offset as usize + bytes.len());
         if content.len() < end {
             content.resize(end, 0);
         }
@@ -147,6 +187,9 @@ impl crate::env::disk::File for (Tree, Content) {
     }
 
     async fn sync_data(&self) -> io::Result<()> {
+        self.0.change().await;
+        let stored = &mut *self.1.borrow_mut();
+        stored.synced.clone_from(&stored.written);
         Ok(())
     }
 
@@ -259,7 +302,7 @@ fn run(tree: &Tree, cores: CoreId) -> bool {
 }
 
 #[test]
-fn after_a_crash_at_any_step_every_replica_is_whole_with_any_number_of_cores() {
+fn after_a_crash_or_power_loss_at_any_step_every_replica_is_whole_with_any_number_of_cores() {
     let made = Tree::default();
     let before = serve(&made, (2, Beginning::Form), &async |shard, replica| {
         for key in 0..4_u8 {
@@ -284,13 +327,18 @@ fn after_a_crash_at_any_step_every_replica_is_whole_with_any_number_of_cores() {
     }
     for cores in [1, 3] {
         for changes in 0.. {
-            let crashed = made.restarted(Some(changes));
+            let crashed = made.restarted(Loss::Nothing, Some(changes));
             let has_ended = run(&crashed, cores);
-            for then in 1..=3 {
-                let tree = crashed.restarted(None);
+            let losses = [Loss::Nothing, Loss::Bytes, Loss::Everything];
+            for (then, loss) in (1..=3).flat_map(|then| losses.map(|loss| (then, loss))) {
+                let tree = crashed.restarted(loss, None);
                 assert!(run(&tree, then));
-                let case = format!("2 to {cores} cores, a crash after {changes} changes, then {then} cores");
-                let after = serve(&tree.restarted(None), (then, Beginning::Resume), &async |_, _| ());
+                let case = format!("2 to {cores} cores, {loss:?} lost after {changes} changes, then {then} cores");
+                let after = serve(
+                    &tree.restarted(Loss::Everything, None),
+                    (then, Beginning::Resume),
+                    &async |_, _| (),
+                );
                 for (shard, (term, hash)) in &before {
                     assert!(
                         after[shard].0 > *term && after[shard].1 == *hash,
