@@ -311,6 +311,11 @@ impl BatchWriter {
         }
     }
 
+    /// Allocates for an entry of `len_bytes`, so that its operations are not moved as it grows.
+    pub fn reserve(&mut self, len_bytes: usize) {
+        self.buffer.reserve(len_bytes.saturating_sub(self.buffer.len()));
+    }
+
     /// How many operations it holds.
     pub fn operations(&self) -> usize {
         self.operations as usize

@@ -150,6 +150,8 @@ pub struct Proposer<K> {
     timeout: Duration,
     /// The largest entry that the journal accepts.
     entry_bytes: usize,
+    /// The likely size of the next entry: a little more than the last.
+    expected_bytes: usize,
     /// Proposing is paused.
     held: bool,
     /// Eviction is suspended.
@@ -181,6 +183,7 @@ impl<K> Proposer<K> {
             planner: Planner::default(),
             timeout,
             entry_bytes: usize::MAX,
+            expected_bytes: 0,
             held: false,
             spares_all: false,
             expected_budget: None,
@@ -287,6 +290,7 @@ impl<K> Proposer<K> {
             }
         }
         let mut batch = BatchWriter::within(self.entry_bytes);
+        batch.reserve(self.expected_bytes);
         let pushed = batch.push(operation)?;
         self.gathered_bytes += batch.len_bytes();
         let flight = self.flight(now);
@@ -564,6 +568,7 @@ impl<K> Proposer<K> {
         {
             flight.proposed = now;
             flight.len_bytes = batch.len_bytes();
+            self.expected_bytes = flight.len_bytes.min(ENTRY_BYTES) * 9 / 8;
             let number = self.next;
             self.next += 1;
             self.flights.insert(number, flight);
