@@ -138,7 +138,7 @@ impl Call {
                 Ok(_) => Outcome::Conflict,
                 Err(error) => failed(&error),
             },
-            Self::Incr(key) => written(client.incr(key, 1).await),
+            Self::Incr(key) => written(client.exactly_once().incr(key, 1).await),
             Self::MultiGet(keys) => {
                 let (mut hits, mut misses) = (0, 0);
                 for reply in client.multi_get(keys).await {
