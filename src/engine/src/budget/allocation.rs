@@ -49,7 +49,7 @@ pub(super) struct Tiers {
     needed: u64,
     /// What cannot be lent without causing evictions.
     pub(super) occupied: u64,
-    /// The same once the waiting writes are stored.
+    /// Its entries and waiting writes, and the budget that an evicting shard is about to fill.
     pub(super) claimed: u64,
     wanted: u64,
     kept: u64,
@@ -94,8 +94,13 @@ impl Tiers {
         } else {
             used
         });
-        let claimed = occupied.max(needed).max(largest);
-        let growth = if usage.is_evicting { inflow.max(used / 16) } else { 0 };
+        // Budget that is reserved for writes which do not come has evicted other shards' entries for nothing.
+        let growth = if usage.is_evicting && inflow > 0 {
+            inflow.max(used / 16)
+        } else {
+            0
+        };
+        let claimed = occupied.min(used + growth).max(needed).max(largest);
         let is_growing = inflow > 0 || usage.waiting_bytes > 0;
         let enough = if is_growing { needed + needed / 3 } else { 0 };
         Self {

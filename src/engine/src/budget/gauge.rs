@@ -170,6 +170,10 @@ impl Gauge {
         let added =
             scale(inserted, stats.used_bytes, stats.records).max(stats.used_bytes.saturating_sub(before.used_bytes));
         self.inflow_bytes = scale(self.inflow_bytes, INFLOW_MS.saturating_sub(elapsed_ms), INFLOW_MS) + added;
+        if added == 0 {
+            // The writes may have ended.
+            self.inflow_bytes /= 4;
+        }
         let growth = stats.used_bytes.saturating_sub(before.used_bytes);
         if growth >= self.burst.0 || stats.used_bytes < self.burst.0 / 2 {
             self.burst = (growth, now_ms);

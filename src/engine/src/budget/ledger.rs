@@ -335,7 +335,7 @@ impl Plan<'_> {
             _ => graph.even_share(shard) / super::MIN_SHARE,
         };
         let unused = graph.free(|shard| self.tiers[shard].occupied);
-        let unclaimed = graph.free(|shard| self.tiers[shard].claimed);
+        let unclaimed = graph.free(|shard| self.tiers[shard].claimed.max(self.tiers[shard].occupied));
         let above_floors = graph.free(kept);
         let terms = |shard: usize| {
             let has_spare = |free: &[u64]| !graph.any(shard, |node| free[node] <= graph.capacities[node] / NEGLIGIBLE);

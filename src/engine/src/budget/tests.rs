@@ -443,6 +443,23 @@ fn an_idle_shard_gives_its_budget_back_and_one_that_is_only_read_keeps_what_is_r
 }
 
 #[test]
+fn a_lower_node_budget_after_a_burst_of_writes_evicts_only_what_does_not_fit() {
+    let mut node = Node::new(4, 8_000, Policy::Lru);
+    for tick in 0..20 {
+        // Two shards begin late, so their victims are younger.
+        for shard in 0..if tick < 14 { 2 } else { 4 } {
+            (0..400).for_each(|number| node.put(shard, tick * 1_000 + number));
+        }
+        node.tick();
+    }
+    (0..3).for_each(|_| node.tick());
+    node.topology = one_node(6_000 * cost(8, VALUE.len()), 4);
+    (0..100).for_each(|_| node.tick());
+    let records: u64 = (0..4).map(|shard| node.records(shard)).sum();
+    assert!((5_700..=6_000).contains(&records), "{records}");
+}
+
+#[test]
 fn a_large_new_entry_is_not_evicted_with_the_old_entries_of_its_shard() {
     let mut node = Node::new(2, 8_000, Policy::Lru);
     (0..400).for_each(|key| node.put(0, key));
