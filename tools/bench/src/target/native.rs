@@ -35,13 +35,14 @@ impl Connector for NativeConnector {
         let runtime = Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(TargetError::Loop)?;
         let connect = |_| runtime.block_on(Client::builder().config(config.clone()).connect());
-        let clients = (0..connections).map(connect).collect::<Result<_, _>>();
+        let clients = (0..connections).map(connect).collect::<Result<Vec<_>, _>>();
         let clients = clients.map_err(|error| TargetError::Unreachable {
             name: self.name(),
             addr,
             message: error.to_string(),
         })?;
         Ok(Box::new(NativeTarget {
+            exactly_once: clients.iter().map(Client::exactly_once).collect(),
             clients,
             submitted: Vec::new(),
             finished: Arc::default(),
@@ -52,6 +53,8 @@ impl Connector for NativeConnector {
 
 struct NativeTarget {
     clients: Vec<Client>,
+    /// The same with sessions, for increments.
+    exactly_once: Vec<Client>,
     /// Requests that have no task yet, with their connections.
     submitted: Vec<(usize, Token, Call)>,
     finished: Arc<Finished>,
@@ -138,7 +141,7 @@ impl Call {
                 Ok(_) => Outcome::Conflict,
                 Err(error) => failed(&error),
             },
-            Self::Incr(key) => written(client.exactly_once().incr(key, 1).await),
+            Self::Incr(key) => written(client.incr(key, 1).await),
             Self::MultiGet(keys) => {
                 let (mut hits, mut misses) = (0, 0);
                 for reply in client.multi_get(keys).await {
@@ -173,7 +176,12 @@ impl Target for NativeTarget {
         self.runtime.block_on(async {
             // Inside the runtime, as an application's tasks are. From outside, each would cost a wake-up and run behind the client's.
             for (connection, token, call) in self.submitted.drain(..) {
-                let (client, finished) = (self.clients[connection].clone(), Arc::clone(&self.finished));
+                let clients = if matches!(call, Call::Incr(_)) {
+                    &self.exactly_once
+                } else {
+                    &self.clients
+                };
+                let (client, finished) = (clients[connection].clone(), Arc::clone(&self.finished));
                 tokio::spawn(async move {
                     let outcome = call.make(&client).await;
                     finished.push(Completion {
