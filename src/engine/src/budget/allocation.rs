@@ -77,13 +77,16 @@ impl Tiers {
             }
         };
         let most = *SHARD_BYTES.end();
-        let [budget, used, needed, inflow] = [
+        let [budget, used, waiting, inflow] = [
             usage.budget_bytes,
             usage.used_bytes,
-            usage.needed_bytes(),
+            usage.waiting_bytes,
             usage.inflow_bytes,
         ]
         .map(|bytes| bytes.min(most));
+        // A cut that is under way counts as made. Room for its victims would be taken from other shards, and come too late.
+        let used = if usage.can_evict { used.min(budget) } else { used };
+        let needed = (used + waiting).min(most);
         let fixed = usage.fixed_bytes().min(most);
         let for_pins = usage.pinned_bytes.saturating_mul(BUDGET_PER_PINNED).min(even_share);
         let floor = fixed.max(even_share / MIN_SHARE).max(for_pins).max(1);

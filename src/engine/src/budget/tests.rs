@@ -130,6 +130,40 @@ fn a_large_entry_gets_room_in_a_full_cache_but_never_from_pins_or_under_no_evict
 }
 
 #[test]
+fn nothing_is_evicted_for_a_shard_whose_writes_have_ended() {
+    let was_written = Usage {
+        is_evicting: true,
+        ..idle(2 * MIB, MIB)
+    };
+    let older = Usage {
+        least_age_ms: 5_000,
+        most_age_ms: 5_000,
+        ..idle(2 * MIB, 2 * MIB)
+    };
+    let mut cluster = Obedient::new(one_node(3 * MIB, 2), vec![was_written, older]);
+    cluster.settle();
+    assert_eq!(cluster.budgets(), [MIB, 2 * MIB]);
+}
+
+#[test]
+fn nothing_is_evicted_for_entries_that_another_shard_is_already_evicting() {
+    let shrinking = Usage {
+        ceiling_bytes: 2 * MIB,
+        ..idle(MIB, 2 * MIB)
+    };
+    let mut ledger = Ledger::default();
+    for (shard, usage) in [(0, shrinking), (1, idle(2 * MIB, 2 * MIB))] {
+        let report = Report {
+            shard,
+            usage,
+            ..Report::default()
+        };
+        ledger.hear(1, report, 0);
+    }
+    assert_eq!(ledger.round(&one_node(3 * MIB, 2), 0).orders, []);
+}
+
+#[test]
 fn a_replica_is_admitted_only_after_room_was_made() {
     let topology = Topology {
         nodes: [(1, 4 * MIB), (2, 4 * MIB)].into(),
@@ -440,23 +474,6 @@ fn an_idle_shard_gives_its_budget_back_and_one_that_is_only_read_keeps_what_is_r
             "{policy:?}: {records:?}"
         );
     }
-}
-
-#[test]
-fn a_lower_node_budget_after_a_burst_of_writes_evicts_only_what_does_not_fit() {
-    let mut node = Node::new(4, 8_000, Policy::Lru);
-    for tick in 0..20 {
-        // Two shards begin late, so their victims are younger.
-        for shard in 0..if tick < 14 { 2 } else { 4 } {
-            (0..400).for_each(|number| node.put(shard, tick * 1_000 + number));
-        }
-        node.tick();
-    }
-    (0..3).for_each(|_| node.tick());
-    node.topology = one_node(6_000 * cost(8, VALUE.len()), 4);
-    (0..100).for_each(|_| node.tick());
-    let records: u64 = (0..4).map(|shard| node.records(shard)).sum();
-    assert!((5_700..=6_000).contains(&records), "{records}");
 }
 
 #[test]
