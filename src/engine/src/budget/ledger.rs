@@ -92,14 +92,35 @@ struct Account {
     node: u64,
     report: Report,
     heard_ms: u64,
-    /// The number and time of the last order, and the highest budget ordered, until that order is acknowledged.
-    ordered: Option<(u64, u64, u64)>,
+    /// Until it is acknowledged.
+    ordered: Option<Ordered>,
+}
+
+/// The last order to a shard.
+#[derive(Debug, Clone, Copy)]
+struct Ordered {
+    order: Order,
+    at_ms: u64,
+    /// The highest budget of all unacknowledged orders.
+    highest_bytes: u64,
 }
 
 impl Account {
     fn ceiling(&self) -> u64 {
-        let ordered = self.ordered.map_or(0, |(_, _, bytes)| bytes);
+        let ordered = self.ordered.map_or(0, |ordered| ordered.highest_bytes);
         self.report.usage.ceiling_bytes.max(ordered)
+    }
+
+    /// Its usage once an eviction that was ordered has begun. Otherwise shards that answer sooner would evict for the same shortage.
+    fn expected(&self) -> Usage {
+        let usage = self.report.usage;
+        match self.ordered {
+            Some(Ordered { order, .. }) if order.may_evict => Usage {
+                budget_bytes: usage.budget_bytes.min(order.budget_bytes),
+                ..usage
+            },
+            _ => usage,
+        }
     }
 }
 
@@ -133,7 +154,7 @@ impl Ledger {
             }
             ordered = known
                 .ordered
-                .filter(|(number, ..)| new == old && report.acknowledged < *number);
+                .filter(|ordered| new == old && report.acknowledged < ordered.order.number);
             is_urgent |= ordered.is_none() && report.usage.ceiling_bytes < known.ceiling();
         } else {
             is_urgent = true;
@@ -197,7 +218,7 @@ impl Ledger {
             .collect();
         let demand = |(shard, account): (usize, Option<&Account>)| match account {
             Some(account) if now_ms < account.heard_ms + SILENT_MS && !graph.holders[shard].is_empty() => {
-                Demand::Reported(account.report.usage)
+                Demand::Reported(account.expected())
             }
             _ => Demand::Frozen(account.map_or(0, Account::ceiling)),
         };
@@ -221,8 +242,12 @@ impl Ledger {
         };
         for (_, order) in &round.orders {
             if let Some(account) = self.accounts.get_mut(&order.shard) {
-                let highest = account.ordered.map_or(0, |(_, _, bytes)| bytes).max(order.budget_bytes);
-                account.ordered = Some((order.number, now_ms, highest));
+                let earlier = account.ordered.map_or(0, |ordered| ordered.highest_bytes);
+                account.ordered = Some(Ordered {
+                    order: *order,
+                    at_ms: now_ms,
+                    highest_bytes: earlier.max(order.budget_bytes),
+                });
             }
         }
         round
@@ -291,7 +316,7 @@ impl Plan<'_> {
             let (Some(account), Some(usage)) = (self.accounts[shard], self.usage(shard)) else {
                 continue;
             };
-            if account.ordered.is_some_and(|(_, at_ms, _)| now_ms < at_ms + RETRY_MS) {
+            if account.ordered.is_some_and(|ordered| now_ms < ordered.at_ms + RETRY_MS) {
                 continue;
             }
             let room = graph.least(shard, |node| if self.is_unsure[node] { 0 } else { free[node] });

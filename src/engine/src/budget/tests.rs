@@ -164,6 +164,23 @@ fn nothing_is_evicted_for_entries_that_another_shard_is_already_evicting() {
 }
 
 #[test]
+fn a_shard_that_answers_first_does_not_evict_for_one_that_is_slow() {
+    let (topology, mut ledger) = (one_node(3 * MIB, 2), Ledger::default());
+    let report = |shard, acknowledged, bytes| Report {
+        shard,
+        acknowledged,
+        usage: idle(bytes, bytes),
+        ..Report::default()
+    };
+    for shard in 0..2 {
+        ledger.hear(1, report(shard, 0, 2 * MIB), 0);
+    }
+    let (_, order) = ledger.round(&topology, 0).orders[0];
+    ledger.hear(1, report(order.shard, order.number, order.budget_bytes), 10);
+    assert_eq!(ledger.round(&topology, 10).orders, []);
+}
+
+#[test]
 fn a_replica_is_admitted_only_after_room_was_made() {
     let topology = Topology {
         nodes: [(1, 4 * MIB), (2, 4 * MIB)].into(),

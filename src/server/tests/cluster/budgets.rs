@@ -144,7 +144,7 @@ fn nodes_add_capacity_and_a_removal_says_what_it_evicts() {
     fill(&cluster, "k", 9_000);
     let by_six = held(&cluster, "k");
     // About 1.9, depending on the placement.
-    assert!(by_six * 10 >= by_three * 16, "{by_three}, then {by_six}");
+    assert!(by_six * 10 >= by_three * 17, "{by_three}, then {by_six}");
     assert_eq!(
         json(&cluster, "cluster status")["nodes"][5]["memory_budget_bytes"],
         4 * MIB
@@ -164,11 +164,10 @@ fn nodes_add_capacity_and_a_removal_says_what_it_evicts() {
         removal.status.success() && String::from_utf8_lossy(&removal.stderr).contains("evicts about"),
         "{removal:?}"
     );
-    // Replicas that are moving count on both of their nodes, so more can be evicted than was announced.
-    let by_five = held(&cluster, "k");
+    let lost = (by_six - held(&cluster, "k")) as u64 * 1_076;
     assert!(
-        (by_three / 2..=by_six).contains(&by_five),
-        "{by_three}, {by_six}, then {by_five}"
+        (evicted / 2..evicted * 3 / 2 + MIB / 4).contains(&lost),
+        "{evicted} bytes were announced, and {lost} evicted"
     );
     wait_until("every node within its budget", || {
         (1..=5).all(|node| sum(&cluster, node, "budget_bytes") <= 4 * MIB)
