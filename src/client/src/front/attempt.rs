@@ -61,20 +61,26 @@ impl Inner {
         allowed: Duration,
     ) -> Result<Answer, Failure> {
         let key = Key::of(target);
+        let shard = to.shard();
         let connection = match self.pool.open_at(key) {
-            Some(connection) => Ok(connection),
+            Some(connection) => Some(Ok(connection)),
             // Rare paths are boxed here and below, to keep every request's future small.
-            None => Box::pin(self.pool.get(key, Some(target.node), until)).await,
+            None => Box::pin(self.connect_unless_replaced(shard, target, until)).await,
         };
         let connection = match connection {
-            Ok(connection) => connection,
-            Err(error) => {
+            Some(Ok(connection)) => connection,
+            Some(Err(error)) => {
                 self.unreachable(target);
                 return Err(self.in_short(target, error).into());
             }
+            None => {
+                return Err(Failure {
+                    error: lost(Loss::Replaced { sent: false }, &target.addr.to_string(), false, allowed),
+                    redirected: true,
+                });
+            }
         };
         check_value(&operation, &connection)?;
-        let shard = to.shard();
         let mut sent = Instant::now();
         if connection.is(Hearing::Silent)
             && let Some(shard) = shard

@@ -4,13 +4,16 @@
 //! - A request that a replaced leader may have executed ends as if its connection were lost, as soon as that leader is known to be silent:
 //!   a write is in doubt, and a read is retried at the new leader.
 //! - While a leader is silent and has no successor, unsent requests wait here.
+//! - No request waits for a handshake with a leader that has been replaced.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use tokio::time::{Instant, timeout_at};
 
 use super::connection::Connection;
+use super::pool::Key;
 use super::state::Inner;
 use super::streams::Loss;
 use crate::core::error::{Error, NotSent};
@@ -37,6 +40,33 @@ impl Inner {
     pub(super) fn is_replaced(&self, shard: u16, target: Target) -> bool {
         let leader = self.read_routes().leader(shard);
         leader.is_some_and(|leader| leader.node != target.node)
+    }
+
+    /// Connects to the target of a request. `None`: it led `shard`, and another node does by now.
+    pub(super) async fn connect_unless_replaced(
+        &self,
+        shard: Option<u16>,
+        target: Target,
+        until: Instant,
+    ) -> Option<Result<Arc<Connection>, Error>> {
+        let connecting = self.pool.get(Key::of(target), Some(target.node), until);
+        let Some(shard) = shard.filter(|shard| !self.is_replaced(*shard, target)) else {
+            return Some(connecting.await);
+        };
+        let replaced = async {
+            loop {
+                let mut moved = std::pin::pin!(self.moved.notified());
+                moved.as_mut().enable();
+                if self.is_replaced(shard, target) {
+                    return;
+                }
+                moved.await;
+            }
+        };
+        match select(std::pin::pin!(connecting), std::pin::pin!(replaced)).await {
+            Either::Left((connected, _)) => Some(connected),
+            Either::Right(((), _)) => None,
+        }
     }
 
     /// Holds back an unsent request until its silent leader is heard again, or replaced.

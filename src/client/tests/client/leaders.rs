@@ -155,6 +155,24 @@ async fn what_was_not_sent_to_a_silent_leader_goes_to_its_successor() {
 }
 
 #[tokio::test]
+async fn a_new_client_does_not_wait_for_its_handshake_with_a_leader_that_was_replaced() {
+    let authority = Arc::new(Authority::new());
+    let first = Apart::start(&authority);
+    let second = FakeNode::start_beside(&authority, 2, 1, first.node());
+    second.set_map(map_of(5, &[(1, first.node().addr, 1), (2, second.addr, 1)], 1, 5));
+    let _frozen = first.freeze();
+    let patience = Duration::from_mins(10);
+    let builder = authority.builder(&[&second]).connect_timeout(patience);
+    let client = builder.connect().await.unwrap();
+    until("node 2 is listened to", || second.listeners() == 1).await;
+    let write = tokio::spawn(async move { client.put(key_of_shard(0), "v").timeout(patience).await });
+    tokio::task::yield_now().await;
+    second.lead(&[0], 6).await;
+    until("the write is answered", || write.is_finished()).await;
+    assert_eq!(write.await.unwrap().unwrap().meta.node, 2);
+}
+
+#[tokio::test]
 async fn a_silent_leader_that_is_heard_again_gets_what_waited_for_it() {
     let (first, second, client) = two(2).await;
     let frozen = first.freeze();
