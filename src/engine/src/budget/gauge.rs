@@ -121,6 +121,12 @@ impl Gauge {
         self.used_at_ms = bounds.into_iter().flatten().fold(self.used_at_ms, u64::max);
     }
 
+    /// Looks at a shard, and counts none of its writes so far as present load. A replica that has caught up has applied old ones just now.
+    pub fn forget_load(&mut self, shard: &mut Shard, now_ms: u64) {
+        self.measure(shard, now_ms);
+        (self.inflow_bytes, self.evicted_at_ms) = (0, None);
+    }
+
     /// A shard's usage if no write and no change of its budget is under way.
     pub fn usage(&self, shard: &Shard, now_ms: u64) -> Usage {
         let stats = shard.stats();

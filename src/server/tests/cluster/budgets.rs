@@ -174,6 +174,21 @@ fn nodes_add_capacity_and_a_removal_says_what_it_evicts() {
     });
 }
 
+/// A new replica applies the log of its shard, whose writes and evictions must not count as load when it comes to lead.
+#[test]
+fn a_node_that_joins_a_full_cluster_and_leaves_it_again_evicts_nothing() {
+    let cluster = Cluster::start(&["--nodes", "3", "--durability", "sync", "--shards", "6"]);
+    set_budget(&cluster, 3, 4);
+    text(&cluster, &import(&cluster, "k", 2_500, 4_000));
+    let before = held(&cluster, "k");
+    text(&cluster, "dev add-node --data data");
+    text(&cluster, "cluster rebalance --wait 2m");
+    text(&cluster, "cluster decommission 4 --wait 2m");
+    let after = held(&cluster, "k");
+    // The last cuts of the import may still have been under way.
+    assert!(after * 100 >= before * 95, "{before}, then {after}");
+}
+
 #[test]
 fn under_no_evict_one_tag_fills_the_node_and_a_backup_of_it_can_be_restored() {
     let cluster = Cluster::start(&["--durability", "sync", "--shards", "8"]);

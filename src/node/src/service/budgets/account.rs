@@ -198,9 +198,13 @@ impl Account {
         (now, now_ms): (Instant, u64),
         is_look: bool,
     ) -> Option<(Report, bool)> {
-        self.reporting
+        let confirmed = self
+            .reporting
             .as_ref()
             .filter(|reporting| reporting.confirmed.get() == Some(true))?;
+        if confirmed.last.is_none() {
+            member.with(|shard| self.gauge.forget_load(shard, now_ms));
+        }
         let usage = self.usage(member, now_ms)?;
         let reporting = self.reporting.as_mut()?;
         let report = Report {
