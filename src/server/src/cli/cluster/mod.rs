@@ -336,7 +336,11 @@ impl Init {
     async fn bootstrap(&self, client: Client, seeds: usize) -> Result<Client, Failure> {
         let seeds = u16::try_from(seeds).unwrap_or(u16::MAX);
         let sizing = Sizing {
-            nodes: self.nodes.unwrap_or(if seeds > EXPECTED_NODES { seeds } else { 0 }),
+            nodes: match self.nodes {
+                Some(nodes) => nodes.max(seeds),
+                None if seeds > EXPECTED_NODES => seeds,
+                None => 0,
+            },
             shards: self.shards.unwrap_or(0),
             epoch: 0,
         };
@@ -360,10 +364,11 @@ impl Init {
                 globals,
                 &json,
                 &format!(
-                    "cluster {} has {} nodes and {} shards",
+                    "cluster {} has {} nodes and {} shards\n{}",
                     first.cluster,
                     ids.len(),
-                    first.shards
+                    first.shards,
+                    self.explain(first.shards)
                 ),
             );
         }
@@ -377,10 +382,26 @@ impl Init {
         let json = json!({ "cluster": info.cluster, "node": info.node, "shards": info.shards });
         let text = format!(
             "bootstrapped cluster {} on node {} at {} with {} shards; add \
-             nodes with `generation cluster join`",
-            info.cluster, info.node, info.addr, info.shards
+             nodes with `generation cluster join`\n{}",
+            info.cluster,
+            info.node,
+            info.addr,
+            info.shards,
+            self.explain(info.shards)
         );
         done(globals, &json, &text)
+    }
+
+    /// Why the cluster has this many shards.
+    fn explain(&self, shards: u16) -> &'static str {
+        match self.shards {
+            Some(asked) if asked == shards => "the shard count is permanent",
+            Some(_) => "--shards was ignored: the cluster was already initialised, and its shard count is permanent",
+            None => {
+                "the shard count is permanent; by default it follows from the expected nodes (--nodes), their cores and their memory \
+                 budget"
+            }
+        }
     }
 }
 
@@ -560,6 +581,7 @@ impl OfNode {
                 "drain",
                 format!("draining node {node}: it transfers its leaderships and takes no new ones"),
             ),
+            Verb::Decommission if !self.wait.is_zero() => ("decommission", format!("node {node} is decommissioned")),
             Verb::Decommission => (
                 "decommission",
                 format!("decommissioning node {node}: it is removed once its replicas have moved to other nodes"),

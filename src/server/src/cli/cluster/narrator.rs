@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use super::{Globals, View};
 
-/// How long a group must be stuck before that is said. A new group is, until it has elected its first leader.
-const STUCK_AFTER: Duration = Duration::from_secs(3);
+/// How long a problem must last before it is told. A new group has one until it has a leader, and its members have restarted.
+const ALARM_AFTER: Duration = Duration::from_secs(3);
 
 /// Tells people, a line for whatever was not so at the last look. Programs that asked for JSON are told nothing: there standard error is for
 /// errors alone.
@@ -47,7 +47,8 @@ impl Narrator {
         let (mut known, mut news) = (BTreeMap::new(), String::new());
         for line in lines {
             let mut since = self.known.get(&line).copied().unwrap_or(Some(now));
-            let is_due = |since: &mut Instant| !line.starts_with("stuck: ") || now >= *since + STUCK_AFTER;
+            let is_alarm = line.starts_with("stuck: ") || line.starts_with("PROBLEM: ");
+            let is_due = |since: &mut Instant| !is_alarm || now >= *since + ALARM_AFTER;
             if since.take_if(is_due).is_some() {
                 news += &line;
                 news.push('\n');
@@ -64,13 +65,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_is_called_stuck_only_when_that_lasts() {
+    fn a_problem_is_told_only_when_it_lasts() {
         let (mut narrator, start) = (Narrator::new(&Globals { json: false }), Instant::now());
         let mut news = |line: &str, after| narrator.news([line.to_owned()].into_iter(), start + after);
-        assert_eq!(news("stuck: a", Duration::ZERO), "");
-        assert_eq!(news("stuck: b", STUCK_AFTER), "");
-        assert_eq!(news("stuck: b", 2 * STUCK_AFTER), "stuck: b\n");
-        assert_eq!(news("stuck: b", 3 * STUCK_AFTER), "");
+        assert_eq!(news("PROBLEM: a", Duration::ZERO), "");
+        assert_eq!(news("stuck: b", ALARM_AFTER), "");
+        assert_eq!(news("stuck: b", 2 * ALARM_AFTER), "stuck: b\n");
+        assert_eq!(news("stuck: b", 3 * ALARM_AFTER), "");
     }
 
     #[test]
