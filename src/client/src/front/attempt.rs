@@ -71,6 +71,8 @@ impl Inner {
             Some(Ok(connection)) => connection,
             Some(Err(error)) => {
                 self.unreachable(target);
+                // The failure may be a remembered one. A caller that retries at once must not keep the new map from being fetched.
+                tokio::task::yield_now().await;
                 return Err(self.in_short(target, error).into());
             }
             None => {

@@ -103,6 +103,8 @@ enum Link {
     Open(Arc<Connection>),
     /// The last attempt failed; until then nobody tries again.
     Failed {
+        /// The node that was expected there.
+        node: Option<u64>,
         error: ConnectError,
         failures: u32,
         until: Instant,
@@ -299,6 +301,13 @@ impl Pool {
         let failures = match state.links.get(&key) {
             Some(Link::Open(connection)) if connection.is_open() => return Ok(Found::Open(connection.clone())),
             Some(Link::Connecting(outcome)) => return Ok(Found::Connecting(outcome.clone())),
+            // Nodes may have swapped addresses. Requests for the former one must not keep a seed at that address from being asked.
+            Some(Link::Failed {
+                node: expected,
+                error: ConnectError::ServerCertificate { .. },
+                failures,
+                ..
+            }) if expected.is_some() && *expected != node => *failures,
             Some(Link::Failed { error, until, .. }) if *until > Instant::now() => return Err(error.clone().into()),
             Some(Link::Failed { failures, .. }) => *failures,
             Some(Link::Open(_)) | None => 0,
@@ -334,6 +343,7 @@ impl Pool {
                 state.links.insert(
                     key,
                     Link::Failed {
+                        node,
                         error: error.clone(),
                         failures: failures.saturating_add(1),
                         until: Instant::now() + wait,
