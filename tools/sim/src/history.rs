@@ -3,6 +3,7 @@
 //! The format is NDJSON, version 1, described in the crate's README: a header, then one event a line in order of time. Anything
 //! that writes it can be judged by [`crate::check`], and anything that reads it can judge ours.
 
+pub mod health;
 pub mod txn;
 
 use std::collections::BTreeMap;
@@ -435,6 +436,26 @@ pub enum Event {
         /// What.
         what: String,
     },
+    /// The cluster has these impairments, until the next such event.
+    Health {
+        /// When.
+        at: u64,
+        /// Its state.
+        #[serde(flatten)]
+        health: Box<health::Health>,
+    },
+    /// How a client reaches the cluster from now on.
+    Attached {
+        /// When.
+        at: u64,
+        /// The client.
+        client: u32,
+        /// The machine that it runs on.
+        machine: usize,
+        /// The only node that it uses, unless it chooses among all.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        node: Option<usize>,
+    },
     /// From now on nothing is done to the cluster any more, and whatever was is undone.
     Calm {
         /// When.
@@ -457,6 +478,8 @@ impl Event {
             | Self::Memory { at, .. }
             | Self::Budgets { at, .. }
             | Self::Fault { at, .. }
+            | Self::Health { at, .. }
+            | Self::Attached { at, .. }
             | Self::Calm { at } => *at,
         }
     }

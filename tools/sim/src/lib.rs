@@ -18,6 +18,7 @@ mod executor;
 mod gossip;
 mod group;
 pub mod history;
+mod impairments;
 pub mod large;
 pub mod log;
 #[cfg(feature = "mutants")]
@@ -52,5 +53,5 @@ pub use points::{Ambush, Kill, Strike};
 pub use resp::{Resp, RespConnection};
 pub use sim::{NodeSetup, OldRelease, Sim};
 pub use storage::DiskWeather;
-pub use workload::{Counts, RedisClients, Transactions, Workload, WorkloadSetup};
+pub use workload::{Counts, Liveness, RedisClients, Transactions, Workload, WorkloadSetup};
 pub use world::Counters;

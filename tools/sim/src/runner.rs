@@ -15,7 +15,8 @@ use crate::convergence;
 use crate::dice::Dice;
 use crate::disk::DiskImage;
 use crate::group::Group;
-use crate::history::{Event, Header, History, Outcome};
+use crate::history::{Event, Header, History};
+use crate::impairments::Impairments;
 use crate::observer::{self, Observer};
 use crate::points::{Ambush, Kill};
 use crate::removals;
@@ -145,7 +146,6 @@ pub fn run(scenario: &Scenario, seed: u64, omission: &Omission) -> Run {
         what,
     }));
     violations.extend(formed_twice(&sim, &plan));
-    violations.extend(unavailable(&history, &plan));
     violations.extend(unanswered(&history, &plan));
     let orders = course
         .administrator
@@ -187,22 +187,6 @@ fn formed_twice(sim: &Sim, plan: &Plan) -> Option<Violation> {
     (plan.group.is_none() && formed > groups + begun_in_vain).then(|| Violation {
         property: "formation",
         what: format!("groups were formed {formed} times, and there are {groups}"),
-    })
-}
-
-/// Where a healthy majority is there throughout, every operation is served.
-fn unavailable(history: &History, plan: &Plan) -> Option<Violation> {
-    let from = plan.workload.served_from?.as_nanos() as u64;
-    let operations = history.operations();
-    let mut failed = operations
-        .iter()
-        .filter(|operation| operation.called >= from && !matches!(operation.returned, Some((_, Outcome::Done(_)))));
-    failed.next().map(|operation| Violation {
-        property: "availability",
-        what: format!(
-            "operation {} of client {} ended as {:?}",
-            operation.id, operation.client, operation.returned
-        ),
     })
 }
 
@@ -301,6 +285,7 @@ struct Course<'a> {
     spared: BTreeSet<usize>,
     watched: Duration,
     observer: Observer,
+    impairments: Impairments,
     calm: bool,
     audited: bool,
     administrator: Option<Administrator>,
@@ -336,6 +321,7 @@ impl<'a> Course<'a> {
             spared: BTreeSet::new(),
             watched: Duration::ZERO,
             observer: Observer::default(),
+            impairments: Impairments::default(),
             calm: false,
             audited: false,
             administrator: None,
@@ -426,6 +412,7 @@ impl<'a> Course<'a> {
             if self.spared.contains(&number) {
                 continue;
             }
+            self.impairments.note(number, begins);
             if begins {
                 *self.counts.entry(incident.kind.name()).or_default() += 1;
                 self.begin(sim, &incident.kind);
@@ -453,6 +440,10 @@ impl<'a> Course<'a> {
             self.revive(sim, workload);
             let at = elapsed.as_nanos() as u64;
             workload.note(Event::Calm { at });
+            self.impairments.calm();
+        }
+        if let Some(event) = self.impairments.event(sim, self.plan) {
+            workload.note(event);
         }
         if self.calm && !self.audited && elapsed >= self.plan.calm + RECOVERY {
             self.audited = true;
@@ -541,6 +532,7 @@ impl<'a> Course<'a> {
                     sim.replace_disk(*node, DiskImage::default());
                 }
             }
+            IncidentKind::Unreliable { .. } => {}
             IncidentKind::Rollback { node } => {
                 self.copies.insert(*node, sim.disk_image(*node));
             }
@@ -644,7 +636,7 @@ impl<'a> Course<'a> {
             }
             IncidentKind::Ambushes { .. } => sim.set_ambush_rate(0),
             IncidentKind::Ambush { point, .. } => sim.lift_ambush(point),
-            IncidentKind::Relocation { .. } | IncidentKind::Bury(..) => {}
+            IncidentKind::Relocation { .. } | IncidentKind::Bury(..) | IncidentKind::Unreliable { .. } => {}
         }
     }
 }

@@ -183,6 +183,12 @@ pub enum IncidentKind {
     },
     /// A node dies and is not started again, if the cluster can spare it at that moment.
     Bury(usize, Kill),
+    /// Nothing is done, but the liveness check expects nothing of a node. The other incidents of that node then start no grace period,
+    /// so the rest of the cluster must serve right through them, as while it flaps.
+    Unreliable {
+        /// The node.
+        node: usize,
+    },
     /// A node is not polled; its clocks may stand still meanwhile.
     Freeze {
         /// The node.
@@ -273,6 +279,7 @@ impl IncidentKind {
             Self::Rot { .. } => "rotten disk",
             Self::Rollback { .. } => "rolled-back disk",
             Self::Bury(..) => "node that stays dead",
+            Self::Unreliable { .. } => "unreliable node",
             Self::Freeze { clock_stops: true, .. } => "frozen machine",
             Self::Freeze { .. } => "paused process",
             Self::Partition(..) => "partition",

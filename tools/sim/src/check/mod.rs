@@ -12,6 +12,7 @@ mod exactly_once;
 mod expiry;
 mod leaders;
 pub mod linearizability;
+mod liveness;
 mod locks;
 mod memory;
 mod monotonic;
@@ -164,6 +165,10 @@ pub const PROPERTIES: &[Property] = &[
     Property {
         name: "recovery",
         check: recovery::check,
+    },
+    Property {
+        name: "liveness",
+        check: liveness::check,
     },
 ];
 

@@ -16,7 +16,7 @@ pub(super) const FORWARDED: Scenario = Scenario {
         let mut plan = (scenarios[dice.below(scenarios.len() as u64) as usize].plan)(dice);
         (plan.setup.forwards, plan.workload.any_node) = (true, true);
         // A client that asks a slow node gets a slow answer.
-        plan.workload.served_from = None;
+        plan.workload.liveness = None;
         plan
     },
 };

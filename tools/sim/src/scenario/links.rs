@@ -6,6 +6,7 @@ use super::group::{self, Draw};
 use super::{IncidentKind, Plan, Scenario, cluster};
 use crate::dice::Dice;
 use crate::network::{Bandwidth, Bottleneck, Host};
+use crate::workload::Liveness;
 
 /// Large values share a narrow link.
 pub(super) const NARROW: Scenario = Scenario {
@@ -81,7 +82,12 @@ pub(super) const SLOW_FOLLOWER: Scenario = Scenario {
         (workload.operations, workload.value_bytes) = (800, 16_000 + dice.below(16_000));
         // The slow node may rightly be too stale.
         workload.relaxed_per_mille = 0;
-        (workload.timeout, workload.served_from) = (Duration::from_secs(1), Some(Duration::from_secs(3)));
+        workload.timeout = Duration::from_secs(1);
+        workload.liveness = Some(Liveness {
+            from: Duration::from_secs(3),
+            grace: Duration::ZERO,
+            limit: workload.timeout,
+        });
         plan.weather.bottlenecks.push(Bottleneck {
             from: nodes(plan.nodes),
             to: vec![Host::Node(1 + dice.below(2) as usize)],

@@ -59,6 +59,8 @@ struct Current {
     stage: Stage,
     /// What the next target depends on.
     tries: u32,
+    /// The node and core that get all of its attempts, if they are not chosen anew.
+    through: Option<(u64, u16)>,
     /// Whether it is a write of a session, and then its number there, once it has one.
     in_session: bool,
     session: Option<(u16, Session)>,
@@ -257,6 +259,13 @@ impl Agent {
             None => return,
         };
         let elapsed = sim.elapsed();
+        let mut through = None;
+        if setup.liveness.is_some() {
+            // Otherwise a retry on another node would hide that one node cannot serve.
+            through = setup.any_node.then(|| self.any_core(endpoint, sim.now())).flatten();
+            let node = through.map(|(node, _)| (node - 1) as usize);
+            log.attached(sim, self.number, endpoint.client, node);
+        }
         let id = log.call(elapsed.as_nanos() as u64, self.number, op.clone());
         endpoint.budget.deposit();
         let deadline = elapsed + setup.timeout;
@@ -268,6 +277,7 @@ impl Agent {
             op,
             stage: Stage::Ready(sim.now()),
             tries: 0,
+            through,
             session: None,
             opening: None,
             doubt: Doubt::default(),
@@ -355,7 +365,7 @@ impl Agent {
         let routes = endpoint.routes.as_ref()?;
         let shard = shard_of(routes, &current.op);
         let target = if setup.any_node {
-            self.any_core(endpoint, sim.now())
+            current.through.or_else(|| self.any_core(endpoint, sim.now()))
         } else {
             let any = self.replica(endpoint, sim.now(), shard, current);
             let target = any.or_else(|| endpoint.target(sim.now(), shard, current.tries));

@@ -26,6 +26,17 @@ use crate::sim::Sim;
 /// The slots that keys and counters are spread over where there are Redis clients, whose blocks and scripts need keys of one slot.
 pub(crate) const SLOTS: u64 = 2;
 
+/// How well a cluster must serve while a majority of every shard is healthy and connected. The incidents say who is not.
+#[derive(Debug, Clone, Copy)]
+pub struct Liveness {
+    /// When the cluster has formed. Nothing is demanded earlier.
+    pub from: Duration,
+    /// How long the cluster may take to adapt whenever an impairment begins or ends.
+    pub grace: Duration,
+    /// How long an operation may take otherwise, with its client's retries.
+    pub limit: Duration,
+}
+
 /// What clients do.
 #[derive(Debug, Clone)]
 #[expect(clippy::struct_excessive_bools, reason = "independent switches")]
@@ -46,8 +57,8 @@ pub struct WorkloadSetup {
     pub timeout: Duration,
     /// How long one attempt may take, where it can be repeated without harm.
     pub attempt_timeout: Duration,
-    /// From when on no operation may fail, whatever goes on.
-    pub served_from: Option<Duration>,
+    /// What the liveness check demands, if anything.
+    pub liveness: Option<Liveness>,
     /// Reads that need not be linearizable, of 1,000.
     pub relaxed_per_mille: u64,
     /// Writes that give their entry a time to live, of 1,000.
@@ -62,7 +73,8 @@ pub struct WorkloadSetup {
     pub long_value_bytes: u64,
     /// Whether nodes come and go, so that a map may name nobody who is left.
     pub roams: bool,
-    /// Whether every attempt goes to a random core of a random node, which forwards it.
+    /// Whether every attempt goes to a random core of a random node, which forwards it. Under the liveness check, all attempts of
+    /// an operation go to the same node.
     pub any_node: bool,
     /// Clients that watch every key.
     pub watchers: usize,
@@ -100,7 +112,7 @@ impl Default for WorkloadSetup {
             spread: Duration::from_secs(10),
             timeout: Duration::from_secs(2),
             attempt_timeout: Duration::from_millis(400),
-            served_from: None,
+            liveness: None,
             relaxed_per_mille: 200,
             perishable_per_mille: 0,
             sessions: false,
@@ -184,6 +196,16 @@ impl Log {
         let id = self.next_id;
         self.history.events.push(Event::Call { at, id, client, op });
         id
+    }
+
+    /// Records how a client reaches the cluster from now on.
+    fn attached(&mut self, sim: &Sim, client: u32, machine: usize, node: Option<usize>) {
+        self.history.events.push(Event::Attached {
+            at: sim.elapsed().as_nanos() as u64,
+            client,
+            machine,
+            node,
+        });
     }
 
     fn returned(&mut self, at: u64, id: u64, outcome: Outcome) {

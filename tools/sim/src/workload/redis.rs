@@ -117,7 +117,7 @@ impl RedisAgent {
             self.disconnect(sim, log);
         }
         if self.link.is_none() {
-            return self.connect(sim, endpoint, routes);
+            return self.connect(sim, endpoint, routes, log);
         }
         let pipeline = if self.audit.is_empty() {
             log.left -= 1;
@@ -129,12 +129,13 @@ impl RedisAgent {
         self.send(sim, pipeline, log);
     }
 
-    fn connect(&mut self, sim: &mut Sim, endpoint: &Endpoint, routes: &Routes) {
+    fn connect(&mut self, sim: &mut Sim, endpoint: &Endpoint, routes: &Routes, log: &mut Log) {
         let nodes = routes.current_map().nodes;
         let Some(node) = nodes.get(self.dice.below(nodes.len() as u64) as usize) else {
             return;
         };
         let (node, core) = ((node.id - 1) as usize, self.dice.below(node.cores.into()) as u16);
+        log.attached(sim, self.number, endpoint.client, Some(node));
         let deadline = sim.now() + CONNECT_TIMEOUT;
         sim.wake_at(deadline);
         self.link = Some(Link {

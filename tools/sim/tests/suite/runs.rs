@@ -77,6 +77,7 @@ fn every_property_is_held_against_something() {
         "bank",
         "locks",
         "redis-single",
+        "cluster-slow-follower",
     ] {
         for seed in 1..4 {
             let run = run(Scenario::of_name(scenario).unwrap(), seed, &Omission::default());
