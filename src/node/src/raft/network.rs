@@ -432,9 +432,14 @@ impl<T: Transport, D: Disk> RaftNetworkV2<Types> for Target<T, D> {
         rpc: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.route
-            .ask_in_election(RPCTypes::Vote, kind::PRE_VOTE, &rpc, &option)
-            .await
+        let asking = self
+            .route
+            .ask_in_election(RPCTypes::Vote, kind::PRE_VOTE, &rpc, &option);
+        let mut response: VoteResponse<Types> = asking.await?;
+        // openraft adopts a greater vote without this flag. With it, a vote for the same candidate seems greater, and adopting that
+        // cancels the round and restarts the election timer.
+        response.vote.committed = false;
+        Ok(response)
     }
 
     async fn full_snapshot(

@@ -12,6 +12,7 @@
 //! | `proposals` | log entries and their outcomes |
 //! | `reads`, `read_batch`, `lease` | linearizable reads |
 //! | `transfer` | leadership transfer |
+//! | `contact` | the last word from a leader, and which candidates that rules out |
 //! | `messages` | requests from other replicas |
 //! | `snapshots`, `snapshot_receiver` | taking snapshots, and installing the leader's |
 //! | `audit_progress`, `sole_voter` | per-replica state of the integrity checks |
@@ -20,6 +21,7 @@
 
 pub(super) mod audit_progress;
 mod config;
+mod contact;
 mod lease;
 mod lifecycle;
 mod messages;
@@ -39,6 +41,7 @@ use openraft::Raft;
 
 use self::audit_progress::AuditProgress;
 pub use self::config::{Beginning, ReplicaConfig};
+use self::contact::LeaderContact;
 use self::lease::Lease;
 pub use self::lifecycle::{Ended, ReplicaError};
 pub use self::proposals::Outcome;
@@ -54,7 +57,7 @@ use super::integrity::{Health, Integrity};
 use super::journal::LogStore;
 use super::machine::StateMachine;
 use super::network::Transport;
-use super::runtime::{CoreInstant, WatchReceiver};
+use super::runtime::WatchReceiver;
 use super::snapshot::Incoming;
 use super::types::Types;
 use crate::env::disk::Disk;
@@ -78,8 +81,9 @@ struct Inner<D: Disk, T> {
     has_journal_failed: Cell<bool>,
     /// It must not campaign yet: see [`Beginning::Defer`].
     is_deferred: Cell<bool>,
-    /// When the last message from any leader arrived.
-    leader_heard_at: Cell<CoreInstant>,
+    contact: LeaderContact,
+    /// Appends that openraft has not answered yet.
+    pending_appends: Cell<u32>,
     lease: Lease,
     read_batch: ReadBatch<Confirmed>,
     snapshot_receiver: SnapshotReceiver<Box<Incoming<D>>>,

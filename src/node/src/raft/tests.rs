@@ -1,5 +1,7 @@
 //! One replica alone: proposals, room, expiry, snapshots, restarts.
 
+mod guards;
+
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;

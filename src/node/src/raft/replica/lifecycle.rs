@@ -16,6 +16,7 @@ use openraft_rt::Instant as _;
 
 use super::audit_progress::AuditProgress;
 use super::config::{Beginning, ReplicaConfig, raft_config};
+use super::contact::LeaderContact;
 use super::lease::Lease;
 use super::read_batch::ReadBatch;
 use super::snapshot_receiver::SnapshotReceiver;
@@ -170,7 +171,8 @@ impl<D: Disk, T: Transport> Replica<D, T> {
             entry_bytes: journal.entry_bytes(),
             has_journal_failed: Cell::new(false),
             is_deferred: Cell::new(defers),
-            leader_heard_at: Cell::new(CoreInstant::now()),
+            contact: LeaderContact::new(CoreInstant::now()),
+            pending_appends: Cell::new(0),
             lease: Lease::default(),
             read_batch: ReadBatch::default(),
             integrity,

@@ -16,6 +16,9 @@ use crate::raft::wire::{self, kind};
 /// A learner that gets a longer append is catching up, and yields most of its core to other work.
 const CATCHING_UP_BYTES: usize = 64 << 10;
 
+/// Appends and heartbeats that may wait for the disk. More would use up the requests that a peer may have under way for all shards.
+const MAX_PENDING_APPENDS: u32 = 128;
+
 impl<D: Disk, T: Transport> Replica<D, T> {
     /// Answers a request from another node.
     pub async fn handle(&self, kind: u8, mut payload: Bytes) -> Bytes {
@@ -29,7 +32,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
             return wire::reply(None::<&()>);
         }
         if let kind::APPEND | kind::COMMIT | kind::SNAPSHOT = kind {
-            self.0.leader_heard_at.set(CoreInstant::now());
+            self.0.contact.heard(CoreInstant::now());
         }
         let raft = &self.0.raft;
         if active(Mutant::AppendUnseen) && kind == kind::APPEND {
@@ -48,7 +51,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
                 Err(_) => wire::reply(None::<&()>),
             },
             kind::PRE_VOTE => match wire::read(payload) {
-                Ok(request) => wire::reply(Box::pin(raft.pre_vote(request)).await.ok().as_ref()),
+                Ok(request) => wire::reply(Box::pin(self.pre_vote(request)).await.as_ref()),
                 Err(_) => wire::reply(None::<&()>),
             },
             kind::CONFIRM => match wire::read(payload) {
@@ -69,7 +72,10 @@ impl<D: Disk, T: Transport> Replica<D, T> {
                 reply
             }
             kind::TRANSFER => match wire::read(payload) {
-                Ok(request) => wire::reply(Box::pin(raft.handle_transfer_leader(request)).await.ok().as_ref()),
+                Ok(request) => {
+                    self.0.contact.transfer_began(CoreInstant::now());
+                    wire::reply(Box::pin(raft.handle_transfer_leader(request)).await.ok().as_ref())
+                }
                 Err(_) => wire::reply(None::<&()>),
             },
             kind::SNAPSHOT => match wire::read(payload) {
@@ -98,13 +104,40 @@ impl<D: Disk, T: Transport> Replica<D, T> {
         ) {
             return None;
         }
-        self.0.raft.append_entries(request).await.ok()
+        self.0.contact.appended_by(request.vote);
+        let pending = &self.0.pending_appends;
+        if pending.get() >= MAX_PENDING_APPENDS {
+            return None;
+        }
+        pending.update(|count| count + 1);
+        let response = self.0.raft.append_entries(request).await;
+        pending.update(|count| count - 1);
+        response.ok()
+    }
+
+    async fn pre_vote(&self, request: VoteRequest<Types>) -> Option<VoteResponse<Types>> {
+        match self.refusal_under_lease() {
+            Some(refusal) => Some(refusal),
+            None => self.0.raft.pre_vote(request).await.ok(),
+        }
+    }
+
+    /// The answer to a candidate while a lease holds that openraft no longer keeps.
+    fn refusal_under_lease(&self) -> Option<VoteResponse<Types>> {
+        let (vote, lease) = (self.0.log.vote()?, self.0.config.timing.election_max);
+        let holds = self.0.contact.is_lease_restored(vote, CoreInstant::now(), lease);
+        holds.then(|| VoteResponse::new(vote, None, false))
     }
 
     /// Answers a candidate. openraft orders votes by term and candidate, so it may grant two in one term. Clients and hints identify a
     /// leader by its term, so only the first vote of a term is reported as granted.
-    async fn vote(&self, request: VoteRequest<Types>) -> Option<VoteResponse<Types>> {
+    async fn vote(&self, mut request: VoteRequest<Types>) -> Option<VoteResponse<Types>> {
         let vote = request.vote;
+        let allows_transfer = |own| self.0.contact.allows_transfer(own, vote.leader_id.term);
+        request.leadership_transfer &= self.0.log.vote().is_some_and(allows_transfer);
+        if let Some(refusal) = self.refusal_under_lease().filter(|_| !request.leadership_transfer) {
+            return Some(refusal);
+        }
         let mut response = self.0.raft.vote(request).await.ok()?;
         response.vote_granted &= self.0.log.promised_first(vote) || active(Mutant::VotesTwice);
         Some(response)

@@ -318,6 +318,12 @@ impl<D: Disk, T: Transport> Replica<D, T> {
         let Some(leader) = self.leader() else {
             return Err(ReadError::NotLeader(None));
         };
+        // A call to a node that is down waits for its dial, and the reads of the next rounds with it, long after another leader is elected.
+        let is_alive = |node| self.0.transport.is_alive(node);
+        let awaits_election = || !is_alive(leader.place.node) && self.has_quorum(is_alive);
+        if awaits_election() {
+            return Err(ReadError::NotLeader(None));
+        }
         let deadline = CoreInstant::now() + self.read_timeout();
         let request = wire::request(leader.replica, &());
         let shard = self.0.config.machine.shard as u16;
@@ -325,8 +331,10 @@ impl<D: Disk, T: Transport> Replica<D, T> {
             .0
             .transport
             .call(leader.place.node, shard, kind::READ_INDEX, request, deadline.get());
-        let Ok(reply) = call.await else {
-            return Err(ReadError::NoQuorum);
+        let reply = match call.await {
+            Ok(reply) => reply,
+            Err(_) if awaits_election() => return Err(ReadError::NotLeader(None)),
+            Err(_) => return Err(ReadError::NoQuorum),
         };
         match wire::read_reply(reply) {
             Ok(Some(ReadIndexReply::At(log_id))) => Ok(log_id),

@@ -3,6 +3,7 @@
 use std::io;
 use std::time::Duration;
 
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft_rt::AsyncRuntime as _;
 
 use super::Replica;
@@ -11,7 +12,7 @@ use crate::env::disk::Disk;
 use crate::raft::network::Transport;
 use crate::raft::runtime::Runtime;
 use crate::raft::snapshot::{Expected, Incoming};
-use crate::raft::types::Vote;
+use crate::raft::types::{LogId, Vote};
 use crate::raft::wire::{Chunks, ChunksReply};
 
 /// Interval at which a snapshot is triggered again: openraft ignores the trigger while it finishes the previous one.
@@ -121,12 +122,28 @@ impl<D: Disk, T: Transport> Replica<D, T> {
         if self.is_contradicted(vote, file.meta.last_log_id) {
             return None;
         }
+        if self.commits_own_log(vote, file.meta.last_log_id).await? {
+            return Some(vote);
+        }
         let snapshot = openraft::storage::Snapshot {
             meta: file.meta.clone(),
             snapshot: file,
         };
         let installed = self.0.raft.install_full_snapshot(vote, snapshot).await.ok()?;
         Some(installed.vote)
+    }
+
+    /// Whether this replica's log has the entry that a snapshot ends with. It is then committed, and the snapshot is not needed. openraft
+    /// would go on applying that log while the installation is queued behind a write, and so could install it over a newer state.
+    async fn commits_own_log(&self, vote: Vote, last: Option<LogId>) -> Option<bool> {
+        let request = AppendEntriesRequest {
+            vote,
+            prev_log_id: last,
+            entries: Vec::new(),
+            leader_commit: last,
+        };
+        let response = self.0.raft.append_entries(request).await.ok()?;
+        Some(matches!(response, AppendEntriesResponse::Success))
     }
 
     fn log_unusable(&self, error: &io::Error) {

@@ -11,7 +11,7 @@ use super::Replica;
 use crate::env::disk::Disk;
 use crate::raft::network::{MIN_FLIGHT_BYTES, Transport, flight_bytes};
 use crate::raft::runtime::{CoreInstant, WatchReceiver};
-use crate::raft::types::{LogId, Place, ReplicaId, Types};
+use crate::raft::types::{LogId, Place, ReplicaId, Types, Vote};
 
 /// A shard's leader, as far as this replica knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,7 +71,8 @@ impl<D: Disk, T: Transport> Replica<D, T> {
 
     /// Whether this replica leads, as far as it knows.
     pub fn leads(&self) -> bool {
-        self.0.metrics.borrow_watched().state == ServerState::Leader && !self.has_ended()
+        let metrics = self.0.metrics.borrow_watched();
+        metrics.state == ServerState::Leader && !self.has_ended() && !self.is_saving_vote(metrics.vote)
     }
 
     /// The leader, as far as this replica knows.
@@ -80,10 +81,20 @@ impl<D: Disk, T: Transport> Replica<D, T> {
             return None;
         }
         let metrics = self.0.metrics.borrow_watched();
-        let replica = metrics.current_leader?;
+        let (replica, term) = if self.is_saving_vote(metrics.vote) {
+            let newest = self.0.contact.newest().filter(|newest| *newest > metrics.vote)?;
+            (newest.leader_id.node_id, newest.leader_id.term)
+        } else {
+            (metrics.current_leader?, metrics.vote.leader_id.term)
+        };
         let place = *metrics.membership_config.get_node(&replica)?;
-        let term = metrics.vote.leader_id.term;
         Some(Leader { replica, place, term })
+    }
+
+    /// Whether openraft has left the leader of the vote that its metrics show. It does nothing else until its new vote is durable, so on a
+    /// hung or full disk the metrics stay as they are.
+    fn is_saving_vote(&self, shown: Vote) -> bool {
+        self.0.log.vote().is_some_and(|vote| vote.leader_id > shown.leader_id)
     }
 
     /// The current term.
@@ -100,7 +111,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
     pub(crate) fn silence(&self) -> Duration {
         CoreInstant::now()
             .get()
-            .saturating_duration_since(self.0.leader_heard_at.get().get())
+            .saturating_duration_since(self.0.contact.heard_at().get())
     }
 
     /// Index of the last entry of its log.

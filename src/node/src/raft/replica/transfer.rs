@@ -47,6 +47,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
     pub async fn hand_over(&self, target: ReplicaId) -> Result<(), Ended> {
         let term = self.term();
         self.hurry_followers(HURRY_FOR);
+        self.0.contact.transfer_began(CoreInstant::now());
         let is_first = self.0.lease.note_transfer(term);
         let started = self.0.raft.trigger().transfer_leader(target).await;
         started.map_err(|_| Ended::Stopped)?;
@@ -57,8 +58,19 @@ impl<D: Disk, T: Transport> Replica<D, T> {
         Ok(())
     }
 
-    /// Lets this follower vote at once, although it has heard from its leader within an election timeout. Where leaders read on their
-    /// leases it does nothing, because safety then depends on that wait.
+    /// Whether a transfer has just begun, and no successor is known yet. One takes over within a few round trips.
+    pub(crate) fn is_changing_leader(&self) -> bool {
+        let is_recent = |at| CoreInstant::now() < at + self.0.config.timing.election_min;
+        self.0.contact.transfer_at().is_some_and(is_recent) && self.leader().is_none() && !self.has_ended()
+    }
+
+    /// Whether this replica has asked another to take over, and still leads.
+    pub(crate) fn is_handing_over(&self) -> bool {
+        self.leads() && self.0.lease.is_transferred(self.term())
+    }
+
+    /// Lets this follower vote at once, although it has heard from its leader within an election timeout, until it hears from it again.
+    /// Where leaders read on their leases it does nothing, because safety then depends on that wait.
     pub(crate) async fn end_lease(&self) {
         let vote = self.0.metrics.borrow_watched().vote;
         let leader = vote.leader_id.node_id;
@@ -67,6 +79,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
         }
         // openraft ends the lease when it hears of a leader transfer, and one to the leader itself makes nobody campaign. A replica that
         // has stopped holds no lease.
+        self.0.contact.lease_ended(vote);
         let transfer = TransferLeaderRequest::new(vote, leader, None);
         let _ = self.0.raft.handle_transfer_leader(transfer).await;
     }

@@ -1,0 +1,165 @@
+//! The guards against openraft's defects, at a follower whose peers are scripted.
+
+use openraft::raft::{VoteRequest, VoteResponse};
+
+use super::*;
+
+/// Replica 1, which follows replica 2 in term 1, of voters 1 to 4. Its log ends at index 0.
+async fn follower(bench: &Bench) -> (Journal<MemoryDisk>, Alone) {
+    let mut config = replica_config(&[1]);
+    config.beginning = Beginning::Join;
+    let (journal, replica) = start_with(bench, &MemoryDisk::on(bench), config).await;
+    replica.allow_elections(false);
+    let places: BTreeMap<u64, Place> = [1, 2, 3, 4].map(|node| (node, Place { node })).into();
+    let membership = openraft::Membership::new(vec![[1, 2, 3, 4].into()], places).unwrap();
+    let entries = vec![entry(0, Payload::Membership(membership))];
+    append(&replica, Vote::new_committed(1, 2), None, entries).await;
+    (journal, replica)
+}
+
+async fn append(replica: &Alone, vote: Vote, prev_log_id: Option<LogId>, entries: Vec<Entry>) {
+    let request = AppendEntriesRequest {
+        vote,
+        prev_log_id,
+        entries,
+        leader_commit: None,
+    };
+    let reply = replica.handle(kind::APPEND, wire::request(1, &request)).await;
+    let reply: Option<AppendEntriesResponse<Types>> = wire::read_reply(reply).unwrap();
+    assert!(matches!(reply, Some(AppendEntriesResponse::Success)), "{reply:?}");
+}
+
+/// The answer to replica 4 as a candidate in term 2.
+async fn ask(replica: &Alone, kind: u8, is_transfer: bool) -> VoteResponse<Types> {
+    let mut request = VoteRequest::<Types>::new(Vote::new(2, 4), Some(entry(0, Payload::Blank).log_id));
+    request.leadership_transfer = is_transfer;
+    let reply = replica.handle(kind, wire::request(1, &request)).await;
+    wire::read_reply(reply).unwrap().unwrap()
+}
+
+#[test]
+fn a_lease_that_was_ended_by_mistake_holds_again_once_the_leader_is_heard() {
+    let bench = Bench::new();
+    bench.run(async {
+        let (journal, replica) = follower(&bench).await;
+        assert!(!ask(&replica, kind::PRE_VOTE, false).await.vote_granted);
+        replica.end_lease().await;
+        Runtime::sleep(Duration::from_millis(1)).await;
+        assert!(ask(&replica, kind::PRE_VOTE, false).await.vote_granted);
+
+        append(&replica, Vote::new_committed(1, 2), None, Vec::new()).await;
+        Runtime::sleep(Duration::from_millis(1)).await;
+        for kind in [kind::PRE_VOTE, kind::VOTE] {
+            assert!(!ask(&replica, kind, false).await.vote_granted);
+        }
+        Runtime::sleep(Timing::default().election_max).await;
+        assert!(ask(&replica, kind::VOTE, false).await.vote_granted);
+        journal.stop();
+    });
+}
+
+#[test]
+fn a_delayed_transfer_does_not_depose_a_newer_leader() {
+    let bench = Bench::new();
+    bench.run(async {
+        let (journal, replica) = follower(&bench).await;
+        assert!(ask(&replica, kind::VOTE, true).await.vote_granted, "in time");
+        journal.stop();
+
+        let (journal, replica) = follower(&bench).await;
+        let newer = Vote::new_committed(2, 3);
+        append(&replica, newer, None, Vec::new()).await;
+        assert_eq!(ask(&replica, kind::VOTE, true).await.vote, newer);
+        journal.stop();
+    });
+}
+
+/// Replica 2 refuses, and still follows the leader whose election the candidate took part in. Replica 3 grants a little later.
+#[derive(Clone, Default)]
+struct Split(Rc<Cell<bool>>);
+
+impl Transport for Split {
+    async fn call(&self, node: u64, _: u16, kind: u8, _: Bytes, _: Instant) -> Result<Bytes, CallError> {
+        if kind == kind::VOTE {
+            self.0.set(true);
+            return Err(CallError::Unreachable(node));
+        }
+        Runtime::sleep(Duration::from_millis(node)).await;
+        let response = VoteResponse::<Types>::new(Vote::new_committed(2, 2), None, node == 3);
+        Ok(wire::reply(Some(&response)))
+    }
+
+    fn tell(&self, _: u64, _: u16, _: u8, _: Bytes) {}
+
+    fn is_alive(&self, _: u64) -> bool {
+        true
+    }
+}
+
+#[test]
+fn one_refusal_does_not_cancel_a_pre_vote() {
+    let bench = Bench::new();
+    bench.run(async {
+        let (disk, peers) = (MemoryDisk::on(&bench), Split::default());
+        let journal = Journal::open(bench.ambient(), disk.clone(), JOURNAL).await.unwrap();
+        let starting = Replica::start(
+            bench.ambient(),
+            &journal,
+            disk,
+            peers.clone(),
+            replica_config(&[1, 2, 3]),
+        );
+        let replica = starting.await.unwrap();
+        replica.allow_elections(false);
+        let request = VoteRequest::new(Vote::new(2, 2), Some(entry(9, Payload::Blank).log_id));
+        assert!(replica.raft().vote(request).await.unwrap().vote_granted);
+        Runtime::sleep(Duration::from_millis(10)).await;
+        peers.0.set(false);
+        replica.raft().trigger().elect(true).await.unwrap();
+        Runtime::sleep(Duration::from_millis(100)).await;
+        assert!(peers.0.get(), "no election followed");
+        journal.stop();
+    });
+}
+
+#[test]
+fn a_snapshot_that_the_log_already_covers_is_not_installed() {
+    let bench = Bench::new();
+    bench.run(async {
+        let disk = MemoryDisk::on(&bench);
+        let (leaders_journal, leader) = start(&bench, &disk, &[1]).await;
+        leads(&leader).await;
+        let index = leader.take_snapshot().await.unwrap();
+        let file = leader.raft().get_snapshot().await.unwrap().unwrap().snapshot;
+        let (vote, last) = (Vote::new_committed(1, 1), file.meta.last_log_id.unwrap());
+
+        for is_covered in [true, false] {
+            let mut config = replica_config(&[1]);
+            (config.id, config.beginning) = (2, Beginning::Join);
+            let (journal, replica) = start_with(&bench, &MemoryDisk::on(&bench), config).await;
+            let entries = (0..index + u64::from(is_covered)).map(|index| Entry {
+                log_id: LogId::new(last.leader_id, index),
+                payload: Payload::Blank,
+            });
+            let request = AppendEntriesRequest {
+                vote,
+                prev_log_id: None,
+                entries: entries.collect(),
+                leader_commit: None,
+            };
+            replica.raft().append_entries(request).await.unwrap();
+            let chunks = Chunks {
+                vote,
+                snapshot: file.id,
+                offset: 0,
+                bytes: disk.file(&file.path).borrow().clone().into(),
+            };
+            replica.handle(kind::SNAPSHOT, wire::request(2, &chunks)).await;
+            Runtime::sleep(Duration::from_secs(1)).await;
+            assert_eq!(replica.machine().applied(), Some(last));
+            assert_eq!(replica.machine().snapshot_index(), (!is_covered).then_some(index));
+            journal.stop();
+        }
+        leaders_journal.stop();
+    });
+}
