@@ -93,6 +93,12 @@ Reason {
     NoMajority = 5,
     /// No recent `ReadIndex` round shows that the replica has applied everything committed.
     Behind = 6,
+    /// Its disk has no room for a snapshot or a journal segment.
+    DiskFull = 7,
+    /// Its disk does not complete a journal write.
+    DiskHung = 8,
+    /// Its disk takes much longer for journal writes than those of the other nodes.
+    DiskSlow = 9,
 }
 }
 

@@ -92,6 +92,31 @@ tests:
         exp_alerts:
           - exp_labels: {job: generation, instance: a, severity: critical}
             exp_annotations: {summary: "A replica or journal on a has failed. Check its log and disk, then restart it."}
+  - name: DiskFaulty is silent
+    interval: 1m
+    input_series:
+      - {series: 'generation_disk_full{job="generation",instance="a"}', values: '0x40'}
+      - {series: 'generation_disk_hung{job="generation",instance="a"}', values: '0x40'}
+      - {series: 'generation_disk_slow{job="generation",instance="a"}', values: '0x40'}
+    alert_rule_test:
+      - {alertname: GenerationDiskFaulty, eval_time: 30m}
+  - name: DiskFaulty fires
+    interval: 1m
+    input_series:
+      - {series: 'generation_disk_full{job="generation",instance="a"}', values: '1x40'}
+      - {series: 'generation_disk_hung{job="generation",instance="b"}', values: '1x40'}
+      - {series: 'generation_disk_slow{job="generation",instance="c"}', values: '1x40'}
+    alert_rule_test:
+      - {alertname: GenerationDiskFaulty, eval_time: 0m}
+      - alertname: GenerationDiskFaulty
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: generation, instance: a, fault: full, severity: critical}
+            exp_annotations: {summary: "The disk of a is full, so the node hands its leaderships over."}
+          - exp_labels: {job: generation, instance: b, fault: hung, severity: critical}
+            exp_annotations: {summary: "The disk of b is hung, so the node hands its leaderships over."}
+          - exp_labels: {job: generation, instance: c, fault: slow, severity: critical}
+            exp_annotations: {summary: "The disk of c is slow, so the node hands its leaderships over."}
   - name: FrequentElections is silent
     interval: 1m
     input_series:

@@ -32,6 +32,15 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "A replica or journal on {{ $labels.instance }} has failed. Check its log and disk, then restart it."
+      - alert: GenerationDiskFaulty
+        expr: |
+          label_replace(generation_disk_full == 1, "fault", "full", "", "")
+          or label_replace(generation_disk_hung == 1, "fault", "hung", "", "")
+          or label_replace(generation_disk_slow == 1, "fault", "slow", "", "")
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is {{ $labels.fault }}, so the node hands its leaderships over."
       - alert: GenerationFrequentElections
         expr: sum by (job) (increase(generation_elections_total[10m])) > 2 * sum by (job) (generation_shards_led)
         for: 15m

@@ -192,6 +192,16 @@ mutants! {
     LeavingNeverLeads = "leaving-never-leads",
     /// Without a majority of equal files, an empty shard takes the limits in its leader's file.
     OwnFileImposed = "own-file-imposed",
+    /// A node whose disk is full goes on leading.
+    FullDiskLeads = "full-disk-leads",
+    /// A node whose disk completes no write goes on leading.
+    HungDiskLeads = "hung-disk-leads",
+    /// A node that shuts down does not wait for its leaderships to move.
+    HandOverUnawaited = "hand-over-unawaited",
+    /// A node gets its leaderships back however often it fails.
+    FlapsForgotten = "flaps-forgotten",
+    /// A silent node is down only after the failure detector's timeout, whoever else finds it silent.
+    SilenceAwaited = "silence-awaited",
     /// A node with a replica of the controller never asks for newer records.
     MemberNeverPulls = "member-never-pulls",
     /// A node reports that it has joined although its disk has not taken the records.

@@ -20,6 +20,22 @@ const TOLERATED_POLICY_AGE_MS: u64 = 2_000;
 /// How long ahead the end of a certificate is announced, in seconds.
 const EXPIRY_NOTICE_S: u64 = 30 * 86_400;
 
+/// The counters of disk faults, with their warnings.
+const DISK_FAULTS: [(&str, &str); 3] = [
+    (
+        "node.disk_full",
+        "disk is full, so it leads only shards that no other node can take; free space in its data directory",
+    ),
+    (
+        "node.disk_hung",
+        "disk is hung: a journal write does not complete, so it leads only shards that no other node can take; check the disk",
+    ),
+    (
+        "node.disk_slow",
+        "disk is much slower than those of the other nodes, so it leads only shards that no other node can take; check the disk",
+    ),
+];
+
 /// All warnings about a node of a cluster with `shards` shards.
 pub fn of_node(survey: &Survey, node: u64, shards: usize) -> Vec<String> {
     let get = |counter| survey.get(node, counter).filter(|value| *value != 0);
@@ -29,6 +45,8 @@ pub fn of_node(survey: &Survey, node: u64, shards: usize) -> Vec<String> {
             "journal has failed, so writes are not acknowledged; check the node's log, then restart it".to_owned(),
         );
     }
+    let faults = DISK_FAULTS.into_iter().filter(|(counter, _)| get(counter).is_some());
+    warnings.extend(faults.map(|(_, warning)| warning.to_owned()));
     if let Some(skew_ms) = get("node.clock_skew_ms").filter(|skew_ms| *skew_ms > TOLERATED_SKEW_MS) {
         warnings.push(format!(
             "clock is {skew_ms} ms off from the other nodes; check time synchronisation"
@@ -187,6 +205,19 @@ fn of_replicas(survey: &Survey, node: u64, shards: usize) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_disk_fault_is_named() {
+        for (counter, start) in [
+            ("node.disk_full", "disk is full"),
+            ("node.disk_hung", "disk is hung"),
+            ("node.disk_slow", "disk is much slower"),
+        ] {
+            let warnings = |value| of_node(&Survey::of_counters(1, [(counter, value)]), 1, 0);
+            assert_eq!(warnings(0), [""; 0]);
+            assert!(matches!(&warnings(1)[..], [warning] if warning.starts_with(start)));
+        }
+    }
 
     #[test]
     fn a_round_trip_above_its_limit_names_the_setting_and_a_value() {

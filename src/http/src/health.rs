@@ -124,6 +124,9 @@ fn explain(unready: &[Unready]) -> String {
                 return "the node belongs to no cluster yet; see `generation cluster --help`\n".into();
             }
             Reason::Isolated => return "the node has no replicas and reaches no other node\n".into(),
+            Reason::DiskFull => return "the disk is full\n".into(),
+            Reason::DiskHung => return "the disk is hung: a journal write does not complete\n".into(),
+            Reason::DiskSlow => return "the disk is much slower than those of the other nodes\n".into(),
             Reason::Failed => "the replica has failed; see the node's log",
             Reason::Joining => "the replica does not vote yet",
             Reason::NoMajority => "a majority of the replicas is unreachable",

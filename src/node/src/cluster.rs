@@ -1,7 +1,8 @@
-//! What the nodes decide together: the controller, the agreed format and settings, leader placement, and the quiescing of idle groups.
+//! What the nodes decide together: the controller, the agreed format and settings, fitness, leader placement, and the quiescing of idle groups.
 
 pub(crate) mod agreement;
 pub(crate) mod budgets;
 pub(crate) mod controller;
+pub(crate) mod fitness;
 pub(crate) mod leadership;
 pub(crate) mod quiescer;

@@ -43,6 +43,7 @@ pub use shard::redistribution::REMOVED_CORE_PREFIX;
 pub use shard::relocator::{RelocationError, Relocator};
 pub use types::clocks::Clocks;
 pub use types::config::{CoreConfig, Durability, Membership, NodeLimits, Replication, ScheduleReport, Timing};
+pub use types::fitness::{DiskFault, DiskState, Fitness};
 pub use types::identity::{Authorize, Credentials, Identity, Role};
 pub use types::memory::MemoryBound;
 pub use types::mesh::{Agreed, Led};

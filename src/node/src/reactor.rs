@@ -5,10 +5,12 @@ mod control;
 mod peer_handler;
 mod socket;
 mod startup;
+mod yielding;
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use generation_engine::mutants::{Mutant, active};
 use generation_proto::close_code;
 
 use generation_redis::job::Runner;
@@ -46,6 +48,12 @@ const NOTICES_PER_TURN: usize = 4;
 /// leadership.
 const TURNS_PER_YIELD: u32 = 16;
 const TIME_PER_YIELD: Duration = Duration::from_millis(10);
+
+/// How often the hand-overs before a stop are advanced.
+const HAND_OVER_STEP: Duration = Duration::from_millis(5);
+
+/// For how long a node still serves after its hand-overs, so that requests on their way to it are redirected and not cut off.
+const HAND_OVER_LINGER: Duration = Duration::from_millis(20);
 
 const STOPPING: &str = "the node is stopping";
 
@@ -86,7 +94,16 @@ pub async fn run_with_peers<E: Env>(env: E, config: CoreConfig, peers: Peers) {
     core.expect("a core without replication reads nothing").run().await;
 }
 
-/// A stop in progress.
+/// The first part of a stop, in which the core serves as usual while its leaderships move.
+#[derive(Debug)]
+struct HandingOver {
+    next_step: Instant,
+    /// When it ends unless a leadership is still waited for, and when it ends in any case.
+    until: Instant,
+    deadline: Instant,
+}
+
+/// The rest of a stop.
 #[derive(Debug)]
 struct Stopping {
     /// When it ends, whatever is in flight.
@@ -127,6 +144,7 @@ pub struct Core<E: Env> {
     clock: NodeClock,
     next_tick: Instant,
     messages: Vec<(CoreId, MeshMessage)>,
+    handing_over: Option<HandingOver>,
     stopping: Option<Stopping>,
     /// Other cores that send this one no more requests.
     drained_cores: CoreId,
@@ -193,12 +211,14 @@ impl<E: Env> Core<E> {
                     peers.clone(),
                     groups.context,
                     groups.upkeep,
+                    groups.assessor,
                 )
             }),
             peers,
             clock: NodeClock::new(env.core() == 0),
             next_tick: env.now() + config.node_limits.sweep_interval,
             messages: Vec::new(),
+            handing_over: None,
             stopping: None,
             drained_cores: 0,
             env,
@@ -292,6 +312,7 @@ impl<E: Env> Core<E> {
         more |= self.peers.receive(now, now_ms, &mut self.socket.driver);
         if let Some(control) = &mut self.control {
             control.poll_controller(&mut self.service);
+            control.poll_fitness(&mut self.service, now);
         }
         more
     }
@@ -421,20 +442,41 @@ impl<E: Env> Core<E> {
             self.peers.next_deadline(),
             self.redis.as_deref().and_then(RedisFrontend::next_deadline),
             self.service.next_deadline(),
+            self.control.as_ref().and_then(Control::next_deadline),
+            self.handing_over.as_ref().map(|phase| phase.next_step),
             self.stopping.as_ref().map(|stopping| stopping.deadline),
         ];
         deadlines.into_iter().flatten().fold(self.next_tick, Instant::min)
     }
 
-    /// Advances a stop: refuse new requests, wait for those in flight, close.
+    /// Advances the hand-overs before a stop. Returns whether they are over.
+    fn hand_over(&mut self, now: Instant) -> bool {
+        let Some(control) = &self.control else { return true };
+        let phase = self.handing_over.get_or_insert(HandingOver {
+            next_step: now,
+            until: now + HAND_OVER_LINGER,
+            deadline: now + self.limits.drain,
+        });
+        if now < phase.next_step {
+            return false;
+        }
+        phase.next_step = now + HAND_OVER_STEP;
+        if !control.hand_over(&mut self.service, now) {
+            phase.until = now + HAND_OVER_LINGER;
+        }
+        let is_over =
+            |phase: &mut HandingOver| now >= phase.until.min(phase.deadline) || active(Mutant::HandOverUnawaited);
+        self.handing_over.take_if(is_over).is_some()
+    }
+
+    /// Advances a stop: hand leaderships over, refuse new requests, wait for those in flight, close.
     fn stop_if_asked(&mut self, now: Instant) {
-        if !self.env.stopping() {
+        if !self.env.stopping() || (self.stopping.is_none() && !self.hand_over(now)) {
             return;
         }
         let deadline = now + self.limits.drain;
         let stopping = self.stopping.get_or_insert_with(|| {
             self.socket.driver.refuse_new();
-            self.control.iter().for_each(Control::hand_over);
             Stopping {
                 deadline,
                 is_drained: false,

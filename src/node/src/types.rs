@@ -8,6 +8,7 @@ pub(crate) mod clocks;
 pub(crate) mod config;
 pub(crate) mod datagram;
 pub mod failpoints;
+pub(crate) mod fitness;
 pub mod gossip;
 pub(crate) mod histogram;
 pub mod host;

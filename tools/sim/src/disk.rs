@@ -133,6 +133,10 @@ impl SimDisk {
             world.now + latency.max(Duration::from_nanos(1))
         };
         until(&self.world, self.node, at).await;
+        while self.world.borrow().nodes[self.node].disk.is_hung {
+            let later = self.world.borrow().now + Duration::from_millis(50);
+            until(&self.world, self.node, later).await;
+        }
         self.check()
     }
 

@@ -304,6 +304,8 @@ impl World {
             MeshMessage::AssignedElsewhere(_, shard, _) => (16, usize::from(*shard)),
             MeshMessage::Relocation(_) => (17, 0),
             MeshMessage::Failed => (18, 0),
+            MeshMessage::Disk(_) => (31, 0),
+            MeshMessage::Fitness(_) => (32, 0),
             MeshMessage::Agreed(_) => (19, 0),
             MeshMessage::Budget(_) => (20, 0),
         };

@@ -3,6 +3,10 @@
 //! Every node computes the same placement from its view ([`crate::types::view::View::leaders`]): leaders are spread evenly over the fit
 //! nodes, and return when a node does. A node is *fit* if it is alive, its clock is right, and it is neither drained nor leaving.
 //!
+//! A node whose disk is full, hung or slow, or that is shutting down, *yields*: it spreads its shards over the others by the same rule, at
+//! once. The others keep their placement and only withhold transfers from it, as they do from a flapping node ([`super::fitness`]), so
+//! nodes need not agree on who yields.
+//!
 //! # Invariants
 //! - No transfer starts until the fit nodes and the placement have been stable for [`SETTLED`], and this node has led the shard for as
 //!   long. A node that shuts down transfers its leaderships while it is still considered alive, and must not get them back. If no node was
@@ -15,12 +19,12 @@
 //! - The target must first append a probe entry. A node whose journal has failed is alive and may have the whole log, and a transfer to it
 //!   would leave the shard without a leader until an election.
 //! - **No flapping**: after a transfer, successful or not, a shard backs off exponentially.
-//! - A node with a wrong clock does not campaign while others can be elected, and transfers to any fit node if the preferred leader is
-//!   unavailable.
+//! - A node that yields or has a wrong clock does not campaign while others can be elected, and transfers to any fit node if the preferred
+//!   leader is unavailable.
 //!
 //! Not here: how writes are held back meanwhile (`shard::group`), and which clocks are wrong (`types::clocks`).
 
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{Cell, OnceCell, Ref, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -33,6 +37,7 @@ use crate::raft::runtime::Runtime;
 use crate::raft::transport::PeerReplica as Replica;
 use crate::raft::types::ReplicaId;
 use crate::types::clocks::Clocks;
+use crate::types::fitness::Fitness;
 use crate::types::view::Views;
 
 /// How long the set of fit nodes must have been stable.
@@ -52,6 +57,9 @@ const REST: Duration = Duration::from_secs(10);
 
 /// How often the backoff doubles, which caps it at just over five minutes.
 const MOST_DOUBLINGS: u32 = 5;
+
+/// The backoff of a node that yields.
+const YIELD_RETRY: Duration = Duration::from_secs(1);
 
 /// How long a probe is valid. A target that has not appended it by then is probed again.
 const PROBE: Duration = Duration::from_secs(3);
@@ -78,6 +86,8 @@ pub(crate) struct Leadership {
     node: u64,
     views: Views,
     clocks: RefCell<Clocks>,
+    fitness: RefCell<Fitness>,
+    is_stopping: Cell<bool>,
     /// Whether this node may campaign.
     may_lead: Rc<Cell<bool>>,
     fit: RefCell<Fit>,
@@ -122,6 +132,8 @@ impl Leadership {
             node,
             views,
             clocks: RefCell::default(),
+            fitness: RefCell::default(),
+            is_stopping: Cell::new(false),
             may_lead: Rc::new(Cell::new(true)),
             fit: RefCell::new(Fit {
                 nodes: BTreeSet::new(),
@@ -141,7 +153,34 @@ impl Leadership {
 
     /// Whether a node is fit to lead.
     pub(crate) fn is_fit(&self, node: u64) -> bool {
-        self.fit.borrow().nodes.contains(&node)
+        self.fit.borrow().nodes.contains(&node) && self.fitness.borrow().is_able(node)
+    }
+
+    /// Whether this node hands over all its leaderships.
+    pub(crate) fn yields(&self) -> bool {
+        self.is_stopping.get() || self.fitness.borrow().disk.is_some()
+    }
+
+    /// Whether a node may take over from this one while it yields. Rather than leave a shard to an election, a node that shuts down gives it
+    /// to any that stays.
+    pub(crate) fn may_succeed(&self, node: u64) -> bool {
+        self.is_fit(node) || (self.is_stopping.get() && !self.fitness.borrow().stopping.contains(&node))
+    }
+
+    /// Makes this node yield, because it shuts down.
+    pub(crate) fn stop(&self) {
+        self.is_stopping.set(true);
+        self.looked.set(None);
+    }
+
+    /// What core 0 has last found.
+    pub(crate) fn fitness(&self) -> Ref<'_, Fitness> {
+        self.fitness.borrow()
+    }
+
+    pub(crate) fn set_fitness(&self, fitness: Fitness) {
+        self.fitness.replace(fitness);
+        self.looked.set(None);
     }
 
     /// Whether this node may campaign, as a flag shared with the quiescer.
@@ -157,7 +196,7 @@ impl Leadership {
     /// Updates the state of the clocks.
     pub(crate) fn set_clocks(&self, clocks: Clocks) {
         let is_right = !clocks.wrong.contains(&self.node);
-        if self.may_lead.replace(is_right) != is_right {
+        if self.has_right_clock() != is_right {
             let skew_ms = clocks.skew_ms;
             if is_right {
                 tracing::info!(
@@ -175,6 +214,10 @@ impl Leadership {
         self.looked.set(None);
     }
 
+    fn has_right_clock(&self) -> bool {
+        !self.clocks.borrow().wrong.contains(&self.node)
+    }
+
     /// Re-evaluates the nodes if `news`, the count of liveness changes, or the view has changed. Call it periodically, before
     /// [`Leadership::transfer_target`].
     pub(crate) fn look(&self, now: Instant, news: u64, is_alive: impl Fn(u64) -> bool) {
@@ -184,10 +227,17 @@ impl Leadership {
             return;
         }
         let fit = view.members.iter().filter(|(node, member)| {
-            let lives = **node == self.node || is_alive(**node);
+            let lives = if **node == self.node {
+                !self.yields()
+            } else {
+                is_alive(**node)
+            };
             lives && member.may_lead && !clocks.wrong.contains(node)
         });
         let found: BTreeSet<u64> = fit.map(|(node, _)| *node).collect();
+        // Where every disk is faulty, the faults are no reason to delay elections.
+        let defers = self.yields() && found.iter().any(|node| self.fitness.borrow().is_able(*node));
+        self.may_lead.set(self.has_right_clock() && !defers);
         let mut fit = self.fit.borrow_mut();
         if fit.nodes != found || fit.version != view.version {
             let mut leaders = OnceCell::new();
@@ -239,6 +289,9 @@ impl Leadership {
         let fit = self.fit.borrow();
         let leaders = fit.leaders.get_or_init(|| self.views.get().leaders(&fit.nodes));
         let home = *leaders.get(usize::from(shard))?;
+        if self.yields() {
+            return self.successor(shard, replica, now, home);
+        }
         if home == Some(self.node) || self.under_way.get() >= AT_ONCE {
             return None;
         }
@@ -264,8 +317,12 @@ impl Leadership {
         if tried.get(&shard).is_some_and(|tried| now < tried.not_before) || replica.members().changing {
             return None;
         }
+        let (fitness, must_go) = (self.fitness.borrow(), !stays || !fit.nodes.contains(&self.node));
+        let accepts = |node| fitness.is_trusted(node) || (must_go && fitness.is_able(node));
         let choose = |responds: &dyn Fn(u64) -> bool| {
-            let among = |is: &dyn Fn(u64) -> bool| replica.heir(|place| is(place.node) && responds(place.node));
+            let among = |is: &dyn Fn(u64) -> bool| {
+                replica.heir(|place| is(place.node) && accepts(place.node) && responds(place.node))
+            };
             let mut transfer_target = among(&|node| home.map_or_else(|| targets.contains(&node), |home| node == home));
             // The fallback when this node should not lead and the preferred leader cannot, for example because its journal has failed.
             let is_unfit = !fit.nodes.contains(&self.node);
@@ -284,8 +341,36 @@ impl Leadership {
         let not_before = now + REST * (1 << times.min(MOST_DOUBLINGS));
         let times = times + 1;
         tried.insert(shard, Tried { not_before, times });
-        self.under_way.set(self.under_way.get() + 1);
-        Some((transfer_target, Ticket(Rc::clone(&self.under_way))))
+        Some((transfer_target, self.ticket()))
+    }
+
+    /// The transfer target of a shard while this node yields. Nothing is waited for but the probe.
+    fn successor<D: Disk>(
+        &self,
+        shard: u16,
+        replica: &Replica<D>,
+        now: Instant,
+        home: Option<u64>,
+    ) -> Option<(ReplicaId, Ticket)> {
+        let mut tried = self.tried.borrow_mut();
+        if tried.get(&shard).is_some_and(|tried| now < tried.not_before) || replica.members().changing {
+            return None;
+        }
+        let is_trusted = |node| self.is_fit(node) && self.fitness.borrow().is_trusted(node);
+        let ranks: [&dyn Fn(u64) -> bool; 3] = [&is_trusted, &|node| self.is_fit(node), &|node| self.may_succeed(node)];
+        let best = |is: &dyn Fn(u64) -> bool| replica.heir(|place| is(place.node));
+        let is_eligible = ranks.into_iter().find(|rank| best(rank).is_some())?;
+        let after = self.probe(shard, replica, now);
+        let is_ready = |node| is_eligible(node) && replica.has_appended(node, after);
+        let target = best(&|node| Some(node) == home && is_ready(node)).or_else(|| best(&is_ready))?;
+        let not_before = now + YIELD_RETRY;
+        tried.insert(shard, Tried { not_before, times: 0 });
+        Some((target, self.ticket()))
+    }
+
+    fn ticket(&self) -> Ticket {
+        self.under_way.update(|count| count + 1);
+        Ticket(Rc::clone(&self.under_way))
     }
 
     /// The index after which a transfer target must have appended an entry. Starts a probe unless a recent one is under way.

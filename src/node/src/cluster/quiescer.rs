@@ -6,8 +6,8 @@
 //!   to resume.
 //! - When a leader's node is known to be dead, one follower campaigns as soon as the others may vote for it, and the others wait for their
 //!   timeouts. It uses a pre-vote, so a follower that is mistaken disturbs nobody.
-//! - When a leader's process has exited, its followers end their leases and do not wait for their timeouts: the first in line campaigns at
-//!   once, and the others shortly after, because the first may lack entries.
+//! - When a leader's node is confirmed to be down, its followers end their leases and do not wait for their timeouts: the first in line campaigns
+//!   at once, and the others shortly after, because the first may lack entries.
 //! - A node that may not lead campaigns only after [`RELUCTANCE`] election timeouts without a leader. It may be the only one with all
 //!   entries, so that no other can be elected.
 //! - A core that was stalled grants no pre-vote until it has had time to hear from its leaders. Otherwise a stall of a machine that several

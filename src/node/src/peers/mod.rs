@@ -150,6 +150,16 @@ pub struct LinkState {
     pub progress: Option<u64>,
 }
 
+/// A live node that this one monitors.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Contact {
+    pub(crate) node: u64,
+    /// When its last message reached this core.
+    pub(crate) heard_at: Instant,
+    /// The smoothed round trip to it.
+    pub(crate) rtt: Duration,
+}
+
 /// Who answers a core's peers. Methods are called within the reactor's turn, one at a time.
 pub trait Handler {
     /// A request has arrived.
@@ -436,7 +446,17 @@ impl Peers {
         self.shared.exchange.borrow_mut().monitor.port_closed(node);
     }
 
-    /// Whether a node is down because its process is known to have exited, and not merely silent.
+    /// The live nodes that are monitored. Only core 0 hears from all of them regularly.
+    pub(crate) fn contacts(&self) -> Vec<Contact> {
+        self.shared.exchange.borrow().contacts()
+    }
+
+    /// Reports, on core 0, that a silent node is silent for another node too. It is down from the next flush on.
+    pub(crate) fn confirm_down(&self, node: u64) {
+        self.shared.exchange.borrow_mut().monitor.confirm_down(node);
+    }
+
+    /// Whether a node is down and that is confirmed: see [`PeerLiveness::has_exited`].
     pub(crate) fn has_exited(&self, node: u64) -> bool {
         self.shared.exchange.borrow().has_exited(node)
     }

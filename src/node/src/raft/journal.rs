@@ -34,6 +34,7 @@ mod read;
 mod store;
 #[cfg(test)]
 mod tests;
+mod write_times;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -48,6 +49,7 @@ use openraft::storage::IOFlushed;
 use openraft_rt::Oneshot as _;
 
 use self::log::ShardLog;
+use self::write_times::WriteTimes;
 use super::runtime::{Ambient, LocalOneshot};
 use super::types::{LogId, Types, to_journal};
 use crate::env::disk::Disk;
@@ -220,6 +222,7 @@ struct State<D: Disk> {
     slowest_write: Duration,
     /// The times that frames took to become durable.
     sync_times: Histogram,
+    write_times: WriteTimes,
     /// When a segment file was last created.
     grown_at: Option<Instant>,
     /// Whether another file could not be allocated; tried again when the flusher next looks.
@@ -510,6 +513,24 @@ impl<D: Disk> Journal<D> {
         self.0.state.borrow().sync_times
     }
 
+    /// The median time that recent writes took to become durable; zero if there were too few.
+    pub(crate) fn write_time(&self, now: Instant) -> Duration {
+        self.0.state.borrow().write_times.median(now)
+    }
+
+    /// The sequence of the next frame to become durable, if that waits for the disk.
+    pub(crate) fn awaited(&self) -> Option<u64> {
+        let state = self.0.state.borrow();
+        let is_waiting = state.in_flight > 0 || (state.growing && !state.queue.is_empty());
+        is_waiting.then(|| state.writer.durable_up_to() + 1)
+    }
+
+    /// Whether a segment could not be allocated, and the disk still has no room for one.
+    pub(crate) fn cannot_grow(&self) -> bool {
+        let is_short = |available| available < self.0.config.segment_bytes;
+        self.0.state.borrow().full && self.available_bytes().is_some_and(is_short)
+    }
+
     /// Free space on the journal's disk, if it has one that says.
     pub(crate) fn available_bytes(&self) -> Option<u64> {
         self.0.disk.as_ref()?.available_bytes().ok()
@@ -614,6 +635,7 @@ impl<D: Disk> State<D> {
             written_bytes: 0,
             slowest_write: Duration::ZERO,
             sync_times: Histogram::default(),
+            write_times: WriteTimes::default(),
             grown_at: None,
             logs: BTreeMap::new(),
             queue: VecDeque::new(),

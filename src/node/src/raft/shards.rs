@@ -132,6 +132,18 @@ pub struct Ambiguous {
     pub cores: [CoreId; 2],
 }
 
+/// What a journal shows of its disk at one moment.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct DiskSample {
+    pub(crate) has_failed: bool,
+    /// A snapshot or a segment could not be written.
+    pub(crate) is_full: bool,
+    /// Identifies the write that the journal waits for.
+    pub(crate) awaited: Option<u64>,
+    /// The median time of recent writes; zero if it is unknown.
+    pub(crate) write_time: Duration,
+}
+
 /// Whether a node should lead.
 type IsFit = Box<dyn Fn(u64) -> bool>;
 
@@ -354,6 +366,17 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         replicas
             .values()
             .any(|replica| replica.machine().failed_at() > grown_at)
+    }
+
+    /// The present state of the disk.
+    pub(crate) fn sample_disk(&self, now: Instant) -> DiskSample {
+        let journal = &self.0.journal;
+        DiskSample {
+            has_failed: journal.failure().is_some(),
+            is_full: self.is_full() || journal.cannot_grow(),
+            awaited: journal.awaited(),
+            write_time: journal.write_time(now),
+        }
     }
 
     /// What has failed, if anything did: nothing is acknowledged any more.

@@ -9,6 +9,7 @@ use std::time::Instant;
 
 use generation_engine::cluster::Cluster;
 
+use super::yielding::{SharedAssessor, Yielding};
 use crate::cluster::controller::persisted;
 use crate::env::{CoreId, Env};
 use crate::peers::{PeerId, Peers};
@@ -41,6 +42,7 @@ pub(super) struct Control<E: Env> {
     peers: Peers,
     context: Rc<GroupContext<E::Disk>>,
     upkeep: Upkeep,
+    yielding: Yielding<E::Disk>,
     balancer: Balancer,
     /// Version of the records that the other cores were sent. Their persisted copies may be older than core 0's.
     broadcast_version: u64,
@@ -58,8 +60,10 @@ impl<E: Env> Control<E> {
         peers: Peers,
         context: Rc<GroupContext<E::Disk>>,
         upkeep: Upkeep,
+        assessor: SharedAssessor,
     ) -> Self {
         Self {
+            yielding: Yielding::new(Rc::clone(&context), assessor),
             env,
             config,
             peers,
@@ -112,6 +116,8 @@ impl<E: Env> Control<E> {
                 self.persist(cluster);
             }
             MeshMessage::Clocks(clocks) => context.leadership.set_clocks(clocks),
+            MeshMessage::Disk(state) => self.yielding.set_disk(from, state),
+            MeshMessage::Fitness(fitness) => context.leadership.set_fitness(*fitness),
             MeshMessage::Failed => context
                 .controller
                 .iter()
@@ -146,13 +152,24 @@ impl<E: Env> Control<E> {
         if self.env.core() == 0 {
             self.compare_clocks(service, now);
         }
-        let leadership = &self.context.leadership;
-        leadership.look(now, self.peers.liveness_version(), |node| self.peers.is_alive(node));
+        self.yielding.tick(service, now, self.env.stopping());
         if !stopping {
-            service.tick_leaderships(now);
+            self.tick_leaderships(service, now);
+        }
+        if !self.env.stopping() {
             self.balance_cores(service, now);
         }
         self.context.quiescer.tick(now);
+    }
+
+    /// Acts on reports and silences of other nodes. Call it in every turn, after what has arrived was read.
+    pub(super) fn poll_fitness(&self, service: &mut Service<E::Disk>, now: Instant) {
+        self.yielding.poll(service, now, self.env.stopping());
+    }
+
+    /// When [`Control::poll_fitness`] is due, at the latest.
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        self.yielding.next_deadline()
     }
 
     /// What the other nodes' clocks say about this one's.
@@ -160,14 +177,12 @@ impl<E: Env> Control<E> {
         self.context.leadership.clocks().verdict(self.config.node)
     }
 
-    /// Starts transferring every leadership, for a stop.
-    pub(super) fn hand_over(&self) {
-        let shards = self.context.shards.clone();
-        self.context.shards.spawn(async move { shards.hand_over().await });
-        if let Some(controller) = &self.context.controller {
-            let shards = controller.shards.clone();
-            controller.shards.spawn(async move { shards.hand_over().await });
-        }
+    /// Announces a stop, and advances the transfer of every leadership. Returns whether nothing is left to wait for.
+    pub(super) fn hand_over(&self, service: &mut Service<E::Disk>, now: Instant) -> bool {
+        self.context.leadership.stop();
+        self.yielding.assess(service, now, true);
+        self.tick_leaderships(service, now);
+        self.yielding.has_handed_over()
     }
 
     /// Stops the replicas.
@@ -176,6 +191,13 @@ impl<E: Env> Control<E> {
             controller.shards.stop().await;
         }
         self.context.shards.stop().await;
+    }
+
+    fn tick_leaderships(&self, service: &mut Service<E::Disk>, now: Instant) {
+        let leadership = &self.context.leadership;
+        leadership.look(now, self.peers.liveness_version(), |node| self.peers.is_alive(node));
+        service.tick_leaderships(now);
+        self.yielding.hand_over_controller(now);
     }
 
     fn set_cluster(&self, service: &mut Service<E::Disk>, cluster: &Arc<Cluster>) {

@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::yielding::SharedAssessor;
 use crate::cluster::agreement::{self, Agreement};
 use crate::cluster::budgets;
 use crate::cluster::controller::{self, Controller};
+use crate::cluster::fitness;
 use crate::cluster::quiescer::{self, Quiescer};
 use crate::env::Env;
 use crate::env::disk::Disk as _;
@@ -41,6 +43,7 @@ pub(super) struct PeerHandler<E: Env> {
     pub(super) histories: Rc<Histories>,
     pub(super) relocator: Rc<Relocator<E::Disk>>,
     pub(super) agreement: Rc<Agreement>,
+    pub(super) assessor: SharedAssessor,
     pub(super) mailbox: Rc<Mailbox>,
     pub(super) scripts: SharedScripts,
 }
@@ -181,6 +184,9 @@ impl<E: Env> Handler for PeerHandler<E> {
         if (shard, kind) == (CONTROLLER, budgets::KIND) {
             return self.agreement.budgets.receive(from.node, payload);
         }
+        if let (CONTROLLER, fitness::KIND, Some(assessor)) = (shard, kind, &self.assessor) {
+            return assessor.borrow_mut().receive(from.node, &payload, self.env.now());
+        }
         if shard == CONTROLLER {
             return self.message_to_controller(from, kind, payload);
         }
@@ -215,6 +221,9 @@ impl<E: Env> Handler for PeerHandler<E> {
         if change != Liveness::Down {
             self.relocator.tell(node);
             self.agreement.forget(node);
+        }
+        if let Some(assessor) = &self.assessor {
+            assessor.borrow_mut().liveness(node, change, self.env.now());
         }
         self.quiescer.liveness(node, change, self.env.now());
         if let Some(controller) = &self.controller {

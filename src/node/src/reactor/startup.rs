@@ -11,8 +11,10 @@ use openraft_rt::AsyncRuntime as _;
 
 use super::control::neighbours;
 use super::peer_handler::PeerHandler;
+use super::yielding::SharedAssessor;
 use crate::cluster::agreement::Agreement;
 use crate::cluster::controller::{Controller, Opening, persisted};
+use crate::cluster::fitness::Assessor;
 use crate::cluster::leadership::Leadership;
 use crate::cluster::quiescer::Quiescer;
 use crate::env::disk::Disk;
@@ -54,6 +56,7 @@ pub type StartError = ShardsError;
 pub(super) struct Groups<D: Disk> {
     pub(super) context: Rc<GroupContext<D>>,
     pub(super) upkeep: Upkeep,
+    pub(super) assessor: SharedAssessor,
     pub(super) mailbox: Rc<Mailbox>,
     pub(super) scripts: SharedScripts,
 }
@@ -202,7 +205,10 @@ pub(super) async fn open_groups<E: Env>(
     let waker = env.clone();
     let histories = Histories::new(config.node_limits.watch_history_bytes, move || waker.wake());
     let (mailbox, scripts) = (Rc::new(Mailbox::default()), SharedScripts::default());
+    let assessor = (core == 0).then(|| Assessor::new(config, replication.timing, peers.clone(), env.now()));
+    let assessor = assessor.map(|assessor| Rc::new(RefCell::new(assessor)));
     peers.set_handler(Rc::new(PeerHandler {
+        assessor: assessor.clone(),
         mailbox: Rc::clone(&mailbox),
         scripts: Rc::clone(&scripts),
         env: env.clone(),
@@ -242,6 +248,7 @@ pub(super) async fn open_groups<E: Env>(
     Ok(Groups {
         context: Rc::new(context),
         upkeep: Upkeep::new(env.now(), marked),
+        assessor,
         mailbox,
         scripts,
     })

@@ -11,6 +11,9 @@ use crate::types::origin::Origin;
 /// How long a client waits before it retries a shard without a leader.
 const LEADERLESS_RETRY: Duration = Duration::from_millis(50);
 
+/// The same during a leadership transfer.
+const TRANSFER_RETRY: Duration = Duration::from_millis(2);
+
 /// How long a client waits for the log to free memory.
 const MEMORY_RETRY: Duration = Duration::from_millis(50);
 
@@ -38,6 +41,9 @@ impl Replies {
             }
             Refused::Leaderless => {
                 return self.retry_after(shard, origin, LEADERLESS_RETRY, "the shard is electing its leader");
+            }
+            Refused::Transferring => {
+                return self.retry_after(shard, origin, TRANSFER_RETRY, "the shard is changing its leader");
             }
             Refused::Throttled(wait) => {
                 let message = "writes fill the journal faster than snapshots free it: retry, or give the journal more disk space (`journal.size`)";

@@ -17,6 +17,7 @@ use generation_proto::map::Shard;
 
 use crate::types::clocks::Clocks;
 use crate::types::datagram::Datagram;
+use crate::types::fitness::{DiskState, Fitness};
 use crate::types::gossip::LeaderHint;
 use crate::types::ids::{CoreId, PeerId};
 
@@ -63,6 +64,10 @@ pub enum MeshMessage {
     Relocation(Relocation),
     /// A message about shard budgets.
     Budget(BudgetMail),
+    /// For core 0: the state of the sender's disk.
+    Disk(DiskState),
+    /// From core 0: which nodes are fit to lead.
+    Fitness(Box<Fitness>),
 }
 
 /// An encoded message between the budget coordinator and a shard's leader.
@@ -115,7 +120,8 @@ pub struct PeerLiveness {
     pub node: u64,
     /// Whether it is alive.
     pub alive: bool,
-    /// Whether it is not alive because its port was found closed.
+    /// Whether it is not alive for a better reason than silence here: its port is closed, it has shut down, or another node finds it
+    /// silent too.
     pub has_exited: bool,
     /// Its current incarnation, as it announced it; 0 if unknown.
     pub incarnation: u64,

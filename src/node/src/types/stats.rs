@@ -23,6 +23,8 @@
 //! - `core.N.journal_bytes`: of the files of the core's journal that a restart would read.
 //! - `core.N.journal_limit_bytes` (what the journal may grow to at present), `core.N.journal_throttled_ms` (for how long writers have
 //!   been held back because snapshots were behind) and `core.N.journal_slowest_write_ms`. The node's are the highest of its cores'.
+//! - `node.disk_full`, `node.disk_hung` and `node.disk_slow` (0 or 1: why the node hands its leaderships over), `node.flapping_peers` (nodes
+//!   that it gives no leaderships because they keep failing), and the same on each core.
 //! - Of each core, and summed for the node: `requests.OPERATION.OUTCOME`, the histograms `latency.OPERATION` and `journal_sync`,
 //!   `slow_requests`, `spans_dropped`, `elections`, `snapshots`, `snapshot_failures`, `shards_led`, `shards_leaderless` and
 //!   `shards_under_replicated`. A histogram is `sum_us` and one `le_MICROSECONDS` for each bucket, not cumulative. Outcomes and buckets
@@ -249,7 +251,7 @@ pub(crate) fn encode_of_shard(number: u16, counters: &[(&str, u64)], out: &mut B
 }
 
 /// Counters over all replicas of a core. The node's value is the maximum over its cores.
-const FLAGS: [&str; 7] = [
+const FLAGS: [&str; 11] = [
     "durability_sync",
     "journal_failed",
     "clock_skew_ms",
@@ -257,6 +259,10 @@ const FLAGS: [&str; 7] = [
     "journal_limit_bytes",
     "journal_throttled_ms",
     "journal_slowest_write_ms",
+    "disk_full",
+    "disk_hung",
+    "disk_slow",
+    "flapping_peers",
 ];
 
 /// The other counters of cores that the node sums, by the first part of their names.

@@ -14,8 +14,8 @@ use sd_notify::NotifyState;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
-/// How long a node may take beside its drains, which are two, to hand over what it leads and to end by itself, before the process ends
-/// without it.
+/// How long a node may take to end by itself before the process ends without it, beside three times `limits.drain`: for its hand-overs, for
+/// requests in flight, and for the acknowledgement of their replies.
 const GRACE: Duration = Duration::from_millis(1_500);
 
 /// How often a second signal is looked for meanwhile.
@@ -124,7 +124,7 @@ pub(super) fn run(
         let _ = done.send(node.join());
     });
     ending.map_err(|error| Failure::new(Exit::Rejected, format!("cannot start a thread: {error}")))?;
-    let patience = config.limits.drain * 2 + GRACE;
+    let patience = config.limits.drain * 3 + GRACE;
     match wait(&joined, &happened, patience) {
         Some(result) => result.map(|()| Exit::Ok).map_err(|error| failure(&error)),
         None => Err(Failure::new(

@@ -1,7 +1,8 @@
 //! Disks that are full, and disks that fail, under real processes: file systems of their own, which these tests mount.
 
 use std::fs::{self, File};
-use std::io::{ErrorKind, Write as _};
+use std::io::{ErrorKind, Read as _, Write as _};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -165,6 +166,54 @@ fn a_full_disk_refuses_writes_serves_reads_and_takes_writes_again_when_there_is_
     let serving = Serving::start(&cluster);
     assert_eq!(write(1), None);
     serving.stop();
+}
+
+/// The whole response of node 3's HTTP listener.
+fn fetch(cluster: &Cluster, path: &str) -> String {
+    let mut stream = TcpStream::connect(cluster.http(3).trim_start_matches("http://")).unwrap();
+    write!(stream, "GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    response
+}
+
+#[test]
+fn a_node_whose_disk_is_full_leads_nothing_says_so_and_leads_again_when_there_is_room() {
+    let mut cluster = Cluster::start(&["--nodes", "3", "--shards", "3"]);
+    cluster.wait_until_alike(3);
+    cluster.stop();
+    let node = cluster.node(3);
+    fs::remove_dir_all(&node).unwrap();
+    let Some(_mounted) = Mounted::ext4(&cluster.data().join("image"), 256 << 20, &node) else {
+        return;
+    };
+    cluster.start_again();
+    let load = Load::start(cluster.config(), "full");
+    cluster.wait_until_leaders_are_spread(3);
+    let filler = fill(&node);
+    wait_until("the node to say that its disk is full", || {
+        // It fails on node 3, which is how that learns of it.
+        let mut snapshot = cluster.command();
+        snapshot.args(["snapshot", "now", "--config"]).arg(cluster.config());
+        snapshot.output().unwrap();
+        cluster.status()["nodes"][2]["warnings"]
+            .to_string()
+            .contains("disk is full")
+    });
+    wait_until("the others to lead everything", || {
+        let status = cluster.status();
+        let shards = status["shards"].as_array().unwrap();
+        shards.iter().all(|shard| shard["leader"] == 1 || shard["leader"] == 2)
+    });
+    wait_until("/readyz to name the disk", || {
+        fetch(&cluster, "/readyz").contains("the disk is full")
+    });
+    assert!(fetch(&cluster, "/metrics").contains("\ngeneration_disk_full 1"));
+    load.wait_for_more(100);
+    fs::remove_file(filler).unwrap();
+    cluster.wait_until_leaders_are_spread(3);
+    assert_all_there(&cluster.config(), &load.finish());
+    cluster.stop();
 }
 
 /// The disk under the file system takes no more, so writes that the file system had promised room for fail.

@@ -22,6 +22,8 @@ pub struct DiskWeather {
     pub stall_per_mille: u64,
     /// How much longer an operation that stalls may take.
     pub stall: Duration,
+    /// No operation completes while this holds.
+    pub is_hung: bool,
     /// Bytes it can hold.
     pub capacity_bytes: u64,
     /// Writes that fail, of 1,000. Any part of one may have been written.
@@ -45,6 +47,7 @@ impl Default for DiskWeather {
             jitter_percent: 100,
             stall_per_mille: 0,
             stall: Duration::ZERO,
+            is_hung: false,
             capacity_bytes: 1 << 40,
             write_error_per_mille: 0,
             sync_error_per_mille: 0,

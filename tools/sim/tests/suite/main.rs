@@ -6,6 +6,7 @@ mod bad_peers;
 mod common;
 mod disk;
 mod faults;
+mod fitness;
 mod forwarding;
 mod gossip;
 mod histories;

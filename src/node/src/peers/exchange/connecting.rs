@@ -346,12 +346,8 @@ impl Exchange {
         self.remove_connection(key);
         let Some(code) = code else { return };
         let leaves = [close_code::SHUTTING_DOWN, close_code::STOPPED].contains(&code);
-        if leaves
-            && incarnation != 0
-            && incarnation == self.nodes[node].incarnation
-            && self.monitor.detector().is_some_and(|detector| detector.gone(node))
-        {
-            self.set_alive(driver, node, false);
+        if leaves && incarnation != 0 && incarnation == self.nodes[node].incarnation {
+            self.set_gone(driver, node);
         }
     }
 

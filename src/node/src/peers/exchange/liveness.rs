@@ -9,8 +9,8 @@ use generation_quic::Driver;
 
 use super::nodes::Node;
 use super::{Delivery, Exchange};
-use crate::peers::Liveness;
 use crate::peers::detector::Finding;
+use crate::peers::{Contact, Liveness};
 use crate::types::mesh::PeerLiveness;
 
 impl Exchange {
@@ -20,6 +20,19 @@ impl Exchange {
 
     pub(in crate::peers) fn has_exited(&self, node: u64) -> bool {
         self.nodes.get(node).is_some_and(|node| node.has_exited)
+    }
+
+    pub(in crate::peers) fn contacts(&self) -> Vec<Contact> {
+        let monitored = self.nodes.iter().enumerate();
+        let monitored = monitored.filter(|(_, node)| node.is_near() && node.is_alive() && !node.is_removed());
+        let contacts = monitored.filter_map(|(index, node)| {
+            Some(Contact {
+                node: node.id,
+                heard_at: node.heard_at?,
+                rtt: self.rtt(index),
+            })
+        });
+        contacts.collect()
     }
 
     /// Grows whenever the result of [`Exchange::is_alive`] may change for some node.
@@ -53,6 +66,11 @@ impl Exchange {
                 self.set_alive(driver, index, alive);
             }
         }
+        while let Some(node) = self.monitor.next_confirmed_down() {
+            if let Some(index) = self.nodes.index_of(node) {
+                self.set_gone(driver, index);
+            }
+        }
         while let Some(node) = self.monitor.next_closed_port() {
             if let Some((index, detector)) = self.nodes.index_of(node).zip(self.monitor.detector())
                 && detector.port_closed(index)
@@ -60,6 +78,14 @@ impl Exchange {
                 self.nodes[index].has_exited = true;
                 self.set_alive(driver, index, false);
             }
+        }
+    }
+
+    /// Declares a node down without waiting for the detector's timeout.
+    pub(super) fn set_gone(&mut self, driver: &mut Driver, index: usize) {
+        if self.monitor.detector().is_some_and(|detector| detector.gone(index)) {
+            self.nodes[index].has_exited = true;
+            self.set_alive(driver, index, false);
         }
     }
 
@@ -106,6 +132,7 @@ impl Exchange {
         if self.nodes[node].is_removed() {
             return;
         }
+        self.nodes[node].heard_at = Some(self.now);
         if self
             .monitor
             .detector()
@@ -141,11 +168,11 @@ impl Exchange {
         if !self.nodes.set_alive(index, alive) {
             return;
         }
-        let (id, exited) = (self.nodes[index].id, self.nodes[index].has_exited);
+        let (id, confirmed) = (self.nodes[index].id, self.nodes[index].has_exited);
         if alive {
             tracing::info!(node = id, "a peer is up");
         } else {
-            tracing::warn!(node = id, exited, "a peer is down");
+            tracing::warn!(node = id, confirmed, "a peer is down");
             self.nodes[index].stats.suspicions += 1;
             self.close_all(driver, index, close_code::TIMEOUT, "peer heartbeat timed out", |_| true);
         }

@@ -19,6 +19,8 @@ pub(in crate::peers) struct Monitor {
     probes: Vec<(u64, SocketAddr)>,
     /// Nodes whose ports were found closed.
     closed_ports: Vec<u64>,
+    /// Silent nodes that another node finds silent too.
+    confirmed_down: Vec<u64>,
     /// Changes for the other cores.
     updates: Vec<PeerLiveness>,
 }
@@ -30,6 +32,7 @@ impl Monitor {
             gossip: Vec::new(),
             probes: Vec::new(),
             closed_ports: Vec::new(),
+            confirmed_down: Vec::new(),
             updates: Vec::new(),
         }
     }
@@ -73,6 +76,14 @@ impl Monitor {
 
     pub(super) fn next_closed_port(&mut self) -> Option<u64> {
         self.closed_ports.pop()
+    }
+
+    pub(in crate::peers) fn confirm_down(&mut self, node: u64) {
+        self.confirmed_down.push(node);
+    }
+
+    pub(super) fn next_confirmed_down(&mut self) -> Option<u64> {
+        self.confirmed_down.pop()
     }
 
     /// Queues a node's state for the other cores, if this is core 0.

@@ -37,8 +37,10 @@ pub(super) struct Node {
     near: bool,
     alive: bool,
     removed: bool,
-    /// It is down because its port was found closed.
+    /// It is down, and that is confirmed: see [`PeerLiveness::has_exited`].
     pub(super) has_exited: bool,
+    /// When its last message arrived.
+    pub(super) heard_at: Option<Instant>,
     /// Identifies its process; 0 if unknown.
     pub(super) incarnation: u64,
     /// The address of that process's last hello on core 0. Other cores know it only for a monitored node.
@@ -141,6 +143,7 @@ impl NodeTable {
             alive: false,
             removed: false,
             has_exited: false,
+            heard_at: None,
             incarnation: 0,
             answers_at: None,
             directory: None,

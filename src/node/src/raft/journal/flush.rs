@@ -404,6 +404,7 @@ async fn finish<D: Disk>(journal: Journal<D>, write: Write<D>) {
     state.in_flight -= 1;
     state.slowest_write = state.slowest_write.max(took);
     state.sync_times.record(took, 1);
+    state.write_times.record(began + took, took);
     if state.failure.is_some() {
         return;
     }

@@ -1,4 +1,4 @@
-//! Whether this core's replicas vote and have caught up.
+//! Whether this core's replicas vote and have caught up, and the node's disk works.
 //!
 //! A follower cannot tell from its own log that it has caught up. So each replica is probed like a linearizable read: a majority confirms
 //! the leader's commit index, and the replica applies up to there. Probes run only while somebody asks, and do not wake a quiesced group.
@@ -16,6 +16,7 @@ use crate::raft::network::Transport as _;
 use crate::raft::types::ReplicaId;
 use crate::service::router::Router;
 use crate::shard::group::{GroupContext, Replica};
+use crate::types::fitness::DiskFault;
 use crate::types::view::CONTROLLER;
 
 /// The age of a successful probe at which the next begins, and at which it no longer counts. The difference covers an election.
@@ -60,6 +61,7 @@ impl Readiness {
         if context.core != 0 {
             return;
         }
+        report(None, context.leadership.fitness().disk.and_then(reason_of));
         if let Some(controller) = &context.controller {
             let (replica, has_failed) = (controller.replica(), controller.shards.failure().is_some());
             let reason = self.check(context, (CONTROLLER, is_wanted(CONTROLLER)), replica, has_failed, now);
@@ -109,5 +111,15 @@ impl Readiness {
             });
         }
         (!is_within(VALID)).then_some(Reason::Behind)
+    }
+}
+
+const fn reason_of(fault: DiskFault) -> Option<Reason> {
+    match fault {
+        DiskFault::Slow => Some(Reason::DiskSlow),
+        DiskFault::Full => Some(Reason::DiskFull),
+        DiskFault::Hung => Some(Reason::DiskHung),
+        // Each of its replicas is reported.
+        DiskFault::Failed => None,
     }
 }

@@ -51,6 +51,9 @@ impl<D: Disk> Group<D> {
                 if epoch > own {
                     return Readiness::Never(read.origin, Refused::TooStale);
                 }
+                if self.cannot_catch_up(&replica) {
+                    return Readiness::Never(read.origin, self.not_leading(now, &replica));
+                }
                 self.wait_for(&replica, now, index, read);
             }
             Consistency::Stale { max_age_ms } => {
@@ -69,12 +72,26 @@ impl<D: Disk> Group<D> {
                     // Rounded up, so that the age is never understated.
                     return Readiness::Now(read, age.as_millis() as u32 + 1);
                 }
-                self.reads.push(read);
+                return self.queue(now, &replica, read);
             }
             Consistency::Linearizable if replica.alone().is_some() => return Readiness::Now(read, 0),
-            Consistency::Linearizable => self.reads.push(read),
+            Consistency::Linearizable => return self.queue(now, &replica, read),
         }
         Readiness::Later
+    }
+
+    /// Queues a read for the next `ReadIndex` round, unless the leader should serve it.
+    fn queue(&mut self, now: Instant, replica: &Replica<D>, read: Read) -> Readiness {
+        if self.cannot_catch_up(replica) {
+            return Readiness::Never(read.origin, self.not_leading(now, replica));
+        }
+        self.reads.push(read);
+        Readiness::Later
+    }
+
+    /// Whether this is a follower whose disk would keep a read waiting.
+    fn cannot_catch_up(&self, replica: &Replica<D>) -> bool {
+        self.context.leadership.fitness().disk.is_some() && self.redirector.is_led_elsewhere(replica)
     }
 
     /// Whether a majority of the replicas is unreachable, so that no leader can be asked.

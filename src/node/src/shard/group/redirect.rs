@@ -18,6 +18,8 @@ pub(crate) enum Refused {
     Moved(Moved),
     /// There is no leader, but only for as long as an election may take.
     Leaderless,
+    /// Leadership is being transferred, which takes a few round trips.
+    Transferring,
     NoQuorum,
     Busy,
     /// Writers have outrun the snapshots. The client should wait at least this long.
@@ -63,6 +65,7 @@ impl<D: Disk> Redirector<D> {
                     core: self.context.core_of(leader.place.node, self.shard),
                 })
             }
+            _ if replica.is_changing_leader() => Refused::Transferring,
             _ => self.leaderless(now),
         }
     }
@@ -108,6 +111,19 @@ impl<D: Disk> Redirector<D> {
         } else {
             Refused::NoQuorum
         }
+    }
+
+    /// Ends the period without a leader if another node leads, so that it does not count towards the next one. Call it periodically.
+    pub(super) fn observe(&mut self, replica: &Replica<D>) {
+        if self.leaderless_since.is_some() && self.is_led_elsewhere(replica) {
+            self.leader_found();
+        }
+    }
+
+    /// Whether the leader is known, and on another node that is alive.
+    pub(super) fn is_led_elsewhere(&self, replica: &Replica<D>) -> bool {
+        let node = replica.leader().map(|leader| leader.place.node);
+        node.is_some_and(|node| node != self.context.node && self.context.transport.is_alive(node))
     }
 
     /// Ends the period without a leader.

@@ -9,6 +9,7 @@ use super::{Group, Replica};
 use crate::cluster::controller::led_by;
 use crate::cluster::controller::report::Led;
 use crate::env::disk::Disk;
+use crate::types::fitness::DiskFault;
 use crate::types::stats;
 
 /// For how long a leader has had no acknowledgement from a majority.
@@ -59,7 +60,7 @@ impl<D: Disk> Group<D> {
         let Some(replica) = self.replica() else {
             return self.view_from_hints();
         };
-        let members = replica.members();
+        let (members, leader) = (replica.members(), replica.leader());
         let replicas = members.all.iter().map(|(id, place)| MapReplica {
             id: *id,
             node: place.node,
@@ -67,14 +68,16 @@ impl<D: Disk> Group<D> {
         });
         Some(MapShard {
             epoch: replica.config().machine.epoch,
-            term: replica.term(),
-            leader: replica.leader().map_or(0, |leader| leader.place.node),
+            term: leader.map_or_else(|| replica.term(), |leader| leader.term),
+            leader: leader.map_or(0, |leader| leader.place.node),
             replicas: replicas.collect(),
         })
     }
 
-    /// The core's [`stats::Flags`]: durability, journal failure, clock skew in milliseconds, lease reads, and the journal's counters.
+    /// The core's [`stats::Flags`]: durability, journal failure, clock skew in milliseconds, lease reads, the journal's counters, and fitness.
     pub(crate) fn flags(&self) -> stats::Flags {
+        let fitness = self.context.leadership.fitness();
+        let has = |fault| u64::from(fitness.disk == Some(fault));
         [
             u64::from(self.context.shards.journal().is_durable()),
             u64::from(self.context.shards.failure().is_some()),
@@ -83,6 +86,10 @@ impl<D: Disk> Group<D> {
             self.context.shards.journal().limit_bytes(),
             self.context.shards.throttled().as_millis() as u64,
             self.context.shards.journal().slowest_write().as_millis() as u64,
+            has(DiskFault::Full),
+            has(DiskFault::Hung),
+            has(DiskFault::Slow),
+            fitness.flapping.len() as u64,
         ]
     }
 

@@ -93,6 +93,7 @@ impl<D: Disk> Group<D> {
             }
             return;
         };
+        self.redirector.observe(&replica);
         if let Some(attempt) = &self.transfer.attempt {
             if attempt.until <= now || !replica.leads() {
                 self.end_transfer(&replica);

@@ -1,0 +1,190 @@
+//! Judges, on core 0, whether this node and the nodes that it monitors are fit to lead.
+//!
+//! ```text
+//! every core's disk ─┐                  ┌─▶ Fitness, for the leadership of every core
+//! peers' reports ────┼─▶ the assessor ──┼─▶ this node's report, to its peers
+//! peers' silences ───┘                  └─▶ nodes that are down, for the failure detector
+//! ```
+//!
+//! # Invariants
+//! - A healthy node sends nothing. A report is repeated while it holds, and expires when it is not, so a lost message is made good.
+//! - A disk is slow only in comparison with those of most other nodes, so disks that are equally slow move no leader.
+//! - A node is declared down early only if another node finds it silent too. A broken link, or a stall of this node, is not enough.
+//! - Nothing here affects safety: it decides only when leaderships move.
+//!
+//! Not here: what follows for a shard ([`super::leadership`]).
+
+pub(crate) mod disk;
+mod flaps;
+mod report;
+mod silence;
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use generation_engine::mutants::{Mutant, active};
+
+use self::disk::Slowness;
+use self::flaps::Flaps;
+use self::report::Report;
+use self::silence::Silences;
+use crate::env::CoreId;
+use crate::peers::{Liveness, PeerId, Peers};
+use crate::types::config::{CoreConfig, Timing};
+use crate::types::fitness::{DiskFault, DiskState, Fitness};
+use crate::types::view::CONTROLLER;
+
+/// The peer message kind of a report.
+pub(crate) const KIND: u8 = 81;
+
+/// How often a report is repeated, and for how long one counts.
+const REPEAT: Duration = Duration::from_millis(500);
+const VALID: Duration = Duration::from_secs(3);
+
+/// See the module.
+#[derive(Debug)]
+pub(crate) struct Assessor {
+    peers: Peers,
+    disks: BTreeMap<CoreId, DiskState>,
+    slowness: Slowness,
+    /// `None` where leaders read on leases, which are always waited for.
+    silences: Option<Silences>,
+    flaps: Flaps,
+    /// The other nodes' reports, and when each arrived.
+    reports: BTreeMap<u64, (Report, Instant)>,
+    /// This node's last report, and when it was sent.
+    sent: (Report, Instant),
+    /// An input has changed since the last assessment.
+    is_stale: bool,
+}
+
+impl Assessor {
+    pub(crate) fn new(config: &CoreConfig, timing: Timing, peers: Peers, now: Instant) -> Self {
+        let ping_interval = config.peers.limits.ping_interval;
+        let silences = Silences::new(
+            now,
+            ping_interval,
+            timing.election_min,
+            config.node_limits.sweep_interval,
+        );
+        Self {
+            peers,
+            disks: BTreeMap::new(),
+            slowness: Slowness::default(),
+            silences: (!timing.lease_reads && !active(Mutant::SilenceAwaited)).then_some(silences),
+            flaps: Flaps::default(),
+            reports: BTreeMap::new(),
+            sent: (Report::default(), now),
+            is_stale: false,
+        }
+    }
+
+    /// Records the state of a core's disk.
+    pub(crate) fn set_disk(&mut self, core: CoreId, state: DiskState) {
+        self.disks.insert(core, state);
+        self.is_stale = true;
+    }
+
+    /// Takes in another node's report. A malformed one is ignored.
+    pub(crate) fn receive(&mut self, from: u64, payload: &[u8], now: Instant) {
+        let Some(report) = Report::decode(payload) else { return };
+        if report.is_stopping {
+            self.flaps.excuse(from);
+        }
+        self.reports.insert(from, (report, now));
+        self.is_stale = true;
+    }
+
+    /// Handles a change in a node's liveness.
+    pub(crate) fn liveness(&mut self, node: u64, change: Liveness, now: Instant) {
+        if change == Liveness::Restarted {
+            self.flaps.failed(node, now);
+        }
+        if change != Liveness::Up {
+            self.reports.remove(&node);
+        }
+        self.is_stale = true;
+    }
+
+    /// When an assessment is due before the next periodic one.
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        self.silences.as_ref()?.next_deadline()
+    }
+
+    /// Whether an assessment is due before the next periodic one.
+    pub(crate) fn is_due(&self, now: Instant) -> bool {
+        self.is_stale || self.next_deadline().is_some_and(|deadline| deadline <= now)
+    }
+
+    /// Assesses the nodes, and sends this one's report if `may_report`: every node understands it. Call it periodically, and when it
+    /// [is due](Self::is_due), after what has arrived was read.
+    pub(crate) fn assess(&mut self, now: Instant, is_stopping: bool, may_report: bool) -> Fitness {
+        self.is_stale = false;
+        self.reports.retain(|_, (_, at)| now < *at + VALID);
+        let contacts = self.peers.contacts();
+        let nodes = || contacts.iter().map(|contact| contact.node);
+        let report_of = |node| self.reports.get(&node).map(|(report, _)| report);
+
+        let write_ms = self.disks.values().map(|disk| disk.write_ms).max().unwrap_or(0);
+        // Nodes that cannot report would all seem fast.
+        let others = nodes().filter(|_| may_report);
+        let others = others.map(|node| report_of(node).map_or(0, |report| report.write_ms));
+        let is_slow = self.slowness.judge(now, write_ms, others);
+        let fault = self.disks.values().filter_map(|disk| disk.fault).max();
+        let disk = fault.or(is_slow.then_some(DiskFault::Slow));
+
+        let silences = self.silences.as_mut();
+        let silent = silences.map_or_else(Vec::new, |silences| silences.find(now, &contacts));
+        for &node in &silent {
+            let is_witness = |(report, _): &(Report, Instant)| report.silent.contains(&node);
+            if self.peers.is_alive(node) && self.reports.values().any(is_witness) {
+                self.peers.confirm_down(node);
+            }
+        }
+
+        let reporting = |holds: fn(&Report) -> bool| {
+            let reports = self.reports.iter().filter(|(_, (report, _))| holds(report));
+            reports.map(|(node, _)| *node).collect()
+        };
+        let mut fitness = Fitness {
+            disk,
+            impaired: reporting(|report| report.disk.is_some()),
+            stopping: reporting(|report| report.is_stopping),
+            ..Fitness::default()
+        };
+        if contacts.is_empty() {
+            // This node is the one that is cut off.
+            self.flaps.excuse_all();
+        }
+        let has_failed = |node| !self.peers.is_alive(node) || fitness.impaired.contains(&node);
+        let working = nodes().filter(|node| fitness.is_able(*node));
+        self.flaps.observe(now, working, has_failed);
+        fitness.flapping = self.flaps.flapping(now);
+
+        let report = Report {
+            disk,
+            is_stopping,
+            write_ms,
+            silent,
+        };
+        if may_report {
+            self.send(now, report, nodes());
+        }
+        fitness
+    }
+
+    fn send(&mut self, now: Instant, report: Report, nodes: impl Iterator<Item = u64>) {
+        let (last, at) = &self.sent;
+        if report == *last && (report == Report::default() || now < *at + REPEAT) {
+            return;
+        }
+        let message = report.encode();
+        for node in nodes {
+            // If it is lost, it is repeated or the last one expires.
+            let _ = self
+                .peers
+                .send(PeerId { node, core: 0 }, CONTROLLER, KIND, message.clone());
+        }
+        self.sent = (report, now);
+    }
+}

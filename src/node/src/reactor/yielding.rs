@@ -1,0 +1,151 @@
+//! A core's part in keeping leaderships on fit nodes: it samples its disks, passes fitness between core 0 and the others, and follows the
+//! hand-overs of a node that yields.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Instant;
+
+use generation_engine::format;
+
+use crate::cluster::fitness::Assessor;
+use crate::cluster::fitness::disk::DiskWatch;
+use crate::cluster::leadership::Leadership;
+use crate::env::CoreId;
+use crate::env::disk::Disk;
+use crate::raft::network::Transport as _;
+use crate::raft::transport::{PeerReplica, PeerTransport};
+use crate::service::Service;
+use crate::shard::group::GroupContext;
+use crate::types::fitness::{DiskFault, DiskState};
+use crate::types::mesh::MeshMessage;
+use crate::types::view::CONTROLLER;
+
+/// The assessor, on core 0.
+pub(super) type SharedAssessor = Option<Rc<RefCell<Assessor>>>;
+
+/// See the module.
+pub(super) struct Yielding<D: Disk> {
+    context: Rc<GroupContext<D>>,
+    assessor: SharedAssessor,
+    /// The disks under the shards' journal and the controller's.
+    watches: [DiskWatch; 2],
+    /// The state that core 0 knows.
+    reported: DiskState,
+}
+
+impl<D: Disk> Yielding<D> {
+    pub(super) fn new(context: Rc<GroupContext<D>>, assessor: SharedAssessor) -> Self {
+        Self {
+            context,
+            assessor,
+            watches: Default::default(),
+            reported: DiskState::default(),
+        }
+    }
+
+    /// Samples this core's disks, and on core 0 assesses the nodes. Call it periodically.
+    pub(super) fn tick(&mut self, service: &mut Service<D>, now: Instant, is_stopping: bool) {
+        let [of_shards, of_controller] = &mut self.watches;
+        let mut state = of_shards.observe(now, self.context.shards.sample_disk(now));
+        if let Some(controller) = &self.context.controller {
+            let sample = controller.shards.sample_disk(now);
+            state.fault = state.fault.max(of_controller.observe(now, sample).fault);
+        }
+        if std::mem::replace(&mut self.reported, state) != state {
+            if self.assessor.is_some() {
+                self.set_disk(self.context.core, state);
+            } else {
+                service.post(0, MeshMessage::Disk(state));
+            }
+        }
+        self.assess(service, now, is_stopping);
+    }
+
+    /// Records the state of a core's disk, on core 0.
+    pub(super) fn set_disk(&self, core: CoreId, state: DiskState) {
+        if let Some(assessor) = &self.assessor {
+            assessor.borrow_mut().set_disk(core, state);
+        }
+    }
+
+    /// When [`Yielding::poll`] is due, at the latest.
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        self.assessor.as_ref()?.borrow().next_deadline()
+    }
+
+    /// Assesses the nodes if that cannot wait for the next tick.
+    pub(super) fn poll(&self, service: &mut Service<D>, now: Instant, is_stopping: bool) {
+        let assessor = self.assessor.as_ref();
+        if assessor.is_some_and(|assessor| assessor.borrow().is_due(now)) {
+            self.assess(service, now, is_stopping);
+        }
+    }
+
+    /// Assesses the nodes, on core 0, and passes a change on to all cores.
+    pub(super) fn assess(&self, service: &mut Service<D>, now: Instant, is_stopping: bool) {
+        let Some(assessor) = &self.assessor else { return };
+        let may_report = self.context.agreement.get().format >= format::JOBS;
+        let fitness = assessor.borrow_mut().assess(now, is_stopping, may_report);
+        let leadership = &self.context.leadership;
+        if fitness == *leadership.fitness() {
+            return;
+        }
+        if fitness.disk != leadership.fitness().disk {
+            log_disk(fitness.disk);
+        }
+        service.broadcast(|| MeshMessage::Fitness(Box::new(fitness.clone())));
+        leadership.set_fitness(fitness);
+    }
+
+    /// Starts a transfer of the controller's leadership, if this node has it and yields. The controller's own task may be waiting for the disk.
+    pub(super) fn hand_over_controller(&self, now: Instant) {
+        let (leadership, transport) = (&self.context.leadership, &self.context.transport);
+        let Some(controller) = self.context.controller.as_ref().filter(|_| leadership.yields()) else {
+            return;
+        };
+        let Some(replica) = controller.replica().filter(|replica| !replica.is_handing_over()) else {
+            return;
+        };
+        let target = replica
+            .heir(|place| leadership.is_fit(place.node))
+            .or_else(|| replica.heir(|place| transport.is_alive(place.node) && leadership.may_succeed(place.node)));
+        if let Some(target) = target {
+            controller.quiescer.asked(CONTROLLER, now);
+            controller.shards.spawn(async move {
+                // It fails only if the replica has stopped.
+                let _ = replica.hand_over(target).await;
+            });
+        }
+    }
+
+    /// Whether every leadership of this core that another node could take is known to have been taken.
+    pub(super) fn has_handed_over(&self) -> bool {
+        let (leadership, transport) = (&self.context.leadership, &self.context.transport);
+        let controller = self.context.controller.as_ref();
+        let mut replicas = self.context.shards.replicas().into_iter();
+        !replicas.any(|(_, replica)| awaits_successor(&replica, leadership, transport))
+            && !controller
+                .and_then(|controller| controller.replica())
+                .is_some_and(|replica| awaits_successor(&replica, leadership, transport))
+    }
+}
+
+fn awaits_successor<D: Disk>(replica: &PeerReplica<D>, leadership: &Leadership, transport: &PeerTransport) -> bool {
+    let members = replica.members();
+    let others = members.voters.iter().filter(|id| **id != replica.config().id);
+    let mut nodes = others.filter_map(|id| Some(members.all.get(id)?.node));
+    (replica.leads() || replica.is_changing_leader())
+        && replica.has_quorum(|node| transport.is_alive(node))
+        && nodes.any(|node| transport.is_alive(node) && leadership.may_succeed(node))
+}
+
+fn log_disk(fault: Option<DiskFault>) {
+    let what = match fault {
+        None => return tracing::info!("the disk has recovered; this node is eligible for leadership again"),
+        Some(DiskFault::Slow) => "is much slower than those of the other nodes",
+        Some(DiskFault::Full) => "is full",
+        Some(DiskFault::Hung) => "does not complete writes",
+        Some(DiskFault::Failed) => "has failed",
+    };
+    tracing::warn!("the disk {what}; this node hands its leaderships over to any node that can take them");
+}

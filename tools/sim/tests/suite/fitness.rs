@@ -1,0 +1,248 @@
+//! Nodes that are alive and should not lead: faulty disks, stops and repeated failures. And how long a silent leader is waited for.
+
+use std::time::{Duration, Instant};
+
+use generation_proto::diagnostics::{Reason, Report, Topic};
+use generation_proto::{Operation, RequestOptions, Status};
+use generation_sim::{ClientIdentity, DiskWeather, Host, NodeSetup};
+
+use crate::common::*;
+
+const SHARDS: u16 = 3;
+
+const fn ms(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
+
+/// Three nodes of two cores that forward requests, each leading one shard. A few hundred writes fill their journals.
+fn cluster(seed: u64) -> Cluster {
+    let setup = NodeSetup {
+        cores: 2,
+        shards: SHARDS,
+        nodes: 3,
+        forwards: true,
+        replication: Some(replication(160 << 10, 5, 256 << 10)),
+        ..NodeSetup::default()
+    };
+    let mut cluster = Cluster::new(seed, setup);
+    cluster.eventually("leaders are spread", |cluster| {
+        (0..3).all(|node| led(cluster, node) == 1).then_some(())
+    });
+    cluster.pass(1);
+    cluster
+}
+
+fn led(cluster: &mut Cluster, node: usize) -> u64 {
+    cluster.stat(node, "node.shards_led").unwrap()
+}
+
+fn unready(cluster: &mut Cluster, node: usize) -> Vec<Reason> {
+    let administrator = ClientIdentity::Named("generation://sim/admin/ops");
+    let client = cluster
+        .sim
+        .client_with(generation_quic::Limits::default(), administrator);
+    let lane = lane_of(&mut cluster.sim, client, node);
+    let reply = call(&mut cluster.sim, lane, Operation::Diagnostics(Topic::Readiness));
+    let unready = Report::decode(&reply.body).unwrap().unready;
+    unready.into_iter().map(|unready| unready.reason).collect()
+}
+
+/// A client of one node that sends one request after the other, and repeats those that fail.
+struct User {
+    lane: Lane,
+    key: Vec<u8>,
+    writes: bool,
+    /// When the current request was first due, and when its next attempt is.
+    since: Instant,
+    due: Instant,
+    sent: Option<u64>,
+}
+
+/// A reader and a writer of every shard on each of some nodes.
+struct Load {
+    users: Vec<User>,
+    pause: Duration,
+    in_doubt: usize,
+}
+
+impl Load {
+    fn new(cluster: &mut Cluster, nodes: &[usize], pause: Duration) -> Self {
+        let mut users = Vec::new();
+        for &node in nodes {
+            let lane = cluster.lane(node);
+            for (shard, writes) in (0..SHARDS).flat_map(|shard| [(shard, false), (shard, true)]) {
+                let now = cluster.sim.now();
+                users.push(User {
+                    lane: sibling(&mut cluster.sim, lane),
+                    key: cluster.key(shard, 0),
+                    writes,
+                    since: now,
+                    due: now,
+                    sent: None,
+                });
+            }
+        }
+        let in_doubt = 0;
+        Self { users, pause, in_doubt }
+    }
+
+    /// Runs for a while, and returns the longest time that a request has taken or is taking.
+    fn run(&mut self, cluster: &mut Cluster, time: Duration) -> Duration {
+        let (sim, mut longest) = (&mut cluster.sim, Duration::ZERO);
+        let until = sim.now() + time;
+        while sim.now() < until {
+            let now = sim.now();
+            for user in &mut self.users {
+                longest = longest.max(now.saturating_duration_since(user.since));
+                let (lane, key) = (user.lane, &user.key[..]);
+                if let Some(reply) = user.sent.and_then(|id| sim.clients[lane.client].response(lane.key, id)) {
+                    user.sent = None;
+                    user.due = now + ms(reply.retry_after_ms.unwrap_or(1).into());
+                    self.in_doubt += usize::from(status(&reply) == Status::InDoubt);
+                    if matches!(status(&reply), Status::Ok | Status::NotFound) {
+                        (user.since, user.due) = (now + self.pause, now + self.pause);
+                    }
+                }
+                if user.sent.is_none() && user.due <= now {
+                    let (put, get) = (Operation::Put { key, value: b"v" }, Operation::Get { key });
+                    let operation = if user.writes { put } else { get };
+                    user.sent = Some(send(sim, lane, operation, RequestOptions::default()));
+                }
+            }
+            sim.run_for(ms(1));
+        }
+        longest
+    }
+}
+
+/// Gives the first node's disk a fault under load, and mends it.
+fn disk_fault_moves_leaders(fault: impl Fn(&mut DiskWeather), counter: &str, reason: Reason) {
+    let mut cluster = cluster(1);
+    let mut load = Load::new(&mut cluster, &[0, 1], ms(100));
+    cluster.sim.set_disk_weather(0, fault);
+    load.run(&mut cluster, Duration::from_secs(7));
+    assert_eq!(led(&mut cluster, 0), 0);
+    assert_eq!(cluster.stat(0, counter), Some(1));
+    assert_eq!(cluster.stat(1, counter), Some(0));
+    assert!(unready(&mut cluster, 0).contains(&reason));
+
+    // It is not given its shard back, and its clients are served.
+    let terms = |cluster: &mut Cluster| [0, 1, 2].map(|shard| cluster.stat(1, &format!("shard.{shard}.term")));
+    let before = terms(&mut cluster);
+    let longest = load.run(&mut cluster, Duration::from_secs(7));
+    assert!(longest < ms(50), "{longest:?}");
+    assert_eq!(terms(&mut cluster), before);
+
+    // Catching up gives it writes to measure.
+    cluster.sim.set_disk_weather(0, |disk| *disk = DiskWeather::default());
+    load.run(&mut cluster, Duration::from_secs(3));
+    cluster.eventually("it leads again", |cluster| (led(cluster, 0) == 1).then_some(()));
+    assert_eq!(cluster.stat(0, counter), Some(0));
+}
+
+#[test]
+fn a_node_with_a_full_disk_hands_over_and_says_why() {
+    guards_against(Mutant::FullDiskLeads, || {
+        disk_fault_moves_leaders(|disk| disk.capacity_bytes = 0, "node.disk_full", Reason::DiskFull);
+    });
+}
+
+#[test]
+fn a_node_with_a_hung_disk_hands_over_and_says_why() {
+    guards_against(Mutant::HungDiskLeads, || {
+        disk_fault_moves_leaders(|disk| disk.is_hung = true, "node.disk_hung", Reason::DiskHung);
+    });
+}
+
+#[test]
+fn a_node_with_a_slow_disk_hands_over_and_says_why() {
+    disk_fault_moves_leaders(|disk| disk.sync = ms(60), "node.disk_slow", Reason::DiskSlow);
+}
+
+#[test]
+fn a_busy_cluster_holds_no_election_even_if_all_its_disks_are_slow() {
+    let mut cluster = cluster(2);
+    let before = cluster.terms();
+    let mut load = Load::new(&mut cluster, &[0, 1, 2], ms(5));
+    load.run(&mut cluster, Duration::from_secs(1));
+    // Every node is held up once, for as long as a long script does.
+    for node in 0..3 {
+        cluster.sim.freeze(node, false);
+        load.run(&mut cluster, ms(250));
+        cluster.sim.thaw(node);
+        load.run(&mut cluster, ms(250));
+    }
+    for node in 0..3 {
+        cluster.sim.set_disk_weather(node, |disk| disk.sync = ms(60));
+    }
+    load.run(&mut cluster, Duration::from_secs(5));
+    assert_eq!((cluster.terms(), load.in_doubt), (before, 0));
+}
+
+#[test]
+fn a_stop_delays_no_request_by_more_than_50_ms() {
+    guards_against(Mutant::HandOverUnawaited, || {
+        let mut cluster = cluster(3);
+        // A stop is no failure, so the leaderships return every time.
+        for round in 0..4 {
+            let mut load = Load::new(&mut cluster, &[1, 2], ms(10));
+            // Every other stop finds the shards quiesced.
+            load.run(&mut cluster, ms(round % 2 * 100));
+            cluster.sim.stop(0);
+            let longest = load.run(&mut cluster, ms(200));
+            assert!(cluster.sim.has_stopped(0));
+            assert!(longest < ms(50) && load.in_doubt == 0, "round {round}: {longest:?}");
+            cluster.kill(0);
+            cluster.sim.start(0);
+            cluster.pass(9);
+            assert_eq!(led(&mut cluster, 0), 1, "round {round}");
+        }
+    });
+}
+
+#[test]
+fn a_frozen_or_isolated_leader_costs_at_most_400_ms() {
+    guards_against(Mutant::SilenceAwaited, || {
+        for (seed, is_frozen, is_busy) in [(4, true, true), (5, true, false), (6, false, true), (7, false, false)] {
+            let mut cluster = cluster(seed);
+            cluster.pass(2);
+            let mut load = Load::new(&mut cluster, &[1, 2], ms(10));
+            load.run(&mut cluster, ms(u64::from(is_busy) * 100));
+            if is_frozen {
+                cluster.sim.freeze(0, true);
+            } else {
+                cluster.sim.partition(&[Host::Node(0)], &[Host::Node(1), Host::Node(2)]);
+            }
+            let longest = load.run(&mut cluster, ms(700));
+            assert!((ms(150)..=ms(400)).contains(&longest), "seed {seed}: {longest:?}");
+        }
+    });
+}
+
+#[test]
+fn one_node_alone_does_not_find_a_leader_down_early() {
+    let mut cluster = cluster(8);
+    cluster.pass(2);
+    let before = cluster.terms();
+    cluster.sim.partition(&[Host::Node(0)], &[Host::Node(1)]);
+    cluster.sim.run_for(ms(380));
+    assert!(cluster.sim.peers(1, 0).is_alive(1) && cluster.sim.peers(0, 0).is_alive(2));
+    assert_eq!(cluster.terms(), before);
+}
+
+#[test]
+fn a_flapping_node_gets_its_leaderships_back_only_after_it_has_stayed_up() {
+    guards_against(Mutant::FlapsForgotten, || {
+        let mut cluster = cluster(9);
+        for expected in [1, 1, 0] {
+            cluster.kill(0);
+            cluster.pass(2);
+            cluster.sim.start(0);
+            cluster.pass(8);
+            assert_eq!(led(&mut cluster, 0), expected);
+            assert_eq!(cluster.stat(1, "node.flapping_peers"), Some(1 - expected));
+        }
+        cluster.pass(9);
+        assert_eq!(led(&mut cluster, 0), 1);
+    });
+}
