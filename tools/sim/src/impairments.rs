@@ -73,12 +73,14 @@ fn impair(health: &mut Health, kind: &IncidentKind, nodes: usize) {
         IncidentKind::Lose(node, _)
         | IncidentKind::Bury(node, _)
         | IncidentKind::Unreliable { node }
+        | IncidentKind::Stop { node }
         | IncidentKind::Rot { node, .. }
         | IncidentKind::Rollback { node }
         | IncidentKind::Freeze { node, .. }
         // It ends with a restart.
         | IncidentKind::FailedSync { node, .. } => health.down.extend([node]),
         IncidentKind::SlowDisk { node, .. }
+        | IncidentKind::StalledDisk { node, .. }
         | IncidentKind::FullDisk { node }
         | IncidentKind::Clock { node, .. }
         | IncidentKind::Drift { node, .. } => health.impaired.extend([node]),

@@ -84,6 +84,7 @@ pub const OF_REGRESSIONS: &[Mutant] = &[
     Mutant::TransferNotRepeated,
     Mutant::LeavingNeverLeads,
     Mutant::OwnFileImposed,
+    Mutant::SilenceAwaited,
     Mutant::MemberNeverPulls,
     Mutant::JoinUnpersisted,
     Mutant::LateOrderObeyed,
@@ -106,6 +107,10 @@ fn scenarios_of(mutant: Mutant) -> &'static [&'static str] {
         | Mutant::StoppedScriptKept
         | Mutant::UnitsShareVersion
         | Mutant::UnitsUntold => &["redis-cluster"],
+        Mutant::FullDiskLeads => &["fitness-full-disk"],
+        Mutant::HungDiskLeads => &["fitness-stalled-disk"],
+        Mutant::HandOverUnawaited => &["fitness-stops"],
+        Mutant::FlapsForgotten => &["fitness-flapping"],
         Mutant::VotesTwice => CONTESTING,
         Mutant::ChecksumIgnored => ROTTING,
         Mutant::WatchRepeats => WATCHING,

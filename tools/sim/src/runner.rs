@@ -565,6 +565,11 @@ impl<'a> Course<'a> {
                 weather.stall = *stall;
             }),
             IncidentKind::FullDisk { node } => sim.set_disk_weather(*node, |weather| weather.capacity_bytes = 0),
+            IncidentKind::StalledDisk { node, sync } => sim.set_disk_weather(*node, |weather| match sync {
+                Some(sync) => weather.sync = *sync,
+                None => weather.is_hung = true,
+            }),
+            IncidentKind::Stop { node } => sim.stop(*node),
             IncidentKind::FailedSync { node, count } => sim.fail_syncs(*node, *count),
             IncidentKind::Ambushes { per_million } => sim.set_ambush_rate(*per_million),
             IncidentKind::Relocation { node, shard, core } => sim.relocate(*node, *shard, *core),
@@ -623,12 +628,14 @@ impl<'a> Course<'a> {
             }),
             IncidentKind::Clock { node, by_ms } => sim.step_clock(*node, -by_ms),
             IncidentKind::Drift { node, .. } => sim.set_drift(*node, 0),
-            IncidentKind::SlowDisk { node, .. } | IncidentKind::FullDisk { node } => {
+            IncidentKind::SlowDisk { node, .. }
+            | IncidentKind::StalledDisk { node, .. }
+            | IncidentKind::FullDisk { node } => {
                 sim.set_disk_weather(*node, |weather| *weather = self.plan.disk.clone());
             }
-            IncidentKind::FailedSync { node, .. } => {
+            IncidentKind::FailedSync { node, .. } | IncidentKind::Stop { node } => {
                 sim.fail_syncs(*node, 0);
-                // A disk that failed is believed again only after a restart.
+                // A disk that failed is believed again only after a restart, and a node that was stopped needs one too.
                 sim.kill(*node, Kill::Process);
                 if self.down[*node] == 0 {
                     self.start(sim, workload, *node);

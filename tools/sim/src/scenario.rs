@@ -2,6 +2,7 @@
 
 mod budgets;
 mod cluster;
+mod fitness;
 mod forwarded;
 mod group;
 mod incidents;
@@ -96,6 +97,10 @@ pub const SCENARIOS: &[Scenario] = &[
     redis::MANAGED,
     redis::UPGRADE,
     redis::DOUBTS,
+    fitness::FULL_DISK,
+    fitness::STALLED_DISK,
+    fitness::STOPS,
+    fitness::FLAPPING,
 ];
 
 impl Scenario {
@@ -232,6 +237,18 @@ pub enum IncidentKind {
         /// Greatest stall.
         stall: Duration,
     },
+    /// A node's disk takes long for every sync, or completes nothing.
+    StalledDisk {
+        /// The node.
+        node: usize,
+        /// The shortest time of a sync; `None`: the disk hangs.
+        sync: Option<Duration>,
+    },
+    /// A node is asked to stop, and is started again in the end.
+    Stop {
+        /// The node.
+        node: usize,
+    },
     /// A node's disk is full.
     FullDisk {
         /// The node.
@@ -290,6 +307,8 @@ impl IncidentKind {
             Self::Clock { .. } => "clock jump",
             Self::Drift { .. } => "clock drift",
             Self::SlowDisk { .. } => "slow disk",
+            Self::StalledDisk { .. } => "stalled disk",
+            Self::Stop { .. } => "graceful stop",
             Self::FullDisk { .. } => "full disk",
             Self::FailedSync { .. } => "failed sync",
             Self::Ambushes { .. } => "ambushes",

@@ -4,6 +4,8 @@ use std::time::{Duration, Instant};
 
 use generation_proto::diagnostics::{Reason, Report, Topic};
 use generation_proto::{Operation, RequestOptions, Status};
+use generation_sim::runner::{Omission, run};
+use generation_sim::scenario::SCENARIOS;
 use generation_sim::{ClientIdentity, DiskWeather, Host, NodeSetup};
 
 use crate::common::*;
@@ -245,4 +247,16 @@ fn a_flapping_node_gets_its_leaderships_back_only_after_it_has_stayed_up() {
         cluster.pass(9);
         assert_eq!(led(&mut cluster, 0), 1);
     });
+}
+
+#[test]
+fn the_scenarios_of_unfit_nodes_hold_and_are_judged() {
+    let scenarios = SCENARIOS
+        .iter()
+        .filter(|scenario| scenario.name.starts_with("fitness-"));
+    for scenario in scenarios {
+        let run = run(scenario, 1, &Omission::default());
+        assert_eq!(run.violations, [], "{}", scenario.name);
+        assert!(run.judged["liveness"] > 100, "{}: {:?}", scenario.name, run.judged);
+    }
 }
