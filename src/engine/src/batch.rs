@@ -202,6 +202,12 @@ impl<'a> Operation<'a> {
         }
     }
 
+    /// How many entries it adds to a shard at most.
+    pub fn max_records(&self) -> u64 {
+        self.atomic()
+            .map_or_else(|| (self.max_cost() > 0).into(), Atomic::max_records)
+    }
+
     /// The command on entries with its database, if it is one.
     pub fn scoped_command(&self) -> Option<(u8, &Command<'a>)> {
         self.command().map(|command| (self.database(), command))

@@ -271,7 +271,9 @@ fn writes_that_span_two_entries_count_once_while_only_the_first_is_applied() {
             ..JOURNAL
         };
         let journal = Journal::open(bench.ambient(), disk.clone(), config).await.unwrap();
-        let starting = Replica::start(bench.ambient(), &journal, disk.clone(), Nobody, replica_config(&[1]));
+        let mut config = replica_config(&[1]);
+        config.machine.shard_config.max_records = Some(4);
+        let starting = Replica::start(bench.ambient(), &journal, disk.clone(), Nobody, config);
         let replica: Alone = starting.await.unwrap();
         leads(&replica).await;
         let mut proposer = Proposer::new(Duration::from_secs(1), Linger::default());
@@ -292,6 +294,17 @@ fn writes_that_span_two_entries_count_once_while_only_the_first_is_applied() {
         assert_eq!(answered, 2);
         let used = replica.machine().with(|machine| machine.shard().used_bytes());
         assert_eq!(used + proposer.pending_bytes(), total);
+
+        // The fourth of four entries needs no eviction.
+        let (token, operation) = (3, put(b"d", b"", 0).into());
+        proposer.propose(&replica, now(), 1_000, &mut vec![Write { token, operation }], &wake);
+        proposer.hold(false);
+        while answered < 4 {
+            Runtime::sleep(Duration::from_millis(1)).await;
+            proposer.drain(&replica, now(), 1_000, &wake, |_, _| answered += 1);
+        }
+        let stats = replica.machine().with(|machine| machine.shard().stats());
+        assert_eq!((stats.records, stats.evictions), (4, 0));
         journal.stop();
     });
 }

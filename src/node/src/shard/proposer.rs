@@ -101,7 +101,7 @@ struct Gathering<K> {
     batch: BatchWriter,
     flight: Flight<K>,
     /// The most that the writes of the present call add to the shard.
-    added_bytes: u64,
+    added: Growth,
     /// For an entry of jobs, which takes no other writes: the shard time at which they ran.
     stamp_ms: Option<u64>,
 }
@@ -111,7 +111,7 @@ impl<K> Gathering<K> {
         Self {
             batch,
             flight,
-            added_bytes: 0,
+            added: (0, 0),
             stamp_ms: None,
         }
     }
@@ -349,18 +349,20 @@ impl<K> Proposer<K> {
         growth.or((pending == (0, 0)).then_some((0, 0)))
     }
 
-    /// Charges the growth of one call to the entries that hold its writes. Bytes charged to a later entry would count twice once the
+    /// Charges the growth of one call to the entries that hold its writes. Growth charged to a later entry would count twice once the
     /// earlier one is applied, and entries that fit would be evicted. Where the split is not known, the later entry gets the most it can add.
     fn apportion(&mut self, (bytes, records): Growth) {
-        let mut left = bytes;
+        let mut left = (bytes, records);
         for entry in self.gathering.iter_mut().rev() {
-            let share = std::mem::take(&mut entry.added_bytes).min(left);
-            entry.flight.bytes += share;
-            left -= share;
+            let most = std::mem::take(&mut entry.added);
+            let share = (most.0.min(left.0), most.1.min(left.1));
+            entry.flight.bytes += share.0;
+            entry.flight.records += share.1;
+            left = (left.0 - share.0, left.1 - share.1);
         }
         if let Some(last) = self.gathering.back_mut() {
-            last.flight.bytes += left;
-            last.flight.records += records;
+            last.flight.bytes += left.0;
+            last.flight.records += left.1;
             self.bytes += bytes;
             self.records += records;
         }
@@ -393,7 +395,7 @@ impl<K> Proposer<K> {
         match (self.push(now, operation), self.gathering.back_mut()) {
             (Ok(ordinal), Some(last)) => {
                 last.flight.tokens.push((token, ordinal));
-                last.added_bytes += operation.max_cost();
+                last.added = sum(last.added, (operation.max_cost(), operation.max_records()));
                 if last.flight.first.is_none() {
                     last.flight.first = describe(operation);
                 }

@@ -141,6 +141,20 @@ impl Atomic<'_> {
         };
         of_list(true).max(of_list(false))
     }
+
+    /// How many entries it adds to a shard at most.
+    pub fn max_records(&self) -> u64 {
+        let txn = match &self.request {
+            Request::Txn(txn) => txn,
+            Request::Effects(effects) => return effects.growth.1.into(),
+            Request::DeletePrefix(_) => return 0,
+        };
+        let of_list = |succeeded| {
+            let steps = txn.program.steps(succeeded);
+            steps.map(|step| step_growth(txn, &step, |_| None).1).sum::<u64>()
+        };
+        of_list(true).max(of_list(false))
+    }
 }
 
 fn step_growth(txn: &Txn<'_>, step: &Step<'_>, cost_of: impl Fn(&[u8]) -> Option<u64>) -> Growth {
