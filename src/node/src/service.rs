@@ -413,7 +413,7 @@ impl<D: Disk> Service<D> {
         for (shard, held) in &released {
             let (mut batch, member) = (held.batch(), self.shards.member_mut(*shard));
             self.budgets
-                .refuse_oversized(*shard, member, &mut batch, &mut self.replies);
+                .refuse_oversized(*shard, member, &mut batch, &mut self.replies, moment.now);
             let mut executor = executor!(self, moment);
             self.jobs.hold(*shard, member, &mut batch, &mut executor);
             executor.execute(*shard, member, &mut batch);

@@ -365,9 +365,10 @@ impl Plan<'_> {
         let terms = |shard: usize| {
             let has_spare = |free: &[u64]| !graph.any(shard, |node| free[node] <= graph.capacities[node] / NEGLIGIBLE);
             let can_borrow = match self.usage(shard) {
-                // Once the nodes fill up, waiting for a little more would only slow the writes.
                 Some(usage) if usage.waiting_bytes > 0 && usage.needed_bytes() > usage.budget_bytes => {
-                    let worthwhile = usage.budget_bytes.saturating_add(usage.budget_bytes / 8 + 1);
+                    // Once the nodes fill up, waiting for a little more would only slow writes that can evict instead.
+                    let fraction = if usage.can_evict { 8 } else { NEGLIGIBLE };
+                    let worthwhile = usage.budget_bytes.saturating_add(usage.budget_bytes / fraction + 1);
                     has_spare(&unused) && self.goals[shard] >= usage.needed_bytes().min(worthwhile)
                 }
                 _ => has_spare(&unclaimed),

@@ -93,6 +93,28 @@ fn an_even_split_with_room_is_left_alone() {
 }
 
 #[test]
+fn under_no_evict_writes_wait_for_the_last_tenth_of_a_node() {
+    for can_evict in [true, false] {
+        let mut ledger = Ledger::default();
+        for shard in 0..4 {
+            let usage = Usage {
+                can_evict,
+                waiting_bytes: 4 * MIB,
+                ..idle(9 * MIB, 9 * MIB)
+            };
+            let report = Report {
+                shard,
+                usage,
+                ..Report::default()
+            };
+            ledger.hear(1, report, 0);
+        }
+        let terms = ledger.round(&one_node(40 * MIB, 4), 0).terms[0].unwrap();
+        assert_eq!(terms.can_borrow, !can_evict);
+    }
+}
+
+#[test]
 fn twice_the_nodes_give_twice_the_budget_and_a_small_node_limits_only_its_own_shards() {
     let mut topology = Topology {
         nodes: (1..=6).map(|node| (node, 8 * MIB)).collect(),

@@ -133,7 +133,7 @@ pub(super) fn record(cluster: &Cluster, seen: &Observed) -> Option<Step> {
         texts.push(format!(
             "node {} has a memory budget of {}",
             node.id,
-            Key::Budget.display(budget, 1)
+            Key::Budget.display(budget / u64::from(config.shards.max(1)), config.shards)
         ));
     }
     step(cluster, &next, texts.join("; "))

@@ -5,7 +5,7 @@
 pub(crate) mod message;
 
 use std::cell::{Cell, RefCell};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use generation_engine::budget::Ledger;
@@ -16,6 +16,10 @@ pub(crate) const KIND: u8 = 100;
 /// Messages that wait for the service. More are dropped; their senders repeat them.
 const MAX_MAIL: usize = 4_096;
 
+/// For how long the cluster counts as rebalancing after the last sign of it. It covers the gap between two moves, and the time until the
+/// budget that the last one has freed is lent.
+const REBALANCING: Duration = Duration::from_secs(3);
+
 /// The ledger of a core that coordinates.
 #[derive(Debug)]
 pub(crate) struct OpenLedger {
@@ -23,6 +27,7 @@ pub(crate) struct OpenLedger {
     since: Instant,
     /// Something has changed since the last round.
     pub(crate) has_news: bool,
+    rebalancing_until: Instant,
 }
 
 impl OpenLedger {
@@ -31,7 +36,18 @@ impl OpenLedger {
             ledger: Ledger::default(),
             since,
             has_news: true,
+            rebalancing_until: since,
         }
+    }
+
+    /// Records that replicas are being moved, or are about to be.
+    pub(crate) fn note_rebalancing(&mut self, now: Instant) {
+        self.has_news |= !self.is_rebalancing(now);
+        self.rebalancing_until = now + REBALANCING;
+    }
+
+    pub(crate) fn is_rebalancing(&self, now: Instant) -> bool {
+        now < self.rebalancing_until
     }
 
     /// The ledger's clock.

@@ -58,6 +58,8 @@ pub(super) struct Budgets {
     busy: BTreeSet<u16>,
     /// The coordinator that is reported to, and when it was last heard.
     ballot: Option<(Ballot, Instant)>,
+    /// Until when the coordinator's last word that replicas are being moved counts.
+    rebalancing_until: Option<Instant>,
     coordinator: Coordinator,
     /// The last nonce drawn.
     nonce: u64,
@@ -78,6 +80,7 @@ impl Budgets {
             accounts: BTreeMap::new(),
             busy: BTreeSet::new(),
             ballot: None,
+            rebalancing_until: None,
             nonce: config.peers.incarnation.rotate_left(40) ^ u64::from(core) << 32,
             looks: None,
             has_more: false,
@@ -103,13 +106,29 @@ impl Budgets {
             return;
         }
         let account = self.accounts.entry(shard).or_default();
-        if !account.must_wait(member, room, demand, now) && demand.largest_bytes <= room.budget_bytes {
-            return;
+        if account.must_wait(member, room, demand, now) || demand.largest_bytes > room.budget_bytes {
+            let waiting: u64 = self.accounts.values().map(|account| account.waiting.len_bytes()).sum();
+            let account = self.accounts.entry(shard).or_default();
+            if account.hold(shard, member, batch, replies, (now, waiting < WAITING_BYTES)) {
+                self.busy.insert(shard);
+            }
         }
-        let waiting: u64 = self.accounts.values().map(|account| account.waiting.len_bytes()).sum();
-        let account = self.accounts.entry(shard).or_default();
-        if account.hold(shard, member, batch, replies, (now, waiting < WAITING_BYTES)) {
-            self.busy.insert(shard);
+        self.put_off_excess(shard, member, batch, replies, now);
+    }
+
+    /// Under `no-evict`, answers `Busy` to the writes that do not fit, if more budget is on its way: a loan is late, or replicas are being
+    /// moved. Executing them would refuse them for good.
+    fn put_off_excess<D: Disk>(
+        &self,
+        shard: u16,
+        member: &mut Member<D>,
+        batch: &mut Batch<'_>,
+        replies: &mut Replies,
+        now: Instant,
+    ) {
+        let is_rebalancing = self.rebalancing_until.is_some_and(|until| now < until);
+        if is_rebalancing || self.accounts.get(&shard).is_some_and(Account::is_loan_promised) {
+            account::put_off_excess(shard, member, batch, replies);
         }
     }
 
@@ -225,17 +244,19 @@ impl Budgets {
         released
     }
 
-    /// Refuses the entries of a released batch that are larger than the shard's budget.
+    /// Refuses the entries of a released batch that are larger than the shard's budget, or whose room has yet to come.
     pub(super) fn refuse_oversized<D: Disk>(
         &self,
         shard: u16,
         member: &mut Member<D>,
         batch: &mut Batch<'_>,
         replies: &mut Replies,
+        now: Instant,
     ) {
         if let Some(account) = self.accounts.get(&shard) {
             account.refuse_oversized(shard, member, batch, replies, false);
         }
+        self.put_off_excess(shard, member, batch, replies, now);
     }
 
     fn heed<D: Disk>(&mut self, cx: &mut Context<'_, D>, ballot: Ballot, notice: &Notice, now_ms: u64) {
@@ -259,10 +280,11 @@ impl Budgets {
         }
         if notice.node_bytes > 0 {
             self.shared.announced_bytes.set(Some(notice.node_bytes));
+            self.rebalancing_until = notice.is_rebalancing.then(|| now + SILENCE);
         }
         for (shard, terms) in &notice.terms {
             if let Some(account) = self.accounts.get_mut(shard) {
-                account.terms = Some(*terms);
+                account.set_terms(*terms);
             }
         }
         for order in &notice.orders {

@@ -189,6 +189,23 @@ fn a_node_that_joins_a_full_cluster_and_leaves_it_again_evicts_nothing() {
     assert!(after * 100 >= before * 95, "{before}, then {after}");
 }
 
+/// The old nodes are full until their replicas have moved, which takes several rounds.
+#[test]
+fn under_no_evict_an_import_just_after_a_join_waits_for_the_new_node() {
+    let cluster = Cluster::start(&["--nodes", "3", "--durability", "memory", "--shards", "8"]);
+    text(&cluster, "cluster config set policy no-evict");
+    text(&cluster, "cluster config set moves_total 1");
+    set_budget(&cluster, 3, 4);
+    text(&cluster, &import(&cluster, "a", 950, 4_000));
+    let more = import(&cluster, "b", 200, 4_000);
+    text(&cluster, "dev add-node --data data");
+    text(&cluster, &more);
+    assert_eq!((held(&cluster, "a"), held(&cluster, "b")), (950, 200));
+
+    text(&cluster, "cluster rebalance --wait 2m");
+    assert!(refusal(&cluster, &import(&cluster, "c", 1_000, 4_000)).contains("no-evict"));
+}
+
 #[test]
 fn under_no_evict_one_tag_fills_the_node_and_a_backup_of_it_can_be_restored() {
     let cluster = Cluster::start(&["--durability", "sync", "--shards", "8"]);

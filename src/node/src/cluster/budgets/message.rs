@@ -6,7 +6,8 @@
 //! head     u8 1 (notice) | 2 (reports), u64 the coordinator's node, its tenure
 //! notice   head, u64 the receiver's budget (0: not known),
 //!          u16 count of { u16 shard, u8 1 if it can borrow, u64 limit },
-//!          u16 count of { u16 shard, tenure, u64 number, u64 budget, u8 1 if it may evict }
+//!          u16 count of { u16 shard, tenure, u64 number, u64 budget, u8 1 if it may evict },
+//!          u8 1 if replicas are being moved (optional)
 //! reports  head, u16 count of { u16 shard, tenure, u64 last order, u8 count of { u64 member },
 //!          u64 budget, ceiling, used, pinned, waiting, largest, inflow, least and most age in ms,
 //!          u8 1 can evict + 2 is evicting + 4 is unwritten }
@@ -31,6 +32,8 @@ pub(crate) struct Notice {
     pub(crate) node_bytes: u64,
     pub(crate) terms: Vec<(u16, Terms)>,
     pub(crate) orders: Vec<Order>,
+    /// Replicas are being moved, which may free budget on any node.
+    pub(crate) is_rebalancing: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,6 +71,7 @@ impl Message {
                     out.put_u64_le(order.budget_bytes);
                     out.put_u8(order.may_evict.into());
                 });
+                out.put_u8(notice.is_rebalancing.into());
             }
             Self::Reports(_, reports) => put_list(&mut out, reports, put_report),
         }
@@ -88,6 +92,7 @@ impl Message {
                     node_bytes: word(from)?,
                     terms: list(from, terms)?,
                     orders: list(from, order)?,
+                    is_rebalancing: from.try_get_u8().is_ok_and(|flag| flag != 0),
                 };
                 Some(Self::Notice(ballot, notice))
             }
@@ -225,6 +230,7 @@ mod tests {
             node_bytes: 9,
             terms: vec![(10, terms)],
             orders: vec![order],
+            is_rebalancing: true,
         };
         let usage = Usage {
             budget_bytes: 11,
@@ -250,7 +256,9 @@ mod tests {
         for message in [Message::Notice(ballot, notice), Message::Reports(ballot, vec![report])] {
             let bytes = message.encode();
             assert_eq!(Message::is_notice(&bytes), matches!(message, Message::Notice(..)));
-            assert!((0..bytes.len()).all(|len| Message::decode(&bytes[..len]).is_none()));
+            let required = bytes.len() - usize::from(Message::is_notice(&bytes));
+            assert!((0..required).all(|len| Message::decode(&bytes[..len]).is_none()));
+            assert!(Message::decode(&bytes[..required]).is_some());
             assert_eq!(Message::decode(&[&bytes[..], b"later"].concat()), Some(message));
         }
     }

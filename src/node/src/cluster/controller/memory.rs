@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use generation_engine::budget::{MIN_SHARE, Topology};
+use generation_engine::cluster::planner::Plan;
 use generation_engine::cluster::records::{Cause, RecordKey, Shard, parse_key};
 use generation_engine::cluster::{Cluster, Observed, Step, memory};
 use generation_engine::settings::Key;
@@ -77,6 +78,27 @@ impl<D: Disk> Controller<D> {
         let now_ms = open.now_ms(now);
         open.has_news = true;
         joining.all(|node| open.ledger.admit(&topology, number, *node, now_ms))
+    }
+
+    /// Tells the coordinator if replicas are being moved or are about to be, and nothing holds that up.
+    pub(super) fn note_rebalancing(&self, cluster: &Cluster, seen: &Observed, plan: &Plan, now: Instant) {
+        let is_move = |step: &Step| match parse_key(&step.key) {
+            Ok(RecordKey::Shard(number)) => {
+                let after = Shard::decode(number, &step.value).ok();
+                after.map(|shard| shard.targets).as_ref() != cluster.shard(number).map(|shard| &shard.targets)
+            }
+            _ => false,
+        };
+        let has_moves = !plan.progress.moving.is_empty()
+            || plan.steps.iter().any(is_move)
+            || !Self::unrecorded(cluster, seen).is_empty();
+        let is_stuck = plan.stuck.iter().any(|stuck| !Self::is_passing(cluster, seen, stuck));
+        if let Some(open) = &mut *self.agreement.budgets.open.borrow_mut()
+            && has_moves
+            && !is_stuck
+        {
+            open.note_rebalancing(now);
+        }
     }
 
     /// A line for each live node that gets no replica until its budget is recorded.

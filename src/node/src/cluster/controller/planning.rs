@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use generation_engine::cluster::planner::{Moving, plan};
+use generation_engine::cluster::planner::{Moving, Reason, Stuck, plan};
 use generation_engine::cluster::preflight::Membership;
 use generation_engine::cluster::records::{Node, RecordKey, parse_key};
 use generation_engine::cluster::{Cluster, GroupSeen, NodeSeen, Observed, Step, preflight};
@@ -31,6 +31,10 @@ const PLAN_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long a live node may report the same outdated records before that is shown as a problem.
 const STALLED: Duration = Duration::from_secs(5);
+
+/// How long no node may report that it leads a shard before that is shown as a problem. In a transfer of leadership, the old leader's
+/// report drops the shard before the new one's has it.
+const UNREPORTED_MS: u64 = 3_000;
 
 /// Lag in log entries that no real log reaches: the group restarted at a high index, and the replica has received nothing yet.
 const EMPTY_LAG: u64 = 1 << 32;
@@ -159,7 +163,9 @@ impl<D: Disk> Controller<D> {
         if self.records.get().config().is_none() || !self.planner.begin_round(now) {
             return;
         }
-        let planned = plan(&self.records.get(), &self.observe(now));
+        let seen = self.observe(now);
+        let planned = plan(&self.records.get(), &seen);
+        self.note_rebalancing(&self.records.get(), &seen, &planned, now);
         for step in planned.steps.into_iter().chain(self.upgrade()) {
             if !self.has_budget_for(&step, CoreInstant::now().get()) {
                 continue;
@@ -169,6 +175,17 @@ impl<D: Disk> Controller<D> {
             if self.write_records(vec![step]).await.is_err() {
                 return;
             }
+        }
+    }
+
+    /// Whether something is stuck only until a report arrives: that of a new leader, or a new node's budget.
+    pub(super) fn is_passing(cluster: &Cluster, seen: &Observed, stuck: &Stuck) -> bool {
+        match (&stuck.reason, stuck.about) {
+            (Reason::NoLeader { .. }, RecordKey::Shard(shard)) => {
+                seen.leaderless_ms.get(&shard).is_none_or(|ms| *ms < UNREPORTED_MS)
+            }
+            (Reason::NoCandidate { .. }, _) => !Self::unrecorded(cluster, seen).is_empty(),
+            _ => false,
         }
     }
 
@@ -267,10 +284,18 @@ impl<D: Disk> Controller<D> {
                 let planned = plan(&cluster, &seen);
                 let under_way = planned.progress.moving.iter().map(describe_move);
                 let next = planned.steps.iter().map(|step| step.text.clone());
+                let (passing, stuck): (Vec<_>, Vec<_>) = planned
+                    .stuck
+                    .iter()
+                    .partition(|stuck| Self::is_passing(&cluster, &seen, stuck));
+                let awaited = passing
+                    .iter()
+                    .map(|stuck| format!("{}: waiting for a node's report", stuck.about));
+                let steps = under_way.chain(next).chain(awaited);
                 let progress = Progress {
                     leader: self.own.info.node,
-                    steps: under_way.chain(next).chain(Self::unrecorded(&cluster, &seen)).collect(),
-                    stuck: planned.stuck.iter().map(ToString::to_string).collect(),
+                    steps: steps.chain(Self::unrecorded(&cluster, &seen)).collect(),
+                    stuck: stuck.iter().map(ToString::to_string).collect(),
                 };
                 let mut out = BytesMut::new();
                 progress.encode(&mut out);

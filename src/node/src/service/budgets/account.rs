@@ -38,7 +38,9 @@ struct Reporting {
 pub(super) struct Account {
     pub(super) gauge: Gauge,
     /// `None` until the coordinator has been heard. Followers keep them too, for when they lead.
-    pub(super) terms: Option<Terms>,
+    terms: Option<Terms>,
+    /// A loan has failed to arrive, and no terms have since.
+    is_loan_late: bool,
     pub(super) waiting: Waiting,
     backoff_until: Option<Instant>,
     reporting: Option<Reporting>,
@@ -54,6 +56,15 @@ impl Account {
             .as_ref()
             .is_some_and(|reporting| reporting.confirmed.get().is_none());
         is_confirming || self.waiting.front().is_some()
+    }
+
+    pub(super) fn set_terms(&mut self, terms: Terms) {
+        (self.terms, self.is_loan_late) = (Some(terms), false);
+    }
+
+    /// Whether the shard's nodes have unused budget, by the coordinator's last word.
+    pub(super) fn is_loan_promised(&self) -> bool {
+        self.is_loan_late || self.terms.is_some_and(|terms| terms.can_borrow)
     }
 
     /// Voids the orders of the last coordinator.
@@ -133,9 +144,12 @@ impl Account {
         let now = moment.now;
         if since + WAIT <= now {
             self.backoff_until = Some(now + BACKOFF);
+            // Without a coordinator, every pause would be followed by another wait.
+            let terms = self.terms(member);
+            self.is_loan_late |= terms.can_borrow;
             self.terms = Some(Terms {
                 can_borrow: false,
-                ..self.terms(member)
+                ..terms
             });
         }
         if !moment.stopping
@@ -269,6 +283,39 @@ impl Account {
         let is_oversized = least_bytes > room.budget_bytes && least_bytes <= terms.limit_bytes;
         (can_evict && is_oversized) || (room.is_rising && self.waiting.front().is_some())
     }
+}
+
+/// Under `no-evict`, answers `Busy` to the writes that exceed the shard's budget. Those that add nothing, such as overwrites, stay.
+pub(super) fn put_off_excess<D: Disk>(
+    shard: u16,
+    member: &mut Member<D>,
+    batch: &mut Batch<'_>,
+    replies: &mut Replies,
+) {
+    let Some(room) = member.room() else { return };
+    let mut free_bytes = room.budget_bytes.saturating_sub(room.used_bytes);
+    member.with(|state| {
+        if state.config().policy != Policy::NoEvict || waiting::demand(batch).bytes <= free_bytes {
+            return;
+        }
+        batch.merge_writes();
+        batch.operations.retain(|(origin, operation)| {
+            let (bytes, _) = match (operation.scoped_command(), operation.atomic()) {
+                // The shard counts a write that exceeds its whole budget as adding nothing.
+                _ if operation.max_cost() > room.budget_bytes => (operation.max_cost(), 0),
+                (Some((database, command)), _) => state.in_database(database, |state| state.needs(command)),
+                (_, Some(atomic)) => state.atomic_needs(atomic),
+                (None, None) => (0, 0),
+            };
+            let fits = bytes <= free_bytes;
+            if fits {
+                free_bytes -= bytes;
+            } else {
+                replies.awaiting_memory(shard, *origin);
+            }
+            fits
+        });
+    });
 }
 
 /// Whether a shard's policy evicts, and its pinned bytes.

@@ -167,7 +167,8 @@ impl Office {
         let mut notices: BTreeMap<u64, Notice> = BTreeMap::new();
         if let Some(topology) = &topology {
             for (node, bytes) in &topology.nodes {
-                notices.entry(*node).or_default().node_bytes = *bytes;
+                let notice = notices.entry(*node).or_default();
+                (notice.node_bytes, notice.is_rebalancing) = (*bytes, open.is_rebalancing(now));
             }
             for ((shard, holders), terms) in (0..).zip(&topology.shards).zip(&round.terms) {
                 for node in holders {
