@@ -360,6 +360,17 @@ pub enum ConnectError {
         /// The node's error message.
         reason: String,
     },
+    /// The node was removed from the cluster, and none of the members that it knows answers.
+    #[error(
+        "node {node} at {peer} was removed from the cluster, and no member that it knows responds: put the present \
+         members into `seeds`"
+    )]
+    Removed {
+        /// The address.
+        peer: String,
+        /// The node's id.
+        node: u64,
+    },
     /// The handshake failed for another reason.
     #[error("the handshake with {peer} failed: {reason}")]
     Handshake {
@@ -492,6 +503,7 @@ impl ConnectError {
             Self::ClientCertificate { .. } => "client_certificate",
             Self::WrongCluster { .. } => "wrong_cluster",
             Self::Version { .. } => "version",
+            Self::Removed { .. } => "node_removed",
             Self::Handshake { .. } => "handshake",
             Self::Down { .. } => "node_down",
             Self::InAsync => "in_async",
@@ -517,6 +529,7 @@ impl ConnectError {
         match self {
             Self::NoAnswer { .. }
             | Self::Unreachable { .. }
+            | Self::Removed { .. }
             | Self::Handshake { .. }
             | Self::Resolve { .. }
             | Self::NoAddress { .. }

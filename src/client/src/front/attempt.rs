@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use generation_proto::backup::Backup;
+use generation_proto::cluster::{DRY_RUN, Verb, decode_nodes};
 use generation_proto::trace::TraceContext;
 use generation_proto::{Class, Consistency as Kind, Frame, Operation, Reply, Request, RequestOptions, Status};
 use tokio::time::Instant;
@@ -178,7 +179,7 @@ impl Inner {
         allowed: Duration,
     ) -> Result<Answer, Failure> {
         let opcode = operation.opcode();
-        let is_write = opcode.is_write();
+        let is_write = has_effect(operation);
         let peer = connection.peer.addr.as_str();
         let reply = Reply::decode(&frame).map_err(|error| protocol_error(peer, is_write, &error.to_string()))?;
         // A frame that the node could not read is refused under opcode 0.
@@ -346,8 +347,37 @@ fn not_answered(
     let redirected = matches!(loss, Loss::Replaced { .. });
     tracing::debug!(node = target.node, ?loss, "no answer");
     Failure {
-        error: lost(loss, &connection.peer.addr, operation.opcode().is_write(), allowed),
+        error: lost(loss, &connection.peer.addr, has_effect(operation), allowed),
         redirected,
+    }
+}
+
+/// Whether a request is in doubt if its reply is lost.
+#[inline]
+fn has_effect(operation: &Operation<'_>) -> bool {
+    operation.opcode().is_write() || is_administrative_change(operation)
+}
+
+/// Whether a request changes the cluster or its access policy. All of these can be repeated.
+#[inline]
+pub(super) fn is_administrative_change(operation: &Operation<'_>) -> bool {
+    match *operation {
+        Operation::Cluster { verb, body } => match verb {
+            Verb::Describe | Verb::Records | Verb::Progress => false,
+            Verb::Decommission => !matches!(decode_nodes(body), Some([_, DRY_RUN])),
+            Verb::Found
+            | Verb::Adopt
+            | Verb::Join
+            | Verb::Drain
+            | Verb::Resume
+            | Verb::Replace
+            | Verb::Rebalance
+            | Verb::Configure
+            | Verb::Recover => true,
+        },
+        Operation::Access { verb, .. } => verb == generation_proto::access::Verb::Write,
+        Operation::MoveShard { .. } => true,
+        _ => false,
     }
 }
 

@@ -421,7 +421,8 @@ impl Client {
     }
 
     /// Sends a cluster administration request ([`generation_proto::cluster`]) to the given node, or to any, and returns the body of
-    /// the reply. Every change is idempotent. It requires an administrator's certificate.
+    /// the reply. Every change is idempotent, and is repeated until the timeout. One that may have taken effect fails with
+    /// [`Error::InDoubt`]. It requires an administrator's certificate.
     pub async fn ask_cluster(&self, node: Option<u64>, verb: Verb, body: &[u8]) -> Result<Bytes, Error> {
         let operation = Operation::Cluster { verb, body };
         let answer = self
@@ -740,6 +741,19 @@ impl ClientBuilder {
 
     /// Connects to a seed and fetches the map. Connections to the other nodes are opened when they are needed.
     pub async fn connect(self) -> Result<Client, ConnectError> {
+        self.open(false).await
+    }
+
+    /// Connects to the node at the seed, even if it was removed from its cluster, and returns its id. It is for Generation's own tools,
+    /// and is not part of the stable interface.
+    #[doc(hidden)]
+    pub async fn connect_to_seed(self) -> Result<(Client, u64), ConnectError> {
+        let client = self.open(true).await?;
+        let node = client.inner.seeds.answered();
+        Ok((client, node))
+    }
+
+    async fn open(self, is_direct: bool) -> Result<Client, ConnectError> {
         if self.cluster.is_empty() {
             return Err(ConnectError::Config(
                 "the cluster's name is missing (`cluster`)".to_owned(),
@@ -774,6 +788,7 @@ impl ClientBuilder {
             consistency: self.consistency,
             follower_reads: self.follower_reads,
             zone: self.zone.filter(|zone| !zone.is_empty()),
+            is_direct,
         };
         let inner = Inner::connect(identity, settings).await?;
         tokio::spawn(listen(Arc::downgrade(&inner), Arc::clone(inner.pool.mailbox())));

@@ -9,13 +9,13 @@ use tokio::time::Instant;
 use tracing::Instrument;
 
 use super::answer::{Answer, Failure, explained, is_silence};
-use super::attempt::{To, request_len};
+use super::attempt::{To, is_administrative_change, request_len};
 use super::hedging::Read;
 use super::state::Inner;
 use crate::core::choice::{Turn, falls_back};
 use crate::core::consistency::Consistency;
 use crate::core::error::{Error, NotSent, Rejected};
-use crate::core::retry::{Attempts, MAX_MISMATCHES};
+use crate::core::retry::{Attempts, Doubt, MAX_MISMATCHES};
 use crate::core::routing::Target;
 
 /// Timeout of one attempt at a read that another replica can serve. A healthy node never takes this long.
@@ -57,7 +57,9 @@ impl Inner {
         let allowed = self.allowed(allowed);
         let start = failed.as_ref().map_or_else(Instant::now, |failed| failed.start);
         let deadline = start + allowed;
-        let mut attempts = Attempts::new(allowed, false).tolerating_mismatches(self.mismatches(to));
+        let is_repeatable = is_administrative_change(&operation);
+        let mut attempts = Attempts::new(allowed, is_repeatable).tolerating_mismatches(self.mismatches(to));
+        let mut doubt = Doubt::default();
         let is_read = matches!(
             operation,
             Operation::Get { .. } | Operation::TxnRead(_) | Operation::Keys(_) | Operation::Entries(_)
@@ -115,8 +117,9 @@ impl Inner {
                     }
                 }
                 // There is no target.
-                (None, Err(error)) => return Err(error),
+                (None, Err(error)) => return Err(doubt.outweighs(error)),
             };
+            doubt.note(&failure.error);
             let fell_back = is_any_replicas && Turn::of_attempt(number) == Turn::Replica && falls_back(&failure.error);
             let delay = attempts.after(
                 &failure.error,
@@ -127,7 +130,7 @@ impl Inner {
                 self.random(),
             );
             let Some(delay) = delay else {
-                return Err(explained(failure.error, unreachable));
+                return Err(doubt.outweighs(explained(failure.error, unreachable)));
             };
             tracing::debug!(error = %failure.error, ?delay, "trying again");
             self.counters.note_attempt(delay);

@@ -15,7 +15,7 @@ use generation_proto::Map;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::pool::Key;
-use super::seeds::{STAGGER, fetch_map};
+use super::seeds::STAGGER;
 use super::state::Inner;
 use crate::core::error::{Error, NotSent};
 use crate::core::refresh::Reason;
@@ -86,7 +86,7 @@ impl Inner {
             .map(|(n, (key, node))| async move {
                 sleep(STAGGER * n as u32).await;
                 let connection = self.pool.get(key, node, Instant::now() + wait).await?;
-                fetch_map(&connection, wait).await
+                Ok(self.seeds.map_through(&self.pool, &connection).await?.1)
             })
             .collect();
         let mut last = None;

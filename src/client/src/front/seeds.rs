@@ -2,6 +2,8 @@
 //!
 //! Names are resolved when the client starts, each time no node of the map answers, and every now and then. All addresses of a name
 //! are tried. A resolver that fails does not take away the addresses it gave before.
+//!
+//! A node that was removed from its cluster is only asked who the members are. One that is in no cluster yet counts only if no other answers.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -9,12 +11,14 @@ use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
+use generation_proto::map::NodeState;
 use generation_proto::{Map, Operation, Reply, Request, RequestOptions, Status};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -25,6 +29,9 @@ use crate::core::error::{ConnectError, Error, NotSent};
 
 /// Delay between attempts at successive nodes: a healthy first node is preferred, and a silent one causes little delay.
 pub(super) const STAGGER: Duration = Duration::from_millis(150);
+
+/// Most nodes that are tried from the map of a removed one.
+const MEMBERS_ASKED: usize = 16;
 
 /// Resolves a seed to addresses. The default uses the system's resolver; implement this trait for another kind of service discovery.
 ///
@@ -91,7 +98,14 @@ pub(super) struct Seeds {
     resolver: Resolver,
     /// Time for a resolver's answer, and for an address's.
     wait: Duration,
+    /// The client is for the seed itself, and takes its map even if it was removed.
+    is_direct: bool,
+    /// The node whose map was last taken.
+    answered: AtomicU64,
 }
+
+/// A map, and the node that has sent it.
+type Sent = (u64, Map);
 
 struct Seed {
     name: String,
@@ -100,7 +114,7 @@ struct Seed {
 }
 
 impl Seeds {
-    pub(super) fn new(names: Vec<String>, resolver: Resolver, wait: Duration) -> Self {
+    pub(super) fn new(names: Vec<String>, resolver: Resolver, wait: Duration, is_direct: bool) -> Self {
         let seed = |name| Seed {
             name,
             known: Mutex::default(),
@@ -109,31 +123,52 @@ impl Seeds {
             all: names.into_iter().map(seed).collect(),
             resolver,
             wait,
+            is_direct,
+            answered: AtomicU64::new(0),
         }
+    }
+
+    /// The id of the node that has answered [`Seeds::map`].
+    pub(super) fn answered(&self) -> u64 {
+        self.answered.load(Ordering::Relaxed)
     }
 
     /// The map from whichever seed answers first, and what is wrong with each where none does.
     pub(super) async fn map(&self, pool: &Arc<Pool>) -> Result<Map, ConnectError> {
-        let mut attempts: FuturesUnordered<_> = self
-            .all
-            .iter()
-            .enumerate()
-            .map(|(n, seed)| async move {
-                sleep(STAGGER * n as u32).await;
-                self.map_from(pool, seed).await
+        let attempts = self.all.iter().map(|seed| self.map_from(pool, seed));
+        let (node, map) = first_of_cluster(attempts)
+            .await
+            .map_err(|mut errors| match errors.len() {
+                1 => errors.remove(0),
+                _ => ConnectError::NoSeed(errors),
+            })?;
+        self.answered.store(node, Ordering::Relaxed);
+        Ok(map)
+    }
+
+    /// The map of the connected node or, if that was removed from the cluster, of a member that it names.
+    pub(super) async fn map_through(&self, pool: &Arc<Pool>, connection: &Arc<Connection>) -> Result<Sent, Error> {
+        let (node, map) = (connection.peer.node, fetch_map(connection, self.wait).await?);
+        if self.is_direct || !is_removed(node, &map) {
+            return Ok((node, map));
+        }
+        let removed = || {
+            Error::from(ConnectError::Removed {
+                peer: connection.peer.addr.clone(),
+                node,
             })
-            .collect();
-        let mut errors = Vec::new();
-        while let Some(result) = attempts.next().await {
-            match result {
-                Ok(map) => return Ok(map),
-                Err(error) => errors.push(error),
+        };
+        let others = map.nodes.iter().filter(|other| other.id != node).take(MEMBERS_ASKED);
+        let others: Vec<(u64, SocketAddr)> = others.map(|other| (other.id, other.addr)).collect();
+        let attempts = others.into_iter().map(|(id, addr)| async move {
+            let key = Key { addr, core: 0 };
+            let connection = pool.get(key, Some(id), Instant::now() + self.wait).await?;
+            match fetch_map(&connection, self.wait).await? {
+                map if is_removed(id, &map) => Err(removed()),
+                map => Ok((id, map)),
             }
-        }
-        match errors.len() {
-            1 => Err(errors.remove(0)),
-            _ => Err(ConnectError::NoSeed(errors)),
-        }
+        });
+        first_of_cluster(attempts).await.map_err(|_| removed())
     }
 
     /// Looks where the seeds are now, for when they are needed and the resolver does not answer.
@@ -145,35 +180,24 @@ impl Seeds {
         }
     }
 
-    async fn map_from(&self, pool: &Arc<Pool>, seed: &Seed) -> Result<Map, ConnectError> {
-        let addresses = self.locate(seed).await?;
-        let mut asked: FuturesUnordered<_> = addresses
-            .into_iter()
-            .enumerate()
-            .map(|(n, addr)| async move {
-                sleep(STAGGER * n as u32).await;
-                let key = Key { addr, core: 0 };
-                let map = async {
-                    let connection = pool.get(key, None, Instant::now() + self.wait).await?;
-                    fetch_map(&connection, self.wait).await
-                };
-                map.await.map_err(|error| not_usable(addr, error))
+    async fn map_from(&self, pool: &Arc<Pool>, seed: &Seed) -> Result<Sent, ConnectError> {
+        let attempts = self.locate(seed).await?.into_iter().map(|addr| async move {
+            let key = Key { addr, core: 0 };
+            let map = async {
+                let connection = pool.get(key, None, Instant::now() + self.wait).await?;
+                self.map_through(pool, &connection).await
+            };
+            map.await.map_err(|error| not_usable(addr, error))
+        });
+        first_of_cluster(attempts)
+            .await
+            .map_err(|mut errors| match errors.len() {
+                1 => errors.remove(0),
+                _ => ConnectError::NoAddress {
+                    seed: seed.name.clone(),
+                    errors,
+                },
             })
-            .collect();
-        let mut errors = Vec::new();
-        while let Some(answer) = asked.next().await {
-            match answer {
-                Ok(map) => return Ok(map),
-                Err(error) => errors.push(error),
-            }
-        }
-        match errors.len() {
-            1 => Err(errors.remove(0)),
-            _ => Err(ConnectError::NoAddress {
-                seed: seed.name.clone(),
-                errors,
-            }),
-        }
     }
 
     /// Where the seed is now, or, when that cannot be found out, where it was.
@@ -211,6 +235,34 @@ impl Seed {
     }
 }
 
+/// Starts the attempts a moment apart. Returns the first map of a node in a cluster, or else the first of any node, or else all errors.
+fn first_of_cluster<E>(
+    attempts: impl Iterator<Item = impl Future<Output = Result<Sent, E>>>,
+) -> impl Future<Output = Result<Sent, Vec<E>>> {
+    let staggered = (0..).zip(attempts).map(|(n, attempt)| async move {
+        sleep(STAGGER * n).await;
+        attempt.await
+    });
+    let mut attempts: FuturesUnordered<_> = staggered.collect();
+    async move {
+        let (mut outside, mut errors) = (None, Vec::new());
+        while let Some(result) = attempts.next().await {
+            match result {
+                // It is new, or has lost its disk.
+                Ok(sent) if sent.1.epoch == 0 => outside = outside.or(Some(sent)),
+                Ok(sent) => return Ok(sent),
+                Err(error) => errors.push(error),
+            }
+        }
+        outside.ok_or(errors)
+    }
+}
+
+/// Whether the node that has sent a map was removed from the cluster. No other node lists itself as down.
+fn is_removed(sender: u64, map: &Map) -> bool {
+    map.node(sender).is_some_and(|node| node.state == NodeState::Down)
+}
+
 /// Why there is no map from an address.
 fn not_usable(addr: SocketAddr, error: Error) -> ConnectError {
     match error {
@@ -223,7 +275,7 @@ fn not_usable(addr: SocketAddr, error: Error) -> ConnectError {
 }
 
 /// Fetches a node's copy of the map.
-pub(super) async fn fetch_map(connection: &Arc<Connection>, wait: Duration) -> Result<Map, Error> {
+async fn fetch_map(connection: &Arc<Connection>, wait: Duration) -> Result<Map, Error> {
     let peer = connection.peer.addr.as_str();
     let request = |id, out: &mut _| {
         Request {

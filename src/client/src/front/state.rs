@@ -41,6 +41,8 @@ pub(crate) struct Settings {
     pub(crate) consistency: Consistency,
     pub(crate) follower_reads: bool,
     pub(crate) zone: Option<String>,
+    /// See [`ClientBuilder::connect_to_seed`](crate::ClientBuilder::connect_to_seed).
+    pub(crate) is_direct: bool,
 }
 
 /// The state shared by all clones of a client.
@@ -117,6 +119,7 @@ impl Inner {
             settings.seeds.clone(),
             settings.resolver.clone(),
             settings.connect_timeout,
+            settings.is_direct,
         );
         let map = match seeds.map(&pool).await {
             Ok(map) => map,

@@ -126,6 +126,25 @@ async fn bodies_that_cannot_be_read_are_errors_and_never_panics() {
 }
 
 #[tokio::test]
+async fn an_administrative_change_stays_in_doubt_after_a_lost_reply() {
+    use generation_proto::cluster::{DRY_RUN, Verb};
+    let (_authority, node, client) = start().await;
+    let dry_run = [1, DRY_RUN].map(u64::to_le_bytes).concat();
+    for (body, is_change) in [(&dry_run[..8], true), (&dry_run[..], false)] {
+        let is_first = std::sync::atomic::AtomicBool::new(true);
+        node.script(move |seen| match seen.opcode {
+            Opcode::Cluster if is_first.swap(false, std::sync::atomic::Ordering::Relaxed) => Act::Close,
+            Opcode::Cluster => Act::Refuse(Status::InvalidArgument, ReplyOptions::default()),
+            _ => Act::Serve,
+        });
+        let before = node.count(Opcode::Cluster);
+        let error = client.ask_cluster(None, Verb::Decommission, body).await.unwrap_err();
+        assert_eq!(matches!(error, Error::InDoubt(_)), is_change, "{error}");
+        assert_eq!(node.count(Opcode::Cluster), before + 2);
+    }
+}
+
+#[tokio::test]
 async fn a_request_that_is_never_answered_ends_at_its_deadline() {
     let (_authority, node, client) = start().await;
     node.script(|_| Act::Never);

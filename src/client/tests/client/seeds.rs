@@ -63,6 +63,23 @@ async fn every_address_of_a_name_is_tried_without_waiting_for_the_silent_ones() 
 }
 
 #[tokio::test]
+async fn a_seed_outside_the_cluster_is_passed_over() {
+    let authority = Authority::new();
+    let [new, removed, member] = [1, 2, 3].map(|id| FakeNode::start(&authority, id, 1));
+    new.set_map(map_of(0, &[(1, new.addr, 1)], 1, 1));
+    let mut outdated = map_of(2, &[(2, removed.addr, 1), (3, member.addr, 1)], 2, 1);
+    outdated.nodes[0].state = generation_proto::map::NodeState::Down;
+    removed.set_map(outdated);
+    member.set_map(map_of(3, &[(3, member.addr, 1)], 3, 2));
+    for seeds in [&[&removed][..], &[&new, &member]] {
+        let client = authority.builder(seeds).connect().await.unwrap();
+        assert_eq!(client.known_map().epoch, 3);
+    }
+    let client = authority.builder(&[&new]).connect().await.unwrap();
+    assert_eq!(client.known_map().epoch, 0);
+}
+
+#[tokio::test]
 async fn a_name_of_the_system_is_resolved() {
     let authority = Authority::new();
     let node = FakeNode::start(&authority, 1, 1);

@@ -374,7 +374,17 @@ impl Peers {
         self.shared.exchange.borrow_mut().note_strangers(is_enabled);
     }
 
-    /// Takes the next such node that has dialled this core.
+    /// Sets the nodes that have been removed from the cluster for good. They are told so when they dial.
+    pub(crate) fn set_gone(&self, nodes: BTreeSet<u64>) {
+        self.shared.exchange.borrow_mut().set_gone(nodes);
+    }
+
+    /// Whether the peers say that this node was removed from the cluster. Only core 0 knows.
+    pub(crate) fn is_expelled(&self) -> bool {
+        self.shared.exchange.borrow().is_expelled()
+    }
+
+    /// Takes the next unlisted node that is reported, among those that have dialled this core.
     pub(crate) fn take_stranger(&self) -> Option<PeerNode> {
         self.shared.exchange.borrow_mut().take_stranger()
     }

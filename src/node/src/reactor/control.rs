@@ -207,6 +207,7 @@ impl<E: Env> Control<E> {
             views.replace(View::of(cluster));
             self.set_neighbours(service);
             self.peers.set_nodes(&views.get().others(self.config.node));
+            self.peers.set_gone(views.get().gone());
             self.show_view(service);
         }
     }

@@ -274,6 +274,7 @@ async fn known<E: Env>(
         peers.set_near(neighbours(config, &view, std::iter::empty()));
     }
     peers.set_nodes(&view.others(config.node));
+    peers.set_gone(view.gone());
     Ok((cluster, view))
 }
 

@@ -277,6 +277,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
                     .add_operation(shard, origin, batch::Operation::CloseSession { session });
             }
             Operation::Ping { payload } => self.replies.ok(origin, payload),
+            Operation::Map if self.router.core() != 0 && self.map.may_be_removed() => self.send_to_core(admitted, 0),
             Operation::Map => self.map(origin),
             Operation::Leaders => self.leaders(admitted),
             Operation::Stats => self.stats(admitted),

@@ -229,6 +229,13 @@ impl View {
         others.collect()
     }
 
+    /// The nodes that have been removed for good.
+    pub fn gone(&self) -> BTreeSet<u64> {
+        let nodes = self.cluster.iter().flat_map(|cluster| cluster.nodes());
+        let gone = nodes.filter(|node| node.state == NodeState::Gone);
+        gone.map(|node| node.id).collect()
+    }
+
     /// The nodes that `node` monitors directly, in addition to its current replica peers: the targets of its shards and the controller
     /// members. `None` means all nodes, which applies to controller members and to clusters of up to `mesh` nodes.
     pub fn neighbours(&self, node: u64, mesh: usize) -> Option<BTreeSet<u64>> {

@@ -1,6 +1,7 @@
 //! A cluster whose nodes come and go: founded by one, joined by others.
 
 mod access;
+mod administration;
 mod disks;
 mod recovery;
 mod regressions;

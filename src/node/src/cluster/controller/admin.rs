@@ -4,6 +4,7 @@
 //! - A delayed duplicate of a request does not undo a later change. A node repeats a request whose reply was lost, so each copy names the
 //!   newest version of the records that the node knew, and changes no newer record. The leader then replies with its version, and the
 //!   node tries again with that.
+//! - A change that may have been written, wholly or in part, fails only as `InDoubt`.
 
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use openraft_rt::{AsyncRuntime as _, Instant as _, Mutex as _};
 use super::writing::WriteError;
 use super::{Controller, kind};
 use crate::env::disk::Disk;
-use crate::peers::PeerId;
+use crate::peers::{PeerError, PeerId};
 use crate::raft::runtime::{CoreInstant, Runtime};
 use crate::types::view::CONTROLLER;
 
@@ -60,6 +61,11 @@ impl Question {
             Self::WritePolicy => 129,
             Self::Name => 130,
         }
+    }
+
+    /// Whether the controller's leader may write records for it.
+    const fn is_change(self) -> bool {
+        !matches!(self, Self::Cluster(Verb::Progress) | Self::ReadPolicy)
     }
 
     fn from_code(code: u8) -> Option<Self> {
@@ -124,12 +130,23 @@ impl<D: Disk> Controller<D> {
                  node to one with `generation cluster join`",
             ));
         }
+        let mut is_in_doubt = false;
+        let answer = self.ask_until_answered(question, &body, &mut is_in_doubt).await;
+        answer.map_err(|failure| doubted(failure, is_in_doubt && question.is_change()))
+    }
+
+    /// Repeats a request until a leader answers it. Sets `is_in_doubt` if one may have executed it without an answer.
+    async fn ask_until_answered(&self, question: Question, body: &[u8], is_in_doubt: &mut bool) -> Answer {
         let until = CoreInstant::now() + REQUEST_TIMEOUT;
         let own = self.own.info.node;
         let mut known = self.records.version();
         loop {
+            if self.peers.is_expelled() {
+                // On this status, every client turns to another node.
+                return Err((Status::ShuttingDown, format!("node {own} was removed from the cluster")));
+            }
             if self.leads() {
-                match self.decide(question, &body, u64::MAX).await {
+                match self.decide(question, body, u64::MAX).await {
                     Err((Status::Moved, _)) => {}
                     answer => return answer,
                 }
@@ -142,12 +159,17 @@ impl<D: Disk> Controller<D> {
                 let mut payload = BytesMut::with_capacity(ASK_HEAD + body.len());
                 payload.put_u8(question.code());
                 payload.put_u64_le(known);
-                payload.extend_from_slice(&body);
+                payload.extend_from_slice(body);
                 let to = PeerId { node, core: 0 };
                 let call = self
                     .peers
                     .call(to, CONTROLLER, kind::ASK, payload.freeze(), until.get());
-                if let Some(answer) = call.await.ok().as_ref().and_then(read_answer) {
+                let reply = call.await;
+                *is_in_doubt |= matches!(
+                    reply,
+                    Err(PeerError::Timeout { maybe_received: true } | PeerError::Lost { maybe_received: true })
+                );
+                if let Some(answer) = reply.ok().as_ref().and_then(read_answer) {
                     match answer {
                         Err((Status::Moved, _)) => {}
                         Err((Status::ConditionFailed, newest)) => known = newest.parse().unwrap_or(known),
@@ -334,6 +356,13 @@ impl<D: Disk> Controller<D> {
     /// Executes a request as the leader. `Moved`: this node no longer leads. `ConditionFailed`: a record that it would change is newer
     /// than `known`, and the message is the newest version.
     async fn decide(&self, question: Question, body: &[u8], known: u64) -> Answer {
+        let mut is_partial = false;
+        let answer = self.decide_until_written(question, body, known, &mut is_partial).await;
+        answer.map_err(|failure| doubted(failure, is_partial))
+    }
+
+    /// Sets `is_partial` if an attempt has written only some of its records.
+    async fn decide_until_written(&self, question: Question, body: &[u8], known: u64, is_partial: &mut bool) -> Answer {
         for _ in 0..ATTEMPTS {
             // Whether a node may leave depends on other nodes' records, which compare-and-swap does not cover. Joins run concurrently.
             let guard = match question {
@@ -363,12 +392,21 @@ impl<D: Disk> Controller<D> {
                     return Ok(answer);
                 }
                 // A record was changed concurrently: decide again.
-                Ok(_) => {}
+                Ok(done) => *is_partial |= done > 0,
                 Err(WriteError::NotLeader) => break,
                 Err(error) => return Err(write_failure(error)),
             }
         }
         Err((Status::Moved, String::new()))
+    }
+}
+
+/// A failure, as `InDoubt` if an earlier attempt may have changed records.
+fn doubted((status, message): (Status, String), is_in_doubt: bool) -> (Status, String) {
+    match status {
+        _ if !is_in_doubt => (status, message),
+        Status::Moved | Status::ConditionFailed => (Status::InDoubt, "the change was interrupted".to_owned()),
+        _ => (Status::InDoubt, message),
     }
 }
 

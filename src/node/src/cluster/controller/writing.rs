@@ -62,8 +62,10 @@ impl<D: Disk> Controller<D> {
                     Some(Reply::Outcome(Applied::Applied { .. })) => done += 1,
                     _ => break,
                 },
-                Ok(Ok(Outcome::NotProposed(_))) => return Err(WriteError::NotLeader),
-                Ok(Ok(Outcome::InDoubt) | Err(_)) | Err(_) => return Err(WriteError::InDoubt),
+                Ok(Ok(Outcome::NotProposed(_))) if done == 0 => return Err(WriteError::NotLeader),
+                Ok(Ok(Outcome::NotProposed(_) | Outcome::InDoubt) | Err(_)) | Err(_) => {
+                    return Err(WriteError::InDoubt);
+                }
             }
         }
         self.load_applied_records();

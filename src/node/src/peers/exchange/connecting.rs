@@ -333,6 +333,7 @@ impl Exchange {
             _ => None,
         };
         let id = self.nodes[node].id;
+        self.note_expulsion(id, reason);
         match code {
             Some(close_code::WRONG_NODE) => {
                 tracing::warn!(node = id, %reason, "a peer reports an identity mismatch with this node");

@@ -4,15 +4,18 @@
 //! only sign of that. While [asked to](Exchange::note_strangers), it reads a stranger's hello before it refuses the connection. A hello
 //! that names this node's data directory proves that its sender has the cluster's records, and the sender is reported.
 //!
-//! Nothing is sent to a stranger, so a certificate alone does not reveal the directory.
+//! A node that the records mark as removed is told so by the reason of its refusal. Its peers drop it before it can fetch that record, so
+//! this is how it [learns](Exchange::is_expelled).
+//!
+//! Nothing else is sent to a stranger, so a certificate alone does not reveal the directory.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use generation_proto::close_code;
 use generation_proto::peer::{Class, HEADER_LEN, PeerDecoder, PeerHello, control};
-use generation_quic::{ConnectionKey, Driver, Event};
+use generation_quic::{CloseReason, ConnectionKey, Driver, Event};
 
 use super::Exchange;
 use crate::peers::Routed;
@@ -52,6 +55,10 @@ pub(super) struct Strangers {
     early: BTreeMap<u64, Early>,
     /// When each peer first refused this node.
     refused_at: BTreeMap<u64, Instant>,
+    /// The nodes that have been removed from the cluster for good.
+    gone: BTreeSet<u64>,
+    /// When each peer last refused this node as one of those.
+    expelled_at: BTreeMap<u64, Instant>,
 }
 
 impl Strangers {
@@ -69,7 +76,43 @@ pub(super) fn refusal(node: u64) -> String {
     )
 }
 
+/// The reason with which a removed node is refused. That node compares it, so the wording is part of the protocol.
+fn expulsion(node: u64) -> String {
+    format!("node {node} was removed from the cluster: stop it, or give it a new id and an empty data directory")
+}
+
 impl Exchange {
+    /// Sets the nodes that have been removed from the cluster for good.
+    pub(in crate::peers) fn set_gone(&mut self, nodes: BTreeSet<u64>) {
+        self.strangers.gone = nodes;
+    }
+
+    /// Whether more peers refuse this node as removed than accept it. One alone may belong to another cluster of the same name.
+    pub(in crate::peers) fn is_expelled(&self) -> bool {
+        let expelled_at = &self.strangers.expelled_at;
+        if expelled_at.is_empty() {
+            return false;
+        }
+        let peers = || self.nodes.iter().filter(|node| node.is_near() && !node.is_removed());
+        let refusing = peers().filter(|node| expelled_at.contains_key(&node.id));
+        let accepting = peers().filter(|node| node.is_alive() && !expelled_at.contains_key(&node.id));
+        refusing.count() > accepting.count()
+    }
+
+    /// Notes if `peer` has closed a connection because this node was removed.
+    pub(super) fn note_expulsion(&mut self, peer: u64, closed: &CloseReason) {
+        let CloseReason::Application { code, reason } = closed else {
+            return;
+        };
+        if *code == u64::from(close_code::UNAUTHORIZED) && *reason == expulsion(self.local.id.node) {
+            let was_known = self.is_expelled();
+            self.strangers.expelled_at.insert(peer, self.now);
+            if !was_known && self.is_expelled() {
+                tracing::warn!("{}", expulsion(self.local.id.node));
+            }
+        }
+    }
+
     /// Sets whether the hellos of strangers are read.
     pub(in crate::peers) fn note_strangers(&mut self, is_enabled: bool) {
         self.strangers.is_enabled = is_enabled;
@@ -83,7 +126,9 @@ impl Exchange {
     /// Refuses `node`, which is not listed.
     pub(super) fn refuse_unlisted(&mut self, driver: &mut Driver, key: ConnectionKey, node: u64) -> Routed {
         let (remote, at) = (driver.remote(key), self.now);
-        if !self.await_hello(driver, key, node) {
+        if self.strangers.gone.contains(&node) {
+            driver.close(at, key, close_code::UNAUTHORIZED, &expulsion(node));
+        } else if !self.await_hello(driver, key, node) {
             driver.close(at, key, close_code::UNAUTHORIZED, &refusal(node));
         }
         let early = &mut self.strangers.early;
@@ -102,6 +147,9 @@ impl Exchange {
 
     /// Forgets the refusals of nodes that have joined, and logs those of nodes that have not.
     pub(super) fn review_strangers(&mut self, now: Instant) {
+        let is_alive = |peer| self.nodes.get(peer).is_some_and(super::nodes::Node::is_alive);
+        let expelled_at = &mut self.strangers.expelled_at;
+        expelled_at.retain(|peer, at| now < *at + JOINING || !is_alive(*peer));
         self.strangers.early.retain(|node, first| {
             let is_stranger = self.nodes.index_of(*node).is_none();
             if is_stranger && first.at + JOINING <= now && !std::mem::replace(&mut first.is_logged, true) {
