@@ -1,7 +1,10 @@
 //! `generation lock`: runs a command while holding a lock.
 //!
-//! The command must not outlive the lock. It is stopped when the lock is lost, and the kernel kills it if this process dies. Unless standard
-//! input is a terminal, it gets a process group of its own, so that stopping it reaches its children too.
+//! The command must not outlive the lock. Without a renewal it gets SIGTERM early enough for SIGKILL to precede the lock's expiry, and the
+//! kernel kills it if this process dies. Both signals also go to its descendants. Unless standard input is a terminal, it gets a process
+//! group of its own.
+
+mod descendants;
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal as _};
@@ -25,7 +28,8 @@ use super::{Exit, Failure, Globals, State};
     generation lock locks/migrate -- ./migrate.sh\n  \
     generation lock locks/cron --no-wait -- ./nightly.sh   # exit code 4 if it runs elsewhere\n\n\
     The command finds the fencing token in $GENERATION_LOCK_TOKEN, and its exit code is passed on.\n\
-    If the lock is lost, the command gets SIGTERM and then SIGKILL, and the exit code is 6.")]
+    If the lock is lost, the command gets SIGTERM and then SIGKILL, and the exit code is 6. Both come before the lock \
+    can expire.")]
 pub struct Args {
     /// The key that holds the lock.
     name: OsString,
@@ -41,9 +45,9 @@ pub struct Args {
     /// What others see as the holder; the host name and process id by default.
     #[arg(long, value_name = "TEXT")]
     owner: Option<String>,
-    /// Time between SIGTERM and SIGKILL when the lock is lost.
-    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = positive_duration)]
-    kill_after: Duration,
+    /// Time between SIGTERM and SIGKILL when the lock is lost, at most a third of --ttl [default: a tenth of --ttl, at most 1s].
+    #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
+    kill_after: Option<Duration>,
     /// Become the command, and die with this parent process.
     #[arg(long, hide = true, value_name = "PID")]
     child_of: Option<i32>,
@@ -52,6 +56,14 @@ pub struct Args {
     /// The command and its arguments.
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<OsString>,
+}
+
+impl Args {
+    /// The time between SIGTERM and SIGKILL. It is taken from the time that a renewal has, so it is limited.
+    fn grace(&self) -> Duration {
+        let default = Duration::from_secs(1).min(self.ttl / 10);
+        self.kill_after.map_or(default, |asked| asked.min(self.ttl / 3))
+    }
 }
 
 /// Runs `generation lock`. Unlike other commands, it ends with another program's exit code.
@@ -129,31 +141,41 @@ async fn supervise(args: &Args, guard: &LockGuard, globals: &Globals) -> io::Res
     let mut exited = unix::signal(SignalKind::child())?;
     let mut signals = forwarded_signals()?;
     let mut job = Job::start(args, guard.token(), globals)?;
-    let (mut lost, mut kill_at) = (None, None);
+    let (mut lost, mut kill_at, grace) = (None, None, args.grace());
+    let mut valid_until = Instant::now();
     loop {
         if let Some(status) = job.child.try_wait()? {
-            if lost.is_some() && job.has_group {
-                job.signal(Signal::KILL);
+            if lost.is_some() {
+                job.stop_remains();
             }
             return Ok(lost.map_or(Ok(status), Err));
         }
-        tokio::select! {
-            _ = exited.recv() => {}
+        valid_until = guard.valid_until().map_or(valid_until, Instant::from_std);
+        let term_at = valid_until.checked_sub(grace).unwrap_or(valid_until);
+        let reason = tokio::select! {
+            _ = exited.recv() => continue,
             Some(signal) = signals.next() => {
                 // A terminal sends these two to the whole group itself.
                 if job.has_group || ![Signal::INT, Signal::QUIT].contains(&signal) {
                     job.signal(signal);
                 }
+                continue;
             }
-            reason = guard.lost(), if lost.is_none() => {
-                job.signal(Signal::TERM);
-                (lost, kill_at) = (Some(reason), Instant::now().checked_add(args.kill_after));
-            }
-            () = sleep_until(kill_at.unwrap_or_else(Instant::now)), if kill_at.is_some() => {
-                job.signal(Signal::KILL);
+            () = sleep_until(kill_at.unwrap_or(valid_until)), if kill_at.is_some() => {
+                job.stop(Signal::KILL);
                 kill_at = None;
+                continue;
             }
-        }
+            reason = guard.lost(), if lost.is_none() => reason,
+            () = sleep_until(term_at), if lost.is_none() => {
+                if guard.valid_until().is_some_and(|until| until > valid_until.into_std()) {
+                    continue;
+                }
+                LockLost::NotRenewed { cause: None }
+            }
+        };
+        (lost, kill_at) = (Some(reason), Some(valid_until.min(Instant::now() + grace)));
+        job.stop(Signal::TERM);
     }
 }
 
@@ -201,6 +223,23 @@ impl Job {
             child: command.spawn()?,
             has_group,
         })
+    }
+
+    /// Signals the command and all its descendants.
+    fn stop(&self, signal: Signal) {
+        descendants::adopt_orphans();
+        self.signal(signal);
+        // The command and its group have it already, and a second SIGTERM can mean "skip the clean-up".
+        let pid = Pid::from_child(&self.child);
+        descendants::signal(signal, |process| process.pid != pid && process.group != Some(pid));
+    }
+
+    /// Kills what the command has left behind.
+    fn stop_remains(&self) {
+        if self.has_group {
+            self.signal(Signal::KILL);
+        }
+        descendants::signal(Signal::KILL, |_| true);
     }
 
     fn signal(&self, signal: Signal) {

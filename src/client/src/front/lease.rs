@@ -102,6 +102,12 @@ impl LockGuard {
         matches!(*self.validity.borrow(), Ok(until) if Instant::now() < until)
     }
 
+    /// Until when the lock cannot expire, unless it is lost already. Each renewal moves that later. Work that takes time to stop has to
+    /// begin stopping before [`LockGuard::lost`] returns.
+    pub fn valid_until(&self) -> Option<std::time::Instant> {
+        self.validity.borrow().as_ref().ok().map(|until| until.into_std())
+    }
+
     /// Waits until the lock is lost. Race the protected work against it, for instance with `tokio::select!`.
     pub async fn lost(&self) -> LockLost {
         let mut validity = self.validity.clone();
