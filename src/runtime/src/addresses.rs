@@ -2,6 +2,8 @@
 //!
 //! Names are resolved by the system's resolver on threads of their own. A core only reads the last result, and a failed look-up keeps it.
 
+mod interfaces;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs as _, UdpSocket};
@@ -11,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use generation_host::config::{Address, Config};
+use generation_host::config::Config;
 use generation_host::directory::{DataDirectory, DirectoryError};
 use generation_node::host::AddressBook;
 
@@ -29,6 +31,9 @@ const MAX_LOOKUPS: usize = 16;
 
 /// Most look-ups that wait. One more is dropped, and repeated at the next failed dial.
 const MAX_QUEUED: usize = 4_096;
+
+/// Most peers that are looked up to find this node's own address. Each look-up may take seconds.
+const PEERS_TRIED: usize = 3;
 
 /// Most addresses that are kept of one name.
 const MAX_ADDRESSES: usize = 8;
@@ -59,27 +64,77 @@ fn is_local(addr: SocketAddr) -> bool {
     UdpSocket::bind((addr.ip(), 0)).is_ok()
 }
 
-/// The address that a node advertises for its own `name`: the one it listens on, or else one of this machine, loopback last.
-fn look_up_own(name: &str, listen: SocketAddr) -> io::Result<SocketAddr> {
-    let rank = |addr: &SocketAddr| (addr.ip() != listen.ip(), addr.ip().is_loopback(), !is_local(*addr));
-    let best = look_up(name, listen)?.into_iter().min_by_key(rank);
-    best.ok_or_else(|| io::Error::other("it has no address"))
+/// A node's own name, and what decides which address it advertises for it.
+#[derive(Debug)]
+struct OwnName {
+    name: String,
+    listen: SocketAddr,
+    /// Some other nodes, as `HOST:PORT`.
+    peers: Vec<String>,
+}
+
+impl OwnName {
+    /// `None` if `node` advertises an IP address.
+    fn of(config: &Config, node: u64) -> Option<Self> {
+        let listed = config.cluster.nodes.iter().filter(|member| member.id != node);
+        let listed = listed.map(|member| member.addr.to_string());
+        let seeds = config.gossip.seeds.iter().map(ToString::to_string);
+        Some(Self {
+            name: config.advertised(node).name()?,
+            listen: config.listen,
+            peers: listed.chain(seeds).take(PEERS_TRIED).collect(),
+        })
+    }
+
+    /// The address to advertise: the one that the node listens on, or else one of this machine.
+    ///
+    /// Debian's installer maps a host's own name to 127.0.1.1, so a loopback address says only that the name is this machine's.
+    fn look_up(&self) -> io::Result<SocketAddr> {
+        let rank = |addr: &SocketAddr| (addr.ip() != self.listen.ip(), addr.ip().is_loopback(), !is_local(*addr));
+        let best = look_up(&self.name, self.listen)?.into_iter().min_by_key(rank);
+        let best = best.ok_or_else(|| io::Error::other("it has no address"))?;
+        if self.is_useless(best) {
+            return Ok(self.outward(best.port()).unwrap_or(best));
+        }
+        Ok(best)
+    }
+
+    /// Whether `addr` is a loopback address although the node is meant to be reached from other machines.
+    fn is_useless(&self, addr: SocketAddr) -> bool {
+        let host = self.name.rsplit_once(':').map_or("", |(host, _)| host);
+        let is_localhost = host.trim_end_matches('.').rsplit('.').next() == Some("localhost");
+        addr.ip().is_loopback() && !self.listen.ip().is_loopback() && !is_localhost
+    }
+
+    /// The address at which other machines most likely reach this one: that of `listen`, the one from which it reaches its peers, or that
+    /// of its main interface.
+    fn outward(&self, port: u16) -> Option<SocketAddr> {
+        let listened = Some(self.listen.ip().to_canonical()).filter(|ip| !ip.is_unspecified());
+        let towards_peers = || {
+            let peers = self.peers.iter();
+            let mut peers = peers.flat_map(|peer| look_up(peer, self.listen).unwrap_or_default());
+            peers.find_map(interfaces::source_towards)
+        };
+        let ip = listened
+            .or_else(towards_peers)
+            .or_else(|| interfaces::main_address(self.listen.is_ipv6()))?;
+        Some(SocketAddr::new(ip, port))
+    }
 }
 
 /// A warning, if the name that `node` advertises does not resolve to an address that other machines can use.
 pub fn warning(config: &Config, node: u64) -> Option<String> {
-    let name = config.advertised(node).name()?;
-    match look_up_own(&name, config.listen) {
+    let own = OwnName::of(config, node)?;
+    let name = &own.name;
+    match own.look_up() {
         Err(error) => Some(format!(
             "cannot resolve the advertised name {name}: {error}; without an earlier address, the node waits for it"
         )),
-        Ok(addr) if addr.ip().is_loopback() && !config.listen.ip().is_loopback() && !name.starts_with("localhost:") => {
-            Some(format!(
-                "the advertised name {name} resolves to {} on this machine, which no other machine can reach; correct \
-                 /etc/hosts, or advertise an IP address",
-                addr.ip()
-            ))
-        }
+        Ok(addr) if own.is_useless(addr) => Some(format!(
+            "the advertised name {name} resolves to the loopback address {}, and this machine has no other; other \
+             machines cannot reach the node until it has one",
+            addr.ip()
+        )),
         Ok(_) => None,
     }
 }
@@ -87,14 +142,14 @@ pub fn warning(config: &Config, node: u64) -> Option<String> {
 /// The IP address that `node` advertises. While its name does not resolve, that is the address of the last start if the machine still has
 /// it; otherwise this waits, because a new pod's name appears a moment after the pod.
 pub(crate) fn own(config: &Config, node: u64, directory: &DataDirectory) -> Result<SocketAddr, DirectoryError> {
-    let name = match config.advertised(node) {
-        Address::Ip(addr) => return Ok(addr),
-        name @ Address::Name { .. } => name,
+    let name = config.advertised(node);
+    let Some(own) = OwnName::of(config, node) else {
+        return Ok(name.socket_addr().unwrap_or(config.listen));
     };
     let last = directory.last_address();
     let mut attempts = 0_u64;
     loop {
-        match look_up_own(&name.to_string(), config.listen) {
+        match own.look_up() {
             Ok(addr) => {
                 if last != Some(addr) {
                     directory.keep_address(addr)?;
@@ -128,7 +183,7 @@ struct Entry {
 /// Finds other nodes by their DNS names and by what they announce in gossip.
 #[derive(Debug)]
 pub(crate) struct Addresses {
-    own_name: Option<String>,
+    own_name: Option<OwnName>,
     listen: SocketAddr,
     gossip: Option<Weak<UdpGossip>>,
     entries: Mutex<BTreeMap<u64, Entry>>,
@@ -146,7 +201,7 @@ impl Addresses {
     ) -> io::Result<Arc<Self>> {
         let (queue, queued) = mpsc::sync_channel(MAX_QUEUED);
         let addresses = Arc::new(Self {
-            own_name: config.advertised(node).name(),
+            own_name: OwnName::of(config, node),
             listen: config.listen,
             gossip: gossip.map(Arc::downgrade),
             entries: Mutex::default(),
@@ -180,16 +235,17 @@ impl Addresses {
     }
 
     /// Restarts the node if it advertises an address that the machine does not have, and its name has moved to one that it has. That
-    /// follows a renumbering, or a start while DNS still had the previous pod's address.
+    /// follows a renumbering, a start while DNS still had the previous pod's address, or one before the network was up.
     fn check_own(&self, advertised: SocketAddr, restart: &Restart) {
-        let Some(name) = self.own_name.as_ref().filter(|_| !is_local(advertised)) else {
+        let is_outdated = |own: &&OwnName| !is_local(advertised) || own.is_useless(advertised);
+        let Some(own) = self.own_name.as_ref().filter(is_outdated) else {
             return;
         };
-        if let Ok(addr) = look_up_own(name, self.listen)
+        if let Ok(addr) = own.look_up()
             && is_local(addr)
             && !addr.ip().is_loopback()
         {
-            tracing::warn!(name, old = %advertised, new = %addr, "this node's address has changed; restarting");
+            tracing::warn!(name = own.name, old = %advertised, new = %addr, "this node's address has changed; restarting");
             restart.for_new_address();
         }
     }
@@ -239,7 +295,7 @@ impl Addresses {
 
 impl AddressBook for Addresses {
     fn own_name(&self) -> Option<&str> {
-        self.own_name.as_deref()
+        self.own_name.as_ref().map(|own| own.name.as_str())
     }
 
     fn set_names(&self, names: BTreeMap<u64, String>) {
