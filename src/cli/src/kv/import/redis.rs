@@ -5,6 +5,7 @@
 
 mod reader;
 mod server;
+mod tls;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -43,6 +44,9 @@ pub(super) struct Options {
     /// Redis: the certificate authority of a rediss:// server [default: the system's].
     #[arg(long, value_name = "FILE")]
     redis_ca: Option<PathBuf>,
+    /// Redis: accept certificates for this name, instead of the address of each node (repeatable).
+    #[arg(long, value_name = "NAME")]
+    redis_server_name: Vec<String>,
     /// Redis: a client certificate for a rediss:// server.
     #[arg(long, value_name = "FILE", requires = "redis_key")]
     redis_cert: Option<PathBuf>,
@@ -52,8 +56,12 @@ pub(super) struct Options {
 }
 
 impl Options {
+    fn needs_tls(&self) -> bool {
+        self.redis_ca.is_some() || self.redis_cert.is_some() || !self.redis_server_name.is_empty()
+    }
+
     pub(super) fn refuse_for_file(&self) -> Result<(), Failure> {
-        if self.into_database.is_some() || self.redis_ca.is_some() || self.redis_cert.is_some() {
+        if self.into_database.is_some() || self.needs_tls() {
             return Err(Failure::usage(
                 "--into-database and the --redis options need a redis:// URL, not a file",
             ));

@@ -183,7 +183,7 @@ fn strings_of_every_database_are_copied_with_their_expiry() {
 #[test]
 fn a_cluster_is_copied_from_any_of_its_nodes_over_tls_too() {
     let directory = tempfile::tempdir().unwrap();
-    let issued = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    let issued = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let [certificate, key] = ["cert.pem", "key.pem"].map(|name| directory.path().join(name).display().to_string());
     fs::write(&certificate, issued.cert.pem()).unwrap();
     fs::write(&key, issued.signing_key.serialize_pem()).unwrap();
@@ -213,7 +213,20 @@ fn a_cluster_is_copied_from_any_of_its_nodes_over_tls_too() {
     let identity = ["--redis-cert", &certificate, "--redis-key", &key];
     assert!(import(&node, &url, &identity, 5).stderr.contains("--redis-ca"));
     let trusting = [&identity[..], &["--redis-ca", &certificate]].concat();
-    assert_eq!(counts(&import(&node, &url, &trusting, 0)), wanted);
+    // The cluster announces IP addresses, and its certificate has only a name.
+    assert!(import(&node, &url, &trusting, 5).stderr.contains("--redis-server-name"));
+    let other = [&trusting[..], &["--redis-server-name", "other.example"]].concat();
+    let by_name = url.replace("127.0.0.1", "localhost");
+    import(&node, &by_name, &other, 5);
+    let both = [&other[..], &["--redis-server-name", "localhost"]].concat();
+    assert_eq!(counts(&import(&node, &url, &both, 0)), wanted);
+    assert_eq!(counts(&import(&node, &by_name, &trusting, 0)), wanted);
+    let wrong_password = by_name.replace(ENCODED, "s3cr3t");
+    assert!(
+        import(&node, &wrong_password, &trusting, 1)
+            .stderr
+            .contains("REDISCLI_AUTH")
+    );
 
     // One node alone must not pass for the whole.
     first.ask::<()>("ACL SETUSER limited on >s3cr3t ~* +@all -cluster");

@@ -3,15 +3,15 @@
 //! No message made here holds the URL or its password. A server is named by host and port.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::time::Duration;
 
 use redis::{
-    ClientTlsConfig, ConnectionAddr, ConnectionInfo, ErrorKind, FromRedisValue, IntoConnectionInfo as _, Pipeline,
-    ProtocolVersion, RedisError, RedisResult, TlsCertificates, Value,
+    ConnectionAddr, ConnectionInfo, ConnectionLike, ErrorKind, FromRedisValue, IntoConnectionInfo as _, Pipeline,
+    ProtocolVersion, RedisError, RedisResult, Value,
 };
 
 use super::Options;
+use super::tls::Tls;
 use crate::{Exit, Failure};
 
 /// The variable from which `redis-cli` takes its password.
@@ -32,7 +32,7 @@ pub(super) struct Server {
     pub(super) address: Address,
     /// The database in the URL.
     pub(super) database: Option<u32>,
-    tls: Option<TlsCertificates>,
+    tls: Option<Tls>,
     timeout: Duration,
 }
 
@@ -54,13 +54,13 @@ impl Server {
         }
         let info = parsed.into_connection_info().map_err(|_| invalid())?;
         let (address, tls) = match info.addr() {
-            ConnectionAddr::Tcp(..) if options.redis_ca.is_some() || options.redis_cert.is_some() => {
+            ConnectionAddr::Tcp(..) if options.needs_tls() => {
                 return Err(Failure::usage(
                     "certificates need a rediss:// URL: redis:// does not use TLS",
                 ));
             }
             ConnectionAddr::Tcp(host, port) => ((host.clone(), *port), None),
-            ConnectionAddr::TcpTls { host, port, .. } => ((host.clone(), *port), Some(certificates(options)?)),
+            ConnectionAddr::TcpTls { host, port, .. } => ((host.clone(), *port), Some(Tls::new(host, options)?)),
             _ => return Err(invalid()),
         };
         let mut settings = info
@@ -85,33 +85,25 @@ impl Server {
 
     /// Connects to a node, with a database selected.
     pub(super) fn connect(&self, address: &Address, database: u32) -> Result<Link<'_>, Failure> {
-        let (host, port) = address.clone();
-        let settings = self.info.redis_settings().clone().set_db(database.into());
-        let info = self.info.clone().set_redis_settings(settings);
-        let client = match &self.tls {
-            None => redis::Client::open(info.set_addr(ConnectionAddr::Tcp(host, port))),
-            Some(tls) => {
-                let addr = ConnectionAddr::TcpTls {
-                    host,
-                    port,
-                    insecure: false,
-                    tls_params: None,
-                };
-                redis::Client::build_with_tls(info.set_addr(addr), tls.clone())
-            }
-        };
-        let connected = client.and_then(|client| {
-            let connection = client.get_connection_with_timeout(self.timeout)?;
-            connection.set_read_timeout(Some(self.timeout))?;
-            connection.set_write_timeout(Some(self.timeout))?;
-            Ok(connection)
-        });
-        let connection = connected.map_err(|error| self.failure(address, "connecting", &error))?;
+        let connected = self.open(address, database);
         Ok(Link {
             server: self,
             address: address.clone(),
-            connection,
+            connection: connected.map_err(|error| self.failure(address, "connecting", &error))?,
         })
+    }
+
+    fn open(&self, (host, port): &Address, database: u32) -> RedisResult<Box<dyn ConnectionLike>> {
+        let settings = self.info.redis_settings().clone().set_db(database.into());
+        if let Some(tls) = &self.tls {
+            return Ok(Box::new(tls.connect((host, *port), &settings, self.timeout)?));
+        }
+        let info = self.info.clone().set_redis_settings(settings);
+        let client = redis::Client::open(info.set_addr(ConnectionAddr::Tcp(host.clone(), *port)))?;
+        let connection = client.get_connection_with_timeout(self.timeout)?;
+        connection.set_read_timeout(Some(self.timeout))?;
+        connection.set_write_timeout(Some(self.timeout))?;
+        Ok(Box::new(connection))
     }
 
     fn failure(&self, address: &Address, what: &str, error: &RedisError) -> Failure {
@@ -143,6 +135,10 @@ impl Server {
                 Exit::Unavailable,
                 "; name the server's certificate authority with --redis-ca",
             ),
+            _ if text.contains("not valid for name") => (
+                Exit::Unavailable,
+                "; pass a name that the certificate has with --redis-server-name",
+            ),
             _ if error.is_timeout() => (Exit::Unavailable, "; no answer within --timeout"),
             _ => (Exit::Unavailable, ""),
         };
@@ -156,29 +152,11 @@ pub(super) fn refusal(exit: Exit, (host, port): &Address, problem: &str) -> Fail
     Failure::new(exit, format!("Redis at {}:{port}: {problem}", host.escape_debug())).with_code("redis")
 }
 
-fn certificates(options: &Options) -> Result<TlsCertificates, Failure> {
-    // The crate `redis` uses the process's provider. It is an error only if there is one already.
-    let _ = rustls::crypto::ring::default_provider().install_default();
-    let read =
-        |path: &Path| std::fs::read(path).map_err(|error| Failure::usage(format!("{}: {error}", path.display())));
-    let client_tls = match options.redis_cert.as_deref().zip(options.redis_key.as_deref()) {
-        Some((certificate, key)) => Some(ClientTlsConfig {
-            client_cert: read(certificate)?,
-            client_key: read(key)?,
-        }),
-        None => None,
-    };
-    Ok(TlsCertificates {
-        client_tls,
-        root_cert: options.redis_ca.as_deref().map(read).transpose()?,
-    })
-}
-
 /// A connection to one node.
 pub(super) struct Link<'s> {
     server: &'s Server,
     address: Address,
-    connection: redis::Connection,
+    connection: Box<dyn ConnectionLike>,
 }
 
 impl Link<'_> {
@@ -196,7 +174,7 @@ impl Link<'_> {
         if commands.is_empty() {
             return Ok(Vec::new());
         }
-        let results = commands.ignore_errors().query(&mut self.connection);
+        let results = commands.ignore_errors().query(&mut *self.connection);
         results.map_err(|error| self.failure(what, &error))
     }
 
@@ -255,7 +233,7 @@ impl Link<'_> {
     }
 
     fn try_ask<T: FromRedisValue>(&mut self, words: &[&str]) -> RedisResult<T> {
-        redis::cmd(words[0]).arg(&words[1..]).query(&mut self.connection)
+        redis::cmd(words[0]).arg(&words[1..]).query(&mut *self.connection)
     }
 
     /// Reads the first slot, the last slot and the primary. A node that does not know the host means the one it was reached at.

@@ -1,0 +1,185 @@
+//! TLS connections to a Redis server.
+//!
+//! The crate `redis` verifies a certificate only against the host that it dials. A cluster announces IP addresses, and its certificates
+//! often have only names, so the connection is made here. The crate still encodes the commands and parses the replies.
+
+use std::io::{self, Write as _};
+use std::net::{TcpStream, ToSocketAddrs as _};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use redis::{ConnectionLike, Parser, RedisConnectionInfo, RedisResult, Value};
+use rustls::{CertificateError, ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+
+use super::Options;
+use crate::Failure;
+
+type Stream = StreamOwned<ClientConnection, TcpStream>;
+
+/// Whom to trust, and who this client is.
+pub(super) struct Tls {
+    config: Arc<ClientConfig>,
+    /// The host in the URL.
+    host: String,
+    /// `--redis-server-name`.
+    names: Vec<ServerName<'static>>,
+}
+
+impl Tls {
+    /// Reads the files. `host` is that of the URL.
+    pub(super) fn new(host: &str, options: &Options) -> Result<Self, Failure> {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(match &options.redis_ca {
+            Some(path) => read_all(path, "certificate")?,
+            None => rustls_native_certs::load_native_certs().certs,
+        });
+        let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+            .with_safe_default_protocol_versions()
+            .expect("invariant: ring supports the default versions")
+            .with_root_certificates(roots);
+        let config = match options.redis_cert.as_deref().zip(options.redis_key.as_deref()) {
+            Some((certificate, key)) => {
+                let chain: Vec<CertificateDer<'_>> = read_all(certificate, "certificate")?;
+                let mut keys: Vec<PrivateKeyDer<'_>> = read_all(key, "private key")?;
+                let config = builder.with_client_auth_cert(chain, keys.swap_remove(0));
+                config.map_err(|error| Failure::usage(format!("{}: {error}", key.display())))?
+            }
+            None => builder.with_no_client_auth(),
+        };
+        let names = options.redis_server_name.iter().map(|name| {
+            let invalid = |_| Failure::usage(format!("--redis-server-name: {name:?} is not a host name"));
+            ServerName::try_from(name.clone()).map_err(invalid)
+        });
+        Ok(Self {
+            config: Arc::new(config),
+            host: host.to_owned(),
+            names: names.collect::<Result<_, _>>()?,
+        })
+    }
+
+    /// Connects to a node, authenticates, and selects the database.
+    pub(super) fn connect(
+        &self,
+        address: (&str, u16),
+        settings: &RedisConnectionInfo,
+        timeout: Duration,
+    ) -> RedisResult<Connection> {
+        let mut connection = Connection {
+            stream: self.verified(address, timeout)?,
+            parser: Parser::new(),
+            database: settings.db(),
+        };
+        if let Some(password) = settings.password() {
+            let mut command = redis::cmd("AUTH");
+            command.arg(settings.username()).arg(password).exec(&mut connection)?;
+        }
+        if settings.db() != 0 {
+            redis::cmd("SELECT").arg(settings.db()).exec(&mut connection)?;
+        }
+        Ok(connection)
+    }
+
+    /// A stream to a node whose certificate has one of the given names. Without any, those are the node's host and that of the URL.
+    fn verified(&self, (host, port): (&str, u16), timeout: Duration) -> io::Result<Stream> {
+        let mut names = self.names.clone();
+        if names.is_empty() {
+            let hosts = [host, &self.host].map(|host| ServerName::try_from(host.to_owned()));
+            names.extend(hosts.into_iter().flatten());
+            names.dedup();
+        }
+        let mut last = io::Error::other("its address is not a host name");
+        for name in names {
+            let connection = ClientConnection::new(Arc::clone(&self.config), name).map_err(io::Error::other)?;
+            let mut stream = StreamOwned::new(connection, dial((host, port), timeout)?);
+            match handshake(&mut stream) {
+                Err(error) if is_other_name(&error) => last = error,
+                result => return result.map(|()| stream),
+            }
+        }
+        Err(last)
+    }
+}
+
+/// A TLS connection to one node. After an error it must not be used again.
+pub(super) struct Connection {
+    stream: Stream,
+    parser: Parser,
+    database: i64,
+}
+
+impl Connection {
+    fn send(&mut self, commands: &[u8]) -> io::Result<()> {
+        self.stream.write_all(commands)?;
+        self.stream.flush()
+    }
+}
+
+impl ConnectionLike for Connection {
+    fn req_packed_command(&mut self, command: &[u8]) -> RedisResult<Value> {
+        self.send(command)?;
+        self.parser.parse_value(&mut self.stream)
+    }
+
+    fn req_packed_commands(&mut self, commands: &[u8], offset: usize, count: usize) -> RedisResult<Vec<Value>> {
+        self.send(commands)?;
+        let replies = (0..offset + count).map(|_| self.parser.parse_value(&mut self.stream));
+        Ok(replies.collect::<RedisResult<Vec<_>>>()?.split_off(offset))
+    }
+
+    fn get_db(&self) -> i64 {
+        self.database
+    }
+
+    fn check_connection(&mut self) -> bool {
+        redis::cmd("PING").exec(self).is_ok()
+    }
+
+    fn is_open(&self) -> bool {
+        self.stream.sock.peer_addr().is_ok()
+    }
+}
+
+/// The items of a PEM file. There is at least one.
+fn read_all<T: PemObject>(path: &Path, what: &str) -> Result<Vec<T>, Failure> {
+    let bytes = std::fs::read(path).map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?;
+    let items = T::pem_slice_iter(&bytes).collect::<Result<Vec<_>, _>>();
+    let items = items.ok().filter(|items| !items.is_empty());
+    items.ok_or_else(|| Failure::usage(format!("{}: it contains no {what} in PEM form", path.display())))
+}
+
+fn dial(address: (&str, u16), timeout: Duration) -> io::Result<TcpStream> {
+    let mut last = io::Error::other("its name has no address");
+    for address in address.to_socket_addrs()? {
+        match TcpStream::connect_timeout(&address, timeout) {
+            Ok(socket) => {
+                socket.set_nodelay(true)?;
+                socket.set_read_timeout(Some(timeout))?;
+                socket.set_write_timeout(Some(timeout))?;
+                return Ok(socket);
+            }
+            Err(error) => last = error,
+        }
+    }
+    Err(last)
+}
+
+fn handshake(stream: &mut Stream) -> io::Result<()> {
+    while stream.conn.is_handshaking() {
+        stream.conn.complete_io(&mut stream.sock)?;
+    }
+    Ok(())
+}
+
+/// Whether a handshake has failed only because the certificate is for other names.
+fn is_other_name(error: &io::Error) -> bool {
+    use CertificateError::{NotValidForName, NotValidForNameContext};
+    matches!(
+        error.get_ref().and_then(|cause| cause.downcast_ref()),
+        Some(rustls::Error::InvalidCertificate(
+            NotValidForName | NotValidForNameContext { .. }
+        ))
+    )
+}
