@@ -8,7 +8,7 @@ mod renew;
 use std::fmt::Write as _;
 use std::fs::{self, Permissions};
 use std::io::Write as _;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -295,6 +295,23 @@ pub(crate) fn write_file(path: &Path, bytes: &[u8], mode: u32, replace: bool) ->
         file.persist(path).map_err(|error| failure(error.error))?;
     } else {
         file.persist_noclobber(path).map_err(|error| failure(error.error))?;
+    }
+    Ok(())
+}
+
+/// Replaces a file atomically. It keeps its owner and mode, so that a running node can still read it; a new one gets `mode`.
+pub(crate) fn replace_file(path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
+    let path = &fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+    let old = fs::metadata(path).ok();
+    write_file(
+        path,
+        text.as_bytes(),
+        old.as_ref().map_or(mode, |old| old.mode() & 0o777),
+        true,
+    )?;
+    if let Some(old) = old {
+        // Only root may give a file away, and only for root can the owner have changed.
+        let _ = std::os::unix::fs::chown(path, Some(old.uid()), Some(old.gid()));
     }
     Ok(())
 }

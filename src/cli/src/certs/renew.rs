@@ -4,14 +4,13 @@
 
 use std::fmt::Write as _;
 use std::fs;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use generation_host::tls::issue::{Authority, Holder, certificate_blocks, is_signed_by};
+use generation_host::tls::issue::{Authority, Holder, certificate_blocks, cluster_of, is_signed_by};
 use serde_json::json;
 
-use super::{DAY, load_authority, write_file};
+use super::{DAY, load_authority, read, replace_file};
 use crate::serve::print;
 use crate::{Exit, Failure, Globals};
 
@@ -54,6 +53,9 @@ pub(super) struct RotateCa {
     /// Stop trusting the old CA. Refused while a certificate in the directory still needs it.
     #[arg(long)]
     finish: bool,
+    /// Begin without the old CA's key. Its certificate in ca.pem is enough.
+    #[arg(long, conflicts_with = "finish")]
+    lost_key: bool,
     /// Validity period of the new CA in days.
     #[arg(long, default_value_t = 3650, value_parser = clap::value_parser!(u32).range(1..=36500))]
     days: u32,
@@ -86,12 +88,12 @@ impl Renew {
             if is_due {
                 let certificate = if self.new_key {
                     let issued = authority.issue(holder.identity.role.clone(), &holder.hosts, lifetime, now)?;
-                    replace(&path.with_extension("key"), &issued.key_pem, 0o600)?;
+                    replace_file(&path.with_extension("key"), &issued.key_pem, 0o600)?;
                     issued.certificate_pem
                 } else {
                     authority.renew(&holder, lifetime, now)?
                 };
-                replace(&path, &certificate, 0o644)?;
+                replace_file(&path, &certificate, 0o644)?;
                 expires = authority.expires().min(now + lifetime);
             }
             let (identity, expires) = (
@@ -119,7 +121,10 @@ impl Renew {
 
 impl RotateCa {
     pub(super) fn run(&self, globals: &Globals) -> Result<Exit, Failure> {
-        let directory = find_authority(&self.directory)?;
+        let directory = match find_authority(&self.directory) {
+            Err(_) if self.lost_key => self.replace_lost()?,
+            found => found?,
+        };
         // From the top, so that no copy is left out if a subdirectory was named.
         let top = match directory.parent() {
             Some(parent) if directory.ends_with("ca") => parent.to_owned(),
@@ -159,15 +164,15 @@ impl RotateCa {
                 let new = Authority::new(authority.cluster(), DAY * self.days, SystemTime::now())?;
                 trusted = format!("{}{}", new.certificate_pem(), authority.certificate_pem());
                 // In this order, the key always matches one of the certificates.
-                replace(&own, &trusted, 0o644)?;
-                replace(&directory.join("ca.key"), new.key_pem(), 0o600)?;
+                replace_file(&own, &trusted, 0o644)?;
+                replace_file(&directory.join("ca.key"), new.key_pem(), 0o600)?;
             }
             let next = format!("Copy ca.pem to every node and client, then run `generation certs renew {shown}`.");
             (trusted, next)
         };
         let (mut text, mut names) = (String::new(), Vec::new());
         for path in copies.iter().chain([&own]) {
-            replace(path, &trusted, 0o644)?;
+            replace_file(path, &trusted, 0o644)?;
             let _ = writeln!(text, "updated  {}", path.display());
             names.push(path.display().to_string());
         }
@@ -176,6 +181,20 @@ impl RotateCa {
         } else {
             format!("{text}{next}\n")
         })
+    }
+
+    /// Puts a new CA in front of those whose key is lost, and returns its directory.
+    fn replace_lost(&self) -> Result<PathBuf, Failure> {
+        let below = self.directory.join("ca");
+        let directory = if below.is_dir() { below } else { self.directory.clone() };
+        let own = directory.join("ca.pem");
+        let old = read(&own)
+            .map_err(|_| Failure::usage(format!("cannot read {}; copy a node's ca.pem there", own.display())))?;
+        let cluster = cluster_of(&old).map_err(|error| Failure::usage(format!("{}: {error}", own.display())))?;
+        let new = Authority::new(&cluster, DAY * self.days, SystemTime::now())?;
+        replace_file(&own, &format!("{}{old}", new.certificate_pem()), 0o644)?;
+        replace_file(&directory.join("ca.key"), new.key_pem(), 0o600)?;
+        Ok(directory)
     }
 }
 
@@ -193,7 +212,8 @@ fn find_authority(path: &Path) -> Result<PathBuf, Failure> {
     let mut candidates = near.flat_map(|directory| [directory.to_owned(), directory.join("ca")]);
     candidates.find(|directory| directory.join("ca.key").is_file()).ok_or_else(|| {
         Failure::usage(format!(
-            "{}: there is no ca.key here; name the directory that `generation setup` or `generation certs ca` wrote",
+            "{}: there is no ca.key here; name the directory that `generation setup` or `generation certs ca` wrote. If the key is \
+             lost, run `generation certs rotate-ca --lost-key`",
             path.display()
         ))
     })
@@ -243,21 +263,4 @@ fn pem_files(path: &Path) -> Result<Vec<PathBuf>, Failure> {
     files.retain(|file| file.is_file() && file.extension().is_some_and(|extension| extension == "pem"));
     files.sort();
     Ok(files)
-}
-
-/// Replaces a file atomically. It keeps its owner and mode, so that a running node can still read it; a new one gets `mode`.
-fn replace(path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
-    let path = &fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-    let old = fs::metadata(path).ok();
-    write_file(
-        path,
-        text.as_bytes(),
-        old.as_ref().map_or(mode, |old| old.mode() & 0o777),
-        true,
-    )?;
-    if let Some(old) = old {
-        // Only root may give a file away, and only for root can the owner have changed.
-        let _ = std::os::unix::fs::chown(path, Some(old.uid()), Some(old.gid()));
-    }
-    Ok(())
 }

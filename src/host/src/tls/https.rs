@@ -2,7 +2,7 @@
 //! certificate that browsers trust.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -22,6 +22,9 @@ pub struct Https {
     /// The listener's own certificate and key files, and what they held.
     files: Option<(PathBuf, PathBuf)>,
     own: RwLock<Option<Arc<CertifiedKey>>>,
+    /// The names of the trusted authorities. rustls borrows them for as long as the listener lives, so each distinct list is leaked. There
+    /// is another only when an operator trusts an authority of another name.
+    authorities: Mutex<&'static [DistinguishedName]>,
 }
 
 impl Https {
@@ -37,6 +40,7 @@ impl Https {
             section,
             files: certificate.map(Path::to_owned).zip(key.map(Path::to_owned)),
             own: RwLock::default(),
+            authorities: Mutex::new(&[]),
         };
         https.reload()?;
         Ok(Arc::new(https))
@@ -83,8 +87,18 @@ impl ClientCertVerifier for Https {
         false
     }
 
+    /// Without these, a browser or a client with a key store offers any certificate that it has, and the handshake fails.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.node.root_hint_subjects()
+        let names = self.node.authority_names();
+        let mut known = self.authorities.lock().unwrap_or_else(PoisonError::into_inner);
+        if !known
+            .iter()
+            .map(AsRef::<[u8]>::as_ref)
+            .eq(names.iter().map(AsRef::<[u8]>::as_ref))
+        {
+            *known = names.leak();
+        }
+        *known
     }
 
     fn verify_client_cert(
@@ -116,5 +130,100 @@ impl ClientCertVerifier for Https {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.node.supported_verify_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::PermissionsExt as _;
+    use std::time::{Duration, SystemTime};
+
+    use rustls::client::ResolvesClientCert;
+    use rustls::{ClientConfig, ClientConnection, Connection, RootCertStore, ServerConnection};
+    use rustls_pki_types::PrivateKeyDer;
+    use rustls_pki_types::pem::PemObject as _;
+    use x509_parser::parse_x509_certificate;
+
+    use super::*;
+    use crate::config::TlsFiles;
+    use crate::tls::identity::Role;
+    use crate::tls::issue::Authority;
+
+    const DAY: Duration = Duration::from_hours(24);
+
+    /// A client with one certificate, which it offers as key stores do: if the server names its issuer, or none.
+    #[derive(Debug)]
+    struct KeyStore(Arc<CertifiedKey>);
+
+    impl ResolvesClientCert for KeyStore {
+        fn resolve(&self, issuers: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+            let (_, own) = parse_x509_certificate(&self.0.cert[0]).unwrap();
+            (issuers.is_empty() || issuers.contains(&own.issuer().as_raw())).then(|| Arc::clone(&self.0))
+        }
+
+        fn has_certs(&self) -> bool {
+            true
+        }
+    }
+
+    /// Completes a handshake with a client of `issuer`, and returns whether that has presented its certificate.
+    fn presents(server: &Arc<ServerConfig>, trusted: &Authority, issuer: &Authority) -> bool {
+        let issued = issuer
+            .issue(Role::Client("a".into()), &[], DAY, SystemTime::now())
+            .unwrap();
+        let der = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
+        let key = PrivateKeyDer::from_pem_slice(issued.key_pem.as_bytes()).unwrap();
+        let own = CertifiedKey::from_der(vec![der(&issued.certificate_pem)], key, &provider()).unwrap();
+        let mut roots = RootCertStore::empty();
+        roots.add(der(trusted.certificate_pem())).unwrap();
+        let config = ClientConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_root_certificates(roots)
+            .with_client_cert_resolver(Arc::new(KeyStore(Arc::new(own))));
+        let client = ClientConnection::new(Arc::new(config), "db1".try_into().unwrap()).unwrap();
+        let mut ends: [Connection; 2] = [client.into(), ServerConnection::new(Arc::clone(server)).unwrap().into()];
+        for _ in 0..4 {
+            let mut bytes = Vec::new();
+            while ends[0].wants_write() {
+                ends[0].write_tls(&mut bytes).unwrap();
+            }
+            let mut unread = &bytes[..];
+            while !unread.is_empty() {
+                ends[1].read_tls(&mut unread).unwrap();
+                ends[1].process_new_packets().unwrap();
+            }
+            ends.swap(0, 1);
+        }
+        assert!(!ends[1].is_handshaking());
+        ends[1].peer_certificates().is_some()
+    }
+
+    #[test]
+    fn a_client_is_asked_only_for_certificates_of_the_authorities_in_use() {
+        let directory = tempfile::tempdir().unwrap();
+        let write = |name: &str, text: &str| {
+            let path = directory.path().join(name);
+            fs::write(&path, text).unwrap();
+            fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
+            path
+        };
+        let [own, other] = ["prod", "employer"].map(|name| Authority::new(name, DAY, SystemTime::now()).unwrap());
+        let issued = own
+            .issue(Role::Node(1), &["db1".to_owned()], DAY, SystemTime::now())
+            .unwrap();
+        let files = TlsFiles {
+            ca: write("ca.pem", own.certificate_pem()),
+            certificate: write("node.pem", &issued.certificate_pem),
+            key: write("node.key", &issued.key_pem),
+        };
+        let node = Certificates::load(files).unwrap();
+        let server = Https::load("http", None, None, &node).unwrap().server_config().unwrap();
+        assert!(presents(&server, &own, &own) && !presents(&server, &own, &other));
+
+        write("ca.pem", &[own.certificate_pem(), other.certificate_pem()].concat());
+        node.reload().unwrap();
+        assert!(presents(&server, &own, &other));
     }
 }

@@ -92,19 +92,7 @@ impl Authority {
         let (certificate_pem, der) = blocks.find(|(_, der)| has_key(der)).ok_or(IssueError::KeyMismatch)?;
         let (_, certificate) =
             X509Certificate::from_der(&der).map_err(|_| IssueError::Authority("is not an X.509 certificate"))?;
-        if !certificate.is_ca() {
-            return Err(IssueError::Authority("is not a CA certificate"));
-        }
-        let cluster = certificate
-            .subject()
-            .iter_organization()
-            .next()
-            .and_then(|name| name.as_str().ok())
-            .ok_or(IssueError::Authority(
-                "names no cluster (the organization of its subject)",
-            ))?
-            .to_owned();
-        check_name(&cluster)?;
+        let cluster = cluster_in(&certificate)?;
         let not_after_unix_s = u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(0);
         let issuer = Issuer::from_ca_cert_pem(&certificate_pem, key)?;
         Ok(Self {
@@ -269,6 +257,28 @@ pub fn is_signed_by(certificate: &[u8], authority: &[u8]) -> bool {
         }
         _ => false,
     }
+}
+
+/// The cluster of the first authority in a PEM text.
+pub fn cluster_of(authorities_pem: &str) -> Result<String, IssueError> {
+    let first = certificate_blocks(authorities_pem).next();
+    let (_, der) = first.ok_or(IssueError::Authority("is not PEM"))?;
+    let (_, certificate) =
+        X509Certificate::from_der(&der).map_err(|_| IssueError::Authority("is not an X.509 certificate"))?;
+    cluster_in(&certificate)
+}
+
+fn cluster_in(authority: &X509Certificate<'_>) -> Result<String, IssueError> {
+    if !authority.is_ca() {
+        return Err(IssueError::Authority("is not a CA certificate"));
+    }
+    let organization = authority.subject().iter_organization().next();
+    let cluster = organization.and_then(|name| name.as_str().ok());
+    let cluster = cluster.ok_or(IssueError::Authority(
+        "names no cluster (the organization of its subject)",
+    ))?;
+    check_name(cluster)?;
+    Ok(cluster.to_owned())
 }
 
 fn subject(cluster: &str, name: &str) -> DistinguishedName {

@@ -63,7 +63,7 @@ pub enum LoadError {
         mode: u32,
     },
     /// The key is of a kind that is not supported.
-    #[error("{}: {reason}; use an ECDSA P-256 or Ed25519 key, such as `generation certs` creates", .path.display())]
+    #[error("{}: {reason}; use an ECDSA P-256 key, such as `generation certs` creates, or P-384, Ed25519, or RSA of 2,048 to 4,096 bits", .path.display())]
     Key {
         /// The key's file.
         path: PathBuf,
@@ -255,6 +255,10 @@ fn verification(files: &TlsFiles, error: rustls::Error) -> LoadError {
                 ca: files.ca.clone(),
             }
         }
+        error if format!("{error:?}").contains("NameConstraint") => LoadError::Unusable {
+            path,
+            reason: format!("{error}; name constraints on URIs are not supported, so use a CA without them"),
+        },
         error => LoadError::Unusable {
             path,
             reason: error.to_string(),
@@ -355,6 +359,11 @@ impl Certificates {
         self.removals.fetch_add(u64::from(!keeps_all), Ordering::Release);
         self.renewals.fetch_add(is_renewed.into(), Ordering::Release);
         Ok(())
+    }
+
+    /// The subjects of the trusted authorities.
+    pub(super) fn authority_names(&self) -> Vec<DistinguishedName> {
+        self.material().roots.subjects()
     }
 
     /// How many reloads have removed an authority.
@@ -486,7 +495,7 @@ impl ResolvesServerCert for Certificates {
 
 impl ClientCertVerifier for Certificates {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        // Clients have one certificate; a hint would only tell strangers the authority's name.
+        // QUIC clients have one certificate; a hint would only tell strangers the authority's name.
         &[]
     }
 
