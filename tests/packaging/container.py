@@ -2,8 +2,10 @@
 
     container.py compose CONFIG.json SERVICE [ARGUMENT...]
     container.py pod MANIFESTS.yaml KIND ORDINAL [ARGUMENT...]
+    container.py stop MANIFESTS.yaml KIND ORDINAL [SCRIPT]
 
 It must be started in a mount namespace of its own. Volumes are directories below the current one, and arguments replace the command.
+`stop` runs the pod's preStop hook, or another shell script in its place.
 """
 
 import base64
@@ -38,6 +40,7 @@ class Container:
     command: list[str] | None
     environment: dict[str, str] = field(default_factory=dict)
     mounts: list[tuple[Path, str, bool]] = field(default_factory=list)
+    pre_stop: list[str] = field(default_factory=list)
 
 
 def volume(name: str) -> Path:
@@ -69,6 +72,11 @@ def of_pod(manifests: str, kind: str, ordinal: str) -> Container:
     pod: dict[str, Any] = next(it for it in objects if it["kind"] == kind)["spec"]["template"]["spec"]
     (spec,) = pod["containers"]
     container = Container(spec.get("command"), spec.get("args"))
+    container.pre_stop = spec.get("lifecycle", {}).get("preStop", {}).get("exec", {}).get("command", [])
+
+    def expand(text: str) -> str:
+        return re.sub(r"\$\((\w+)\)", lambda name: container.environment[name[1]], text)
+
     labels = {"apps.kubernetes.io/pod-index": ordinal, "topology.kubernetes.io/zone": f"zone-{ordinal}"}
     for variable in spec["env"]:
         source = variable.get("valueFrom", {})
@@ -77,7 +85,7 @@ def of_pod(manifests: str, kind: str, ordinal: str) -> Container:
         elif "secretKeyRef" in source:
             value = data("Secret", source["secretKeyRef"]["name"])[source["secretKeyRef"]["key"]]
         else:
-            value = re.sub(r"\$\((\w+)\)", lambda name: container.environment[name[1]], variable["value"])
+            value = expand(variable["value"])
         container.environment[variable["name"]] = value
     declared = {it["name"]: it for it in pod["volumes"]}
     for mount in spec["volumeMounts"]:
@@ -88,9 +96,12 @@ def of_pod(manifests: str, kind: str, ordinal: str) -> Container:
         elif "secret" in source:
             files, mode = data("Secret", source["secret"]["secretName"]), source["secret"]["defaultMode"]
         for name, text in files.items():
+            if (path / name).exists():
+                continue
             (path / name).write_text(text)
             (path / name).chmod(mode)
             os.chown(path / name, 0, pod["securityContext"]["fsGroup"])
+        path /= expand(mount.get("subPathExpr", ""))
         container.mounts.append((path, mount["mountPath"], mount.get("readOnly", False)))
     return container
 
@@ -102,10 +113,15 @@ def main() -> None:
     else:
         container, arguments = of_pod(*sys.argv[2:5]), sys.argv[5:]
     for source, target, is_read_only in container.mounts:
-        Path(target).mkdir(parents=True, exist_ok=True)
+        if source.is_dir():
+            Path(target).mkdir(parents=True, exist_ok=True)
+        else:
+            Path(target).touch()
         subprocess.run(["mount", "--bind", "-o", "ro" if is_read_only else "rw", source, target], check=True)
     command = container.entrypoint or json.loads(instruction("ENTRYPOINT"))
     command += arguments or container.command or json.loads(instruction("CMD"))
+    if sys.argv[1] == "stop":
+        command = ["sh", "-c", *arguments] if arguments else container.pre_stop
     os.chdir(instruction("WORKDIR"))
     confine(str(USER), json.loads((DOCKER / "seccomp.json").read_text()))
     os.execvpe(command[0], command, {"PATH": "/usr/local/bin:/usr/bin:/bin", **container.environment})

@@ -69,7 +69,8 @@ pub enum PreflightError {
     /// Too little memory may be locked.
     #[error(
         "a node needs {need} of locked memory, and this process may lock {have}; raise it with `ulimit -l {need_kib}`, \
-         LimitMEMLOCK={need_bytes} in the systemd unit or --ulimit memlock={need_bytes} of the container",
+         LimitMEMLOCK={need_bytes} in the systemd unit or --ulimit memlock={need_bytes} of the container. A \
+         Kubernetes pod inherits the limit: set LimitMEMLOCK in the unit of the machine's container runtime",
         need = ByteSize::b(*.need_bytes).display().iec(),
         have = ByteSize::b(*.have_bytes).display().iec(),
         need_kib = .need_bytes >> 10,

@@ -15,7 +15,7 @@ use crate::State;
     generation cluster can-stop 2 && systemctl stop generation\n  \
     generation cluster can-stop 2 --wait 10m\n\n\
     The exit code is 0 if every shard and the controller would keep a majority, and 4 if not. Only replicas that \
-    respond, vote and have caught up are counted. The command also works with a static node list. It reserves \
+    respond, vote and have caught up are counted. The command needs no permission, and also works with a static node list. It reserves \
     nothing, so check and stop one node at a time, or name all nodes that you stop together.")]
 pub(super) struct CanStop {
     #[command(flatten)]
@@ -34,7 +34,7 @@ impl CanStop {
         nodes.sort_unstable();
         nodes.dedup();
         let reasons = block_on(async {
-            let client = self.connection.connect().await?;
+            let client = self.connection.connect_for_data().await?;
             let until = tokio::time::Instant::now() + self.wait;
             let mut reasons = reasons_against(&client, &nodes).await?;
             while !reasons.is_empty() && tokio::time::Instant::now() < until {
@@ -75,6 +75,11 @@ async fn reasons_against(client: &Client, stopped: &[u64]) -> Result<Vec<String>
         }
         // A static cluster has no controller, and refuses the question.
         Err(failure) if failure.code == "invalid_argument" => {}
+        // Only administrators read the records. The replicas' own counters name the number of voters too.
+        Err(failure) if failure.code == "permission_denied" => {
+            let controller = survey.health(Group::Controller, [], 0);
+            groups.extend((!controller.members.is_empty()).then_some(controller));
+        }
         Err(failure) => return Err(failure),
     }
     groups.retain(|health| 2 * health.left_without(stopped) <= health.voters);

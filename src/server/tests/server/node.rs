@@ -659,7 +659,9 @@ fn too_little_locked_memory_is_named_with_its_remedy() {
     };
     let message = refused(command.current_dir(deployment.path()));
     assert!(
-        message.contains("512.0 KiB") && message.contains("LimitMEMLOCK="),
+        ["512.0 KiB", "LimitMEMLOCK=", "Kubernetes"]
+            .iter()
+            .all(|part| message.contains(part)),
         "{message}"
     );
 }

@@ -28,6 +28,24 @@ config:
   limits.connections_per_core: 2048
 # Further variables, for example a backup destination from a secret.
 env: []
+# Further volumes of a node, for example for backups or a listener's certificate, as in a pod's specification.
+extraVolumes: []
+extraVolumeMounts: []
+
+# The Redis listener on port 6379, with TLS, and the service RELEASE-redis.
+redis:
+  enabled: false
+
+serviceAccount:
+  # false: use an existing one.
+  create: true
+  # Empty: the release's name, or `default` if none is created.
+  name: ""
+  # For example the cloud role that may write backups.
+  annotations: {}
+
+# How long a pod that is to stop keeps serving while `generation cluster can-stop` says no. After that it is stopped regardless.
+stopWaitSeconds: 3600
 
 # For clusters whose pods have IPv6 addresses.
 ipv6: false
@@ -43,6 +61,9 @@ tolerations: []
 
 # The runtime's default profile forbids io_uring. Copy tools/packaging/docker/seccomp.json to
 # /var/lib/kubelet/seccomp/generation.json on each machine, or set `type: Unconfined`.
+#
+# A node also needs 512 KiB of locked memory, which a pod cannot set. Before Linux 5.16 the default is 64 KiB:
+# set LimitMEMLOCK=8M in the systemd unit of each machine's container runtime.
 seccompProfile:
   type: Localhost
   localhostProfile: generation.json

@@ -25,13 +25,48 @@ app.kubernetes.io/component: node
   "tls.ca" "/etc/generation/certs/ca.pem" "gossip.key_file" "/etc/generation/certs/gossip.keys"
   "gossip.seeds" (list (printf "%s:17400" (include "generation.domain" .)))
   "http.listen" (printf "%s:7400" $any) "http.metrics_listen" (printf "%s:9400" $any) "http.metrics_tls" false }}
+{{- if (.Values.redis).enabled }}{{ $_ := set $own "redis.listen" (printf "%s:6379" $any) }}{{ end }}
 {{- range $key, $value := .Values.config }}{{ $_ := set $own $key $value }}{{ end }}
 {{- range $key, $value := $own }}
 {{ $key }} = {{ toJson $value }}
 {{- end }}
 {{- end }}
 
+{{- define "generation.serviceAccount" -}}
+{{ (.Values.serviceAccount).name | default ((.Values.serviceAccount).create | default false | ternary .Release.Name "default") }}
+{{- end }}
+
+{{/* `helm upgrade --reuse-values` leaves out the values that an earlier chart lacked. */}}
+{{- define "generation.stopWait" -}}
+{{ hasKey .Values "stopWaitSeconds" | ternary .Values.stopWaitSeconds 3600 | int }}
+{{- end }}
+
+{{/*
+A node's preStop hook. A rolling update ignores the disruption budget, and waits only for pods with higher ordinals.
+The hook asks with the node's own certificate. It gives up if there is no cluster to ask, as after an uninstall, which deletes the service.
+*/}}
+{{- define "generation.preStop" -}}
+until=$(($(date +%s) + {{ include "generation.stopWait" . }})) failures=0
+while [ "$(date +%s)" -lt $until ] && [ $failures -lt 5 ]; do
+  generation cluster can-stop "$NODE_ID" --config /dev/stdin <<END
+cluster = {{ .Values.cluster | default .Release.Name | quote }}
+seeds = ["{{ include "generation.domain" . }}:7400"]
+ca = "/etc/generation/certs/ca.pem"
+certificate = "$GENERATION_TLS_CERTIFICATE"
+key = "$GENERATION_TLS_KEY"
+END
+  case $? in
+    0 | 3) exit 0 ;;
+    4) failures=0 ;;
+    *) failures=$((failures + 1)) ;;
+  esac
+  sleep 1
+done
+exit 1
+{{- end }}
+
 {{- define "generation.pod" -}}
+serviceAccountName: {{ include "generation.serviceAccount" . | quote }}
 automountServiceAccountToken: false
 enableServiceLinks: false
 imagePullSecrets: {{ toJson .Values.imagePullSecrets }}

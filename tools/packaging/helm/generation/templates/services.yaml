@@ -12,6 +12,9 @@ spec:
     - {name: quic, port: 7400, protocol: UDP}
     - {name: gossip, port: 17400, protocol: UDP}
     - {name: metrics, port: 9400}
+    {{- if (.Values.redis).enabled }}
+    - {name: redis, port: 6379}
+    {{- end }}
 ---
 # The HTTP API and the console, on any node that is ready.
 apiVersion: v1
@@ -23,3 +26,16 @@ spec:
     {{- include "generation.selector" . | nindent 4 }}
   ports:
     - {name: https, port: 7400}
+{{- if (.Values.redis).enabled }}
+---
+# Redis, on any node that is ready.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}-redis
+spec:
+  selector:
+    {{- include "generation.selector" . | nindent 4 }}
+  ports:
+    - {name: redis, port: 6379}
+{{- end }}

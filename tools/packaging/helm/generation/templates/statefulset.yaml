@@ -22,6 +22,7 @@ spec:
         prometheus.io/port: "9400"
     spec:
       {{- include "generation.pod" . | nindent 6 }}
+      terminationGracePeriodSeconds: {{ add (include "generation.stopWait" .) 60 }}
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: topology.kubernetes.io/zone
@@ -54,7 +55,7 @@ spec:
             - name: GENERATION_TLS_CERTIFICATE
               value: /etc/generation/certs/node-$(NODE_ID).pem
             - name: GENERATION_TLS_KEY
-              value: /etc/generation/certs/node-$(NODE_ID).key
+              value: /etc/generation/node.key
             {{- with .Values.env }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -63,15 +64,29 @@ spec:
             - {name: quic, containerPort: 7400, protocol: UDP}
             - {name: gossip, containerPort: 17400, protocol: UDP}
             - {name: metrics, containerPort: 9400}
+            {{- if (.Values.redis).enabled }}
+            - {name: redis, containerPort: 6379}
+            {{- end }}
+          lifecycle:
+            preStop:
+              exec:
+                command:
+                  - sh
+                  - -c
+                  - |
+                    {{- include "generation.preStop" . | nindent 20 }}
           # A start loads all data, which can take minutes.
           startupProbe:
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 5
             failureThreshold: 360
+            terminationGracePeriodSeconds: 30
           livenessProbe:
             httpGet: {path: /livez, port: metrics}
             timeoutSeconds: 5
             failureThreshold: 6
+            # A node that hangs is of no use to a majority.
+            terminationGracePeriodSeconds: 30
           readinessProbe:
             httpGet: {path: /readyz, port: metrics}
             periodSeconds: 2
@@ -82,13 +97,22 @@ spec:
           volumeMounts:
             - {name: config, mountPath: /etc/generation/config, readOnly: true}
             - {name: certs, mountPath: /etc/generation/certs, readOnly: true}
+            - {name: keys, mountPath: /etc/generation/node.key, subPathExpr: node-$(NODE_ID).key, readOnly: true}
             - {name: data, mountPath: /var/lib/generation}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
         - name: config
           configMap: {name: {{ .Release.Name }}}
         - name: certs
           # Mode 0440.
+          secret: {secretName: {{ .Release.Name }}-certs, defaultMode: 288}
+        - name: keys
           secret: {secretName: {{ .Release.Name }}-nodes, defaultMode: 288}
+        {{- with .Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
   volumeClaimTemplates:
     - metadata:
         name: data
