@@ -98,6 +98,8 @@ pub struct RestoreError {
     pub error: Error,
     /// Whether entries may have been changed. If so, the restore can be resumed.
     pub is_partial: bool,
+    /// Whether the backup's access policy may have been applied.
+    pub may_have_policy: bool,
 }
 
 impl From<Error> for RestoreError {
@@ -105,6 +107,7 @@ impl From<Error> for RestoreError {
         Self {
             error,
             is_partial: false,
+            may_have_policy: false,
         }
     }
 }
@@ -159,16 +162,25 @@ pub async fn restore(
     if demand.is_extended {
         await_databases(client, options.patience).await?;
     }
-    policy.apply(client, options.patience).await?;
+    let may_have_policy = policy.outcome == PolicyOutcome::Applied;
+    let applied = policy.apply(client, options.patience).await;
+    applied.map_err(|error| RestoreError {
+        may_have_policy: !matches!(error, Error::Refused(_)),
+        ..error.into()
+    })?;
     let checkpoint = match resumed {
         Some(checkpoint) => checkpoint,
-        None => begin(client, source, options).await?,
+        None => begin(client, source, options).await.map_err(|error| RestoreError {
+            may_have_policy,
+            ..error.into()
+        })?,
     };
     let writer = Writer::new(client, options, target[0].clock, demand.entries(), observer);
     let written = write(&writer, source, &shards, checkpoint).await;
     written.map_err(|error| RestoreError {
         error,
         is_partial: true,
+        may_have_policy,
     })?;
     Ok(Restored {
         evicts,

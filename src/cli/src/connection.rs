@@ -4,9 +4,7 @@
 use std::future::Future;
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
-use futures_util::stream::FuturesUnordered;
-use generation_client::{Client, ClientConfig, ConnectError, Error, NotSent};
+use generation_client::{Client, ClientConfig, ConnectError, Error, InDoubt, NotSent};
 use generation_health::survey::NOT_INITIALISED;
 
 use super::client_config::Selection;
@@ -38,29 +36,13 @@ impl Connection {
 
     /// Connects to the cluster that the options select.
     pub async fn connect(&self) -> Result<Client, Failure> {
-        let config = self.config()?;
-        let client = self.connect_with(config.clone()).await?;
-        if is_in_cluster(&client) || config.seeds.len() < 2 {
-            return Ok(client);
-        }
-        // The first seed to answer is new, or has lost its disk. Another may know the cluster.
-        let seeds = config.seeds.iter().map(|seed| {
-            self.connect_with(ClientConfig {
-                seeds: vec![seed.clone()],
-                ..config.clone()
-            })
-        });
-        let mut seeds: FuturesUnordered<_> = seeds.collect();
-        while let Some(other) = seeds.next().await {
-            match other {
-                Ok(other) if is_in_cluster(&other) => {
-                    client.close().await;
-                    return Ok(other);
-                }
-                Ok(other) => other.close().await,
-                Err(_) => {}
-            }
-        }
+        let client = Client::builder()
+            .config(self.config()?)
+            .name(concat!("generation-cli/", env!("CARGO_PKG_VERSION")))
+            .timeout(self.timeout)
+            .connect_timeout(self.timeout.min(Duration::from_secs(3)))
+            .connect()
+            .await?;
         Ok(client)
     }
 
@@ -81,17 +63,6 @@ impl Connection {
             }
             tokio::time::sleep(GRACE / 10).await;
         }
-        Ok(client)
-    }
-
-    async fn connect_with(&self, config: ClientConfig) -> Result<Client, Failure> {
-        let client = Client::builder()
-            .config(config)
-            .name(concat!("generation-cli/", env!("CARGO_PKG_VERSION")))
-            .timeout(self.timeout)
-            .connect_timeout(self.timeout.min(Duration::from_secs(3)))
-            .connect()
-            .await?;
         Ok(client)
     }
 }
@@ -128,6 +99,23 @@ pub fn positive_duration(text: &str) -> Result<Duration, String> {
     Ok(duration)
 }
 
+/// The failure of an administrative request, without the client's advice for writes in doubt, which is to read the key.
+pub(crate) fn administrative(error: Error) -> Failure {
+    let message = match &error {
+        Error::InDoubt(InDoubt::Timeout { after }) => format!("no reply within {}", humantime::format_duration(*after)),
+        Error::InDoubt(InDoubt::ConnectionLost { peer, reason }) => {
+            format!("the connection to {peer} broke ({reason})")
+        }
+        Error::InDoubt(InDoubt::Unknown { peer, message }) => format!("{peer}: {message}"),
+        Error::NotSent(NotSent::NoQuorum { .. }) => "the controller has no leader".to_owned(),
+        other => other.to_string(),
+    };
+    Failure {
+        message,
+        ..error.into()
+    }
+}
+
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         if let Error::NotSent(NotSent::Connect(error)) = error {
@@ -160,7 +148,7 @@ impl From<ConnectError> for Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use generation_client::{InDoubt, Rejected};
+    use generation_client::Rejected;
 
     #[test]
     fn durations_need_a_unit_and_a_length() {

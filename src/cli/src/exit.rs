@@ -22,7 +22,7 @@ pub enum Exit {
     ConditionFailed = 4,
     /// No quorum, busy, or not sent: trying again is safe.
     Unavailable = 5,
-    /// A write may or may not have happened.
+    /// A write or an administrative change may or may not have happened.
     InDoubt = 6,
     /// Stored data is damaged.
     Corruption = 7,
@@ -128,6 +128,17 @@ impl Failure {
     #[must_use]
     pub fn with_state(self, state: State) -> Self {
         Self { state, ..self }
+    }
+
+    /// The same failure as in doubt, because something may have changed all the same. `advice` says what, and how to go on.
+    #[must_use]
+    pub fn in_doubt(self, advice: &str) -> Self {
+        let failure = Self::new(Exit::InDoubt, format!("{}; {advice}", self.message)).with_state(State::InDoubt);
+        if self.code == self.exit.name() {
+            failure
+        } else {
+            failure.with_code(self.code)
+        }
     }
 
     /// Writes it to standard error: a line for people, or `{"error":{"code","message","state"}}`.

@@ -36,7 +36,7 @@ pub use exit::{Exit, Failure, State};
 #[command(name = "generation", version, propagate_version = true, max_term_width = 100)]
 #[command(
     after_help = "Exit codes: 0 ok, 1 rejected, 2 usage or configuration, 3 not found, 4 condition failed,\n\
-    5 unavailable (nothing was changed), 6 in doubt (a write may have happened), 7 corruption."
+    5 unavailable (nothing was changed), 6 in doubt (a change may have happened), 7 corruption."
 )]
 pub struct Cli {
     /// Options of all subcommands.

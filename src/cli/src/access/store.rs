@@ -15,7 +15,8 @@ use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
 
 use crate::certs::write_file;
-use crate::{Exit, Failure, State};
+use crate::connection::administrative;
+use crate::{Exit, Failure};
 
 /// How often a change is made again after another one came first.
 const ATTEMPTS: u32 = 50;
@@ -205,16 +206,14 @@ async fn newest(client: &Client) -> Result<(Option<u64>, Current), Failure> {
     Err(failure)
 }
 
-/// A change whose reply is missing may have been stored, though the client takes the request for one that can be repeated.
+/// A change whose reply is missing may have been stored. So may one that a node of an earlier release reports as lacking a quorum.
 fn in_doubt(failure: Failure) -> Failure {
-    if failure.exit != Exit::Unavailable {
-        return failure;
+    match failure.exit {
+        Exit::Unavailable | Exit::InDoubt => {
+            failure.in_doubt("`generation access show` says whether the change was stored")
+        }
+        _ => failure,
     }
-    let message = format!(
-        "{}; `generation access show` says whether the change was stored",
-        failure.message
-    );
-    Failure::new(Exit::InDoubt, message).with_state(State::InDoubt)
 }
 
 /// Waits until the nodes enforce `version` or a newer one, and returns those that have not said so.
@@ -240,7 +239,7 @@ async fn ask<T: DeserializeOwned>(client: &Client, node: Option<u64>, verb: Verb
             Exit::Rejected,
             "a node's release has no access control: upgrade all nodes first",
         ),
-        error => error.into(),
+        error => administrative(error),
     })?;
     messages::decode(&reply)
         .map_err(|error| Failure::new(Exit::Rejected, format!("cannot read the node's reply: {error}")))

@@ -232,7 +232,11 @@ impl Prune {
         let verb = if self.dry_run { "would remove" } else { "removed" };
         let mut removed = Vec::new();
         for Listed { id, .. } in surplus {
-            if self.dry_run || catalog::remove(&*destination, id).await? {
+            let unfinished = |error| match Failure::from(error) {
+                failure if removed.is_empty() && failure.exit != Exit::Unavailable => failure,
+                failure => failure.in_doubt("backups may have been removed: see `generation backup list`"),
+            };
+            if self.dry_run || catalog::remove(&*destination, id).await.map_err(unfinished)? {
                 removed.push(id);
                 if !globals.json {
                     serve::print(&format!("{verb} {id}\n"))?;

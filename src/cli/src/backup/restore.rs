@@ -174,13 +174,22 @@ fn policy_choice(text: &str) -> Result<PolicyChoice, String> {
     }
 }
 
-fn failure(RestoreError { error, is_partial }: RestoreError) -> Failure {
+fn failure(
+    RestoreError {
+        error,
+        is_partial,
+        may_have_policy,
+    }: RestoreError,
+) -> Failure {
     if is_partial {
         let message = format!("{error}. The restore stopped part-way: run the same command with --resume");
         return Failure::new(Exit::InDoubt, message).with_state(State::InDoubt);
     }
     let mut failure = Failure::from(error);
     failure.message.push_str(". No entry was changed");
+    if may_have_policy {
+        return failure.in_doubt("the backup's access policy may have been applied: see `generation access show`");
+    }
     failure
 }
 

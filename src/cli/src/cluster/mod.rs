@@ -4,6 +4,7 @@
 //! repeated: what is so already is not done again.
 
 mod can_stop;
+mod change;
 mod narrator;
 mod recover;
 mod removal;
@@ -11,7 +12,6 @@ mod seeds;
 mod show;
 mod sizing;
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -21,12 +21,13 @@ use generation_node::format;
 use generation_node::records::preflight;
 use generation_node::settings::Key;
 use generation_proto::cluster::{Founding, NodeInfo, Sizing, Verb, encode_setting};
-use generation_proto::map::{Map, NodeState};
+use generation_proto::map::Map;
 use serde_json::json;
 
 use super::connection::{Connection, block_on, positive_duration};
 use super::{Exit, Failure, Globals, serve};
 use can_stop::CanStop;
+use change::{unfinished, unfinished_if};
 use narrator::Narrator;
 use recover::{Recover, RecoverShard};
 use removal::Decommission;
@@ -53,9 +54,10 @@ const PAUSE_PER_NODE: Duration = Duration::from_millis(5);
     generation cluster recover 10.0.0.1:7400         # when only one node is left; see its help\n  \
     generation cluster config set replication 5\n\n\
     These commands manage nodes that have `cluster.id` but no `cluster.nodes` in their configuration. A new node \
-    belongs to no cluster until you bootstrap one on it (init) or add it to one (join). Every command requires an \
-    admin certificate.\n\n\
-    With --wait, progress is printed on standard error, one line per step, unless --json is set.")]
+    belongs to no cluster until you bootstrap one on it (init) or add it to one (join). Every command but can-stop \
+    requires an admin certificate.\n\n\
+    With --wait, a line on standard error shows the progress, unless --json is set. If the time runs out, the exit \
+    code is 6 and the change continues.")]
 pub struct Args {
     #[command(subcommand)]
     command: Command,
@@ -289,28 +291,10 @@ async fn connect_to(config: &ClientConfig, addr: &str) -> Result<(Client, u64), 
         seeds: vec![addr.to_owned()],
         ..config.clone()
     };
-    let client = Client::builder()
+    let builder = Client::builder()
         .config(there)
-        .name(concat!("generation-cli/", env!("CARGO_PKG_VERSION")))
-        .connect()
-        .await?;
-    let map = client.known_map();
-    if let [only] = &map.nodes[..] {
-        return Ok((client, only.id));
-    }
-    let resolved = tokio::net::lookup_host(addr).await;
-    let resolved = resolved.map_err(|error| Failure::usage(format!("cannot resolve {addr}: {error}")))?;
-    let plain = |addr: SocketAddr| (addr.ip().to_canonical(), addr.port());
-    let resolved: Vec<_> = resolved.map(plain).collect();
-    let there = map.nodes.iter().filter(|node| resolved.contains(&plain(node.addr)));
-    // A dead node may still be listed under an address that another has taken over.
-    match there.min_by_key(|node| node.state == NodeState::Down) {
-        Some(node) => Ok((client, node.id)),
-        None => Err(Failure::usage(format!(
-            "the node at {addr} is in a cluster, which knows it by another address; pass the address that it \
-             advertises, as shown by `generation status`"
-        ))),
-    }
+        .name(concat!("generation-cli/", env!("CARGO_PKG_VERSION")));
+    Ok(builder.connect_to_seed().await?)
 }
 
 /// What some node of `client`'s map says of itself.
@@ -374,7 +358,7 @@ impl Init {
         let info = block_on(async {
             let client = self.connection.connect().await?;
             let client = self.bootstrap(client, 0).await?;
-            let info = describe(&client).await?;
+            let info = describe(&client).await.map_err(unfinished)?;
             client.close().await;
             Ok(info)
         })?;
@@ -408,7 +392,7 @@ impl Init {
 pub async fn found(client: &Client, founding: &Founding) -> Result<(), Failure> {
     let mut body = BytesMut::new();
     founding.encode(&mut body);
-    ask(client, Verb::Found, &body).await?;
+    change::send(client, None, Verb::Found, &body).await?;
     Ok(())
 }
 
@@ -419,7 +403,9 @@ impl Join {
             let client = self.connection.connect().await?;
             let mut joined = Vec::new();
             for addr in &self.nodes {
-                joined.push(join(&client, &config, addr).await?);
+                let has_changed = joined.iter().any(|info: &NodeInfo| info.records == 0);
+                let info = join(&client, &config, addr).await;
+                joined.push(info.map_err(|failure| unfinished_if(has_changed, failure))?);
             }
             let silent = |view: &View| joined.iter().map(|info| info.node).find(|node| !view.responds(*node));
             let rest = |view: &View| silent(view).map(|node| format!("node {node} does not respond yet"));
@@ -465,20 +451,26 @@ pub async fn join(client: &Client, config: &ClientConfig, addr: &str) -> Result<
     let info = describe_node(&newcomer, Some(node)).await?;
     let mut body = BytesMut::new();
     info.encode(&mut body);
-    client.ask_cluster(Some(member), Verb::Join, &body).await?;
+    change::send(client, Some(member), Verb::Join, &body).await?;
+    let adopted = adopt((client, member), (&newcomer, node)).await;
+    adopted.map_err(unfinished)?;
+    newcomer.close().await;
+    Ok(info)
+}
+
+/// Gives a node that was added the records of a member.
+async fn adopt((client, member): (&Client, u64), (newcomer, node): (&Client, u64)) -> Result<(), Failure> {
     // Whoever is asked may not have heard of it yet.
     let mut adopted = Ok(Bytes::new());
     for _ in 0..50 {
         let records = client.ask_cluster(Some(member), Verb::Records, &[]).await?;
-        adopted = newcomer.ask_cluster(Some(node), Verb::Adopt, &records).await;
+        adopted = change::send(newcomer, Some(node), Verb::Adopt, &records).await;
         if adopted.is_ok() {
             break;
         }
         tokio::time::sleep(PAUSE).await;
     }
-    adopted?;
-    newcomer.close().await;
-    Ok(info)
+    adopted.map(drop)
 }
 
 /// Refuses a node whose release does not support the format that the cluster of `records` uses.
@@ -510,7 +502,7 @@ pub async fn wait_until(client: &Client, wait: Duration, so: impl Fn(&View) -> b
     look_until(client, wait, so, |_| ()).await
 }
 
-/// The same, and says on standard error what the cluster is at meanwhile; `rest` is how much is left of what is waited for.
+/// The same after a change, with the progress on standard error. `rest` is how much is left, if not the placement of the shards.
 async fn wait_aloud(
     globals: &Globals,
     client: &Client,
@@ -519,7 +511,8 @@ async fn wait_aloud(
     rest: impl Fn(&View) -> Option<String>,
 ) -> Result<(), Failure> {
     let mut narrator = Narrator::new(globals);
-    look_until(client, wait, so, |view| narrator.tell(view, rest(view))).await
+    let tell = |view: &View| narrator.show(&rest(view).unwrap_or_else(|| view.placed()), view.alarms());
+    look_until(client, wait, so, tell).await.map_err(unfinished)
 }
 
 /// The same with `tell`, which is shown the cluster as often as it is not so yet.
@@ -534,7 +527,14 @@ async fn look_until(
     }
     let until = tokio::time::Instant::now() + wait;
     loop {
-        let view = View::of(client).await?;
+        let view = match View::of(client).await {
+            // The node that was asked may have been removed just now.
+            Err(failure) if failure.exit == Exit::Unavailable && tokio::time::Instant::now() < until => {
+                tokio::time::sleep(PAUSE).await;
+                continue;
+            }
+            view => view?,
+        };
         if so(&view) {
             return Ok(());
         }
@@ -542,10 +542,7 @@ async fn look_until(
         if tokio::time::Instant::now() >= until {
             return Err(Failure::new(
                 Exit::Unavailable,
-                format!(
-                    "timed out waiting; the operation is still running (see `generation cluster status`): {}",
-                    view.outstanding()
-                ),
+                format!("timed out waiting: {}", view.outstanding()),
             ));
         }
         tokio::time::sleep(PAUSE.max(PAUSE_PER_NODE * view.node_count() as u32)).await;
@@ -560,7 +557,7 @@ impl OfNode {
             if verb == Verb::Decommission {
                 removal::warn(&client, node).await;
             }
-            ask(&client, verb, &node.to_le_bytes()).await?;
+            change::send(&client, None, verb, &node.to_le_bytes()).await?;
             let is_done = |view: &View| match verb {
                 Verb::Drain => view.led_by(node) == 0,
                 Verb::Decommission => view.is_gone(node),
@@ -599,7 +596,7 @@ impl Replace {
             body.put_u64_le(self.dead);
             body.put_u64_le(self.with);
             removal::warn(&client, self.dead).await;
-            ask(&client, Verb::Replace, &body).await?;
+            change::send(&client, None, Verb::Replace, &body).await?;
             client.close().await;
             Ok(())
         })?;
@@ -615,9 +612,9 @@ impl Rebalance {
     fn run(&self, globals: &Globals) -> Result<Exit, Failure> {
         let (settled, outstanding) = block_on(async {
             let client = self.connection.connect().await?;
-            ask(&client, Verb::Rebalance, &[]).await?;
+            change::send(&client, None, Verb::Rebalance, &[]).await?;
             wait_aloud(globals, &client, self.wait, View::is_settled, |_| None).await?;
-            let view = View::of(&client).await?;
+            let view = View::of(&client).await.map_err(unfinished)?;
             client.close().await;
             Ok((view.is_settled(), view.outstanding()))
         })?;
@@ -635,7 +632,8 @@ impl MoveShard {
         let (shard, node, core) = (self.shard, self.node, self.core);
         block_on(async {
             let client = self.connection.connect().await?;
-            client.move_shard(node, shard, core, self.wait).await?;
+            let moved = client.move_shard(node, shard, core, self.wait).await;
+            moved.map_err(change::unanswered)?;
             client.close().await;
             Ok(())
         })?;
@@ -651,7 +649,7 @@ pub async fn configure(client: &Client, name: &str, value: &str) -> Result<(), F
     }
     let mut body = BytesMut::new();
     encode_setting(name, value, &mut body);
-    ask(client, Verb::Configure, &body).await?;
+    change::send(client, None, Verb::Configure, &body).await?;
     Ok(())
 }
 

@@ -9,10 +9,10 @@ use generation_node::records::{Cluster, survivor};
 use generation_proto::cluster::{NodeInfo, Survivor, Verb, decode_shards, encode_shards};
 use serde_json::json;
 
+use super::change::{self, unfinished};
 use super::narrator::Narrator;
 use super::show::unreadable;
-use super::{Connection, Exit, Failure, Globals, View, ask, block_on, connect_to, done, look_until, wait_until};
-use crate::State;
+use super::{Connection, Exit, Failure, Globals, View, block_on, connect_to, done, look_until, wait_until};
 
 /// How long `recover-shard --all` waits for the shards that it skipped to elect a leader.
 const ELECTION: Duration = Duration::from_secs(3);
@@ -56,8 +56,8 @@ impl Recover {
             self.confirm(node, &plan)?;
             let mut body = BytesMut::new();
             Survivor { node }.encode(&mut body);
-            let asked = client.ask_cluster(Some(node), Verb::Found, &body).await;
-            asked.map_err(|error| match Failure::from(error) {
+            let asked = change::send(&client, Some(node), Verb::Found, &body).await;
+            asked.map_err(|failure| match failure {
                 // An older node reads the request as a bootstrap.
                 failure if failure.message.contains("replication factor") => {
                     let message = format!("node {node} runs a release without this command; upgrade it first");
@@ -173,7 +173,7 @@ impl Plan {
     automatically once a quorum of its nodes is back with their data, so start those nodes first. With \
     `durability = \"memory\"` nothing is persisted, so a shard is lost when a majority of its nodes restart at \
     once. The command is rejected for shards that have a leader, had one very recently, or had replicas on nodes that \
-    are unreachable. With --all those shards are skipped, and the exit code is 5 if they remain without a leader. New \
+    are unreachable. With --all those shards are skipped, and the exit code is 6 if they remain without a leader. New \
     versions are higher than any that the lost shard issued.\n\n\
     If the controller has lost its majority too, use `generation cluster recover`.")]
 pub(super) struct RecoverShard {
@@ -196,7 +196,7 @@ impl RecoverShard {
             let client = self.connection.connect().await?;
             let mut body = BytesMut::new();
             encode_shards(self.shards.iter().copied(), &mut body);
-            let answer = ask(&client, Verb::Recover, &body).await?;
+            let answer = change::send(&client, None, Verb::Recover, &body).await?;
             let recovered = decode_shards(&answer).ok_or_else(|| unreadable("invalid list of recovered shards"))?;
             wait_for_shards(globals, &client, self.wait, &recovered).await?;
             let mut skipped = Vec::new();
@@ -209,7 +209,7 @@ impl RecoverShard {
                     .await
                     .is_err()
                 {
-                    skipped = others(&View::of(&client).await?);
+                    skipped = others(&View::of(&client).await.map_err(unfinished)?);
                 }
             }
             client.close().await;
@@ -224,11 +224,8 @@ impl RecoverShard {
         if skipped.is_empty() {
             return Ok(exit);
         }
-        let message = format!(
-            "skipped {}, which may still get a leader; try again to recreate what is lost, or to see the reason",
-            health::shards(skipped)
-        );
-        Err(Failure::new(Exit::Unavailable, message).with_state(State::Rejected))
+        let message = format!("skipped {}, which may still get a leader", health::shards(skipped));
+        Err(Failure::new(Exit::InDoubt, message).in_doubt("try again to recreate what is lost, or to see the reason"))
     }
 }
 
@@ -237,6 +234,13 @@ async fn wait_for_shards(globals: &Globals, client: &Client, wait: Duration, sha
     let left = |view: &View| shards.iter().filter(|shard| !view.is_available(**shard)).count();
     // The cluster's own advice, to recover these shards, would only mislead.
     let mut narrator = Narrator::new(globals);
-    let tell = |view: &View| narrator.say([format!("{} shards are not available yet", left(view))].into_iter());
-    look_until(client, wait, |view| left(view) == 0, tell).await
+    let tell = |view: &View| {
+        narrator.show(
+            &format!("{} shards are not available yet", left(view)),
+            std::iter::empty(),
+        );
+    };
+    look_until(client, wait, |view| left(view) == 0, tell)
+        .await
+        .map_err(unfinished)
 }

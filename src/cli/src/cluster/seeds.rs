@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use generation_client::{Client, ClientConfig};
 use generation_proto::cluster::NodeInfo;
+use generation_proto::map::NodeState;
 use tokio::time::{Instant, sleep};
 
+use super::change::{unfinished, unfinished_if};
 use super::{Init, PAUSE, View, connect_to, describe_node, join, wait_aloud};
 use crate::{Exit, Failure, Globals};
 
@@ -15,21 +17,39 @@ use crate::{Exit, Failure, Globals};
 pub(super) async fn form(init: &Init, globals: &Globals) -> Result<Vec<NodeInfo>, Failure> {
     let config = init.connection.config()?;
     let until = Instant::now() + init.wait;
-    let mut seeds = Vec::new();
+    let (mut seeds, mut has_removed) = (Vec::new(), false);
     for addr in &config.seeds {
         let (client, info) = reach(&config, addr, until).await?;
-        seeds.push((addr, client, info));
+        let own = client.known_map().node(info.node).map(|node| node.state);
+        if own == Some(NodeState::Down) {
+            eprintln!(
+                "warning: skipped the seed {addr}: node {} was removed from the cluster",
+                info.node
+            );
+            has_removed = true;
+        } else {
+            seeds.push((addr, client, info));
+        }
     }
     let member = seeds.iter().position(|(_, _, info)| info.records > 0);
+    if has_removed && member.is_none() {
+        let message = "a cluster exists, and no seed is a member of it; put its members into `seeds`";
+        return Err(Failure::usage(message));
+    }
+    if seeds.is_empty() {
+        return Err(Failure::usage("the client configuration has no `seeds`"));
+    }
     let (_, mut client, mut first) = seeds.remove(member.unwrap_or(0));
     if member.is_none() {
         client = init.bootstrap(client, config.seeds.len()).await?;
-        first = describe_node(&client, Some(first.node)).await?;
+        first = describe_node(&client, Some(first.node)).await.map_err(unfinished)?;
     }
     let mut nodes = vec![first];
     for (addr, other, _) in seeds {
         other.close().await;
-        nodes.push(join(&client, &config, addr).await?);
+        let has_changed = member.is_none() || nodes.iter().any(|info| info.records == 0);
+        let info = join(&client, &config, addr).await;
+        nodes.push(info.map_err(|failure| unfinished_if(has_changed, failure))?);
     }
     let is_done = |view: &View| nodes.iter().all(|info| view.responds(info.node)) && view.is_settled();
     wait_aloud(globals, &client, init.wait, is_done, |_| None).await?;

@@ -59,7 +59,10 @@ impl View {
         // In this order, a move that is planned or finished meanwhile shows as unfinished: replicas, then progress, then records.
         let mut survey = Survey::take(client, &map).await?;
         survey.let_catch_up(client).await;
-        let (source, mut records) = records_of(client, survey.nodes()).await?;
+        // A node that is leaving loses its peers without notice, and would answer from old records.
+        let mut sources: Vec<u64> = survey.nodes().collect();
+        sources.sort_by_key(|node| map.node(*node).is_none_or(|node| node.state != Liveness::Up));
+        let (source, mut records) = records_of(client, sources.into_iter()).await?;
         let mut progress = Progress::default();
         // A node that is in no cluster is asked too: its refusal says what to do.
         if records.config().is_none() || controller(&survey, &records, 0).has_majority() {
@@ -107,19 +110,30 @@ impl View {
 
     /// Whether every shard has a leader and lists the planned replicas, and the controller plans no more.
     fn is_placed(&self) -> bool {
+        self.placed_shards() == self.map.shards.len() && self.progress.leader != 0 && self.progress.steps.is_empty()
+    }
+
+    /// How far the shards are, in one line.
+    pub(super) fn placed(&self) -> String {
+        let (placed, all) = (self.placed_shards(), self.map.shards.len());
+        format!("in progress: {placed} of {all} shards have their replicas")
+    }
+
+    /// How many shards have a leader and list the planned replicas.
+    fn placed_shards(&self) -> usize {
         let Some(config) = self.records.config() else {
-            return false;
+            return 0;
         };
         let nodes = self.records.nodes().filter(|node| node.state.keeps_replicas()).count();
         let replicas = nodes.min(usize::from(config.replication));
-        let as_wanted = |(number, shard): (usize, &generation_proto::map::Shard)| {
+        let as_wanted = |&(number, shard): &(usize, &generation_proto::map::Shard)| {
             let mut nodes: Vec<u64> = shard.replicas.iter().map(|replica| replica.node).collect();
             nodes.sort_unstable();
             let wanted = self.records.shard(number as u16);
             shard.leader != 0
                 && wanted.is_some_and(|wanted| wanted.targets == nodes && wanted.targets.len() >= replicas)
         };
-        self.map.shards.iter().enumerate().all(as_wanted) && self.progress.leader != 0 && self.progress.steps.is_empty()
+        self.map.shards.iter().enumerate().filter(as_wanted).count()
     }
 
     /// What the nodes report as unfinished, one line each.
@@ -199,14 +213,19 @@ impl View {
     }
 
     /// What the controller is at, and what it cannot do, a line each.
-    pub(super) fn doings(&self) -> impl Iterator<Item = String> {
+    fn doings(&self) -> impl Iterator<Item = String> {
         let steps = self.progress.steps.iter().map(|step| format!("in progress: {step}"));
         // Without a controller nothing is in progress, and the problems say why.
         let pending = self.pending().into_iter().filter(|_| self.progress.leader != 0);
         let pending = pending.map(|line| format!("in progress: {line}"));
+        steps.chain(pending).chain(self.alarms())
+    }
+
+    /// What holds the cluster up, a line each.
+    pub(super) fn alarms(&self) -> impl Iterator<Item = String> {
         let stuck = self.progress.stuck.iter().map(|stuck| format!("stuck: {stuck}"));
         let problems = self.problems().into_iter().map(|line| format!("PROBLEM: {line}"));
-        steps.chain(pending).chain(stuck).chain(problems)
+        stuck.chain(problems)
     }
 
     /// What is not done yet.

@@ -9,6 +9,7 @@ use generation_proto::cluster::{NodeInfo, Sizing, SizingReply, Verb};
 use tokio::time::{Instant, sleep};
 
 use super::{PAUSE, connect_to};
+use crate::connection::administrative;
 use crate::{Exit, Failure};
 
 /// How long a node may take to restart.
@@ -76,11 +77,10 @@ pub(super) async fn apply(
         };
         if Instant::now() >= deadline {
             let message = format!(
-                "node {} did not come back from its restart with the cluster's shard count ({reason}); check its log, and repeat the \
-                 command",
+                "node {} did not come back from its restart with the cluster's shard count ({reason})",
                 info.node
             );
-            return Err(Failure::new(Exit::Unavailable, message));
+            return Err(Failure::new(Exit::InDoubt, message).in_doubt("check its log, and repeat the command"));
         }
     }
 }
@@ -88,6 +88,7 @@ pub(super) async fn apply(
 async fn ask(client: &Client, node: u64, sizing: Sizing) -> Result<SizingReply, Failure> {
     let mut body = BytesMut::new();
     sizing.encode(&mut body);
-    let reply = client.ask_cluster(Some(node), Verb::Found, &body).await?;
+    let reply = client.ask_cluster(Some(node), Verb::Found, &body).await;
+    let reply = reply.map_err(administrative)?;
     SizingReply::decode(&reply).ok_or_else(|| Failure::new(Exit::Rejected, "cannot decode the node's reply"))
 }

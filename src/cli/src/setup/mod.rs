@@ -1,9 +1,10 @@
 //! `generation setup`: a ready directory for each node of a cluster, and for an administrator and a client.
 //!
 //! `ca/` holds what must stay with the operator: the CA's key, and the record from which `--add` continues. Everything is checked before
-//! the first file is written, and no existing file is replaced except that record.
+//! the first file is written, and no existing file is replaced except that record and the clients' seeds.
 
 mod host;
+mod seeds;
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -13,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use bytesize::ByteSize;
-use generation_host::config::{Sources, gossip_port};
+use generation_host::config::{Config, Sources, gossip_port};
 use generation_host::tls::identity::{Role, check_name};
 use generation_host::tls::issue::Authority;
 use serde::{Deserialize, Serialize};
@@ -34,6 +35,9 @@ const CA_DAYS: u32 = 3650;
 
 /// Most gossip seeds in a node's configuration.
 const MAX_SEEDS: usize = 8;
+
+/// The core counts for which the memory bound is shown, unless `cores` is set.
+const USUAL_CORES: [u16; 4] = [2, 4, 8, 16];
 
 /// Options of `generation setup`.
 #[derive(Debug, clap::Args)]
@@ -95,6 +99,8 @@ struct Node<'a> {
     id: u64,
     host: &'a Host,
     config: String,
+    /// The most memory that its process takes, by the number of its cores.
+    memory_bounds: Vec<(u16, u64)>,
 }
 
 /// Runs `generation setup`.
@@ -119,10 +125,10 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     }
     let (authority, trusted) = load_authority(&out.join("ca"))?;
     let gossip_keys = read(&out.join("ca/gossip.keys"))?;
-    let issue = |role, hosts: &[String]| authority.issue(role, hosts, DAY * args.days, SystemTime::now());
-    let issued = nodes
-        .iter()
-        .map(|node| issue(Role::Node(node.id), std::slice::from_ref(&node.host.name)));
+    let issued = nodes.iter().map(|node| {
+        let hosts = std::slice::from_ref(&node.host.name);
+        authority.issue(Role::Node(node.id), hosts, DAY * args.days, SystemTime::now())
+    });
     let issued = issued.collect::<Result<Vec<_>, _>>()?;
     // First, so that an interruption never lets an id be used twice.
     record.write(&out)?;
@@ -144,32 +150,23 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
         ];
         write_directory(&node.directory(&out), &files)?;
     }
-    if !args.add {
-        let (cluster, seeds) = (&args.cluster, toml::Value::from(record.nodes.clone()));
-        for (name, role) in [
-            ("admin", Role::Admin("ops".into())),
-            ("client", Role::Client("app".into())),
-        ] {
-            let issued = issue(role, &[])?;
-            let config = format!(
-                "cluster = \"{cluster}\"\nseeds = {seeds}\nca = \"ca.pem\"\ncertificate = \"{name}.pem\"\nkey = \"{name}.key\"\n"
-            );
-            let files = [
-                ("client.toml", &*config, 0o644),
-                ("ca.pem", &trusted, 0o644),
-                (&format!("{name}.pem"), &issued.certificate_pem, 0o644),
-                (&format!("{name}.key"), &issued.key_pem, 0o600),
-            ];
-            write_directory(&out.join(name), &files)?;
-        }
+    let mut reseeded = Vec::new();
+    if args.add {
+        reseeded = seeds::add(&out, &args.hosts);
+    } else {
+        write_clients(args, &out, &record, (&authority, &trusted))?;
     }
     if !globals.json {
-        return print(&next_steps(&out, &nodes, args.add));
+        return print(&(next_steps(&out, &nodes, args.add) + &seeds::advice(&reseeded)));
     }
     let path = |path: PathBuf| path.display().to_string();
-    let nodes = nodes.iter();
-    let nodes = nodes
-        .map(|node| json!({ "id": node.id, "addr": node.host.to_string(), "directory": path(node.directory(&out)) }));
+    let nodes = nodes.iter().map(|node| {
+        let bounds = node.memory_bounds.iter();
+        let bounds: Vec<_> = bounds.map(|(cores, bytes)| json!({ "cores": cores, "bytes": bytes })).collect();
+        json!({
+            "id": node.id, "addr": node.host.to_string(), "directory": path(node.directory(&out)), "memory_bounds": bounds,
+        })
+    });
     let written = json!({
         "cluster": authority.cluster(),
         "id": record.id,
@@ -260,6 +257,33 @@ fn write_authority(args: &Args, directory: &Path) -> Result<(), Failure> {
     ensure_gossip_keys(&directory.join("gossip.keys"))
 }
 
+/// Writes the directories of the administrator and of the applications. `trusted` is the text of `ca.pem`.
+fn write_clients(
+    args: &Args,
+    out: &Path,
+    record: &Record,
+    (authority, trusted): (&Authority, &str),
+) -> Result<(), Failure> {
+    let (cluster, seeds) = (&args.cluster, toml::Value::from(record.nodes.clone()));
+    for (name, role) in [
+        ("admin", Role::Admin("ops".into())),
+        ("client", Role::Client("app".into())),
+    ] {
+        let issued = authority.issue(role, &[], DAY * args.days, SystemTime::now())?;
+        let config = format!(
+            "cluster = \"{cluster}\"\nseeds = {seeds}\nca = \"ca.pem\"\ncertificate = \"{name}.pem\"\nkey = \"{name}.key\"\n"
+        );
+        let files = [
+            ("client.toml", &*config, 0o644),
+            ("ca.pem", trusted, 0o644),
+            (&format!("{name}.pem"), &issued.certificate_pem, 0o644),
+            (&format!("{name}.key"), &issued.key_pem, 0o600),
+        ];
+        write_directory(&out.join(name), &files)?;
+    }
+    Ok(())
+}
+
 /// Gives each host an id in `record`, and a configuration that has been checked.
 fn plan<'a>(args: &'a Args, record: &mut Record) -> Result<Vec<Node<'a>>, Failure> {
     let (hosts, zones) = (&args.hosts, &args.zones);
@@ -322,11 +346,31 @@ fn plan<'a>(args: &'a Args, record: &mut Record) -> Result<Vec<Node<'a>>, Failur
                 .ok_or_else(|| Failure::usage("--set takes KEY=VALUE, such as cores=4"))?;
             sources.set(key.trim(), value.trim(), "--set")?;
         }
-        sources.config()?.validate()?;
-        let config = sources.to_file();
-        nodes.push(Node { id, host, config });
+        let config = sources.config()?;
+        config.validate()?;
+        nodes.push(Node {
+            id,
+            host,
+            config: sources.to_file(),
+            memory_bounds: memory_bounds(config),
+        });
     }
     Ok(nodes)
+}
+
+/// The bound of the process for its configured cores, or for the usual numbers.
+fn memory_bounds(mut config: Config) -> Vec<(u16, u64)> {
+    let shards = config.shards;
+    let all = config.cores.map_or_else(|| USUAL_CORES.to_vec(), |cores| vec![cores]);
+    let bound = |cores| {
+        config.shards = if shards == 0 {
+            config.default_shards(cores)
+        } else {
+            shards
+        };
+        (cores, config.memory_bound(cores).total_bytes())
+    };
+    all.into_iter().map(bound).collect()
 }
 
 fn read(path: &Path) -> Result<String, Failure> {
@@ -382,6 +426,17 @@ fn next_steps(out: &Path, nodes: &[Node<'_>], is_addition: bool) -> String {
         );
     }
     text.push('\n');
+    if let Some(node) = nodes.first() {
+        let each = node.memory_bounds.iter().map(|(cores, bytes)| {
+            let unit = if *cores == 1 { "core" } else { "cores" };
+            format!("{} with {cores} {unit}", ByteSize::b(*bytes).display().iec())
+        });
+        let _ = writeln!(
+            text,
+            "   Under the worst load a node may take {}.\n   The memory budget limits only its entries.",
+            each.collect::<Vec<_>>().join(", ")
+        );
+    }
     for port in nodes.iter().map(|node| node.host.port).collect::<BTreeSet<_>>() {
         let _ = writeln!(
             text,

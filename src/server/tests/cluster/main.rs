@@ -9,6 +9,7 @@ mod atomic;
 mod backups;
 mod budgets;
 mod clients;
+mod commands;
 mod cores;
 mod databases;
 mod directories;
