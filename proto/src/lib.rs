@@ -17,6 +17,7 @@ pub mod close_code;
 pub mod cluster;
 pub mod diagnostics;
 mod error;
+pub mod forward;
 pub mod frame;
 pub mod job;
 pub mod keyspace;

@@ -36,6 +36,8 @@ pub mod request_tag {
     pub const MAP_EPOCH: u8 = 0x81;
     /// 16 bytes trace id, 8 bytes span id, `u8` flags: see [`crate::trace`]. May be ignored.
     pub const TRACE: u8 = 0x82;
+    /// No value: forward the request instead of answering `Moved`; see [`crate::forward`]. May be ignored.
+    pub const FORWARD: u8 = 0x88;
 }
 
 /// Tags of reply options.

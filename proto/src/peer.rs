@@ -30,6 +30,9 @@ pub const MAX_PROMPT_LEN: usize = 64 << 10;
 /// Longest payload of a [`control::FRAGMENT`], in bytes.
 pub const MAX_FRAGMENT_LEN: usize = 128 << 10;
 
+/// Bytes of a [`control::RELAY`] before its datagram.
+pub const RELAY_HEAD_LEN: usize = 21;
+
 /// Bytes of the second lane after which its reader sends another [`control::RECEIVED`].
 pub const RECEIPT_INTERVAL: u64 = 32 << 10;
 
@@ -94,6 +97,8 @@ pub mod control {
     pub const RECEIVED: u8 = 20;
     /// The next bytes of a message of the header's shard, that message's header included. An empty one discards what has arrived of it.
     pub const FRAGMENT: u8 = 21;
+    /// A probe or a datagram between two cores that do not reach each other, on its way to or from the node that relays it.
+    pub const RELAY: u8 = 22;
 }
 
 /// Why a request gets no reply. The numbers are stable.
@@ -302,6 +307,7 @@ fn check(limit: u32, header: &Header) -> Result<u32, MessageError> {
         (Class::Control, control::PING | control::PONG) => len as usize == Ping::LEN,
         (Class::Control, control::RECEIVED) => len as usize == size_of::<u64>(),
         (Class::Control, control::FRAGMENT) => len as usize <= MAX_FRAGMENT_LEN,
+        (Class::Control, control::RELAY) => (RELAY_HEAD_LEN..=MAX_PROMPT_LEN).contains(&(len as usize)),
         // Of one this version does not know, no more than a hello's worth is worth keeping.
         (Class::Control, _) => len as usize <= PeerHello::MAX_LEN,
         (Class::Request | Class::Reply | Class::OneWay, _) => true,

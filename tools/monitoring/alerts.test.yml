@@ -153,6 +153,18 @@ tests:
         exp_alerts:
           - exp_labels: {job: generation, peer: "2", severity: warning}
             exp_annotations: {summary: "Node 2 does not keep up with its leaders."}
+  - name: LinkBroken fires
+    interval: 1m
+    input_series:
+      - {series: 'generation_peer_relayed{job="generation",instance="a",peer="2"}', values: '1x40'}
+      - {series: 'generation_peer_relayed{job="generation",instance="a",peer="3"}', values: '0x40'}
+    alert_rule_test:
+      - {alertname: GenerationLinkBroken, eval_time: 4m}
+      - alertname: GenerationLinkBroken
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: generation, instance: a, peer: "2", severity: warning}
+            exp_annotations: {summary: "a reaches node 2 only through a third node."}
   - name: PeerDisconnected is silent
     interval: 1m
     input_series:

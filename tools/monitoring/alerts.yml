@@ -59,6 +59,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot reach its follower, node {{ $labels.peer }}."
+      - alert: GenerationLinkBroken
+        expr: generation_peer_relayed == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} reaches node {{ $labels.peer }} only through a third node."
       - alert: GenerationRequestsFailing
         expr: >-
           sum by (job) (rate(generation_requests_total{outcome=~"busy|no_quorum|in_doubt|deadline_exceeded|read_only|disk_failed|internal"}[5m]))

@@ -104,6 +104,7 @@ fn peer_messages_are_listed() {
         (peer::control::PONG, "pong"),
         (peer::control::RECEIVED, "received"),
         (peer::control::FRAGMENT, "fragment"),
+        (peer::control::RELAY, "relay"),
     ];
     let controls = controls.map(|(kind, name)| (kind, name.to_owned()));
     assert_eq!(names("### Control"), named(&controls));

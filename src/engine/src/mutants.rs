@@ -208,6 +208,14 @@ mutants! {
     JoinUnpersisted = "join-unpersisted",
     /// An administrator's request that arrives late changes newer records.
     LateOrderObeyed = "late-order-obeyed",
+    /// A node never looks for a relay to a peer that it cannot reach.
+    NeverRelayed = "never-relayed",
+    /// A node answers `Moved` to a client that has asked it to forward the request.
+    ForwardIgnored = "forward-ignored",
+    /// A replica never asks the others for the changes that a watcher has missed.
+    HistoryUnfetched = "history-unfetched",
+    /// A replica that is cut off keeps its watchers.
+    IsolatedWatchKept = "isolated-watch-kept",
     /// A simulated client never learns that a node cannot be reached.
     UnreachableAwaited = "unreachable-awaited",
 }

@@ -147,9 +147,19 @@ impl Status {
             "epoch": self.map.epoch,
             "nodes": nodes,
             "shards": shards,
+            "broken_links": self.broken_links(),
             "problems": self.problems(),
             "backup": self.backups.json(),
         })
+    }
+
+    /// Each broken link, as each of its nodes reports it.
+    fn broken_links(&self) -> Vec<Value> {
+        let of_node = |node| {
+            let relays = warnings::relays(&self.survey, node).into_iter();
+            relays.map(move |(peer, relay)| json!({ "node": node, "peer": peer, "relay": relay }))
+        };
+        self.survey.nodes().flat_map(of_node).collect()
     }
 
     fn shard_json(&self, id: usize, shard: &generation_proto::map::Shard) -> Value {

@@ -81,6 +81,9 @@ pub fn of_node(survey: &Survey, node: u64, shards: usize) -> Vec<String> {
     warnings.extend(of_access(survey, node));
     warnings.extend(of_replicas(survey, node, shards));
     warnings.extend(of_distance(survey, node));
+    warnings.extend(relays(survey, node).into_iter().map(|(peer, relay)| {
+        format!("its link to node {peer} is broken, so node {relay} relays their traffic; check the network and firewalls between them")
+    }));
     warnings
 }
 
@@ -123,6 +126,36 @@ pub fn of_distance(survey: &Survey, node: u64) -> Option<String> {
         longest.as_millis(),
         heartbeat_for(longest).as_millis()
     ))
+}
+
+/// The peers to which a node's link is broken, each with the node that relays their traffic.
+pub(crate) fn relays(survey: &Survey, node: u64) -> BTreeMap<u64, u64> {
+    let relays = survey.counters(node).filter_map(|(name, relay)| {
+        let (_, peer) = name
+            .strip_suffix(".relay_node")
+            .filter(|_| relay != 0)?
+            .rsplit_once('.')?;
+        Some((peer.parse().ok()?, relay))
+    });
+    relays.collect()
+}
+
+/// The broken links for which no other node could take over as the relay if `stopped` were stopped, one line each.
+pub fn needed_relays(survey: &Survey, stopped: &[u64]) -> Vec<String> {
+    let left = || survey.nodes().filter(|node| !stopped.contains(node));
+    let has_relay = |node, peer| {
+        let is_direct = |from, to| survey.is_connected(from, to) && !relays(survey, from).contains_key(&to);
+        left().any(|third| is_direct(third, node) && is_direct(third, peer))
+    };
+    let links = left().flat_map(|node| relays(survey, node).into_iter().map(move |link| (node, link)));
+    let lost = links.filter(|&(node, (peer, relay))| {
+        stopped.contains(&relay) && !stopped.contains(&peer) && !has_relay(node, peer)
+    });
+    let lines = lost.map(|(node, (peer, relay))| {
+        let (one, other) = (node.min(peer), node.max(peer));
+        format!("the link between nodes {one} and {other} is broken, and only node {relay} can relay their traffic")
+    });
+    Vec::from_iter(lines.collect::<BTreeSet<_>>())
 }
 
 /// The heartbeat interval to recommend for a round trip, as in a node's log: a third of it, rounded up to 10 ms.
@@ -235,6 +268,20 @@ mod tests {
             warning.contains("`cluster.heartbeat` to at least \"300ms\""),
             "{warning}"
         );
+    }
+
+    #[test]
+    fn a_broken_link_is_named_once_with_its_relay() {
+        let counters = [
+            ("core.0.peer.2.relay_node", 3),
+            ("core.1.peer.2.relay_node", 3),
+            ("core.0.peer.3.relay_node", 0),
+        ];
+        let survey = Survey::of_counters(1, counters);
+        assert_eq!([2, 3, 4].map(|node| needed_relays(&survey, &[node]).len()), [0, 1, 0]);
+        let warnings = of_node(&survey, 1, 0);
+        assert_eq!(warnings.len(), 1, "{warnings:?}");
+        assert!(warnings[0].starts_with("its link to node 2 is broken, so node 3 relays"));
     }
 
     #[test]

@@ -10,6 +10,7 @@ mod yielding;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use generation_engine::format;
 use generation_engine::mutants::{Mutant, active};
 use generation_proto::close_code;
 
@@ -286,7 +287,7 @@ impl<E: Env> Core<E> {
         // After this turn's replies, because only a channel without waiting output is notified.
         self.service.announce_leaders();
         self.write(now);
-        more |= self.socket.transmit(&self.env, now, self.service.stats());
+        more |= self.socket.transmit(&self.env, &self.peers, now, self.service.stats());
         more || self.service.has_backlog()
             || self.connections.has_readable()
             || self.pipes.as_ref().is_some_and(Pipes::has_readable)
@@ -379,7 +380,7 @@ impl<E: Env> Core<E> {
             if !self.service.has_notices() {
                 return false;
             }
-            if self.service.notify_watchers() {
+            if self.service.notify_watchers(now) {
                 self.write(now);
             }
         }
@@ -430,6 +431,9 @@ impl<E: Env> Core<E> {
     }
 
     fn set_agreed(&mut self, agreed: Option<Agreed>) {
+        if let Some(agreed) = agreed {
+            self.peers.set_relaying(agreed.format >= format::JOBS);
+        }
         if let Some(max_value_len) = agreed.and_then(|agreed| self.service.set_agreed(&agreed)) {
             self.connections.allow_values(max_value_len);
         }
@@ -510,6 +514,6 @@ impl<E: Env> Core<E> {
             pipes.write(&mut self.service);
         }
         self.peers.shut_down(now, &mut self.socket.driver);
-        self.socket.transmit(&self.env, now, self.service.stats());
+        self.socket.transmit(&self.env, &self.peers, now, self.service.stats());
     }
 }

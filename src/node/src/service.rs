@@ -492,9 +492,9 @@ impl<D: Disk> Service<D> {
     }
 
     /// Sends watchers their notices. Returns whether that made output.
-    pub(crate) fn notify_watchers(&mut self) -> bool {
+    pub(crate) fn notify_watchers(&mut self, now: Instant) -> bool {
         let meta = self.replies.meta(Status::Ok);
-        self.watches.notify(&mut self.shards, &mut self.replies, &meta)
+        self.watches.notify(&mut self.shards, &mut self.replies, &meta, now)
     }
 
     /// Sends subscribers the leader changes.

@@ -187,6 +187,18 @@ impl Client {
         operation: Operation<'_>,
         options: RequestOptions,
     ) -> u64 {
+        self.send_forwarded_if(false, key, stream, operation, options)
+    }
+
+    /// As [`Client::send`]. If `is_forwarded`, the node is asked to forward the request to its leader.
+    pub fn send_forwarded_if(
+        &mut self,
+        is_forwarded: bool,
+        key: ConnectionKey,
+        stream: StreamId,
+        operation: Operation<'_>,
+        options: RequestOptions,
+    ) -> u64 {
         self.next_id += 1;
         let mut bytes = BytesMut::new();
         Request {
@@ -195,6 +207,9 @@ impl Client {
             operation,
         }
         .encode(&mut bytes);
+        if is_forwarded {
+            generation_proto::forward::ask(&mut bytes, 0);
+        }
         self.send_raw(key, stream, &bytes);
         self.next_id
     }

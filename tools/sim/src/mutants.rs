@@ -88,6 +88,8 @@ pub const OF_REGRESSIONS: &[Mutant] = &[
     Mutant::MemberNeverPulls,
     Mutant::JoinUnpersisted,
     Mutant::LateOrderObeyed,
+    Mutant::HistoryUnfetched,
+    Mutant::IsolatedWatchKept,
     Mutant::UnreachableAwaited,
 ];
 
@@ -98,6 +100,8 @@ fn scenarios_of(mutant: Mutant) -> &'static [&'static str] {
         Mutant::GivenReplicaKept => MOVING,
         Mutant::DoubtRefused | Mutant::LossRefused => DOUBTING,
         Mutant::ForwardedTwice => &["forwarded-doubts"],
+        Mutant::NeverRelayed => &["links-redis", "links-forwarded"],
+        Mutant::ForwardIgnored => &["links-native"],
         Mutant::PingConfirms | Mutant::ConfirmsAnybody => &["cluster-deposed"],
         Mutant::CompareIgnored | Mutant::AbortCommitted => &["bank"],
         Mutant::StepConditionIgnored | Mutant::PinIgnored => &["locks"],

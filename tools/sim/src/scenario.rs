@@ -1,5 +1,6 @@
 //! What is run: a cluster, what its clients do, and what is done to it, all drawn from the seed.
 
+mod broken_links;
 mod budgets;
 mod cluster;
 mod fitness;
@@ -101,6 +102,9 @@ pub const SCENARIOS: &[Scenario] = &[
     fitness::STALLED_DISK,
     fitness::STOPS,
     fitness::FLAPPING,
+    broken_links::NATIVE,
+    broken_links::FORWARDED,
+    broken_links::REDIS,
 ];
 
 impl Scenario {

@@ -91,5 +91,6 @@ async fn reasons_against(client: &Client, stopped: &[u64]) -> Result<Vec<String>
     let mut reasons = health::summarise(unsafe_groups.into_iter());
     groups.retain(|health| health.leader.is_some());
     reasons.extend(health::pending(&groups));
+    reasons.extend(generation_health::warnings::needed_relays(&survey, stopped));
     Ok(reasons)
 }

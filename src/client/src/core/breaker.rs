@@ -110,6 +110,13 @@ impl Breaker {
         }
     }
 
+    /// Opens the breaker at once, for a node that has not responded since `since`. Returns whether it was closed.
+    pub fn trip(&mut self, since: Duration, now: Duration, random: u64) -> bool {
+        self.since = Some(self.since.map_or(since, |first| first.min(since)));
+        self.failures = self.failures.max(THRESHOLD - 1);
+        self.failed(now, random)
+    }
+
     /// Records any reply from the node. Returns whether this closed the breaker.
     pub fn answered(&mut self) -> bool {
         let was_open = self.state != State::Closed;

@@ -192,6 +192,19 @@ impl Routes {
         Some(candidates[attempt as usize % candidates.len()])
     }
 
+    /// A node that can forward requests for `shard` when the client cannot reach its leader: one of its replicas that `is_usable`, or else
+    /// any other such node. `attempt` selects among them.
+    pub fn detour(&self, shard: u16, attempt: u32, is_usable: impl Fn(u64) -> bool) -> Option<Target> {
+        let mut candidates: Vec<Target> = self.replicas(shard).filter(|at| is_usable(at.node)).collect();
+        if candidates.is_empty() {
+            let nodes = self.map.nodes.iter();
+            let usable = nodes.filter(|node| node.state != NodeState::Down && is_usable(node.id));
+            candidates.extend(usable.map(|node| at(node, 0)));
+        }
+        let turn = (usize::from(shard) + attempt as usize).checked_rem(candidates.len())?;
+        Some(candidates[turn])
+    }
+
     /// A node by id.
     pub fn node(&self, id: u64) -> Option<&Node> {
         if id == 0 { None } else { self.map.node(id) }

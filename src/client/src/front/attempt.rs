@@ -7,15 +7,16 @@ use bytes::BytesMut;
 use generation_proto::backup::Backup;
 use generation_proto::cluster::{DRY_RUN, Verb, decode_nodes};
 use generation_proto::trace::TraceContext;
-use generation_proto::{Class, Consistency as Kind, Frame, Operation, Reply, Request, RequestOptions, Status};
+use generation_proto::{Class, Consistency as Kind, Frame, Operation, Reply, Request, RequestOptions, Status, forward};
 use tokio::time::Instant;
 
 use super::answer::{Answer, Failure, lost, protocol_error};
 use super::connection::{Connection, LARGE_REQUEST_BYTES};
+use super::detours::{BYPASS_AFTER, is_forwardable};
 use super::pool::Key;
 use super::state::Inner;
 use super::streams::Loss;
-use crate::core::error::{Error, NotSent, Refusal, Rejected};
+use crate::core::error::{ConnectError, Error, NotSent, Refusal, Rejected};
 use crate::core::refresh::Reason;
 use crate::core::reply::Meta;
 use crate::core::routing::Target;
@@ -62,34 +63,22 @@ impl Inner {
         allowed: Duration,
     ) -> Result<Answer, Failure> {
         let key = Key::of(target);
-        let shard = to.shard();
+        let is_forwardable = is_forwardable(operation.opcode());
+        let is_detour = |shard| is_forwardable && self.is_detour(&self.read_routes(), shard, target);
+        let is_detour = to.shard().is_some_and(is_detour);
+        // A change of leader is no reason to give up on a node that forwards.
+        let shard = to.shard().filter(|_| !is_detour);
+        let may_bypass = is_forwardable && to.shard().is_some();
         let connection = match self.pool.open_at(key) {
-            Some(connection) => Some(Ok(connection)),
+            Some(connection) => connection,
             // Rare paths are boxed here and below, to keep every request's future small.
-            None => Box::pin(self.connect_unless_replaced(shard, target, until)).await,
-        };
-        let connection = match connection {
-            Some(Ok(connection)) => connection,
-            Some(Err(error)) => {
-                self.unreachable(target);
-                // The failure may be a remembered one. A caller that retries at once must not keep the new map from being fetched.
-                tokio::task::yield_now().await;
-                return Err(self.in_short(target, error).into());
-            }
-            None => {
-                return Err(Failure {
-                    error: lost(Loss::Replaced { sent: false }, &target.addr.to_string(), false, allowed),
-                    redirected: true,
-                });
-            }
+            None => Box::pin(self.connection_for(shard, target, may_bypass, (until, allowed))).await?,
         };
         check_value(&operation, &connection)?;
         let mut sent = Instant::now();
-        if connection.is(Hearing::Silent)
-            && let Some(shard) = shard
-            && options.consistency == Kind::Linearizable
-        {
-            if let Err(loss) = Box::pin(self.hold(shard, target, &connection, until)).await {
+        if connection.is(Hearing::Silent) && to.shard().is_some() && options.consistency == Kind::Linearizable {
+            let held = self.unless_bypassed(target, may_bypass, self.hold(shard, target, &connection, until));
+            if let Err(loss) = Box::pin(held).await.ok_or_else(|| self.bypassed(target))? {
                 // A request held back by the node's silence counts against the node like an unanswered one.
                 if matches!(loss, Loss::TimedOut { .. })
                     && connection.health.unanswered(target.addr, sent, self.random())
@@ -106,7 +95,13 @@ impl Inner {
             return Err(Error::from(NotSent::Timeout { after: allowed }).into());
         }
         options.deadline_ms = Some(deadline_ms(left));
-        let encode = |id, out: &mut _| encode(&Request { id, options, operation }, out);
+        let encode = |id, out: &mut BytesMut| {
+            let start = out.len();
+            encode(&Request { id, options, operation }, out);
+            if is_detour {
+                forward::ask(out, start);
+            }
+        };
         let has_long_reply = matches!(
             operation,
             Operation::Keys(_) | Operation::Entries(_) | Operation::Backup(Backup::Read { .. })
@@ -130,9 +125,47 @@ impl Inner {
             Ok(frame) => {
                 // Only small reads measure latency: a write includes replication, and a page depends on its size.
                 connection.health.answered(sent, !is_write && !alone);
+                if is_detour && Reply::decode(&frame).is_ok_and(|reply| reply.meta.status() == Some(Status::Moved)) {
+                    connection.health.did_not_forward();
+                }
                 self.read(to, target, key, &operation, connection, frame, allowed)
             }
             Err(loss) => Err(self.unanswered(to, target, &connection, &operation, (sent, allowed), loss)),
+        }
+    }
+
+    /// Connects to the target of an attempt that has no open connection.
+    async fn connection_for(
+        self: &Arc<Self>,
+        shard: Option<u16>,
+        target: Target,
+        may_bypass: bool,
+        (until, allowed): (Instant, Duration),
+    ) -> Result<Arc<Connection>, Failure> {
+        let connecting = self.connect_unless_replaced(shard, target, until);
+        let connected = self.unless_bypassed(target, may_bypass, connecting).await;
+        match connected.ok_or_else(|| self.bypassed(target))? {
+            Some(Ok(connection)) => Ok(connection),
+            Some(Err(error)) => {
+                self.unreachable(target);
+                // The failure may be a remembered one. A caller that retries at once must not keep the new map from being fetched.
+                tokio::task::yield_now().await;
+                Err(self.in_short(target, error).into())
+            }
+            None => Err(Failure {
+                error: lost(Loss::Replaced { sent: false }, &target.addr.to_string(), false, allowed),
+                redirected: true,
+            }),
+        }
+    }
+
+    /// The failure of an unsent attempt whose target has just come to be bypassed. The next one goes elsewhere at once.
+    fn bypassed(self: &Arc<Self>, target: Target) -> Failure {
+        self.refresh_soon(Reason::Leader, None);
+        let (peer, after) = (target.addr.to_string(), BYPASS_AFTER);
+        Failure {
+            error: ConnectError::NoAnswer { peer, after }.into(),
+            redirected: true,
         }
     }
 

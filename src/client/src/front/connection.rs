@@ -228,6 +228,11 @@ impl Connection {
         self.hearing.load(Ordering::Acquire) >= hearing as u8
     }
 
+    /// The smoothed round trip.
+    pub(crate) fn rtt(&self) -> Duration {
+        self.quic.rtt()
+    }
+
     /// Completes when something else is heard of it.
     pub(crate) fn hearing_changed(&self) -> Notified<'_> {
         self.hearing_changed.notified()

@@ -85,7 +85,7 @@ impl Inner {
                 To::Shard(shard) if is_any_replicas => self.replica(&self.read_routes(), shard, number, asked),
                 // A leader that does not answer this client may still answer a follower.
                 To::Shard(shard) if is_read && is_silent => self.instead_of(shard, asked, number),
-                _ => self.target(to, number),
+                _ => self.target(to, operation.opcode(), number),
             };
             let failure = match (failed.take(), target) {
                 (Some(first), _) => {

@@ -22,14 +22,16 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::answer::{lost, protocol_error};
+use super::detours::BYPASS_AFTER;
 use super::pool::Key;
 use super::scan::{Scan, keep_both};
 use super::state::Inner;
 use crate::core::consistency::Consistency;
-use crate::core::error::{Error, NotSent, Refusal};
+use crate::core::error::{ConnectError, Error, NotSent, Refusal};
 use crate::core::refresh::Reason;
 use crate::core::retry::{backoff, jittered};
 use crate::core::routing::Target;
+use crate::core::silence::Hearing;
 use crate::core::watch::{Following, Heard, Listing, WatchToken};
 
 /// Default for how long a shard may be without a subscription.
@@ -366,11 +368,11 @@ impl Follower {
         {
             let routes = inner.read_routes();
             for shard in self.alone() {
-                let leader = routes.leader(shard);
-                let other = leader
-                    .filter(|leader| inner.health.of(leader.node).is_down())
+                let first = routes.target(shard, self.failures);
+                let other = first
+                    .filter(|first| inner.health.of(first.node).is_down())
                     .and_then(|_| inner.replica(&routes, shard, 0, None).ok());
-                if let Some(target) = other.or_else(|| routes.target(shard, self.failures)) {
+                if let Some(target) = other.or(first) {
                     let place = wanted.entry((target.node, target.core)).or_insert((target, Vec::new()));
                     place.1.push(shard);
                 }
@@ -611,7 +613,10 @@ async fn relay(
     let wait = inner.settings.connect_timeout;
     let deadline = Instant::now() + wait;
     let peer = target.addr.to_string();
-    let connection = match inner.pool.get(Key::of(target), Some(target.node), deadline).await {
+    let connecting = inner.pool.get(Key::of(target), Some(target.node), deadline);
+    let connected = inner.unless_bypassed(target, true, connecting).await;
+    let (silent, after) = (peer.clone(), BYPASS_AFTER);
+    let connection = match connected.unwrap_or_else(|| Err(ConnectError::NoAnswer { peer: silent, after }.into())) {
         Ok(connection) => connection,
         Err(error) => {
             inner.unreachable(target);
@@ -638,7 +643,13 @@ async fn relay(
             let options = RequestOptions::default();
             Request { id, options, operation }.encode(out);
         };
-        connection.request(None, 64, (until, until), ping).await.map_err(lost)?;
+        if let Err(loss) = connection.request(None, 64, (until, until), ping).await {
+            // Otherwise the watch would return to it as soon as the map names it again.
+            if connection.is(Hearing::Gone) {
+                connection.health.trip(target.addr, QUIET, inner.random());
+            }
+            return Err(lost(loss));
+        }
     }
 }
 

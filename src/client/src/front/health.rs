@@ -19,6 +19,9 @@ use crate::core::metrics::NodeMetrics;
 /// Silence that is shorter says nothing of a node: its callers were in a hurry.
 const TELLING_SILENCE: Duration = Duration::from_millis(250);
 
+/// For how long a node that did not forward a request is not asked again: it may have been upgraded since.
+const NO_FORWARDING: Duration = Duration::from_mins(1);
+
 /// All nodes that the client has had to do with.
 pub(crate) struct Health {
     origin: Instant,
@@ -46,6 +49,8 @@ struct Circuit {
     breaker: Breaker,
     /// The last failure.
     last: Option<ConnectError>,
+    /// When it last answered `Moved` to a request that it was asked to forward.
+    unforwarded_at: Option<Duration>,
 }
 
 impl Health {
@@ -172,10 +177,23 @@ impl NodeHealth {
 
     /// There is no connection to the node to be had, or a probe failed. `true`: it is left alone from now on.
     pub(crate) fn failed(&self, error: &ConnectError, random: u64) -> bool {
+        self.record(error, |breaker, now| breaker.failed(now, random))
+    }
+
+    /// The node has not responded for this long, and is left alone from now on.
+    pub(crate) fn trip(&self, peer: SocketAddr, after: Duration, random: u64) {
+        let peer = peer.to_string();
+        self.record(&ConnectError::NoAnswer { peer, after }, |breaker, now| {
+            breaker.trip(now.saturating_sub(after), now, random)
+        });
+    }
+
+    /// Records a failure. `count` tells the breaker, and returns whether that opened it.
+    fn record(&self, error: &ConnectError, count: impl FnOnce(&mut Breaker, Duration) -> bool) -> bool {
         let now = self.now();
         let mut circuit = self.circuit();
         circuit.last = Some(error.clone());
-        let has_opened = circuit.breaker.failed(now, random);
+        let has_opened = count(&mut circuit.breaker, now);
         self.in_trouble.store(true, Ordering::Relaxed);
         drop(circuit);
         if has_opened {
@@ -196,6 +214,23 @@ impl NodeHealth {
     /// Whether it is thought not to answer.
     pub(crate) fn is_down(&self) -> bool {
         self.in_trouble.load(Ordering::Relaxed) && self.circuit().breaker.state() != BreakerState::Closed
+    }
+
+    /// Whether it is thought not to answer, and began to fail at least this long ago. A misconfigured node does answer.
+    pub(crate) fn is_down_for(&self, time: Duration) -> bool {
+        let is_long_ago = |since| since + time <= self.now();
+        self.is_down() && !self.is_misconfigured() && self.circuit().breaker.since().is_some_and(is_long_ago)
+    }
+
+    /// Whether it may be asked to forward requests.
+    pub(crate) fn forwards(&self) -> bool {
+        let unforwarded_at = self.circuit().unforwarded_at;
+        unforwarded_at.is_none_or(|at| at + NO_FORWARDING <= self.now())
+    }
+
+    /// It has answered `Moved` to a request that it was asked to forward.
+    pub(crate) fn did_not_forward(&self) {
+        self.circuit().unforwarded_at = Some(self.now());
     }
 
     /// Whether its last failure was a mismatch of certificates, cluster or protocol version.

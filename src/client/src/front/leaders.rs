@@ -69,10 +69,10 @@ impl Inner {
         }
     }
 
-    /// Holds back an unsent request until its silent leader is heard again, or replaced.
+    /// Holds back an unsent request until its silent target is heard again, or replaced as the leader of `shard`.
     pub(super) async fn hold(
         &self,
-        shard: u16,
+        shard: Option<u16>,
         target: Target,
         connection: &Connection,
         until: Instant,
@@ -83,7 +83,7 @@ impl Inner {
                 let (mut moved, mut changed) = (std::pin::pin!(moved), std::pin::pin!(changed));
                 moved.as_mut().enable();
                 changed.as_mut().enable();
-                if self.is_replaced(shard, target) {
+                if shard.is_some_and(|shard| self.is_replaced(shard, target)) {
                     return Err(Loss::Replaced { sent: false });
                 }
                 if !connection.is(Hearing::Silent) {

@@ -6,7 +6,7 @@
 //! |---|---|
 //! | transport | [`config`], [`tls`], [`mtu`], [`probe`], [`health`], [`mailbox`], [`streams`], [`connection`], [`pool`], [`answer`] |
 //! | cluster state | [`seeds`], [`state`], [`leaders`], [`maps`], [`announcements`] |
-//! | requests | [`attempt`], [`targets`], [`hedging`], [`dispatch`], [`get`], [`once`], [`scatter`] |
+//! | requests | [`detours`], [`attempt`], [`targets`], [`hedging`], [`dispatch`], [`get`], [`once`], [`scatter`] |
 //! | listing and watching | [`options`], [`scan`], [`feeds`], [`watch`], [`near`], [`hints`] |
 //! | interface | [`handle`], [`transaction`], [`ops`], [`multi`], [`prefix`], [`lease`], [`lock`], [`client`], [`blocking`] |
 
@@ -17,6 +17,7 @@ pub mod blocking;
 mod client;
 mod config;
 mod connection;
+mod detours;
 mod dispatch;
 mod feeds;
 mod get;

@@ -281,7 +281,7 @@ impl Inner {
         times: (Instant, Instant),
         allowed: Duration,
     ) -> Result<Answer, Failure> {
-        let target = self.target(to, attempts.retries())?;
+        let target = self.target(to, operation.opcode(), attempts.retries())?;
         self.attempt(to, target, operation, len, options, times, allowed).await
     }
 

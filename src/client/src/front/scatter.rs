@@ -362,7 +362,8 @@ impl<'s> Scatter<'s> {
         let (limits, longest_frame) = self.inner.pool.limits();
         let most_bytes = BATCH_BYTES.min(longest_frame.saturating_sub(FRAME_OVERHEAD));
         let routes = self.inner.read_routes();
-        let mut targets: Vec<Option<Result<Target, Error>>> = Vec::new();
+        // For each shard, its target and whether it needs batches of its own.
+        let mut targets: Vec<Option<Result<(Target, bool), Error>>> = Vec::new();
         targets.resize_with(usize::from(routes.shards()), || None);
         // For each target, the batch being filled.
         let mut open: HashMap<(Target, Option<u16>), usize> = HashMap::new();
@@ -377,24 +378,25 @@ impl<'s> Scatter<'s> {
             let shard = routes.shard_of(item.key);
             let known = &mut targets[usize::from(shard)];
             let known = known.get_or_insert_with(|| {
-                let leader = || self.inner.leader(&routes, shard, round);
-                if self.is_any_replicas() {
+                let leader = || self.inner.leader_or_detour(&routes, shard, round);
+                let target = if self.is_any_replicas() {
                     self.inner.replica(&routes, shard, round, silent)
                 } else if self.is_read() && silent.is_some() {
                     self.inner.replica(&routes, shard, 0, silent).or_else(|_| leader())
                 } else {
                     leader()
-                }
+                }?;
+                Ok((target, per_shard || self.inner.is_detour(&routes, shard, target)))
             });
-            let target = match known {
-                Ok(target) => *target,
+            let (target, is_apart) = match known {
+                Ok(known) => *known,
                 Err(error) => {
                     results[n] = Some(Err(error.clone()));
                     continue;
                 }
             };
             let bytes = item.key.len() + item.value.len() + ItemList::ITEM_OVERHEAD;
-            let place = open.entry((target, per_shard.then_some(shard))).or_insert(usize::MAX);
+            let place = open.entry((target, is_apart.then_some(shard))).or_insert(usize::MAX);
             let fits = batches
                 .get(*place)
                 .is_some_and(|batch| batch.members.len() < most && batch.bytes + bytes <= most_bytes);

@@ -6,10 +6,11 @@
 
 use std::sync::Arc;
 
-use generation_proto::{Operation, RequestOptions};
+use generation_proto::{Opcode, Operation, RequestOptions};
 use tokio::time::Instant;
 
 use super::attempt::To;
+use super::detours::is_forwardable;
 use super::pool::Key;
 use super::state::Inner;
 use crate::core::breaker::Admission;
@@ -20,7 +21,7 @@ use crate::core::routing::{Routes, Target};
 impl Inner {
     /// Whom to ask in the attempt of this number. A node that is asked for by its id and does not answer is an error at once, unless it is
     /// time to see whether it does.
-    pub(super) fn target(&self, to: To, attempt: u32) -> Result<Target, Error> {
+    pub(super) fn target(self: &Arc<Self>, to: To, opcode: Opcode, attempt: u32) -> Result<Target, Error> {
         let routes = self.read_routes();
         let any = |id: u64| {
             routes.node(id).map(|node| Target {
@@ -30,6 +31,7 @@ impl Inner {
             })
         };
         match to {
+            To::Shard(shard) if is_forwardable(opcode) => self.leader_or_detour(&routes, shard, attempt),
             To::Shard(shard) => self.leader(&routes, shard, attempt),
             To::Node(id) => {
                 let target = any(id)
@@ -60,11 +62,31 @@ impl Inner {
         }
     }
 
+    /// As [`Inner::leader`], but a node that is bypassed is replaced by one that can forward the request, and probed in the background.
+    pub(super) fn leader_or_detour(
+        self: &Arc<Self>,
+        routes: &Routes,
+        shard: u16,
+        attempt: u32,
+    ) -> Result<Target, Error> {
+        let target = self.leader(routes, shard, attempt)?;
+        let detour = self
+            .is_bypassed(target.node)
+            .then(|| self.detour(routes, shard, attempt));
+        let Some(detour) = detour.flatten() else {
+            return Ok(target);
+        };
+        if self.health.of(target.node).admit() == Admission::Probe {
+            self.probe(target);
+        }
+        Ok(detour)
+    }
+
     /// The leader of a shard, or a node that may know it.
     ///
     /// Every second attempt avoids misconfigured nodes. An outdated map may name one as the leader again after each failure, and the request
     /// would use up its tolerance for mismatches without asking any other replica.
-    pub(super) fn leader(&self, routes: &Routes, shard: u16, attempt: u32) -> Result<Target, Error> {
+    fn leader(&self, routes: &Routes, shard: u16, attempt: u32) -> Result<Target, Error> {
         let target = leader_or_any(routes, shard, attempt)?;
         let is_usable = |target: &Target| !self.health.of(target.node).is_misconfigured();
         if attempt.is_multiple_of(2) || is_usable(&target) {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use generation_client::{Client, State};
 use generation_proto::Opcode;
+use generation_proto::options::Moved;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use crate::fake::{Act, Authority, FakeNode, key_of_shard, map_of};
@@ -226,4 +227,60 @@ async fn a_live_leader_that_was_replaced_may_still_answer() {
     second.lead(&[0], 6).await;
     // It acknowledges what it receives, so it is no silent one.
     assert_eq!(write.await.unwrap().unwrap().meta.node, 1);
+}
+
+/// Has a node answer `Moved` to reads and writes, unless it `forwards` and is asked to.
+fn follow_node_1(node: &FakeNode, forwards: bool) {
+    node.script(move |seen| {
+        if seen.key.is_empty() || forwards && seen.asks_to_forward {
+            return Act::Serve;
+        }
+        Act::Move(Moved {
+            epoch: 1,
+            term: 5,
+            leader: 1,
+            core: 0,
+        })
+    });
+}
+
+#[tokio::test]
+async fn another_node_forwards_while_the_leader_is_out_of_reach() {
+    let (first, second, client) = two(2).await;
+    follow_node_1(&second, true);
+    let (key, timeout) = (key_of_shard(0), Duration::from_mins(1));
+    let frozen = first.freeze();
+    let sent = tokio::spawn({
+        let client = client.clone();
+        async move { client.incr(key_of_shard(1), 1).timeout(Duration::from_mins(10)).await }
+    });
+    until("the node is known to be silent", || client.metrics().nodes[0].silent).await;
+    assert_eq!(client.put(&key, "v").timeout(timeout).await.unwrap().meta.node, 2);
+    assert_eq!(client.get(&key).timeout(timeout).await.unwrap().meta.node, 2);
+    assert_eq!(
+        second.count(Opcode::Incr),
+        0,
+        "what was sent to the leader is not sent again"
+    );
+    drop(frozen);
+    assert_eq!(sent.await.unwrap().unwrap().counter, 1);
+    assert_eq!(client.put(&key, "v").timeout(timeout).await.unwrap().meta.node, 1);
+}
+
+#[tokio::test]
+async fn a_node_that_cannot_forward_is_asked_only_once() {
+    let authority = Arc::new(Authority::new());
+    let first = Apart::start(&authority);
+    let second = FakeNode::start_beside(&authority, 2, 1, first.node());
+    second.set_map(map_of(5, &[(1, first.node().addr, 1), (2, second.addr, 1)], 1, 5));
+    follow_node_1(&second, false);
+    let frozen = first.freeze();
+    let timeout = Duration::from_mins(10);
+    let builder = authority.builder(&[&second]).connect_timeout(timeout);
+    let client = builder.connect().await.unwrap();
+    let write = tokio::spawn(async move { client.put(key_of_shard(0), "v").timeout(timeout).await });
+    until("node 2 is asked", || second.count(Opcode::Put) == 1).await;
+    drop(frozen);
+    assert_eq!(write.await.unwrap().unwrap().meta.node, 1);
+    assert_eq!(second.count(Opcode::Put), 1);
 }

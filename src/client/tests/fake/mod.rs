@@ -173,6 +173,8 @@ pub(crate) struct Seen {
     pub(crate) nth: usize,
     /// Its options.
     pub(crate) options: generation_proto::RequestOptions,
+    /// Whether it has the option `forward`.
+    pub(crate) asks_to_forward: bool,
     /// Bytes of the whole request.
     pub(crate) len: usize,
     /// Whether it came on the first stream of its connection.
@@ -775,6 +777,7 @@ impl World {
             core,
             nth,
             options: request.options,
+            asks_to_forward: generation_proto::forward::is_asked(frame),
             len: frame.payload.len() + 16,
             on_lane,
         };

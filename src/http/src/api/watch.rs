@@ -28,6 +28,9 @@ use crate::watchers::Lease;
 /// The silence after which a comment is sent, so that proxies keep the stream and a lost client is noticed.
 const HEARTBEAT: Duration = Duration::from_secs(15);
 
+/// How long a shard may be without a replica that is in contact with its majority before the stream ends with an error.
+const SHARD_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Events that are ready are gathered into chunks of about this size.
 const CHUNK_BYTES: usize = 32 << 10;
 
@@ -93,7 +96,8 @@ pub(super) async fn watch(
         if !target.with_values {
             watch = watch.keys_only();
         }
-        Ok::<_, ApiError>((watch.resume(last.or(from).unwrap_or_default()).start().await?, lease))
+        let watch = watch.patience(SHARD_TIMEOUT).resume(last.or(from).unwrap_or_default());
+        Ok::<_, ApiError>((watch.start().await?, lease))
     };
     let late = |_| ApiError::unavailable("timeout", "not every shard could be watched in time");
     let (changes, lease) = timeout_at(caller.deadline(), start).await.map_err(late)??;

@@ -196,6 +196,10 @@ fn of_peer(is_first_core: bool, peer: &str, name: &str, value: u64, out: &mut Fa
             out.gauge("peer_connected", "Whether this node is connected to a peer.")
                 .set(labels, value.min(1));
         }
+        "relay_node" => {
+            let help = "Whether the link to a peer is broken, so that a third node relays its traffic.";
+            out.gauge("peer_relayed", help).raise(labels, value.min(1), 1);
+        }
         "round_trip_us" if is_first_core => {
             let help = "The last round trip measured to a peer.";
             out.gauge("peer_round_trip_seconds", help)

@@ -13,7 +13,8 @@
 //! | `connecting`, `locating` | dialling, accepting and closing |
 //! | `certificates`, `renewal`, `strangers` | authentication, certificate renewal, unlisted nodes |
 //! | `reading`, `writing`, `linger` | messages |
-//! | `monitor`, `liveness` | failure detection |
+//! | `monitor`, `liveness`, `unmonitored` | failure detection |
+//! | `relay` | connections through a third node |
 //! | `clock_sync`, `measuring` | clock offsets, round trips and counters |
 //! | `timers` | when the reactor must take a turn |
 
@@ -30,9 +31,11 @@ mod membership;
 mod monitor;
 mod nodes;
 mod reading;
+mod relay;
 mod renewal;
 mod strangers;
 mod timers;
+mod unmonitored;
 mod writing;
 
 use std::time::Instant;
@@ -49,6 +52,7 @@ use self::linger::Linger;
 use self::links::{Jitter, LinkTable};
 use self::monitor::Monitor;
 use self::nodes::NodeTable;
+use self::relay::Relaying;
 use self::renewal::Renewal;
 use self::strangers::Strangers;
 use self::timers::Timers;
@@ -106,6 +110,7 @@ pub(super) struct Exchange {
     pub(super) deliveries: Vec<Delivery>,
     certificates: Certificates,
     renewal: Renewal,
+    pub(super) relaying: Relaying,
     strangers: Strangers,
     pub(super) monitor: Monitor,
     clock_sync: ClockSync,
@@ -140,6 +145,7 @@ impl Exchange {
             deliveries: Vec::new(),
             certificates: Certificates::new(config.authorize.clone(), config.access.certificates.clone()),
             renewal: Renewal::default(),
+            relaying: Relaying::default(),
             strangers: Strangers::default(),
             monitor: Monitor::new(core, &peers.limits, now),
             clock_sync: ClockSync::new(now),
@@ -282,7 +288,7 @@ impl Exchange {
                 self.read(now_ms, driver, index, lane);
             }
         }
-        self.connections.readable_lanes() > 0
+        self.relaying.take_delivered() || self.connections.readable_lanes() > 0
     }
 
     /// Runs due timers, and hands all queued output to the transport. Returns whether there is more to do at once.
@@ -304,7 +310,7 @@ impl Exchange {
         if self.timers.take_tick(now) {
             self.tick(now_ms, driver);
         } else if self.timers.is_measurement_due(now) {
-            self.measure(driver);
+            self.measure(now_ms, driver);
         }
         self.expire_strangers(driver);
         for link in self.links.take_dial_requests() {
@@ -358,7 +364,7 @@ impl Exchange {
     /// Times out hellos, steps the failure detector, checks every link, and schedules the next tick.
     fn tick(&mut self, now_ms: u64, driver: &mut Driver) {
         let now = self.now;
-        self.measure(driver);
+        self.measure(now_ms, driver);
         let late: Vec<ConnectionKey> = self
             .connections
             .iter()
@@ -371,6 +377,8 @@ impl Exchange {
         self.detect(now_ms, driver);
         for link_index in 0..self.links.len() {
             self.tick_link(driver, link_index);
+            self.seek_relay(driver, link_index);
+            self.note_relayed(driver, link_index);
         }
         let waiting = self.connections.iter().filter(|(_, connection)| !connection.greeted);
         let next = waiting.map(|(index, _)| self.hello_deadline(index)).min();
@@ -387,7 +395,7 @@ impl Exchange {
         }
         let timeout = self.config.limits.dial_timeout;
         match (link.dialled, link.accepted) {
-            (None, None) if self.local.id.core == 0 && link.peer.core == 0 && self.nodes[link.node].is_near() => {
+            (None, None) if self.is_monitoring(link_index) => {
                 let at = link.keep_at();
                 if at <= self.now {
                     self.dial(driver, link_index);
@@ -417,6 +425,13 @@ impl Exchange {
             }
             _ => {}
         }
+    }
+
+    /// Whether a link joins the failure detectors of two neighbours, and so is kept up without traffic.
+    fn is_monitoring(&self, link_index: usize) -> bool {
+        let link = &self.links[link_index];
+        let node = &self.nodes[link.node];
+        self.local.id.core == 0 && link.peer.core == 0 && node.is_near() && !node.is_removed()
     }
 
     /// Fails the calls whose deadline has passed.

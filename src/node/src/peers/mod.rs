@@ -34,6 +34,8 @@
 //! In a large cluster not every pair of nodes keeps a connection: each does so with its neighbours ([`Peers::set_near`]), by which it finds out
 //! whether they live. With the others it has one while there is something to say.
 //!
+//! Two cores whose link is broken connect through a third node (`exchange::relay`), and count each other as alive.
+//!
 //! # Bounds
 //! [`PeerLimits`] bounds what waits for, and what is under way with, each core of each node separately, so that a slow one is
 //! `Busy` and touches no other. A peer that floods is refused, one that takes no answers or breaks the protocol is disconnected.
@@ -53,6 +55,7 @@ mod lane;
 mod link;
 pub mod quiesce;
 pub(crate) mod stats;
+pub(crate) mod tunnel;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -387,6 +390,16 @@ impl Peers {
     /// Takes the next unlisted node that is reported, among those that have dialled this core.
     pub(crate) fn take_stranger(&self) -> Option<PeerNode> {
         self.shared.exchange.borrow_mut().take_stranger()
+    }
+
+    /// Sets whether a node that does not respond is sought through other nodes.
+    pub(crate) fn set_relaying(&self, is_enabled: bool) {
+        self.shared.exchange.borrow_mut().relaying.is_enabled = is_enabled;
+    }
+
+    /// Takes a datagram that the driver has addressed to a [`tunnel`] address. It leaves with the next flush.
+    pub(crate) fn send_relayed(&self, now: Instant, to: PeerId, datagram: &[u8]) {
+        self.with(|exchange| exchange.send_relayed(now, to, datagram));
     }
 
     /// Grows whenever [`Peers::is_alive`] may say something else of some node.

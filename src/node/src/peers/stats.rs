@@ -19,6 +19,10 @@ counters! {
         rtt_us,
         /// Gauge: the longest round trip that the node's heartbeat interval supports, in microseconds; 0 without replication.
         rtt_limit_us,
+        /// Gauge: the node through which this one is reached because the link to it is broken; 0 if it is not.
+        relay_node,
+        /// Bytes that this core has relayed from the node to others.
+        relayed_bytes,
         /// Calls begun.
         calls,
         /// Calls that ended at their deadline.

@@ -1,7 +1,7 @@
 //! The recent changes of a shard, for watchers.
 //!
 //! A history is filled as the log is applied, so every replica that keeps one has the same changes under the same versions, and a watcher
-//! can resume at another replica.
+//! can resume at another replica. One that began too late for that is extended with another replica's changes ([`backfill`]).
 //!
 //! # Invariants
 //! - A history knows the version since which it is complete, and returns nothing older.
@@ -10,12 +10,16 @@
 //!
 //! Not here: the watchers, and when a history is created and dropped (`service::watches`).
 
+pub(crate) mod backfill;
+
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
 
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::{Change, ChangeKind, Version};
+
+use self::backfill::Backfill;
 
 /// The peer message kind by which a replica announces that it is watched.
 pub(crate) const WATCHED: u8 = 65;
@@ -32,6 +36,8 @@ pub(crate) struct Histories {
     news: RefCell<Vec<u16>>,
     /// Shards that another replica has announced as watched.
     elsewhere: RefCell<Vec<u16>>,
+    /// Shards whose watchers wait for changes from before the start of their history.
+    gaps: RefCell<Vec<u16>>,
     wake: Box<dyn Fn()>,
 }
 
@@ -44,6 +50,7 @@ impl Histories {
             count: Cell::new(0),
             news: RefCell::default(),
             elsewhere: RefCell::default(),
+            gaps: RefCell::default(),
             wake: Box::new(wake),
         })
     }
@@ -66,6 +73,11 @@ impl Histories {
     /// Takes the shards that have applied entries since the last call.
     pub(crate) fn take_news(&self) -> Vec<u16> {
         self.news.take()
+    }
+
+    /// Takes the shards for which a backfill is to be started.
+    pub(crate) fn take_gaps(&self) -> Vec<u16> {
+        self.gaps.take()
     }
 
     /// Records another replica's announcement that it is watched.
@@ -118,6 +130,7 @@ pub(crate) struct History {
     /// The history has every change after this version.
     since: u64,
     is_news: bool,
+    backfill: Backfill,
 }
 
 impl std::fmt::Debug for History {
@@ -146,6 +159,7 @@ impl History {
             bytes: 0,
             since: end_of(applied),
             is_news: false,
+            backfill: Backfill::default(),
         }
     }
 
@@ -197,6 +211,7 @@ impl History {
         if !active(Mutant::SnapshotUntold) {
             while self.forget_one() {}
             self.since = end_of(applied);
+            self.backfill.is_trimmed = false;
         }
         self.applied();
     }
@@ -211,6 +226,7 @@ impl History {
             return false;
         };
         self.since = oldest.version;
+        self.backfill.is_trimmed = true;
         self.count(0, oldest.cost());
         true
     }

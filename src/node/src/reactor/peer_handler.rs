@@ -15,8 +15,9 @@ use crate::env::Env;
 use crate::env::disk::Disk as _;
 use crate::frontend::redis::sharing::{self, SharedScripts};
 use crate::peers::{Answer, Handler, Liveness, PeerId, Peers, Request};
-use crate::raft::history::{self, Histories};
+use crate::raft::history::{self, Histories, backfill};
 use crate::raft::joining::sole_voter::STANDING;
+use crate::raft::replica::Replica;
 use crate::raft::shards::Shards;
 use crate::raft::transport::PeerTransport;
 use crate::raft::{audit, wire};
@@ -79,6 +80,16 @@ impl<E: Env> PeerHandler<E> {
                 .env
                 .mesh_send(other, MeshMessage::AssignedElsewhere(node, shard, core));
         }
+    }
+
+    /// Answers another replica's request for changes that its watchers have missed.
+    fn retained_changes(&self, shard: u16, request: &[u8]) -> Bytes {
+        let Some(replica) = self.shards.replica(shard).filter(Replica::is_sound) else {
+            return Bytes::new();
+        };
+        let epoch = replica.config().machine.epoch;
+        let machine = replica.machine();
+        machine.with_history(|history, applied| backfill::answer(history.as_ref(), epoch, applied, request))
     }
 
     /// Handles a request to the controller.
@@ -165,6 +176,9 @@ impl<E: Env> Handler for PeerHandler<E> {
         }
         if kind == wire::kind::ORDER {
             return answer.reply(self.shards.eviction_order(shard));
+        }
+        if kind == backfill::KIND {
+            return answer.reply(self.retained_changes(shard, &payload));
         }
         if kind == STANDING {
             return answer.reply(self.shards.standing(shard, payload));

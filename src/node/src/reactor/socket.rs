@@ -5,6 +5,7 @@ use std::time::Instant;
 use generation_quic::{Driver, DriverConfig};
 
 use crate::env::{Datagram, Env, Transmit};
+use crate::peers::{Peers, tunnel};
 use crate::types::config::CoreConfig;
 use crate::types::mesh::MeshMessage;
 use crate::types::stats::NodeStats;
@@ -50,6 +51,11 @@ impl Socket {
         stats.turns += u64::from(count > 0);
         for datagram in self.datagrams.drain(..) {
             let (remote, local_ip, ecn) = (datagram.remote, datagram.local_ip, datagram.ecn);
+            if tunnel::peer_at(remote).is_some() {
+                // Only a peer's connection may carry a relayed datagram.
+                stats.datagrams_dropped += 1;
+                continue;
+            }
             if let Err(misrouted) = self
                 .driver
                 .handle_datagram(now, remote, local_ip, ecn, datagram.payload)
@@ -75,7 +81,8 @@ impl Socket {
     }
 
     /// Flushes every connection. Returns whether there is more to send at once.
-    pub(super) fn transmit(&mut self, env: &impl Env, now: Instant, stats: &mut NodeStats) -> bool {
+    pub(super) fn transmit(&mut self, env: &impl Env, peers: &Peers, now: Instant, stats: &mut NodeStats) -> bool {
+        let mut has_relayed = false;
         for _ in 0..BATCHES_PER_TURN {
             let transmit = match self.unsent.take() {
                 Some(transmit) => transmit,
@@ -86,13 +93,20 @@ impl Socket {
                         ecn: transmit.ecn,
                         segment_size: transmit.segment_size,
                     },
-                    None => return false,
+                    None => return has_relayed,
                 },
             };
+            if let Some(peer) = tunnel::peer_at(transmit.remote) {
+                for datagram in self.buffer.chunks(transmit.segment_size.unwrap_or(usize::MAX)) {
+                    peers.send_relayed(now, peer, datagram);
+                }
+                has_relayed = true;
+                continue;
+            }
             if !env.transmit(&transmit, &self.buffer) {
                 // The environment wakes the core when the socket has room.
                 self.unsent = Some(transmit);
-                return false;
+                return has_relayed;
             }
             stats.trains_sent += 1;
             stats.sent_bytes += self.buffer.len() as u64;

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use generation_engine::atomic::{Atomic, Request as AtomicRequest};
+use generation_engine::mutants::{Mutant, active};
 use generation_engine::session::{self, SessionWrite};
 use generation_engine::{Command, Condition, Version, batch, format};
 use generation_proto::access::Verb as AccessVerb;
@@ -28,7 +29,7 @@ use super::admission::{self, Admission, Plain, Verdict};
 use super::atomic;
 use super::batcher::{Batcher, Reader};
 use super::channels::is_heavy;
-use super::clients::Clients;
+use super::clients::{Clients, Frontend};
 use super::counters::Counters;
 use super::forward::{Forward, Forwarder, is_forwardable, needs_atomic_format, reframe};
 use super::inbox::{Incoming, Moment, Source};
@@ -211,6 +212,10 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         if let (Operation::Job(job), Verdict::Execute | Verdict::ForwardUnlessLeading) = (request.operation, verdict) {
             return self.job(&admitted, job, verdict == Verdict::ForwardUnlessLeading);
         }
+        let verdict = match verdict {
+            Verdict::Execute if self.asks_to_forward(incoming) => Verdict::ForwardUnlessLeading,
+            verdict => verdict,
+        };
         match verdict {
             Verdict::Execute => self.execute(&admitted),
             Verdict::ForwardUnlessLeading
@@ -224,6 +229,18 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
             Verdict::Defer => self.deferred.push(place),
             Verdict::Done => {}
         }
+    }
+
+    /// Whether a native client asks this node to forward a request. The option stays in the frame, and means nothing on the next node.
+    fn asks_to_forward(&self, incoming: &Incoming) -> bool {
+        let Source::Channel(channel) = incoming.source else {
+            return false;
+        };
+        let client = || self.clients.get(self.replies.channels().get(channel)?.client());
+        self.forwarder.is_some()
+            && generation_proto::forward::is_asked(&incoming.frame)
+            && client().is_some_and(|client| client.frontend == Frontend::Quic)
+            && !active(Mutant::ForwardIgnored)
     }
 
     /// Executes a request on this node.

@@ -13,7 +13,9 @@
 //! - A pass examines a bounded number of changes ([`NodeLimits::watch_scan`]), however far back watchers resume and however few changes
 //!   they want. Those that have more to examine take turns.
 //! - A shard that has not been watched at any replica for [`NodeLimits::watch_linger`] keeps no history.
-//! - Replicas announce to each other that they are watched, so that a watcher can resume at another one.
+//! - Replicas announce to each other that they are watched, so that a watcher can resume at another one. One that resumes before the
+//!   start of this history waits while the other replicas are asked for the rest.
+//! - A replica that cannot know of new changes has no watchers: they are told that it is gone.
 //!
 //! Not here: what history is retained ([`crate::raft::history`]), and where requests come from.
 
@@ -32,6 +34,7 @@ use super::replies::Replies;
 use crate::env::CoreId;
 use crate::env::disk::Disk;
 use crate::raft::history::{Histories, History, Remembered, end_of};
+use crate::shard::group::Group;
 use crate::shard::local::{LocalShards, Reached};
 use crate::types::config::NodeLimits;
 use crate::types::mesh::MeshMessage;
@@ -146,6 +149,8 @@ struct Watched {
     followers: BTreeMap<u64, Follower>,
     /// Until when changes are recorded.
     until: Option<Instant>,
+    /// The replica was cut off or unsound when it was last checked.
+    is_uninformed: bool,
 }
 
 /// The watchers of one core.
@@ -241,6 +246,7 @@ impl Watches {
         let mut behind = Vec::new();
         for place in watch.places.iter().filter(|place| is_own(place.shard)) {
             self.remember(place.shard, now, shards);
+            self.shards[usize::from(place.shard)].is_uninformed = is_uninformed(shards, place.shard);
             let follower = Follower {
                 sent: (place.after != 0).then_some(place.after),
                 epoch: place.epoch,
@@ -287,6 +293,8 @@ impl Watches {
             .is_none()
         {
             self.remembered.push(shard);
+            // The other replicas begin their histories with the next tick.
+            self.next_announcement = None;
         }
     }
 
@@ -332,6 +340,7 @@ impl Watches {
         shards: &mut LocalShards<impl Disk>,
         replies: &mut Replies,
         meta: &ReplyMeta,
+        now: Instant,
     ) -> bool {
         for number in replies.channels_mut().take_ended_watchers() {
             for core in self.forget(number) {
@@ -365,6 +374,17 @@ impl Watches {
         }
         // Watchers that were skipped go first in the next pass.
         self.ready.splice(..0, ready);
+        for shard in self.histories.take_gaps() {
+            if !shards.member(shard).group().is_some_and(|group| group.backfill(now)) {
+                shards.with_history(shard, &mut |history, _| {
+                    if let Some(history) = history
+                        && let Some(gap) = history.gap()
+                    {
+                        history.fill(gap, None);
+                    }
+                });
+            }
+        }
         wrote
     }
 
@@ -399,7 +419,11 @@ impl Watches {
         while let Some(&shard) = watcher.behind.last()
             && body.len() < REPLY_BYTES
         {
-            let followers = &mut self.shards[usize::from(shard)].followers;
+            let Watched {
+                followers,
+                is_uninformed,
+                ..
+            } = &mut self.shards[usize::from(shard)];
             let Some(follower) = followers.get_mut(&number) else {
                 watcher.behind.pop();
                 continue;
@@ -415,11 +439,12 @@ impl Watches {
             };
             let histories = &self.histories;
             let mut is_done = true;
-            let is_here = shards.with_history(shard, &mut |history, reached| {
-                // The previous history may have belonged to a replica that has left.
-                let history = history.get_or_insert_with(|| History::new(shard, reached.index, histories));
-                is_done = delivery.append(history, reached);
-            });
+            let is_here = !*is_uninformed
+                && shards.with_history(shard, &mut |history, reached| {
+                    // The previous history may have belonged to a replica that has left.
+                    let history = history.get_or_insert_with(|| History::new(shard, reached.index, histories));
+                    is_done = delivery.append(history, reached);
+                });
             if !is_here {
                 delivery.notice(NoticeKind::Gone, 0);
                 followers.remove(&number);
@@ -475,8 +500,13 @@ impl Watches {
             self.next_marks = Some(now + self.marks);
             for &shard in &self.remembered {
                 // Watchers of a replica that has left must be notified, although no more changes arrive.
-                let is_gone = !shards.with_history(shard, &mut |_, _| ());
-                for (number, follower) in &mut self.shards[usize::from(shard)].followers {
+                let is_here = shards.with_history(shard, &mut |history, _| {
+                    history.iter_mut().for_each(History::forget_unavailable);
+                });
+                let watched = &mut self.shards[usize::from(shard)];
+                watched.is_uninformed = is_uninformed(shards, shard);
+                let is_gone = !is_here || watched.is_uninformed;
+                for (number, follower) in &mut watched.followers {
                     if is_gone || follower.sent.is_none_or(|sent| sent > follower.marked) {
                         follower.is_due = true;
                         put_behind(&mut self.watchers, &mut self.ready, shard, *number, follower);
@@ -514,6 +544,10 @@ impl Watches {
         let is_watched = |shard: &&u16| !self.shards[usize::from(**shard)].followers.is_empty();
         self.remembered.iter().filter(is_watched).copied().collect()
     }
+}
+
+fn is_uninformed<D: Disk>(shards: &LocalShards<D>, shard: u16) -> bool {
+    shards.member(shard).group().is_some_and(Group::is_uninformed)
 }
 
 /// A watcher's weight, in shards.
@@ -557,7 +591,7 @@ struct Delivery<'t> {
 
 impl Delivery<'_> {
     /// Appends the pending notices. Returns `false` if it ran out of room or scan budget.
-    fn append(&mut self, history: &History, reached: Reached) -> bool {
+    fn append(&mut self, history: &mut History, reached: Reached) -> bool {
         let end = end_of(reached.index);
         if std::mem::replace(&mut self.follower.epoch, reached.epoch) != reached.epoch {
             // No version of the other epoch is known here.
@@ -569,6 +603,10 @@ impl Delivery<'_> {
         };
         if sent > end {
             // This replica is behind the one that was watched before.
+            return true;
+        }
+        if history.after(sent).is_none() && history.ask_for(sent) {
+            // The shard has news when the backfill has ended.
             return true;
         }
         let Some(mut changes) = history.after(sent) else {
@@ -699,7 +737,7 @@ mod tests {
                 compacted: &mut 0,
             };
             let is_done = delivery.append(
-                &history,
+                &mut history,
                 Reached {
                     epoch: 1,
                     index: 1_000,
@@ -763,7 +801,7 @@ mod tests {
                     compacted: &mut 0,
                 };
                 is_done = delivery.append(
-                    &history,
+                    &mut history,
                     Reached {
                         epoch: 1,
                         index: 7,

@@ -23,6 +23,7 @@
 //! | `redirect` | redirects and refusals when this replica cannot serve |
 //! | `read_queue`, `reads` | waiting reads, and when each may be served |
 //! | `transfer` | leadership transfer, and draining before a move to another core |
+//! | `watching` | history for watchers, shared with the other replicas |
 //! | `snapshots` | snapshot requests |
 //! | `budget`, `settings` | changes of the shard's budget and configuration |
 //! | `report` | what the controller, the map and the counters show |
@@ -39,6 +40,7 @@ mod report;
 mod settings;
 mod snapshots;
 mod transfer;
+mod watching;
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -59,7 +61,6 @@ use self::report::QuorumLoss;
 use self::snapshots::SnapshotRequests;
 use self::transfer::Transfer;
 use crate::env::disk::Disk;
-use crate::raft::history;
 use crate::raft::network::Transport as _;
 use crate::raft::samples::AccessSamples;
 use crate::raft::shards::Space;
@@ -298,11 +299,6 @@ impl<D: Disk> Group<D> {
             .filter(|replica| replica.is_sound() && !replica.has_ended() && !replica.machine().is_emptied())?;
         self.context.quiescer.asked(self.shard, now);
         Some(replica)
-    }
-
-    /// Announces to the other replicas that this one is watched.
-    pub(crate) fn announce_watched(&self) {
-        self.notify_replicas(history::WATCHED, &Bytes::new());
     }
 
     /// Sends the access samples to the other replicas, on a core that has so many. Call it periodically.

@@ -123,6 +123,8 @@ pub struct PeerLiveness {
     /// Whether it is not alive for a better reason than silence here: its port is closed, it has shut down, or another node finds it
     /// silent too.
     pub has_exited: bool,
+    /// Whether the link to it is broken, so that it is reached through a third node.
+    pub is_relayed: bool,
     /// Its current incarnation, as it announced it; 0 if unknown.
     pub incarnation: u64,
     /// The address of that incarnation, if this node monitors it directly.

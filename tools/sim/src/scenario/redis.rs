@@ -97,9 +97,12 @@ pub(super) const DOUBTS: Scenario = Scenario {
 
 /// The plan of one of these scenarios, with Redis clients.
 fn with_redis(scenarios: &[Scenario], dice: &mut Dice) -> Plan {
-    let mut plan = (scenarios[dice.below(scenarios.len() as u64) as usize].plan)(dice);
-    // A Redis client has one node, which must reach every leader in the end.
-    plan.severed = None;
+    let plan = (scenarios[dice.below(scenarios.len() as u64) as usize].plan)(dice);
+    add_clients(plan, dice)
+}
+
+/// Adds Redis clients and watchers to a plan.
+pub(super) fn add_clients(mut plan: Plan, dice: &mut Dice) -> Plan {
     let request_timeout = Duration::from_millis(1_000 + dice.below(2_000));
     plan.setup.redis_timeout = Some(request_timeout);
     if dice.chance(500) {

@@ -364,12 +364,15 @@ impl Agent {
     ) -> Option<Attempt> {
         let routes = endpoint.routes.as_ref()?;
         let shard = shard_of(routes, &current.op);
+        let mut detour = None;
         let target = if setup.any_node {
             current.through.or_else(|| self.any_core(endpoint, sim.now()))
         } else {
             let any = self.replica(endpoint, sim.now(), shard, current);
             let target = any.or_else(|| endpoint.target(sim.now(), shard, current.tries));
-            target.map(|target| (target.node, target.core))
+            let bypassed = target.filter(|_| setup.detours);
+            detour = bypassed.and_then(|target| endpoint.detour(sim, target, shard, current.tries));
+            detour.or(target).map(|target| (target.node, target.core))
         };
         let Some((node, core)) = target else {
             return Some(Attempt::Failed(NotSent::NoLeader { shard }.into(), false));
@@ -421,7 +424,7 @@ impl Agent {
                 &mut buffer,
             ),
         };
-        let request = sim.clients[endpoint.client].send(key, stream, operation, options);
+        let request = sim.clients[endpoint.client].send_forwarded_if(detour.is_some(), key, stream, operation, options);
         sim.wake_at(now + patience);
         current.stage = Stage::Sent {
             node: number,

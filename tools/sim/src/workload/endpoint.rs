@@ -191,6 +191,18 @@ impl Endpoint {
             .or_else(|| routes.target(shard, attempt))
     }
 
+    /// A node that can forward the requests for `target`, if that was given up and has not been reached again. It is dialled meanwhile.
+    pub(super) fn detour(&mut self, sim: &mut Sim, target: Target, shard: u16, attempt: u32) -> Option<Target> {
+        let node = (target.node - 1) as usize;
+        let given_up = *self.given_up.get(&node)?;
+        let is_open = matches!(self.way(sim, node, target.core), Way::Open(..));
+        if is_open && self.lanes[&(node, target.core)].since >= given_up {
+            return None;
+        }
+        let is_usable = |other| other != target.node && self.is_sound(sim.now(), other);
+        self.routes.as_ref()?.detour(shard, attempt, is_usable)
+    }
+
     /// Takes note of a reply's epoch: an older map is to be renewed.
     pub(crate) fn note_epoch(&mut self, sim: &mut Sim, key: ConnectionKey, epoch: u32) {
         let known = self.routes.as_ref().map_or(0, Routes::epoch);

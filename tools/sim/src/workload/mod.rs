@@ -76,6 +76,8 @@ pub struct WorkloadSetup {
     /// Whether every attempt goes to a random core of a random node, which forwards it. Under the liveness check, all attempts of
     /// an operation go to the same node.
     pub any_node: bool,
+    /// Whether clients ask another node to forward their requests when they cannot reach a leader.
+    pub detours: bool,
     /// Clients that watch every key.
     pub watchers: usize,
     /// The transactions that make up half of the operations, if any.
@@ -121,6 +123,7 @@ impl Default for WorkloadSetup {
             long_value_bytes: 0,
             roams: false,
             any_node: false,
+            detours: false,
             watchers: 0,
             transactions: None,
             redis: None,

@@ -3,6 +3,7 @@
 mod backups;
 mod bad_input;
 mod bad_peers;
+mod broken_links;
 mod common;
 mod disk;
 mod faults;

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::common::cluster::{Cluster, replication};
+use crate::common::planted::{Mutant, guards_against};
 use crate::common::*;
 use bytes::BytesMut;
 use generation_node::{Durability, Membership, NodeLimits, Replication, Timing};
@@ -10,7 +12,7 @@ use generation_proto::{Notice, NoticeKind, Operation, Place, PlaceList, RequestO
 use generation_sim::history::{Event, Told as What};
 use generation_sim::runner::{Omission, replay_line, run};
 use generation_sim::scenario::Scenario;
-use generation_sim::{Kill, NodeSetup, Sim, Weather};
+use generation_sim::{Host, Kill, NodeSetup, Sim, Weather};
 
 /// A notice that outlives its reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -300,6 +302,65 @@ fn another_replica_goes_on_where_the_first_has_died() {
     keys.sort_unstable();
     keys.dedup();
     assert_eq!(keys.len(), 39, "each once, whoever told it");
+}
+
+/// Three nodes with one shard, a watch on the last of them, and the position at which it has begun.
+fn watched_cluster() -> (Cluster, Watching, Place) {
+    let setup = NodeSetup {
+        cores: 1,
+        shards: 1,
+        nodes: 3,
+        replication: Some(replication(1 << 20, 5, 1 << 20)),
+        ..NodeSetup::default()
+    };
+    let mut cluster = Cluster::new(1, setup);
+    cluster.fill("early-", 1);
+    cluster.sim.run_for(Duration::from_millis(200));
+    let lane = cluster.lane(2);
+    let watching = Watching::begin(&mut cluster.sim, lane, b"", [place(0)]);
+    let start = watching.until(&mut cluster.sim, |told| !told.is_empty())[0].place;
+    cluster.sim.run_for(Duration::from_millis(500));
+    (cluster, watching, start)
+}
+
+/// The kinds of the notices that a new watch gets within three seconds, marks apart.
+fn resume(cluster: &mut Cluster, node: usize, from: Place) -> Vec<NoticeKind> {
+    let lane = cluster.lane(node);
+    let watching = Watching::begin(&mut cluster.sim, lane, b"", [from]);
+    cluster.sim.run_for(Duration::from_secs(3));
+    let kinds = watching.take(&mut cluster.sim).0.into_iter().map(|told| told.kind);
+    kinds.filter(|kind| *kind != NoticeKind::Mark).collect()
+}
+
+#[test]
+fn a_restarted_replica_fetches_what_a_watcher_has_missed() {
+    guards_against(Mutant::HistoryUnfetched, || {
+        let (mut cluster, _, start) = watched_cluster();
+        cluster.kill(2);
+        assert_eq!(cluster.fill("missed-", 30), 30);
+        cluster.sim.start(2);
+        cluster.pass(2);
+        assert_eq!(resume(&mut cluster, 2, start), [NoticeKind::Put; 30]);
+        // No replica has what was written before the first watch.
+        let ancient = Place { after: 1, ..start };
+        assert_eq!(resume(&mut cluster, 2, ancient), [NoticeKind::Compacted]);
+    });
+}
+
+#[test]
+fn an_isolated_replica_sends_its_watchers_away() {
+    guards_against(Mutant::IsolatedWatchKept, || {
+        let (mut cluster, watching, start) = watched_cluster();
+        cluster.sim.partition(&[Host::Node(2)], &[Host::Node(0), Host::Node(1)]);
+        cluster.sim.run_for(Duration::from_secs(2));
+        let last = watching.take(&mut cluster.sim).0.pop();
+        assert_eq!(last.map(|told| told.kind), Some(NoticeKind::Gone));
+        assert_eq!(resume(&mut cluster, 2, place(0)), [NoticeKind::Gone]);
+        cluster.fill("missed-", 1);
+        cluster.sim.heal();
+        cluster.pass(3);
+        assert_eq!(resume(&mut cluster, 2, start), [NoticeKind::Put]);
+    });
 }
 
 #[test]

@@ -79,9 +79,8 @@ impl Exchange {
     /// Judges certificates by `policy` from here on.
     pub(in crate::peers) fn review(&mut self, now: Instant, now_ms: u64, driver: &mut Driver, policy: &Arc<Policy>) {
         self.review_strangers(now);
-        if let Some(renewals) = self.certificates.check.as_ref().map(|check| check.renewals()) {
-            self.follow_renewals(now, driver, renewals);
-        }
+        let renewals = self.certificates.check.as_ref().map_or(0, |check| check.renewals());
+        self.follow_renewals(now, driver, renewals);
         let certificates = &mut self.certificates;
         let Some(check) = &certificates.check else { return };
         let removals = check.removals();

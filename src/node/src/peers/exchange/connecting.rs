@@ -11,7 +11,7 @@ use generation_quic::{CloseReason, ConnectTarget, ConnectionKey, Driver, StreamI
 use super::connections::Connection;
 use super::{Exchange, strangers};
 use crate::peers::lane::{LANES, Lane, PROMPT};
-use crate::peers::{PeerError, Routed, SERVER_NAME};
+use crate::peers::{PeerError, Routed, SERVER_NAME, tunnel};
 
 /// Limit on the accepted connections of one node that have sent no hello, beyond one for each of its cores.
 const MAX_UNGREETED: usize = 16;
@@ -27,12 +27,21 @@ impl Exchange {
         {
             return;
         }
-        let Some(crypto) = self.config.crypto.clone() else {
+        if self.config.crypto.is_none() {
             return;
-        };
+        }
         let Some(remote) = self.dial_address(link_index) else {
             return self.dial_failed(link_index);
         };
+        self.dial_at(driver, link_index, remote);
+        self.expect_response();
+    }
+
+    pub(super) fn dial_at(&mut self, driver: &mut Driver, link_index: usize, remote: SocketAddr) {
+        let Some(crypto) = self.config.crypto.clone() else {
+            return;
+        };
+        let link = &self.links[link_index];
         self.nodes[link.node].stats.dials += 1;
         let target = ConnectTarget {
             remote,
@@ -44,7 +53,7 @@ impl Exchange {
             Ok(key) => {
                 let node = link.node;
                 self.links[link_index].dialled = Some(key);
-                self.insert(key, node, Some(link_index));
+                self.insert(driver, key, node, Some(link_index));
             }
             Err(error) => {
                 tracing::warn!(peer = %link.peer, %error, "cannot dial");
@@ -76,7 +85,7 @@ impl Exchange {
         });
         match verdict {
             Ok(node) if !self.stopped => {
-                self.insert(key, node, None);
+                self.insert(driver, key, node, None);
                 Routed::Peer
             }
             Ok(_) => {
@@ -91,8 +100,9 @@ impl Exchange {
         }
     }
 
-    fn insert(&mut self, key: ConnectionKey, node: usize, link: Option<usize>) {
-        self.connections.insert(key, node, link, self.now);
+    fn insert(&mut self, driver: &mut Driver, key: ConnectionKey, node: usize, link: Option<usize>) {
+        let is_relayed = driver.remote(key).and_then(tunnel::peer_at).is_some();
+        self.connections.insert(key, node, link, is_relayed, self.now);
         self.timers.tick_by(self.now + self.config.limits.dial_timeout);
     }
 
@@ -244,17 +254,25 @@ impl Exchange {
         if let Some(lane) = &mut connection.lanes[lane] {
             lane.greeted = true;
         }
-        if !connection.lanes.iter().all(greeted) {
-            return Ok(());
+        if connection.lanes.iter().all(greeted) {
+            self.greeted(driver, index, link);
         }
+        Ok(())
+    }
+
+    /// The peer's hello has arrived on every lane of a connection.
+    fn greeted(&mut self, driver: &mut Driver, index: usize, link: usize) {
+        let connection = &mut self.connections[index];
+        let (key, node, incarnation) = (connection.key, connection.node, connection.incarnation);
+        let remote = driver.remote(key);
         connection.greeted = true;
-        let dialled = connection.dialled;
+        let (dialled, is_relayed) = (connection.dialled, connection.is_relayed);
         self.connections.mark_dirty(index);
         self.nodes[node].stats.connects += 1;
-        if self.monitor.has_detector() {
+        if self.monitor.has_detector() && !is_relayed {
             self.nodes[node].answers_at = remote;
         }
-        if dialled {
+        if dialled && !is_relayed {
             self.nodes[node].reached = remote;
         }
         self.links[link].succeeded();
@@ -268,10 +286,13 @@ impl Exchange {
             }
             self.send_pending(link);
         }
+        if is_relayed {
+            self.relayed_greeted(driver, link, key, dialled);
+        }
+        self.note_relayed(driver, link);
         if self.links[link].dialled.is_some() && self.links[link].accepted.is_some() {
             self.timers.tick_by(self.now + self.config.limits.dial_timeout);
         }
-        Ok(())
     }
 
     /// The address of a live node's process, if a second process claims its id from another address. A restart at the same address is
@@ -424,11 +445,10 @@ impl Exchange {
     /// Schedules the dial of the connection between two nodes' cores 0, which their failure detectors need. The node with the larger id
     /// waits first, so that usually only one connection is made.
     pub(super) fn schedule_keepalive_dial(&mut self, link_index: usize) {
-        let link = &mut self.links[link_index];
-        let node = &self.nodes[link.node];
-        if self.local.id.core != 0 || link.peer.core != 0 || node.is_removed() || !node.is_near() {
+        if !self.is_monitoring(link_index) {
             return;
         }
+        let link = &mut self.links[link_index];
         let grace = self.config.limits.ping_interval * 2;
         let wait = if self.local.id.node < link.peer.node {
             Duration::ZERO

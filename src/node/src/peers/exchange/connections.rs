@@ -25,6 +25,8 @@ pub(super) struct Connection {
     pub(super) link: Option<usize>,
     /// Whether this side dialled.
     pub(super) dialled: bool,
+    /// Its datagrams travel through a third node.
+    pub(super) is_relayed: bool,
     /// The handshake is complete and the peer authenticated. A dialled connection can be written to from then on.
     pub(super) open: bool,
     /// The peer's hello has arrived on every lane.
@@ -35,6 +37,9 @@ pub(super) struct Connection {
     pub(super) path: Path,
     /// Frames of stream data that were counted as signs of life.
     pub(super) stream_frames: u64,
+    /// When more of them were last counted, and when it was pinged since, if the failure detector does not cover it.
+    pub(super) heard_at: Instant,
+    pub(super) pinged_at: Option<Instant>,
     pub(super) lanes: [Option<Lane>; LANES],
     pub(super) backlog: Backlog,
     pub(super) reassembly: Reassembly,
@@ -85,18 +90,28 @@ pub(super) struct ConnectionTable {
 
 impl ConnectionTable {
     /// Adds a connection with `node`. `link` is given if this side dialled.
-    pub(super) fn insert(&mut self, key: ConnectionKey, node: usize, link: Option<usize>, now: Instant) {
+    pub(super) fn insert(
+        &mut self,
+        key: ConnectionKey,
+        node: usize,
+        link: Option<usize>,
+        is_relayed: bool,
+        now: Instant,
+    ) {
         let index = self.connections.insert(Connection {
             key,
             node,
             link,
             dialled: link.is_some(),
+            is_relayed,
             open: link.is_none(),
             greeted: false,
             incarnation: 0,
             began: now,
             path: Path::default(),
             stream_frames: 0,
+            heard_at: now,
+            pinged_at: None,
             lanes: [None, None],
             backlog: Backlog::default(),
             reassembly: Reassembly::default(),

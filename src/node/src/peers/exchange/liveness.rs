@@ -57,6 +57,7 @@ impl Exchange {
         self.nodes[index].has_exited = liveness.has_exited;
         self.set_incarnation(driver, index, liveness.incarnation);
         self.set_alive(driver, index, liveness.alive);
+        self.set_relayed(driver, index, liveness.is_relayed);
     }
 
     /// Applies the queued reports of gossip and of port probes.
@@ -113,6 +114,8 @@ impl Exchange {
         for finding in findings {
             match finding {
                 Finding::Suspected(node) => self.set_alive(driver, node, false),
+                // What its host answers on a broken link says nothing about its process.
+                Finding::Probe(index) if self.nodes[index].is_relayed => {}
                 Finding::Probe(index) => {
                     let node = &self.nodes[index];
                     self.monitor

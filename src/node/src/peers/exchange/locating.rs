@@ -33,7 +33,10 @@ impl Exchange {
 
     /// The source address of a live node's connections, on core 0.
     pub(in crate::peers) fn answers_at(&self, node: u64) -> Option<SocketAddr> {
-        self.nodes.get(node).filter(|node| node.is_alive())?.answers_at
+        self.nodes
+            .get(node)
+            .filter(|node| node.is_alive() && !node.is_relayed)?
+            .answers_at
     }
 
     /// The present address of a node that is listed by name.

@@ -61,6 +61,11 @@ impl Exchange {
             stats.connecting += u64::from(!connection.greeted);
             stats.queued_bytes += (connection.waiting(PROMPT) + connection.waiting(BULK)) as u64;
         }
+        stats.relay_node = self
+            .nodes
+            .links_of(index)
+            .find_map(|link| self.relay_of(link))
+            .unwrap_or(0);
         stats.rtt_us = self.rtt(index).as_micros() as u64;
         stats.rtt_limit_us = self
             .local
@@ -94,12 +99,17 @@ impl Exchange {
 
     /// By when a connection must have been greeted.
     pub(super) fn hello_deadline(&self, index: usize) -> Instant {
-        let (connection, least) = (&self.connections[index], self.config.limits.dial_timeout);
-        connection.began + (connection.path.rtt * DIAL_ROUND_TRIPS).clamp(least, least * MAX_DIAL_FACTOR)
+        self.connections[index].began + self.dial_timeout(index)
+    }
+
+    /// The dial timeout on a connection's path.
+    pub(super) fn dial_timeout(&self, index: usize) -> Duration {
+        let least = self.config.limits.dial_timeout;
+        (self.connections[index].path.rtt * DIAL_ROUND_TRIPS).clamp(least, least * MAX_DIAL_FACTOR)
     }
 
     /// Reads every connection's path. Stream data counts as a sign of life even while a lost packet keeps it from being read.
-    pub(super) fn measure(&mut self, driver: &mut Driver) {
+    pub(super) fn measure(&mut self, now_ms: u64, driver: &mut Driver) {
         self.timers.measured(self.now);
         let mut heard = Vec::new();
         for connection in self.connections.values_mut() {
@@ -108,9 +118,11 @@ impl Exchange {
             };
             if connection.greeted && path.stream_frames > connection.stream_frames {
                 heard.push(connection.node);
+                (connection.heard_at, connection.pinged_at) = (self.now, None);
             }
             (connection.path, connection.stream_frames) = (path, path.stream_frames);
         }
+        self.check_unmonitored(now_ms, driver);
         let Some(detector) = self.monitor.detector() else {
             return;
         };

@@ -115,6 +115,7 @@ mod tests {
                     node,
                     alive: true,
                     has_exited: false,
+                    is_relayed: false,
                     incarnation: 1,
                     answers_at: None,
                 });

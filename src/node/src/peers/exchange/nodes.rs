@@ -41,6 +41,8 @@ pub(super) struct Node {
     pub(super) has_exited: bool,
     /// When its last message arrived.
     pub(super) heard_at: Option<Instant>,
+    /// Core 0 monitors it through a third node.
+    pub(super) is_relayed: bool,
     /// Identifies its process; 0 if unknown.
     pub(super) incarnation: u64,
     /// The address of that process's last hello on core 0. Other cores know it only for a monitored node.
@@ -75,6 +77,7 @@ impl Node {
             node: self.id,
             alive: self.alive,
             has_exited: self.has_exited,
+            is_relayed: self.is_relayed,
             incarnation: self.incarnation,
             answers_at: self.answers_at.filter(|_| self.near),
         }
@@ -144,6 +147,7 @@ impl NodeTable {
             removed: false,
             has_exited: false,
             heard_at: None,
+            is_relayed: false,
             incarnation: 0,
             answers_at: None,
             directory: None,
@@ -201,6 +205,7 @@ impl NodeTable {
         for (index, node) in self.nodes.iter_mut().enumerate().filter(|(_, node)| !node.removed) {
             let is_near = near.as_ref().is_none_or(|near| near.contains(&node.id));
             if std::mem::replace(&mut node.near, is_near) != is_near {
+                node.is_relayed = false;
                 changed.push(index);
             }
         }

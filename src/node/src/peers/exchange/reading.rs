@@ -159,6 +159,7 @@ impl Exchange {
                 }
             }
             Class::Control if message.kind == control::RECEIVED => self.receipt(driver, index, message.payload),
+            Class::Control if message.kind == control::RELAY => self.receive_relayed(driver, link, &message.payload),
             Class::Control => self.control(now_ms, key, node, message.kind, &message.payload),
         }
         self.heard(driver, node, !is_control);

@@ -3,6 +3,8 @@
 //! A connection is judged by the certificates that it was made with, so it would be cut when they expire or their authority is removed.
 //! The node with the new certificate therefore *retires* its connections and dials again, and its peers retire theirs when they see that
 //! certificate. A retired connection carries new messages until its successor is greeted, and is closed once it is quiet.
+//!
+//! A [relayed](super::relay) connection is replaced by a direct one in the same way.
 
 use std::time::{Duration, Instant};
 
@@ -22,6 +24,7 @@ const LIMIT: Duration = Duration::from_mins(1);
 struct Retired {
     key: ConnectionKey,
     link: usize,
+    /// When it last had no successor.
     at: Instant,
 }
 
@@ -53,7 +56,7 @@ impl Exchange {
                 None => {}
             }
         }
-        for retired in std::mem::take(&mut self.renewal.retired) {
+        for mut retired in std::mem::take(&mut self.renewal.retired) {
             self.now = now;
             let Some(index) = self.connections.index_of(retired.key) else {
                 continue;
@@ -62,13 +65,17 @@ impl Exchange {
             let is_quiet = connection.last_used.max(retired.at) + QUIET <= now
                 && connection.incoming + connection.waiting(PROMPT) + connection.waiting(BULK) == 0
                 && !self.calls.any_on(retired.key);
-            if self.has_successor(retired.link) && (is_quiet || retired.at + LIMIT <= now) {
-                self.close(driver, retired.key, close_code::NONE, "a certificate was renewed");
-            } else {
-                // Does nothing if the link has a connection, or rests after a failure.
-                self.dial(driver, retired.link);
-                self.renewal.retired.push(retired);
+            if !self.has_successor(retired.link) {
+                retired.at = now;
+                if !self.awaits_repair(retired.link) {
+                    // Does nothing if the link has a dial in progress, or rests after a failure.
+                    self.dial(driver, retired.link);
+                }
+            } else if is_quiet || retired.at + LIMIT <= now {
+                self.close(driver, retired.key, close_code::NONE, "replaced by another connection");
+                continue;
             }
+            self.renewal.retired.push(retired);
         }
     }
 
@@ -104,7 +111,8 @@ impl Exchange {
             .any(|index| self.connections[index].greeted)
     }
 
-    fn retire(&mut self, key: ConnectionKey) {
+    /// Takes a connection from its link, which then dials a successor.
+    pub(super) fn retire(&mut self, key: ConnectionKey) {
         let Some(link) = self
             .connections
             .index_of(key)

@@ -134,8 +134,8 @@ impl Exchange {
         let len = payload.len();
         let connection = &mut self.connections[index];
         let mut lane = lane::of(len, connection.backlog.interleaves());
-        if connection.lanes[lane].is_none() {
-            // The other side has sent a request before opening the second lane.
+        // Relayed datagrams keep their order, and the other side may send a request before it opens the second lane.
+        if class == Class::Control || connection.lanes[lane].is_none() {
             lane = PROMPT;
         }
         let end = if lane == BULK {

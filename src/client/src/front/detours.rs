@@ -1,0 +1,78 @@
+//! Requests for a leader that this client cannot reach, although other nodes may: one of those forwards them.
+//!
+//! # Invariants
+//! - A leader is bypassed only once it has been unresponsive for longer than its peers take to notice a failure. So they do not forward
+//!   a write to a dead leader, which would leave it in doubt.
+//! - Only a request that was not sent changes its way. One that is in doubt stays so.
+//! - A node that answers `Moved` all the same is of an older release, and is not asked to forward for a while.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::future::{Either, select};
+use generation_proto::{Opcode, OpcodeKind};
+use tokio::time::sleep;
+
+use super::state::Inner;
+use crate::core::routing::{Routes, Target};
+
+/// How long a node must have been unresponsive to be bypassed. It is less than the timeout of an attempt that can be repeated.
+pub(super) const BYPASS_AFTER: Duration = Duration::from_millis(750);
+
+/// Round trips that are added to that for a handshake and its `Hello`.
+const CONNECT_ROUND_TRIPS: u32 = 4;
+
+/// Whether a node can forward an operation.
+pub(super) const fn is_forwardable(opcode: Opcode) -> bool {
+    !matches!(opcode.kind(), OpcodeKind::Node | OpcodeKind::Admin)
+}
+
+impl Inner {
+    /// Whether requests go around a node.
+    pub(super) fn is_bypassed(&self, node: u64) -> bool {
+        self.health.of(node).is_down_for(BYPASS_AFTER)
+    }
+
+    /// A node that can forward a shard's requests.
+    pub(super) fn detour(&self, routes: &Routes, shard: u16, attempt: u32) -> Option<Target> {
+        routes.detour(shard, attempt, |node| {
+            let health = self.health.of(node);
+            !health.is_down() && health.forwards()
+        })
+    }
+
+    /// Whether `target` is to forward a shard's requests.
+    pub(super) fn is_detour(&self, routes: &Routes, shard: u16, target: Target) -> bool {
+        let leader = routes.leader(shard);
+        leader.is_some_and(|leader| leader.node != target.node && self.is_bypassed(leader.node))
+            && self.health.of(target.node).forwards()
+    }
+
+    /// Awaits a connection to a node, or the end of its silence. `None`: that took too long, and the node is bypassed from here on.
+    pub(super) async fn unless_bypassed<T>(
+        &self,
+        target: Target,
+        may_bypass: bool,
+        waiting: impl Future<Output = T>,
+    ) -> Option<T> {
+        let health = self.health.of(target.node);
+        let has_others = self.read_routes().map().nodes.len() > 1;
+        // A node that is bypassed already was chosen for lack of another.
+        if !may_bypass || !has_others || self.is_bypassed(target.node) {
+            return Some(waiting.await);
+        }
+        let rtt = self.pool.open_connections().iter().map(|open| open.rtt()).max();
+        let timeout = BYPASS_AFTER + rtt.unwrap_or_default() * CONNECT_ROUND_TRIPS;
+        let mut waiting = pin!(waiting);
+        match select(waiting.as_mut(), pin!(sleep(timeout))).await {
+            Either::Left((done, _)) => return Some(done),
+            // Its other cores answer, so the way to it works.
+            Either::Right(_) if health.has_answered_within(BYPASS_AFTER) => {}
+            Either::Right(_) => {
+                health.trip(target.addr, timeout, self.random());
+                return None;
+            }
+        }
+        Some(waiting.await)
+    }
+}

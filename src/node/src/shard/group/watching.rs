@@ -1,0 +1,98 @@
+//! What a group does for its watchers: it has the other replicas retain changes, fetches those that it lacks, and says whether it can know
+//! of new ones.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use generation_engine::format;
+use generation_engine::mutants::{Mutant, active};
+use openraft_rt::AsyncRuntime as _;
+
+use super::{Group, Replica};
+use crate::env::disk::Disk;
+use crate::raft::history::backfill::{self, Fetched, Gap, Page};
+use crate::raft::history::{self, History};
+use crate::raft::network::Transport as _;
+use crate::raft::runtime::{Runtime, current};
+use crate::raft::transport::PeerTransport;
+
+/// How long replicas that are behind or out of reach are asked again, and how long one call may take.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The pause before they are asked again.
+const FETCH_PAUSE: Duration = Duration::from_millis(50);
+
+impl<D: Disk> Group<D> {
+    /// Announces to the other replicas that this one is watched.
+    pub(crate) fn announce_watched(&self) {
+        self.notify_replicas(history::WATCHED, &Bytes::new());
+    }
+
+    /// Whether the shard may change without this replica's knowledge, so that its silence would mislead a watcher.
+    pub(crate) fn is_uninformed(&self) -> bool {
+        let is_uninformed = |replica| self.is_cut_off(&replica) || !replica.is_sound();
+        self.replica().is_some_and(is_uninformed) && !active(Mutant::IsolatedWatchKept)
+    }
+
+    /// Fetches a page of the changes that the history lacks from the other replicas. Returns `false` if none can be asked.
+    pub(crate) fn backfill(&self, now: Instant) -> bool {
+        let may_ask = self.context.agreement.get().format >= format::JOBS && !active(Mutant::HistoryUnfetched);
+        let Some(replica) = self.replica().filter(|_| may_ask) else {
+            return false;
+        };
+        let gap = replica
+            .machine()
+            .with_history(|history, _| history.as_ref().and_then(History::gap));
+        let Some(gap) = gap else { return false };
+        let nodes = replica
+            .members()
+            .all
+            .values()
+            .map(|place| place.node)
+            .collect::<Vec<_>>();
+        let others = nodes.into_iter().filter(|node| *node != self.context.node).collect();
+        let (transport, shard) = (self.context.transport.clone(), self.shard);
+        self.context.shards.spawn(async move {
+            let page = fetch(&transport, shard, &replica, others, gap, now + FETCH_TIMEOUT).await;
+            replica.machine().with_history(|history, _| {
+                if let Some(history) = history {
+                    history.fill(gap, page);
+                }
+            });
+        });
+        true
+    }
+}
+
+/// Asks `nodes` in turn, until one has the end of the gap, all have said that they lack it, or the deadline has passed.
+async fn fetch<D: Disk>(
+    transport: &PeerTransport,
+    shard: u16,
+    replica: &Replica<D>,
+    mut nodes: Vec<u64>,
+    gap: Gap,
+    deadline: Instant,
+) -> Option<Page> {
+    let request = gap.request(replica.config().machine.epoch);
+    loop {
+        for node in std::mem::take(&mut nodes) {
+            if !transport.is_alive(node) {
+                nodes.push(node);
+                continue;
+            }
+            let until = current().now() + FETCH_TIMEOUT;
+            let reply = transport
+                .call(node, shard, backfill::KIND, request.clone(), until)
+                .await;
+            match reply.map(|reply| Fetched::decode(&reply, gap)) {
+                Ok(Fetched::Page(page)) => return Some(page),
+                Ok(Fetched::Missing) => {}
+                Ok(Fetched::Behind) | Err(_) => nodes.push(node),
+            }
+        }
+        if nodes.is_empty() || current().now() >= deadline {
+            return None;
+        }
+        Runtime::sleep(FETCH_PAUSE).await;
+    }
+}
