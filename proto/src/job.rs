@@ -26,7 +26,7 @@ pub struct Job<'a> {
     pub databases: u16,
     /// What to run.
     pub program: &'a [u8],
-    /// Who asks, and which keys they may use. The node that admits the job appends this, unless they may use all.
+    /// Who asks, and which keys they may use. The node that admits the job appends this.
     pub caller: &'a [u8],
 }
 

@@ -31,6 +31,7 @@ pub mod prefix;
 pub mod reply;
 pub mod request;
 pub mod retry;
+pub mod shares;
 pub mod slot;
 pub mod status;
 pub mod trace;

@@ -1,64 +1,91 @@
-//! The bound on the bytes of request and response bodies that are in memory.
+//! The bound on the bytes of request and response bodies that are in memory, and each client's [share](generation_proto::shares) of it.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use generation_proto::shares::{Holder, Shares};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};
 
 use crate::error::ApiError;
+use crate::pipe::lock;
 
 /// Bodies below this size are not counted, so that large transfers cannot starve them. The limits on connections and streams bound them.
 pub(crate) const SMALL_BYTES: usize = 4 << 10;
 
+/// A chunk of a stream below this size is counted only within its client's share, so that stalled streams cannot pass that.
+const CHUNK_BYTES: usize = 64 << 10;
+
 /// How often a waiting request looks for room.
 const POLL: Duration = Duration::from_millis(10);
 
-/// See the module.
+/// The memory of all clients.
 #[derive(Debug)]
+pub(crate) struct Pool {
+    shares: Mutex<Shares>,
+    /// One upload at a time may end beyond the limit. Otherwise uploads that each hold a part could all wait for each other.
+    overdraft: Arc<Semaphore>,
+}
+
+/// One client's way to a pool.
+#[derive(Debug, Clone)]
 pub(crate) struct Budget {
-    limit: usize,
-    used: Arc<AtomicUsize>,
+    pool: Arc<Pool>,
+    holder: Holder,
 }
 
 /// Bytes that count until this is dropped.
 #[derive(Debug, Default)]
-pub(crate) struct Charge(Option<(Arc<AtomicUsize>, usize)>);
+pub(crate) struct Charge(Option<(Budget, usize)>);
 
-impl Budget {
-    pub(crate) fn new(limit: usize) -> Self {
-        Self {
-            limit,
-            used: Arc::default(),
-        }
+/// The room for one request body, which grows as its bytes arrive.
+#[derive(Debug, Default)]
+pub(crate) struct Upload {
+    charges: Vec<Charge>,
+    overdraft: Option<OwnedSemaphorePermit>,
+}
+
+impl Pool {
+    pub(crate) fn new(limit: usize) -> Arc<Self> {
+        Arc::new(Self {
+            shares: Mutex::new(Shares::new(limit)),
+            overdraft: Arc::new(Semaphore::new(1)),
+        })
     }
 
     pub(crate) fn used(&self) -> usize {
-        self.used.load(Ordering::Relaxed)
+        lock(&self.shares).used()
     }
 
+    pub(crate) fn of(self: &Arc<Self>, holder: Holder) -> Budget {
+        Budget {
+            pool: Arc::clone(self),
+            holder,
+        }
+    }
+}
+
+impl Budget {
     /// Counts bytes that exist already.
     pub(crate) fn charge(&self, len: usize) -> Charge {
-        if len < SMALL_BYTES {
-            return Charge::default();
+        if len < CHUNK_BYTES {
+            return self.try_charge(len).unwrap_or_default();
         }
-        self.used.fetch_add(len, Ordering::Relaxed);
-        Charge(Some((Arc::clone(&self.used), len)))
+        lock(&self.pool.shares).take(&self.holder, len);
+        Charge(Some((self.clone(), len)))
     }
 
-    /// Counts bytes if they fit. A body larger than half the budget fits while the other half is free.
+    /// Counts bytes if they fit the client's share.
     pub(crate) fn try_charge(&self, len: usize) -> Result<Charge, ApiError> {
         if len < SMALL_BYTES {
             return Ok(Charge::default());
         }
-        let add = |used: usize| (used + len.min(self.limit / 2) <= self.limit).then_some(used + len);
-        match self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add) {
-            Ok(_) => Ok(Charge(Some((Arc::clone(&self.used), len)))),
-            Err(_) => Err(ApiError::unavailable(
-                "busy",
-                "too many large bodies are in transit on this node (`http.buffer`); retry later",
-            )),
+        if lock(&self.pool.shares).try_take(&self.holder, len) {
+            return Ok(Charge(Some((self.clone(), len))));
         }
+        let message =
+            "too many large bodies are in transit on this node, or for this client (`http.buffer`); retry later";
+        Err(ApiError::unavailable("busy", message))
     }
 
     /// Counts bytes once they fit, or fails at the deadline.
@@ -72,10 +99,25 @@ impl Budget {
     }
 }
 
+impl Upload {
+    /// Makes room for more bytes, or fails at the deadline.
+    pub(crate) async fn grow(&mut self, budget: &Budget, len: usize, deadline: Instant) -> Result<(), ApiError> {
+        if self.overdraft.is_some() {
+            return Ok(());
+        }
+        tokio::select! {
+            biased;
+            charge = budget.reserve(len, deadline) => self.charges.push(charge?),
+            permit = Arc::clone(&budget.pool.overdraft).acquire_owned() => self.overdraft = permit.ok(),
+        }
+        Ok(())
+    }
+}
+
 impl Drop for Charge {
     fn drop(&mut self) {
-        if let Some((used, len)) = &self.0 {
-            used.fetch_sub(*len, Ordering::Relaxed);
+        if let Some((budget, len)) = &self.0 {
+            lock(&budget.pool.shares).give_back(&budget.holder, *len);
         }
     }
 }
@@ -84,13 +126,41 @@ impl Drop for Charge {
 mod tests {
     use super::*;
 
+    fn of(pool: &Arc<Pool>, name: &str) -> Budget {
+        pool.of(Holder::Identity(name.into()))
+    }
+
     #[test]
     fn a_full_budget_refuses_large_bodies_only_and_recovers() {
-        let budget = Budget::new(1 << 20);
+        let pool = Pool::new(1 << 20);
+        let budget = of(&pool, "a");
         let oversized = budget.try_charge(3 << 20).unwrap();
         assert_eq!(budget.try_charge(SMALL_BYTES).unwrap_err().code, "busy");
         assert!(budget.try_charge(SMALL_BYTES - 1).is_ok());
         drop(oversized);
-        assert_eq!(budget.used(), 0);
+        assert_eq!(pool.used(), 0);
+    }
+
+    #[test]
+    fn stalled_streams_stay_within_their_share() {
+        let pool = Pool::new(1 << 20);
+        let _chunks: Vec<_> = (0..100).map(|_| of(&pool, "a").charge(32 << 10)).collect();
+        assert!(of(&pool, "a").try_charge(SMALL_BYTES).is_err());
+        assert!(of(&pool, "b").try_charge(100 << 10).is_ok());
+    }
+
+    #[tokio::test]
+    async fn uploads_that_fill_the_budget_together_all_end() {
+        let budget = of(&Pool::new(1 << 20), "a");
+        let upload = async |_| {
+            let mut upload = Upload::default();
+            for _ in 0..32 {
+                let deadline = Instant::now() + Duration::from_secs(30);
+                upload.grow(&budget, 64 << 10, deadline).await.unwrap();
+                tokio::task::yield_now().await;
+            }
+        };
+        futures_util::future::join_all((0..8).map(upload)).await;
+        assert_eq!(budget.pool.used(), 0);
     }
 }

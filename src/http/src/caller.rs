@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use generation_proto::access::Verb;
 use generation_proto::retry::Attempt;
+use generation_proto::shares::Holder;
 use generation_proto::trace::TraceContext;
 use generation_proto::{Consistency, Operation, Request, RequestOptions, Status, close_code};
 use http::request::Parts;
@@ -23,6 +25,9 @@ const REFUSAL_DELAY: Duration = Duration::from_millis(100);
 /// The first and the longest pause between attempts.
 const FIRST_PAUSE: Duration = Duration::from_millis(5);
 const LONGEST_PAUSE: Duration = Duration::from_millis(200);
+
+/// A refusal that asks for a wait of this length is answered 429.
+const LONG_WAIT: Duration = Duration::from_secs(1);
 
 /// How long after its deadline a write's reply is awaited. The node usually says by then that it was not executed.
 const WRITE_GRACE: Duration = Duration::from_secs(1);
@@ -77,6 +82,18 @@ impl Caller {
     /// Who the client is, such as `client/web` or `token/ci`.
     pub fn identity(&self) -> &str {
         &self.identity
+    }
+
+    pub(crate) fn holder(&self) -> Holder {
+        Holder::Identity(Arc::clone(&self.identity))
+    }
+
+    /// Asks the node whether the client has the `admin` permission.
+    pub(crate) async fn is_administrator(&self) -> bool {
+        let (verb, body) = (Verb::Whoami, &[][..]);
+        let answer = self.ask(Operation::Access { verb, body }).await.ok();
+        let whoami = answer.and_then(|answer| serde_json::from_slice::<serde_json::Value>(&answer.body()).ok());
+        whoami.is_some_and(|whoami| whoami["admin"] == true)
     }
 
     /// Gives each call this much time instead of `http.request_timeout`.
@@ -151,10 +168,12 @@ impl Caller {
             }
             let mut error = ApiError::of_reply(&reply);
             let wait = error.retry_after.unwrap_or_default().max(pause);
-            if Instant::now() + wait + FIRST_PAUSE >= deadline {
+            // After a long wait the node may delay the next attempt too, and a timeout would hide the reason.
+            let is_long = wait >= LONG_WAIT;
+            if Instant::now() + wait + if is_long { LONG_WAIT } else { FIRST_PAUSE } >= deadline {
                 if attempt == Attempt::InDoubt {
                     error = timed_out(self.timeout);
-                } else if wait >= Duration::from_secs(1) {
+                } else if is_long {
                     error.status = StatusCode::TOO_MANY_REQUESTS;
                 }
                 return Err(doubt.unwrap_or(error));

@@ -23,10 +23,10 @@ use tower_service::Service as _;
 
 use self::body::{Active, Metered};
 use self::socket::Socket;
-use crate::error::ApiError;
 use crate::guard;
 use crate::pipe::Exchange;
 use crate::pipes::Pipes;
+use crate::seats::{Seat, Tenant};
 use crate::state::AppState;
 
 /// The longest request line and headers, in bytes.
@@ -67,8 +67,7 @@ pub(crate) struct Peer {
     pub(crate) address: SocketAddr,
     pub(crate) is_tls: bool,
     pub(crate) certificates: Option<Vec<CertificateDer<'static>>>,
-    /// It is over the connection limit, so its requests are answered 503.
-    pub(crate) is_refused: bool,
+    pub(crate) seat: Arc<Seat>,
 }
 
 impl Connection {
@@ -130,30 +129,29 @@ impl Connection {
         let active = Active::new(Arc::clone(&self));
         let is_public = !request.uri().path().starts_with("/v1/");
         let hosts = (!self.peer.is_tls).then_some(&self.state.config().hosts[..]);
-        let mut response = if self.peer.is_refused {
-            let message = "the node has too many HTTP connections (`http.max_connections`); retry, or use another node";
-            let mut response = ApiError::unavailable("too_many_connections", message).into_response();
-            if request.version() < Version::HTTP_2 {
-                let close = HeaderValue::from_static("close");
-                response.headers_mut().insert(header::CONNECTION, close);
-            }
-            response
-        } else if let Err(error) = guard::check(&request, hosts) {
+        let (tenant, version) = (Tenant::new(&self.peer.seat), request.version());
+        let mut response = if let Err(error) = guard::check(&request, hosts) {
             error.into_response()
         } else {
             request.extensions_mut().insert(Arc::clone(&self.pipes));
+            request.extensions_mut().insert(Arc::clone(&tenant));
             router.call(request).await?
         };
         let len = response.body().size_hint().lower() as usize;
-        if is_public && let Err(error) = self.state.budget_of(true).try_charge(len) {
+        let budget = self.state.budget_of(is_public, tenant.holder());
+        if is_public && let Err(error) = budget.try_charge(len) {
             response = error.into_response();
+        }
+        if version < Version::HTTP_2 && tenant.must_leave() {
+            let close = HeaderValue::from_static("close");
+            response.headers_mut().insert(header::CONNECTION, close);
         }
         self.state.counters().count(response.status());
         let headers = response.headers_mut();
         headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
         let cache_control = headers.entry(header::CACHE_CONTROL);
         cache_control.or_insert(HeaderValue::from_static("no-store"));
-        Ok(response.map(|body| Metered::new(body, active, is_public)))
+        Ok(response.map(|body| Metered::new(body, active, budget)))
     }
 
     /// Returns when the connection must close: `true` if it is idle, `false` if the client is too slow.
@@ -179,7 +177,7 @@ impl Connection {
             if is_silent || now - progress_at > config.io_timeout {
                 return false;
             }
-            if now - busy_at >= config.idle_timeout || (self.peer.is_refused && now - opened >= CLOSE_TIMEOUT) {
+            if now - busy_at >= config.idle_timeout || (now - opened >= CLOSE_TIMEOUT && self.peer.seat.is_spare()) {
                 return true;
             }
         }

@@ -25,9 +25,11 @@ mod metrics;
 mod pipe;
 mod pipes;
 mod routes;
+mod seats;
 mod server;
 mod state;
 mod trace;
+mod values;
 mod watchers;
 
 pub use api::{TransactionResults, parse_transaction};

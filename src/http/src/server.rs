@@ -10,7 +10,7 @@ use std::time::Duration;
 use axum::Router;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::runtime::{Handle, Runtime};
-use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
@@ -18,13 +18,11 @@ use crate::backend::Backend;
 use crate::connection::{Connection, FIRST_REQUEST_TIMEOUT, Peer};
 use crate::pipe::{Deliveries, Exchange, Mailbox};
 use crate::routes;
+use crate::seats::Seats;
 use crate::state::{AppState, Config, NodeInfo};
 
 /// Connections of the metrics listener. They are counted apart, so that probes pass while the API is full.
 const METRICS_CONNECTIONS: usize = 64;
-
-/// Connections over a listener's limit that are answered 503. Further ones are closed at once.
-const REFUSED_CONNECTIONS: usize = 64;
 
 /// Connections that the kernel queues.
 const BACKLOG: u32 = 1_024;
@@ -198,10 +196,7 @@ impl Drop for Running {
 
 impl Acceptor {
     async fn run(mut self, bound: Bound, router: Router, limit: usize) {
-        let (slots, spare) = (
-            Arc::new(Semaphore::new(limit)),
-            Arc::new(Semaphore::new(REFUSED_CONNECTIONS)),
-        );
+        let seats = Seats::new(limit);
         for (runtime, exchange) in self.threads.iter().cycle() {
             let accepted = tokio::select! {
                 accepted = bound.socket.accept() => accepted,
@@ -215,19 +210,15 @@ impl Acceptor {
                     continue;
                 }
             };
-            let slot = Arc::clone(&slots).try_acquire_owned();
-            let is_refused = slot.is_err();
-            if is_refused {
+            let Some(seat) = seats.take(address.ip()) else {
                 self.state.counters().connections_refused.fetch_add(1, Relaxed);
-            }
-            let Ok(slot) = slot.or_else(|_| Arc::clone(&spare).try_acquire_owned()) else {
                 continue;
             };
             let peer = Peer {
                 address,
                 is_tls: bound.tls.is_some(),
                 certificates: None,
-                is_refused,
+                seat,
             };
             let client = Client {
                 state: self.state.clone(),
@@ -243,7 +234,6 @@ impl Acceptor {
                     tracing::debug!(remote = %address, %error, "HTTP handshake failed");
                 }
                 state.counters().connections.fetch_sub(1, Relaxed);
-                drop(slot);
             });
         }
     }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use axum::extract::FromRequestParts;
 use generation_client::Client;
 use generation_health::Status;
+use generation_proto::shares::Holder;
 use generation_proto::{Map, Operation, SlotTable};
 use http::StatusCode;
 use http::request::Parts;
@@ -15,11 +16,12 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::backend::{Backend, Credentials};
-use crate::budget::Budget;
+use crate::budget::{Budget, Pool};
 use crate::caller::Caller;
 use crate::collector::Collector;
 use crate::error::ApiError;
 use crate::pipe::{Exchange, Pipe, lock};
+use crate::seats::Tenant;
 use crate::watchers::{Lease, Watchers};
 
 /// How long a copy of the cluster map is used while no reply shows that it is outdated.
@@ -105,9 +107,9 @@ struct Shared {
     backend: Arc<dyn Backend>,
     /// The first thread's, for the node's own pipe.
     exchange: Arc<Exchange>,
-    budget: Budget,
+    budget: Arc<Pool>,
     /// For responses that need no credentials, so that anonymous clients cannot take the API's memory.
-    public_budget: Budget,
+    public_budget: Arc<Pool>,
     watchers: Watchers,
     counters: Counters,
     local: Mutex<Option<Arc<Pipe>>>,
@@ -121,8 +123,8 @@ struct Shared {
 impl AppState {
     pub(crate) fn new(config: Config, node: NodeInfo, backend: Arc<dyn Backend>, exchange: Arc<Exchange>) -> Self {
         Self(Arc::new(Shared {
-            budget: Budget::new(config.buffer_bytes),
-            public_budget: Budget::new(config.buffer_bytes),
+            budget: Pool::new(config.buffer_bytes),
+            public_budget: Pool::new(config.buffer_bytes),
             watchers: Watchers::new(),
             config,
             node,
@@ -202,25 +204,41 @@ impl AppState {
         self.0.watchers.forget().await;
     }
 
-    pub(crate) async fn lease_watch(&self) -> Result<Lease, ApiError> {
-        self.0.watchers.lease(&*self.0.backend).await
+    pub(crate) async fn lease_watch(&self, caller: &Caller) -> Result<Lease, ApiError> {
+        self.0.watchers.lease(&*self.0.backend, caller.holder()).await
     }
 
     pub(crate) fn certificate_expiries(&self) -> Vec<(&'static str, u64)> {
         self.0.backend.certificate_expiries()
     }
 
-    pub(crate) fn budget(&self) -> &Budget {
-        &self.0.budget
+    pub(crate) fn budget(&self, caller: &Caller) -> Budget {
+        self.0.budget.of(caller.holder())
     }
 
     /// The budget of a route that needs no credentials, or else the API's.
-    pub(crate) fn budget_of(&self, is_public: bool) -> &Budget {
+    pub(crate) fn budget_of(&self, is_public: bool, holder: Holder) -> Budget {
         if is_public {
-            &self.0.public_budget
+            self.0.public_budget.of(holder)
         } else {
-            &self.0.budget
+            self.0.budget.of(holder)
         }
+    }
+
+    /// Counts a request and its connection for the client that has authenticated.
+    async fn seat(&self, tenant: &Tenant, caller: &Caller) -> Result<(), ApiError> {
+        let identity = tenant.identity.get_or_init(|| caller.holder());
+        let seat = &tenant.seat;
+        if seat.assign(identity, false) || (caller.is_administrator().await && seat.assign(identity, true)) {
+            return Ok(());
+        }
+        tenant.refusal.get_or_init(|| ());
+        self.0.counters.connections_refused.fetch_add(1, Ordering::Relaxed);
+        let message = format!(
+            "{} has its share of this node's HTTP connections (`http.max_connections`); close some, or use another node",
+            caller.identity()
+        );
+        Err(ApiError::unavailable("too_many_connections", message))
     }
 
     /// The cluster map, of `epoch` or later if the node has that.
@@ -256,6 +274,9 @@ impl FromRequestParts<AppState> for Caller {
 
     async fn from_request_parts(parts: &mut Parts, state: &AppState) -> Result<Self, ApiError> {
         let config = state.config();
-        Self::of_request(parts, config.request_timeout, config.collector.is_some()).await
+        let caller = Self::of_request(parts, config.request_timeout, config.collector.is_some()).await?;
+        let tenant = parts.extensions.get::<Arc<Tenant>>();
+        let tenant = tenant.expect("invariant: every request carries its tenant");
+        state.seat(tenant, &caller).await.map(|()| caller)
     }
 }

@@ -4,11 +4,14 @@
 use std::sync::{Arc, Weak};
 
 use generation_client::Client;
+use generation_proto::shares::{Holder, Shares};
 use http::StatusCode;
-use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Mutex;
 
 use crate::backend::Backend;
 use crate::error::ApiError;
+use crate::pipe::lock;
+use crate::values::Values;
 
 /// Watches of a node.
 const MAX_WATCHES: usize = 1_024;
@@ -18,7 +21,8 @@ const WATCHES_PER_CLIENT: usize = 24;
 
 /// See the module.
 pub(crate) struct Watchers {
-    slots: Arc<Semaphore>,
+    slots: Arc<std::sync::Mutex<Shares>>,
+    values: Arc<Values>,
     /// A client ends with its last watch.
     clients: Mutex<Vec<Weak<Client>>>,
 }
@@ -26,22 +30,39 @@ pub(crate) struct Watchers {
 /// The right to run one watch on a client.
 pub(crate) struct Lease {
     pub(crate) client: Arc<Client>,
-    _slot: OwnedSemaphorePermit,
+    pub(crate) values: Arc<Values>,
+    _slot: Slot,
+}
+
+struct Slot(Arc<std::sync::Mutex<Shares>>, Holder);
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        lock(&self.0).give_back(&self.1, 1);
+    }
 }
 
 impl Watchers {
     pub(crate) fn new() -> Self {
         Self {
-            slots: Arc::new(Semaphore::new(MAX_WATCHES)),
+            slots: Arc::new(Shares::new(MAX_WATCHES).into()),
+            values: Arc::default(),
             clients: Mutex::default(),
         }
     }
 
-    pub(crate) async fn lease(&self, backend: &dyn Backend) -> Result<Lease, ApiError> {
-        let slot = Arc::clone(&self.slots).try_acquire_owned().map_err(|_| {
-            let message = format!("this node serves {MAX_WATCHES} watches already; use another node or a wider prefix");
-            ApiError::new(StatusCode::TOO_MANY_REQUESTS, "too_many_watches", message)
-        })?;
+    pub(crate) async fn lease(&self, backend: &dyn Backend, holder: Holder) -> Result<Lease, ApiError> {
+        if !lock(&self.slots).try_take(&holder, 1) {
+            let message = format!(
+                "this client has its share of the {MAX_WATCHES} watches that a node serves; use another node or a wider prefix"
+            );
+            return Err(ApiError::new(
+                StatusCode::TOO_MANY_REQUESTS,
+                "too_many_watches",
+                message,
+            ));
+        }
+        let slot = Slot(Arc::clone(&self.slots), holder);
         let mut clients = self.clients.lock().await;
         clients.retain(|client| client.strong_count() > 0);
         let mut with_room = clients
@@ -54,7 +75,11 @@ impl Watchers {
             clients.push(Arc::downgrade(&client));
             client
         };
-        Ok(Lease { client, _slot: slot })
+        Ok(Lease {
+            client,
+            values: Arc::clone(&self.values),
+            _slot: slot,
+        })
     }
 
     /// Makes later watches use new clients.

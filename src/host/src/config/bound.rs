@@ -18,6 +18,9 @@ const CORE_BYTES: u64 = 48 * MIB;
 /// The state of one connection, with the least send window.
 const CONNECTION_BYTES: u64 = 64 << 10;
 
+/// The short events that wait for all HTTP watches. Long values count against `http.buffer`.
+const HTTP_WATCH_BYTES: u64 = 128 * MIB;
+
 /// The least that any of a core's limits may be set to.
 const MIN_LIMIT_BYTES: u64 = 16 * MIB;
 
@@ -33,7 +36,8 @@ impl Config {
         let if_replicated = |bytes: u64| if self.is_replicated() { bytes } else { 0 };
         let http = self.http.listen.map_or(0, |_| {
             let connections = CONNECTION_BYTES.saturating_mul(self.http.max_connections as u64);
-            self.http.buffer.as_u64().saturating_mul(2).saturating_add(connections)
+            let bodies = self.http.buffer.as_u64().saturating_mul(2) + self.http.max_body.as_u64();
+            (bodies + HTTP_WATCH_BYTES).saturating_add(connections)
         });
         let connections = CONNECTION_BYTES.saturating_mul(self.limits.connections_per_core as u64);
         // The kernel doubles both of a socket's buffers.

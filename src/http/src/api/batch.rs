@@ -142,7 +142,7 @@ pub(super) async fn batch(
         ));
     }
     let sessions = Sessions::of(&parts.headers, caller.identity())?;
-    let mut received = body::read(&state, &parts.headers, body).await?;
+    let mut received = body::read(&state, &caller, &parts.headers, body).await?;
     let batch: Batch = parse(&std::mem::take(&mut received.bytes)).map_err(|error| {
         let error: String = error.to_string().chars().take(300).collect();
         ApiError::invalid(format!(
@@ -347,7 +347,7 @@ impl Run<'_> {
                 message,
             ));
         }
-        values.1.push(self.state.budget().try_charge(len)?);
+        values.1.push(self.state.budget(self.caller).try_charge(len)?);
         Ok(())
     }
 }

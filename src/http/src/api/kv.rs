@@ -143,7 +143,7 @@ pub(super) async fn get(State(state): State<AppState>, caller: Caller, request: 
     } else {
         if parts.method != Method::HEAD {
             // The connection counts the value from here on.
-            state.budget().try_charge(reply.body.len())?;
+            state.budget(&caller).try_charge(reply.body.len())?;
         }
         answer.body().into_response()
     };
@@ -181,7 +181,7 @@ pub(super) async fn put(State(state): State<AppState>, caller: Caller, request: 
         condition: params::condition(&parts.headers)?,
         ..RequestOptions::default()
     };
-    let value = body::read(&state, &parts.headers, body).await?;
+    let value = body::read(&state, &caller, &parts.headers, body).await?;
     if query.has_any(EXTENDED) {
         return write_extended(&state, &caller, &parts.headers, &query, Op::put(&key, &value.bytes)).await;
     }
@@ -243,7 +243,7 @@ pub(super) async fn incr(
     let query = Query::parse(&parts.uri, INCR)?;
     let (key, caller) = (query.key(&parts.uri)?, query.timed(caller)?);
     let delta = query.get(BY, "a 64-bit integer")?.unwrap_or(1);
-    expect_plain(&state, &parts.headers, body).await?;
+    expect_plain(&state, &caller, &parts.headers, body).await?;
     if query.has_any(EXTENDED) || query.has_any(&[TTL]) {
         return write_extended(&state, &caller, &parts.headers, &query, Op::incr(&key, delta)).await;
     }
@@ -269,7 +269,7 @@ pub(super) async fn touch(
         ttl_ms: query.ttl_ms()?,
         ..RequestOptions::default()
     };
-    expect_plain(&state, &parts.headers, body).await?;
+    expect_plain(&state, &caller, &parts.headers, body).await?;
     if query.has_any(EXTENDED) {
         return write_extended(&state, &caller, &parts.headers, &query, Op::touch(&key)).await;
     }
@@ -395,11 +395,11 @@ fn with_options(op: Op, query: &Query<'_>, headers: &HeaderMap) -> Result<Op, Ap
 }
 
 /// Refuses the conditions and the body that an operation would ignore.
-async fn expect_plain(state: &AppState, headers: &HeaderMap, body: Body) -> Result<(), ApiError> {
+async fn expect_plain(state: &AppState, caller: &Caller, headers: &HeaderMap, body: Body) -> Result<(), ApiError> {
     if params::condition(headers)? != Condition::None {
         return Err(ApiError::invalid("this route does not take If-Match or If-None-Match"));
     }
-    body::expect_none(state, headers, body).await
+    body::expect_none(state, caller, headers, body).await
 }
 
 /// Adds the version and the session token.

@@ -74,7 +74,7 @@ pub(super) async fn delete_prefix(
     if params::condition(&parts.headers)? != Condition::None {
         return Err(ApiError::invalid("this route does not take If-Match or If-None-Match"));
     }
-    body::expect_none(&state, &parts.headers, body).await?;
+    body::expect_none(&state, &caller, &parts.headers, body).await?;
     let caller = query.timed(caller)?;
     let shards = state.routes(&caller, 0).await?.map.shards.len() as u16;
     let first = DeletePrefix {

@@ -163,7 +163,7 @@ impl Scanner {
     /// The lines of one page. It advances the cursor only if it succeeds.
     async fn page(&mut self, Cursor(shard, position): Cursor) -> Result<Vec<u8>, ApiError> {
         let deadline = self.caller.deadline();
-        let _charge = self.state.budget().reserve(PAGE_BYTES, deadline).await?;
+        let _charge = self.state.budget(&self.caller).reserve(PAGE_BYTES, deadline).await?;
         let scan = Scan {
             shard,
             limit: PAGE_ENTRIES.min(self.limit - self.count) as u32,

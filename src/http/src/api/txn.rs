@@ -33,7 +33,7 @@ pub(super) async fn txn(State(state): State<AppState>, caller: Caller, request: 
             "a transaction takes conditions in `compare`, not in headers",
         ));
     }
-    let mut received = body::read(&state, &parts.headers, body).await?;
+    let mut received = body::read(&state, &caller, &parts.headers, body).await?;
     let transaction = parse_transaction(&std::mem::take(&mut received.bytes))?;
     let mut buffer = BytesMut::new();
     let operation = transaction.encode(&mut buffer)?.operation();
@@ -42,7 +42,7 @@ pub(super) async fn txn(State(state): State<AppState>, caller: Caller, request: 
     let reply = answer.reply();
     if !operation.opcode().is_write() {
         // The connection counts the values from here on. The result of a write must not be hidden by an error.
-        state.budget().try_charge(reply.body.len())?;
+        state.budget(&caller).try_charge(reply.body.len())?;
     }
     let meta = Meta {
         index: reply.meta.index,

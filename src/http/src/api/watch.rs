@@ -3,6 +3,9 @@
 //! A pipe sees only this node's replicas, so the events come from the node's own native client. The caller's permission is checked on a
 //! pipe that stays open: when the node closes it, the stream ends.
 
+mod relay;
+
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -10,7 +13,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 use futures_util::{FutureExt as _, StreamExt as _, stream};
-use generation_client::{WatchEvent, WatchStream, WatchToken};
+use generation_client::{Watch, WatchEvent, WatchStream, WatchToken};
 use generation_proto::access::Verb;
 use generation_proto::{Operation, RequestOptions, Scan, Status};
 use http::{HeaderMap, Uri, header};
@@ -18,11 +21,13 @@ use serde::Serialize;
 use serde_json::json;
 use tokio::time::{sleep, timeout_at};
 
+use self::relay::{Chunk, Long};
 use super::params::{self, KEY, KEY_B64, Kind, POSITIONS, PREFIX, PREFIX_B64, Param, Query, TIMEOUT};
 use super::row::{self, Content, Key};
 use crate::caller::Caller;
 use crate::error::ApiError;
 use crate::state::AppState;
+use crate::values::LONG_BYTES;
 use crate::watchers::Lease;
 
 /// The silence after which a comment is sent, so that proxies keep the stream and a lost client is noticed.
@@ -84,7 +89,7 @@ pub(super) async fn watch(
     let caller = query.timed(caller)?.fork().await?;
     target.authorize(&caller).await?;
     let start = async {
-        let lease = state.lease_watch().await?;
+        let lease = state.lease_watch(&caller).await?;
         let mut watch = if is_key {
             lease.client.watch_key(&target.prefix)
         } else {
@@ -97,24 +102,25 @@ pub(super) async fn watch(
             watch = watch.keys_only();
         }
         let watch = watch.patience(SHARD_TIMEOUT).resume(last.or(from).unwrap_or_default());
-        Ok::<_, ApiError>((watch.start().await?, lease))
+        let changes = watch.clone().start().await?;
+        Ok::<_, ApiError>((changes, watch, lease))
     };
     let late = |_| ApiError::unavailable("timeout", "not every shard could be watched in time");
-    let (changes, lease) = timeout_at(caller.deadline(), start).await.map_err(late)??;
-    let mut events = Events {
+    let (changes, watch, lease) = timeout_at(caller.deadline(), start).await.map_err(late)??;
+    let budget = state.budget(&caller);
+    let source = Source {
         caller,
         target,
-        changes,
-        has_short_token: true,
-        is_over: false,
-        _lease: lease,
+        watch,
+        lease,
     };
+    let mut events = Events::new(source, changes);
     let mut first = Vec::new();
     let started = json!({ "event": "started", "token": events.changes.token().to_string() });
     data(&mut first, &started);
     events.end_with_id(&mut first);
-    let rest = stream::unfold(events, |mut events| async { Some((events.next().await?, events)) });
-    let body = Body::from_stream(stream::iter([first]).chain(rest).map(Ok::<_, Infallible>));
+    let rest = relay::start(events, budget);
+    let body = Body::from_stream(stream::iter([first.into()]).chain(rest).map(Ok::<_, Infallible>));
     let headers = [
         (header::CONTENT_TYPE.as_str(), "text/event-stream"),
         ("x-accel-buffering", "no"),
@@ -177,34 +183,53 @@ struct ChangeData<'a> {
     at: String,
 }
 
-struct Events {
+/// What a watch keeps while it has no stream of changes.
+struct Source {
     caller: Caller,
     target: Target,
+    watch: Watch,
+    lease: Lease,
+}
+
+struct Events {
+    source: Source,
     changes: WatchStream,
+    /// The shards whose listing has begun, with their positions then. A position advances when the listing has ended.
+    listings: BTreeMap<u16, (u32, u64)>,
+    /// The long value of the event that was appended last.
+    long: Option<Long>,
     has_short_token: bool,
-    is_over: bool,
-    _lease: Lease,
 }
 
 impl Events {
-    async fn next(&mut self) -> Option<Vec<u8>> {
-        if self.is_over {
-            return None;
+    fn new(source: Source, changes: WatchStream) -> Self {
+        Self {
+            source,
+            changes,
+            listings: BTreeMap::new(),
+            long: None,
+            has_short_token: true,
         }
-        let mut out = Vec::new();
-        if let Err(error) = self.fill(&mut out).await {
-            self.is_over = true;
-            data(&mut out, &json!({ "event": "error", "error": error }));
-            out.push(b'\n');
-        }
-        Some(out)
+    }
+
+    /// The next events, and the error that ends the watch after them.
+    async fn next(&mut self) -> (Chunk, Option<ApiError>) {
+        let mut text = Vec::new();
+        let error = self.fill(&mut text).await.err();
+        let long = self.long.take();
+        (Chunk { text, long }, error)
+    }
+
+    /// Whether resuming at `token` would begin a listing again.
+    fn is_listing(&self, token: &WatchToken) -> bool {
+        self.listings.iter().any(|(shard, at)| token.at(*shard) == *at)
     }
 
     /// Waits for an event, and appends it with all others that are ready.
     async fn fill(&mut self, out: &mut Vec<u8>) -> Result<(), ApiError> {
         let mut next = tokio::select! {
             biased;
-            error = self.caller.closed() => return Err(error),
+            error = self.source.caller.closed() => return Err(error),
             next = self.changes.next() => next,
             () = sleep(HEARTBEAT) => {
                 out.extend_from_slice(b": heartbeat\n");
@@ -215,7 +240,7 @@ impl Events {
         loop {
             let event = next.ok_or_else(|| ApiError::unavailable("connection_lost", "the watch has ended"))??;
             self.append(out, &event).await?;
-            let is_last = out.len() >= CHUNK_BYTES;
+            let is_last = out.len() >= CHUNK_BYTES || self.long.is_some();
             // The token must be read before the next event is taken.
             let has_id = self.has_short_token || is_last;
             if has_id {
@@ -242,19 +267,36 @@ impl Events {
         match event {
             WatchEvent::Change(change) => {
                 let (epoch, version) = self.changes.token().at(change.shard);
-                let change = ChangeData {
+                if self.source.target.with_entries && (epoch, version) == (0, 0) {
+                    self.listings.insert(change.shard, (0, 0));
+                }
+                let is_long = change.value.len() >= LONG_BYTES;
+                let fields = ChangeData {
                     event: change.kind.name(),
                     key: Key::new(&change.key),
-                    content: Content::new(&change.value),
+                    content: if is_long {
+                        Content::default()
+                    } else {
+                        Content::new(&change.value)
+                    },
                     version: change.version.to_string(),
                     expires_at_ms: change.expires_at_ms,
                     shard: change.shard,
                     at: format!("{}.{epoch}.{version}", change.shard),
                 };
-                data(out, &change);
+                data(out, &fields);
+                self.long = is_long.then(|| Long {
+                    place: out.len() - "}\n".len(),
+                    change: (change.shard, change.version),
+                    bytes: change.value.clone(),
+                });
             }
             WatchEvent::Compacted { shard } => {
-                self.target.authorize_listing(&self.caller).await?;
+                let Source { target, caller, .. } = &self.source;
+                target.authorize_listing(caller).await?;
+                if target.with_entries {
+                    self.listings.insert(*shard, self.changes.token().at(*shard));
+                }
                 data(out, &json!({ "event": "compacted", "shard": shard }));
             }
             WatchEvent::Listed { shard } => data(out, &json!({ "event": "listed", "shard": shard })),

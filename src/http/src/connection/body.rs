@@ -9,7 +9,7 @@ use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
 
 use super::Connection;
-use crate::budget::{Charge, SMALL_BYTES};
+use crate::budget::{Budget, Charge, SMALL_BYTES};
 
 /// A request whose response has not ended.
 pub(super) struct Active(Arc<Connection>);
@@ -62,23 +62,19 @@ impl AsRef<[u8]> for Chunk {
 pub(super) struct Metered {
     body: axum::body::Body,
     active: Active,
-    is_public: bool,
+    budget: Budget,
     /// Set while hyper does not ask for the next chunk, with the bytes that are ready.
     waiting: Option<(Charge, Unread)>,
 }
 
 impl Metered {
-    pub(super) fn new(body: axum::body::Body, active: Active, is_public: bool) -> Self {
-        let charge = active
-            .0
-            .state
-            .budget_of(is_public)
-            .charge(body.size_hint().lower() as usize);
+    pub(super) fn new(body: axum::body::Body, active: Active, budget: Budget) -> Self {
+        let charge = budget.charge(body.size_hint().lower() as usize);
         Self {
             waiting: Some((charge, Unread::new(&active.0))),
             body,
             active,
-            is_public,
+            budget,
         }
     }
 }
@@ -91,7 +87,7 @@ impl Body for Metered {
         self.waiting = None;
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         self.waiting = Some((Charge::default(), Unread::new(&self.active.0)));
-        let (connection, budget) = (&self.active.0, self.active.0.state.budget_of(self.is_public));
+        let (connection, budget) = (&self.active.0, &self.budget);
         let hold = |bytes: Bytes| {
             if bytes.len() < SMALL_BYTES {
                 return bytes;

@@ -18,6 +18,8 @@ const PLAIN: &[(&str, u64, MetricType, &str, &str)] = &[
     ("elections", 1, Counter, "elections", "Shard elections won by this node, including leadership transfers."),
     ("slow_requests", 1, Counter, "slow_requests", "Entries added to the slow-request log."),
     ("requests_to_other_nodes", 1, Counter, "forwarded_requests", "Attempts to execute a request on another node."),
+    ("requests_delayed", 1, Counter, "rate_limit_delays", "Requests that waited for the limits of their client's roles."),
+    ("requests_rate_limited", 1, Counter, "rate_limit_refusals", "Requests refused for the limits of their client's roles."),
     ("connections", 1, Gauge, "connections", "Open QUIC connections, of clients and peers."),
     ("redis_connections", 1, Gauge, "redis_connections", "Open Redis connections."),
     ("redis_commands", 1, Counter, "redis_commands", "Redis commands read."),
