@@ -173,8 +173,7 @@ pub(crate) fn collector(config: &Config) -> Result<Option<Collector>, HttpError>
 
 fn limits(config: &Config, cores: CoreId, collector: Option<Collector>) -> generation_http::Config {
     let http = &config.http;
-    // The journals may take half of the open files, and snapshots need some.
-    let files = usize::try_from(preflight::raise_open_files() / 4).unwrap_or(usize::MAX);
+    let files = config.connection_limits(cores, preflight::raise_open_files()).http;
     if files < http.max_connections {
         tracing::warn!("the limit on open files (`ulimit -n`) lowers `http.max_connections` to {files}");
     }
@@ -183,7 +182,7 @@ fn limits(config: &Config, cores: CoreId, collector: Option<Collector>) -> gener
             .threads
             .unwrap_or(if http.listen.is_some() { cores.into() } else { 1 }),
         hosts: http.hosts.clone(),
-        max_connections: http.max_connections.min(files),
+        max_connections: files,
         max_body_bytes: http.max_body.as_u64() as usize,
         buffer_bytes: http.buffer.as_u64() as usize,
         request_timeout: http.request_timeout,

@@ -357,7 +357,7 @@ impl Node {
         core.backup_schedule = report;
         core.bridge = bridge;
         let http = Unstarted::bind(config, &mut core, address, cores, https)?;
-        let listener = Listener::bind(&config.redis, cores, &redis_tls)?;
+        let listener = Listener::bind(config, cores, &redis_tls)?;
         let redis = listener.as_ref().map(|listener| (listener.address, redis_tls));
         let data = directory.path().to_owned();
         let cpus = preflight::pinned(config, cores);

@@ -4,7 +4,7 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use generation_host::config::Redis;
+use generation_host::config::{Config, Redis};
 use generation_host::preflight;
 use generation_host::tcp::{bind_alone, bound, listen};
 use generation_host::tls::https::Https;
@@ -33,29 +33,29 @@ pub(crate) struct Listener {
 impl Listener {
     /// Binds the port, if one is configured.
     pub(crate) fn bind(
-        redis: &Redis,
+        config: &Config,
         cores: CoreId,
         certificates: &Arc<Https>,
     ) -> Result<Option<Arc<Self>>, ListenError> {
+        let redis = &config.redis;
         let Some(address) = redis.listen else { return Ok(None) };
         let failed = |error| ListenError { address, error };
         let sockets = bind(address, cores).map_err(failed)?;
         let address = sockets[0].local_addr().map_err(failed)?;
         let mut tls = Arc::unwrap_or_clone(certificates.server_config().map_err(io::Error::other).map_err(failed)?);
         tls.alpn_protocols.clear();
-        // The journals may take half of the open files, and HTTP a quarter.
-        let files = usize::try_from(preflight::raise_open_files() / 5).unwrap_or(usize::MAX);
+        let files = config.connection_limits(cores, preflight::raise_open_files()).redis;
         // The default asks for nothing in particular.
         if files < redis.max_connections && redis.max_connections != Redis::default().max_connections {
             tracing::warn!("the limit on open files (`ulimit -n`) lowers `redis.max_connections` to {files}");
         }
-        tracing::info!(%address, tls = redis.tls, max_connections = redis.max_connections.min(files), "redis.listen");
+        tracing::info!(%address, tls = redis.tls, max_connections = files, "redis.listen");
         Ok(Some(Arc::new(Self {
             address,
             sockets: Mutex::new(sockets.into_iter().map(Some).collect()),
             tls: redis.tls.then(|| Arc::new(tls)),
             config: generation_node::RedisConfig {
-                max_connections: redis.max_connections.min(files),
+                max_connections: files,
                 port: address.port(),
                 process_id: std::process::id(),
                 ..redis.gateway()

@@ -9,6 +9,7 @@ mod backup;
 mod bound;
 mod check;
 mod cluster;
+mod files;
 mod gossip;
 mod http;
 mod listener;
@@ -25,6 +26,7 @@ use bytesize::ByteSize;
 use generation_proto::limits::SESSION_WINDOW;
 use serde::Deserialize;
 
+pub use self::files::ConnectionLimits;
 pub use self::redis::Redis;
 pub use access::Access;
 pub use address::{Address, AddressError};
