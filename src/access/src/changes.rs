@@ -6,7 +6,7 @@ use std::fmt::Display;
 use crate::{Policy, Token};
 
 impl Policy {
-    /// One line for each role, binding, token and revocation in which `new` differs.
+    /// One line for each role, limit, binding, token and revocation in which `new` differs.
     pub fn changes(&self, new: &Self) -> Vec<String> {
         let mut lines = Vec::new();
         compare(
@@ -14,6 +14,13 @@ impl Policy {
             &self.roles,
             &new.roles,
             |grants| list(grants, "; "),
+            &mut lines,
+        );
+        compare(
+            "limits of role ",
+            &self.limits,
+            &new.limits,
+            ToString::to_string,
             &mut lines,
         );
         compare(

@@ -3,7 +3,7 @@
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::{Grant, Invalid, MAX_POLICY_BYTES, Name, Policy};
+use crate::{Grant, Invalid, MAX_POLICY_BYTES, Name, Policy, RateLimits};
 
 /// The longest body: a policy and the fields around it.
 const MAX_BODY_BYTES: usize = MAX_POLICY_BYTES + 4096;
@@ -17,6 +17,9 @@ pub struct Whoami {
     pub roles: Vec<Name>,
     /// Its grants.
     pub grants: Vec<Grant>,
+    /// The limits of its roles.
+    #[serde(default, skip_serializing_if = "RateLimits::is_none")]
+    pub limits: RateLimits,
     /// Whether it may do everything.
     pub admin: bool,
     /// Whether it may take backups.

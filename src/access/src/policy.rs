@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Grant, Invalid, Kind, Name, Permission, Serial, Subject, Token, TokenHash};
+use crate::{Grant, Invalid, Kind, Name, Permission, RateLimits, Serial, Subject, Token, TokenHash};
 
 /// The longest policy, as compact JSON. It must fit one record of the controller.
 pub const MAX_POLICY_BYTES: usize = 250 << 10;
@@ -32,6 +32,9 @@ pub struct Policy {
     /// The grants of each role.
     #[serde(default)]
     pub roles: BTreeMap<Name, Vec<Grant>>,
+    /// The limits of the roles that have any.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub limits: BTreeMap<Name, RateLimits>,
     /// The roles of certificates, by name or pattern.
     #[serde(default)]
     pub bindings: BTreeMap<Subject, BTreeSet<Name>>,
@@ -79,6 +82,7 @@ impl Policy {
     pub fn empty() -> Self {
         Self {
             roles: BTreeMap::new(),
+            limits: BTreeMap::new(),
             bindings: BTreeMap::new(),
             tokens: BTreeMap::new(),
             revoked: Revoked::default(),
@@ -106,6 +110,11 @@ impl Policy {
             if let Some(role) = roles.iter().find(|role| !self.roles.contains_key(*role)) {
                 return Err(Invalid(format!("{holder} has the role `{role}`, which is not defined")));
             }
+        }
+        if let Some(role) = self.limits.keys().find(|role| !self.roles.contains_key(*role)) {
+            return Err(Invalid(format!(
+                "`limits` names the role `{role}`, which is not defined"
+            )));
         }
         if let Some(subject) = self.bindings.keys().find(|subject| subject.kind() == Kind::Token) {
             return Err(Invalid(format!(

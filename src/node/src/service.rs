@@ -14,11 +14,14 @@
 //! # Invariants
 //! - Every submitted request is answered exactly once, unless its channel closes first.
 //! - Every queue is bounded. What does not fit is answered `Busy`, with a delay.
+//! - No identity gets all of anything: its [account](accounts) is held to its share, and the [throttle] to its roles' limits.
 //! - Only this layer translates between the protocol and the engine.
 
 mod access;
+mod accounts;
 mod admin;
 mod admission;
+mod allowance;
 mod announcer;
 mod atomic;
 mod batcher;
@@ -34,12 +37,14 @@ mod inbox;
 mod jobs;
 mod map;
 mod observe;
+mod openings;
 mod parts;
 mod principal;
 mod refusals;
 mod replies;
 mod router;
 mod tally;
+mod throttle;
 mod waiting;
 mod watches;
 
@@ -54,6 +59,7 @@ use generation_proto::{Limits, Operation, Request, Status};
 use generation_redis::job::Runner;
 
 use self::access::Access;
+pub(crate) use self::accounts::Account;
 use self::admin::Admin;
 use self::admission::Admission;
 use self::batcher::Batcher;
@@ -75,6 +81,7 @@ use self::observe::Observer;
 use self::principal::Principal;
 use self::replies::Replies;
 use self::router::Router;
+use self::throttle::Throttle;
 use self::watches::{Sink, Watches};
 use crate::env::disk::Disk;
 use crate::env::{CoreId, Env};
@@ -118,6 +125,7 @@ pub(crate) struct Service<D: Disk> {
     access: Access,
     clients: Clients,
     inbox: Inbox,
+    throttle: Throttle,
     admission: Admission,
     router: Router,
     batcher: Batcher<'static>,
@@ -147,6 +155,7 @@ impl<D: Disk> Service<D> {
         remote: SocketAddr,
     ) -> Result<ClientId, String> {
         let principal = self.access.connect(credentials, remote, &mut self.counters.stats)?;
+        self.clients.accounts.follow(self.access.policy());
         Ok(self.clients.connect(frontend, principal, remote))
     }
 
@@ -160,12 +169,24 @@ impl<D: Disk> Service<D> {
         self.clients.get(client).map(|client| client.principal.name())
     }
 
-    /// Whether a client may write every key of every database.
-    pub(crate) fn may_write_everything(&self, client: ClientId) -> bool {
-        self.clients.get(client).is_some_and(|client| {
-            let grants = |database| client.principal.grants.in_database(database);
-            (0..generation_access::DATABASES).all(|database| grants(database).allows(Permission::Write, &[]))
-        })
+    /// The account of a client's identity.
+    pub(crate) fn account(&self, client: ClientId) -> Rc<Account> {
+        self.clients.account(client)
+    }
+
+    /// Whether a client has the `admin` permission.
+    pub(crate) fn is_administrator(&self, client: ClientId) -> bool {
+        let client = self.clients.get(client);
+        client.is_some_and(|client| client.principal.grants.has(Permission::Admin))
+    }
+
+    /// Whether a client may use what is reserved: an administrator, or a node.
+    pub(crate) fn has_reserve(&self, client: ClientId) -> bool {
+        self.is_administrator(client)
+            || self
+                .clients
+                .get(client)
+                .is_some_and(|client| client.principal.is_node())
     }
 
     /// Whether a client has sent `Hello`.
@@ -174,7 +195,9 @@ impl<D: Disk> Service<D> {
     }
 
     pub(crate) fn open(&mut self, client: ClientId, frontend: Frontend) -> ChannelRef {
-        self.replies.channels_mut().open(client, frontend)
+        self.replies
+            .channels_mut()
+            .open(client, frontend, self.clients.account(client))
     }
 
     /// Drops a channel's output, its deferred requests and all later replies.
@@ -275,7 +298,9 @@ impl<D: Disk> Service<D> {
         let (mut clients, mut replies) = (Clients::new(config), Replies::new(cores, config));
         let forwarder = groups.map(|(context, mailbox)| {
             let client = clients.connect(Frontend::Forwarder, Principal::forwarder(), config.addr);
-            let channel = replies.channels_mut().open(client, Frontend::Forwarder);
+            let channel = replies
+                .channels_mut()
+                .open(client, Frontend::Forwarder, clients.account(client));
             Forwarder::new(context, peers.clone(), channel, mailbox)
         });
         let shared = context.as_ref().map(|context| Rc::clone(&context.agreement.budgets));
@@ -293,6 +318,7 @@ impl<D: Disk> Service<D> {
             access: Access::new(config, core, has_replicas),
             clients,
             inbox: Inbox::default(),
+            throttle: Throttle::new(config.node_limits.unread_bytes / 2),
             admission: Admission::new(config, core, cores),
             batcher: Batcher::new(config.shards),
             shards: LocalShards::new(config, context, |shard| router.is_local(shard)),
@@ -319,16 +345,53 @@ impl<D: Disk> Service<D> {
         }
         self.forward(moment.now, Forwarder::has_work, Forwarder::advance);
         self.inbox.begin(self.node_limits.requests_per_turn);
+        if !self.throttle.is_idle() {
+            self.throttle.release(&mut self.inbox, moment);
+        }
     }
 
     /// Executes the submitted requests, and answers earlier ones that have been decided.
     pub(crate) fn turn(&mut self, moment: Moment) {
+        if self.inbox.has_limited() {
+            self.enforce_limits(moment);
+        }
         self.execute(moment);
         if !self.jobs.is_idle() {
             self.advance_jobs(moment);
         }
         self.observer
             .collect(&moment, self.replies.channels_mut(), &self.clients);
+    }
+
+    #[cold]
+    fn enforce_limits(&mut self, moment: Moment) {
+        let cx = &mut throttle::Context {
+            moment,
+            limits: &self.limits,
+            replies: &mut self.replies,
+            stats: &mut self.counters.stats,
+        };
+        for account in self.throttle.screen(&mut self.inbox, cx) {
+            self.report_spending(&account, false);
+        }
+    }
+
+    /// Tells the other cores what an identity has spent of its limits, if that is much or a report `is_due`.
+    fn report_spending(&mut self, account: &Account, is_due: bool) {
+        if let Some(spent) = account.allowance.take_report(is_due) {
+            self.broadcast(|| MeshMessage::Spent(Arc::clone(&account.name), spent));
+        }
+    }
+
+    fn tick_accounts(&mut self, now: Instant) {
+        let accounts = &mut self.clients.accounts;
+        accounts.follow(self.access.policy());
+        let limited = accounts.iter().filter(|account| account.allowance.is_limited());
+        for account in limited.cloned().collect::<Vec<_>>() {
+            self.report_spending(&account, true);
+        }
+        self.clients.accounts.tick(now);
+        self.clients.openings.tick(now);
     }
 
     fn execute(&mut self, moment: Moment) {
@@ -448,6 +511,7 @@ impl<D: Disk> Service<D> {
             MeshMessage::Replies(replies) => self.replies.answered(core, replies),
             MeshMessage::Shards(views) => views.into_iter().for_each(|view| self.map.update(view)),
             MeshMessage::Budget(mail) => self.budgets.receive(mail),
+            MeshMessage::Spent(name, spent) => self.clients.accounts.of(&name).allowance.spent_elsewhere(spent, now),
             MeshMessage::Hints(hints) => self.set_hints(&hints),
             MeshMessage::Watch(request) => {
                 if let Ok(decoded) = Request::decode(&request.frame, &self.limits)
@@ -456,7 +520,7 @@ impl<D: Disk> Service<D> {
                     // A shard that has moved on meanwhile is reported as gone.
                     let is_local = |shard| request.shards.contains(&shard);
                     let number = request.number;
-                    let sink = Sink::Core { core, number };
+                    let sink = (Sink::Core { core, number }, self.clients.accounts.of(&request.identity));
                     self.watches
                         .watch(sink, &watch, is_local, Vec::new(), now, &mut self.shards);
                 }
@@ -517,6 +581,7 @@ impl<D: Disk> Service<D> {
     pub(crate) fn tick(&mut self, now: Instant, reading: &Reading) {
         self.counters.reply_bytes = self.replies.buffered_bytes();
         self.access.tick(&mut self.clients, &mut self.counters.stats);
+        self.tick_accounts(now);
         self.shards.vacate();
         self.admin.tick(&mut self.shards, now);
         let active = self.shards.active();
@@ -576,6 +641,7 @@ impl<D: Disk> Service<D> {
         self.map.set_view(view, controller.map(|controller| controller.addr()));
         self.replies.set_map_epoch(view.epoch);
         self.access.set_view(view);
+        self.clients.accounts.follow(self.access.policy());
         self.access.review(&mut self.clients, &mut self.counters.stats);
     }
 
@@ -622,7 +688,12 @@ impl<D: Disk> Service<D> {
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        self.shards.next_deadline()
+        let deadlines = [
+            self.shards.next_deadline(),
+            self.throttle.next_deadline(),
+            self.jobs.next_deadline(),
+        ];
+        deadlines.into_iter().flatten().min()
     }
 
     /// Orders every client closed.

@@ -20,7 +20,7 @@ mod shared;
 mod split;
 mod tasks;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Instant;
@@ -33,10 +33,10 @@ use self::calls::Owner;
 use self::connection::Connection;
 use self::legacy::Rounds;
 use self::shared::Shared;
-pub use self::shared::{Counters, Host, Leaders};
+pub use self::shared::{CROWDED, Counters, Host, Leaders};
 use crate::config::{Config, Node};
 use crate::job::Runner;
-use crate::script::Clock;
+use crate::script::{Clock, ScriptOwner};
 
 /// Commands that one turn starts.
 const COMMANDS_PER_TURN: usize = 4_096;
@@ -212,8 +212,9 @@ impl Gateway {
 
     /// Takes the answers that have come to what a connection has [shared](Host::share).
     pub fn shared<'a>(&mut self, id: ConnectionId, answers: impl IntoIterator<Item = &'a [u8]>) {
+        let owner = ScriptOwner::of(self.connections[id].client.identity.as_deref());
         for answer in answers {
-            self.shared.config.scripts.learn(answer);
+            self.shared.config.scripts.learn(answer, owner);
         }
         self.connections[id].end_sharing();
         self.touch(id);
@@ -304,17 +305,25 @@ impl Gateway {
         }
     }
 
-    /// Drops the connection that holds the most, if all together hold too much.
+    /// Drops the heaviest connection of the identity that holds the most, if all together hold too much.
     fn bound_buffers(&mut self) {
         if self.buffered > self.shared.node.buffer_bytes
-            && let Some((id, heaviest)) = self
-                .connections
-                .iter_mut()
-                .max_by_key(|(_, connection)| connection.accounted)
+            && let Some(id) = self.heaviest()
         {
-            heaviest.abort();
+            self.connections[id].abort();
             self.shared.counters.overloading += 1;
             self.touch(id);
         }
+    }
+
+    #[cold]
+    fn heaviest(&self) -> Option<ConnectionId> {
+        let mut identities: BTreeMap<Option<&str>, (usize, (usize, ConnectionId))> = BTreeMap::new();
+        for (id, connection) in &self.connections {
+            let (total, heaviest) = identities.entry(connection.client.identity.as_deref()).or_default();
+            *total += connection.accounted;
+            *heaviest = (*heaviest).max((connection.accounted, id));
+        }
+        identities.into_values().max().map(|(_, (_, id))| id)
     }
 }

@@ -11,6 +11,7 @@ mod run;
 
 use generation_proto::txn::Txn;
 
+pub use self::program::commands_in;
 pub use self::run::{Finished, Run, Runner};
 
 /// The state that a job runs on. Its writes stay private until the node has logged them.

@@ -28,6 +28,6 @@ mod script;
 mod value;
 
 pub use config::{Config, Node};
-pub use gateway::{ConnectionId, Counters, Gateway, Host, Leaders, Moment, State};
+pub use gateway::{CROWDED, ConnectionId, Counters, Gateway, Host, Leaders, Moment, State};
 pub use parser::{Args, ParseLimits, Parser, ProtocolError};
 pub use script::{Clock, ScriptCache, Sharing};

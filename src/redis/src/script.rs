@@ -17,7 +17,7 @@ pub use generation_lua::Clock;
 pub(crate) use generation_lua::MEMORY_BYTES;
 use generation_lua::{Event, Machine};
 
-pub(crate) use self::cache::CACHE_BYTES;
+pub(crate) use self::cache::{CACHE_BYTES, ScriptOwner};
 pub use self::cache::{ScriptCache, Sharing};
 pub(crate) use self::source::{Digest, Script};
 use self::task::Host;
@@ -33,7 +33,7 @@ const CHECK_SLICES: usize = 4;
 
 /// What an instruction counts as, in the sandbox's steps, and how many run in a microsecond.
 const STEPS_PER_INSTRUCTION: usize = 10;
-const INSTRUCTIONS_PER_MICROSECOND: usize = 50;
+pub(crate) const INSTRUCTIONS_PER_MICROSECOND: usize = 50;
 
 /// Executes a script's commands. The implementer checks command names, arity, keys, permissions and read-only-ness.
 pub(crate) trait Commands {

@@ -307,6 +307,7 @@ impl World {
             MeshMessage::Disk(_) => (31, 0),
             MeshMessage::Fitness(_) => (32, 0),
             MeshMessage::Agreed(_) => (19, 0),
+            MeshMessage::Spent(_, spent) => (30, spent.operations as usize),
             MeshMessage::Budget(_) => (20, 0),
         };
         self.note(&[u64::from(from), u64::from(to), kind, size as u64]);

@@ -1,5 +1,8 @@
 //! The changes that the commands make to a policy. An error is a message for the user.
 
+use std::num::NonZeroU64;
+
+use bytesize::ByteSize;
 use generation_access::{BOOTSTRAP, Kind, Name, Policy, Serial, Subject, Token};
 
 use super::show::list;
@@ -9,6 +12,41 @@ use super::show::list;
 pub(super) enum Target {
     Name(Subject),
     Serial(Serial),
+}
+
+/// A limit for one second; `None` is no limit.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Rate(Option<NonZeroU64>);
+
+pub(super) fn parse_operations(text: &str) -> Result<Rate, String> {
+    rate(text, text.parse().ok()).ok_or_else(|| "give a number from 1, or `none`".to_owned())
+}
+
+pub(super) fn parse_bytes(text: &str) -> Result<Rate, String> {
+    let bytes = text.parse::<ByteSize>().ok().map(|size| size.as_u64());
+    rate(text, bytes).ok_or_else(|| "give a size above 0, such as 10MiB, or `none`".to_owned())
+}
+
+/// The numbers of a policy file are signed.
+fn rate(text: &str, number: Option<u64>) -> Option<Rate> {
+    let number = number
+        .filter(|number| i64::try_from(*number).is_ok())
+        .and_then(NonZeroU64::new);
+    (number.is_some() || text == "none").then_some(Rate(number))
+}
+
+pub(super) fn limit(
+    policy: &mut Policy,
+    role: &Name,
+    operations: Option<Rate>,
+    bytes: Option<Rate>,
+) -> Result<(), String> {
+    check_roles(policy, [role])?;
+    let limits = policy.limits.entry(role.clone()).or_default();
+    limits.operations_per_second = operations.map_or(limits.operations_per_second, |rate| rate.0);
+    limits.bytes_per_second = bytes.map_or(limits.bytes_per_second, |rate| rate.0);
+    policy.limits.retain(|_, limits| !limits.is_none());
+    Ok(())
 }
 
 pub(super) fn delete_role(policy: &mut Policy, name: &Name) -> Result<(), String> {
@@ -22,6 +60,7 @@ pub(super) fn delete_role(policy: &mut Policy, name: &Name) -> Result<(), String
             list(holders)
         ));
     }
+    policy.limits.remove(name);
     policy
         .roles
         .remove(name)

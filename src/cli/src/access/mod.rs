@@ -115,6 +115,18 @@ enum RoleCommand {
         #[arg(long = "grant", required = true, value_name = "PERMISSIONS[@DATABASES][:PREFIX]")]
         grants: Vec<Grant>,
     },
+    /// Limit what each identity with a role may do in a second on each node. A limit that is left out stays as it is.
+    #[command(group = clap::ArgGroup::new("rate").required(true).multiple(true))]
+    Limit {
+        /// The role.
+        name: Name,
+        /// Reads and writes a second, or `none`.
+        #[arg(long, group = "rate", value_name = "COUNT", value_parser = edit::parse_operations)]
+        operations: Option<edit::Rate>,
+        /// Bytes of requests and replies a second, such as 10MiB, or `none`.
+        #[arg(long, group = "rate", value_name = "SIZE", value_parser = edit::parse_bytes)]
+        bytes: Option<edit::Rate>,
+    },
     /// Delete a role that nobody has.
     Delete {
         /// Its name.
@@ -237,6 +249,15 @@ async fn execute(store: &Store, command: &Command, json: bool) -> Result<Exit, F
                 Ok(())
             };
             store.change(set).await?
+        }
+        Command::Role(RoleCommand::Limit {
+            name,
+            operations,
+            bytes,
+        }) => {
+            store
+                .change(|policy| edit::limit(policy, name, *operations, *bytes))
+                .await?
         }
         Command::Role(RoleCommand::Delete { name }) => store.change(|policy| edit::delete_role(policy, name)).await?,
         Command::Bind { identity, roles } => {

@@ -32,7 +32,7 @@ pub(super) fn policy(current: &Current, now_ms: u64, json: bool) -> String {
         let tokens: Vec<Value> = tokens.collect();
         return lines([json!({
             "version": version, "source": source, "roles": policy.roles, "bindings": policy.bindings, "tokens": tokens,
-            "revoked": policy.revoked,
+            "revoked": policy.revoked, "limits": policy.limits,
         })]);
     }
     let mut text = match source {
@@ -44,6 +44,10 @@ pub(super) fn policy(current: &Current, now_ms: u64, json: bool) -> String {
         let rows = grants.iter().map(move |grant| (name.to_string(), grant.to_string()));
         rows.chain(grants.is_empty().then(|| (name.to_string(), "nothing".to_owned())))
     });
+    let limits = policy
+        .limits
+        .iter()
+        .map(|(role, limits)| (role.to_string(), limits.to_string()));
     let bindings = policy
         .bindings
         .iter()
@@ -57,6 +61,7 @@ pub(super) fn policy(current: &Current, now_ms: u64, json: bool) -> String {
     let serials = serials.map(|serial| ("serial".to_owned(), serial.to_string()));
     for (title, rows) in [
         ("Roles", table("  ", roles)),
+        ("Limits", table("  ", limits)),
         ("Bindings", table("  ", bindings)),
         ("Tokens", table("  ", token_rows(policy, now_ms))),
         ("Revoked", table("  ", names.chain(serials))),
@@ -87,7 +92,8 @@ pub(super) fn whoami(whoami: &Whoami, json: bool) -> String {
     let expires = whoami.expires_ms.map(|ms| ("expires", Expiry::at_ms(ms).to_string()));
     let grants = whoami.grants.iter().map(|grant| ("may", grant.to_string()));
     let rows = [("identity", whoami.identity.clone()), ("roles", list(&whoami.roles))];
-    let rows = rows.into_iter().chain(grants).chain(expires);
+    let limits = (!whoami.limits.is_none()).then(|| ("limits", whoami.limits.to_string()));
+    let rows = rows.into_iter().chain(grants).chain(limits).chain(expires);
     table("", rows.map(|(label, text)| (label.to_owned(), text)))
 }
 

@@ -177,6 +177,9 @@ impl Pipes {
                 self.outbound.push(Outbound::Output { pipe: number, bytes });
             }
         }
+        // The thread reports late what it has consumed, so only what exceeds the window is known to be in memory.
+        let in_transit = pipe.unconsumed.saturating_sub(WINDOW_BYTES);
+        service.channels().set_in_transit(pipe.channel, in_transit);
         if service.channels().written(pipe.channel) {
             self.queue(number);
         }

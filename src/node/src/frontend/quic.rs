@@ -6,16 +6,18 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use generation_proto::{ALPN_CLIENT, Decoder, FrameError, Side, close_code};
+use generation_proto::{ALPN_CLIENT, Decoder, FrameError, Side, close_code, shares};
 use generation_quic::{ConnectionKey, Driver, Event, Read, StreamError, StreamId, host_of};
 
 use super::unacknowledged::Unacknowledged;
 use crate::env::disk::Disk;
-use crate::service::{Channel, ClientId, Closing, Frontend, Intake, Service};
+use crate::service::{Account, Channel, ClientId, Closing, Frontend, Intake, Service};
 use crate::types::config::{CoreConfig, NodeLimits};
 use crate::types::identity::Credentials;
+use crate::types::memory::Charge;
 use crate::types::origin::ChannelRef;
 
 /// Bytes by which an unfinished frame must grow within the time-out.
@@ -44,9 +46,19 @@ struct Connection {
     client: ClientId,
     /// The address that it counts for.
     host: IpAddr,
+    /// Its identity, and its place among that one's connections.
+    account: Rc<Account>,
+    _seat: Charge,
     streams: Vec<ChannelRef>,
     /// Nothing more is read. It is closed once its replies are acknowledged.
     is_closing: bool,
+}
+
+/// The bytes that one identity holds, in all and by connection.
+#[derive(Default)]
+struct Holder<'a> {
+    total: usize,
+    connections: Vec<(usize, &'a Connection)>,
 }
 
 /// The transport's side of a channel.
@@ -268,7 +280,8 @@ impl Connections {
             Err(reason) => return cx.driver.close(cx.now, key, close_code::UNAUTHORIZED, &reason),
         };
         let host = host_of(remote.ip());
-        if let Some(reason) = self.crowding(cx.driver.connections(), host) {
+        let (account, has_reserve) = (cx.service.account(client), cx.service.has_reserve(client));
+        if let Some(reason) = self.crowding(cx.driver.connections(), host, &account, has_reserve) {
             cx.service.stats().connections_crowded += 1;
             cx.service.disconnect(client);
             tracing::info!(%remote, reason, "connection refused");
@@ -281,21 +294,35 @@ impl Connections {
             key,
             client,
             host,
+            _seat: account.connections.charged(1),
+            account,
             streams: Vec::new(),
             is_closing: false,
         });
         self.start_timer(cx.now, Timer::Hello(key));
     }
 
-    /// Why there is no room for another connection of `host`, if there is none.
-    fn crowding(&self, connections: usize, host: IpAddr) -> Option<String> {
-        if connections > self.capacity {
+    /// Why there is no room for a new connection, if there is none. `connections` includes it.
+    fn crowding(&self, connections: usize, host: IpAddr, account: &Account, has_reserve: bool) -> Option<String> {
+        let limit = self.capacity - if has_reserve { 0 } else { shares::reserve(self.capacity) };
+        if connections > limit {
             return Some(
                 "this core has reached its limit of client connections (`limits.connections_per_core`)".to_owned(),
             );
         }
-        let count = self.per_host.get(&host).copied().unwrap_or(0);
-        (count >= self.limits.connections_per_address).then(|| {
+        let held = account.connections.get();
+        if !shares::admits(limit, connections.saturating_sub(1), held, 1) {
+            let name = &account.name;
+            return Some(format!(
+                "{held} connections of {name}, its share of this core (`limits.connections_per_core`)"
+            ));
+        }
+        let (count, most) = (
+            self.per_host.get(&host).copied().unwrap_or(0),
+            self.limits.connections_per_address,
+        );
+        let extra = if has_reserve { shares::reserve(most as usize) } else { 0 };
+        (count as usize >= most as usize + extra).then(|| {
             format!("{count} connections from {host}, the limit for this core (`limits.connections_per_address`)")
         })
     }
@@ -380,14 +407,49 @@ impl Connections {
         }
     }
 
-    /// Discards a stream's unfinished request if it is long, and answers it `Busy`.
+    /// Makes room for a stream's unfinished request, if it is long. The identity that holds the most loses a long one, which is answered
+    /// `Busy`: this one, if it is its own.
     #[cold]
     fn shed<D: Disk>(&mut self, cx: &mut Context<'_, D>, channel: ChannelRef) {
+        let Some(own) = stream(&mut self.streams, channel).filter(|stream| stream.unfinished >= LONG_BYTES) else {
+            return;
+        };
+        let key = own.connection;
+        let unfinished = |channel: &ChannelRef| {
+            self.streams[channel.index as usize]
+                .as_ref()
+                .map_or(0, |stream| stream.unfinished)
+        };
+        let holders = self.holders(unfinished);
+        let Some(heaviest) = holders.iter().max_by_key(|holder| holder.total) else {
+            return;
+        };
+        let connections = || heaviest.connections.iter().map(|(_, connection)| connection);
+        let longest = connections()
+            .flat_map(|connection| connection.streams.iter().copied())
+            .max_by_key(unfinished);
+        let is_own = connections().any(|connection| connection.key == key);
+        let Some(channel) = longest.map(|longest| if is_own { channel } else { longest }) else {
+            return;
+        };
         let long = stream(&mut self.streams, channel).filter(|stream| stream.unfinished >= LONG_BYTES);
         if let Some(header) = long.and_then(|stream| stream.decoder.discard_unfinished()) {
             cx.service.shed(channel, header.request_id.get(), header.opcode);
             self.track_unfinished(cx.now, channel);
         }
+    }
+
+    /// The identities whose open connections hold any bytes.
+    fn holders(&self, held: impl Fn(&ChannelRef) -> usize) -> Vec<Holder<'_>> {
+        let mut holders: BTreeMap<&str, Holder<'_>> = BTreeMap::new();
+        for connection in self.slots.iter().flatten().filter(|connection| !connection.is_closing) {
+            if let bytes @ 1.. = connection.streams.iter().map(&held).sum::<usize>() {
+                let holder = holders.entry(&connection.account.name).or_default();
+                holder.total += bytes;
+                holder.connections.push((bytes, connection));
+            }
+        }
+        holders.into_values().collect()
     }
 
     /// Counts a stream's unfinished frame, and times its progress.
@@ -508,7 +570,7 @@ impl Connections {
         }
     }
 
-    /// Closes the connections that hold the most bytes, until `excess` bytes are freed.
+    /// Closes the heaviest connections of the identities that hold the most bytes, until `excess` bytes are freed.
     fn close_heaviest<D: Disk>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -525,17 +587,20 @@ impl Connections {
             let stream = self.streams[channel.index as usize].as_ref()?;
             Some(held(stream, channels.get(*channel)?))
         };
-        let open = self.slots.iter().flatten().filter(|connection| !connection.is_closing);
-        let mut open: Vec<(usize, ConnectionKey)> = open
-            .map(|connection| (connection.streams.iter().filter_map(of_stream).sum(), connection.key))
-            .collect();
-        open.sort_unstable_by_key(|(held, _)| std::cmp::Reverse(*held));
         // The excess may be another front end's, which is no reason to close a connection that holds nothing.
-        for (held, key) in open.into_iter().filter(|(held, _)| *held > 0) {
-            if excess == 0 {
-                return;
-            }
-            excess = excess.saturating_sub(held);
+        let mut holders = self.holders(|channel| of_stream(channel).unwrap_or(0));
+        for holder in &mut holders {
+            holder.connections.sort_by_key(|(held, _)| *held);
+        }
+        let mut closed = Vec::new();
+        while excess > 0
+            && let Some(heaviest) = holders.iter_mut().max_by_key(|holder| holder.total)
+            && let Some((held, connection)) = heaviest.connections.pop()
+        {
+            (heaviest.total, excess) = (heaviest.total - held, excess.saturating_sub(held));
+            closed.push(connection.key);
+        }
+        for key in closed {
             cx.service.stats().connections_overloading += 1;
             self.close(key, code, reason);
         }

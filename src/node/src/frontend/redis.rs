@@ -11,7 +11,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use generation_engine::format;
-use generation_redis::{Config, ConnectionId, Gateway, Host, Leaders, Node, Sharing, State};
+use generation_proto::shares::{Holder, Shares};
+use generation_redis::{CROWDED, Config, ConnectionId, Gateway, Host, Leaders, Node, Sharing, State};
 use rustls::{ServerConfig, ServerConnection};
 
 use self::sharing::Exchanges;
@@ -25,8 +26,6 @@ use crate::shard::group::GroupContext;
 use crate::types::config::{CoreConfig, Durability};
 use crate::types::identity::Credentials;
 use crate::types::origin::ChannelRef;
-
-const CROWDED: &[u8] = b"-ERR max number of clients reached\r\n";
 
 /// For how long the verdict on being cut off is reused.
 const VERDICT_TIME: Duration = Duration::from_millis(100);
@@ -47,10 +46,16 @@ struct Peer {
     socket: Option<Socket>,
     /// `None` until it has authenticated.
     client: Option<(ClientId, ChannelRef)>,
+    /// Whom it counts for: its address, until it has authenticated.
+    holder: Option<Holder>,
 }
 
-#[derive(Default)]
 struct Peers {
+    /// This core's part of the listener's connections, and how many of them were refused to a holder that had its share.
+    seats: Shares,
+    refused: u64,
+    /// Connections to close, because their identities have their shares.
+    crowded: Vec<ConnectionId>,
     connections: Vec<Peer>,
     by_socket: Vec<Option<ConnectionId>>,
     by_client: BTreeMap<ClientId, ConnectionId>,
@@ -110,12 +115,20 @@ impl RedisFrontend {
             session_window: config.node_limits.session_window,
             leaders: Leaders::Unknown,
         };
+        let seats = Shares::new(listener.config.max_connections.div_ceil(env.cores().into()));
         let env = env.clone();
         Self {
             gateway: Gateway::new(listener.config, node, Rc::new(move || env.now()), moment),
             tcp: listener.tcp,
             tls: listener.tls,
-            peers: Peers::default(),
+            peers: Peers {
+                seats,
+                refused: 0,
+                crowded: Vec::new(),
+                connections: Vec::new(),
+                by_socket: Vec::new(),
+                by_client: BTreeMap::new(),
+            },
             cluster: Cluster {
                 exchanges: Exchanges::new(nodes),
                 now: moment.now,
@@ -157,6 +170,7 @@ impl RedisFrontend {
             peers: &mut self.peers,
             cluster: &mut self.cluster,
         });
+        self.dismiss_crowded();
         self.stalled
             .retain(|&channel| matches!(service.intake(channel), Intake::Retrying));
         self.submit(service, now);
@@ -214,14 +228,32 @@ impl RedisFrontend {
                 self.handle(service, connection, &event);
             }
         });
+        self.dismiss_crowded();
         for socket in refused {
-            self.tcp.close(socket, if self.tls.is_none() { CROWDED } else { &[] });
+            let reply = self.tls.is_none().then(|| format!("-{CROWDED}\r\n"));
+            self.tcp.close(socket, reply.unwrap_or_default().as_bytes());
+        }
+    }
+
+    fn dismiss_crowded(&mut self) {
+        while let Some(connection) = self.peers.crowded.pop() {
+            self.gateway.halt(connection);
         }
     }
 
     fn accept(&mut self, socket: SocketId, remote: SocketAddr) -> Option<()> {
         let tls = self.tls.clone().map(ServerConnection::new).transpose().ok()?;
-        let connection = self.gateway.open(remote)?;
+        // It may turn out to be an administrator's, so it can have a reserved seat until it authenticates.
+        let holder = Holder::at(remote.ip());
+        if !self.peers.seats.try_take(&holder, 1) {
+            self.peers.refused += 1;
+            return None;
+        }
+        let Some(connection) = self.gateway.open(remote) else {
+            self.peers.seats.give_back(&holder, 1);
+            return None;
+        };
+        place(&mut self.peers.connections, connection).holder = Some(holder);
         *place(&mut self.peers.by_socket, socket) = Some(connection);
         place(&mut self.peers.connections, connection).socket = Some(Socket::new(socket, remote, tls));
         Some(())
@@ -301,6 +333,9 @@ impl RedisFrontend {
             }
             if state == State::Closed {
                 self.peers.disconnect(service, connection);
+                if let Some(holder) = self.peers.connections[connection].holder.take() {
+                    self.peers.seats.give_back(&holder, 1);
+                }
                 self.gateway.release(connection);
             }
         }
@@ -310,7 +345,7 @@ impl RedisFrontend {
         let (counters, stats) = (self.gateway.counters(), service.stats());
         stats.redis_connections = counters.connections;
         stats.redis_connections_accepted = counters.accepted;
-        stats.redis_connections_refused = counters.refused;
+        stats.redis_connections_refused = counters.refused + self.peers.refused;
         stats.redis_connections_malformed = counters.malformed;
         stats.redis_connections_timed_out = counters.timed_out;
         stats.redis_connections_overloading = counters.overloading;
@@ -326,6 +361,23 @@ impl RedisFrontend {
 }
 
 impl Peers {
+    /// Counts a connection for the identity of `client`, if that has room. Otherwise the connection is to be closed.
+    fn seat<D: Disk>(&mut self, service: &Service<D>, connection: ConnectionId, client: ClientId) -> bool {
+        let identity = Holder::Identity(Arc::clone(&service.account(client).name));
+        let holder = &mut self.connections[connection].holder;
+        let has_room = holder.as_ref() == Some(&identity)
+            || self
+                .seats
+                .transfer(holder.as_ref(), &identity, service.has_reserve(client));
+        if has_room {
+            *holder = Some(identity);
+        } else {
+            self.refused += 1;
+            self.crowded.push(connection);
+        }
+        has_room
+    }
+
     fn disconnect<D: Disk>(&mut self, service: &mut Service<D>, connection: ConnectionId) {
         if let Some((client, channel)) = self.connections[connection].client.take() {
             self.by_client.remove(&client);
@@ -350,10 +402,19 @@ impl<D: Disk> Host for NodeHost<'_, D> {
         let token = token.map(|token| Credentials::Token(token.to_owned()));
         let credentials = token.or_else(|| socket.certificate()).ok_or("no certificate")?;
         let client = self.service.connect(Frontend::Redis, &credentials, socket.remote)?;
+        if !self.peers.seat(self.service, connection, client) {
+            self.service.disconnect(client);
+            return Err(CROWDED.to_owned());
+        }
         self.peers.disconnect(self.service, connection);
         self.peers.connections[connection].client = Some((client, self.service.open(client, Frontend::Redis)));
         self.peers.by_client.insert(client, connection);
         Ok(self.service.identity(client).unwrap_or_default().to_owned())
+    }
+
+    fn is_administrator(&self, connection: ConnectionId) -> bool {
+        let client = self.peers.connections[connection].client;
+        client.is_some_and(|(client, _)| self.service.is_administrator(client))
     }
 
     fn eviction_policy(&self) -> String {
@@ -373,10 +434,6 @@ impl<D: Disk> Host for NodeHost<'_, D> {
     }
 
     fn share(&mut self, connection: ConnectionId, sharing: &Sharing) -> bool {
-        let client = self.peers.connections[connection].client;
-        if sharing.is_privileged && !client.is_some_and(|(client, _)| self.service.may_write_everything(client)) {
-            return false;
-        }
         let Cluster { exchanges, now, .. } = self.cluster;
         let groups = self.service.groups();
         groups.is_some_and(|groups| exchanges.start(groups, connection, sharing, *now))

@@ -2,12 +2,15 @@
 //! passes here once, on the core that received it.
 
 use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::BytesMut;
 use generation_access::{Grants, Permission};
 use generation_proto::reply::HelloReply;
 use generation_proto::request::Hello;
-use generation_proto::{Limits, MAJOR, MINOR, Operation, ReplyOptions, Request, Status, close_code};
+use generation_proto::shares::Holder;
+use generation_proto::{Limits, MAJOR, MINOR, OpcodeKind, Operation, ReplyOptions, Request, Status, close_code};
 
 use super::access::{Access, Decision};
 use super::channels::is_heavy;
@@ -17,6 +20,9 @@ use crate::types::config::CoreConfig;
 use crate::types::ids::CoreId;
 use crate::types::origin::{ChannelRef, Origin};
 use crate::types::stats::NodeStats;
+
+/// How long a client waits for its abandoned sessions to expire.
+const SESSIONS_RETRY: Duration = Duration::from_secs(10);
 
 /// What becomes of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -153,6 +159,11 @@ impl Admission {
                 .access
                 .decide((&mut client.principal, client.remote), request, cx.stats)
             {
+                Decision::Execute
+                    if client.frontend == Frontend::Quic && operation.opcode().kind() == OpcodeKind::Session =>
+                {
+                    return Self::session(cx, id, origin, operation);
+                }
                 Decision::Execute if client.forwards && client.frontend == Frontend::Redis => {
                     return Verdict::ForwardUnlessLeading;
                 }
@@ -165,6 +176,31 @@ impl Admission {
         };
         cx.replies.refuse(origin, status, message);
         Verdict::Done
+    }
+
+    /// Counts a native client's sessions against its identity's share.
+    #[cold]
+    fn session(cx: &mut Context<'_>, id: ClientId, origin: Origin, operation: &Operation<'_>) -> Verdict {
+        let Some(client) = cx.clients.get(id) else {
+            return Verdict::Done;
+        };
+        let name = Arc::clone(&client.account.name);
+        let verdict = if client.forwards {
+            Verdict::Forward
+        } else {
+            Verdict::Execute
+        };
+        if let Operation::CloseSession(session) = *operation {
+            cx.clients.openings.close(session);
+        } else if let Operation::OpenSession(session) = *operation
+            && !cx.clients.openings.open(session, Holder::Identity(Arc::clone(&name)))
+        {
+            let message =
+                format!("{name} has its share of the shard's sessions: close clients instead of dropping them");
+            cx.replies.retry_after(session.shard, origin, SESSIONS_RETRY, &message);
+            return Verdict::Done;
+        }
+        verdict
     }
 
     fn hello(&self, cx: &mut Context<'_>, client: ClientId, origin: Origin, hello: &Hello<'_>) {

@@ -4,14 +4,17 @@
 //! channels hold none.
 
 use std::collections::VecDeque;
+use std::rc::Rc;
 use std::time::Instant;
 
 use bytes::{Buf, Bytes, BytesMut};
 use generation_proto::{Frame, Opcode};
 use slab::Slab;
 
+use super::accounts::Account;
 use super::clients::{ClientId, Frontend};
 use super::tally::{Answered, Tally, Timers};
+use crate::types::mesh::Spent;
 use crate::types::origin::ChannelRef;
 
 /// How many buffers the pool keeps, and the largest.
@@ -68,6 +71,7 @@ struct Subscription {
 pub(crate) struct Channel {
     serial: u32,
     client: ClientId,
+    account: Rc<Account>,
     frontend: Frontend,
     output: BytesMut,
     /// The size of the next output, if it is likely to be handed over; otherwise 0.
@@ -79,6 +83,10 @@ pub(crate) struct Channel {
     deferred: VecDeque<Deferred>,
     /// Its share of [`Channels::unread`].
     unread: usize,
+    /// Output that its front end has taken and that is still in memory.
+    in_transit: usize,
+    /// Output that was left by the last write, and so has counted against its identity's limits.
+    left: usize,
     /// It is in its front end's list of channels to write.
     is_touched: bool,
     /// Its front end was told to stop submitting.
@@ -91,6 +99,11 @@ pub(crate) struct Channel {
 impl Channel {
     pub(crate) fn client(&self) -> ClientId {
         self.client
+    }
+
+    #[inline]
+    pub(crate) fn account(&self) -> &Rc<Account> {
+        &self.account
     }
 
     pub(super) fn frontend(&self) -> Frontend {
@@ -151,6 +164,23 @@ impl Channel {
         &mut self.deferred
     }
 
+    /// Sets its share of `total`, and of its account's.
+    #[cold]
+    fn set_unread(&mut self, bytes: usize, total: &mut usize) {
+        let before = std::mem::replace(&mut self.unread, bytes);
+        *total = *total + bytes - before;
+        self.account.unread.update(|sum| sum + bytes - before);
+    }
+
+    /// Counts new replies against its identity's limits. Notices are not replies to anything that could be slowed.
+    #[cold]
+    fn pay(&self) {
+        if self.watcher.is_none() {
+            let bytes = self.output.len().saturating_sub(self.left) as u64;
+            self.account.allowance.spend(Spent { operations: 0, bytes });
+        }
+    }
+
     #[cold]
     fn take_buffer(&mut self, pool: &mut Vec<BytesMut>) {
         if self.expected > 0 {
@@ -168,9 +198,8 @@ pub(crate) struct Channels {
     serial: u32,
     /// Output above which a channel's requests wait.
     output_limit: usize,
-    /// Bytes of output of all channels, as of each one's last write, and bytes of long values added since.
+    /// Bytes of output of all channels, as of each one's last write, with the long values added since.
     unread: usize,
-    unwritten: usize,
     /// By front end: the channels to write.
     touched: [Vec<ChannelRef>; Frontend::COUNT],
     /// Subscribers that were behind and have room again.
@@ -203,12 +232,13 @@ impl Channels {
         &mut self.tally
     }
 
-    pub(super) fn open(&mut self, client: ClientId, frontend: Frontend) -> ChannelRef {
+    pub(super) fn open(&mut self, client: ClientId, frontend: Frontend, account: Rc<Account>) -> ChannelRef {
         self.serial = self.serial.wrapping_add(1);
         let serial = self.serial;
         let index = self.slab.insert(Channel {
             serial,
             client,
+            account,
             frontend,
             output: BytesMut::new(),
             expected: 0,
@@ -216,6 +246,8 @@ impl Channels {
             heavy: 0,
             deferred: VecDeque::new(),
             unread: 0,
+            in_transit: 0,
+            left: 0,
             is_touched: false,
             is_paused: false,
             subscription: None,
@@ -227,8 +259,8 @@ impl Channels {
 
     pub(super) fn close(&mut self, channel: ChannelRef) {
         if self.get(channel).is_some() {
-            let channel = self.slab.remove(channel.index as usize);
-            self.unread -= channel.unread;
+            let mut channel = self.slab.remove(channel.index as usize);
+            channel.set_unread(0, &mut self.unread);
             self.ended_watchers.extend(channel.watcher);
             self.recycle(channel.output);
         }
@@ -260,7 +292,26 @@ impl Channels {
 
     /// Bytes of output that have not been taken, over all channels. Short replies of this turn are not included.
     pub(crate) fn unread(&self) -> usize {
-        self.unread + self.unwritten
+        self.unread
+    }
+
+    /// The part of [`unread`](Self::unread) that belongs to a channel's identity.
+    pub(super) fn unread_of(&self, channel: ChannelRef) -> usize {
+        self.get(channel).map_or(0, |channel| channel.account.unread.get())
+    }
+
+    /// Counts a long notice as unread at once.
+    pub(super) fn add_unread(&mut self, channel: ChannelRef, bytes: usize) {
+        if let Some(found) = find(&mut self.slab, channel) {
+            found.set_unread(found.unread + bytes, &mut self.unread);
+        }
+    }
+
+    /// Counts output that the front end has taken, and still holds, as unread from the end of this write.
+    pub(crate) fn set_in_transit(&mut self, channel: ChannelRef, bytes: usize) {
+        if let Some(found) = find(&mut self.slab, channel) {
+            found.in_transit = bytes;
+        }
     }
 
     /// Where a reply is encoded, however much output waits. Counts the request as answered. `long` is the reply's length, if that is to count
@@ -292,7 +343,9 @@ impl Channels {
         if found.output.len() > limit {
             return Room::Full;
         }
-        self.unwritten += long;
+        if long > 0 {
+            found.set_unread(found.unread + long, &mut self.unread);
+        }
         debug_assert!(found.in_flight > 0, "a reply without a request");
         found.in_flight = found.in_flight.saturating_sub(1);
         self.tally
@@ -347,10 +400,12 @@ impl Channels {
     pub(crate) fn take_touched(&mut self, frontend: Frontend, into: &mut Vec<ChannelRef>) {
         into.clear();
         std::mem::swap(into, &mut self.touched[frontend as usize]);
-        self.unwritten = 0;
         for &channel in &*into {
             if let Some(channel) = find(&mut self.slab, channel) {
                 channel.is_touched = false;
+                if channel.account.allowance.is_limited() {
+                    channel.pay();
+                }
             }
         }
     }
@@ -407,7 +462,10 @@ impl Channels {
             return false;
         };
         let left = found.output.len();
-        self.unread = self.unread + left - std::mem::replace(&mut found.unread, left);
+        found.left = left;
+        if found.unread != left + found.in_transit {
+            found.set_unread(left + found.in_transit, &mut self.unread);
+        }
         if left == 0 {
             self.drained_watchers.extend(found.watcher);
             if let Some(subscription) = &mut found.subscription

@@ -1,10 +1,13 @@
 //! The clients of one core, of any front end: who they are and where they connect from.
 
 use std::net::SocketAddr;
+use std::rc::Rc;
 
 use generation_proto::close_code;
 use slab::Slab;
 
+use super::accounts::{Account, Accounts};
+use super::openings::Openings;
 use super::principal::Principal;
 use crate::types::config::CoreConfig;
 
@@ -38,6 +41,7 @@ pub(crate) struct Client {
     serial: u32,
     pub(crate) frontend: Frontend,
     pub(crate) principal: Principal,
+    pub(crate) account: Rc<Account>,
     pub(crate) remote: SocketAddr,
     /// It has sent `Hello`, or needs none.
     pub(crate) is_greeted: bool,
@@ -72,6 +76,8 @@ pub(crate) struct Clients {
     is_replicated: bool,
     forward_native: bool,
     closing: [Vec<Closing>; Frontend::COUNT],
+    pub(super) accounts: Accounts,
+    pub(super) openings: Openings,
 }
 
 impl Clients {
@@ -82,6 +88,8 @@ impl Clients {
             is_replicated: config.replication.is_some(),
             forward_native: config.forward_native,
             closing: Default::default(),
+            accounts: Accounts::default(),
+            openings: Openings::new(&config.node_limits.sessions()),
         }
     }
 
@@ -97,6 +105,7 @@ impl Clients {
         let index = self.slab.insert(Client {
             serial,
             frontend,
+            account: self.accounts.of(principal.name()),
             principal,
             remote,
             is_greeted: frontend != Frontend::Quic,
@@ -115,6 +124,12 @@ impl Clients {
         self.slab
             .get(id.index as usize)
             .filter(|client| client.serial == id.serial)
+    }
+
+    /// A client's account. One that has gone gets an account of its own.
+    pub(super) fn account(&self, id: ClientId) -> Rc<Account> {
+        self.get(id)
+            .map_or_else(Rc::default, |client| Rc::clone(&client.account))
     }
 
     pub(crate) fn get_mut(&mut self, id: ClientId) -> Option<&mut Client> {

@@ -6,6 +6,7 @@
 mod jobs;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
@@ -366,9 +367,14 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         self.router.is_local(shard)
     }
 
+    fn may_send_to(&self, core: CoreId, admitted: &Admitted<'_>) -> bool {
+        self.replies
+            .may_forward(core, admitted.origin, admitted.incoming.frame.payload.len())
+    }
+
     fn send_to_core(&mut self, admitted: &Admitted<'_>, core: CoreId) {
         match admitted.incoming.source {
-            Source::Channel(channel) if self.replies.may_forward(core) => {
+            Source::Channel(channel) if self.may_send_to(core, admitted) => {
                 self.replies
                     .forward(core, channel, &admitted.incoming.frame, admitted.deadline);
             }
@@ -470,7 +476,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         });
         let Some(gather) = gather else { return };
         for (core, positions) in elsewhere {
-            if self.replies.may_forward(core) {
+            if self.may_send_to(core, admitted) {
                 self.replies
                     .forward_parts(core, gather, positions, &incoming.frame, deadline);
             } else {
@@ -668,8 +674,10 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         if !self.exists(last, origin) {
             return;
         }
-        if !self.watches.has_room(watch) {
-            return self.replies.busy(origin);
+        let account = self.replies.account_of(origin).cloned().unwrap_or_default();
+        if !self.watches.has_room(watch, &account) {
+            let message = "this client has its share of the core's watches: end some, or watch wider prefixes";
+            return self.replies.refuse(origin, Status::Busy, message);
         }
         self.replies.ok(origin, &[]);
         // Cores ask each other with `MeshMessage::Watch`.
@@ -686,13 +694,19 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         }
         let (sink, helpers) = (Sink::Channel { channel, id }, elsewhere.keys().copied().collect());
         let is_local = |shard| router.is_local(shard);
+        let identity = Arc::clone(&account.name);
         let number = self
             .watches
-            .watch(sink, watch, is_local, helpers, self.moment.now, self.shards);
+            .watch((sink, account), watch, is_local, helpers, self.moment.now, self.shards);
         self.replies.channels_mut().watch(channel, number);
         for (core, shards) in elsewhere {
             let frame = admitted.incoming.frame.clone();
-            let request = WatchRequest { number, shards, frame };
+            let request = WatchRequest {
+                number,
+                shards,
+                identity: Arc::clone(&identity),
+                frame,
+            };
             self.replies.post(core, MeshMessage::Watch(request));
         }
     }
@@ -744,7 +758,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
             Source::Mesh { core, ticket } => Origin::MeshGather { core, ticket, position },
             Source::Channel(channel) => {
                 let others = (0..cores).filter(|&core| core != this);
-                if !others.clone().all(|core| self.replies.may_forward(core)) {
+                if !others.clone().all(|core| self.may_send_to(core, admitted)) {
                     return self.replies.busy(admitted.origin);
                 }
                 let gather = self

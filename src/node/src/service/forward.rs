@@ -32,6 +32,7 @@ use generation_proto::{Decoder, Frame, Opcode, OpcodeKind, Reply, Side, Status, 
 use slab::Slab;
 
 use self::bundle::Bundle;
+use super::accounts::{Claim, Load};
 use super::clients::Frontend;
 use super::inbox::{Inbox, Intake};
 use super::map::ShardMap;
@@ -146,6 +147,8 @@ struct Ticket {
     is_calling: bool,
     /// The ticket that starts when this one ends.
     successor: Option<usize>,
+    /// Its part of its identity's share.
+    claim: Option<Claim>,
 }
 
 impl Ticket {
@@ -233,13 +236,22 @@ impl<D: Disk> Forwarder<D> {
         request: Forward,
         after: Option<usize>,
     ) -> Option<usize> {
-        if self.tickets.len() >= MAX_TICKETS || self.ticket_bytes >= MAX_TICKET_BYTES {
+        let load = |requests, bytes| Load { requests, bytes };
+        let (limit, used) = (
+            load(MAX_TICKETS, MAX_TICKET_BYTES),
+            load(self.tickets.len(), self.ticket_bytes),
+        );
+        let is_light = used.is_light(limit);
+        let account = (!is_light).then(|| replies.account_of(request.origin)).flatten();
+        let claim = account.and_then(|account| account.forwarded.claim(limit, used, request.frame.payload.len()));
+        if !is_light && claim.is_none() {
             let message = "too many requests are waiting to be forwarded to their shards' leaders";
             replies.refuse(request.origin, Status::Busy, message);
             return None;
         }
         let recipient = Recipient::Client(request.origin);
         let key = self.insert(recipient, request.shard, request.frame, request.deadline, now);
+        self.tickets[key].claim = claim;
         match after {
             Some(before) => self.tickets[before].successor = Some(key),
             None => self.fresh.push_back(key),
@@ -311,6 +323,7 @@ impl<D: Disk> Forwarder<D> {
             nodes: Vec::new(),
             is_calling: false,
             successor: None,
+            claim: None,
         })
     }
 

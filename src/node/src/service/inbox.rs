@@ -1,5 +1,6 @@
 //! The requests of the next turn, and the bound on how much one turn takes on.
 
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use generation_proto::{Frame, RequestOptions};
@@ -116,6 +117,7 @@ pub(crate) struct Submitter<'a> {
     reference: ChannelRef,
     channel: &'a mut Channel,
     submitted: &'a mut u64,
+    limited: &'a mut Vec<Range<usize>>,
     before: usize,
 }
 
@@ -131,6 +133,9 @@ impl Drop for Submitter<'_> {
         let count = self.requests.len() - self.before;
         self.channel.expect_replies(count as u32);
         *self.submitted += count as u64;
+        if self.channel.account().allowance.is_limited() && count > 0 {
+            self.limited.push(self.before..self.requests.len());
+        }
     }
 }
 
@@ -140,6 +145,8 @@ pub(super) struct Inbox {
     requests: Vec<Incoming>,
     /// Requests of other cores and nodes beyond this turn's work.
     excess: Vec<Incoming>,
+    /// The places of the requests that identities with limits have submitted in this turn, ascending.
+    limited: Vec<Range<usize>>,
     /// The work of the first `counted` requests.
     work: usize,
     counted: usize,
@@ -168,6 +175,29 @@ impl Inbox {
     /// Adds a request whose deadline is known.
     pub(super) fn add(&mut self, channel: ChannelRef, frame: Frame, now: Instant, deadline: Option<Instant>) {
         self.requests.push(Incoming::new(channel, frame, now, deadline));
+    }
+
+    /// Adds a request that has waited for its identity's limits.
+    pub(super) fn add_delayed(&mut self, request: Incoming) {
+        self.requests.push(request);
+    }
+
+    #[inline]
+    pub(super) fn has_limited(&self) -> bool {
+        !self.limited.is_empty()
+    }
+
+    /// Offers each request that an identity with limits has submitted to `screen`, and keeps those that it returns.
+    pub(super) fn screen_limited(&mut self, mut screen: impl FnMut(Incoming) -> Option<Incoming>) {
+        let mut ranges = self.limited.drain(..).peekable();
+        let requests = std::mem::take(&mut self.requests).into_iter().enumerate();
+        let kept = requests.filter_map(|(place, request)| {
+            ranges.next_if(|range| range.end <= place);
+            let is_limited = ranges.peek().is_some_and(|range| range.contains(&place));
+            if is_limited { screen(request) } else { Some(request) }
+        });
+        self.requests = kept.collect();
+        self.counted = 0;
     }
 
     /// Starts a turn of about `limit` requests. However much other cores have sent, half a turn is left for this core's channels.
@@ -216,6 +246,7 @@ impl Inbox {
             reference,
             channel,
             submitted: &mut self.submitted,
+            limited: &mut self.limited,
         })
     }
 

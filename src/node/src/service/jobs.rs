@@ -5,7 +5,8 @@
 //! ```
 //!
 //! # Invariants
-//! - A shard's jobs run in the order of their arrival, and its other writes go between their rounds, so none starves.
+//! - One identity's jobs on a shard run in the order of their arrival. Among identities, the one with the least recent script time is next.
+//! - A shard's other writes go between its rounds, so none starves.
 //! - A round takes one slice of each turn. While it is paused its shard's writes wait, and no other shard does.
 //! - No job is answered with a result before its entry is applied, even if it wrote nothing. That makes its reads linearizable, and uses
 //!   up its number in the session, so that a copy which is still on its way cannot run.
@@ -13,9 +14,11 @@
 //!
 //! Not here: what a job's commands do (`generation_redis::job`).
 
+mod fairness;
 mod round;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -24,8 +27,10 @@ use generation_engine::{Overlay, Shard};
 use generation_proto::job::JobReply;
 use generation_redis::job::Runner;
 
+use self::fairness::{Lines, Pace};
 use self::round::{Done, Round};
 use super::access::{Access, Caller};
+use super::accounts::{Account, Load};
 use super::batcher::Batch;
 use super::budgets::Budgets;
 use super::execute::{BULK_BYTES, Executor};
@@ -37,18 +42,17 @@ use crate::shard::local::{LocalShards, Member};
 use crate::shard::proposer::Write;
 use crate::types::origin::Origin;
 
-/// Jobs that wait on a core, and their bytes. More are answered `Busy`.
-const MAX_QUEUED: usize = 65_536;
-const MAX_QUEUED_BYTES: usize = 64 << 20;
+/// Jobs that wait on a core. Beyond its share of them, an identity is answered `Busy`.
+const MAX_QUEUED: Load = Load {
+    requests: 65_536,
+    bytes: 64 << 20,
+};
 
 /// How long a job may wait for its round.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Bytes of a standalone shard's writes that wait for its paused round. More are answered `Busy`.
 const MAX_HELD_BYTES: u64 = 16 << 20;
-
-/// The work on jobs after which a turn takes no further shard, in Lua instructions.
-const TURN_WORK: usize = 200_000;
 
 /// A job that has been admitted.
 #[derive(Debug)]
@@ -57,6 +61,7 @@ pub(super) struct Queued {
     pub(super) slot: Option<u16>,
     pub(super) databases: u16,
     pub(super) program: Bytes,
+    pub(super) account: Rc<Account>,
     /// `None`: it may use all keys of its databases.
     pub(super) caller: Option<Caller>,
     pub(super) session: Option<SessionWrite>,
@@ -66,7 +71,7 @@ pub(super) struct Queued {
 /// The jobs of one shard, or those without keys.
 #[derive(Default)]
 struct Queue {
-    jobs: VecDeque<Queued>,
+    jobs: Lines,
     /// Jobs that have come since the proposer last heard of any.
     arrived: usize,
     /// A round that is paused.
@@ -90,8 +95,12 @@ pub(super) struct Jobs {
     queues: BTreeMap<Option<u16>, Queue>,
     /// The queue that was served last.
     last: Option<u16>,
-    queued: usize,
-    queued_bytes: usize,
+    queued: Load,
+    pace: Pace,
+    /// A round was paused when the last turn began, so its lane may have become free just now.
+    was_paused: bool,
+    /// The work after which this turn takes no further job, in Lua instructions.
+    turn_work: usize,
     /// Some queue can go on without waiting for its log.
     has_work: bool,
 }
@@ -102,21 +111,23 @@ impl Jobs {
             runner,
             queues: BTreeMap::new(),
             last: None,
-            queued: 0,
-            queued_bytes: 0,
+            queued: Load { requests: 0, bytes: 0 },
+            pace: Pace::default(),
+            was_paused: false,
+            turn_work: 0,
             has_work: false,
         }
     }
 
     /// Queues a job for a shard of this core, or for none if it has no keys.
     pub(super) fn submit(&mut self, shard: Option<u16>, job: Queued, replies: &mut Replies) {
-        if self.queued >= MAX_QUEUED || self.queued_bytes >= MAX_QUEUED_BYTES {
+        let Some(claim) = job.account.jobs.claim(MAX_QUEUED, self.queued, job.program.len()) else {
             return replies.busy(job.origin);
-        }
-        self.queued += 1;
-        self.queued_bytes += job.program.len();
+        };
+        self.queued.requests += 1;
+        self.queued.bytes += job.program.len();
         let queue = self.queues.entry(shard).or_default();
-        queue.jobs.push_back(job);
+        queue.jobs.push(job, claim);
         queue.arrived += 1;
     }
 
@@ -129,6 +140,11 @@ impl Jobs {
     #[inline]
     pub(super) fn has_work(&self) -> bool {
         self.has_work
+    }
+
+    /// When jobs go on after a rest.
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        self.pace.rest_until().filter(|_| !self.is_idle())
     }
 
     /// Takes a standalone shard's writes out of a batch while its round is paused. A replicated shard's wait in its proposer.
@@ -159,10 +175,15 @@ impl Jobs {
         let served = order.partition_point(|shard| *shard <= self.last);
         order.rotate_left(served);
         let (work, had_room) = (self.runner.work(), self.runner.has_room());
+        let now = cx.executor.moment.now;
+        self.turn_work = self.pace.begin(now, cx.executor.stats.operations());
+        let least_work = self.least_waiting_work();
         self.has_work = false;
         for shard in order {
             let mut queue = self.queues.remove(&shard).expect("invariant: it was listed just now");
-            let has_time = self.runner.work().wrapping_sub(work) < TURN_WORK;
+            let is_next =
+                queue.round.is_some() || least_work.is_none_or(|least| queue.jobs.least_work() <= Some(least));
+            let has_time = is_next && self.runner.work().wrapping_sub(work) < self.turn_work;
             if has_time {
                 self.last = shard;
             }
@@ -177,23 +198,37 @@ impl Jobs {
         }
         // A queue that was passed over may start now.
         self.has_work |= !had_room && !self.queues.is_empty();
+        self.pace.end(
+            now,
+            self.runner.work().wrapping_sub(work),
+            cx.executor.stats.operations(),
+        );
+        self.has_work &= self.pace.rest_until().is_none();
+    }
+
+    /// While a long job takes one of the runner's lanes, the other goes to the identity with this script time, the least of all that wait.
+    fn least_waiting_work(&mut self) -> Option<usize> {
+        let is_paused = self.queues.values().any(|queue| queue.round.is_some());
+        let is_scarce = std::mem::replace(&mut self.was_paused, is_paused) || is_paused;
+        let waiting = self.queues.values().filter(|queue| queue.round.is_none());
+        is_scarce.then(|| waiting.filter_map(|queue| queue.jobs.least_work()).min())?
     }
 
     fn expire(&mut self, queue: &mut Queue, executor: &mut Executor<'_>) {
-        while queue
-            .jobs
-            .front()
-            .is_some_and(|job| job.arrival + QUEUE_TIMEOUT <= executor.moment.now)
-        {
-            self.pop(queue).inspect(|job| executor.replies.busy(job.origin));
+        let now = executor.moment.now;
+        while let Some(job) = queue.jobs.pop_older(|arrival| arrival + QUEUE_TIMEOUT <= now) {
+            executor.replies.busy(self.dequeued(job).origin);
         }
     }
 
     fn pop(&mut self, queue: &mut Queue) -> Option<Queued> {
-        let job = queue.jobs.pop_front()?;
-        self.queued -= 1;
-        self.queued_bytes -= job.program.len();
-        Some(job)
+        queue.jobs.pop().map(|job| self.dequeued(job))
+    }
+
+    fn dequeued(&mut self, job: Queued) -> Queued {
+        self.queued.requests -= 1;
+        self.queued.bytes -= job.program.len();
+        job
     }
 
     /// Runs jobs that have no keys, and so no entry to wait for. Returns whether it can go on at once.
@@ -321,7 +356,8 @@ impl Jobs {
         let work = self.runner.work();
         loop {
             if !round.is_paused() {
-                let has_room = self.runner.work().wrapping_sub(work) < TURN_WORK && round.has_room(state.as_deref());
+                let has_room =
+                    self.runner.work().wrapping_sub(work) < self.turn_work && round.has_room(state.as_deref());
                 let Some(job) = has_room.then(|| self.pop(queue)).flatten() else {
                     return true;
                 };

@@ -127,7 +127,8 @@ impl Replies {
         self.refuse_with(origin, shard, Status::TooStale, options);
     }
 
-    fn retry_after(&mut self, shard: u16, origin: Origin, wait: Duration, message: &str) {
+    /// Answers `Busy`, with the time to wait.
+    pub(super) fn retry_after(&mut self, shard: u16, origin: Origin, wait: Duration, message: &str) {
         let options = ReplyOptions {
             retry_after_ms: Some(wait.as_millis() as u32),
             ..ReplyOptions::message(message)

@@ -5,14 +5,16 @@
 //! - A multi-key request is answered when its last result is in, with the results in the order of its keys.
 
 use std::collections::VecDeque;
+use std::rc::Rc;
 use std::time::Instant;
 
 use bytes::BytesMut;
 use generation_proto::limits::FRAME_OVERHEAD;
 use generation_proto::reply::{MultiResult, ReplyTemplate, ReplyWriter, status_of};
-use generation_proto::{Frame, Opcode, Reply, ReplyMeta, ReplyOptions, Status};
+use generation_proto::{Frame, Opcode, Reply, ReplyMeta, ReplyOptions, Status, shares};
 use slab::Slab;
 
+use super::accounts::{Account, Claim, Load};
 use super::channels::{Channels, Room};
 use super::tally::Answered;
 use crate::env::{CoreId, Env};
@@ -51,7 +53,7 @@ enum Ticket {
 }
 
 /// A shorter value counts as unread only once its channel has been written.
-const LONG: usize = 64 << 10;
+pub(super) const LONG: usize = 64 << 10;
 
 const UNREAD: &str = "too many bytes of unread replies on this core";
 
@@ -80,13 +82,14 @@ pub(super) struct Replies {
     reply_bytes: usize,
     stream_reply_bytes: usize,
     forwarded_reply_bytes: usize,
-    /// Bytes of unread replies above which no reads are served.
+    /// Bytes of unread replies that all identities share, and those up to which no read is refused.
     waiting_bytes: usize,
+    uncontended_bytes: usize,
     retry_after_ms: u32,
     /// Requests that one other core may be executing for this one.
     forward_limit: usize,
-    /// The request bytes of each ticket, their sum, and its limit.
-    ticket_bytes: Vec<usize>,
+    /// The request bytes of each ticket with its identity's claim, the sum of the bytes, and its limit.
+    ticket_bytes: Vec<(usize, Option<Claim>)>,
     forwarded_bytes: usize,
     forward_limit_bytes: usize,
     /// Part of every reply.
@@ -102,6 +105,7 @@ impl Replies {
     pub(super) fn set_limits(&mut self, limits: generation_proto::Limits) {
         self.reply_bytes = limits.max_frame_len() - FRAME_OVERHEAD;
         self.waiting_bytes = self.waiting_bytes.max(limits.max_frame_len());
+        self.uncontended_bytes = shares::uncontended(self.waiting_bytes);
     }
 
     pub(super) fn new(cores: CoreId, config: &CoreConfig) -> Self {
@@ -116,6 +120,7 @@ impl Replies {
             stream_reply_bytes: limits.stream_reply_bytes,
             forwarded_reply_bytes: limits.forwarded_reply_bytes,
             waiting_bytes: limits.unread_bytes * 2,
+            uncontended_bytes: shares::uncontended(limits.unread_bytes * 2),
             retry_after_ms: u32::try_from(limits.retry_after.as_millis()).unwrap_or(u32::MAX),
             ticket_bytes: Vec::new(),
             forwarded_bytes: 0,
@@ -157,7 +162,7 @@ impl Replies {
 
     /// Passes on the reply to a forwarded request. A read's is dropped for `Busy` if too much output is unread.
     pub(super) fn relay(&mut self, origin: Origin, reply: &Reply<'_>, is_write: bool) {
-        let long = self.weigh(reply.body);
+        let long = self.weigh(|| self.channel_of(origin), reply.body);
         match origin {
             _ if long.is_none() && !is_write => self.refuse(origin, Status::Busy, UNREAD),
             Origin::Channel { channel, id, opcode } => {
@@ -248,9 +253,36 @@ impl Replies {
 
     /// The bytes of a value that count as unread at once. `None`: too much is unread to serve it.
     #[inline]
-    fn weigh(&self, value: &[u8]) -> Option<usize> {
+    fn weigh(&self, channel: impl FnOnce() -> Option<ChannelRef>, value: &[u8]) -> Option<usize> {
         let long = if value.len() < LONG { 0 } else { value.len() };
-        (self.channels.unread() + long <= self.waiting_bytes).then_some(long)
+        (self.channels.unread() + long <= self.uncontended_bytes || self.has_share(channel(), 0, long)).then_some(long)
+    }
+
+    /// Whether a channel's identity may leave `long` more bytes unread, beside those that it has `gathered`.
+    ///
+    /// Short values have an eighth more room, and one who has read everything always gets them.
+    #[cold]
+    fn has_share(&self, channel: Option<ChannelRef>, gathered: usize, long: usize) -> bool {
+        let held = channel.map_or(0, |channel| self.channels.unread_of(channel)) + gathered;
+        let (limit, used) = (self.waiting_bytes, self.channels.unread() + self.gathered);
+        match long {
+            0 => held == 0 || shares::admits(limit + limit / 8, used, held, 0),
+            _ => shares::admits(limit, used, held, long),
+        }
+    }
+
+    /// The channel of this core that gets the reply.
+    fn channel_of(&self, origin: Origin) -> Option<ChannelRef> {
+        match origin {
+            Origin::Channel { channel, .. } => Some(channel),
+            Origin::Gather { gather, .. } => self.gathers.get(gather as usize).map(|gather| gather.channel),
+            Origin::Mesh { .. } | Origin::MeshGather { .. } => None,
+        }
+    }
+
+    /// The account of the client of this core that gets the reply.
+    pub(super) fn account_of(&self, origin: Origin) -> Option<&Rc<Account>> {
+        Some(self.channels.get(self.channel_of(origin)?)?.account())
     }
 
     /// Answers a write whose reply holds values. Does nothing and returns `false` if they are long and too much output is unread.
@@ -262,7 +294,7 @@ impl Replies {
             options: ReplyOptions::default(),
             body,
         };
-        let has_room = body.len() < LONG || self.weigh(body).is_some();
+        let has_room = body.len() < LONG || self.weigh(|| self.channel_of(origin), body).is_some();
         if has_room {
             self.relay(origin, &reply, true);
         }
@@ -280,7 +312,7 @@ impl Replies {
     ) -> bool {
         match origin {
             Origin::Channel { channel, id, opcode } => {
-                let Some(long) = self.weigh(value) else {
+                let Some(long) = self.weigh(|| Some(channel), value) else {
                     self.refuse(origin, Status::Busy, UNREAD);
                     return true;
                 };
@@ -326,7 +358,7 @@ impl Replies {
         (status, version): (Status, u64),
         value: &[u8],
     ) -> bool {
-        let Some(long) = self.weigh(value) else {
+        let Some(long) = self.weigh(|| Some(channel), value) else {
             self.refuse(Origin::Channel { channel, id, opcode }, Status::Busy, UNREAD);
             return true;
         };
@@ -397,10 +429,27 @@ impl Replies {
         self.channels.unread() + self.gathered + self.forwarded_bytes
     }
 
-    /// Whether `core` may be sent another request.
-    pub(super) fn may_forward(&self, core: CoreId) -> bool {
-        self.links[usize::from(core)].outstanding < self.forward_limit
-            && self.forwarded_bytes < self.forward_limit_bytes
+    /// Whether `core` may be sent a request of this length for `origin`.
+    #[inline]
+    pub(super) fn may_forward(&self, core: CoreId, origin: Origin, len: usize) -> bool {
+        let (limit, used) = self.load(core);
+        used.is_light(limit) || self.claim(core, origin, len).is_some()
+    }
+
+    /// The limit of the requests at `core`, and their present load.
+    #[inline]
+    fn load(&self, core: CoreId) -> (Load, Load) {
+        let load = |requests, bytes| Load { requests, bytes };
+        (
+            load(self.forward_limit, self.forward_limit_bytes),
+            load(self.links[usize::from(core)].outstanding, self.forwarded_bytes),
+        )
+    }
+
+    #[cold]
+    fn claim(&self, core: CoreId, origin: Origin, len: usize) -> Option<Claim> {
+        let (limit, used) = self.load(core);
+        self.account_of(origin)?.at_cores.claim(limit, used, len)
     }
 
     /// Forwards a request with one key, or one about a shard.
@@ -433,11 +482,17 @@ impl Replies {
     fn send(&mut self, core: CoreId, ticket: Ticket, positions: Box<[u32]>, frame: &Frame, deadline: Option<Instant>) {
         // The parts of a multi-key request share its frame.
         let sharers = if positions.is_empty() { 1 } else { self.links.len() - 1 };
-        let (ticket, bytes) = (self.tickets.insert(ticket), frame.payload.len() / sharers.max(1));
+        let (bytes, (limit, used)) = (frame.payload.len() / sharers.max(1), self.load(core));
+        let claim = match ticket {
+            _ if used.is_light(limit) => None,
+            Ticket::Whole { channel, id, opcode } => self.claim(core, Origin::Channel { channel, id, opcode }, bytes),
+            Ticket::Parts { gather, .. } => self.claim(core, Origin::Gather { gather, position: 0 }, bytes),
+        };
+        let ticket = self.tickets.insert(ticket);
         if self.ticket_bytes.len() <= ticket {
-            self.ticket_bytes.resize(ticket + 1, 0);
+            self.ticket_bytes.resize_with(ticket + 1, Default::default);
         }
-        self.ticket_bytes[ticket] = bytes;
+        self.ticket_bytes[ticket] = (bytes, claim);
         self.forwarded_bytes += bytes;
         let ticket = ticket as u32;
         let link = &mut self.links[usize::from(core)];
@@ -547,22 +602,29 @@ impl Replies {
     fn close_ticket(&mut self, core: CoreId, key: usize) -> Option<Ticket> {
         let ticket = self.tickets.try_remove(key)?;
         self.links[usize::from(core)].outstanding -= 1;
-        self.forwarded_bytes -= self.ticket_bytes[key];
+        self.forwarded_bytes -= std::mem::take(&mut self.ticket_bytes[key]).0;
         Some(ticket)
     }
 
     /// Adds one result; with the last one the request is answered.
     fn result(&mut self, key: u32, position: u32, value_len: usize, encode: impl FnOnce(&mut BytesMut, bool)) {
-        let room = self
-            .waiting_bytes
-            .saturating_sub(self.channels.unread() + self.gathered);
+        let has_room = value_len == 0
+            || self.channels.unread() + self.gathered + value_len <= self.uncontended_bytes
+            || self.gathers.get(key as usize).is_some_and(|gather| {
+                let long = if gather.bytes.len() + value_len < LONG {
+                    0
+                } else {
+                    value_len
+                };
+                self.has_share(Some(gather.channel), gather.bytes.len(), long)
+            });
         let Some(gather) = self.gathers.get_mut(key as usize) else {
             return;
         };
         let start = gather.bytes.len();
         // Totals are short, and are never retried.
         let is_report = [Opcode::Stats.code(), Opcode::Diagnostics.code()].contains(&gather.opcode);
-        let fits = value_len <= gather.room.min(room) || is_report;
+        let fits = (has_room && value_len <= gather.room) || is_report;
         if fits {
             gather.room = gather.room.saturating_sub(value_len);
         }

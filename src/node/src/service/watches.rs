@@ -10,6 +10,7 @@
 //! - The changes of one transaction are sent in one reply, unless they exceed [`TXN_REPLY_BYTES`].
 //! - A watcher gets more only after the transport has accepted its previous notices. Until then it costs only its position: history is kept
 //!   per shard, not per watcher. A watcher that is too slow finds its changes dropped, and delays no other.
+//! - Each watcher is sent its own copy of a long value, so watchers [take turns](pacer) at those.
 //! - A pass examines a bounded number of changes ([`NodeLimits::watch_scan`]), however far back watchers resume and however few changes
 //!   they want. Those that have more to examine take turns.
 //! - A shard that has not been watched at any replica for [`NodeLimits::watch_linger`] keeps no history.
@@ -19,6 +20,8 @@
 //!
 //! Not here: what history is retained ([`crate::raft::history`]), and where requests come from.
 
+mod pacer;
+
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -27,16 +30,19 @@ use bytes::{Bytes, BytesMut};
 use generation_engine::ChangeKind;
 use generation_proto::limits::{FRAME_OVERHEAD, MIN_FRAME_LIMIT};
 use generation_proto::watch::{Notice, NoticeKind, Watch};
-use generation_proto::{Opcode, Reply, ReplyMeta, ReplyOptions};
+use generation_proto::{Opcode, Reply, ReplyMeta, ReplyOptions, shares};
 
+use self::pacer::Pacer;
+use super::accounts::Account;
 use super::channels::Channels;
-use super::replies::Replies;
+use super::replies::{LONG, Replies};
 use crate::env::CoreId;
 use crate::env::disk::Disk;
 use crate::raft::history::{Histories, History, Remembered, end_of};
 use crate::shard::group::Group;
 use crate::shard::local::{LocalShards, Reached};
 use crate::types::config::NodeLimits;
+use crate::types::memory::Charge;
 use crate::types::mesh::MeshMessage;
 use crate::types::origin::ChannelRef;
 use crate::types::stats::NodeStats;
@@ -77,8 +83,11 @@ struct Watcher {
     sink: Sink,
     wanted: Wanted,
     values: bool,
-    /// Its weight against the limit of watched shards.
-    cost: usize,
+    account: Rc<Account>,
+    /// Its weight against the limit of watched shards, in its account.
+    cost: Charge,
+    /// The long notices that another core has not taken, in its account and in the core's sum.
+    in_transit: Option<[Charge; 2]>,
     /// The shards of this core that it watches.
     shards: Box<[u16]>,
     /// Shards that may have changes to send.
@@ -172,6 +181,7 @@ pub(super) struct Watches {
     /// Shards that are watched, or were recently.
     remembered: Vec<u16>,
     ready: Vec<u64>,
+    pacer: Pacer,
     next_marks: Option<Instant>,
     next_announcement: Option<Instant>,
     /// Notices sent, and how many of them reported missing changes.
@@ -203,6 +213,7 @@ impl Watches {
             shards: (0..shards).map(|_| Watched::default()).collect(),
             remembered: Vec::new(),
             ready: Vec::new(),
+            pacer: Pacer::new(limits.unread_bytes),
             next_marks: None,
             next_announcement: None,
             notices: 0,
@@ -218,18 +229,21 @@ impl Watches {
 
     /// Whether there are notices to send.
     pub(super) fn has_work(&self, channels: &Channels) -> bool {
-        !self.ready.is_empty() || self.histories.has_news() || channels.has_watcher_events()
+        !self.ready.is_empty()
+            || self.histories.has_news()
+            || channels.has_watcher_events()
+            || self.pacer.has_turn(channels)
     }
 
-    /// Whether this watch fits the limit of watched shards.
-    pub(super) fn has_room(&self, watch: &Watch<'_>) -> bool {
-        self.cost + cost(watch) <= self.most
+    /// Whether this watch fits an account's share of the watched shards.
+    pub(super) fn has_room(&self, watch: &Watch<'_>, account: &Account) -> bool {
+        shares::admits(self.most, self.cost, account.watches.get(), cost(watch))
     }
 
     /// Starts watching this core's shards. `helpers` watch the others, and know the watcher by the returned number.
     pub(super) fn watch(
         &mut self,
-        sink: Sink,
+        (sink, account): (Sink, Rc<Account>),
         watch: &Watch<'_>,
         is_own: impl Fn(u16) -> bool,
         helpers: Vec<CoreId>,
@@ -268,7 +282,9 @@ impl Watches {
                     Wanted::Prefix(prefix)
                 },
                 values: watch.values,
-                cost,
+                cost: account.watches.charged(cost),
+                account,
+                in_transit: None,
                 shards: behind.clone().into(),
                 behind,
                 is_ready: true,
@@ -309,7 +325,7 @@ impl Watches {
     pub(super) fn taken(&mut self, core: CoreId, number: u64) {
         let own = self.of_cores.get(&(core, number)).copied();
         if let Some((own, watcher)) = own.and_then(|own| Some((own, self.watchers.get_mut(&own)?))) {
-            watcher.is_waiting = false;
+            (watcher.is_waiting, watcher.in_transit) = (false, None);
             make_ready(&mut self.ready, own, watcher);
         }
     }
@@ -327,7 +343,7 @@ impl Watches {
         let Some(watcher) = self.watchers.remove(&number) else {
             return Vec::new();
         };
-        self.cost -= watcher.cost;
+        self.cost -= watcher.cost.get();
         for &shard in &watcher.shards {
             self.shards[usize::from(shard)].followers.remove(&number);
         }
@@ -366,11 +382,16 @@ impl Watches {
         }
         let mut wrote = false;
         self.scan_left = self.scan;
+        while self.scan_left > 0
+            && let Some(number) = self.pacer.next_turn(replies.channels())
+        {
+            wrote |= self.notify_one(number, true, shards, replies, meta);
+        }
         let mut ready = std::mem::take(&mut self.ready).into_iter();
         while self.scan_left > 0
             && let Some(number) = ready.next()
         {
-            wrote |= self.notify_one(number, shards, replies, meta);
+            wrote |= self.notify_one(number, false, shards, replies, meta);
         }
         // Watchers that were skipped go first in the next pass.
         self.ready.splice(..0, ready);
@@ -388,9 +409,11 @@ impl Watches {
         wrote
     }
 
+    /// `has_turn`: the watcher has waited for the pacer.
     fn notify_one(
         &mut self,
         number: u64,
+        has_turn: bool,
         shards: &mut LocalShards<impl Disk>,
         replies: &mut Replies,
         meta: &ReplyMeta,
@@ -398,7 +421,7 @@ impl Watches {
         let Some(watcher) = self.watchers.get_mut(&number) else {
             return false;
         };
-        watcher.is_ready = false;
+        watcher.is_ready &= has_turn;
         match watcher.sink {
             // It becomes ready again when the channel has drained or closed.
             Sink::Channel { channel, .. } if !replies.channels().is_drained(channel) => return false,
@@ -416,6 +439,10 @@ impl Watches {
         }
         let share = self.scan / SCAN_SHARES;
         let mut scan_left = share;
+        let (may_be_long, mut is_held) = (
+            has_turn || self.pacer.has_room(&watcher.account, replies.channels()),
+            false,
+        );
         while let Some(&shard) = watcher.behind.last()
             && body.len() < REPLY_BYTES
         {
@@ -434,6 +461,7 @@ impl Watches {
                 shard,
                 body: &mut body,
                 scan_left: &mut scan_left,
+                is_held: (!may_be_long).then_some(&mut is_held),
                 notices: &mut self.notices,
                 compacted: &mut self.compacted,
             };
@@ -461,9 +489,13 @@ impl Watches {
             watcher.behind.rotate_right(1);
             make_ready(&mut self.ready, number, watcher);
         }
+        if is_held {
+            self.pacer.hold(&watcher.account, number);
+        }
         if body.is_empty() {
             return false;
         }
+        let long = Some(body.len()).filter(|len| *len >= LONG);
         match watcher.sink {
             Sink::Channel { channel, id } => {
                 if let Some(out) = replies.channels_mut().push(channel) {
@@ -476,9 +508,13 @@ impl Watches {
                     }
                     .encode(out);
                 }
+                if let Some(len) = long {
+                    replies.channels_mut().add_unread(channel, len);
+                }
             }
             Sink::Core { core, number } => {
                 watcher.is_waiting = true;
+                watcher.in_transit = long.map(|len| self.pacer.charge(&watcher.account, len));
                 replies.post(core, MeshMessage::Notices(number, body.freeze()));
             }
         }
@@ -488,6 +524,7 @@ impl Watches {
     /// Schedules progress notices, and drops the histories of unwatched shards. Returns the shards to announce as watched to their other
     /// replicas.
     pub(super) fn tick(&mut self, now: Instant, shards: &mut LocalShards<impl Disk>) -> Vec<u16> {
+        self.pacer.tick(now);
         for shard in self.histories.take_watched_elsewhere() {
             if usize::from(shard) < self.shards.len() {
                 self.remember(shard, now, shards);
@@ -585,6 +622,8 @@ struct Delivery<'t> {
     shard: u16,
     body: &'t mut BytesMut,
     scan_left: &'t mut usize,
+    /// `None` if a long notice may be sent. Otherwise it is set when one is next.
+    is_held: Option<&'t mut bool>,
     notices: &'t mut u64,
     compacted: &'t mut u64,
 }
@@ -632,6 +671,13 @@ impl Delivery<'_> {
                 let limit = if is_within { TXN_REPLY_BYTES } else { REPLY_BYTES };
                 // The largest entry fits a frame alone.
                 if !self.body.is_empty() && self.body.len() + len + FRAME_OVERHEAD / 2 > limit {
+                    return false;
+                }
+                if len >= LONG
+                    && !is_within
+                    && let Some(is_held) = &mut self.is_held
+                {
+                    **is_held = true;
                     return false;
                 }
                 *self.notices += 1;
@@ -710,7 +756,9 @@ mod tests {
             sink: Sink::Core { core: 1, number: 1 },
             wanted: Wanted::Prefix(Bytes::from_static(b"want")),
             values: false,
-            cost: 1,
+            account: Rc::default(),
+            cost: Charge::default(),
+            in_transit: None,
             shards: [0].into(),
             behind: vec![0],
             is_ready: false,
@@ -733,6 +781,7 @@ mod tests {
                 shard: 0,
                 body: &mut body,
                 scan_left: &mut 100,
+                is_held: None,
                 notices: &mut 0,
                 compacted: &mut 0,
             };
@@ -772,7 +821,9 @@ mod tests {
             sink: Sink::Core { core: 1, number: 1 },
             wanted: Wanted::Prefix(Bytes::new()),
             values: true,
-            cost: 1,
+            account: Rc::default(),
+            cost: Charge::default(),
+            in_transit: None,
             shards: [0].into(),
             behind: vec![0],
             is_ready: false,
@@ -797,6 +848,7 @@ mod tests {
                     shard: 0,
                     body: &mut body,
                     scan_left: &mut scan_left,
+                    is_held: None,
                     notices: &mut 0,
                     compacted: &mut 0,
                 };

@@ -20,6 +20,13 @@ impl Gauge {
             bytes: 0,
         }
     }
+
+    /// A new charge of so many bytes.
+    pub(crate) fn charged(&self, bytes: usize) -> Charge {
+        let mut charge = self.charge();
+        charge.set(bytes);
+        charge
+    }
 }
 
 /// Bytes that count on a [`Gauge`] until this is dropped.

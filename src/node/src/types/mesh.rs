@@ -30,6 +30,8 @@ pub enum MeshMessage {
     Requests(Vec<ForwardedRequest>),
     /// Replies to requests of the receiver.
     Replies(ForwardedReplies),
+    /// What an identity has spent of its limits on the sender since the last report.
+    Spent(std::sync::Arc<str>, Spent),
     /// The sender is stopping, and has no more requests in flight to the receiver.
     Drained,
     /// From core 0: the liveness of another node.
@@ -91,6 +93,15 @@ pub enum BudgetMail {
     },
 }
 
+/// A use of the limits of an identity's roles.
+#[derive(Debug, Clone, Copy)]
+pub struct Spent {
+    /// Reads and writes.
+    pub operations: u64,
+    /// Bytes of requests and replies.
+    pub bytes: u64,
+}
+
 /// A watch request that includes shards of another core.
 #[derive(Debug)]
 pub struct WatchRequest {
@@ -98,6 +109,8 @@ pub struct WatchRequest {
     pub number: u64,
     /// The shards of the request that the receiver is to watch.
     pub shards: Vec<u16>,
+    /// Who watches.
+    pub identity: std::sync::Arc<str>,
     /// The request.
     pub frame: Frame,
 }

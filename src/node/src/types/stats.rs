@@ -98,7 +98,7 @@ NodeStats {
     connections_unauthorized,
     /// Connections closed because their credentials were revoked or expired, or they lost the permission for a watch.
     connections_revoked,
-    /// Connections closed because their address had reached its limit.
+    /// Connections closed because their address or identity had reached its limit.
     connections_crowded,
     /// Connections closed for not sending `Hello`, or the rest of a request, in time.
     connections_timed_out,
@@ -126,6 +126,10 @@ NodeStats {
     audit_suppressed,
     /// Requests answered `Busy`.
     requests_busy,
+    /// Requests that waited for the limits of their client's roles.
+    requests_delayed,
+    /// Requests refused for those limits. They also count as `Busy`.
+    requests_rate_limited,
     /// Requests answered `DeadlineExceeded`.
     requests_late,
     /// Requests answered `ShuttingDown`.

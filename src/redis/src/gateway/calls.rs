@@ -21,6 +21,9 @@ use crate::value::Error;
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
 const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 
+/// The wait from which a refused write gives up its number in the session.
+const LONG_WAIT: Duration = Duration::from_secs(1);
+
 /// Identifies a connection on its core. It is reused after the connection is released.
 pub type ConnectionId = usize;
 
@@ -234,6 +237,14 @@ impl Calls {
         if is_transient && may_retry && now < call.deadline {
             let backoff = (FIRST_PAUSE * (1 << call.attempts.min(10))).min(LONGEST_PAUSE);
             let asked = Duration::from_millis(reply.options.retry_after_ms.unwrap_or(0).into());
+            // A number that stayed taken for so long would block a session that all connections share.
+            if asked >= LONG_WAIT
+                && !call.is_in_doubt
+                && let (Some(sessions), Some((shard, ticket))) =
+                    (&mut self.sessions, call.shard.zip(call.ticket.take()))
+            {
+                sessions.release(shard, ticket);
+            }
             call.attempts = call.attempts.saturating_add(1);
             self.retries += 1;
             self.waiting

@@ -13,11 +13,19 @@ use crate::value::Protocol;
 /// The work on scripts after which a turn starts no more of it, in Lua instructions.
 const WORK_PER_TURN: usize = 500_000;
 
+/// The error for a connection that finds no room. [`Host::authenticate`] may give it as its reason.
+pub const CROWDED: &str = "ERR max number of clients reached";
+
 /// What a gateway asks of its node.
 pub trait Host {
     /// Authenticates a connection by a token, or without one by its certificate, and gives it a channel under that identity. Returns the
     /// identity, or the reason for refusing it. The connection has no request in flight.
     fn authenticate(&mut self, id: ConnectionId, token: Option<&str>) -> Result<String, String>;
+
+    /// Whether a connection's identity may act on what belongs to others.
+    fn is_administrator(&self, _id: ConnectionId) -> bool {
+        false
+    }
 
     /// The eviction policy, as the configuration names it.
     fn eviction_policy(&self) -> String;

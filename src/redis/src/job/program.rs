@@ -207,6 +207,24 @@ impl<'a> Program<'a> {
     }
 }
 
+/// How many commands a job's program has. A script counts as one.
+pub fn commands_in(program: &[u8]) -> usize {
+    let (mut units, mut spans) = (
+        Program::parse(program).map_or(&[][..], |program| program.units),
+        Vec::new(),
+    );
+    let mut commands = 0;
+    while let Some(unit) = take_string(&mut units) {
+        let block = Parsed::new(unit).filter(|unit| matches!(unit.kind, Kind::Block(_)));
+        let (mut items, before) = (block.map_or(&[][..], |block| block.rest), commands);
+        while !items.is_empty() && Item::take(&mut items, &mut spans).is_some() {
+            commands += 1;
+        }
+        commands = commands.max(before + 1);
+    }
+    commands
+}
+
 /// A unit's parts.
 #[derive(Debug)]
 pub(crate) struct Parsed<'a> {

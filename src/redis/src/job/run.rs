@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use generation_proto::Limits;
@@ -13,7 +14,10 @@ use super::{Draft, stopped};
 use crate::command::{self, Command, counted_keys};
 use crate::parser::{Args, Span};
 use crate::plan::Context;
-use crate::script::{Clock, Execution, Interpreter, Invocation, MEMORY_BYTES, Progress, Script, ScriptCache};
+use crate::script::{
+    Clock, Execution, INSTRUCTIONS_PER_MICROSECOND, Interpreter, Invocation, MEMORY_BYTES, Progress, Script,
+    ScriptCache, ScriptOwner,
+};
 use crate::value::{Protocol, Value, put_length};
 
 /// Jobs of one core that may be under way at once. Each has an interpreter, so one slow script holds up no other shard's.
@@ -117,6 +121,11 @@ impl Runner {
     /// The work of all jobs so far, in Lua instructions. It wraps.
     pub fn work(&self) -> usize {
         self.work
+    }
+
+    /// About how long so much [work](Self::work) takes.
+    pub const fn time_of(work: usize) -> Duration {
+        Duration::from_micros((work / INSTRUCTIONS_PER_MICROSECOND) as u64)
     }
 
     /// Starts a job on the keys of `slot`. The time is the one that its commands see.
@@ -350,7 +359,10 @@ impl Slice<'_> {
         }
         let source = self.program.source(digest).ok_or(Halt::NeedsFullJob)?;
         self.calls.work += source.len() / 2;
-        Ok(self.runner.sources.insert(Script::new(source).map_err(Halt::Failed)?))
+        Ok(self
+            .runner
+            .sources
+            .insert(Script::new(source).map_err(Halt::Failed)?, ScriptOwner::of(None)))
     }
 
     /// Runs one slice of a script. Returns its reply, unless it has paused.

@@ -1,22 +1,27 @@
 //! The scripts that a node knows by their SHA-1. Its cores share them, because a client may load a script on one connection and run it on
 //! another, and nodes exchange them for the same reason.
 //!
+//! A script belongs to the identities that have loaded it. When the cache is full, the one that has the most loses its oldest.
+//!
 //! Each cache counts the flushes that it knows of, and messages carry that count. A node that has missed one thus empties its cache
 //! before it can hand a flushed script back to the others.
 //!
 //! # Message
 //! Numbers are little-endian.
 //! ```text
-//! request  u8 verb, u64 flushes, and by verb: 0 a script to store; 1 the SHA-1s of scripts to send, 40 digits each; 2 nothing: a flush
+//! request  u8 verb, u64 flushes, and by verb: 0 u64 owner, and a script to store; 1 the SHA-1s of scripts to send, 40 digits each;
+//!          2 nothing: a flush; 3 u64 owner, whose scripts are dropped
 //! answer   only to verb 1: u64 flushes, and for each script that is known: 40 digits, u32 length, the script
 //! ```
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, PoisonError, RwLock};
+
+use siphasher::sip::SipHasher13;
 
 use super::source::{Digest, Script};
 
-/// Scripts that a node keeps, and their bytes. The oldest is dropped first.
+/// Scripts that a node keeps, and their bytes. One counts for each of its owners.
 const MAX_SCRIPTS: usize = 10_000;
 pub(crate) const CACHE_BYTES: usize = 32 << 20;
 
@@ -30,6 +35,21 @@ const DIGEST_LEN: usize = 40;
 const STORE: u8 = 0;
 const FETCH: u8 = 1;
 const FLUSH: u8 = 2;
+const DROP: u8 = 3;
+
+/// A hash of an identity, which is the same on every node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ScriptOwner([u8; 8]);
+
+impl ScriptOwner {
+    pub(crate) fn of(identity: Option<&str>) -> Self {
+        Self(
+            SipHasher13::new()
+                .hash(identity.unwrap_or_default().as_bytes())
+                .to_le_bytes(),
+        )
+    }
+}
 
 /// A message for the script caches of other nodes.
 #[derive(Debug)]
@@ -38,8 +58,6 @@ pub struct Sharing {
     pub message: Vec<u8>,
     /// How many of them should get it.
     pub max_nodes: usize,
-    /// It takes away what other clients rely on, so it is sent only for one that may write every key.
-    pub is_privileged: bool,
 }
 
 /// The scripts of a node. A handle: clones share them.
@@ -51,10 +69,38 @@ pub struct ScriptCache {
 
 #[derive(Debug, Default)]
 struct Scripts {
-    by_digest: BTreeMap<Digest, Arc<Script>>,
-    by_age: VecDeque<Digest>,
+    by_digest: BTreeMap<Digest, (Arc<Script>, BTreeSet<ScriptOwner>)>,
+    parts: BTreeMap<ScriptOwner, Part>,
+    /// The sums over the parts.
+    count: usize,
     bytes: usize,
     flushes: u64,
+}
+
+/// The scripts of one owner.
+#[derive(Debug, Default)]
+struct Part {
+    by_age: VecDeque<Digest>,
+    bytes: usize,
+}
+
+impl Scripts {
+    /// Takes an owner's oldest script from it, and drops that unless it has others. `None` if the owner has no scripts.
+    fn drop_oldest(&mut self, owner: ScriptOwner) -> Option<()> {
+        let part = self.parts.get_mut(&owner)?;
+        let digest = part.by_age.pop_front()?;
+        let (script, owners) = self.by_digest.get_mut(&digest)?;
+        let len = script.source().len();
+        (part.bytes, self.bytes, self.count) = (part.bytes - len, self.bytes - len, self.count - 1);
+        owners.remove(&owner);
+        if owners.is_empty() {
+            self.by_digest.remove(&digest);
+        }
+        if part.by_age.is_empty() {
+            self.parts.remove(&owner);
+        }
+        Some(())
+    }
 }
 
 impl Default for ScriptCache {
@@ -80,9 +126,10 @@ impl ScriptCache {
         } else {
             flushes
         });
-        match verb {
-            STORE => self.adopt(body),
-            FETCH => {
+        match (verb, body.split_first_chunk()) {
+            (STORE, Some((owner, source))) => self.adopt(source, ScriptOwner(*owner)),
+            (DROP, Some((owner, _))) => self.drop_part(ScriptOwner(*owner)),
+            (FETCH, _) => {
                 answer.extend(self.flushes().to_le_bytes());
                 let digests = body.chunks(DIGEST_LEN).take(MAX_REQUESTED);
                 for script in digests.filter_map(|hex| self.get(hex)) {
@@ -99,8 +146,13 @@ impl ScriptCache {
     }
 
     /// The message that makes other nodes store a script.
-    pub(crate) fn announce(&self, source: &[u8]) -> Sharing {
-        Self::sharing(STORE, self.flushes(), source)
+    pub(crate) fn announce(&self, source: &[u8], owner: ScriptOwner) -> Sharing {
+        Self::sharing(STORE, self.flushes(), &[&owner.0, source].concat())
+    }
+
+    /// The message that makes other nodes [drop an owner's part](Self::drop_part).
+    pub(crate) fn announce_drop(&self, owner: ScriptOwner) -> Sharing {
+        Self::sharing(DROP, self.flushes(), &owner.0)
     }
 
     /// The message that makes other nodes flush their scripts. Once it is sent, this cache must [catch up](Self::catch_up) with the count.
@@ -130,8 +182,8 @@ impl ScriptCache {
         (!digests.is_empty()).then(|| Self::sharing(FETCH, self.flushes(), &digests))
     }
 
-    /// Stores the scripts of another node's answer.
-    pub(crate) fn learn(&self, answer: &[u8]) {
+    /// Stores the scripts of another node's answer for the owner that has asked.
+    pub(crate) fn learn(&self, answer: &[u8], owner: ScriptOwner) {
         let Some((flushes, mut answer)) = answer.split_first_chunk() else {
             return;
         };
@@ -144,7 +196,7 @@ impl ScriptCache {
             && let Some((source, rest)) = rest.split_at_checked(u32::from_le_bytes(*len) as usize)
         {
             if self.get(digest).is_none() {
-                self.adopt(source);
+                self.adopt(source, owner);
             }
             answer = rest;
         }
@@ -152,26 +204,50 @@ impl ScriptCache {
 
     pub(crate) fn get(&self, hex: &[u8]) -> Option<Arc<Script>> {
         let scripts = self.scripts.read().unwrap_or_else(PoisonError::into_inner);
-        scripts.by_digest.get(&Digest::parse(hex)?).cloned()
+        scripts
+            .by_digest
+            .get(&Digest::parse(hex)?)
+            .map(|(script, _)| Arc::clone(script))
     }
 
-    pub(crate) fn insert(&self, script: Script) -> Arc<Script> {
-        if let Some(known) = self.get(script.digest.as_bytes()) {
-            return known;
-        }
-        let script = Arc::new(script);
-        let mut scripts = self.scripts.write().unwrap_or_else(PoisonError::into_inner);
-        if scripts.by_digest.insert(script.digest, Arc::clone(&script)).is_none() {
-            scripts.by_age.push_back(script.digest);
-            scripts.bytes += script.source().len();
-        }
-        while (scripts.by_age.len() > MAX_SCRIPTS || scripts.bytes > self.max_bytes)
-            && let Some(oldest) = scripts.by_age.pop_front()
+    pub(crate) fn insert(&self, script: Script, owner: ScriptOwner) -> Arc<Script> {
+        let scripts = self.scripts.read().unwrap_or_else(PoisonError::into_inner);
+        if let Some((known, _)) = scripts
+            .by_digest
+            .get(&script.digest)
+            .filter(|(_, owners)| owners.contains(&owner))
         {
-            let dropped = scripts.by_digest.remove(&oldest);
-            scripts.bytes -= dropped.map_or(0, |script| script.source().len());
+            return Arc::clone(known);
+        }
+        drop(scripts);
+        let scripts = &mut *self.scripts.write().unwrap_or_else(PoisonError::into_inner);
+        let entry = scripts.by_digest.entry(script.digest);
+        let (script, owners) = entry.or_insert_with(|| (Arc::new(script), BTreeSet::new()));
+        let (script, is_new) = (Arc::clone(script), owners.insert(owner));
+        if is_new {
+            let (part, len) = (scripts.parts.entry(owner).or_default(), script.source().len());
+            part.by_age.push_back(script.digest);
+            (part.bytes, scripts.bytes, scripts.count) = (part.bytes + len, scripts.bytes + len, scripts.count + 1);
+        }
+        while scripts.count > MAX_SCRIPTS || scripts.bytes > self.max_bytes {
+            let size = |part: &Part| {
+                if scripts.count > MAX_SCRIPTS {
+                    part.by_age.len()
+                } else {
+                    part.bytes
+                }
+            };
+            let largest = scripts.parts.iter().max_by_key(|(_, part)| size(part));
+            let Some((&largest, _)) = largest else { break };
+            scripts.drop_oldest(largest);
         }
         script
+    }
+
+    /// Drops the scripts of this node that belong to nobody but `owner`.
+    pub(crate) fn drop_part(&self, owner: ScriptOwner) {
+        let mut scripts = self.scripts.write().unwrap_or_else(PoisonError::into_inner);
+        while scripts.drop_oldest(owner).is_some() {}
     }
 
     /// Empties this node's cache alone.
@@ -195,14 +271,13 @@ impl ScriptCache {
         Sharing {
             message: [&[verb][..], &flushes.to_le_bytes(), body].concat(),
             max_nodes: if verb == FETCH { ASKED_NODES } else { usize::MAX },
-            is_privileged: verb == FLUSH,
         }
     }
 
     /// Stores a script that another node has compiled.
-    fn adopt(&self, source: &[u8]) {
+    fn adopt(&self, source: &[u8], owner: ScriptOwner) {
         if let Ok(script) = Script::new(source) {
-            self.insert(script);
+            self.insert(script, owner);
         }
     }
 }
@@ -211,22 +286,44 @@ impl ScriptCache {
 mod tests {
     use super::*;
 
+    const ANYONE: ScriptOwner = ScriptOwner([0; 8]);
+
+    #[test]
+    fn an_owner_loses_and_drops_only_its_own_scripts_on_every_node() {
+        let (near, far) = (ScriptCache::within(1_000), ScriptCache::within(1_000));
+        let [greedy, other] = ["token/a", "token/b"].map(|name| ScriptOwner::of(Some(name)));
+        let load = |source: &str, owner| {
+            far.answer(&near.announce(source.as_bytes(), owner).message);
+            near.insert(Script::new(source.as_bytes()).unwrap(), owner).digest
+        };
+        let own = load("return 'own'", other);
+        let many: Vec<_> = (0..500)
+            .map(|number| load(&format!("return {number}"), greedy))
+            .collect();
+        let both = load("return 499", other);
+        let known = |digest: Digest| [&near, &far].map(|cache| cache.get(digest.as_bytes()).is_some());
+        assert_eq!([own, many[0], many[498]].map(known), [[true; 2], [false; 2], [true; 2]]);
+        near.drop_part(greedy);
+        far.answer(&near.announce_drop(greedy).message);
+        assert_eq!([own, both, many[498]].map(known), [[true; 2], [true; 2], [false; 2]]);
+    }
+
     fn fetch(asker: &ScriptCache, from: &ScriptCache, digest: Digest) -> bool {
         let request = asker.request_missing([digest.as_bytes()].into_iter()).unwrap();
-        asker.learn(&from.answer(&request.message));
+        asker.learn(&from.answer(&request.message), ANYONE);
         asker.get(digest.as_bytes()).is_some()
     }
 
     #[test]
     fn a_node_that_missed_a_flush_hands_no_script_back() {
         let [first, stalled, restarted] = [(); 3].map(|()| ScriptCache::default());
-        let old = stalled.insert(Script::new(b"return 1").unwrap()).digest;
+        let old = stalled.insert(Script::new(b"return 1").unwrap(), ANYONE).digest;
         assert!(fetch(&first, &stalled, old));
         first.catch_up(first.announce_flush().1);
         assert!(!fetch(&first, &stalled, old));
         assert!(stalled.get(old.as_bytes()).is_none());
 
-        let new = first.insert(Script::new(b"return 2").unwrap()).digest;
+        let new = first.insert(Script::new(b"return 2").unwrap(), ANYONE).digest;
         assert!(fetch(&restarted, &first, new) && fetch(&stalled, &restarted, new));
     }
 
@@ -234,7 +331,7 @@ mod tests {
     fn a_flush_counts_whatever_its_sender_knows() {
         let [old, restarted] = [(); 2].map(|()| ScriptCache::default());
         old.catch_up(5);
-        let digest = old.insert(Script::new(b"return 1").unwrap()).digest;
+        let digest = old.insert(Script::new(b"return 1").unwrap(), ANYONE).digest;
         old.answer(&restarted.announce_flush().0.message);
         assert!(old.get(digest.as_bytes()).is_none());
     }

@@ -36,15 +36,13 @@ fn issue(cluster: &Cluster, authority: &Authority, role: Role, file: &str, lifet
     path
 }
 
+/// The configuration of a client with a new certificate.
+pub(crate) fn client_config(cluster: &Cluster, name: &str, file: &str) -> PathBuf {
+    issue(cluster, &authority(cluster), Role::Client(name.to_owned()), file, DAY)
+}
+
 pub(crate) async fn client(cluster: &Cluster, name: &str, file: &str) -> Client {
-    connect(&issue(
-        cluster,
-        &authority(cluster),
-        Role::Client(name.to_owned()),
-        file,
-        DAY,
-    ))
-    .await
+    connect(&client_config(cluster, name, file)).await
 }
 
 async fn watch(client: &Client, prefix: &str) -> WatchStream {

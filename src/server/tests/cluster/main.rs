@@ -24,5 +24,6 @@ mod monitoring;
 mod recency;
 mod redis_clients;
 mod settings;
+mod shares;
 mod snapshots;
 mod upgrades;

@@ -15,7 +15,7 @@ use crate::processes::{Cluster, PATIENCE, Serving, wait_until};
 const MIB: u64 = 1 << 20;
 
 /// A line of a process's status, in bytes.
-fn status_bytes(pid: Pid, name: &str) -> u64 {
+pub(crate) fn status_bytes(pid: Pid, name: &str) -> u64 {
     let status = fs::read_to_string(format!("/proc/{}/status", pid.as_raw_nonzero())).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix(name));
     let kib = line.expect("the node is running").split_whitespace().next().unwrap();
@@ -47,11 +47,11 @@ fn overwrite(config: &Path, (writers, keys): (usize, usize), values: usize, len:
 }
 
 /// A control group below this process's, which limits the memory of one process.
-struct Cgroup(PathBuf);
+pub(crate) struct Cgroup(PathBuf);
 
 impl Cgroup {
     /// `None` where this process may not make one.
-    fn around(pid: Pid, limit_bytes: u64) -> Option<Self> {
+    pub(crate) fn around(pid: Pid, limit_bytes: u64) -> Option<Self> {
         let own = fs::read_to_string("/proc/self/cgroup").ok()?;
         let (parent, limit) = match own.lines().find_map(|line| line.split_once(":memory:")) {
             Some((_, path)) => (format!("/sys/fs/cgroup/memory{path}"), "memory.limit_in_bytes"),

@@ -26,5 +26,6 @@ mod runner;
 mod runs;
 mod serving;
 mod sessions;
+mod shares;
 mod transactions;
 mod watches;

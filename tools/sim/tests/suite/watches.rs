@@ -183,7 +183,7 @@ fn who_does_not_read_is_told_what_is_missing_and_slows_nobody() {
         node_limits: NodeLimits {
             watch_history_bytes: limit,
             watch_linger: Duration::from_secs(2),
-            watched_shards: 8,
+            watched_shards: 10,
             ..NodeLimits::default()
         },
         ..NodeSetup::default()
@@ -215,7 +215,7 @@ fn who_does_not_read_is_told_what_is_missing_and_slows_nobody() {
     watching.until(&mut sim, |told| {
         changes(told).iter().any(|(_, _, value)| *value == b"last")
     });
-    // As many as may be watched, and no more.
+    // As many as one identity may watch, and no more.
     let more: Vec<Watching> = (0..4)
         .map(|_| Watching::begin(&mut sim, lane, b"", (0..2).map(place)))
         .collect();

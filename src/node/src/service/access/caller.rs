@@ -1,9 +1,10 @@
-//! The grants that travel with a job. A script names keys while it runs, so only the leader can check them.
+//! The identity and the grants that travel with a job. A script names keys while it runs, so only the leader can check them.
 //!
 //! # Format
 //! A *string* is a little-endian u16 length and as many bytes.
 //! ```text
-//! the identity and its address, as strings; then in ascending order: u8 database * 2, plus 1 for writing, and a prefix as a string
+//! the identity as a string, and nothing more if it may use all keys of the job's databases
+//! its address as a string; then in ascending order: u8 database * 2, plus 1 for writing, and a prefix as a string
 //! ```
 
 use std::net::SocketAddr;
@@ -25,14 +26,14 @@ pub(in crate::service) struct Caller {
 }
 
 impl Caller {
-    /// What to append to a job on these databases. It is empty if the principal may use all their keys.
+    /// What to append to a job on these databases.
     pub(in crate::service) fn encode(principal: &Principal, remote: SocketAddr, databases: u16) -> Vec<u8> {
         let grants = || databases_in(databases).map(|database| principal.grants.in_database(database));
-        let mut out = Vec::new();
+        let mut out = Vec::with_capacity(2 + principal.name.len());
+        put_string(&mut out, principal.name.as_bytes());
         if grants().all(generation_access::Grants::is_unrestricted) {
             return out;
         }
-        put_string(&mut out, principal.name.as_bytes());
         put_string(&mut out, remote.to_string().as_bytes());
         for grants in grants() {
             for permission in [Permission::Read, Permission::Write] {
@@ -43,6 +44,15 @@ impl Caller {
             }
         }
         out
+    }
+
+    /// The identity in what was appended to a job, and whether grants follow it. A job without either belongs to nobody.
+    pub(in crate::service) fn identity(bytes: &[u8]) -> Option<(&str, bool)> {
+        let Some((len, rest)) = bytes.split_first_chunk() else {
+            return bytes.is_empty().then_some(("", false));
+        };
+        let (name, grants) = rest.split_at_checked(u16::from_le_bytes(*len).into())?;
+        Some((str::from_utf8(name).ok()?, !grants.is_empty()))
     }
 
     pub(in crate::service) fn decode(mut bytes: Bytes) -> Option<Self> {
@@ -101,7 +111,7 @@ mod tests {
             ["read:a/", "read,write:a/b", "write:c", "read@1:c", "read,write@2"].map(|text| text.parse().unwrap());
         let principal = Principal::new("token/t".to_owned(), Proof::Local, Rc::new(Grants::new(&grants)));
         let encode = |databases| Caller::encode(&principal, ([127, 0, 0, 1], 1).into(), databases);
-        assert!(encode(0b100).is_empty());
+        assert_eq!(Caller::identity(&encode(0b100)), Some(("token/t", false)));
         let caller = Caller::decode(encode(0b111).into()).unwrap();
         for database in 0..3 {
             for key in ["a", "a/", "a/a", "a/b", "a/bc", "a/c", "b", "c", "cc", "d"].map(str::as_bytes) {

@@ -100,6 +100,7 @@ impl Access {
             identity: principal.name.clone(),
             grants: self.policy.grants(&entitlement),
             roles: entitlement.roles.into_iter().collect(),
+            limits: self.policy.limits_of(&principal.name),
             admin: principal.grants.has(Permission::Admin),
             backup: principal.grants.has(Permission::Backup),
             expires_ms: principal.expires_ms,

@@ -1,4 +1,4 @@
-//! Takes a job to its shard's leader. It is the one request that admission changes: its caller's grants are appended.
+//! Takes a job to its shard's leader. It is the one request that admission changes: its caller's identity and grants are appended.
 
 use bytes::Bytes;
 use generation_engine::format;
@@ -26,8 +26,9 @@ impl<D: Disk> Dispatcher<'_, '_, D> {
                 let message = "scripts run at their shard's leader once every node runs this release";
                 return self.replies.refuse(origin, Status::Busy, message);
             }
+            let is_here = self.router.is_local(shard) && (!may_forward || self.map.leads(shard));
             let mut frame = admitted.incoming.frame.clone();
-            if let Some(own) = &own {
+            if let Some(own) = own.as_ref().filter(|_| !is_here) {
                 frame.payload = [&payload[..payload.len() - job.caller.len()], own].concat().into();
             }
             if !self.claim_job(admitted, shard, frame, may_forward) {
@@ -37,17 +38,25 @@ impl<D: Disk> Dispatcher<'_, '_, D> {
         let session = admitted.request.options.session;
         let session = session.map(|session| self.numbered(origin, session));
         let caller = own.unwrap_or_else(|| payload.slice_ref(job.caller));
-        let caller = (!caller.is_empty()).then(|| Caller::decode(caller));
-        if matches!(caller, Some(None)) {
+        let read = Caller::identity(&caller).and_then(|(name, is_restricted)| {
+            let grants = if is_restricted {
+                Some(Caller::decode(caller.clone())?)
+            } else {
+                None
+            };
+            Some((self.clients.accounts.of(name), grants))
+        });
+        let Some((account, caller)) = read else {
             return self.reject(origin, Status::Malformed, "the grants of a job cannot be read");
-        }
+        };
         if session != Some(None) {
             let queued = Queued {
                 origin,
                 slot: job.slot,
                 databases: job.databases,
                 program: payload.slice_ref(job.program),
-                caller: caller.flatten(),
+                account,
+                caller,
                 session: session.flatten(),
                 arrival: self.moment.now,
             };
@@ -55,7 +64,7 @@ impl<D: Disk> Dispatcher<'_, '_, D> {
         }
     }
 
-    /// The grants of a Redis client of this core, if they are restricted.
+    /// What is appended to the job of a Redis client of this core.
     fn caller(&self, source: Source, databases: u16) -> Option<Bytes> {
         let Source::Channel(channel) = source else {
             return None;
@@ -63,7 +72,7 @@ impl<D: Disk> Dispatcher<'_, '_, D> {
         let client = self.clients.get(self.replies.channels().get(channel)?.client())?;
         let grants =
             (client.frontend == Frontend::Redis).then(|| Caller::encode(&client.principal, client.remote, databases));
-        grants.filter(|grants| !grants.is_empty()).map(Bytes::from)
+        grants.map(Bytes::from)
     }
 
     /// Whether this core runs the job. If not, `frame` has been sent on or refused.

@@ -148,7 +148,11 @@ impl Round {
             access,
             stats,
         };
-        let Some(finished) = runner.advance(&mut run, &mut draft) else {
+        let before = runner.work();
+        let finished = runner.advance(&mut run, &mut draft);
+        let work = runner.work().wrapping_sub(before);
+        job.account.script_work.update(|sum| sum.saturating_add(work));
+        let Some(finished) = finished else {
             (self.current, self.has_paused) = (Some((job, run, effects)), true);
             return false;
         };

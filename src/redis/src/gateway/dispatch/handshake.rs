@@ -2,6 +2,7 @@
 
 use super::Dispatcher;
 use crate::command::Word;
+use crate::gateway::CROWDED;
 use crate::gateway::info::REDIS_VERSION;
 use crate::number::parse_i64;
 use crate::parser::Args;
@@ -122,8 +123,10 @@ fn authenticate(cx: &mut Dispatcher<'_>, token: &[u8]) -> Result<(), Error> {
         .host
         .authenticate(cx.client.id, Some(&String::from_utf8_lossy(token)));
     cx.client.is_throttled = verdict.is_err();
-    let identity =
-        verdict.map_err(|reason| format!("WRONGPASS invalid username-password pair or user is disabled: {reason}"))?;
+    let identity = verdict.map_err(|reason| match reason.as_str() {
+        CROWDED => reason,
+        _ => format!("WRONGPASS invalid username-password pair or user is disabled: {reason}"),
+    })?;
     cx.client.identity = Some(identity.into());
     Ok(())
 }

@@ -2,13 +2,15 @@
 //!
 //! A client behind a load balancer loads a script on one node and runs it on another. So `SCRIPT LOAD` and `SCRIPT FLUSH` reach every node
 //! that is up before they are answered, and a node asks others for a script that it lacks before it answers `NOSCRIPT`.
+//!
+//! An administrator's `SCRIPT FLUSH` drops every script. Anybody else's drops those that only its identity has loaded.
 
 use std::sync::Arc;
 
 use super::{Dispatcher, Progress};
 use crate::command::{Command, Word, counted_keys};
 use crate::parser::Args;
-use crate::script::{Script, Sharing};
+use crate::script::{Script, ScriptOwner, Sharing};
 use crate::value::{Error, Value};
 
 impl Dispatcher<'_> {
@@ -51,7 +53,10 @@ impl Dispatcher<'_> {
         let value = self.local_script_command(args)?;
         let scripts = self.shared.config.scripts.clone();
         let is_shared = match Word::new(args.at(1)).as_str() {
-            "load" => self.share(&scripts.announce(args.at(2)), Some(value.clone())),
+            "load" => self.share(&scripts.announce(args.at(2), self.owner()), Some(value.clone())),
+            "flush" if !self.host.is_administrator(self.client.id) => {
+                self.share(&scripts.announce_drop(self.owner()), Some(value.clone()))
+            }
             "flush" => {
                 let (message, flushes) = scripts.announce_flush();
                 let is_shared = self.share(&message, Some(value.clone()));
@@ -80,7 +85,11 @@ impl Dispatcher<'_> {
                 Err(Error::new("ERR SCRIPT FLUSH only support SYNC|ASYNC option"))
             }
             ("flush", _) => {
-                scripts.clear();
+                if self.host.is_administrator(self.client.id) {
+                    scripts.clear();
+                } else {
+                    scripts.drop_part(self.owner());
+                }
                 Ok(Value::OK)
             }
             ("kill", 2) => Err(Error::new("NOTBUSY No scripts in execution right now.")),
@@ -101,11 +110,14 @@ impl Dispatcher<'_> {
     fn load_script(&mut self, source: &[u8]) -> Result<Arc<Script>, Error> {
         let script = Script::new(source)?;
         self.shared.work += source.len() / 2;
-        if let Some(known) = self.shared.config.scripts.get(script.digest.as_bytes()) {
-            return Ok(known);
+        if self.shared.config.scripts.get(script.digest.as_bytes()).is_none() {
+            self.shared.interpreter.check(&script)?;
         }
-        self.shared.interpreter.check(&script)?;
-        Ok(self.shared.config.scripts.insert(script))
+        Ok(self.shared.config.scripts.insert(script, self.owner()))
+    }
+
+    fn owner(&self) -> ScriptOwner {
+        ScriptOwner::of(self.client.identity.as_deref())
     }
 }
 

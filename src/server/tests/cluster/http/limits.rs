@@ -75,14 +75,13 @@ fn slow_clients(api: &Api) {
     let mut headless = api.connect().unwrap();
     headless.write(b"GET /v1/kv/x HTTP/1.1\r\nHo").unwrap();
 
-    // A stalled upload holds its memory, which large requests then lack and small ones do not need.
+    // A stalled upload holds the memory of what has arrived, which large requests then lack and small ones do not need.
     let mut writer = api.connect().unwrap();
     wait_until("the buffer to be full", || {
         writer = api.connect().unwrap();
-        writer
-            .begin("PUT /v1/kv/y", &["Expect: 100-continue"], 5 << 20)
-            .unwrap();
-        writer.head().unwrap().status == 100 && api.once("GET /v1/kv/big", &[], b"").unwrap().status == 503
+        writer.begin("PUT /v1/kv/y", &[], 5 << 20).unwrap();
+        writer.write(&vec![0; 4 << 20]).unwrap();
+        (0..10).any(|_| api.once("GET /v1/kv/big", &[], b"").unwrap().status == 503)
     });
     api.once("PUT /v1/kv/small", &[], b"1").unwrap().ok();
     writer.response().unwrap().assert_error(408, "body_timeout");
@@ -102,7 +101,7 @@ fn slow_clients(api: &Api) {
 }
 
 fn connections(api: &Api) {
-    let watches: Vec<_> = (0..MAX_CONNECTIONS)
+    let watches: Vec<_> = (0..MAX_CONNECTIONS / 8 * 7)
         .map(|_| api.stream("GET /v1/watch?key=none", &[]))
         .collect();
     let refused = api.once("GET /v1/kv/small", &[], b"").unwrap();

@@ -5,7 +5,7 @@ mod atomic;
 mod faults;
 mod limits;
 mod streams;
-mod wire;
+pub(crate) mod wire;
 
 use serde_json::Value;
 

@@ -11,41 +11,41 @@ use crate::processes::{Cluster, PATIENCE, wait_until};
 
 /// A node and a token.
 #[derive(Debug, Clone)]
-pub(super) struct Api {
+pub(crate) struct Api {
     address: String,
-    pub(super) token: String,
+    pub(crate) token: String,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Response {
-    pub(super) status: u16,
-    pub(super) headers: BTreeMap<String, String>,
-    pub(super) body: Vec<u8>,
+pub(crate) struct Response {
+    pub(crate) status: u16,
+    pub(crate) headers: BTreeMap<String, String>,
+    pub(crate) body: Vec<u8>,
 }
 
-pub(super) struct Connection {
+pub(crate) struct Connection {
     api: Api,
-    pub(super) stream: BufReader<TcpStream>,
+    pub(crate) stream: BufReader<TcpStream>,
     /// Lines of a chunked body that are not taken yet.
     lines: Vec<u8>,
 }
 
 impl Api {
-    pub(super) fn of(cluster: &Cluster, id: usize) -> Self {
+    pub(crate) fn of(cluster: &Cluster, id: usize) -> Self {
         Self {
             address: cluster.http(id).strip_prefix("http://").unwrap().to_owned(),
             token: cluster.token(),
         }
     }
 
-    pub(super) fn with_token(&self, token: &str) -> Self {
+    pub(crate) fn with_token(&self, token: &str) -> Self {
         Self {
             token: token.to_owned(),
             ..self.clone()
         }
     }
 
-    pub(super) fn connect(&self) -> io::Result<Connection> {
+    pub(crate) fn connect(&self) -> io::Result<Connection> {
         let stream = TcpStream::connect(&self.address)?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(PATIENCE))?;
@@ -57,12 +57,12 @@ impl Api {
     }
 
     /// Sends `request`, such as `GET /path`, on a new connection.
-    pub(super) fn once(&self, request: &str, headers: &[&str], body: &[u8]) -> io::Result<Response> {
+    pub(crate) fn once(&self, request: &str, headers: &[&str], body: &[u8]) -> io::Result<Response> {
         self.connect()?.call(request, headers, body)
     }
 
     /// As [`Api::once`], and again while a busy machine keeps the request from being executed.
-    pub(super) fn send(&self, request: &str, headers: &[&str], body: &[u8]) -> Response {
+    pub(crate) fn send(&self, request: &str, headers: &[&str], body: &[u8]) -> Response {
         let mut response = Response::default();
         wait_until(request, || {
             response = self.once(request, headers, body).unwrap();
@@ -71,12 +71,12 @@ impl Api {
         response
     }
 
-    pub(super) fn ask(&self, request: &str) -> Response {
+    pub(crate) fn ask(&self, request: &str) -> Response {
         self.send(request, &[], b"")
     }
 
     /// Opens a streamed response.
-    pub(super) fn stream(&self, request: &str, headers: &[&str]) -> Connection {
+    pub(crate) fn stream(&self, request: &str, headers: &[&str]) -> Connection {
         let mut opened = None;
         wait_until(request, || {
             let connection = opened.insert(self.connect().unwrap());
@@ -90,7 +90,7 @@ impl Api {
 }
 
 impl Connection {
-    pub(super) fn call(&mut self, request: &str, headers: &[&str], body: &[u8]) -> io::Result<Response> {
+    pub(crate) fn call(&mut self, request: &str, headers: &[&str], body: &[u8]) -> io::Result<Response> {
         self.begin(request, headers, body.len())?;
         self.write(body)?;
         if request.starts_with("HEAD") {
@@ -101,7 +101,7 @@ impl Connection {
     }
 
     /// Sends a request's head. `headers` override the usual ones.
-    pub(super) fn begin(&mut self, request: &str, headers: &[&str], len: usize) -> io::Result<()> {
+    pub(crate) fn begin(&mut self, request: &str, headers: &[&str], len: usize) -> io::Result<()> {
         let has = |name| headers.iter().any(|header| header.starts_with(name));
         let mut head = format!("{request} HTTP/1.1\r\n");
         if !has("Host:") {
@@ -119,11 +119,11 @@ impl Connection {
         self.write(format!("{head}\r\n").as_bytes())
     }
 
-    pub(super) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+    pub(crate) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.stream.get_mut().write_all(bytes)
     }
 
-    pub(super) fn head(&mut self) -> io::Result<Response> {
+    pub(crate) fn head(&mut self) -> io::Result<Response> {
         let mut response = Response {
             status: self.raw_line()?.split(' ').nth(1).unwrap().parse().unwrap(),
             ..Response::default()
@@ -134,7 +134,7 @@ impl Connection {
         Ok(response)
     }
 
-    pub(super) fn response(&mut self) -> io::Result<Response> {
+    pub(crate) fn response(&mut self) -> io::Result<Response> {
         let mut response = self.head()?;
         if response.headers.contains_key("transfer-encoding") {
             while self.chunk()? {}
@@ -147,12 +147,14 @@ impl Connection {
     }
 
     /// The next line of a chunked body; `None` at its proper end.
-    pub(super) fn line(&mut self) -> io::Result<Option<String>> {
+    pub(crate) fn line(&mut self) -> io::Result<Option<String>> {
+        let mut searched = 0;
         loop {
-            if let Some(end) = self.lines.iter().position(|byte| *byte == b'\n') {
-                let line = String::from_utf8(self.lines.drain(..=end).collect()).unwrap();
+            if let Some(end) = self.lines[searched..].iter().position(|byte| *byte == b'\n') {
+                let line = String::from_utf8(self.lines.drain(..=searched + end).collect()).unwrap();
                 return Ok(Some(line.trim_end().to_owned()));
             }
+            searched = self.lines.len();
             if !self.chunk()? {
                 return Ok(None);
             }
@@ -160,7 +162,7 @@ impl Connection {
     }
 
     /// The data and the id of the next server-sent event.
-    pub(super) fn event(&mut self) -> (Value, String) {
+    pub(crate) fn event(&mut self) -> (Value, String) {
         let (mut data, mut id) = (Value::Null, String::new());
         loop {
             let line = self.line().unwrap().unwrap();
@@ -174,7 +176,7 @@ impl Connection {
     }
 
     /// Reads until the server closes the connection, and returns the number of bytes.
-    pub(super) fn drain(&mut self) -> usize {
+    pub(crate) fn drain(&mut self) -> usize {
         let mut rest = Vec::new();
         if let Err(error) = self.stream.read_to_end(&mut rest) {
             assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
@@ -200,32 +202,32 @@ impl Connection {
 }
 
 impl Response {
-    pub(super) fn json(&self) -> Value {
+    pub(crate) fn json(&self) -> Value {
         serde_json::from_slice(&self.body).unwrap()
     }
 
     /// The body of a 200.
     #[track_caller]
-    pub(super) fn ok(&self) -> &[u8] {
+    pub(crate) fn ok(&self) -> &[u8] {
         assert_eq!(self.status, 200, "{}", String::from_utf8_lossy(&self.body));
         &self.body
     }
 
     /// The JSON body of a 200.
     #[track_caller]
-    pub(super) fn ok_json(&self) -> Value {
+    pub(crate) fn ok_json(&self) -> Value {
         serde_json::from_slice(self.ok()).unwrap()
     }
 
     #[track_caller]
-    pub(super) fn assert_error(&self, status: u16, code: &str) {
+    pub(crate) fn assert_error(&self, status: u16, code: &str) {
         let error = &self.json()["error"];
         assert_eq!((self.status, error["code"].as_str()), (status, Some(code)), "{error}");
         assert!(error["message"].is_string() && error["state"].is_string());
     }
 }
 
-pub(super) fn encode(bytes: &[u8]) -> String {
+pub(crate) fn encode(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {
         write!(text, "%{byte:02x}").unwrap();
         text

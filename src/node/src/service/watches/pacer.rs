@@ -1,0 +1,111 @@
+//! Makes watchers take turns at long notices, so that one long value is not copied for all of them at once.
+//!
+//! An identity's watchers wait while it has half of the core's limit on unread replies in transit. That is too little to have a connection
+//! closed. If none of it is read, one more watcher goes each second, so that those who stall cannot hold up the rest for ever.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use generation_proto::shares;
+
+use crate::service::accounts::Account;
+use crate::service::channels::Channels;
+use crate::types::memory::{Charge, Gauge};
+
+/// How long an identity's watchers wait without progress before one goes regardless.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct Pacer {
+    unread_bytes: usize,
+    /// Bytes of long notices that other cores have not taken.
+    relayed: Gauge,
+    /// By identity.
+    lines: BTreeMap<Arc<str>, Line>,
+    /// The watchers in all lines.
+    held: BTreeSet<u64>,
+}
+
+#[derive(Debug)]
+struct Line {
+    account: Rc<Account>,
+    watchers: VecDeque<u64>,
+    /// The first tick since a watcher last had its turn.
+    since: Option<Instant>,
+    is_overdue: bool,
+}
+
+impl Pacer {
+    pub(super) fn new(unread_bytes: usize) -> Self {
+        Self {
+            unread_bytes,
+            relayed: Gauge::default(),
+            lines: BTreeMap::new(),
+            held: BTreeSet::new(),
+        }
+    }
+
+    /// Whether a watcher may be sent a long notice without waiting in line.
+    pub(super) fn has_room(&self, account: &Account, channels: &Channels) -> bool {
+        self.admits(account, channels, false) && !self.lines.contains_key(&account.name)
+    }
+
+    /// Puts a watcher in line.
+    pub(super) fn hold(&mut self, account: &Rc<Account>, watcher: u64) {
+        if self.held.insert(watcher) {
+            let line = self.lines.entry(Arc::clone(&account.name)).or_insert_with(|| Line {
+                account: Rc::clone(account),
+                watchers: VecDeque::new(),
+                since: None,
+                is_overdue: false,
+            });
+            line.watchers.push_back(watcher);
+        }
+    }
+
+    #[inline]
+    pub(super) fn has_turn(&self, channels: &Channels) -> bool {
+        !self.lines.is_empty() && self.due(channels).is_some()
+    }
+
+    /// Takes a watcher that may be sent a long notice out of its line.
+    pub(super) fn next_turn(&mut self, channels: &Channels) -> Option<u64> {
+        let name = Arc::clone(self.due(channels)?);
+        let line = self.lines.get_mut(&name)?;
+        (line.since, line.is_overdue) = (None, false);
+        let watcher = line.watchers.pop_front()?;
+        if line.watchers.is_empty() {
+            self.lines.remove(&name);
+        }
+        self.held.take(&watcher)
+    }
+
+    /// Counts notices that go to another core.
+    pub(super) fn charge(&self, account: &Account, len: usize) -> [Charge; 2] {
+        [account.notices.charged(len), self.relayed.charged(len)]
+    }
+
+    pub(super) fn tick(&mut self, now: Instant) {
+        for line in self.lines.values_mut() {
+            line.is_overdue = now >= *line.since.get_or_insert(now) + PATIENCE;
+        }
+    }
+
+    fn due(&self, channels: &Channels) -> Option<&Arc<str>> {
+        let mut lines = self.lines.iter();
+        let due = lines.find(|(_, line)| self.admits(&line.account, channels, line.is_overdue));
+        due.map(|(name, _)| name)
+    }
+
+    fn admits(&self, account: &Account, channels: &Channels, is_overdue: bool) -> bool {
+        let (held, used) = (
+            account.unread.get() + account.notices.get(),
+            channels.unread() + self.relayed.get(),
+        );
+        let has_little = held < self.unread_bytes / 2 && (held == 0 || used < self.unread_bytes);
+        (has_little || is_overdue) && shares::admits(2 * self.unread_bytes, used, held, 0)
+    }
+}
