@@ -208,6 +208,16 @@ impl Policy {
         entitlement.built_in.iter().chain(of_roles.flatten()).cloned().collect()
     }
 
+    /// An identity's limits: the lowest that any of its roles sets. A node has none.
+    pub fn limits_of(&self, identity: &str) -> RateLimits {
+        if self.limits.is_empty() || Kind::of(identity) == Some(Kind::Node) {
+            return RateLimits::default();
+        }
+        let roles = self.entitlement(identity).roles;
+        let limits = roles.iter().filter_map(|role| self.limits.get(role));
+        limits.fold(RateLimits::default(), RateLimits::lowest)
+    }
+
     /// Whether an identity may administer, leaving expiry aside.
     pub fn is_administrator(&self, identity: &str, serial: Option<&Serial>) -> bool {
         let grants = self.grants(&self.entitlement(identity));
@@ -322,5 +332,28 @@ pub(crate) mod tests {
         assert!(policy(changed.clone()).validate().is_err());
         changed["tokens"]["ci"]["expires"] = Value::Null;
         assert_eq!(policy(changed).validate(), Ok(()));
+    }
+
+    #[test]
+    fn an_identity_has_the_lowest_limits_of_its_roles() {
+        let mut limited = example();
+        assert!(
+            !String::from_utf8(policy(example()).to_json())
+                .unwrap()
+                .contains("limits")
+        );
+        limited["limits"] = json!({
+            "app": { "operations_per_second": 100, "bytes_per_second": 5 },
+            "logs": { "operations_per_second": 10 },
+        });
+        let of = |identity| policy(limited.clone()).limits_of(identity).to_string();
+        assert_eq!(of("client/web-1"), "10 operations and 5 bytes a second");
+        assert_eq!(of("token/ci"), "100 operations and 5 bytes a second");
+        assert_eq!(of("admin/ops"), "none");
+
+        limited["limits"]["typo"] = json!({ "bytes_per_second": 1 });
+        assert!(policy(limited.clone()).validate().unwrap_err().0.contains("`typo`"));
+        limited["limits"] = json!({ "app": { "bytes_per_second": 0 } });
+        assert!(serde_json::from_value::<Policy>(limited).is_err());
     }
 }

@@ -103,6 +103,33 @@ struct Watcher {
 }
 
 impl Watcher {
+    /// Sends notices to its sink.
+    fn send(&mut self, body: BytesMut, pacer: &Pacer, replies: &mut Replies, meta: &ReplyMeta) {
+        let long = Some(body.len()).filter(|len| *len >= LONG);
+        match self.sink {
+            Sink::Channel { channel, id } => {
+                if let Some(out) = replies.channels_mut().push(channel) {
+                    Reply {
+                        id,
+                        opcode: Opcode::Watch.code(),
+                        meta: *meta,
+                        options: ReplyOptions::default(),
+                        body: &body,
+                    }
+                    .encode(out);
+                }
+                if let Some(len) = long {
+                    replies.channels_mut().add_unread(channel, len);
+                }
+            }
+            Sink::Core { core, number } => {
+                self.is_waiting = true;
+                self.in_transit = long.map(|len| pacer.charge(&self.account, len));
+                replies.post(core, MeshMessage::Notices(number, body.freeze()));
+            }
+        }
+    }
+
     /// What examining one change counts against the scan budget: comparing a long prefix takes longer.
     fn scan_cost(&self) -> usize {
         let (Wanted::Key(bytes) | Wanted::Prefix(bytes)) = &self.wanted;
@@ -428,10 +455,16 @@ impl Watches {
             Sink::Core { .. } if watcher.is_waiting => return false,
             _ => {}
         }
-        let mut body = BytesMut::new();
+        let to_core = matches!(watcher.sink, Sink::Core { .. });
+        let may_be_long = has_turn || self.pacer.has_room(&watcher.account, to_core, replies.channels());
+        let (mut body, mut is_held) = (BytesMut::new(), false);
         while let Some((_, notices)) = watcher.relayed.last()
             && (body.is_empty() || body.len() + notices.len() <= REPLY_BYTES)
         {
+            if notices.len() >= LONG && !may_be_long {
+                is_held = true;
+                break;
+            }
             body.extend_from_slice(notices);
             if let Some((core, _)) = watcher.relayed.pop() {
                 replies.post(core, MeshMessage::NoticesTaken(number));
@@ -439,10 +472,6 @@ impl Watches {
         }
         let share = self.scan / SCAN_SHARES;
         let mut scan_left = share;
-        let (may_be_long, mut is_held) = (
-            has_turn || self.pacer.has_room(&watcher.account, replies.channels()),
-            false,
-        );
         while let Some(&shard) = watcher.behind.last()
             && body.len() < REPLY_BYTES
         {
@@ -490,34 +519,12 @@ impl Watches {
             make_ready(&mut self.ready, number, watcher);
         }
         if is_held {
-            self.pacer.hold(&watcher.account, number);
+            self.pacer.hold(&watcher.account, to_core, number);
         }
         if body.is_empty() {
             return false;
         }
-        let long = Some(body.len()).filter(|len| *len >= LONG);
-        match watcher.sink {
-            Sink::Channel { channel, id } => {
-                if let Some(out) = replies.channels_mut().push(channel) {
-                    Reply {
-                        id,
-                        opcode: Opcode::Watch.code(),
-                        meta: *meta,
-                        options: ReplyOptions::default(),
-                        body: &body,
-                    }
-                    .encode(out);
-                }
-                if let Some(len) = long {
-                    replies.channels_mut().add_unread(channel, len);
-                }
-            }
-            Sink::Core { core, number } => {
-                watcher.is_waiting = true;
-                watcher.in_transit = long.map(|len| self.pacer.charge(&watcher.account, len));
-                replies.post(core, MeshMessage::Notices(number, body.freeze()));
-            }
-        }
+        watcher.send(body, &self.pacer, replies, meta);
         true
     }
 

@@ -2,6 +2,8 @@
 //!
 //! An identity's watchers wait while it has half of the core's limit on unread replies in transit. That is too little to have a connection
 //! closed. If none of it is read, one more watcher goes each second, so that those who stall cannot hold up the rest for ever.
+//!
+//! Notices for other cores have lines of their own. Otherwise two cores could each wait for the other to take what it has sent.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -23,8 +25,8 @@ pub(super) struct Pacer {
     unread_bytes: usize,
     /// Bytes of long notices that other cores have not taken.
     relayed: Gauge,
-    /// By identity.
-    lines: BTreeMap<Arc<str>, Line>,
+    /// By identity, and by whether the notices go to another core.
+    lines: BTreeMap<(Arc<str>, bool), Line>,
     /// The watchers in all lines.
     held: BTreeSet<u64>,
 }
@@ -49,19 +51,23 @@ impl Pacer {
     }
 
     /// Whether a watcher may be sent a long notice without waiting in line.
-    pub(super) fn has_room(&self, account: &Account, channels: &Channels) -> bool {
-        self.admits(account, channels, false) && !self.lines.contains_key(&account.name)
+    pub(super) fn has_room(&self, account: &Account, to_core: bool, channels: &Channels) -> bool {
+        self.admits(account, to_core, channels, false)
+            && (self.lines.is_empty() || !self.lines.contains_key(&(Arc::clone(&account.name), to_core)))
     }
 
     /// Puts a watcher in line.
-    pub(super) fn hold(&mut self, account: &Rc<Account>, watcher: u64) {
+    pub(super) fn hold(&mut self, account: &Rc<Account>, to_core: bool, watcher: u64) {
         if self.held.insert(watcher) {
-            let line = self.lines.entry(Arc::clone(&account.name)).or_insert_with(|| Line {
-                account: Rc::clone(account),
-                watchers: VecDeque::new(),
-                since: None,
-                is_overdue: false,
-            });
+            let line = self
+                .lines
+                .entry((Arc::clone(&account.name), to_core))
+                .or_insert_with(|| Line {
+                    account: Rc::clone(account),
+                    watchers: VecDeque::new(),
+                    since: None,
+                    is_overdue: false,
+                });
             line.watchers.push_back(watcher);
         }
     }
@@ -73,12 +79,12 @@ impl Pacer {
 
     /// Takes a watcher that may be sent a long notice out of its line.
     pub(super) fn next_turn(&mut self, channels: &Channels) -> Option<u64> {
-        let name = Arc::clone(self.due(channels)?);
-        let line = self.lines.get_mut(&name)?;
+        let key = self.due(channels)?.clone();
+        let line = self.lines.get_mut(&key)?;
         (line.since, line.is_overdue) = (None, false);
         let watcher = line.watchers.pop_front()?;
         if line.watchers.is_empty() {
-            self.lines.remove(&name);
+            self.lines.remove(&key);
         }
         self.held.take(&watcher)
     }
@@ -94,17 +100,18 @@ impl Pacer {
         }
     }
 
-    fn due(&self, channels: &Channels) -> Option<&Arc<str>> {
+    fn due(&self, channels: &Channels) -> Option<&(Arc<str>, bool)> {
         let mut lines = self.lines.iter();
-        let due = lines.find(|(_, line)| self.admits(&line.account, channels, line.is_overdue));
-        due.map(|(name, _)| name)
+        let due = lines.find(|((_, to_core), line)| self.admits(&line.account, *to_core, channels, line.is_overdue));
+        due.map(|(key, _)| key)
     }
 
-    fn admits(&self, account: &Account, channels: &Channels, is_overdue: bool) -> bool {
-        let (held, used) = (
-            account.unread.get() + account.notices.get(),
-            channels.unread() + self.relayed.get(),
-        );
+    fn admits(&self, account: &Account, to_core: bool, channels: &Channels, is_overdue: bool) -> bool {
+        let (held, used) = if to_core {
+            (account.notices.get(), self.relayed.get())
+        } else {
+            (account.unread.get(), channels.unread())
+        };
         let has_little = held < self.unread_bytes / 2 && (held == 0 || used < self.unread_bytes);
         (has_little || is_overdue) && shares::admits(2 * self.unread_bytes, used, held, 0)
     }
