@@ -22,6 +22,28 @@ tests:
         exp_alerts:
           - exp_labels: {job: generation, instance: a, severity: critical}
             exp_annotations: {summary: "a cannot be scraped. Check the process, and `generation status`."}
+  - name: NodeDown fires for a node that was never scraped
+    interval: 1m
+    input_series:
+      - {series: 'up{job="cache",instance="a"}', values: '1x40'}
+      - {series: 'generation_node_info{job="cache",instance="a"}', values: '1x40'}
+      - {series: 'up{job="cache",instance="b"}', values: '0x40'}
+    alert_rule_test:
+      - alertname: GenerationNodeDown
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {job: cache, instance: b, severity: critical}
+            exp_annotations: {summary: "b cannot be scraped. Check the process, and `generation status`."}
+  - name: NodeDown fires for a cluster that was never scraped
+    interval: 1m
+    input_series:
+      - {series: 'up{job="generation",instance="a"}', values: '0x40'}
+    alert_rule_test:
+      - alertname: GenerationNodeDown
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {job: generation, instance: a, severity: critical}
+            exp_annotations: {summary: "a cannot be scraped. Check the process, and `generation status`."}
   - name: NodeNotReady is silent
     interval: 1m
     input_series:
@@ -203,6 +225,79 @@ tests:
         exp_alerts:
           - exp_labels: {job: generation, severity: critical}
             exp_annotations: {summary: "More than 5 % of the requests fail. The dashboard shows their outcomes."}
+  - name: RequestsFailing ends with the outage, which probes and scrapes do not hide
+    interval: 15s
+    input_series:
+      - {series: 'generation_requests_total{job="generation",instance="a",operation="stats",outcome="ok"}', values: '0+9000x80'}
+      - {series: 'generation_requests_total{job="generation",instance="a",operation="txn",outcome="no_quorum"}', values: '0+100x40 4000x40'}
+    alert_rule_test:
+      - alertname: GenerationRequestsFailing
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {job: generation, severity: critical}
+            exp_annotations: {summary: "More than 5 % of the requests fail. The dashboard shows their outcomes."}
+      - {alertname: GenerationRequestsFailing, eval_time: 11m}
+  - name: RequestsFailing does not fire after a short outage
+    interval: 15s
+    input_series:
+      - {series: 'generation_requests_total{job="generation",instance="a",operation="put",outcome="ok"}', values: '0+10x80'}
+      - {series: 'generation_requests_total{job="generation",instance="a",operation="put",outcome="no_quorum"}', values: '0+1000x8 8000x70'}
+    alert_rule_test:
+      - {alertname: GenerationRequestsFailing, eval_time: 5m}
+      - {alertname: GenerationRequestsFailing, eval_time: 6m}
+      - {alertname: GenerationRequestsFailing, eval_time: 7m}
+  - name: RequestsFailing ignores the last rates of a dead node
+    interval: 1m
+    input_series:
+      - {series: 'up{job="generation",instance="a"}', values: '1x10 0x20'}
+      - {series: 'generation_requests_total{job="generation",instance="a",operation="put",outcome="busy"}', values: '0+100x10'}
+    alert_rule_test:
+      - alertname: GenerationRequestsFailing
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {job: generation, severity: critical}
+            exp_annotations: {summary: "More than 5 % of the requests fail. The dashboard shows their outcomes."}
+      - {alertname: GenerationRequestsFailing, eval_time: 11m}
+  - name: HttpErrors is silent
+    interval: 1m
+    input_series:
+      - {series: 'generation_http_responses_total{job="generation",instance="a",code="200"}', values: '0+100x40'}
+      - {series: 'generation_http_responses_total{job="generation",instance="a",code="404"}', values: '0+100x40'}
+      - {series: 'generation_http_responses_total{job="generation",instance="a",code="503"}', values: '0+1x40'}
+      - {series: 'generation_http_responses_total{job="generation",instance="a",code="507"}', values: '0+100x40'}
+    alert_rule_test:
+      - {alertname: GenerationHttpErrors, eval_time: 30m}
+  - name: HttpErrors fires, and ends
+    interval: 1m
+    input_series:
+      - {series: 'generation_http_responses_total{job="generation",instance="a",code="200"}', values: '0+100x40'}
+      - {series: 'generation_http_responses_total{job="generation",instance="a",code="503"}', values: '0+20x20 400x20'}
+    alert_rule_test:
+      - {alertname: GenerationHttpErrors, eval_time: 4m}
+      - alertname: GenerationHttpErrors
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {job: generation, instance: a, severity: warning}
+            exp_annotations: {summary: "More than 5 % of the HTTP responses of a are 5xx. The dashboard shows their codes."}
+      - {alertname: GenerationHttpErrors, eval_time: 22m}
+  - name: MemoryNearlyFull is silent for a full cache
+    interval: 1m
+    input_series:
+      - {series: 'generation_memory_unevictable_ratio{job="generation",instance="a"}', values: '0.1x40'}
+      - {series: 'generation_memory_fullest_shard_ratio{job="generation",instance="a"}', values: '1x40'}
+    alert_rule_test:
+      - {alertname: GenerationMemoryNearlyFull, eval_time: 30m}
+  - name: MemoryNearlyFull fires
+    interval: 1m
+    input_series:
+      - {series: 'generation_memory_unevictable_ratio{job="generation",instance="a"}', values: '0.93x40'}
+    alert_rule_test:
+      - {alertname: GenerationMemoryNearlyFull, eval_time: 4m}
+      - alertname: GenerationMemoryNearlyFull
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: generation, instance: a, severity: warning}
+            exp_annotations: {summary: "Entries that cannot be evicted fill over 90 % of the budget of a. Raise it, or delete keys."}
   - name: MemoryFull is silent
     interval: 1m
     input_series:
@@ -220,6 +315,17 @@ tests:
         exp_alerts:
           - exp_labels: {job: generation, severity: warning}
             exp_annotations: {summary: "Writes are refused for lack of memory. Raise the budget, or delete keys."}
+  - name: MemoryFull fires for transactions, and ends
+    interval: 1m
+    input_series:
+      - {series: 'generation_requests_total{job="generation",instance="a",operation="txn",outcome="out_of_memory"}', values: '0+5x20 100x20'}
+    alert_rule_test:
+      - alertname: GenerationMemoryFull
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {job: generation, severity: warning}
+            exp_annotations: {summary: "Writes are refused for lack of memory. Raise the budget, or delete keys."}
+      - {alertname: GenerationMemoryFull, eval_time: 22m}
   - name: HighLatency is silent
     interval: 1m
     input_series:
@@ -241,6 +347,32 @@ tests:
         exp_alerts:
           - exp_labels: {job: generation, severity: warning}
             exp_annotations: {summary: "1 % of the requests take over 250 ms. See `generation diagnostics slow`."}
+  - name: HighLatency fires for txn, and ends
+    interval: 1m
+    input_series:
+      - {series: 'generation_request_duration_seconds_bucket{job="generation",instance="a",operation="txn",le="0.01"}', values: '0x20 100+100x20'}
+      - {series: 'generation_request_duration_seconds_bucket{job="generation",instance="a",operation="txn",le="1.0"}', values: '0+100x40'}
+      - {series: 'generation_request_duration_seconds_bucket{job="generation",instance="a",operation="txn",le="+Inf"}', values: '0+100x40'}
+    alert_rule_test:
+      - alertname: GenerationHighLatency
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {job: generation, severity: warning}
+            exp_annotations: {summary: "1 % of the requests take over 250 ms. See `generation diagnostics slow`."}
+      - {alertname: GenerationHighLatency, eval_time: 22m}
+  - name: HighLatency fires for multi_put, and ends
+    interval: 1m
+    input_series:
+      - {series: 'generation_request_duration_seconds_bucket{job="generation",instance="a",operation="multi_put",le="0.01"}', values: '0x20 100+100x20'}
+      - {series: 'generation_request_duration_seconds_bucket{job="generation",instance="a",operation="multi_put",le="1.0"}', values: '0+100x40'}
+      - {series: 'generation_request_duration_seconds_bucket{job="generation",instance="a",operation="multi_put",le="+Inf"}', values: '0+100x40'}
+    alert_rule_test:
+      - alertname: GenerationHighLatency
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {job: generation, severity: warning}
+            exp_annotations: {summary: "1 % of the requests take over 250 ms. See `generation diagnostics slow`."}
+      - {alertname: GenerationHighLatency, eval_time: 22m}
   - name: JournalSlow is silent
     interval: 1m
     input_series:

@@ -1,9 +1,32 @@
-# Prometheus alert rules for Generation. Each cluster must be scraped as a job of its own.
+# Prometheus alert rules for Generation. Each cluster must be scraped as a job of its own, at least once a minute.
 groups:
   - name: generation
     rules:
+      # Rates of the last minute, or of the last two scrapes if there were fewer in it, so that an alert ends with its cause.
+      - record: generation:requests:rate
+        expr: >-
+          sum by (job, operation, outcome) (
+            (rate(generation_requests_total[1m]) or irate(generation_requests_total[3m]))
+            unless on (job, instance) up == 0)
+      - record: generation:request_duration_bucket:rate
+        expr: >-
+          sum by (job, operation, le) (
+            (rate(generation_request_duration_seconds_bucket[1m]) or irate(generation_request_duration_seconds_bucket[3m]))
+            unless on (job, instance) up == 0)
+      - record: generation:journal_sync_bucket:rate
+        expr: >-
+          sum by (job, instance, le) (
+            (rate(generation_journal_sync_duration_seconds_bucket[1m]) or irate(generation_journal_sync_duration_seconds_bucket[3m]))
+            unless on (job, instance) up == 0)
+      - record: generation:http_responses:rate
+        expr: >-
+          sum by (job, instance, code) (
+            (rate(generation_http_responses_total[1m]) or irate(generation_http_responses_total[3m]))
+            unless on (job, instance) up == 0)
+      # A job is known by any node that was scraped in the last day, or else by its name.
       - alert: GenerationNodeDown
-        expr: up == 0 and on (job, instance) max_over_time(generation_node_info[1d])
+        expr: >-
+          up == 0 and on (job) (max_over_time(generation_node_info[1d]) or up{job=~"(.*/)?generation.*"})
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -42,7 +65,9 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} is {{ $labels.fault }}, so the node hands its leaderships over."
       - alert: GenerationFrequentElections
-        expr: sum by (job) (increase(generation_elections_total[10m])) > 2 * sum by (job) (generation_shards_led)
+        expr: >-
+          sum by (job) (increase(generation_elections_total[10m])) > 2 * sum by (job) (generation_shards_led)
+          and sum by (job) (increase(generation_elections_total[4m])) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -67,27 +92,46 @@ groups:
           summary: "{{ $labels.instance }} reaches node {{ $labels.peer }} only through a third node."
       - alert: GenerationRequestsFailing
         expr: >-
-          sum by (job) (rate(generation_requests_total{outcome=~"busy|no_quorum|in_doubt|deadline_exceeded|read_only|disk_failed|internal"}[5m]))
-          / sum by (job) (rate(generation_requests_total[5m])) > 0.05
+          sum by (job) (generation:requests:rate{
+            operation=~"get|put|delete|incr|touch|txn|txn_read|job|multi_.*|delete_prefix|keys|entries|scan|count|open_session",
+            outcome=~"busy|no_quorum|in_doubt|deadline_exceeded|read_only|disk_failed|internal"})
+          / sum by (job) (generation:requests:rate{
+            operation=~"get|put|delete|incr|touch|txn|txn_read|job|multi_.*|delete_prefix|keys|entries|scan|count|open_session"}) > 0.05
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: "More than 5 % of the requests fail. The dashboard shows their outcomes."
+      # 507 is a full shard, which has an alert of its own.
+      - alert: GenerationHttpErrors
+        expr: >-
+          sum by (job, instance) (generation:http_responses:rate{code=~"5..", code!="507"})
+          / sum by (job, instance) (generation:http_responses:rate) > 0.05
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "More than 5 % of the HTTP responses of {{ $labels.instance }} are 5xx. The dashboard shows their codes."
+      - alert: GenerationMemoryNearlyFull
+        expr: generation_memory_unevictable_ratio > 0.9
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Entries that cannot be evicted fill over 90 % of the budget of {{ $labels.instance }}. Raise it, or delete keys."
       - alert: GenerationMemoryFull
-        expr: sum by (job) (rate(generation_requests_total{outcome="out_of_memory"}[5m])) > 0
+        expr: sum by (job) (generation:requests:rate{outcome="out_of_memory"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Writes are refused for lack of memory. Raise the budget, or delete keys."
       - alert: GenerationHighLatency
         expr: >-
-          histogram_quantile(0.99, sum by (job, le) (rate(generation_request_duration_seconds_bucket{operation=~"get|put|delete|incr|touch"}[5m]))) > 0.25
+          histogram_quantile(0.99, sum by (job, le) (generation:request_duration_bucket:rate{
+            operation=~"get|put|delete|incr|touch|txn|txn_read|job|multi_.*"})) > 0.25
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "1 % of the requests take over 250 ms. See `generation diagnostics slow`."
       - alert: GenerationJournalSlow
-        expr: histogram_quantile(0.99, rate(generation_journal_sync_duration_seconds_bucket[5m])) > 0.1
+        expr: histogram_quantile(0.99, generation:journal_sync_bucket:rate) > 0.1
         for: 10m
         labels: {severity: warning}
         annotations:
