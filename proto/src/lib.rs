@@ -45,7 +45,7 @@ pub use leaders::ShardLeader;
 pub use limits::Limits;
 pub use map::{Map, SlotTable};
 pub use opcode::{Opcode, OpcodeKind};
-pub use options::{Condition, Consistency, ReplyOptions, RequestOptions, Session};
+pub use options::{Condition, Consistency, Idempotency, ReplyOptions, RequestOptions, Session};
 pub use peer::ALPN_PEER;
 pub use reply::{Reply, ReplyMeta};
 pub use request::{Hello, Operation, Request, Scan, ShardSession};

@@ -30,6 +30,8 @@ pub mod request_tag {
     pub const DEADLINE: u8 = 0x05;
     /// `u128` session, `u64` sequence number, `u64` first unacknowledged sequence number.
     pub const SESSION: u8 = 0x06;
+    /// `u32` owner, `u64` digest of the request: see [`super::Idempotency`].
+    pub const IDEMPOTENCY: u8 = 0x07;
     /// `u8`: the database of the request's keys, from 1 to 15. Without it they are in database 0.
     pub const DATABASE: u8 = 0x10;
     /// `u32`: epoch of the client's map. May be ignored.
@@ -121,6 +123,16 @@ pub struct Session {
     pub first_unacked: u64,
 }
 
+/// Marks a request as part of an HTTP request with an idempotency key. `OpenSession` then claims the key that its id stands for, and a
+/// write in a [`Session`] leaves a receipt instead of needing that session to be open.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct Idempotency {
+    /// A hash of the identity whose room the key takes.
+    pub owner: u32,
+    /// A hash of the HTTP request.
+    pub request: u64,
+}
+
 /// Options of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct RequestOptions {
@@ -134,6 +146,8 @@ pub struct RequestOptions {
     pub deadline_ms: Option<u32>,
     /// Session of a write.
     pub session: Option<Session>,
+    /// The idempotency key of a write, or the claim of one.
+    pub idempotency: Option<Idempotency>,
     /// Epoch of the client's map; lets the node tell a stale client.
     pub map_epoch: Option<u32>,
     /// The database of the request's keys, below [`DATABASES`].
@@ -172,6 +186,9 @@ impl RequestOptions {
         }
         if self.session.is_some() {
             len += OPTION_HEAD + 32;
+        }
+        if self.idempotency.is_some() {
+            len += OPTION_HEAD + 12;
         }
         if self.database != 0 {
             len += OPTION_HEAD + 1;
@@ -216,6 +233,12 @@ impl RequestOptions {
             value[16..24].copy_from_slice(&session.seq.to_le_bytes());
             value[24..].copy_from_slice(&session.first_unacked.to_le_bytes());
             put(out, request_tag::SESSION, &value);
+        }
+        if let Some(idempotency) = &self.idempotency {
+            let mut value = [0; 12];
+            value[..4].copy_from_slice(&idempotency.owner.to_le_bytes());
+            value[4..].copy_from_slice(&idempotency.request.to_le_bytes());
+            put(out, request_tag::IDEMPOTENCY, &value);
         }
         if self.database != 0 {
             put(out, request_tag::DATABASE, &[self.database]);
@@ -269,6 +292,7 @@ impl RequestOptions {
                     options.deadline_ms = Some(u32::from_le_bytes(value.try_into().map_err(|_| wrong_len)?));
                 }
                 request_tag::SESSION => options.session = Some(decode_session(value)?),
+                request_tag::IDEMPOTENCY => options.idempotency = Some(decode_idempotency(value).ok_or(wrong_len)?),
                 request_tag::DATABASE => options.database = decode_database(value)?,
                 request_tag::MAP_EPOCH => {
                     options.map_epoch = Some(u32::from_le_bytes(value.try_into().map_err(|_| wrong_len)?));
@@ -323,6 +347,14 @@ fn decode_database(value: &[u8]) -> Result<u8, RequestError> {
         }),
         _ => Err(RequestError::OptionLength { tag, len: value.len() }),
     }
+}
+
+fn decode_idempotency(value: &[u8]) -> Option<Idempotency> {
+    let (owner, request) = value.split_first_chunk()?;
+    Some(Idempotency {
+        owner: u32::from_le_bytes(*owner),
+        request: u64::from_le_bytes(request.try_into().ok()?),
+    })
 }
 
 fn decode_session(value: &[u8]) -> Result<Session, RequestError> {

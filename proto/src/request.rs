@@ -25,6 +25,7 @@ impl Opcode {
         const ANY: u32 = bit(tag::DEADLINE) | bit(tag::MAP_EPOCH);
         const READ: u32 = ANY | bit(tag::CONSISTENCY) | bit(tag::DATABASE);
         const WRITE: u32 = ANY | bit(tag::SESSION) | bit(tag::DATABASE);
+        const KEYED: u32 = WRITE | bit(tag::IDEMPOTENCY);
         const CONDITION: u32 = bit(tag::IF_ABSENT) | bit(tag::IF_VERSION);
         match self {
             Self::Hello
@@ -34,7 +35,6 @@ impl Opcode {
             | Self::Diagnostics
             | Self::Leaders
             | Self::Watch
-            | Self::OpenSession
             | Self::CloseSession
             | Self::TakeSnapshot
             | Self::Cluster
@@ -42,13 +42,15 @@ impl Opcode {
             | Self::Access
             | Self::Backup => ANY,
             Self::Get | Self::TxnRead | Self::MultiGet | Self::Keys | Self::Entries | Self::Scan => READ,
+            Self::OpenSession => ANY | bit(tag::IDEMPOTENCY),
             Self::Count => ANY | bit(tag::CONSISTENCY),
             Self::Job => ANY | bit(tag::SESSION),
-            Self::Put => WRITE | CONDITION | bit(tag::TTL),
-            Self::Delete => WRITE | bit(tag::IF_VERSION),
-            Self::Touch => WRITE | bit(tag::TTL),
+            Self::Put => KEYED | CONDITION | bit(tag::TTL),
+            Self::Delete => KEYED | bit(tag::IF_VERSION),
+            Self::Touch => KEYED | bit(tag::TTL),
             Self::MultiPut => WRITE | bit(tag::IF_ABSENT),
-            Self::Incr | Self::Txn | Self::MultiDelete | Self::DeletePrefix => WRITE,
+            Self::MultiDelete => WRITE,
+            Self::Incr | Self::Txn | Self::DeletePrefix => KEYED,
         }
     }
 }

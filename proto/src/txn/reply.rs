@@ -200,6 +200,20 @@ impl<'a> TxnReply<'a> {
         Self::read(body).ok_or(ReplyError("transaction results"))
     }
 
+    /// What became of a transaction, read from the body without allocating: the reason of an abort, or `ConditionFailed` if the
+    /// comparisons failed, and then the [status](Outcome::status) of each step. Of the second list, only errors are given.
+    pub fn statuses(body: &'a [u8]) -> impl Iterator<Item = Status> + use<'a> {
+        let (&[flags, reason, ..], mut rest) = body.split_first_chunk::<4>().unwrap_or((&[SUCCEEDED, 0, 0, 0], &[]));
+        let has_succeeded = flags & SUCCEEDED != 0;
+        let abort = Outcome::from_code(reason).filter(|reason| reason.is_error());
+        let steps = std::iter::from_fn(move || StepResult::decode(&mut rest)).map(|result| result.outcome);
+        abort
+            .or((!has_succeeded).then_some(Outcome::ConditionFailed))
+            .into_iter()
+            .chain(steps.filter(move |outcome| has_succeeded || outcome.is_error()))
+            .map(Outcome::status)
+    }
+
     fn read(mut rest: &'a [u8]) -> Option<Self> {
         let &[flags, reason]: &[u8; 2] = take(&mut rest)?;
         let number = take::<U16>(&mut rest)?.get();

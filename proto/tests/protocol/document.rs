@@ -210,6 +210,7 @@ fn request_options() -> Vec<(u8, &'static str, Vec<u8>)> {
         (request_tag::CONSISTENCY, "consistency", vec![2, 1, 0, 0, 0]),
         (request_tag::DEADLINE, "deadline", vec![1, 0, 0, 0]),
         (request_tag::SESSION, "session", session),
+        (request_tag::IDEMPOTENCY, "idempotency", vec![1; 12]),
         (request_tag::DATABASE, "database", vec![1]),
         (request_tag::MAP_EPOCH, "map-epoch", vec![1, 0, 0, 0]),
     ]

@@ -224,6 +224,7 @@ fn options(opcode: Opcode) -> impl Strategy<Value = RequestOptions> {
                 consistency: if reads { consistency } else { Consistency::default() },
                 deadline_ms,
                 session: session.filter(|_| opcode.changes_entries()),
+                idempotency: None,
                 map_epoch,
                 database: if (reads || opcode.changes_entries()) && opcode != Opcode::Job {
                     database

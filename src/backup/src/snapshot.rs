@@ -86,7 +86,7 @@ impl Parser {
                     }
                 }
                 (ChunkKind::Footer, Some(_)) if self.outstanding == 0 => self.is_complete = true,
-                (ChunkKind::Header | ChunkKind::Sessions, _) => {}
+                (ChunkKind::Header | ChunkKind::Sessions | ChunkKind::Keys, _) => {}
                 _ => return Err(self.corrupt("its chunks do not match its state")),
             }
         }

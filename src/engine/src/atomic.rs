@@ -108,6 +108,14 @@ impl<'a> Atomic<'a> {
         }
     }
 
+    /// By how much shard time is ahead of the wall clock; 0 if its answer has no times.
+    pub(crate) const fn lead_ms(&self) -> i64 {
+        match &self.request {
+            Request::Txn(txn) => txn.lead_ms,
+            Request::DeletePrefix(_) | Request::Effects(_) => 0,
+        }
+    }
+
     /// Whether its fields are in range.
     pub(crate) fn is_valid(&self) -> bool {
         self.database < DATABASES

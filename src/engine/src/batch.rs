@@ -15,8 +15,10 @@
 //!           16  the operations, one after the other, to the end of the entry
 //!
 //! operation  0  u8   code
-//!            1  u8   flags: bit 0 session, bits 1-2 condition (0 none, 1 if-absent, 2 if-version), bit 3 expiry, others 0
+//!            1  u8   flags: bit 0 session, bits 1-2 condition (0 none, 1 if-absent, 2 if-version), bit 3 expiry,
+//!                    bit 4 idempotency key (only with a session; it makes the entry one of version 6), others 0
 //!            2  if session:  u128 session, u64 seq, u16 seq - first_unacked (under 1,024)
+//!               if idempotency key:  u32 owner, u32 limit in KiB
 //!               then by code:
 //!    1 Put            u16 key length, u32 value length, [u64 if-version], [u64 expires_at_ms], key, value
 //!    2 Delete         u16 key length, [u64 if-version], key
@@ -30,6 +32,8 @@
 //!   32 SessionOpen    u128 session
 //!   33 SessionExpire  u128 session
 //!   34 SessionClose   u128 session
+//!   35 KeyClaim       u128 key, u64 request, u32 owner, u32 limit in KiB; this and the next make the entry one of version 6
+//!   36 KeysExpire
 //!   48 Configure      u8 policy (0 lru, 1 s3-fifo, 2 no-evict), u8 1 if records are limited, u64 budget_bytes, u64 max_records,
 //!                     u64 session idle_ms, u32 max_sessions, u64 session max_bytes
 //!   49 AllocateReplicaId
@@ -62,6 +66,7 @@ use crate::codec::{code, put_at};
 use crate::command::{Command, Condition};
 use crate::config::{DATABASES, MAX_KEY_BYTES, MAX_VALUE_BYTES, Policy};
 use crate::format;
+use crate::session::keys::Claim;
 use crate::session::{SESSION_WINDOW, SessionLimits, SessionWrite};
 
 /// The format version of entries that the first release can read.
@@ -78,8 +83,8 @@ pub const MAX_RAISED_INDEX: u64 = crate::Version::MAX_INDEX / 4 * 3;
 
 pub(crate) const HEADER_BYTES: usize = 16;
 
-/// The most an operation takes beside its key and value: database, code, flags, session, lengths, version, expiry.
-const MAX_OPERATION_OVERHEAD: usize = 2 + 2 + 26 + 6 + 16;
+/// The most an operation takes beside its key and value: database, code, flags, session and key share, lengths, version, expiry.
+const MAX_OPERATION_OVERHEAD: usize = 2 + 2 + 34 + 6 + 16;
 
 const _: () = assert!(MAX_KEY_BYTES <= u16::MAX as usize, "key lengths are 16-bit in an entry");
 const _: () = assert!(
@@ -97,6 +102,7 @@ pub(crate) mod flag {
     pub(crate) const IF_VERSION: u8 = 2 << 1;
     pub(crate) const CONDITION: u8 = 3 << 1;
     pub(crate) const EXPIRY: u8 = 1 << 3;
+    pub(crate) const KEY: u8 = 1 << 4;
 }
 
 /// The part of a shard's configuration that is replicated and can change.
@@ -142,6 +148,10 @@ pub enum Operation<'a> {
         /// The session.
         session: u128,
     },
+    /// Binds an idempotency key to a request, unless it stands for another. Needs [`format::JOBS`].
+    ClaimKey(Claim),
+    /// Forgets some of the idempotency keys that have expired. Needs [`format::JOBS`].
+    ExpireKeys,
     /// Replaces the configuration, unless that would change the policy of a shard that holds entries.
     Configure(Configuration),
     /// Draws the next replica id of the shard.
@@ -194,6 +204,8 @@ impl<'a> Operation<'a> {
             Self::OpenSession { .. }
             | Self::ExpireSession { .. }
             | Self::CloseSession { .. }
+            | Self::ClaimKey(_)
+            | Self::ExpireKeys
             | Self::Configure(_)
             | Self::AllocateReplicaId
             | Self::Reconfigure(_)
@@ -356,6 +368,16 @@ impl BatchWriter {
             Operation::OpenSession { session } => self.about_session(code::SESSION_OPEN, *session),
             Operation::ExpireSession { session } => self.about_session(code::SESSION_EXPIRE, *session),
             Operation::CloseSession { session } => self.about_session(code::SESSION_CLOSE, *session),
+            Operation::ClaimKey(claim) => {
+                self.version = self.version.max(format::JOBS);
+                self.about_session(code::KEY_CLAIM, claim.key);
+                self.buffer.extend(claim.request.to_le_bytes());
+                claim.share.encode(&mut self.buffer);
+            }
+            Operation::ExpireKeys => {
+                self.version = self.version.max(format::JOBS);
+                self.buffer.extend([code::KEYS_EXPIRE, 0]);
+            }
             Operation::Configure(configuration) => {
                 self.buffer.extend([code::CONFIGURE, 0]);
                 configuration.encode(&mut self.buffer);
@@ -446,11 +468,16 @@ impl BatchWriter {
             self.buffer.extend([code, flags]);
             return;
         };
-        self.buffer.extend([code, flags | flag::SESSION]);
+        let key = write.share.map_or(0, |_| flag::KEY);
+        self.buffer.extend([code, flags | flag::SESSION | key]);
         self.buffer.extend(write.session.to_le_bytes());
         self.buffer.extend(write.seq.to_le_bytes());
         self.buffer
             .extend(((write.seq - write.first_unacked) as u16).to_le_bytes());
+        if let Some(share) = write.share {
+            self.version = self.version.max(format::JOBS);
+            share.encode(&mut self.buffer);
+        }
     }
 
     fn key_len(&mut self, key: &[u8]) {

@@ -19,6 +19,8 @@ pub(crate) mod code {
     pub(crate) const SESSION_OPEN: u8 = 32;
     pub(crate) const SESSION_EXPIRE: u8 = 33;
     pub(crate) const SESSION_CLOSE: u8 = 34;
+    pub(crate) const KEY_CLAIM: u8 = 35;
+    pub(crate) const KEYS_EXPIRE: u8 = 36;
     pub(crate) const CONFIGURE: u8 = 48;
     pub(crate) const ALLOCATE_REPLICA_ID: u8 = 49;
     pub(crate) const RECONFIGURE: u8 = 50;

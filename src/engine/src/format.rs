@@ -17,7 +17,8 @@ pub const SERVICE: u8 = 4;
 /// Adds transactions, pinned entries, numbered databases, and shard budgets that follow the nodes' budgets.
 pub const ATOMIC: u8 = 5;
 
-/// Adds jobs that run at a shard's leader, their effects in the log, and the peer message that shares Redis scripts.
+/// Adds jobs that run at a shard's leader, their effects in the log, the peer message that shares Redis scripts, and the table of
+/// idempotency keys.
 pub const JOBS: u8 = 6;
 
 /// The newest format that this release supports.

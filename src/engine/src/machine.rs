@@ -25,6 +25,7 @@
 //!
 //! Not here: where entries come from, when to take a snapshot, the format of entries in one.
 
+mod keyed;
 #[cfg(test)]
 mod tests;
 
@@ -35,6 +36,7 @@ use crate::command::{Command, Outcome};
 use crate::config::ShardConfig;
 use crate::digest;
 use crate::mutants::{Mutant, active};
+use crate::session::keys::Receipt;
 use crate::session::{Opening, SessionLimits, SessionTable, SessionWrite, Verdict};
 use crate::shard::{Change, Shard};
 
@@ -60,7 +62,13 @@ pub enum Reply {
     Outdated,
     /// Not executed: the earlier transactions of the log entry have copied too many bytes.
     Throttled,
-    /// The session is open.
+    /// A write under an idempotency key was executed, now or when it came first.
+    Receipt(Box<Receipt>),
+    /// The idempotency key stands for another request.
+    KeyTaken,
+    /// Not executed: the owner of the idempotency key has no room for it.
+    KeysFull,
+    /// The session is open, or the idempotency key is claimed.
     SessionOpened,
     /// The session is gone: closed, or removed because it had expired.
     SessionEnded,
@@ -295,6 +303,11 @@ impl Machine {
                 session: Some(write),
                 ..
             } => {
+                if let Some(keyed) = self.keyed(write, None) {
+                    return self.apply_keyed((keyed, write), 0, |this| {
+                        Reply::Outcome(apply(&mut this.shard, command))
+                    });
+                }
                 let shard = &mut self.shard;
                 match self.sessions.execute(now_ms, write, || apply(shard, command)) {
                     Verdict::Executed(outcome) | Verdict::Replayed(outcome) => Reply::Outcome(outcome),
@@ -311,6 +324,8 @@ impl Machine {
             Operation::ExpireSession { session } if self.sessions.expire(now_ms, *session) => Reply::SessionEnded,
             Operation::CloseSession { session } if self.sessions.close(*session) => Reply::SessionEnded,
             Operation::ExpireSession { .. } | Operation::CloseSession { .. } => Reply::SessionExpired,
+            Operation::ClaimKey(claim) => self.claim(claim),
+            Operation::ExpireKeys => self.expire_keys(),
             Operation::Configure(configuration) => self.configure(configuration),
             Operation::Reconfigure(configuration) => {
                 self.shard.change_policy(configuration.policy);
@@ -415,6 +430,15 @@ impl Machine {
     fn apply_atomic(&mut self, atomic: &Atomic<'_>, tell: impl FnMut(Change<'_>)) -> Reply {
         if let Request::Effects(effects) = &atomic.request {
             return self.apply_effects(effects, atomic.session.as_ref(), atomic.bare_answer_len(), tell);
+        }
+        if let Some(write) = &atomic.session
+            && let Some(keyed) = self.keyed(write, Some(atomic.bare_answer_len()))
+        {
+            let plain = Atomic {
+                session: None,
+                ..*atomic
+            };
+            return self.apply_keyed((keyed, write), atomic.lead_ms(), |this| this.apply_atomic(&plain, tell));
         }
         let (now_ms, mut is_throttled) = (self.shard.shard_time_ms(), false);
         let run = || {

@@ -23,6 +23,8 @@
 //! What a session does not promise: after it has expired, an id that is opened again is a new session and knows nothing of the
 //! old one, so clients draw a fresh random id each time.
 //!
+//! The table also holds the shard's [idempotency keys](keys), which share its idle time and its digest, and have room of their own.
+//!
 //! # Image format, version 1
 //! Sessions one after the other, in no particular order, little-endian:
 //! ```text
@@ -43,15 +45,17 @@
 //! client, the codec of log entries.
 
 mod image;
+pub mod keys;
 #[cfg(test)]
 mod tests;
 
-pub use crate::sequence::{SESSION_WINDOW, SessionWrite};
+pub use crate::sequence::{KEY_SESSIONS, KeyShare, SESSION_WINDOW, SessionWrite};
 pub use image::SessionImageError;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use image::Image;
+use keys::{KeyTable, Retention};
 
 use crate::atomic::Answer;
 use crate::command::Outcome;
@@ -174,6 +178,7 @@ pub struct SessionTable {
     answer_bytes: u64,
     digest: u128,
     image: Image,
+    keys: KeyTable,
 }
 
 impl SessionTable {
@@ -187,7 +192,34 @@ impl SessionTable {
             answer_bytes: 0,
             digest: 0,
             image: Image::default(),
+            keys: KeyTable::default(),
         }
+    }
+
+    /// The idempotency keys.
+    pub const fn keys(&self) -> &KeyTable {
+        &self.keys
+    }
+
+    /// The idempotency keys, for taking and loading an image.
+    pub const fn keys_mut(&mut self) -> &mut KeyTable {
+        &mut self.keys
+    }
+
+    /// Whether an idempotency key will be due for removal once shard time is `now_ms`.
+    pub fn has_expired_keys(&self, now_ms: u64) -> bool {
+        self.keys.is_due(self.retention(now_ms))
+    }
+
+    pub(crate) const fn retention(&self, now_ms: u64) -> Retention {
+        let idle_ms = self.limits.idle_ms;
+        Retention { now_ms, idle_ms }
+    }
+
+    /// Whether a session is in the table and has not expired.
+    pub(crate) fn is_open(&self, now_ms: u64, id: u128) -> bool {
+        let session = self.sessions.get(&id);
+        session.is_some_and(|session| !session.lapsed(now_ms, self.limits.idle_ms))
     }
 
     /// How many sessions there are, expired ones not yet removed included.
@@ -231,9 +263,9 @@ impl SessionTable {
         self.limits = limits;
     }
 
-    /// An order-independent sum over sessions and replies, the same on every replica that has applied the same log.
+    /// An order-independent sum over sessions, replies and idempotency keys, the same on every replica that has applied the same log.
     pub fn digest(&self) -> u128 {
-        self.digest
+        self.digest.wrapping_add(self.keys.digest())
     }
 
     /// Opens a session at shard time `now_ms`.
@@ -423,6 +455,7 @@ impl SessionTable {
         let answer_bytes: u64 = self.sessions.values().map(Session::answer_bytes).sum();
         assert_eq!(answer_bytes, self.answer_bytes, "the length of answers is wrong");
         assert_eq!(digest, self.digest, "the digest of sessions is wrong");
+        self.keys.check();
     }
 
     fn insert(&mut self, id: u128, session: Session) {

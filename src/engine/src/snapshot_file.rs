@@ -9,7 +9,7 @@
 //! ```text
 //!    0  u8×4  magic "GNSC"
 //!    4  u8    format version, 1
-//!    5  u8    kind: 1 header, 2 state, 3 sessions, 4 entries, 5 footer
+//!    5  u8    kind: 1 header, 2 state, 3 sessions, 4 entries, 5 footer, 6 idempotency keys (from format 6)
 //!    6  u16   reserved, 0
 //!    8  u32   checksum (CRC-32C) of the whole chunk, padding included, with this field as 0
 //!   12  u32   length of the payload
@@ -83,6 +83,8 @@ pub enum ChunkKind {
     Entries,
     /// What the snapshot came to. The last chunk.
     Footer,
+    /// A slice of the table of idempotency keys.
+    Keys,
 }
 
 impl ChunkKind {
@@ -93,11 +95,19 @@ impl ChunkKind {
             ChunkKind::Sessions => 3,
             ChunkKind::Entries => 4,
             ChunkKind::Footer => 5,
+            ChunkKind::Keys => 6,
         }
     }
 
     fn from_code(code: u8) -> Option<Self> {
-        let kinds = [Self::Header, Self::State, Self::Sessions, Self::Entries, Self::Footer];
+        let kinds = [
+            Self::Header,
+            Self::State,
+            Self::Sessions,
+            Self::Entries,
+            Self::Footer,
+            Self::Keys,
+        ];
         kinds.into_iter().find(|kind| kind.code() == code)
     }
 }

@@ -6,17 +6,19 @@ use serde_json::{Value, json};
 use crate::survey::Survey;
 
 /// The parts that a node may report, in the order in which they are shown.
-const PARTS: [&str; 11] = [
+const PARTS: [&str; 13] = [
     "base",
     "entries",
     "logs",
     "snapshots",
     "replication",
     "sessions",
+    "idempotency_keys",
     "watch_history",
     "buffers",
     "connections",
     "http",
+    "scripts",
     "redis",
 ];
 

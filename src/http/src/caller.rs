@@ -4,12 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use generation_proto::access::Verb;
+use generation_proto::access::Verb;
+use generation_proto::reply::ReplyError;
 use generation_proto::retry::Attempt;
 use generation_proto::shares::Holder;
 use generation_proto::trace::TraceContext;
 use generation_proto::{Consistency, Operation, Request, RequestOptions, Status, close_code};
 use http::request::Parts;
 use http::{HeaderMap, StatusCode, header};
+use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::error::ApiError;
@@ -90,10 +93,20 @@ impl Caller {
 
     /// Asks the node whether the client has the `admin` permission.
     pub(crate) async fn is_administrator(&self) -> bool {
+        self.whoami().await.is_ok_and(|whoami| whoami["admin"] == true)
+    }
+
+    /// Its identity and grants, as the node describes them.
+    pub(crate) async fn whoami(&self) -> Result<Value, ApiError> {
         let (verb, body) = (Verb::Whoami, &[][..]);
-        let answer = self.ask(Operation::Access { verb, body }).await.ok();
-        let whoami = answer.and_then(|answer| serde_json::from_slice::<serde_json::Value>(&answer.body()).ok());
-        whoami.is_some_and(|whoami| whoami["admin"] == true)
+        let answer = self.ask(Operation::Access { verb, body }).await?;
+        serde_json::from_slice(&answer.body()).map_err(|_| ReplyError("identity").into())
+    }
+
+    /// Whether it may learn where backups go, and how they fare.
+    pub(crate) async fn may_see_backups(&self) -> Result<bool, ApiError> {
+        let identity = self.whoami().await?;
+        Ok(identity["admin"] == true || identity["backup"] == true)
     }
 
     /// Gives each call this much time instead of `http.request_timeout`.

@@ -11,8 +11,6 @@ use axum::extract::RawQuery;
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 use axum::{Extension, Json, Router};
-use generation_proto::Operation;
-use generation_proto::access::Verb;
 use serde_json::Value;
 
 use self::sampler::Sampler;
@@ -34,7 +32,7 @@ pub(crate) fn routes(state: &AppState) -> Router<AppState> {
 
 /// The caller's identity and grants.
 async fn session(caller: Caller) -> Result<Json<Value>, ApiError> {
-    whoami(&caller).await.map(Json)
+    caller.whoami().await.map(Json)
 }
 
 /// The first overview that is newer than `?after=`, with the samples since then. Any valid credentials may see it, as they may see
@@ -49,18 +47,7 @@ async fn overview(
         .map_or(Some(0), |query| query.strip_prefix("after=")?.parse().ok());
     let after_ms = after_ms
         .ok_or_else(|| ApiError::invalid("the only parameter is `after`, in milliseconds since the Unix epoch"))?;
-    let identity = whoami(&caller).await?;
-    let with_backups = identity["admin"] == true || identity["backup"] == true;
+    let with_backups = caller.may_see_backups().await?;
     let overview = sampler.newer_than(after_ms).await?;
     Ok(Json(overview.document(after_ms, with_backups)).into_response())
-}
-
-async fn whoami(caller: &Caller) -> Result<Value, ApiError> {
-    let answer = caller
-        .ask(Operation::Access {
-            verb: Verb::Whoami,
-            body: &[],
-        })
-        .await?;
-    serde_json::from_slice(&answer.body()).map_err(|_| generation_proto::reply::ReplyError("identity").into())
 }

@@ -31,6 +31,9 @@ use crate::trace::ExportCounters;
 const LIFETIME: Duration = Duration::from_secs(1);
 const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
+/// Series that exist from the start, because `rate` misses the first events of a new series.
+const STATUSES: [u16; 6] = [200, 429, 500, 503, 504, 507];
+
 struct Scraper {
     state: AppState,
     health: Health,
@@ -88,7 +91,11 @@ impl Scraper {
 
     fn http(&self, out: &mut Families) {
         let counters = self.state.counters();
-        for (status, count) in counters.responses() {
+        for (status, count) in STATUSES
+            .map(|status| (status, 0))
+            .into_iter()
+            .chain(counters.responses())
+        {
             out.counter("http_responses", "HTTP responses by status code.")
                 .set(&[("code", &status.to_string())], count);
         }

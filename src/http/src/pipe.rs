@@ -25,6 +25,15 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 pub struct Answer(Frame);
 
 impl Answer {
+    /// An answer that is made on this side.
+    pub(crate) fn of(reply: &Reply<'_>) -> Self {
+        let (mut encoded, mut decoder) = (BytesMut::new(), Decoder::new(Side::Client, usize::MAX));
+        reply.encode(&mut encoded);
+        decoder.feed(encoded.freeze());
+        let frame = decoder.next_frame().ok().flatten();
+        Self(frame.expect("invariant: an encoded frame decodes"))
+    }
+
     /// The decoded reply.
     #[expect(clippy::missing_panics_doc, reason = "only frames that decode become answers")]
     pub fn reply(&self) -> Reply<'_> {

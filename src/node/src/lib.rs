@@ -33,6 +33,7 @@ pub use cluster::controller::CONTROLLER_DIRECTORY;
 pub use cluster::controller::persisted::RECORDS_FILE;
 pub use frontend::redis::RedisListener;
 pub use generation_engine::cluster as records;
+pub use generation_engine::session::keys::RECORD_BYTES as KEY_RECORD_BYTES;
 pub use generation_engine::{MAX_VALUE_BYTES, Policy, ShardConfig};
 pub use generation_engine::{format, settings};
 pub use generation_proto::close_code;

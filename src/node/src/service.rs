@@ -38,6 +38,7 @@ mod jobs;
 mod map;
 mod observe;
 mod openings;
+mod outcome;
 mod parts;
 mod principal;
 mod refusals;
@@ -410,6 +411,7 @@ impl<D: Disk> Service<D> {
             moment,
             limits: self.limits,
             session_window: self.node_limits.session_window,
+            key_bytes: self.node_limits.key_bytes,
             admission: &self.admission,
             access: &mut self.access,
             clients: &mut self.clients,

@@ -9,8 +9,10 @@ pub(crate) mod calls;
 pub(crate) mod program;
 mod run;
 
-use generation_proto::txn::Txn;
+use generation_proto::Status;
+use generation_proto::txn::{Txn, TxnReply};
 
+use self::program::UnitResult;
 pub use self::program::commands_in;
 pub use self::run::{Finished, Run, Runner};
 
@@ -40,4 +42,25 @@ pub trait Draft {
 /// The error for a unit that has exceeded a limit.
 pub fn stopped(reason: &dyn std::fmt::Display) -> String {
     format!("ERR the script or block was stopped and has changed nothing: {reason}")
+}
+
+/// What became of a job's units and of their steps, for counting. An error that has no status of its own is `InvalidArgument`.
+pub fn statuses(mut results: &[u8]) -> impl Iterator<Item = Status> {
+    std::iter::from_fn(move || UnitResult::take(&mut results)).flat_map(|result| {
+        let (body, status) = match result {
+            UnitResult::Transaction(body) => (body, None),
+            UnitResult::Reply(reply) => (&[][..], Some(status_of(reply))),
+            UnitResult::NeedsFullJob | UnitResult::NeedsSlot(_) => (&[][..], None),
+        };
+        TxnReply::statuses(body).chain(status)
+    })
+}
+
+fn status_of(reply: &[u8]) -> Status {
+    match reply.strip_prefix(b"-") {
+        None => Status::Ok,
+        Some(error) if error.starts_with(b"OOM ") => Status::OutOfMemory,
+        Some(error) if error.starts_with(b"NOPERM ") => Status::PermissionDenied,
+        Some(_) => Status::InvalidArgument,
+    }
 }

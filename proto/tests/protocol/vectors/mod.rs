@@ -180,6 +180,12 @@ pub(crate) fn each_request(mut visit: impl FnMut(&str, &Request<'_>)) {
         shard: 5,
     };
     request("open-session", plain, Operation::OpenSession(session));
+    let idempotency = Some(generation_proto::Idempotency { owner: 3, request: 4 });
+    request(
+        "claim-key",
+        RequestOptions { idempotency, ..plain },
+        Operation::OpenSession(session),
+    );
     request("close-session", plain, Operation::CloseSession(session));
     request("take-snapshot", plain, Operation::TakeSnapshot { shard: 5 });
     let read = generation_proto::backup::Backup::Read {

@@ -6,7 +6,8 @@ use crate::codec::Reader;
 use crate::command::{Command, Condition};
 use crate::config::{DATABASES, MAX_VALUE_BYTES, Policy};
 use crate::format;
-use crate::session::{SESSION_WINDOW, SessionLimits, SessionWrite};
+use crate::session::keys::Claim;
+use crate::session::{KeyShare, SESSION_WINDOW, SessionLimits, SessionWrite};
 
 /// What makes bytes no log entry. Offsets count from the start of the entry and name the operation at fault. Nothing has been
 /// applied.
@@ -196,13 +197,14 @@ fn unprefixed<'a>(reader: &mut Reader<'a>, total: usize) -> Result<Operation<'a>
     let code = fields.need(Reader::u8)?;
     let flags = fields.need(Reader::u8)?;
     let allowed = allowed_flags(code).ok_or(BatchError::UnknownOperation { code, offset })?;
+    let allowed = allowed | ((flags & flag::SESSION) * flag::KEY);
     if flags & !allowed != 0 || flags & flag::CONDITION == flag::CONDITION {
         return Err(BatchError::InvalidFlags { flags, offset });
     }
     let session = if flags & flag::SESSION == 0 {
         None
     } else {
-        Some(fields.session()?)
+        Some(fields.session(flags)?)
     };
     let command = match code {
         code::PUT => fields.put(flags)?,
@@ -254,6 +256,8 @@ fn unprefixed<'a>(reader: &mut Reader<'a>, total: usize) -> Result<Operation<'a>
                 session: fields.need(Reader::u128)?,
             });
         }
+        code::KEY_CLAIM => return fields.claim().map(Operation::ClaimKey),
+        code::KEYS_EXPIRE => return Ok(Operation::ExpireKeys),
         code::CONFIGURE | code::RECONFIGURE => {
             let bytes = fields.bytes(Configuration::BYTES)?;
             let configuration = Configuration::decode(bytes).ok_or(fields.invalid("configuration"))?;
@@ -284,6 +288,8 @@ fn allowed_flags(code: u8) -> Option<u8> {
         | code::SESSION_OPEN
         | code::SESSION_EXPIRE
         | code::SESSION_CLOSE
+        | code::KEY_CLAIM
+        | code::KEYS_EXPIRE
         | code::CONFIGURE
         | code::RECONFIGURE
         | code::SET_CLOCK_OFFSET
@@ -370,7 +376,22 @@ impl<'a> Fields<'_, 'a> {
         })
     }
 
-    fn session(&mut self) -> Result<SessionWrite, BatchError> {
+    fn claim(&mut self) -> Result<Claim, BatchError> {
+        Ok(Claim {
+            key: self.need(Reader::u128)?,
+            request: self.need(Reader::u64)?,
+            share: self.share()?,
+        })
+    }
+
+    fn share(&mut self) -> Result<KeyShare, BatchError> {
+        Ok(KeyShare {
+            owner: self.need(Reader::u32)?,
+            limit_kib: self.need(Reader::u32)?,
+        })
+    }
+
+    fn session(&mut self, flags: u8) -> Result<SessionWrite, BatchError> {
         let session = self.need(Reader::u128)?;
         let seq = self.need(Reader::u64)?;
         let distance = u64::from(self.need(Reader::u16)?);
@@ -381,6 +402,7 @@ impl<'a> Fields<'_, 'a> {
             session,
             seq,
             first_unacked: seq - distance,
+            share: (flags & flag::KEY != 0).then(|| self.share()).transpose()?,
         })
     }
 }

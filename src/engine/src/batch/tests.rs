@@ -68,6 +68,7 @@ fn session() -> impl Strategy<Value = Option<SessionWrite>> {
             session,
             seq: first_unacked.saturating_add(distance),
             first_unacked,
+            share: None,
         });
     proptest::option::of(write)
 }
@@ -186,6 +187,34 @@ proptest! {
     }
 }
 
+#[test]
+fn idempotency_keys_make_an_entry_one_of_format_6() {
+    let share = crate::session::KeyShare { owner: 3, limit_kib: 4 };
+    let (key, request) = (1, 2);
+    let keyed = Operation::Command {
+        command: Command::Incr { key: b"k", delta: 1 },
+        session: Some(SessionWrite {
+            session: 1,
+            seq: 2,
+            first_unacked: 1,
+            share: Some(share),
+        }),
+        database: 1,
+    };
+    for operation in [
+        Operation::ClaimKey(Claim { key, request, share }),
+        Operation::ExpireKeys,
+        keyed,
+    ] {
+        let mut writer = BatchWriter::new();
+        writer.push(&operation).unwrap();
+        let bytes = writer.finish(7);
+        assert_eq!(bytes[0], format::JOBS);
+        assert!(Batch::parse(&bytes).unwrap().operations().eq([operation]));
+        assert!((0..bytes.len()).all(|len| Batch::parse(&bytes[..len]).is_err()));
+    }
+}
+
 /// Logs outlive releases: these bytes must be readable for ever.
 #[test]
 fn format_version_1_is_frozen() {
@@ -194,6 +223,7 @@ fn format_version_1_is_frozen() {
         session: 0x0102,
         seq: 9,
         first_unacked: 6,
+        share: None,
     };
     let put = Command::Put {
         key: b"k",
@@ -268,6 +298,7 @@ fn the_largest_operation_fits_an_empty_entry_and_bytes_are_bounded() {
         session: 1,
         seq: 1,
         first_unacked: 1,
+        share: None,
     });
     let mut writer = BatchWriter::new();
     assert_eq!(
@@ -331,6 +362,7 @@ fn illegal_operations_are_refused() {
             session: 1,
             seq,
             first_unacked,
+            share: None,
         });
         let refused = Err(PushError::SessionWindow { seq, first_unacked });
         assert_eq!(
@@ -350,6 +382,7 @@ fn illegal_operations_are_refused() {
         session: 1,
         seq: 1,
         first_unacked: 1,
+        share: None,
     });
     assert_eq!(
         writer.push(&Operation::Command {

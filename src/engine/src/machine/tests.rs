@@ -44,6 +44,7 @@ fn numbered(command: Command<'_>, seq: u64) -> Operation<'_> {
             session: 1,
             seq,
             first_unacked: 1,
+            share: None,
         }),
     }
 }
@@ -322,4 +323,45 @@ fn a_raised_index_is_kept_by_later_entries_and_by_the_head() {
     head.encode(&mut bytes);
     assert_eq!((bytes[0], Head::decode(&bytes)), (4, Ok(head)));
     assert_eq!(Head::decode(&bytes[..bytes.len() - 8]), Err(HeadError::Malformed));
+}
+
+/// Around an upgrade, each attempt at a write under an idempotency key may come in a session or with a share.
+#[test]
+fn attempts_with_a_session_and_with_a_key_count_once_in_any_order() {
+    use crate::session::keys::Receipt;
+    use crate::session::{KEY_SESSIONS, KeyShare};
+
+    let session = u128::from(KEY_SESSIONS) << 96 | 7;
+    let incr = |share| Operation::Command {
+        command: Command::Incr { key: b"n", delta: 5 },
+        database: 0,
+        session: Some(SessionWrite {
+            session,
+            seq: 1,
+            first_unacked: 1,
+            share,
+        }),
+    };
+    let share = Some(KeyShare { owner: 1, limit_kib: 9 });
+    let attempts = [
+        [Operation::OpenSession { session }, incr(None)],
+        [Operation::ExpireKeys, incr(share)],
+    ];
+    for order in 0..8 {
+        let mut machine = machine();
+        let expected = Outcome::Counter {
+            version: Version::new(1, 0),
+            value: 5,
+        };
+        for index in 1..=3 {
+            let outcome = match apply(&mut machine, index, 9, &attempts[order >> (index - 1) & 1]).remove(1) {
+                Reply::Receipt(receipt) if matches!(*receipt, Receipt::Outcome { index: 1, outcome } if outcome == expected) => {
+                    expected
+                }
+                Reply::Outcome(outcome) => outcome,
+                other => panic!("{other:?}"),
+            };
+            assert_eq!(outcome, expected, "order {order:03b}");
+        }
+    }
 }

@@ -9,9 +9,10 @@ use crate::codec::Reader;
 use crate::command::Outcome;
 use crate::mutants::{Mutant, active};
 use crate::progress::Progress;
+use crate::version::Version;
 
 /// The code of a reply that is an [`Answer`].
-const ANSWER: u8 = 8;
+pub(super) const ANSWER: u8 = 8;
 
 /// What makes bytes no image of sessions. The table holds those that came before the fault and must be thrown away.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -63,8 +64,9 @@ impl Image {
 }
 
 impl SessionTable {
-    /// Begins an image of the table as it is now. One that was under way is given up.
+    /// Begins an image of the table and its idempotency keys as they are now. One that was under way is given up.
     pub fn image_begin(&mut self) {
+        self.keys.image_begin();
         self.image = Image {
             epoch: self.image.epoch + 1,
             active: true,
@@ -98,6 +100,7 @@ impl SessionTable {
 
     /// Gives up the image under way, if any.
     pub fn image_abandon(&mut self) {
+        self.keys.image_abandon();
         self.image.active = false;
         self.image.preserved = Vec::new();
     }
@@ -165,20 +168,7 @@ fn decode(reader: &mut Reader<'_>) -> Result<(u128, Session), SessionImageError>
             replies.push_back((seq, Kept::Answer(answer)));
             continue;
         }
-        let outcome = match code {
-            0 => Outcome::Applied { version },
-            1 => Outcome::Counter { version, value },
-            2 => Outcome::NotFound,
-            3 => Outcome::ConditionFailed { current: version },
-            4 => Outcome::NotANumber,
-            5 => Outcome::Overflow,
-            6 => Outcome::OutOfMemory,
-            7 => Outcome::InvalidSize,
-            _ => return Err(invalid("outcome")),
-        };
-        if outcome_fields(&outcome) != (code, version.get(), value) {
-            return Err(invalid("outcome"));
-        }
+        let outcome = outcome_of(code, version, value).ok_or(invalid("outcome"))?;
         replies.push_back((seq, Kept::Outcome(outcome)));
     }
     Ok((
@@ -204,4 +194,20 @@ pub(super) fn outcome_fields(outcome: &Outcome) -> (u8, u64, i64) {
         Outcome::OutOfMemory => (6, 0, 0),
         Outcome::InvalidSize => (7, 0, 0),
     }
+}
+
+/// The inverse of [`outcome_fields`].
+pub(super) fn outcome_of(code: u8, version: Version, value: i64) -> Option<Outcome> {
+    let outcome = match code {
+        0 => Outcome::Applied { version },
+        1 => Outcome::Counter { version, value },
+        2 => Outcome::NotFound,
+        3 => Outcome::ConditionFailed { current: version },
+        4 => Outcome::NotANumber,
+        5 => Outcome::Overflow,
+        6 => Outcome::OutOfMemory,
+        7 => Outcome::InvalidSize,
+        _ => return None,
+    };
+    (outcome_fields(&outcome) == (code, version.get(), value)).then_some(outcome)
 }

@@ -166,6 +166,7 @@ impl Harness {
                     session,
                     seq,
                     first_unacked: (acked + acknowledge).min(seq),
+                    share: None,
                 };
                 self.sent.push(write);
                 self.write(write);
@@ -322,6 +323,7 @@ fn the_largest_numbers_work() {
         session: 1,
         seq: u64::MAX,
         first_unacked: u64::MAX,
+        share: None,
     };
     let ok = outcome(7);
     assert_eq!(table.execute(1, &write, || ok), Verdict::Executed(ok));
@@ -333,6 +335,7 @@ fn the_largest_numbers_work() {
         session: 1,
         seq: 5,
         first_unacked: 5,
+        share: None,
     };
     assert_eq!(
         table.execute(1, &before, || panic!("acknowledged")),
@@ -360,6 +363,7 @@ fn a_window_holds_1024_replies() {
             session: 9,
             seq,
             first_unacked: 1,
+            share: None,
         };
         assert!(matches!(
             table.execute(0, &write, || outcome(seq)),
@@ -371,6 +375,7 @@ fn a_window_holds_1024_replies() {
         session: 9,
         seq,
         first_unacked: 1,
+        share: None,
     };
     assert_eq!(table.execute(0, &beyond, || panic!("beyond the window")), Verdict::Busy);
     assert_eq!(table.used_bytes(), SESSION_BYTES + SESSION_WINDOW * REPLY_BYTES);
@@ -378,6 +383,7 @@ fn a_window_holds_1024_replies() {
         session: 9,
         seq,
         first_unacked: seq,
+        share: None,
     };
     assert!(matches!(
         table.execute(0, &write, || outcome(seq)),
@@ -399,6 +405,7 @@ fn a_session_lives_through_its_idle_time_and_not_much_longer() {
         session: 3,
         seq,
         first_unacked: 1,
+        share: None,
     };
     assert!(matches!(
         table.execute(14_999, &write(1), || outcome(1)),

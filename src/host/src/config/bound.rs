@@ -51,6 +51,7 @@ impl Config {
                 ("snapshots", if_replicated(per_core(self.snapshot_copy_bytes(cores)))),
                 ("replication", if_replicated(in_flight)),
                 ("sessions", per_shard(self.sessions.memory.as_u64())),
+                ("idempotency_keys", self.idempotency_bytes()),
                 ("watch_history", per_core(self.limits.watch_history.as_u64())),
                 ("buffers", per_core(self.buffer_bytes(cores))),
                 ("connections", per_core(connections)),
@@ -92,6 +93,7 @@ impl Config {
             log_bytes: size(self.log_bytes(cores)),
             snapshot_copy_bytes: size(self.snapshot_copy_bytes(cores)),
             session_bytes: self.sessions.memory.as_u64(),
+            key_bytes: self.idempotency_bytes() / u64::from(self.shards.max(1)),
             memory_bound: self.memory_bound(cores),
             resident_bytes: Some(resident_bytes),
             ..NodeLimits::default()
@@ -116,7 +118,17 @@ impl Config {
         if !(MIB..=1024 * MIB).contains(&self.sessions.memory.as_u64()) {
             return wrong("sessions.memory", "must be \"1MiB\" to \"1GiB\"");
         }
+        if !(MIB..=1 << 40).contains(&self.idempotency_bytes()) {
+            return wrong("sessions.idempotency_memory", "must be \"1MiB\" to \"1TiB\"");
+        }
         Ok(())
+    }
+
+    /// The default holds 2,000 keys a second for ten minutes. With up to 16 shards it does so even if all their writes go to one.
+    fn idempotency_bytes(&self) -> u64 {
+        let parts = u64::from(self.shards.min(16)) + 2;
+        let default = self.sessions.memory.as_u64().saturating_mul(5 * parts);
+        self.sessions.idempotency_memory.map_or(default, |limit| limit.as_u64())
     }
 
     fn budget_per_core(&self, cores: u16) -> u64 {
@@ -169,12 +181,24 @@ mod tests {
     #[test]
     fn the_bound_is_the_documented_one_and_the_warning_names_a_setting_that_fits() {
         let mut config = parse("");
-        assert_eq!(config.memory_bound(1).total_bytes(), 3_532 * MIB);
-        assert_eq!(config.memory_warning(1, 3_532 * MIB), None);
-        let warning = config.memory_warning(1, 3_132 * MIB).unwrap();
+        assert_eq!(config.memory_bound(1).total_bytes(), 4_972 * MIB);
+        assert_eq!(config.memory_warning(1, 4_972 * MIB), None);
+        let warning = config.memory_warning(1, 4_572 * MIB).unwrap();
         assert!(warning.contains("`limits.connections_per_core` to 9984"), "{warning}");
         config.limits.connections_per_core = 9_984;
-        assert_eq!(config.memory_warning(1, 3_132 * MIB), None);
+        assert_eq!(config.memory_warning(1, 4_572 * MIB), None);
+    }
+
+    #[test]
+    fn the_default_holds_2000_idempotency_keys_a_second_on_one_counter() {
+        let mut config = parse("");
+        let keys = 2_000 * (config.sessions.idle_timeout.as_secs() + 2);
+        for shards in 1..=16 {
+            config.shards = shards;
+            // Every receipt, and one shard's part of the claims.
+            let needed = (keys + keys / u64::from(shards)) * generation_node::KEY_RECORD_BYTES;
+            assert!(needed <= config.memory_limits(1).key_bytes / 8 * 7, "{shards} shards");
+        }
     }
 
     #[test]
@@ -183,6 +207,7 @@ mod tests {
             ("[limits]\nlog = \"31MiB\"", "limits.log"),
             ("[limits]\nbuffers = \"63MiB\"", "limits.buffers"),
             ("[sessions]\nmemory = 0", "sessions.memory"),
+            ("[sessions]\nidempotency_memory = 0", "sessions.idempotency_memory"),
         ] {
             let error = parse(text).validate().unwrap_err().to_string();
             assert!(error.starts_with(key), "{error}");

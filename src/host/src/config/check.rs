@@ -43,7 +43,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
     ("access", &["policy_file", "bootstrap_token_sha256"]),
     ("memory", &["budget", "max_records", "policy"]),
     ("journal", &["size", "segment", "snapshot_after"]),
-    ("sessions", &["idle_timeout", "window", "memory"]),
+    ("sessions", &["idle_timeout", "window", "memory", "idempotency_memory"]),
     (
         "limits",
         &[

@@ -151,6 +151,8 @@ pub struct Sessions {
     pub window: u64,
     /// Bytes of the sessions of one shard.
     pub memory: ByteSize,
+    /// Bytes of the idempotency keys of all shards. By default it follows from `memory` and the number of shards.
+    pub idempotency_memory: Option<ByteSize>,
 }
 
 /// `[limits]`: bounds on what peers can make a node hold or do.
@@ -261,6 +263,7 @@ impl Default for Sessions {
             idle_timeout: Duration::from_mins(10),
             window: SESSION_WINDOW,
             memory: ByteSize::mib(16),
+            idempotency_memory: None,
         }
     }
 }

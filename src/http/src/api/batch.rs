@@ -1,6 +1,6 @@
 //! Several operations in one request. Those on the same key run in order, others concurrently. Nothing is atomic across operations.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Mutex;
@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use utoipa::ToSchema;
 
 use super::body;
-use super::idempotency::{self, IDEMPOTENCY_KEY, Sessions};
+use super::idempotency::{self, IDEMPOTENCY_KEY, Keyed};
 use super::params::{self, CONSISTENCY, Param, Query, SESSION_TOKEN, TIMEOUT};
 use super::row::{self, Key, Row};
 use crate::budget::Charge;
@@ -141,7 +141,7 @@ pub(super) async fn batch(
             "a batch takes conditions in its operations, not in headers",
         ));
     }
-    let sessions = Sessions::of(&parts.headers, caller.identity())?;
+    let keyed = Keyed::of(&parts.headers, caller.identity())?;
     let mut received = body::read(&state, &caller, &parts.headers, body).await?;
     let batch: Batch = parse(&std::mem::take(&mut received.bytes)).map_err(|error| {
         let error: String = error.to_string().chars().take(300).collect();
@@ -165,8 +165,8 @@ pub(super) async fn batch(
         unopened: BTreeMap::new(),
         values: Mutex::default(),
     };
-    if let Some(sessions) = sessions {
-        run.open_sessions(sessions, &mut steps).await;
+    if let Some(keyed) = keyed {
+        run.claim(keyed, &mut steps, &routes).await?;
     }
     let answers = run.execute(&steps).await;
     let results = steps.iter().zip(&answers).map(|(step, answer)| {
@@ -259,20 +259,28 @@ impl Step {
 type Answered = Result<crate::pipe::Answer, ApiError>;
 
 impl Run<'_> {
-    /// Numbers the writes, and opens their sessions.
-    async fn open_sessions(&mut self, mut sessions: Sessions, steps: &mut [Step]) {
-        let mut writes: Vec<&mut Step> = steps.iter_mut().filter(|step| step.verb != Verb::Get).collect();
-        for step in &writes {
-            sessions.add(step.operation(), step.options);
+    /// Claims the idempotency key and numbers the steps, unless they only read.
+    async fn claim(&mut self, mut keyed: Keyed, steps: &mut [Step], routes: &Routes) -> Result<(), ApiError> {
+        if steps.iter().all(|step| step.verb == Verb::Get) {
+            return Ok(());
         }
-        let mut ids = BTreeSet::new();
-        for step in &mut writes {
-            ids.insert((step.shard, step.options.session.insert(sessions.number(step.shard)).id));
+        for (place, step) in steps.iter().enumerate() {
+            match step.verb {
+                Verb::Get => keyed.add_read(place, step.operation(), step.options),
+                _ => keyed.add(step.operation(), step.options),
+            }
         }
-        let (caller, deadline) = (self.caller, self.deadline);
-        let open = |(shard, id)| async move {
-            let opened = idempotency::open(caller, deadline, ShardSession { id, shard }).await;
-            opened.err().map(|error| ((shard, id), error))
+        let (caller, deadline, mut ids) = (self.caller, self.deadline, Vec::new());
+        keyed.claim(caller, deadline, routes).await?;
+        for (place, step) in steps.iter_mut().enumerate() {
+            match step.verb {
+                Verb::Get => keyed.number_read(place, &mut step.options),
+                _ => ids.extend(keyed.number(step.shard, &mut step.options)),
+            }
+        }
+        let open = |session: ShardSession| async move {
+            let opened = idempotency::open(caller, deadline, session).await;
+            opened.err().map(|error| ((session.shard, session.id), error))
         };
         let failures: Vec<_> = stream::iter(ids)
             .map(open)
@@ -280,6 +288,7 @@ impl Run<'_> {
             .collect()
             .await;
         self.unopened = failures.into_iter().flatten().collect();
+        Ok(())
     }
 
     /// The answers, in the order of the steps.
@@ -308,7 +317,8 @@ impl Run<'_> {
                 self.step(step).await
             };
             let error = answer.clone().and_then(crate::pipe::Answer::ok).err();
-            is_broken |= step.verb != Verb::Get && error.is_some_and(|error| error.state != Outcome::Rejected);
+            let is_logged = step.verb != Verb::Get || step.options.session.is_some();
+            is_broken |= is_logged && error.is_some_and(|error| error.state != Outcome::Rejected);
             answers.push((place, answer));
         }
         answers
@@ -325,10 +335,12 @@ impl Run<'_> {
         if step.verb == Verb::Get {
             self.hold(0)?;
         }
-        let answer = self
-            .caller
-            .call_until(self.deadline, step.operation(), step.options)
-            .await?;
+        let (caller, options) = (self.caller, step.options);
+        let answer = if step.verb == Verb::Get && options.session.is_some() {
+            idempotency::read(caller, self.deadline, &step.key, options).await?
+        } else {
+            caller.call_until(self.deadline, step.operation(), options).await?
+        };
         if step.verb == Verb::Get {
             self.hold(answer.reply().body.len())?;
         }

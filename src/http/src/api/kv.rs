@@ -9,12 +9,12 @@ use axum::response::{IntoResponse as _, Response};
 use bytes::BytesMut;
 use generation_client::{Op, Rejected};
 use generation_proto::txn::TxnReply;
-use generation_proto::{Condition, Operation, Reply, RequestOptions, ShardSession, Status};
+use generation_proto::{Condition, Operation, Reply, RequestOptions, Status};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 
 use super::body;
 use super::document::Options;
-use super::idempotency::{self, IDEMPOTENCY_KEY, Sessions};
+use super::idempotency::{self, IDEMPOTENCY_KEY, Keyed};
 use super::params::{
     self, BASE64, CONSISTENCY, IF_MATCH, KEY, KEY_B64, Kind, Param, Query, SESSION_TOKEN, TIMEOUT, TTL,
 };
@@ -287,13 +287,14 @@ pub(super) async fn execute(
     let (key, deadline) = (operation.key().unwrap_or_default(), caller.deadline());
     // Fetched first, since an error after the write would hide its result.
     let routes = state.routes(caller, 0).await?;
-    if let Some(mut sessions) = Sessions::of(headers, caller.identity())?
+    if let Some(mut keyed) = Keyed::of(headers, caller.identity())?
         && operation.opcode().is_write()
     {
-        let shard = routes.slots.shard_of(key);
-        sessions.add(operation, options);
-        let id = options.session.insert(sessions.number(shard)).id;
-        idempotency::open(caller, deadline, ShardSession { id, shard }).await?;
+        keyed.add(operation, options);
+        keyed.claim(caller, deadline, &routes).await?;
+        if let Some(session) = keyed.number(routes.slots.shard_of(key), &mut options) {
+            idempotency::open(caller, deadline, session).await?;
+        }
     }
     let answer = caller.call_until(deadline, operation, options).await?;
     let routes = state

@@ -7,12 +7,12 @@ use axum::Json;
 use axum::extract::{Request, State};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use generation_proto::prefix::{DeletePrefix, Deleted};
-use generation_proto::{Condition, Operation, RequestOptions, ShardSession};
+use generation_proto::{Condition, Operation, RequestOptions};
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::body;
-use super::idempotency::{self, IDEMPOTENCY_KEY, Sessions};
+use super::idempotency::{self, IDEMPOTENCY_KEY, Keyed};
 use super::params::{self, Kind, PREFIX, PREFIX_B64, Param, Query, TIMEOUT};
 use crate::caller::Caller;
 use crate::error::{ApiError, Outcome};
@@ -44,7 +44,7 @@ struct Run<'a> {
     caller: &'a Caller,
     /// The first step of shard 0.
     first: DeletePrefix<'a>,
-    sessions: Option<Mutex<Sessions>>,
+    keyed: Option<Mutex<Keyed>>,
     count: AtomicU64,
 }
 
@@ -76,7 +76,8 @@ pub(super) async fn delete_prefix(
     }
     body::expect_none(&state, &caller, &parts.headers, body).await?;
     let caller = query.timed(caller)?;
-    let shards = state.routes(&caller, 0).await?.map.shards.len() as u16;
+    let routes = state.routes(&caller, 0).await?;
+    let shards = routes.map.shards.len() as u16;
     let first = DeletePrefix {
         shard: 0,
         dry_run,
@@ -84,14 +85,15 @@ pub(super) async fn delete_prefix(
         cursor: 0,
         prefix: &prefix,
     };
-    let sessions = Sessions::of(&parts.headers, caller.identity())?.map(|mut sessions| {
-        sessions.add(Operation::DeletePrefix(first), RequestOptions::default());
-        Mutex::new(sessions)
-    });
+    let mut keyed = Keyed::of(&parts.headers, caller.identity())?;
+    if let Some(keyed) = &mut keyed {
+        keyed.add(Operation::DeletePrefix(first), RequestOptions::default());
+        keyed.claim(&caller, caller.deadline(), &routes).await?;
+    }
     let run = Run {
         caller: &caller,
         first,
-        sessions,
+        keyed: keyed.map(Mutex::new),
         count: AtomicU64::new(0),
     };
     let shards = stream::iter(0..shards).map(Ok);
@@ -114,29 +116,16 @@ impl Run<'_> {
     async fn shard(&self, shard: u16) -> Result<(), ApiError> {
         let mut next = Some(0);
         while let Some(cursor) = next {
-            let session = self.sessions.as_ref().map(|sessions| lock(sessions).number(shard));
-            if let Some(session) = session.filter(|session| session.seq == 1) {
-                idempotency::open(
-                    self.caller,
-                    self.caller.deadline(),
-                    ShardSession { id: session.id, shard },
-                )
-                .await?;
+            let (mut options, keyed) = (RequestOptions::default(), self.keyed.as_ref());
+            if let Some(session) = keyed.and_then(|keyed| lock(keyed).number(shard, &mut options)) {
+                idempotency::open(self.caller, self.caller.deadline(), session).await?;
             }
             let step = Operation::DeletePrefix(DeletePrefix {
                 shard,
                 cursor,
                 ..self.first
             });
-            let deleted = self
-                .step(
-                    step,
-                    RequestOptions {
-                        session,
-                        ..RequestOptions::default()
-                    },
-                )
-                .await?;
+            let deleted = self.step(step, options).await?;
             self.count.fetch_add(deleted.count.into(), Ordering::Relaxed);
             next = deleted.next;
         }

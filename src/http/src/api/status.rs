@@ -4,6 +4,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 use generation_proto::Operation;
+use serde_json::Value;
 
 use crate::caller::Caller;
 use crate::error::ApiError;
@@ -16,5 +17,13 @@ use crate::state::AppState;
 pub(super) async fn status(State(state): State<AppState>, caller: Caller) -> Result<Response, ApiError> {
     // The survey reads every node's counters, so the caller must be allowed to read this node's.
     caller.ask(Operation::Stats).await?;
-    Ok(Json(&*state.status().await?).into_response())
+    let sees_backups = caller.may_see_backups().await?;
+    let status = state.status().await?;
+    if sees_backups {
+        return Ok(Json(&*status).into_response());
+    }
+    // The survey has the node's permissions. Only this part of it needs more than `Stats` does.
+    let mut status = Value::clone(&status);
+    status["backup"] = Value::Null;
+    Ok(Json(status).into_response())
 }

@@ -71,13 +71,28 @@ const SHARD_COUNTERS: [(&str, &str); 4] = [
 ];
 
 /// Series that exist from the start, because `rate` misses the first events of a new series.
-const OPERATIONS: [&str; 5] = ["get", "put", "delete", "incr", "touch"];
-const OUTCOMES: [&str; 7] = [
+const OPERATIONS: [&str; 12] = [
+    "get",
+    "put",
+    "delete",
+    "incr",
+    "touch",
+    "txn",
+    "txn_read",
+    "job",
+    "multi_get",
+    "multi_put",
+    "multi_delete",
+    "delete_prefix",
+];
+const OUTCOMES: [&str; 9] = [
     "ok",
     "not_found",
     "busy",
     "no_quorum",
     "in_doubt",
+    "deadline_exceeded",
+    "read_only",
     "out_of_memory",
     "permission_denied",
 ];
@@ -135,6 +150,7 @@ pub(super) fn translate(stats: &[Stat<'_>], totals: &mut ShardTotals, out: &mut 
         durations(out).set(&[("operation", operation)], 0);
     }
     let mut shards: BTreeMap<&str, Counters<'_>> = BTreeMap::new();
+    let mut budget_bytes = 0;
     for &Stat { name, value } in stats {
         match name.split('.').collect::<Vec<_>>()[..] {
             ["node", "requests", operation, outcome] => {
@@ -145,6 +161,11 @@ pub(super) fn translate(stats: &[Stat<'_>], totals: &mut ShardTotals, out: &mut 
                 let help = "Time that a write to a journal took to become durable.";
                 out.histogram("journal_sync_duration_seconds", help)
                     .set_part(&[], part, value);
+            }
+            ["node", "memory_budget_bytes"] => budget_bytes = value,
+            ["node", "memory", "idempotency_keys", "used_bytes"] => {
+                let help = "Bytes of idempotency keys in this node's replicas.";
+                out.gauge("idempotency_keys_bytes", help).set(&[], value);
             }
             ["node", name] => of_node(name, value, out),
             ["core", _, "journal_bytes"] => {
@@ -174,6 +195,10 @@ pub(super) fn translate(stats: &[Stat<'_>], totals: &mut ShardTotals, out: &mut 
     for shard in shards.values() {
         of_shard(shard, out);
     }
+    let unevictable = shards.values().filter_map(|shard| shard.get("unevictable_bytes"));
+    let help = "The share of the node's budget that holds entries which cannot be evicted.";
+    out.gauge("memory_unevictable_ratio", help)
+        .set_scaled(&[], unevictable.sum(), budget_bytes.max(1));
     totals.update(&shards);
     for ((name, help), total) in SHARD_COUNTERS.into_iter().zip(totals.totals) {
         out.counter(name, help).set(&[], total);

@@ -412,6 +412,7 @@ fn entries_and_sessions_whose_time_has_come_are_swept() {
             session: 9,
             seq: 1,
             first_unacked: 1,
+            share: None,
         };
         let mut writes = vec![Write {
             token: 0,

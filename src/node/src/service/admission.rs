@@ -147,6 +147,14 @@ impl Admission {
             // It would bring grants of its own making.
             cx.stats.requests_rejected += 1;
             (Status::PermissionDenied, "only a node's Redis listener may send jobs")
+        } else if request.options.idempotency.is_some()
+            && client.frontend != Frontend::Bridge
+            && !client.principal.grants.has(Permission::Admin)
+        {
+            // It would name an owner of its own choice.
+            cx.stats.requests_rejected += 1;
+            let message = "only a node's HTTP listener or an administrator may send the option `idempotency`";
+            (Status::PermissionDenied, message)
         } else if matches!(operation, Operation::OpenSession(_)) && client.frontend == Frontend::Redis {
             // The session is the listener's own, and a script that only reads needs it too.
             return if client.forwards {

@@ -50,17 +50,19 @@ impl Counters {
     fn encode_memory<D: Disk>(&self, shards: &mut LocalShards<D>, out: &mut BytesMut) {
         let context = shards.context();
         let (logs, snapshots) = context.map_or((0, 0), |context| context.shards.memory_bytes());
-        let (mut entries, mut sessions) = (0, 0);
+        let (mut entries, mut sessions, mut keys) = (0, 0, 0);
         for member in shards.members_mut() {
             let held = member.with(|shard| shard.stats());
             entries += held.map_or(0, |held| held.resident_bytes - held.snapshot_bytes);
             sessions += member.with_sessions(SessionTable::used_bytes).unwrap_or(0);
+            keys += member.with_sessions(|table| table.keys().used_bytes()).unwrap_or(0);
         }
         for (part, bytes) in [
             ("entries", entries),
             ("logs", logs as u64),
             ("snapshots", snapshots as u64),
             ("sessions", sessions),
+            ("idempotency_keys", keys),
             ("watch_history", self.stats.watch_history_bytes),
             ("buffers", self.stats.transport_bytes + self.reply_bytes as u64),
         ] {

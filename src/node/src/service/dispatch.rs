@@ -4,6 +4,7 @@
 //! Nothing here waits. A request is answered, batched, forwarded or deferred, and then forgotten.
 
 mod jobs;
+mod keys;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -76,6 +77,7 @@ pub(super) struct Dispatcher<'s, 't, D: Disk> {
     pub(super) moment: Moment,
     pub(super) limits: Limits,
     pub(super) session_window: u64,
+    pub(super) key_bytes: u64,
     pub(super) admission: &'s Admission,
     pub(super) access: &'s mut Access,
     pub(super) clients: &'s mut Clients,
@@ -202,6 +204,10 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
             }
             Source::Mesh { .. } => Verdict::Execute,
         };
+        let is_admitted = !matches!(verdict, Verdict::Defer | Verdict::Done);
+        if is_admitted && request.options.idempotency.is_some() && !self.accepts_key(origin, &request) {
+            return;
+        }
         let timeout = request.options.deadline_ms.map(|ms| Duration::from_millis(ms.into()));
         let admitted = Admitted {
             place,
@@ -289,7 +295,10 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
             Operation::Scan(scan) => self.page(admitted, scan, PageKind::Scan),
             Operation::Count { databases, .. } => self.count(admitted, shard, databases),
             Operation::Watch(watch) => self.watch(admitted, &watch),
-            Operation::OpenSession(session) => self.open_session(origin, session),
+            Operation::OpenSession(session) => match options.idempotency {
+                Some(option) => self.claim_key(origin, session, option),
+                None => self.open_session(origin, session),
+            },
             Operation::CloseSession(ShardSession { id: session, .. }) => {
                 self.batcher
                     .add_operation(shard, origin, batch::Operation::CloseSession { session });
@@ -522,7 +531,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
                 .batcher
                 .add_write(shard, self.shards.member(shard), origin, command);
         };
-        if let Some(session) = self.numbered(origin, session) {
+        if let Some(session) = self.numbered(origin, session, options) {
             self.batcher.add_operation(shard, origin, operation(Some(session)));
         }
     }
@@ -532,7 +541,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         if !self.has_atomics(origin) {
             return;
         }
-        let session = options.session.map(|session| self.numbered(origin, session));
+        let session = options.session.map(|session| self.numbered(origin, session, options));
         if session != Some(None) {
             let atomic = Atomic {
                 request,
@@ -563,11 +572,12 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
     }
 
     /// A write's number in its session. `None`: it is outside the window, and has been refused.
-    fn numbered(&mut self, origin: Origin, session: Session) -> Option<SessionWrite> {
+    fn numbered(&mut self, origin: Origin, session: Session, options: &RequestOptions) -> Option<SessionWrite> {
         let session = SessionWrite {
             session: session.id,
             seq: session.seq,
             first_unacked: session.first_unacked,
+            share: options.idempotency.map(|option| self.key_share(option)),
         };
         let window = self.session_window;
         if session.in_window() && session.seq - session.first_unacked < window {

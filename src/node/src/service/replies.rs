@@ -16,6 +16,7 @@ use slab::Slab;
 
 use super::accounts::{Account, Claim, Load};
 use super::channels::{Channels, Room};
+use super::outcome;
 use super::tally::Answered;
 use crate::env::{CoreId, Env};
 use crate::types::config::CoreConfig;
@@ -166,7 +167,7 @@ impl Replies {
         match origin {
             _ if long.is_none() && !is_write => self.refuse(origin, Status::Busy, UNREAD),
             Origin::Channel { channel, id, opcode } => {
-                let status = reply.meta.status;
+                let status = outcome::of_reply(opcode, reply.meta.status, reply.body);
                 if let Some(out) = self
                     .channels
                     .reply(channel, Answered { id, opcode, status }, long.unwrap_or(0))
@@ -192,7 +193,7 @@ impl Replies {
     pub(super) fn reply(&mut self, origin: Origin, meta: &ReplyMeta, options: &ReplyOptions<'_>, body: &[u8]) {
         match origin {
             Origin::Channel { channel, id, opcode } => {
-                let status = meta.status;
+                let status = outcome::of_reply(opcode, meta.status, body);
                 if let Some(out) = self.channels.reply(channel, Answered { id, opcode, status }, 0) {
                     Reply {
                         id,
@@ -316,7 +317,7 @@ impl Replies {
                     self.refuse(origin, Status::Busy, UNREAD);
                     return true;
                 };
-                let status = meta.status;
+                let status = outcome::of_reply(opcode, meta.status, value);
                 match self.channels.reply_within(
                     channel,
                     Answered { id, opcode, status },
@@ -514,7 +515,13 @@ impl Replies {
             match (self.tickets.get_mut(key), answer.position) {
                 (Some(&mut Ticket::Whole { channel, id, opcode }), None) => {
                     self.close_ticket(core, key);
-                    let status = status_of(&encoded).unwrap_or(Status::Internal.code());
+                    let status = if outcome::has_parts(opcode) {
+                        let reply = Reply::decode_first(&mut &encoded[..]).ok();
+                        reply.map(|reply| outcome::of_reply(opcode, reply.meta.status, reply.body))
+                    } else {
+                        status_of(&encoded)
+                    };
+                    let status = status.unwrap_or(Status::Internal.code());
                     if let Some(out) = self.channels.reply(channel, Answered { id, opcode, status }, 0) {
                         out.extend_from_slice(&encoded);
                     }
@@ -643,7 +650,7 @@ impl Replies {
         let answered = Answered {
             id: gather.id,
             opcode: gather.opcode,
-            status: meta.status,
+            status: outcome::of_reply(gather.opcode, meta.status, &gather.bytes),
         };
         let Some(out) = self.channels.reply(gather.channel, answered, gather.bytes.len()) else {
             return;

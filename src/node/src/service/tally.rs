@@ -16,7 +16,7 @@ const STATUSES: usize = 64;
 /// Requests of one channel that are timed at once.
 const MAX_TIMED: usize = 256;
 
-/// The request that a reply answers, and the reply's status.
+/// The request that a reply answers, and the status code of its [outcome](super::outcome).
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Answered {
     pub(crate) id: u64,

@@ -115,6 +115,8 @@ impl Planner {
                 Operation::OpenSession { .. }
                 | Operation::ExpireSession { .. }
                 | Operation::CloseSession { .. }
+                | Operation::ClaimKey(_)
+                | Operation::ExpireKeys
                 | Operation::Configure(_)
                 | Operation::AllocateReplicaId
                 | Operation::Reconfigure(_)
@@ -127,21 +129,26 @@ impl Planner {
         })
     }
 
-    /// Examines at most `max_work` entries, and appends the expiry of those and of the sessions that are due. Returns whether any were.
+    /// Examines at most `max_work` entries, and appends the expiry of those and of the sessions and idempotency keys that are due.
+    /// Returns whether any were.
     pub(crate) fn sweep(&mut self, log: &mut impl Log, now_ms: u64, max_work: usize) -> bool {
         let mut sessions = Vec::new();
-        log.with_machine(|machine| {
+        let has_due_keys = log.with_machine(|machine| {
             machine.shard_mut().propose_expired(now_ms, max_work, &mut self.victims);
             machine
                 .sessions()
                 .propose_expired(now_ms, SESSIONS_PER_SWEEP, &mut sessions);
+            machine.sessions().has_expired_keys(now_ms)
         });
-        let has_due = !self.victims.is_empty() || !sessions.is_empty();
+        let has_due = !self.victims.is_empty() || !sessions.is_empty() || has_due_keys;
         for Victim { hash, version } in self.victims.drain(..) {
             log.append(&expiry(hash, version));
         }
         for session in sessions {
             log.append(&Operation::ExpireSession { session });
+        }
+        if has_due_keys {
+            log.append(&Operation::ExpireKeys);
         }
         has_due
     }

@@ -770,6 +770,8 @@ impl<K> Proposer<K> {
                         Operation::OpenSession { .. }
                         | Operation::ExpireSession { .. }
                         | Operation::CloseSession { .. }
+                        | Operation::ClaimKey(_)
+                        | Operation::ExpireKeys
                         | Operation::AllocateReplicaId
                         | Operation::SetClockOffset(_)
                         | Operation::RaiseIndex(_) => (0, 0),

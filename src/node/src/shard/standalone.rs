@@ -431,6 +431,7 @@ mod tests {
                 session,
                 seq: 1,
                 first_unacked: 1,
+                share: None,
             }),
         };
         let mut ask = |now_ms, operations: &[Operation<'_>]| {

@@ -73,9 +73,10 @@ pub(super) fn describe(operation: &Operation<'_>) -> Option<(Opcode, Key)> {
             Request::Effects(effects) => (Opcode::Job, effects.first_key().unwrap_or_default()),
             Request::DeletePrefix(step) => (Opcode::DeletePrefix, step.prefix),
         },
-        Operation::OpenSession { .. } => (Opcode::OpenSession, &[]),
+        Operation::OpenSession { .. } | Operation::ClaimKey(_) => (Opcode::OpenSession, &[]),
         Operation::CloseSession { .. } => (Opcode::CloseSession, &[]),
         Operation::ExpireSession { .. }
+        | Operation::ExpireKeys
         | Operation::Configure(_)
         | Operation::AllocateReplicaId
         | Operation::Reconfigure(_)

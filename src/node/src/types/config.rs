@@ -50,6 +50,8 @@ pub struct NodeLimits {
     pub snapshot_copy_bytes: usize,
     /// Bytes of a new shard's session table.
     pub session_bytes: u64,
+    /// Bytes of the idempotency keys of each shard.
+    pub key_bytes: u64,
     /// The bound that follows from these limits, for status.
     pub memory_bound: MemoryBound,
     /// Reads the resident size of the process, for status.
@@ -113,6 +115,7 @@ impl Default for NodeLimits {
             log_bytes: 512 << 20,
             snapshot_copy_bytes: 128 << 20,
             session_bytes: SessionLimits::default().max_bytes,
+            key_bytes: 90 << 20,
             memory_bound: MemoryBound::default(),
             resident_bytes: None,
             balance_cores: false,

@@ -12,7 +12,7 @@
 //! - `core.N.peer.M.*`: [`crate::peers::PeerStats`] of core `N` and the cores of node `M`.
 //! - `shard.N.*`: `records`, `max_records` (0: as many as the bytes allow), `used_bytes`, `budget_bytes`, `resident_bytes`,
 //!   `index_bytes`, `hits`, `misses`, `evictions`, `expirations`, `refused`, `index` (the log index applied), `time_ms` (shard
-//!   time), `core`, and `state_hash_high` and `state_hash_low`, the two halves of the state hash. Of a replica in a group, also
+//!   time), `unevictable_bytes`, `core`, and `state_hash_high` and `state_hash_low`, the two halves of the state hash. Of a replica in a group, also
 //!   `replica` (its id), `term`, `leads` (0 or 1), `votes` (0 or 1), `log_index` (the last entry of its log), `snapshot_index` (the last
 //!   entry in its newest snapshot), `journal_bytes` (of the files with live entries of its log), `quiesced` (0 or 1),
 //!   `snapshotting` (0 or 1), `recency_pending` (1 until it has fetched its eviction order),
@@ -36,7 +36,7 @@
 use std::collections::BTreeMap;
 
 use bytes::BytesMut;
-use generation_engine::Shard;
+use generation_engine::{Policy, Shard};
 use generation_proto::reply::Stat;
 use generation_quic::DriverStats;
 
@@ -205,12 +205,17 @@ impl NodeStats {
 }
 
 /// The counters of a shard, each with the last part of its name.
-fn of_shard(shard: &Shard, core: u16, (index, hash): (u64, u128)) -> [(&'static str, u64); 16] {
+fn of_shard(shard: &Shard, core: u16, (index, hash): (u64, u128)) -> [(&'static str, u64); 17] {
     let stats = shard.stats();
+    let unevictable_bytes = match shard.config().policy {
+        Policy::NoEvict => stats.used_bytes,
+        Policy::Lru | Policy::S3Fifo => shard.pinned().0,
+    };
     [
         ("records", stats.records),
         ("max_records", stats.max_records.unwrap_or(0)),
         ("used_bytes", stats.used_bytes),
+        ("unevictable_bytes", unevictable_bytes),
         ("budget_bytes", stats.budget_bytes),
         ("resident_bytes", stats.resident_bytes),
         ("index_bytes", stats.index_bytes),

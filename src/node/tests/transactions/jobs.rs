@@ -20,6 +20,7 @@ impl Job {
                 session: 7,
                 seq,
                 first_unacked: 1,
+                share: None,
             }),
         })
     }

@@ -424,6 +424,7 @@ fn a_retry_gets_the_first_answer_also_from_a_snapshot() {
             session: 1,
             seq,
             first_unacked: 1,
+            share: None,
         });
         replica.steps(&[incr(A, 1, 0, 9), Step::new(key, Action::Delete).returning_value()])
     };
@@ -461,6 +462,7 @@ fn unacknowledged_values_leave_room_in_the_session_table() {
             session: 1,
             seq,
             first_unacked: 1,
+            share: None,
         });
         assert!(replica.steps(&[Step::get(A)]).results[0].value.is_some());
     }

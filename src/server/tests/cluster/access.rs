@@ -2,6 +2,7 @@
 
 mod front_ends;
 mod matrix;
+mod outcomes;
 
 use std::fs;
 use std::path::PathBuf;

@@ -6,6 +6,7 @@ use std::process::Command;
 use generation_testkit::scratch_directory;
 use serde_json::Value;
 
+use crate::http::idempotency::increment;
 use crate::processes::wait_until;
 use crate::site::Site;
 
@@ -109,6 +110,13 @@ fn a_cluster_of_format_5_opens_whole_and_runs_scripts_before_and_after_its_upgra
     let declared = "return redis.call('incr', KEYS[1])";
     let derived = "return redis.call('incr', '{' .. KEYS[1] .. '}:derived')";
 
+    let http = |id| format!("127.54.5.{id}:7480");
+    for id in 1..=3 {
+        let file = path.join(format!("node-{id}.toml"));
+        let config = fs::read_to_string(&file).unwrap();
+        fs::write(file, format!("{config}[http]\nlisten = '{}'\ntls = false\n", http(id))).unwrap();
+    }
+
     // Node 3 may still run that release, for all that the others know.
     site.start(1);
     site.start(2);
@@ -134,6 +142,10 @@ fn a_cluster_of_format_5_opens_whole_and_runs_scripts_before_and_after_its_upgra
             .to_string()
             .contains("once every node runs this release")
     );
+    // In this format, another request under a used idempotency key is a new one.
+    for (id, by, sum) in [(1, 1, "1"), (2, 1, "1"), (2, 2, "3")] {
+        assert_eq!(increment(&http(id), "old", by), (200, sum.into()));
+    }
     assert_eq!([1, 2].map(mark), [5, 5]);
 
     site.start(3);
@@ -142,6 +154,8 @@ fn a_cluster_of_format_5_opens_whole_and_runs_scripts_before_and_after_its_upgra
     });
     wait_until("a script at its leader", || count(derived) == Ok(1));
     assert_eq!(count(declared), Ok(4));
+    assert_eq!(increment(&http(1), "old", 1), (200, "1".into()));
+    assert_eq!(increment(&http(1), "new", 1), (200, "4".into()));
 
     for id in 1..=3 {
         site.kill(id);
@@ -149,4 +163,6 @@ fn a_cluster_of_format_5_opens_whole_and_runs_scripts_before_and_after_its_upgra
     site.start(2);
     site.start(3);
     assert_eq!(output(&site, "kv get counter").trim(), "4");
+    assert_eq!(increment(&http(3), "old", 1), (200, "1".into()));
+    assert_eq!(increment(&http(2), "new", 1), (200, "4".into()));
 }

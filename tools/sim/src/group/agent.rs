@@ -88,6 +88,7 @@ impl Agent {
                     session: *session,
                     seq: *seq,
                     first_unacked: *seq,
+                    share: None,
                 }
             })
         } else {

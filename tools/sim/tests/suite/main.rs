@@ -11,6 +11,7 @@ mod fitness;
 mod forwarding;
 mod gossip;
 mod histories;
+mod idempotency;
 mod large;
 mod leaders;
 mod links;

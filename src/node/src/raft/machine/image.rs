@@ -93,11 +93,12 @@ async fn file<D: Disk>(shared: &Rc<Shared<D>>, image: &Image, id: u128, path: &s
     let (mut offset, mut synced) = (0, 0);
     let mut payload = Vec::new();
     let mut done = Progress::More;
-    for kind in [ChunkKind::Sessions, ChunkKind::Entries] {
+    for kind in [ChunkKind::Keys, ChunkKind::Sessions, ChunkKind::Entries] {
         loop {
             while payload.len() < CHUNK_BYTES && done == Progress::More {
                 let before = payload.len();
                 let slice = shared.with_image(image, |machine| match kind {
+                    ChunkKind::Keys => machine.sessions_mut().keys_mut().image_slice(CHUNK_BYTES, &mut payload),
                     ChunkKind::Sessions => machine.sessions_mut().image_slice(CHUNK_BYTES, &mut payload),
                     _ => machine
                         .shard_mut()

@@ -106,6 +106,10 @@ fn take(
             let loaded = parts.sessions.load(payload);
             loaded.map_err(|error| damaged(&error.to_string()))?;
         }
+        (ChunkKind::Keys, Some(parts)) => {
+            let loaded = parts.sessions.keys_mut().load(payload);
+            loaded.map_err(|error| damaged(&error.to_string()))?;
+        }
         (ChunkKind::Entries, Some(parts)) => {
             let (mut entries, mut rest) = (Vec::new(), payload);
             while !rest.is_empty() {

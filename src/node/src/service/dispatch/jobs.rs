@@ -36,7 +36,7 @@ impl<D: Disk> Dispatcher<'_, '_, D> {
             }
         }
         let session = admitted.request.options.session;
-        let session = session.map(|session| self.numbered(origin, session));
+        let session = session.map(|session| self.numbered(origin, session, &admitted.request.options));
         let caller = own.unwrap_or_else(|| payload.slice_ref(job.caller));
         let read = Caller::identity(&caller).and_then(|(name, is_restricted)| {
             let grants = if is_restricted {

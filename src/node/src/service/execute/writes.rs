@@ -4,6 +4,7 @@ use generation_engine::atomic::Atomic;
 use generation_engine::batch::Operation;
 use generation_engine::machine::Reply;
 use generation_engine::mutants::{Mutant, active};
+use generation_engine::session::keys::Receipt;
 use generation_engine::{Command, Outcome};
 use generation_proto::{ReplyOptions, Status};
 
@@ -138,6 +139,12 @@ impl Executor<'_> {
                 return write_reply(self.replies, shard, index, origin, outcome);
             }
             Reply::Atomic(answer) | Reply::Effects(answer) => return self.reply_atomic(shard, index, origin, &answer),
+            Reply::Receipt(receipt) => return reply_receipt(self.replies, shard, origin, &receipt),
+            Reply::KeyTaken => (
+                Status::ConditionFailed,
+                "the idempotency key stands for another request",
+            ),
+            Reply::KeysFull => return self.replies.keys_full(shard, origin),
             Reply::Outdated => return self.replies.outdated(origin),
             Reply::Throttled => {
                 let message = "too many transactions on long values at once";
@@ -200,6 +207,22 @@ fn is_bulk(batch: &Batch<'_>) -> bool {
     });
     let atomics = batch.operations.iter().filter_map(|(_, operation)| operation.atomic());
     lengths.chain(atomics.map(Atomic::len_bytes)).sum::<usize>() > BULK_BYTES
+}
+
+/// Answers a write under an idempotency key, alike at every attempt.
+fn reply_receipt(replies: &mut Replies, shard: u16, origin: Origin, receipt: &Receipt) {
+    match receipt {
+        Receipt::Outcome { index, outcome } => write_reply(replies, shard, *index, origin, *outcome),
+        Receipt::Answer { index, time_ms, answer } => {
+            let mut meta = replies.meta(Status::Ok);
+            (meta.shard, meta.index, meta.version) = (shard, *index, answer.version().get());
+            meta.server_time_ms = *time_ms;
+            if !replies.reply_if_room(origin, &meta, answer.body()) {
+                // The next attempt gets the values.
+                replies.in_doubt(shard, origin);
+            }
+        }
+    }
 }
 
 fn write_reply(replies: &mut Replies, shard: u16, index: u64, origin: Origin, outcome: Outcome) {

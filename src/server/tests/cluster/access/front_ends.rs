@@ -44,6 +44,11 @@ pub(super) struct Site {
 impl Site {
     /// The node serves `bridge`, or else HTTPS.
     pub(super) fn start(policy: &str, bridge: Option<Arc<Queue>>) -> Self {
+        Self::start_with(policy, bridge, "")
+    }
+
+    /// `more` is further keys of `[memory]`, and further sections.
+    pub(super) fn start_with(policy: &str, bridge: Option<Arc<Queue>>, more: &str) -> Self {
         let mut site = Self {
             directory: tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap(),
             authority: Authority::new("matrix", LIFETIME, SystemTime::now()).unwrap(),
@@ -59,7 +64,7 @@ impl Site {
             "[http]\nlisten = '127.0.0.1:0'"
         };
         let text = format!(
-            "listen = '127.0.0.1:0'\ncores = 2\npin = false\nshards = 2\ndurability = 'memory'\n[memory]\nbudget = '16MiB'\n\
+            "listen = '127.0.0.1:0'\ncores = 2\npin = false\nshards = 2\ndurability = 'memory'\n[memory]\nbudget = '16MiB'\n{more}\n\
              [tls]\nca = 'ca.pem'\ncertificate = '{}'\nkey = '{}'\n[access]\npolicy_file = 'policy.toml'\n{http}\n",
             certificate.display(),
             key.display()
@@ -107,8 +112,8 @@ impl Drop for Site {
     }
 }
 
-fn encode(operation: Operation<'_>) -> Bytes {
-    let (mut out, options) = (BytesMut::new(), RequestOptions::default());
+fn encode(operation: Operation<'_>, options: RequestOptions) -> Bytes {
+    let mut out = BytesMut::new();
     Request {
         id: 1,
         options,
@@ -143,15 +148,19 @@ impl Quic {
         quic
     }
 
-    /// Sends a request on a stream of its own.
     pub(super) async fn call(&self, operation: Operation<'_>) -> Status {
+        status_of(&self.reply(operation, RequestOptions::default()).await)
+    }
+
+    /// Sends a request on a stream of its own.
+    pub(super) async fn reply(&self, operation: Operation<'_>, options: RequestOptions) -> Frame {
         let (mut send, mut receive) = self.0.open_bi().await.unwrap();
-        send.write_all(&encode(operation)).await.unwrap();
+        send.write_all(&encode(operation, options)).await.unwrap();
         let mut decoder = decoder(Side::Client);
         loop {
             decoder.feed(receive.read_chunk(usize::MAX, true).await.unwrap().unwrap().bytes);
             if let Some(frame) = decoder.next_frame().unwrap() {
-                return status_of(&frame);
+                return frame;
             }
         }
     }
@@ -207,7 +216,7 @@ impl Pipes {
         operation: Operation<'_>,
     ) -> Result<Status, u32> {
         let mut request = decoder(Side::Server);
-        request.feed(encode(operation));
+        request.feed(encode(operation, RequestOptions::default()));
         let (frame, credentials) = (request.next_frame().unwrap().unwrap(), credentials.clone());
         let (previous, pipe, remote) = (self.last, self.last + 1, SocketAddr::from(([127, 0, 0, 1], 1)));
         self.last = pipe;

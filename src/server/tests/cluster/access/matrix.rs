@@ -62,8 +62,8 @@ const WRITERS: Who = &["writer", "editor", "everywhere"];
 const EDITORS: Who = &["editor", "everywhere"];
 const WATCHERS: Who = &["watcher", "everywhere", "member", "local"];
 
-struct Case {
-    operation: Operation<'static>,
+pub(super) struct Case {
+    pub(super) operation: Operation<'static>,
     /// The same over HTTP, if it has a route.
     http: Option<String>,
     allowed: Who,
@@ -80,7 +80,7 @@ fn policy() -> Value {
     policy
 }
 
-fn buffer() -> &'static mut BytesMut {
+pub(super) fn buffer() -> &'static mut BytesMut {
     Box::leak(Box::default())
 }
 
@@ -107,7 +107,7 @@ fn keyed(
     names.iter().map(case).collect()
 }
 
-fn txn(compares: &[Compare<'_>], then: &[Step<'_>], otherwise: &[Step<'_>]) -> Operation<'static> {
+pub(super) fn txn(compares: &[Compare<'_>], then: &[Step<'_>], otherwise: &[Step<'_>]) -> Operation<'static> {
     let program = Program {
         compares,
         then,
@@ -147,7 +147,7 @@ fn transactions() -> Vec<Case> {
 }
 
 #[expect(clippy::too_many_lines, reason = "one arm for each opcode")]
-fn cases(opcode: Opcode) -> Vec<Case> {
+pub(super) fn cases(opcode: Opcode) -> Vec<Case> {
     // The keys lie on both cores.
     const KEYS: &[&str] = &["app/1", "app/2", "app/4", "app", "apq/1", "other"];
     const PREFIXES: &[&str] = &["app/", "app/x", "app", ""];

@@ -45,7 +45,7 @@ pub(super) fn options(nodes: &[Api]) {
         .ask("DELETE /v1/kv/opt?previous=true")
         .assert_error(404, "not_found");
 
-    // A retry must not report a value that the session could not keep as absent.
+    // A retry gets the whole value.
     put("", &vec![b'v'; 100_000]).ok();
     let take = || {
         nodes[1].send(
@@ -55,7 +55,7 @@ pub(super) fn options(nodes: &[Api]) {
         )
     };
     assert_eq!(take().ok_json()["previous_value"].as_str().unwrap().len(), 100_000);
-    take().assert_error(410, "previous_value_lost");
+    assert_eq!(take().ok_json()["previous_value"].as_str().unwrap().len(), 100_000);
 }
 
 pub(super) fn transactions(nodes: &[Api]) {

@@ -1,13 +1,11 @@
 //! Clients that are too many, too large or too slow, on a standalone node with two cores.
 
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::{fs, thread};
+use std::fs;
 
 use serde_json::json;
 
 use super::api::batch;
 use super::wire::Api;
-use crate::load::{block_on, connect};
 use crate::processes::{Cluster, wait_until};
 
 const MAX_CONNECTIONS: usize = 16;
@@ -29,7 +27,6 @@ fn every_limit_refuses_clearly_and_recovers() {
     sizes(&api);
     slow_clients(&api);
     connections(&api);
-    idempotency_keys_leave_room_for_native_sessions(&cluster, &api);
     let is_full = |n| {
         api.send(&format!("PUT /v1/kv/{{full}}{n}"), &[], &vec![0; 5 << 20])
             .status
@@ -109,37 +106,4 @@ fn connections(api: &Api) {
     assert_eq!(refused.headers["retry-after"], "1");
     drop(watches);
     api.ask("GET /v1/kv/small").ok();
-}
-
-fn idempotency_keys_leave_room_for_native_sessions(cluster: &Cluster, api: &Api) {
-    let next = AtomicUsize::new(0);
-    let fill = || {
-        let mut connection = api.connect().unwrap();
-        loop {
-            let key = format!("Idempotency-Key: {}", next.fetch_add(1, Relaxed));
-            let response = connection.call("POST /v1/incr/crowd?timeout=9s", &[&key], b"").unwrap();
-            if response.status == 429 {
-                return assert_eq!(response.headers["retry-after"], "10");
-            }
-            response.ok();
-        }
-    };
-    thread::scope(|scope| {
-        for _ in 0..4 {
-            scope.spawn(fill);
-        }
-    });
-    let count = api.ask("GET /v1/kv/crowd").ok_json();
-    assert!((12_288..12_292).contains(&count.as_u64().unwrap()), "{count}");
-    // A retry is still recognized.
-    api.send("POST /v1/incr/crowd", &["Idempotency-Key: 0"], b"").ok();
-    assert_eq!(api.ask("GET /v1/kv/crowd").ok_json(), count);
-    block_on(async {
-        connect(&cluster.config())
-            .await
-            .exactly_once()
-            .incr("crowd", 1)
-            .await
-            .unwrap()
-    });
 }

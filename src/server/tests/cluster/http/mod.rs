@@ -3,6 +3,7 @@
 mod api;
 mod atomic;
 mod faults;
+pub(crate) mod idempotency;
 mod limits;
 mod streams;
 pub(crate) mod wire;

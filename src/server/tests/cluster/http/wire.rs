@@ -38,6 +38,13 @@ impl Api {
         }
     }
 
+    pub(super) fn at(address: &str, token: &str) -> Self {
+        Self {
+            address: address.to_owned(),
+            token: token.to_owned(),
+        }
+    }
+
     pub(crate) fn with_token(&self, token: &str) -> Self {
         Self {
             token: token.to_owned(),

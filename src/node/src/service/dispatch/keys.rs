@@ -1,0 +1,57 @@
+//! Requests with the option `idempotency`: the claim of a key, and the writes under it.
+
+use generation_engine::session::KeyShare;
+use generation_engine::session::keys::Claim;
+use generation_engine::{batch, format};
+use generation_proto::{Idempotency, Operation, Request, ShardSession, Status};
+
+use super::Dispatcher;
+use crate::env::disk::Disk;
+use crate::types::origin::Origin;
+
+const _: () = assert!(
+    ShardSession::LOW_PRIORITY == generation_engine::session::KEY_SESSIONS,
+    "the engine recognises the sessions that stand for idempotency keys"
+);
+
+impl<D: Disk> Dispatcher<'_, '_, D> {
+    /// Whether a request with the option may be executed or forwarded. If not, it has been refused.
+    pub(super) fn accepts_key(&mut self, origin: Origin, request: &Request<'_>) -> bool {
+        const OLD_FORMAT: &str = "the option `idempotency` starts once every node runs this release";
+        let is_claim = matches!(request.operation, Operation::OpenSession(_));
+        let context = self.shards.context();
+        if context.is_some_and(|context| context.agreement.get().format < format::JOBS) {
+            // The sender of a claim falls back on a session. A write follows a claim, so this node is about to learn of the format.
+            let status = if is_claim {
+                Status::UnsupportedOption
+            } else {
+                Status::Busy
+            };
+            self.replies.refuse(origin, status, OLD_FORMAT);
+            return false;
+        }
+        if !is_claim && request.options.session.is_none() {
+            let message = "a write with the option `idempotency` needs the option `session`";
+            self.reject(origin, Status::InvalidArgument, message);
+            return false;
+        }
+        true
+    }
+
+    pub(super) fn claim_key(&mut self, origin: Origin, key: ShardSession, option: Idempotency) {
+        let claim = Claim {
+            key: key.id,
+            request: option.request,
+            share: self.key_share(option),
+        };
+        self.batcher
+            .add_operation(key.shard, origin, batch::Operation::ClaimKey(claim));
+    }
+
+    pub(super) fn key_share(&self, option: Idempotency) -> KeyShare {
+        KeyShare {
+            owner: option.owner,
+            limit_kib: u32::try_from(self.key_bytes >> 10).unwrap_or(u32::MAX),
+        }
+    }
+}

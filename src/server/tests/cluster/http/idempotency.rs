@@ -1,0 +1,146 @@
+//! `Idempotency-Key` on every route that takes it.
+
+use std::fs;
+
+use serde_json::{Value, json};
+
+use super::run;
+use super::wire::{Api, Response};
+use crate::load::{block_on, connect};
+use crate::processes::{Cluster, wait_until};
+
+/// Repeats a request as the manual says: until nothing of it is unsent or in doubt.
+fn settle(api: &Api, request: &str, key: &str, body: &[u8]) -> Response {
+    let (key, mut response) = (format!("Idempotency-Key: {key}"), Response::default());
+    wait_until(request, || {
+        response = api.once(request, &[&key], body).unwrap_or_default();
+        let text = String::from_utf8_lossy(&response.body);
+        response.status != 0 && !text.contains("\"not_sent\"") && !text.contains("\"in_doubt\"")
+    });
+    response.headers.remove("date");
+    response
+}
+
+/// The status and the value of an increment, through a node with the token `secret`.
+pub(crate) fn increment(address: &str, key: &str, by: i64) -> (u16, Value) {
+    let request = format!("POST /v1/incr/keyed?by={by}");
+    let response = settle(&Api::at(address, "secret"), &request, key, b"");
+    (response.status, response.json()["value"].take())
+}
+
+/// The first nodes of a new cluster learn its format within moments.
+fn wait_for_claims(api: &Api) {
+    let mut keys = (0..).map(|n| format!("probe-{n}"));
+    wait_until("the refusal of a reused key", || {
+        let key = keys.next().unwrap();
+        settle(api, "DELETE /v1/kv/probe", &key, b"");
+        settle(api, "DELETE /v1/kv/other", &key, b"").status == 422
+    });
+}
+
+#[test]
+fn every_route_repeats_its_first_reply_through_any_node_after_a_failover_and_a_restart() {
+    let mut cluster = Cluster::start(&["--nodes", "3", "--shards", "4"]);
+    let nodes = |cluster: &Cluster| [1, 2, 3].map(|id| Api::of(cluster, id));
+    nodes(&cluster).iter().for_each(wait_for_claims);
+    let api = Api::of(&cluster, 1);
+    for key in ["long", "read", "gone", "tmp:1", "tmp:2"] {
+        settle(&api, &format!("PUT /v1/kv/{key}?ttl=1h"), key, &vec![b'v'; 100_000]).ok();
+    }
+    let txn = json!({"then": [{"op": "get", "key": "{long}"}, {"op": "incr", "key": "{long}:n", "ttl_ms": 3_600_000}]});
+    let batch = json!({"operations": [
+        {"op": "get", "key": "read"}, {"op": "get", "key": "b"}, {"op": "incr", "key": "b"}, {"op": "get", "key": "b"},
+        {"op": "delete", "key": "read"}, {"op": "put", "key": "c", "value": "1", "if_absent": true},
+    ]});
+    let requests = [
+        ("PUT /v1/kv/a?ttl=1h", "1".to_owned()),
+        ("PUT /v1/kv/long?previous=true&ttl=1h", "short".to_owned()),
+        ("POST /v1/incr/long", String::new()),
+        ("POST /v1/incr/n", String::new()),
+        ("POST /v1/incr/limit?ttl=1h", String::new()),
+        ("POST /v1/incr/limit?max=1", String::new()),
+        ("POST /v1/touch/a?ttl=2h", String::new()),
+        ("DELETE /v1/kv/gone", String::new()),
+        ("DELETE /v1/kv/c", String::new()),
+        ("POST /v1/txn", txn.to_string()),
+        ("POST /v1/batch", batch.to_string()),
+        ("DELETE /v1/keys?prefix=tmp:", String::new()),
+    ];
+    let send = |api: &Api, request: usize, key: usize| {
+        let (line, body) = &requests[request];
+        settle(api, line, &key.to_string(), body.as_bytes())
+    };
+    let first: Vec<Response> = (0..requests.len()).map(|n| send(&api, n, n)).collect();
+    let statuses: Vec<u16> = first.iter().map(|response| response.status).collect();
+    assert_eq!(statuses, [200, 200, 409, 200, 200, 409, 200, 200, 404, 200, 200, 200]);
+    assert_eq!(first[1].json()["previous_value"].as_str().unwrap().len(), 100_000);
+    let results = &first[10].json()["results"];
+    assert!(results[0]["ttl_ms"].is_u64() && results[0]["value"].as_str().unwrap().len() == 100_000);
+    assert!(results[1]["found"] == false && results[3]["value"] == "1");
+    assert_eq!(results[3]["version"], results[2]["version"]);
+    assert_eq!(first[11].json()["count"], 2);
+
+    let check = |api: &Api| {
+        for (n, first) in first.iter().enumerate() {
+            let again = send(api, n, n);
+            assert_eq!((again.status, &again.headers), (first.status, &first.headers));
+            assert!(again.body == first.body, "{}: {}", requests[n].0, again.json());
+            send(api, (n + 1) % requests.len(), n).assert_error(422, "idempotency_key_reused");
+        }
+    };
+    nodes(&cluster).iter().for_each(check);
+    // These keys lie in every shard.
+    for n in 0..16 {
+        settle(&api, &format!("PUT /v1/kv/x{n}"), "0", b"").assert_error(422, "idempotency_key_reused");
+    }
+    assert_eq!(api.ask("GET /v1/keys?prefix=x").ok(), b"");
+    run(&cluster, &["snapshot", "now"]);
+    let leader = cluster.leader(0);
+    cluster.kill(&[leader]);
+    check(&nodes(&cluster)[leader % 3]);
+    cluster.stop();
+    cluster.start_again();
+    check(&Api::of(&cluster, leader));
+    assert_eq!(Api::of(&cluster, leader).ask("GET /v1/kv/n").ok(), b"1");
+}
+
+#[test]
+fn an_identity_that_takes_all_its_room_leaves_room_for_others() {
+    let mut cluster = Cluster::start(&["--shards", "1"]);
+    let path = cluster.data().join("node-1.toml");
+    let config = fs::read_to_string(&path).unwrap();
+    fs::write(path, format!("{config}\n[sessions]\nidempotency_memory = \"1MiB\"\n")).unwrap();
+    cluster.restart_well(1);
+    let api = Api::of(&cluster, 1);
+    wait_for_claims(&api);
+    run(
+        &cluster,
+        &["access", "role", "set", "app", "--grant", "read,write:app/"],
+    );
+    let created = run(&cluster, &["access", "token", "create", "app", "--role", "app"]);
+    let app = api.with_token(created["token"].as_str().unwrap());
+    wait_until("the token", || app.ask("GET /v1/kv/app/n").status == 404);
+
+    let txn = json!({ "then": vec![json!({"op": "incr", "key": "app/n"}); 1_000] }).to_string();
+    let send = |key| {
+        app.send(
+            "POST /v1/txn?timeout=9s",
+            &[&format!("Idempotency-Key: {key}")],
+            txn.as_bytes(),
+        )
+    };
+    let (count, refusal) = (0..)
+        .map(|n| (n, send(n)))
+        .find(|(_, sent)| sent.status == 429)
+        .unwrap();
+    assert!((20..27).contains(&count), "{count} replies of 38 kB");
+    assert_eq!(refusal.headers["retry-after"], "10");
+    assert_eq!(send(0).ok_json()["results"][999]["value"], "1000");
+    assert_eq!(api.ask("GET /v1/kv/app/n").ok_json(), count * 1_000);
+
+    settle(&api, "POST /v1/txn", "0", txn.as_bytes()).ok();
+    block_on(async {
+        let client = connect(&cluster.config()).await.exactly_once();
+        client.incr("app/n", 1).await.unwrap();
+    });
+}
