@@ -26,6 +26,8 @@ config:
   memory.budget: 1GiB
   # The default would need 1 GiB for each core.
   limits.connections_per_core: 2048
+  # Enough for 2,000 idempotency keys a second, if their writes are spread over the shards.
+  sessions.idempotency_memory: 192MiB
 # Further variables, for example a backup destination from a secret.
 env: []
 # Further volumes of a node, for example for backups or a listener's certificate, as in a pod's specification.

@@ -6,7 +6,7 @@ use bytes::BytesMut;
 use generation_engine::{ShardConfig, format};
 use generation_proto::txn::{Program, Step};
 use generation_proto::{Idempotency, Limits, Operation, RequestOptions, Session, ShardSession, Status};
-use generation_sim::{Host, NodeSetup, OldRelease, Response};
+use generation_sim::{ClientIdentity, Host, NodeSetup, OldRelease, Response};
 
 use crate::common::*;
 
@@ -22,7 +22,7 @@ fn setup() -> NodeSetup {
             budget_bytes: 16 << 20,
             ..ShardConfig::default()
         },
-        replication: Some(replication(4_096 * 30, 5, 4_096 * 20)),
+        replication: Some(replication(1 << 20, 5, 1 << 20)),
         ..NodeSetup::default()
     }
 }
@@ -43,11 +43,18 @@ fn keyed(key: u64) -> RequestOptions {
     }
 }
 
+/// Only an administrator may do what the HTTP listener does.
+fn admin(cluster: &mut Cluster, node: usize) -> Lane {
+    let identity = ClientIdentity::Named("generation://sim/admin/ops");
+    let client = cluster.sim.client_with(generation_quic::Limits::default(), identity);
+    lane_of(&mut cluster.sim, client, node)
+}
+
 /// Asks the live nodes in turn, until the answer is final.
 fn execute(cluster: &mut Cluster, operation: Operation<'_>, options: RequestOptions) -> Response {
     let mut nodes = cluster.up().into_iter().cycle();
     cluster.eventually("a final answer", |cluster| {
-        let lane = cluster.lane(nodes.next().unwrap());
+        let lane = admin(cluster, nodes.next().unwrap());
         let response = call_with(&mut cluster.sim, lane, operation, options);
         (!matches!(status(&response), Status::Busy | Status::NoQuorum | Status::InDoubt)).then_some(response)
     })
@@ -75,7 +82,7 @@ fn a_write_whose_leader_dies_at_any_moment_counts_once() {
         for (key, delay_us) in (1..).zip([100_000, 0, 700, 1_500, 3_000]) {
             let leader = cluster.leader();
             let entry = (leader + 1) % 3;
-            let lane = cluster.lane(entry);
+            let lane = admin(&mut cluster, entry);
             cluster.sim.cut(&[Host::Node(entry)], &[Host::Client(lane.client)]);
             send(&mut cluster.sim, lane, INCR, keyed(key));
             cluster.sim.run_for(Duration::from_micros(delay_us));
@@ -92,7 +99,8 @@ fn a_write_whose_leader_dies_at_any_moment_counts_once() {
 fn claims_and_whole_replies_survive_snapshots_and_restarts_and_then_expire() {
     let mut cluster = Cluster::new(2, setup());
     let (plain, value) = (RequestOptions::default(), &[7; 70_000][..]);
-    execute(&mut cluster, Operation::Put { key: b"k", value }, plain);
+    let put = execute(&mut cluster, Operation::Put { key: b"k", value }, plain);
+    assert_eq!(status(&put), Status::Ok, "{:?}", put.message);
     let (then, mut buffer) = (&[Step::put(b"k", b"new").returning_value()], BytesMut::new());
     let program = Program {
         then,
@@ -105,7 +113,8 @@ fn claims_and_whole_replies_survive_snapshots_and_restarts_and_then_expire() {
 
     for node in 0..3 {
         cluster.eventually("a snapshot", |cluster| {
-            let taken = cluster.call(node, Operation::TakeSnapshot { shard: 0 });
+            let lane = admin(cluster, node);
+            let taken = call(&mut cluster.sim, lane, Operation::TakeSnapshot { shard: 0 });
             (status(&taken) == Status::Ok && taken.meta.index >= first.meta.index).then_some(())
         });
     }

@@ -93,11 +93,9 @@ pub(super) fn counters_and_consistency(nodes: &[Api]) {
     for node in nodes {
         assert_eq!(node.send("POST /v1/incr/n", &once, b"").ok_json()["value"], "-41");
     }
-    // Another request under the same key is executed.
-    assert_eq!(
-        nodes[0].send("POST /v1/incr/n?by=2", &once, b"").ok_json()["value"],
-        "-39"
-    );
+    nodes[0]
+        .send("POST /v1/incr/n?by=2", &once, b"")
+        .assert_error(422, "idempotency_key_reused");
     let status = nodes[2].ask("GET /v1/status").ok_json();
     assert_eq!(status["nodes"].as_array().unwrap().len(), 4);
     assert_eq!(status["shards"][3]["replicas"].as_array().unwrap().len(), 3);

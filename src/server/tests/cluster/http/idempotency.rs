@@ -93,7 +93,7 @@ fn every_route_repeats_its_first_reply_through_any_node_after_a_failover_and_a_r
     for n in 0..16 {
         settle(&api, &format!("PUT /v1/kv/x{n}"), "0", b"").assert_error(422, "idempotency_key_reused");
     }
-    assert_eq!(api.ask("GET /v1/keys?prefix=x").ok(), b"");
+    assert_eq!(api.ask("GET /v1/keys?prefix=x").ok_json()["count"], 0);
     run(&cluster, &["snapshot", "now"]);
     let leader = cluster.leader(0);
     cluster.kill(&[leader]);
@@ -129,7 +129,7 @@ fn an_identity_that_takes_all_its_room_leaves_room_for_others() {
             txn.as_bytes(),
         )
     };
-    let (count, refusal) = (0..)
+    let (count, refusal) = (0..100)
         .map(|n| (n, send(n)))
         .find(|(_, sent)| sent.status == 429)
         .unwrap();
