@@ -19,6 +19,7 @@ pub mod diagnostics;
 mod error;
 pub mod forward;
 pub mod frame;
+pub mod glob;
 pub mod job;
 pub mod keyspace;
 pub mod leaders;

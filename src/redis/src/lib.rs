@@ -19,7 +19,6 @@
 mod command;
 mod config;
 mod gateway;
-mod glob;
 pub mod job;
 mod number;
 mod parser;

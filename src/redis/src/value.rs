@@ -86,6 +86,12 @@ impl Error {
     }
 }
 
+impl From<generation_proto::glob::GlobError> for Error {
+    fn from(error: generation_proto::glob::GlobError) -> Self {
+        format!("ERR {error}").into()
+    }
+}
+
 impl From<String> for Error {
     fn from(text: String) -> Self {
         Self(Cow::Owned(text))

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use generation_proto::glob::Glob;
 use generation_proto::keyspace::{DATABASES, KeyCounts};
 use generation_proto::reply::Stat;
 
 use super::shared::Shared;
 use crate::command::{Command, Keys, Kind, Word};
-use crate::glob::Glob;
 use crate::parser::{Args, OwnedArgs};
 use crate::value::{Error, Value};
 

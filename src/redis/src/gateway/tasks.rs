@@ -4,6 +4,7 @@
 
 use std::time::Instant;
 
+use generation_proto::glob::Glob;
 use generation_proto::keyspace::KeyCounts;
 use generation_proto::limits::MAX_PREFIX_STEP;
 use generation_proto::prefix::{DeletePrefix, Deleted};
@@ -14,7 +15,6 @@ use super::calls::Ending;
 use super::info::{self, Figures};
 use super::shared::Shared;
 use crate::command::{Command, Word, integer};
-use crate::glob::Glob;
 use crate::parser::Args;
 use crate::value::{Error, Value, shown};
 

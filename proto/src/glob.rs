@@ -1,9 +1,19 @@
-//! The patterns of `KEYS`, `SCAN` and `CONFIG GET`: `*`, `?`, `[a-z]`, `[^a]` and `\x`.
-
-use crate::value::Error;
+//! Patterns of keys, as Redis writes them: `*`, `?`, `[a-z]`, `[^a]` and `\x`.
 
 /// The longest pattern, in bytes.
 const MAX_PATTERN_BYTES: usize = 1_024;
+
+/// Why a pattern cannot be used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum GlobError {
+    /// It is too long.
+    #[error("a pattern may have {MAX_PATTERN_BYTES} bytes")]
+    TooLong,
+    /// Matching has used up its budget.
+    #[error("the pattern is too expensive to match against these keys")]
+    TooExpensive,
+}
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Token {
@@ -13,13 +23,15 @@ enum Token {
     Class([u64; 4]),
 }
 
+/// A compiled pattern.
 #[derive(Debug, Clone)]
-pub(crate) struct Glob(Vec<Token>);
+pub struct Glob(Vec<Token>);
 
 impl Glob {
-    pub(crate) fn new(mut pattern: &[u8]) -> Result<Self, Error> {
+    /// Compiles a pattern. Any bytes are one.
+    pub fn new(mut pattern: &[u8]) -> Result<Self, GlobError> {
         if pattern.len() > MAX_PATTERN_BYTES {
-            return Err(format!("ERR a pattern may have {MAX_PATTERN_BYTES} bytes").into());
+            return Err(GlobError::TooLong);
         }
         let mut tokens = Vec::new();
         loop {
@@ -36,7 +48,7 @@ impl Glob {
     }
 
     /// What every match starts with.
-    pub(crate) fn prefix(&self) -> Vec<u8> {
+    pub fn prefix(&self) -> Vec<u8> {
         let literal = |token: &Token| {
             if let Token::Byte(byte) = token {
                 Some(*byte)
@@ -48,13 +60,12 @@ impl Glob {
     }
 
     /// Whether `text` matches. Each step is taken from `budget`, and running out of it is an error.
-    pub(crate) fn matches(&self, text: &[u8], budget: &mut usize) -> Result<bool, Error> {
+    pub fn matches(&self, text: &[u8], budget: &mut usize) -> Result<bool, GlobError> {
         let (mut token, mut at) = (0, 0);
         // Only the last star needs to be retried, so the cost is at most the product of the two lengths.
         let mut retry = None;
         while let Some(&byte) = text.get(at) {
-            let spent = Error::new("ERR the pattern is too expensive to match against these keys");
-            *budget = budget.checked_sub(1).ok_or(spent)?;
+            *budget = budget.checked_sub(1).ok_or(GlobError::TooExpensive)?;
             let is_match = match self.0.get(token) {
                 Some(Token::Star) if token + 1 == self.0.len() => return Ok(true),
                 Some(Token::Star) => {
