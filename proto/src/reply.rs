@@ -482,6 +482,15 @@ impl Page {
         });
         Ok((page, entries))
     }
+
+    /// The lengths of the values of a page of `Keys`, in the order of its entries. `None` if the node does not send them.
+    pub fn value_lens(body: &[u8]) -> Option<impl Iterator<Item = u32> + use<'_>> {
+        let mut rest = body;
+        let count = take::<PageHead>(&mut rest)?.count.get() as usize;
+        (0..count).try_for_each(|_| PageEntry::decode(&mut rest).map(drop))?;
+        let (lens, _) = take_bytes(&mut rest, count.checked_mul(4)?)?.as_chunks();
+        Some(lens.iter().copied().map(u32::from_le_bytes))
+    }
 }
 
 impl<'a> PageEntry<'a> {

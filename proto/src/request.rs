@@ -34,13 +34,12 @@ impl Opcode {
             | Self::Stats
             | Self::Diagnostics
             | Self::Leaders
-            | Self::Watch
             | Self::CloseSession
             | Self::TakeSnapshot
             | Self::Cluster
             | Self::MoveShard
-            | Self::Access
             | Self::Backup => ANY,
+            Self::Watch | Self::Access => ANY | bit(tag::DATABASE),
             Self::Get | Self::TxnRead | Self::MultiGet | Self::Keys | Self::Entries | Self::Scan => READ,
             Self::OpenSession => ANY | bit(tag::IDEMPOTENCY),
             Self::Count => ANY | bit(tag::CONSISTENCY),

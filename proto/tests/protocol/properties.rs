@@ -226,7 +226,7 @@ fn options(opcode: Opcode) -> impl Strategy<Value = RequestOptions> {
                 session: session.filter(|_| opcode.changes_entries()),
                 idempotency: None,
                 map_epoch,
-                database: if (reads || opcode.changes_entries()) && opcode != Opcode::Job {
+                database: if (reads || opcode.changes_entries() || opcode == Opcode::Watch) && opcode != Opcode::Job {
                     database
                 } else {
                     0

@@ -257,7 +257,7 @@ impl Machine {
         }
     }
 
-    /// [`Machine::apply`], and `tell` is called with each change of an entry of database 0, in the order of their versions.
+    /// [`Machine::apply`], and `tell` is called with each change of an entry, in the order of their versions.
     ///
     /// # Panics
     /// As [`Machine::apply`].
@@ -279,13 +279,10 @@ impl Machine {
         self.operate(operation, Shard::apply)
     }
 
-    /// [`Machine::apply_operation`], and `tell` is called with what it has changed of an entry of database 0, if it has.
+    /// [`Machine::apply_operation`], and `tell` is called with what it has changed of an entry, if it has.
     pub fn apply_operation_telling(&mut self, operation: &Operation<'_>, tell: impl FnMut(Change<'_>)) -> Reply {
-        if let Operation::Atomic(atomic @ Atomic { database: 0, .. }) = operation {
+        if let Operation::Atomic(atomic) = operation {
             return self.apply_atomic(atomic, tell);
-        }
-        if operation.database() != 0 {
-            return self.apply_operation(operation);
         }
         self.operate(operation, |shard, command| shard.apply_telling(command, tell))
     }

@@ -523,8 +523,14 @@ impl<D: Disk> Service<D> {
                     let is_local = |shard| request.shards.contains(&shard);
                     let number = request.number;
                     let sink = (Sink::Core { core, number }, self.clients.accounts.of(&request.identity));
-                    self.watches
-                        .watch(sink, &watch, is_local, Vec::new(), now, &mut self.shards);
+                    self.watches.watch(
+                        sink,
+                        (decoded.options.database, &watch),
+                        is_local,
+                        Vec::new(),
+                        now,
+                        &mut self.shards,
+                    );
                 }
             }
             MeshMessage::Unwatch(number) => self.watches.unwatch_for(core, number),

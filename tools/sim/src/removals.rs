@@ -105,6 +105,8 @@ impl Replay {
                     self.gone(&entry, Version::new(index, 0), Cause::Expired);
                 }
                 let told = |change: Change<'_>| match change.kind {
+                    // The history has the keys of database 0 only.
+                    _ if change.database != 0 => {}
                     ChangeKind::Put => {
                         let entry = alive.entry(change.key.to_vec()).or_default();
                         entry.versions.push(change.version.get());

@@ -26,6 +26,8 @@ pub enum ChangeKind {
 pub struct Change<'a> {
     /// What has happened.
     pub kind: ChangeKind,
+    /// The database of the key.
+    pub database: u8,
     /// The key.
     pub key: &'a [u8],
     /// The value that the entry has now; empty when it is gone.
@@ -45,8 +47,10 @@ impl Shard {
     /// As [`Shard::apply`].
     pub fn apply_telling(&mut self, command: &Command<'_>, tell: impl FnOnce(Change<'_>)) -> Outcome {
         let hash = self.command_hash(command);
+        let database = self.store.database;
         let gone = |kind, key, version| Change {
             kind,
+            database,
             key,
             value: &[],
             version,
@@ -59,18 +63,20 @@ impl Shard {
             Command::Evict { version, .. } | Command::Expire { version, .. } => {
                 // The log names it by its hash, and who is told by its key.
                 let entry = self.store.find_version(hash, version);
-                let entry = entry.filter(|&entry| self.store.database_of(entry) == 0);
-                let key = entry.map(|entry| self.store.key(entry).to_vec());
+                let name = entry.map(|entry| (self.store.database_of(entry), self.store.key(entry).to_vec()));
                 let outcome = self.apply(command);
                 let kind = match command {
                     Command::Evict { .. } => ChangeKind::Evict,
                     _ => ChangeKind::Expire,
                 };
                 let untold = kind == ChangeKind::Evict && active(Mutant::EvictionsUntold);
-                if let (Some(key), Outcome::Applied { version }) = (key, outcome)
+                if let (Some((database, key)), Outcome::Applied { version }) = (name, outcome)
                     && !untold
                 {
-                    tell(gone(kind, &key, version));
+                    tell(Change {
+                        database,
+                        ..gone(kind, &key, version)
+                    });
                 }
                 return outcome;
             }
@@ -84,6 +90,7 @@ impl Shard {
                     let view = self.store.view(entry);
                     tell(Change {
                         kind,
+                        database,
                         key,
                         value: view.value,
                         version,

@@ -30,6 +30,7 @@ impl Shard {
             let entry = entry.expect("invariant: it was found just now");
             tell(Change {
                 kind: ChangeKind::Delete,
+                database: self.store.database,
                 key: self.store.key(entry),
                 value: &[],
                 version,

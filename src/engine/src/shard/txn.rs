@@ -75,7 +75,7 @@ impl Shard {
         }
     }
 
-    /// Applies the units of a job up to the first that does not fit, and calls `tell` with each change in database 0. Also returns
+    /// Applies the units of a job up to the first that does not fit, and calls `tell` with each change. Also returns
     /// whether all were applied.
     pub(crate) fn apply_effects(&mut self, effects: &Effects<'_>, mut tell: impl FnMut(Change<'_>)) -> (Answer, bool) {
         let (mut version, mut applied) = (Version::ABSENT, 0);
@@ -152,7 +152,7 @@ impl Shard {
         self.position = position;
         slots.retain(Slot::is_modified);
         slots.sort_unstable_by_key(|slot| slot.changed);
-        let mut untold = slots.iter().filter(|slot| slot.database == 0).count();
+        let mut untold = slots.len();
         let outer = self.store.database;
         for slot in slots {
             self.store.database = slot.database;
@@ -187,13 +187,11 @@ impl Shard {
                     entry.value
                 }
             };
-            if slot.database != 0 {
-                continue;
-            }
             untold -= 1;
             let stored = || self.peek(key).map_or(&[][..], |entry| entry.value);
             tell(Change {
                 kind,
+                database: slot.database,
                 key,
                 value: value.as_deref().unwrap_or_else(stored),
                 version,

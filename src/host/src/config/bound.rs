@@ -6,6 +6,7 @@ use bytesize::ByteSize;
 use generation_node::{MemoryBound, NodeLimits, RedisConfig};
 
 use super::{Config, ConfigError, Durability, wrong};
+use crate::process;
 
 const MIB: u64 = 1 << 20;
 
@@ -96,6 +97,7 @@ impl Config {
             key_bytes: self.idempotency_bytes() / u64::from(self.shards.max(1)),
             memory_bound: self.memory_bound(cores),
             resident_bytes: Some(resident_bytes),
+            process_times: Some(process::clock()),
             ..NodeLimits::default()
         }
     }

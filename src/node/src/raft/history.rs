@@ -98,6 +98,7 @@ impl Histories {
 #[derive(Debug)]
 pub(crate) struct Remembered {
     pub(crate) kind: ChangeKind,
+    pub(crate) database: u8,
     pub(crate) version: u64,
     pub(crate) expires_at_ms: u64,
     /// The next change belongs to the same transaction.
@@ -182,6 +183,7 @@ impl History {
         bytes.extend_from_slice(change.value);
         let change = Remembered {
             kind: change.kind,
+            database: change.database,
             version: change.version.get(),
             expires_at_ms: change.expires_at_ms,
             continues: change.continues,
@@ -252,6 +254,7 @@ mod tests {
     fn put(history: &mut History, index: u64, value: &[u8]) {
         history.note(&Change {
             kind: ChangeKind::Put,
+            database: 0,
             key: b"key",
             value,
             version: Version::new(index, 0),

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::rc::Rc;
 
+use bytes::BytesMut;
 use generation_proto::close_code;
 use slab::Slab;
 
@@ -10,6 +11,8 @@ use super::accounts::{Account, Accounts};
 use super::openings::Openings;
 use super::principal::Principal;
 use crate::types::config::CoreConfig;
+use crate::types::ids::CoreId;
+use crate::types::stats;
 
 /// The front end that owns a client and its channels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -143,6 +146,21 @@ impl Clients {
             serial: client.serial,
         };
         self.slab.iter().map(id).collect()
+    }
+
+    /// Appends the number of clients of each front end. The nodes' own are left out.
+    pub(crate) fn encode_stats(&self, core: CoreId, out: &mut BytesMut) {
+        let mut counts = [0; Frontend::COUNT];
+        for (_, client) in self.slab.iter().filter(|(_, client)| !client.principal.is_node()) {
+            counts[client.frontend as usize] += 1;
+        }
+        for (frontend, name) in [
+            (Frontend::Quic, "clients.native"),
+            (Frontend::Bridge, "clients.http"),
+            (Frontend::Redis, "clients.redis"),
+        ] {
+            stats::encode_of_core(core, name, counts[frontend as usize], out);
+        }
     }
 
     /// Whether a front end has orders to take.

@@ -1,6 +1,7 @@
 //! One core's part of the reply to `Stats`. [`crate::stats`] lists the names.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::BytesMut;
 use generation_engine::format;
@@ -24,6 +25,7 @@ pub(super) struct Counters {
     pub(super) reply_bytes: usize,
     memory_bound: MemoryBound,
     resident_bytes: Option<fn() -> u64>,
+    process_times: Option<fn() -> [Duration; 2]>,
     /// 48 bits that stand for the identity of the data directory. That may seed the key hashes, so it is not shown whole.
     directory_id: u64,
     core: CoreId,
@@ -40,6 +42,7 @@ impl Counters {
             reply_bytes: 0,
             memory_bound: config.node_limits.memory_bound.clone(),
             resident_bytes: config.node_limits.resident_bytes,
+            process_times: config.node_limits.process_times,
             directory_id: (config.peers.directory ^ config.peers.directory >> 64) as u64 & ((1 << 48) - 1),
             core,
             peers,
@@ -81,6 +84,20 @@ impl Counters {
         }
     }
 
+    fn encode_process(&self, out: &mut BytesMut) {
+        for (name, number) in [
+            ("version.major", env!("CARGO_PKG_VERSION_MAJOR")),
+            ("version.minor", env!("CARGO_PKG_VERSION_MINOR")),
+            ("version.patch", env!("CARGO_PKG_VERSION_PATCH")),
+        ] {
+            stats::encode_of_node(name, number.parse().unwrap_or(0), out);
+        }
+        if let Some([cpu, uptime]) = self.process_times.map(|read| read()) {
+            stats::encode_of_node("cpu_ms", cpu.as_millis() as u64, out);
+            stats::encode_of_node("uptime_ms", uptime.as_millis() as u64, out);
+        }
+    }
+
     pub(super) fn encode<D: Disk>(&mut self, shards: &mut LocalShards<D>, out: &mut BytesMut) {
         self.encode_memory(shards, out);
         let core = self.core;
@@ -104,6 +121,7 @@ impl Counters {
             stats::encode_of_core(core, "replicas_rebuilt", rebuilt, out);
         }
         if core == 0 {
+            self.encode_process(out);
             stats::encode_of_node("memory_budget_bytes", node_budget, out);
             stats::encode_of_node("directory_id", self.directory_id, out);
             stats::encode_of_node("clock_step_ms", self.clock_step_ms, out);

@@ -705,9 +705,15 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         let (sink, helpers) = (Sink::Channel { channel, id }, elsewhere.keys().copied().collect());
         let is_local = |shard| router.is_local(shard);
         let identity = Arc::clone(&account.name);
-        let number = self
-            .watches
-            .watch((sink, account), watch, is_local, helpers, self.moment.now, self.shards);
+        let watched = (admitted.request.options.database, watch);
+        let number = self.watches.watch(
+            (sink, account),
+            watched,
+            is_local,
+            helpers,
+            self.moment.now,
+            self.shards,
+        );
         self.replies.channels_mut().watch(channel, number);
         for (core, shards) in elsewhere {
             let frame = admitted.incoming.frame.clone();
@@ -744,6 +750,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         self.watches.copy_counters(&mut self.counters.stats);
         let mut own = BytesMut::new();
         self.counters.encode(self.shards, &mut own);
+        self.clients.encode_stats(self.router.core(), &mut own);
         if self.router.core() == 0 {
             self.access.encode_stats(&mut own);
         }

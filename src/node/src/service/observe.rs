@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 use bytes::BytesMut;
 use generation_proto::diagnostics::{Key, SlowRequest, Stage, Topic, operation_name};
 use generation_proto::trace::TraceContext;
-use generation_proto::{Frame, Limits, Opcode, Request, Status};
+use generation_proto::{Class, Frame, Limits, Opcode, Request, Status};
 
 use self::hot::HotKeys;
 use self::large::LargeKeys;
@@ -267,7 +267,8 @@ impl Observer {
         channels.tally_mut().take_finished(&mut self.finished);
         for Finished { timed, opcode, status } in self.finished.drain(..) {
             let Timed { arrival, weight, .. } = timed;
-            if weight > 0 {
+            // Refusals are quick, and would make an outage look fast.
+            if weight > 0 && !matches!(Status::class_of_code(status), Class::NotProposed | Class::Rejected) {
                 let histogram = self.latencies.entry(opcode).or_default();
                 histogram.record(now.saturating_duration_since(arrival), weight.into());
             }

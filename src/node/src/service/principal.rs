@@ -10,19 +10,26 @@ use rustls::pki_types::CertificateDer;
 const EXACT_WATCHES: usize = 32;
 const EXACT_BYTES: usize = 256;
 
-/// The keys and prefixes that a client has watched. Beyond a few, the prefixes of the grants that allowed them stand in.
+/// The keys and prefixes that a client has watched, with their databases. Beyond a few, the prefixes of the grants that allowed them stand
+/// in.
 #[derive(Debug, Default)]
-pub(super) struct Watched(BTreeSet<Box<[u8]>>);
+pub(super) struct Watched(BTreeSet<(u8, Box<[u8]>)>);
 
 impl Watched {
-    pub(super) fn add(&mut self, start: &[u8], grants: &Grants) {
-        let is_exact = self.0.contains(start) || (self.0.len() < EXACT_WATCHES && start.len() <= EXACT_BYTES);
-        let granted = grants.allowing(Permission::Watch, start).filter(|_| !is_exact);
-        self.0.insert(granted.unwrap_or(start).into());
+    pub(super) fn add(&mut self, database: u8, start: &[u8], grants: &Grants) {
+        let has_room = self.0.len() < EXACT_WATCHES && start.len() <= EXACT_BYTES;
+        let is_exact = has_room || self.0.contains(&(database, start.into()));
+        let granted = grants
+            .in_database(database)
+            .allowing(Permission::Watch, start)
+            .filter(|_| !is_exact);
+        self.0.insert((database, granted.unwrap_or(start).into()));
     }
 
     pub(super) fn is_allowed(&self, grants: &Grants) -> bool {
-        self.0.iter().all(|start| grants.allows(Permission::Watch, start))
+        self.0
+            .iter()
+            .all(|(database, start)| grants.in_database(*database).allows(Permission::Watch, start))
     }
 }
 

@@ -81,6 +81,7 @@ enum Wanted {
 #[derive(Debug)]
 struct Watcher {
     sink: Sink,
+    database: u8,
     wanted: Wanted,
     values: bool,
     account: Rc<Account>,
@@ -137,10 +138,11 @@ impl Watcher {
     }
 
     fn wants(&self, change: &Remembered) -> bool {
-        match &self.wanted {
-            Wanted::Key(key) => change.key() == &key[..],
-            Wanted::Prefix(prefix) => change.key().starts_with(prefix),
-        }
+        change.database == self.database
+            && match &self.wanted {
+                Wanted::Key(key) => change.key() == &key[..],
+                Wanted::Prefix(prefix) => change.key().starts_with(prefix),
+            }
     }
 
     fn value<'c>(&self, change: &'c Remembered) -> &'c [u8] {
@@ -271,7 +273,7 @@ impl Watches {
     pub(super) fn watch(
         &mut self,
         (sink, account): (Sink, Rc<Account>),
-        watch: &Watch<'_>,
+        (database, watch): (u8, &Watch<'_>),
         is_own: impl Fn(u16) -> bool,
         helpers: Vec<CoreId>,
         now: Instant,
@@ -303,6 +305,7 @@ impl Watches {
             number,
             Watcher {
                 sink,
+                database,
                 wanted: if watch.is_key {
                     Wanted::Key(prefix)
                 } else {
@@ -752,6 +755,7 @@ mod tests {
         for index in 1..=1_000 {
             history.note(&Change {
                 kind: ChangeKind::Put,
+                database: 0,
                 key: if index == 150 { b"wanted" } else { b"other" },
                 value: b"",
                 version: Version::new(index, 0),
@@ -761,6 +765,7 @@ mod tests {
         }
         let watcher = Watcher {
             sink: Sink::Core { core: 1, number: 1 },
+            database: 0,
             wanted: Wanted::Prefix(Bytes::from_static(b"want")),
             values: false,
             account: Rc::default(),
@@ -816,6 +821,7 @@ mod tests {
             for position in 0..3 {
                 history.note(&Change {
                     kind: ChangeKind::Put,
+                    database: 0,
                     key: b"k",
                     value: &vec![0; len],
                     version: Version::new(index, position),
@@ -826,6 +832,7 @@ mod tests {
         }
         let watcher = Watcher {
             sink: Sink::Core { core: 1, number: 1 },
+            database: 0,
             wanted: Wanted::Prefix(Bytes::new()),
             values: true,
             account: Rc::default(),

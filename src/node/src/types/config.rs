@@ -56,6 +56,8 @@ pub struct NodeLimits {
     pub memory_bound: MemoryBound,
     /// Reads the resident size of the process, for status.
     pub resident_bytes: Option<fn() -> u64>,
+    /// Reads the CPU time and the age of the process, for status.
+    pub process_times: Option<fn() -> [Duration; 2]>,
     /// Whether shards move from busy cores to idle ones.
     pub balance_cores: bool,
     /// Requests of this core in flight to one other core.
@@ -118,6 +120,7 @@ impl Default for NodeLimits {
             key_bytes: 90 << 20,
             memory_bound: MemoryBound::default(),
             resident_bytes: None,
+            process_times: None,
             balance_cores: false,
             forwarded: 16_384,
             forwarded_reply_bytes: 16 << 20,

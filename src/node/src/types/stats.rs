@@ -28,9 +28,11 @@
 //! - Of each core, and summed for the node: `requests.OPERATION.OUTCOME`, the histograms `latency.OPERATION` and `journal_sync`,
 //!   `slow_requests`, `spans_dropped`, `elections`, `snapshots`, `snapshot_failures`, `shards_led`, `shards_leaderless` and
 //!   `shards_under_replicated`. A histogram is `sum_us` and one `le_MICROSECONDS` for each bucket, not cumulative. Outcomes and buckets
-//!   that count 0 are left out.
+//!   that count 0 are left out. A request that was not executed has no latency.
 //! - `node.memory.PART.limit_bytes`: the parts of the node's memory bound. `core.N.memory.PART.used_bytes`, summed for the node: what the
 //!   measured ones hold. `node.memory.resident_bytes`: of the process.
+//! - `core.N.clients.native`, `.http` and `.redis`, summed for the node: authenticated connections, apart from those of nodes.
+//! - `node.cpu_ms` and `node.uptime_ms`, of the process, and `node.version.major`, `.minor` and `.patch`.
 //! - `node.disk_available_bytes`, and on a leader `shard.N.follower.NODE.lag`, in log entries.
 
 use std::collections::BTreeMap;
@@ -277,6 +279,7 @@ const FLAGS: [&str; 11] = [
 /// The other counters of cores that the node sums, by the first part of their names.
 const SUMMED: &[&str] = &[
     "memory",
+    "clients",
     "requests",
     "latency",
     "journal_sync",

@@ -189,7 +189,7 @@ fn an_append_logs_only_what_it_appends() {
 }
 
 #[test]
-fn one_unit_spans_databases_and_watchers_see_database_0() {
+fn one_unit_spans_databases_and_watchers_see_all_of_it() {
     let mut replica = Replica::new();
     let (mut overlay, mut effects) = (replica.overlay(), EffectsWriter::default());
     for (database, key) in [(0, A), (3, A), (0, B), (3, C)] {
@@ -198,7 +198,8 @@ fn one_unit_spans_databases_and_watchers_see_database_0() {
     }
     overlay.keep(&mut effects, MAX_BYTES).unwrap();
     replica.apply(&[Job(effects, 0).operation(None)]);
-    let puts = [(A, true), (B, false)].map(|(key, continues)| (ChangeKind::Put, key.to_vec(), continues));
+    let puts = [(A, true), (A, true), (B, true), (C, false)]
+        .map(|(key, continues)| (ChangeKind::Put, key.to_vec(), continues));
     assert_eq!(replica.changes, puts);
     let in_three =
         |shard: &mut generation_engine::Shard| [A, B, C].map(|key| shard.peek(key).map(|entry| entry.value[0]));

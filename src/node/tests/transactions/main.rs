@@ -544,7 +544,7 @@ fn a_prefix_is_deleted_in_the_same_steps_whatever_the_layout_of_the_index() {
         assert_eq!(replica.delete_prefix(b"", false).iter().sum::<u32>(), 50);
         assert_eq!(
             (replica.machine.shard().stats().records, replica.changes.len()),
-            (10, 0)
+            (10, 50)
         );
         counted
     });

@@ -202,7 +202,7 @@ fn the_state_hash_covers_database_and_pin() {
 }
 
 #[test]
-fn the_log_carries_the_database_and_watchers_see_database_0() {
+fn the_log_carries_the_database_and_so_do_changes() {
     let in_database = |database| Operation::Command {
         command: put(b"k", b"v", 0),
         session: None,
@@ -230,7 +230,7 @@ fn the_log_carries_the_database_and_watchers_see_database_0() {
 
     let machine = || Machine::new(ShardConfig::default(), SessionLimits::default(), 2);
     let (mut watched, mut plain, mut told) = (machine(), machine(), Vec::new());
-    watched.apply_telling(1, &batch, |_, _| (), |change| told.push(change.version));
+    watched.apply_telling(1, &batch, |_, _| (), |change| told.push(change.database));
     plain.apply(1, &batch, |_, _| ());
     assert_eq!(
         (watched.state_hash(), plain.shard().stats().records),
@@ -238,9 +238,9 @@ fn the_log_carries_the_database_and_watchers_see_database_0() {
     );
     let (hash, version) = (watched.shard().hash_in(3, b"k"), Version::new(1, 0));
     watched.apply_operation_telling(&Command::Evict { hash, version }.into(), |change| {
-        told.push(change.version);
+        told.push(change.database);
     });
-    assert_eq!((told, watched.shard().stats().records), (vec![Version::new(1, 1)], 2));
+    assert_eq!((told, watched.shard().stats().records), (vec![3, 0, 15, 3], 2));
 
     // A release without databases reads the marker as the version of the state.
     let (head, mut state) = (plain.shard_mut().snapshot_begin().unwrap(), Vec::new());

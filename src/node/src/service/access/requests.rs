@@ -34,7 +34,9 @@ impl Access {
             return self.deny((principal, remote), operation, &lack, stats);
         }
         if let Some((start, _)) = rules::watched(operation) {
-            principal.watched.add(start, &principal.grants);
+            principal
+                .watched
+                .add(request.options.database, start, &principal.grants);
         }
         match *operation {
             Operation::Access { verb, body } => self.answer((principal, remote), verb, body, stats),

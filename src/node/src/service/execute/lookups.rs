@@ -193,7 +193,7 @@ impl Executor<'_> {
         page.resize(Page::LEN, 0);
         let time = self.time;
         let (mut count, mut late) = (0, false);
-        let mut resume = None;
+        let (mut resume, mut sizes) = (None, Vec::new());
         let next = state.scan_coarsely(
             coarse_bits,
             Cursor::from(scan.cursor << coarse_bits),
@@ -212,15 +212,20 @@ impl Executor<'_> {
                     expires_at_ms: time.to_wall(entry.expires_at_ms),
                 };
                 // At least one entry, which may have been written under a higher value limit.
-                let is_full = count > 0 && page.len() + PageEntry::OVERHEAD + key.len() + value.len() > most;
+                let is_full =
+                    count > 0 && page.len() + sizes.len() + PageEntry::OVERHEAD + key.len() + value.len() > most;
                 if resume.is_some() || is_full {
                     resume.get_or_insert_with(|| Cursor::from(state.hash(key)));
                 } else {
                     found.encode(page);
+                    if kind == PageKind::Keys {
+                        sizes.extend((entry.value.len() as u32).to_le_bytes());
+                    }
                     count += 1;
                 }
             },
         );
+        page.extend_from_slice(&sizes);
         let next = resume.or(next);
         let head = Page {
             next: next.map_or(0, Cursor::get) >> coarse_bits,
