@@ -18,9 +18,20 @@ pub struct Connection {
     /// Timeout for each request, including retries, such as 500ms or 10s.
     #[arg(long, value_name = "DURATION", global = true, default_value = "5s", value_parser = positive_duration)]
     timeout: Duration,
+    #[arg(skip)]
+    database: u8,
 }
 
 impl Connection {
+    /// The same options, for commands on the keys of a numbered database.
+    #[must_use]
+    pub fn in_database(&self, database: u8) -> Self {
+        Self {
+            database,
+            ..self.clone()
+        }
+    }
+
     /// The configuration that the options select.
     pub fn config(&self) -> Result<ClientConfig, Failure> {
         let path = self.selection.find()?;
@@ -51,7 +62,8 @@ impl Connection {
         self.require_cluster(self.connect().await?).await
     }
 
-    /// Fails if the node that `client` has reached is in no cluster, which retries would not change.
+    /// Fails if the node that `client` has reached is in no cluster, which retries would not change. Otherwise returns a client of
+    /// the chosen database.
     pub async fn require_cluster(&self, client: Client) -> Result<Client, Failure> {
         /// A node that was bootstrapped a moment ago may not say so yet.
         const GRACE: Duration = Duration::from_secs(1);
@@ -63,7 +75,7 @@ impl Connection {
             }
             tokio::time::sleep(GRACE / 10).await;
         }
-        Ok(client)
+        Ok(client.in_database(self.database))
     }
 }
 

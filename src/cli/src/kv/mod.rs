@@ -22,6 +22,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use clap::Subcommand;
 use generation_client::{Client, Consistency, Meta, Scan, SessionToken};
+use generation_proto::keyspace::DATABASES;
 
 use self::bulk::Bulk;
 use self::output::{Output, Row, Stop, escape};
@@ -36,6 +37,7 @@ use super::{Exit, Failure, Globals};
     generation kv put token s3cret --ttl 30s --if-absent\n  \
     generation kv incr visits\n  \
     generation kv keys --prefix user: --limit 10\n  \
+    generation kv keys --database 1\n  \
     generation kv watch user:\n  \
     generation kv import data.ndjson && generation kv export backup.ndjson\n\n\
     Pass `-` as a value to read standard input. With --json, each key is one object per line, and bytes that are not \
@@ -43,6 +45,9 @@ use super::{Exit, Failure, Globals};
 pub struct Args {
     #[command(flatten)]
     connection: Connection,
+    /// The database of the keys, from 0 to 15, as Redis clients choose it with SELECT [default: 0].
+    #[arg(long, global = true, value_name = "NUMBER", value_parser = clap::value_parser!(u8).range(..i64::from(DATABASES)))]
+    database: Option<u8>,
     #[command(subcommand)]
     command: KvCommand,
 }
@@ -227,7 +232,7 @@ struct Entries {
 
 /// Runs `generation kv`.
 pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
-    let connection = &args.connection;
+    let connection = &args.connection.in_database(args.database.unwrap_or(0));
     match &args.command {
         KvCommand::Import(args) => return block_on(import::run(args, connection, globals)),
         KvCommand::Export(args) => return block_on(export::run(args, connection, globals)),

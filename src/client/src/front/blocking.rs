@@ -132,6 +132,15 @@ impl Client {
         ClientBuilder::default()
     }
 
+    /// Returns a client of a numbered database; see [`crate::Client::in_database`].
+    #[must_use]
+    pub fn in_database(&self, database: u8) -> Self {
+        Self {
+            client: self.client.in_database(database),
+            background: self.background.clone(),
+        }
+    }
+
     /// Returns a client whose writes are executed exactly once; see [`crate::Client::exactly_once`].
     #[must_use]
     pub fn exactly_once(&self) -> Self {

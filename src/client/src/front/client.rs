@@ -73,11 +73,35 @@ impl Client {
     #[must_use]
     pub fn exactly_once(&self) -> Self {
         Self {
-            inner: Arc::clone(&self.inner),
             sessions: Some(Arc::default()),
-            near: self.near.clone(),
-            hints: Arc::clone(&self.hints),
+            ..self.clone()
         }
+    }
+
+    /// Returns a client of a numbered database, from 0 to 15, as Redis clients choose one with `SELECT`. Its reads, writes,
+    /// transactions, scans, watches and locks are about the keys of that database. A higher number makes every such request fail.
+    ///
+    /// The new client shares connections and sessions with this one. The near cache holds database 0 only.
+    ///
+    /// ```no_run
+    /// # async fn example(client: generation_client::Client) -> Result<(), generation_client::Error> {
+    /// let sessions = client.in_database(1);
+    /// sessions.put("user:7", "signed in").await?;
+    /// assert!(!client.get("user:7").await?.is_found());
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn in_database(&self, database: u8) -> Self {
+        Self {
+            database,
+            ..self.clone()
+        }
+    }
+
+    /// The database of this client's keys; see [`Client::in_database`].
+    pub const fn database(&self) -> u8 {
+        self.database
     }
 
     /// Reads an entry.
@@ -261,7 +285,7 @@ impl Client {
 
     /// Lists keys, of the whole cluster or of one shard.
     pub fn keys(&self) -> Scan {
-        Scan::keys(Arc::clone(&self.inner))
+        Scan::keys(Arc::clone(&self.inner)).database(self.database)
     }
 
     /// Lists keys and values, of the whole cluster or of one shard.
@@ -283,7 +307,7 @@ impl Client {
     /// # });
     /// ```
     pub fn entries(&self) -> Scan {
-        Scan::entries(Arc::clone(&self.inner))
+        Scan::entries(Arc::clone(&self.inner)).database(self.database)
     }
 
     /// Watches all keys that begin with `prefix`. Every change by any client is delivered, including evictions and expiries.
@@ -309,12 +333,12 @@ impl Client {
     /// # });
     /// ```
     pub fn watch(&self, prefix: impl AsRef<[u8]>) -> Watch {
-        Watch::new(Arc::clone(&self.inner), prefix.as_ref(), false)
+        Watch::new(Arc::clone(&self.inner), self.database, prefix.as_ref(), false)
     }
 
     /// Watches one key.
     pub fn watch_key(&self, key: impl AsRef<[u8]>) -> Watch {
-        Watch::new(Arc::clone(&self.inner), key.as_ref(), true)
+        Watch::new(Arc::clone(&self.inner), self.database, key.as_ref(), true)
     }
 
     /// Fetches the cluster map from a node. The client uses it for routing from then on.
@@ -805,6 +829,7 @@ impl ClientBuilder {
             sessions: None,
             near,
             hints: Arc::default(),
+            database: 0,
         })
     }
 }

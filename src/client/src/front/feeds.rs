@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::answer::{lost, protocol_error};
 use super::detours::BYPASS_AFTER;
+use super::options::in_database;
 use super::pool::Key;
 use super::scan::{Scan, keep_both};
 use super::state::Inner;
@@ -126,6 +127,7 @@ pub(super) enum Update {
 #[derive(Debug, Clone)]
 pub(super) struct Spec {
     pub(super) client: Arc<Inner>,
+    pub(super) database: u8,
     pub(super) prefix: Vec<u8>,
     pub(super) is_key: bool,
     pub(super) values: bool,
@@ -138,6 +140,7 @@ impl Spec {
     pub(super) fn new(client: Arc<Inner>, prefix: &[u8], is_key: bool) -> Self {
         Self {
             client,
+            database: 0,
             prefix: prefix.to_vec(),
             is_key,
             values: true,
@@ -149,9 +152,8 @@ impl Spec {
 
     /// For each shard, whether it may hold watched keys.
     pub(super) fn shards(&self) -> Vec<bool> {
-        let routes = self.client.read_routes();
-        let only = self.is_key.then(|| routes.shard_of(&self.prefix));
-        (0..routes.shards())
+        let only = self.is_key.then(|| self.client.shard_of(self.database, &self.prefix));
+        (0..self.client.read_routes().shards())
             .map(|shard| only.is_none_or(|only| only == shard))
             .collect()
     }
@@ -403,7 +405,7 @@ impl Follower {
                 values: self.watch.values,
                 places: PlaceList::build(places, &mut buffer),
             });
-            let options = RequestOptions::default();
+            let options = in_database(self.watch.database);
             Request {
                 id: 0,
                 options,
@@ -667,13 +669,18 @@ async fn list(watch: Spec, shard: u16, number: u64, reports: mpsc::Sender<(u64, 
     };
     if watch.is_key {
         let key = Bytes::from(watch.prefix.clone());
-        if watch.client.shard_of(&key) != shard {
+        if watch.client.shard_of(watch.database, &key) != shard {
             let _ = report(Report::Listed(shard, Vec::new(), true)).await;
             return;
         }
         let read = watch
             .client
-            .get(shard, &key, &Consistency::Linearizable, Some(watch.patience))
+            .get(
+                shard,
+                (watch.database, &key),
+                &Consistency::Linearizable,
+                Some(watch.patience),
+            )
             .await;
         let listed = match read {
             Ok(read) => {
@@ -694,6 +701,7 @@ async fn list(watch: Spec, shard: u16, number: u64, reports: mpsc::Sender<(u64, 
         Scan::keys(Arc::clone(&watch.client))
     };
     let scan = scan
+        .database(watch.database)
         .prefix(&watch.prefix)
         .shard(shard)
         .page_size(PAGE_ENTRIES)

@@ -15,6 +15,7 @@ use super::answer::Answer;
 use super::attempt::{To, deadline_ms, encode};
 use super::connection::Connection;
 use super::dispatch::Failed;
+use super::options::in_database;
 use super::pool::Key;
 use super::state::Inner;
 use crate::core::consistency::Consistency;
@@ -35,7 +36,7 @@ impl Inner {
     pub(super) fn get<'a>(
         self: &'a Arc<Self>,
         shard: u16,
-        key: &'a [u8],
+        (database, key): (u8, &'a [u8]),
         consistency: &'a Consistency,
         timeout: Option<Duration>,
     ) -> impl Future<Output = Result<GetReply, Error>> + 'a {
@@ -52,7 +53,7 @@ impl Inner {
                     let times = (deadline, self.until(&operation, start, deadline));
                     let options = RequestOptions {
                         deadline_ms: Some(deadline_ms(allowed)),
-                        ..RequestOptions::default()
+                        ..in_database(database)
                     };
                     let encode = |id, out: &mut _| encode(&Request { id, options, operation }, out);
                     Poll::Ready(connection.try_request(shard, times, context.waker(), encode))
@@ -82,7 +83,7 @@ impl Inner {
                     }
                 }
             }
-            Box::pin(self.get_with_retries(shard, key, consistency, timeout, failed)).await
+            Box::pin(self.get_with_retries(shard, (database, key), consistency, timeout, failed)).await
         }
     }
 
@@ -101,12 +102,12 @@ impl Inner {
     async fn get_with_retries(
         self: &Arc<Self>,
         shard: u16,
-        key: &[u8],
+        (database, key): (u8, &[u8]),
         consistency: &Consistency,
         timeout: Option<Duration>,
         failed: Option<Box<Failed>>,
     ) -> Result<GetReply, Error> {
-        let (to, get, options) = (To::Shard(shard), Operation::Get { key }, RequestOptions::default());
+        let (to, get, options) = (To::Shard(shard), Operation::Get { key }, in_database(database));
         let answer = match failed {
             None => self.call(to, get, options, Some(consistency), timeout).await,
             failed => {

@@ -21,6 +21,8 @@ pub struct Client {
     pub(super) near: Option<Arc<Near>>,
     /// The watches of its locks.
     pub(super) hints: Arc<Hints>,
+    /// The database of its keys.
+    pub(super) database: u8,
 }
 
 impl fmt::Debug for Client {

@@ -34,9 +34,12 @@ pub(super) enum Hint {
     Value(Bytes),
 }
 
-/// The watches of one client, by key.
+/// The watches of one client, by name.
 #[derive(Default)]
-pub(super) struct Hints(Mutex<BTreeMap<Vec<u8>, Weak<Feed>>>);
+pub(super) struct Hints(Mutex<BTreeMap<Name, Weak<Feed>>>);
+
+/// A database and a key.
+type Name = (u8, Vec<u8>);
 
 /// One watch, which ends with its last subscription.
 struct Feed {
@@ -52,18 +55,19 @@ pub(super) struct Subscription {
 
 impl Hints {
     /// Subscribes to a key. The first hint is its current state, as soon as that is known.
-    pub(super) fn subscribe(&self, inner: &Arc<Inner>, key: &[u8]) -> Subscription {
+    pub(super) fn subscribe(&self, inner: &Arc<Inner>, database: u8, key: &[u8]) -> Subscription {
+        let name = (database, key.to_vec());
         let mut feeds = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         feeds.retain(|_, feed| feed.strong_count() > 0);
-        let feed = feeds.get(key).and_then(Weak::upgrade).or_else(|| {
+        let feed = feeds.get(&name).and_then(Weak::upgrade).or_else(|| {
             (feeds.len() < MAX_WATCHES).then(|| {
                 let (sender, hints) = watch::channel(Hint::Unknown);
-                let task = tokio::spawn(follow(Arc::clone(inner), key.to_vec(), sender));
+                let task = tokio::spawn(follow(Arc::clone(inner), name.clone(), sender));
                 let feed = Arc::new(Feed {
                     hints,
                     _task: AbortOnDrop::new(task),
                 });
-                feeds.insert(key.to_vec(), Arc::downgrade(&feed));
+                feeds.insert(name, Arc::downgrade(&feed));
                 feed
             })
         });
@@ -92,9 +96,9 @@ impl Subscription {
     }
 }
 
-async fn follow(inner: Arc<Inner>, key: Vec<u8>, hints: watch::Sender<Hint>) {
+async fn follow(inner: Arc<Inner>, (database, key): Name, hints: watch::Sender<Hint>) {
     loop {
-        if let Err(error) = publish(&inner, &key, &hints).await {
+        if let Err(error) = publish(&inner, database, &key, &hints).await {
             tracing::debug!(%error, "cannot watch a lock; polling it instead");
         }
         hints.send_replace(Hint::Unknown);
@@ -102,15 +106,20 @@ async fn follow(inner: Arc<Inner>, key: Vec<u8>, hints: watch::Sender<Hint>) {
     }
 }
 
-async fn publish(inner: &Arc<Inner>, key: &[u8], hints: &watch::Sender<Hint>) -> Result<(), Error> {
-    let mut events = Watch::new(Arc::clone(inner), key, true).start().await?;
+async fn publish(inner: &Arc<Inner>, database: u8, key: &[u8], hints: &watch::Sender<Hint>) -> Result<(), Error> {
+    let mut events = Watch::new(Arc::clone(inner), database, key, true).start().await?;
     let mut event = None;
     loop {
         let value = match event {
             Some(WatchEvent::Change(change)) => (change.kind == ChangeKind::Put).then_some(change.value),
             // At the start, and after a gap.
             _ => inner
-                .get(inner.shard_of(key), key, &Consistency::Linearizable, None)
+                .get(
+                    inner.shard_of(database, key),
+                    (database, key),
+                    &Consistency::Linearizable,
+                    None,
+                )
                 .await?
                 .into_value(),
         };

@@ -186,7 +186,11 @@ impl Lease {
         if hints.is_none() {
             sleep(WATCH_DELAY).await;
         }
-        let hints = hints.get_or_insert_with(|| self.client.hints.subscribe(&self.client.inner, &self.key));
+        let hints = hints.get_or_insert_with(|| {
+            self.client
+                .hints
+                .subscribe(&self.client.inner, self.client.database, &self.key)
+        });
         loop {
             match hints.next().await {
                 Hint::Unknown => {}

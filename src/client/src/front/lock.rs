@@ -140,7 +140,8 @@ impl Lock {
             if now >= deadline {
                 return Ok(None);
             }
-            let hints = hints.get_or_insert_with(|| self.client.hints.subscribe(inner, &self.key));
+            let hints =
+                hints.get_or_insert_with(|| self.client.hints.subscribe(inner, self.client.database, &self.key));
             // An expiry is acted on when it is due, without waiting for the shard's sweep to report it.
             let expiry = now + ttl.clamp(RETRY_DELAY, FOREVER);
             tokio::select! {
@@ -153,8 +154,13 @@ impl Lock {
     /// The current holder of the lock, by a linearizable read.
     pub async fn holder(&self) -> Result<Option<Holder>, Error> {
         super::dispatch::check_key(&self.key)?;
-        let inner = &self.client.inner;
-        let read = inner.get(inner.shard_of(&self.key), &self.key, &Consistency::Linearizable, None);
+        let (inner, database) = (&self.client.inner, self.client.database);
+        let read = inner.get(
+            inner.shard_of(database, &self.key),
+            (database, &self.key),
+            &Consistency::Linearizable,
+            None,
+        );
         Ok(read.await?.value().map(Holder::parse))
     }
 
@@ -246,7 +252,7 @@ impl Observer {
             }
             let hints = self
                 .hints
-                .get_or_insert_with(|| client.hints.subscribe(&client.inner, key));
+                .get_or_insert_with(|| client.hints.subscribe(&client.inner, client.database, key));
             let differs = async {
                 loop {
                     match hints.next().await {

@@ -107,7 +107,7 @@ impl<'c, K: AsRef<[u8]>> MultiGet<'c, K> {
             keys,
             consistency: None,
             timeout: None,
-            database: 0,
+            database: client.database,
         }
     }
 
@@ -167,7 +167,7 @@ impl<'c, T: PutItem> MultiPut<'c, T> {
             items,
             condition: Condition::None,
             timeout: None,
-            database: 0,
+            database: client.database,
         }
     }
 
@@ -228,7 +228,7 @@ impl<'c, K: AsRef<[u8]>> MultiDelete<'c, K> {
             client,
             keys,
             timeout: None,
-            database: 0,
+            database: client.database,
         }
     }
 

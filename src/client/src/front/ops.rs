@@ -48,21 +48,22 @@ impl<'c, K: AsRef<[u8]>> Get<'c, K> {
         let inner = &self.client.inner;
         let key = self.key.as_ref();
         check_key(key)?;
-        let shard = inner.shard_of(key);
+        let database = self.client.database;
+        let shard = inner.shard_of(database, key);
         let consistency = self.consistency.as_ref().unwrap_or(&inner.settings.consistency);
         match &self.client.near {
-            Some(near) if consistency.is_any_replicas() => {
+            Some(near) if database == 0 && consistency.is_any_replicas() => {
                 let wanted = consistency.on_wire(shard, inner.seen(shard));
                 // Boxed, so that it does not make every read's future larger.
                 Box::pin(near.get(
                     inner,
                     (shard, key),
                     wanted,
-                    inner.get(shard, key, consistency, self.timeout),
+                    inner.get(shard, (database, key), consistency, self.timeout),
                 ))
                 .await
             }
-            _ => inner.get(shard, key, consistency, self.timeout).await,
+            _ => inner.get(shard, (database, key), consistency, self.timeout).await,
         }
     }
 }
@@ -424,7 +425,14 @@ async fn write(
 ) -> Result<WriteReply, Error> {
     let key = operation.key().expect("invariant: every write here is about one key");
     check_key(key)?;
-    let answer = transaction::write(client, client.inner.shard_of(key), operation, options, timeout).await?;
+    let answer = transaction::write(
+        client,
+        client.inner.shard_of(client.database, key),
+        operation,
+        options,
+        timeout,
+    )
+    .await?;
     write_reply(&operation, &answer)
 }
 

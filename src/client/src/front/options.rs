@@ -2,10 +2,20 @@
 
 use std::pin::Pin;
 
+use generation_proto::RequestOptions;
+
 pub(super) use crate::core::transaction::whole_ms as ttl_ms;
 
 /// The boxed future of an awaited request. Calling `send` instead avoids the allocation.
 pub(super) type Sending<'c, T> = Pin<Box<dyn Future<Output = T> + Send + 'c>>;
+
+/// The options of a request that only names its database.
+pub(super) fn in_database(database: u8) -> RequestOptions {
+    RequestOptions {
+        database,
+        ..RequestOptions::default()
+    }
+}
 
 /// Options every request has.
 macro_rules! common_options {
@@ -53,7 +63,7 @@ macro_rules! read_options {
 /// The option of requests that can name a numbered database.
 macro_rules! database_option {
     () => {
-        /// The database of the keys, from 0 (the default) to 15, as Redis clients choose it with `SELECT`.
+        /// The database of the keys, from 0 to 15, instead of [the client's](crate::Client::in_database).
         pub const fn database(mut self, database: u8) -> Self {
             self.database = database;
             self

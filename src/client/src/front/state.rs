@@ -206,7 +206,7 @@ impl Inner {
         next_random(&self.random)
     }
 
-    pub(crate) fn shard_of(&self, key: &[u8]) -> u16 {
+    pub(crate) fn shard_of(&self, _database: u8, key: &[u8]) -> u16 {
         self.read_routes().shard_of(key)
     }
 

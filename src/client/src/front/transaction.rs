@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use super::answer::Answer;
 use super::attempt::{To, request_len};
 use super::handle::Client;
-use super::options::{Sending, common_options};
+use super::options::{Sending, common_options, in_database};
 use crate::core::error::{Error, InDoubt, NotSent};
 use crate::core::reply::{Entry, Meta};
 use crate::core::retry::{RetryPolicy, backoff, jittered};
@@ -150,7 +150,7 @@ pub(super) async fn execute_alone(
     Ok((result, answer.meta))
 }
 
-/// Sends a write to a shard, in the client's session if it has one.
+/// Sends a write to a shard, in the client's database, and in its session if it has one.
 pub(super) async fn write(
     client: &Client,
     shard: u16,
@@ -158,7 +158,8 @@ pub(super) async fn write(
     options: RequestOptions,
     timeout: Option<Duration>,
 ) -> Result<Answer, Error> {
-    let inner = &client.inner;
+    let (inner, database) = (&client.inner, client.database);
+    let options = RequestOptions { database, ..options };
     match &client.sessions {
         None => inner.call(To::Shard(shard), operation, options, None, timeout).await,
         Some(sessions) => {
@@ -170,7 +171,10 @@ pub(super) async fn write(
 }
 
 async fn execute(client: &Client, txn: Txn<'_>, timeout: Option<Duration>) -> Result<Answer, Error> {
-    let (shard, options) = (client.inner.shard_of(txn.key()), RequestOptions::default());
+    let (shard, options) = (
+        client.inner.shard_of(client.database, txn.key()),
+        in_database(client.database),
+    );
     if txn.is_read_only() {
         client
             .inner

@@ -26,9 +26,12 @@ pub struct Watch {
 }
 
 impl Watch {
-    pub(super) fn new(client: Arc<Inner>, prefix: &[u8], is_key: bool) -> Self {
+    pub(super) fn new(client: Arc<Inner>, database: u8, prefix: &[u8], is_key: bool) -> Self {
         Self {
-            spec: Spec::new(client, prefix, is_key),
+            spec: Spec {
+                database,
+                ..Spec::new(client, prefix, is_key)
+            },
         }
     }
 

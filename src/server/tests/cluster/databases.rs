@@ -5,7 +5,7 @@ use std::path::Path;
 
 use bytes::BytesMut;
 use futures_util::TryStreamExt as _;
-use generation_client::{Client, ClientConfig, Error, Rejected, WatchEvent};
+use generation_client::{Client, ClientConfig, Error, Op, Rejected, Transaction, WatchEvent};
 use generation_proto::keyspace::{DATABASES, KeyCounts};
 use generation_proto::reply::Page;
 use generation_proto::txn::{Action, Expiry, Program, Step, TxnReply};
@@ -160,6 +160,57 @@ fn databases_are_separate_and_a_scan_continues_after_a_failover() {
     cluster.start_again();
     cluster.wait_until_alike(3);
     block_on(async { assert_filled(&connect(&cluster.config()).await).await });
+}
+
+#[test]
+fn a_client_of_a_database_touches_no_other() {
+    let cluster = Cluster::start(&["--durability", "memory", "--cores", "2", "--shards", "4"]);
+    block_on(async {
+        let zero = connect(&cluster.config()).await;
+        let client = zero.in_database(4).exactly_once();
+        zero.put("key:0", "zero").await.unwrap();
+        let mut watch = client.watch("key:").start().await.unwrap();
+        assert!(
+            client
+                .multi_put(keys().map(|key| (key, "1")))
+                .await
+                .iter()
+                .all(Result::is_ok)
+        );
+        for _ in keys() {
+            let event = watch.try_next().await.unwrap();
+            assert!(
+                matches!(&event, Some(WatchEvent::Change(change)) if change.value == "1"),
+                "{event:?}"
+            );
+        }
+        assert_eq!(client.incr("key:0", 1).await.unwrap().counter, 2);
+        assert_eq!(client.put("key:0", "3").swap().await.unwrap().previous.unwrap(), "2");
+        assert_eq!(client.get("key:0").await.unwrap().value().unwrap(), "3");
+        let read = Transaction::new().then(Op::get("key:0"));
+        assert_eq!(
+            client.transaction(&read).await.unwrap().results[0]
+                .value
+                .as_ref()
+                .unwrap(),
+            "3"
+        );
+        assert_eq!(
+            client.keys().stream().try_collect::<Vec<_>>().await.unwrap().len(),
+            KEYS
+        );
+
+        let guard = client.lock("lock").acquire().await.unwrap();
+        assert!(client.lock("lock").holder().await.unwrap().is_some());
+        assert!(zero.lock("lock").holder().await.unwrap().is_none());
+        guard.release().await.unwrap();
+        assert_eq!(client.delete_all().await.unwrap(), KEYS as u64);
+        assert_eq!(zero.get("key:0").await.unwrap().value().unwrap(), "zero");
+        assert!(matches!(
+            zero.in_database(DATABASES).get("key:0").await,
+            Err(Error::Rejected(_))
+        ));
+    });
 }
 
 #[test]

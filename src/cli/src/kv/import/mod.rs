@@ -305,7 +305,7 @@ impl Import<'_> {
                 && in_flight.len() < WINDOW
                 && let Some(writes) = self.queue.take()
             {
-                in_flight.push(store.write(0, writes));
+                in_flight.push(store.write(store.database(), writes));
             }
             open &= self.failure.is_none();
             if !open && in_flight.is_empty() {

@@ -41,6 +41,9 @@ pub(super) struct Options {
     /// Redis: store the keys of the URL's /DATABASE in this database [default: the same number].
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u8).range(..i64::from(DATABASES)))]
     into_database: Option<u8>,
+    /// The value of `--database`, which means the same.
+    #[arg(from_global)]
+    database: Option<u8>,
     /// Redis: the certificate authority of a rediss:// server [default: the system's].
     #[arg(long, value_name = "FILE")]
     redis_ca: Option<PathBuf>,
@@ -58,6 +61,16 @@ pub(super) struct Options {
 impl Options {
     fn needs_tls(&self) -> bool {
         self.redis_ca.is_some() || self.redis_cert.is_some() || !self.redis_server_name.is_empty()
+    }
+
+    /// The database that the keys are stored in, if one is named.
+    fn destination(&self) -> Result<Option<u8>, Failure> {
+        match (self.into_database, self.database) {
+            (Some(one), Some(other)) if one != other => Err(Failure::usage(
+                "--into-database and --database both name the destination; give one of them",
+            )),
+            (one, other) => Ok(one.or(other)),
+        }
     }
 
     pub(super) fn refuse_for_file(&self) -> Result<(), Failure> {
@@ -106,7 +119,7 @@ pub(super) async fn run(url: &str, args: &Args, connection: &Connection, globals
     let server = Server::new(url, &args.redis, args.bulk.timeout)?;
     let client = args.write.of(args.bulk.connect(connection).await?);
     let (sender, receiver) = mpsc::channel(READ_AHEAD);
-    let reader = Reader::new(server, args.redis.into_database, sender);
+    let reader = Reader::new(server, args.redis.destination()?, sender);
     // The thread is not joined: after a failure it may be waiting for the server.
     tokio::task::spawn_blocking(move || reader.run());
 

@@ -39,6 +39,11 @@ impl<'a> Store<'a> {
         }
     }
 
+    /// The database that `--database` names.
+    pub(super) const fn database(&self) -> u8 {
+        self.client.database()
+    }
+
     /// Lets the requests in flight end without resends.
     pub(super) fn stop_resending(&self) {
         self.resends.set(false);

@@ -389,3 +389,27 @@ fn an_export_replaces_a_file_only_when_it_is_complete() {
     assert_eq!(run.code, 0, "a device is written to, not replaced: {run:?}");
     assert!(!fs::metadata("/dev/null").unwrap().is_file());
 }
+
+#[test]
+fn every_command_can_name_a_database() {
+    let node = Node::start(&[]);
+    let kv = |line: &str, input: &str| {
+        let run = node.kv_with_input(&line.split(' ').collect::<Vec<_>>(), input.as_bytes());
+        assert_eq!(run.code, 0, "{line}: {}", run.stderr);
+        run.text().trim_end().to_owned()
+    };
+    kv("put n zero", "");
+    kv("--database 3 put n 1", "");
+    kv("touch n --ttl 1h --database 3", "");
+    kv("txn - --database 3", r#"{"then": [{"op": "incr", "key": "n"}]}"#);
+    assert_eq!(kv("incr n --database 3", ""), "3");
+    kv("import - --database 5", &kv("export - --database 3", ""));
+    kv("delete n --database 3", "");
+    for (line, expected) in [("get n", "3"), ("mget n", "n\t3"), ("keys", "n"), ("entries", "n\t3")] {
+        assert_eq!(kv(&format!("{line} --database 5"), ""), expected);
+    }
+    assert_eq!(kv("keys --database 3", ""), "");
+    kv("delete --prefix n --database 5", "");
+    assert_eq!([kv("keys --database 5", ""), kv("get n", "")], ["", "zero"]);
+    assert_eq!(node.kv(&["get", "n", "--database", "16"]).code, 2);
+}

@@ -250,6 +250,7 @@ fn a_bad_url_is_refused_without_showing_it() {
         (format!("redis+sentinel://:s3cr3t@{address}"), &[]),
         (format!("redis://:s3cr3t@{address}"), &["--format", "csv"]),
         (format!("redis://:s3cr3t@{address}"), &["--into-database", "1"]),
+        (format!("redis://:s3cr3t@{address}"), &["--database", "1"]),
         (format!("redis://:s3cr3t@{address}"), &["--redis-ca", "ca.pem"]),
         ("-".to_owned(), &["--into-database", "1"]),
     ] {

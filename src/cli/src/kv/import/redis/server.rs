@@ -47,9 +47,9 @@ impl Server {
         }
         let database = Some(parsed.path().trim_matches('/')).filter(|path| !path.is_empty());
         let database = database.map(str::parse).transpose().map_err(|_| invalid())?;
-        if options.into_database.is_some() && database.is_none() {
+        if options.destination()?.is_some() && database.is_none() {
             return Err(Failure::usage(
-                "--into-database needs a /DATABASE at the end of the URL",
+                "--database and --into-database need a /DATABASE at the end of the URL",
             ));
         }
         let info = parsed.into_connection_info().map_err(|_| invalid())?;
