@@ -98,6 +98,18 @@ find_pgbouncer() {
     install_missing
 }
 
+# Sets NGINX_BIN. Debian's package is only unpacked, because installing it starts a system service.
+find_nginx() {
+    local prefix
+    prefix=$(realpath "$logs")/nginx
+    export NGINX_BIN=${NGINX_BIN:-$(command -v nginx || echo "$prefix/usr/sbin/nginx")}
+    "$NGINX_BIN" -v >/dev/null 2>&1 && return 0
+    command -v apt-get >/dev/null && mkdir -p "$prefix" || return 1
+    echo "unpacking nginx"
+    (cd "$prefix" && { apt-get -qq download nginx || { apt-get -qq update && apt-get -qq download nginx; }; } &&
+        dpkg -x ./nginx_*.deb . && "$NGINX_BIN" -v) >"$logs/apt.log" 2>&1
+}
+
 # Puts prometheus and promtool on the PATH. Debian's package is only unpacked, because installing it starts a system service.
 find_prometheus() {
     command -v prometheus >/dev/null && command -v promtool >/dev/null && return 0

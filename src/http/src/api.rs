@@ -2,10 +2,13 @@
 
 mod batch;
 mod body;
+mod conditions;
 mod document;
 mod idempotency;
 mod kv;
 mod openapi;
+mod options;
+mod page;
 mod params;
 mod prefix;
 mod row;

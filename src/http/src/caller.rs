@@ -15,9 +15,10 @@ use http::{HeaderMap, StatusCode, header};
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::error::ApiError;
+use crate::error::{ApiError, Outcome};
 use crate::pipe::{Answer, Pipe};
-use crate::pipes::Pipes;
+use crate::pipes::{Pipes, Sender};
+use crate::proxies::Forwarded;
 
 /// The longest bearer token, in bytes.
 const MAX_TOKEN_LEN: usize = 1_024;
@@ -41,7 +42,7 @@ pub struct Caller {
     pipe: Arc<Pipe>,
     identity: Arc<str>,
     /// `None` for the node itself.
-    origin: Option<(Arc<Pipes>, Option<Arc<str>>)>,
+    origin: Option<(Arc<Pipes>, Sender)>,
     timeout: Duration,
     /// From the `traceparent` header, if tracing is on.
     trace: Option<TraceContext>,
@@ -52,8 +53,9 @@ impl Caller {
     pub(crate) async fn of_request(parts: &Parts, timeout: Duration, is_tracing: bool) -> Result<Self, ApiError> {
         let pipes = parts.extensions.get::<Arc<Pipes>>();
         let pipes = pipes.expect("invariant: every request carries its connection's pipes");
-        let (token, pipe) = pipes.pipe(bearer_token(&parts.headers)?)?;
-        let caller = Self::on(pipe, Some((Arc::clone(pipes), token)), timeout).await?;
+        let forwarded = parts.extensions.get::<Forwarded>().copied();
+        let (sender, pipe) = pipes.pipe(bearer_token(&parts.headers)?, forwarded)?;
+        let caller = Self::on(pipe, Some((Arc::clone(pipes), sender)), timeout).await?;
         let trace = is_tracing.then(|| trace_context(&parts.headers)).flatten();
         Ok(Self { trace, ..caller })
     }
@@ -61,7 +63,7 @@ impl Caller {
     /// Waits until the node has authenticated a pipe.
     pub(crate) async fn on(
         pipe: Arc<Pipe>,
-        origin: Option<(Arc<Pipes>, Option<Arc<str>>)>,
+        origin: Option<(Arc<Pipes>, Sender)>,
         timeout: Duration,
     ) -> Result<Self, ApiError> {
         match tokio::time::timeout(timeout, pipe.identity()).await {
@@ -117,10 +119,10 @@ impl Caller {
 
     /// The same client on a pipe of its own. A watch needs one, since it lasts as long as its pipe.
     pub async fn fork(&self) -> Result<Self, ApiError> {
-        let Some((pipes, token)) = &self.origin else {
+        let Some((pipes, sender)) = &self.origin else {
             return Err(ApiError::forbidden("the node's own pipe is shared"));
         };
-        Self::on(pipes.open(token.as_deref())?, self.origin.clone(), self.timeout).await
+        Self::on(pipes.open(sender)?, self.origin.clone(), self.timeout).await
     }
 
     /// Waits until the node disconnects the client, for instance because its credentials were revoked.
@@ -160,10 +162,14 @@ impl Caller {
             options,
             operation,
         };
-        let (mut pause, mut doubt) = (FIRST_PAUSE, None);
+        let (mut pause, mut doubt, mut refusal) = (FIRST_PAUSE, None, None);
         loop {
             let answer = match self.attempt(deadline, &mut request).await {
                 Ok(answer) => answer,
+                // That the shard has no majority says more than that the last attempt ran out of time.
+                Err(error) if error.code == "timeout" && error.state == Outcome::NotSent => {
+                    return Err(doubt.or(refusal).unwrap_or(error));
+                }
                 Err(error) => return Err(doubt.unwrap_or(error)),
             };
             let reply = answer.reply();
@@ -191,6 +197,7 @@ impl Caller {
                 }
                 return Err(doubt.unwrap_or(error));
             }
+            refusal = (reply.meta.status() == Some(Status::NoQuorum)).then_some(error);
             sleep(wait).await;
             pause = (pause * 2).min(LONGEST_PAUSE);
         }
@@ -271,7 +278,6 @@ mod tests {
 
     use super::*;
     use crate::backend::{Backend, Credentials, FromCore, ToCore};
-    use crate::error::Outcome;
     use crate::pipe::{Exchange, Mailbox, lock};
 
     /// A node that answers with these statuses, one for each request.

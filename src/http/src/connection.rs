@@ -2,6 +2,7 @@
 
 mod body;
 mod socket;
+mod upload;
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -23,9 +24,12 @@ use tower_service::Service as _;
 
 use self::body::{Active, Metered};
 use self::socket::Socket;
+use self::upload::Upload;
+use crate::cors::Permitted;
 use crate::guard;
 use crate::pipe::Exchange;
 use crate::pipes::Pipes;
+use crate::proxies::Forwarded;
 use crate::seats::{Seat, Tenant};
 use crate::state::AppState;
 
@@ -123,24 +127,30 @@ impl Connection {
 
     async fn respond(
         self: Arc<Self>,
-        mut router: Router,
-        mut request: Request<Incoming>,
+        router: Router,
+        request: Request<Incoming>,
     ) -> Result<Response<Metered>, Infallible> {
         let active = Active::new(Arc::clone(&self));
         let is_public = !request.uri().path().starts_with("/v1/");
-        let hosts = (!self.peer.is_tls).then_some(&self.state.config().hosts[..]);
+        let permitted = Permitted::of(&request, &self.state.config().cors_origins);
         let (tenant, version) = (Tenant::new(&self.peer.seat), request.version());
-        let mut response = if let Err(error) = guard::check(&request, hosts) {
-            error.into_response()
-        } else {
-            request.extensions_mut().insert(Arc::clone(&self.pipes));
-            request.extensions_mut().insert(Arc::clone(&tenant));
-            router.call(request).await?
-        };
+        let (mut request, rest) = Upload::wrap(request);
+        request.extensions_mut().insert(Arc::clone(&tenant));
+        let mut response = self.route(router, request, permitted.is_some()).await?;
+        if let Some(rest) = rest
+            && !rest.discard().await
+        {
+            let close = HeaderValue::from_static("close");
+            response.headers_mut().insert(header::CONNECTION, close);
+        }
         let len = response.body().size_hint().lower() as usize;
         let budget = self.state.budget_of(is_public, tenant.holder());
         if is_public && let Err(error) = budget.try_charge(len) {
+            let close = response.headers_mut().remove(header::CONNECTION);
             response = error.into_response();
+            response
+                .headers_mut()
+                .extend(close.map(|close| (header::CONNECTION, close)));
         }
         if version < Version::HTTP_2 && tenant.must_leave() {
             let close = HeaderValue::from_static("close");
@@ -149,9 +159,35 @@ impl Connection {
         self.state.counters().count(response.status());
         let headers = response.headers_mut();
         headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+        if let Some(permitted) = permitted {
+            permitted.share(headers);
+        }
         let cache_control = headers.entry(header::CACHE_CONTROL);
         cache_control.or_insert(HeaderValue::from_static("no-store"));
         Ok(response.map(|body| Metered::new(body, active, budget)))
+    }
+
+    /// Passes a request to its route, unless a browser sent it for another site. `is_permitted` says that CORS admits that site.
+    async fn route(
+        &self,
+        mut router: Router,
+        mut request: Request<Upload>,
+        is_permitted: bool,
+    ) -> Result<axum::response::Response, Infallible> {
+        let config = self.state.config();
+        let refusal = match guard::check(&request, (!self.peer.is_tls).then_some(&config.hosts[..])) {
+            Ok(()) => None,
+            Err(error) if is_permitted && error.code == guard::CROSS_SITE => Permitted::intercept(&request),
+            Err(error) => Some(error.into_response()),
+        };
+        if let Some(response) = refusal {
+            return Ok(response);
+        }
+        if let Some(client) = Forwarded::of(self.peer.address.ip(), request.headers(), &config.trusted_proxies) {
+            request.extensions_mut().insert(client);
+        }
+        request.extensions_mut().insert(Arc::clone(&self.pipes));
+        router.call(request).await
     }
 
     /// Returns when the connection must close: `true` if it is idle, `false` if the client is too slow.

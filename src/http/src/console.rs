@@ -1,4 +1,4 @@
-//! The web console: its files under `/console/`, and the two endpoints that only it uses. They are not part of the stable API.
+//! The web console: its files under `/console/`, and the endpoints that only it uses. They are not part of the stable API.
 //!
 //! The files hold no data and need no credentials. Everything else that the console does goes through `/v1`, as any client.
 
@@ -7,16 +7,22 @@ mod sampler;
 
 use std::sync::Arc;
 
-use axum::extract::RawQuery;
+use axum::extract::{RawQuery, State};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 use axum::{Extension, Json, Router};
+use futures_util::{StreamExt as _, stream};
+use generation_proto::keyspace::{DATABASES, KeyCounts};
+use generation_proto::reply::ReplyError;
 use serde_json::Value;
 
 use self::sampler::Sampler;
 use crate::caller::Caller;
 use crate::error::ApiError;
 use crate::state::AppState;
+
+/// Shards whose keys are counted at once.
+const COUNTED_SHARDS: usize = 16;
 
 pub(crate) fn routes(state: &AppState) -> Router<AppState> {
     // Relative, so that it also holds behind a proxy that adds a prefix.
@@ -25,6 +31,7 @@ pub(crate) fn routes(state: &AppState) -> Router<AppState> {
         .route("/v1/console/overview", get(overview))
         .layer(Extension(Sampler::start(state.clone())))
         .route("/v1/console/session", get(session))
+        .route("/v1/console/databases", get(databases))
         .route("/", redirect.clone())
         .route("/console", redirect)
         .merge(assets::routes())
@@ -50,4 +57,26 @@ async fn overview(
     let with_backups = caller.may_see_backups().await?;
     let overview = sampler.newer_than(after_ms).await?;
     Ok(Json(overview.document(after_ms, with_backups)).into_response())
+}
+
+/// The number of keys in each database of the bit mask `?mask=`, and 0 for the others. The caller must be allowed to read all of them.
+async fn databases(
+    State(state): State<AppState>,
+    RawQuery(query): RawQuery,
+    caller: Caller,
+) -> Result<Json<Value>, ApiError> {
+    let databases = query.and_then(|query| query.strip_prefix("mask=")?.parse().ok());
+    let databases =
+        databases.ok_or_else(|| ApiError::invalid("the only parameter is `mask`, with a bit for each database"))?;
+    let shards = state.routes(&caller, 0).await?.map.shards.len() as u16;
+    let count = |shard| caller.ask(Operation::Count { shard, databases });
+    let mut answers = stream::iter(0..shards).map(count).buffer_unordered(COUNTED_SHARDS);
+    let mut totals = [0; DATABASES as usize];
+    while let Some(answer) = answers.next().await {
+        let counts = KeyCounts::decode(answer?.reply().body).ok_or(ReplyError("key counts"))?;
+        for (total, count) in totals.iter_mut().zip(counts.0) {
+            *total += count.keys;
+        }
+    }
+    Ok(Json(Value::from(totals.to_vec())))
 }

@@ -91,6 +91,14 @@ impl ApiError {
         Self::new(StatusCode::GATEWAY_TIMEOUT, code, message)
     }
 
+    /// 410: a write was executed, but the value from before it is gone. It is not 504, because a retry would get the same answer.
+    pub(crate) fn previous_value_lost() -> Self {
+        Self {
+            status: StatusCode::GONE,
+            ..generation_client::Error::from(generation_client::InDoubt::PreviousValueLost).into()
+        }
+    }
+
     /// The error for a reply whose status is not `Ok`.
     pub fn of_reply(reply: &Reply<'_>) -> Self {
         use StatusCode as Http;
@@ -154,6 +162,12 @@ impl ApiError {
             close_code::SHUTTING_DOWN | close_code::STOPPED => Self::unavailable("shutting_down", &closed.reason),
             _ => Self::unavailable("connection_lost", &closed.reason),
         }
+    }
+}
+
+impl From<generation_proto::glob::GlobError> for ApiError {
+    fn from(error: generation_proto::glob::GlobError) -> Self {
+        Self::invalid(format!("`match`: {error}"))
     }
 }
 

@@ -5,6 +5,9 @@ use http::{Method, Request, StatusCode, header};
 
 use crate::error::ApiError;
 
+/// The code of the refusal of a request from another site.
+pub(crate) const CROSS_SITE: &str = "cross_site";
+
 /// Checks a request. `hosts` is `None` on a TLS listener, where the certificate binds the name.
 pub(crate) fn check<B>(request: &Request<B>, hosts: Option<&[String]>) -> Result<(), ApiError> {
     let text = |name| request.headers().get(name).map(|value| value.to_str().unwrap_or("?"));
@@ -26,6 +29,10 @@ pub(crate) fn check<B>(request: &Request<B>, hosts: Option<&[String]>) -> Result
                 && matches!(path, "/" | "/console" | "/console/")
                 && text(header::HeaderName::from_static("sec-fetch-dest")) == Some("document")
         }
+        // A proxy may have changed `Host`. The console's files hold no data, and another site cannot add a header without a preflight.
+        None if request.uri().path().starts_with("/console/") || request.headers().contains_key("x-requested-with") => {
+            true
+        }
         None => text(header::ORIGIN).is_none_or(|origin| {
             let origin = origin.split_once("://").map(|(_, origin)| origin);
             origin.zip(authority).is_some_and(|(a, b)| a.eq_ignore_ascii_case(b))
@@ -34,8 +41,9 @@ pub(crate) fn check<B>(request: &Request<B>, hosts: Option<&[String]>) -> Result
     if is_same_site {
         return Ok(());
     }
-    let message = "cross-site requests are refused; call the API from your server, or serve it under the page's origin";
-    Err(ApiError::new(StatusCode::FORBIDDEN, "cross_site", message))
+    let message =
+        "cross-site requests are refused; serve the API under the page's origin, or list that in `http.cors_origins`";
+    Err(ApiError::new(StatusCode::FORBIDDEN, CROSS_SITE, message))
 }
 
 fn is_known(authority: &str, hosts: &[String]) -> bool {
@@ -75,6 +83,19 @@ mod tests {
         ] {
             assert_eq!(verdict("/", &[("host", host)]), "unknown_host", "{host}");
         }
+    }
+
+    #[test]
+    fn the_console_works_behind_a_proxy_that_changes_the_host() {
+        let [host, origin] = [("host", "cache.test"), ("origin", "http://cache.test:8080")];
+        let script = ("x-requested-with", "console");
+        assert_eq!(verdict("/console/main.js", &[host, origin]), "ok");
+        assert_eq!(verdict("/v1/kv/a", &[host, origin]), "cross_site");
+        assert_eq!(verdict("/v1/kv/a", &[host, origin, script]), "ok");
+        assert_eq!(
+            verdict("/v1/kv/a", &[host, script, ("sec-fetch-site", "cross-site")]),
+            "cross_site"
+        );
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The pipes of one client connection: one for each set of credentials that its requests present.
+//! The pipes of one client connection: one for each set of credentials that its requests present, and behind a proxy for each client.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -9,12 +9,20 @@ use subtle::ConstantTimeEq as _;
 use crate::backend::Credentials;
 use crate::error::ApiError;
 use crate::pipe::{Exchange, Pipe, lock};
+use crate::proxies::Forwarded;
 
 /// Credentials whose pipes a connection keeps open. A proxy may send many.
 const MAX_PIPES: usize = 16;
 
-/// A pipe, with the token that opened it.
-type TokenPipe = (Option<Arc<str>>, Arc<Pipe>);
+/// Who sent a request on a connection.
+#[derive(Clone)]
+pub(crate) struct Sender {
+    token: Option<Arc<str>>,
+    address: SocketAddr,
+}
+
+/// A pipe, and for whom it was opened.
+type TokenPipe = (Sender, Arc<Pipe>);
 
 /// A connection's pipes. Every request carries them as an extension.
 pub(crate) struct Pipes {
@@ -40,17 +48,21 @@ impl Pipes {
     }
 
     /// The connection's pipe for a token, or for its certificate. A pipe that the node has closed is replaced, which authenticates again.
-    pub(crate) fn pipe(&self, token: Option<&str>) -> Result<TokenPipe, ApiError> {
+    pub(crate) fn pipe(&self, token: Option<&str>, forwarded: Option<Forwarded>) -> Result<TokenPipe, ApiError> {
+        let address = forwarded.map_or(self.address, |Forwarded(client)| (client, 0).into());
         let mut pipes = lock(&self.kept);
         pipes.retain(|(_, pipe)| !pipe.is_closed());
-        let matches = |(known, _): &&TokenPipe| match (known, token) {
+        let matches = |(known, _): &&TokenPipe| match (&known.token, token) {
+            _ if known.address != address => false,
             (Some(known), Some(token)) => known.as_bytes().ct_eq(token.as_bytes()).into(),
             (known, token) => known.is_none() && token.is_none(),
         };
         if let Some(found) = pipes.iter().find(matches) {
             return Ok(found.clone());
         }
-        let opened = (token.map(Arc::from), self.open(token)?);
+        let token = token.map(Arc::from);
+        let sender = Sender { token, address };
+        let opened = (sender.clone(), self.open(&sender)?);
         if pipes.len() == MAX_PIPES {
             pipes.remove(0);
         }
@@ -59,8 +71,8 @@ impl Pipes {
     }
 
     /// Opens a pipe that the connection does not keep. A token takes precedence over the certificate.
-    pub(crate) fn open(&self, token: Option<&str>) -> Result<Arc<Pipe>, ApiError> {
-        let credentials = match (token, &self.certificates) {
+    pub(crate) fn open(&self, sender: &Sender) -> Result<Arc<Pipe>, ApiError> {
+        let credentials = match (sender.token.as_deref(), &self.certificates) {
             (Some(token), _) => Credentials::Token(token.to_owned()),
             (None, Some(chain)) => Credentials::Certificates(chain.clone()),
             (None, None) => {
@@ -68,6 +80,6 @@ impl Pipes {
                 return Err(ApiError::unauthenticated(message));
             }
         };
-        Ok(self.exchange.open(credentials, self.address))
+        Ok(self.exchange.open(credentials, sender.address))
     }
 }

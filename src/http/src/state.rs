@@ -12,6 +12,7 @@ use generation_proto::shares::Holder;
 use generation_proto::{Map, Operation, SlotTable};
 use http::StatusCode;
 use http::request::Parts;
+use ipnet::IpNet;
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -34,6 +35,10 @@ pub struct Config {
     pub threads: usize,
     /// Names that a plaintext listener accepts as `Host`, besides `localhost` and IP addresses.
     pub hosts: Vec<String>,
+    /// Origins whose pages may call the API, or `*`.
+    pub cors_origins: Vec<String>,
+    /// Proxies whose `X-Forwarded-For` is believed.
+    pub trusted_proxies: Vec<IpNet>,
     /// Open connections of the API listener.
     pub max_connections: usize,
     /// The longest request body, in bytes.
@@ -93,6 +98,13 @@ impl Counters {
 pub(crate) struct Routes {
     pub(crate) map: Map,
     pub(crate) slots: SlotTable,
+}
+
+impl Routes {
+    /// The shard of a key of a database.
+    pub(crate) fn shard_of(&self, _database: u8, key: &[u8]) -> u16 {
+        self.slots.shard_of(key)
+    }
 }
 
 /// The state of every router. Clones share it.

@@ -182,6 +182,8 @@ fn limits(config: &Config, cores: CoreId, collector: Option<Collector>) -> gener
             .threads
             .unwrap_or(if http.listen.is_some() { cores.into() } else { 1 }),
         hosts: http.hosts.clone(),
+        cors_origins: http.cors_origins.clone(),
+        trusted_proxies: http.proxy_networks(),
         max_connections: files,
         max_body_bytes: http.max_body.as_u64() as usize,
         buffer_bytes: http.buffer.as_u64() as usize,

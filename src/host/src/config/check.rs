@@ -67,6 +67,8 @@ const SECTIONS: &[(&str, &[&str])] = &[
             "certificate",
             "key",
             "hosts",
+            "cors_origins",
+            "trusted_proxies",
             "metrics_listen",
             "metrics_tls",
             "threads",

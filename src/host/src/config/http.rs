@@ -1,10 +1,11 @@
 //! `[http]`: the listeners and limits of the HTTP server.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use bytesize::ByteSize;
+use ipnet::IpNet;
 use serde::Deserialize;
 
 use super::{ConfigError, duration, listener, wrong};
@@ -25,6 +26,10 @@ pub struct Http {
     pub key: Option<PathBuf>,
     /// Host names that plaintext listeners serve.
     pub hosts: Vec<String>,
+    /// Origins whose pages may call the API, or `*`.
+    pub cors_origins: Vec<String>,
+    /// Addresses and networks of the proxies whose `X-Forwarded-For` is believed.
+    pub trusted_proxies: Vec<String>,
     /// A listener for metrics and health checks only.
     pub metrics_listen: Option<SocketAddr>,
     /// Whether that one uses TLS.
@@ -57,6 +62,8 @@ impl Default for Http {
             certificate: None,
             key: None,
             hosts: Vec::new(),
+            cors_origins: Vec::new(),
+            trusted_proxies: Vec::new(),
             metrics_listen: None,
             metrics_tls: true,
             threads: None,
@@ -71,6 +78,11 @@ impl Default for Http {
 }
 
 impl Http {
+    /// The networks of [`Http::trusted_proxies`].
+    pub fn proxy_networks(&self) -> Vec<IpNet> {
+        self.trusted_proxies.iter().filter_map(|text| network(text)).collect()
+    }
+
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
         listener::check_plaintext("http.tls", self.listen, self.tls || self.allow_plaintext)?;
         listener::check_pair("http.certificate", [self.certificate.as_deref(), self.key.as_deref()])?;
@@ -83,6 +95,20 @@ impl Http {
         if let Some(host) = self.hosts.iter().find(|host| !is_name(host)) {
             let message = format!("{host:?} is not a host name; write it without scheme, port or wildcard");
             return wrong("http.hosts", message);
+        }
+        if let Some(origin) = self
+            .cors_origins
+            .iter()
+            .find(|origin| *origin != "*" && !is_origin(origin))
+        {
+            let message = format!(
+                "{origin:?} is not an origin; write it as \"https://app.example.com\", with no path or default port"
+            );
+            return wrong("http.cors_origins", message);
+        }
+        if let Some(proxy) = self.trusted_proxies.iter().find(|proxy| network(proxy).is_none()) {
+            let message = format!("{proxy:?} is not an IP address or a network such as \"10.0.0.0/8\"");
+            return wrong("http.trusted_proxies", message);
         }
         if self.metrics_listen.is_some_and(|address| address.port() != 0) && self.metrics_listen == self.listen {
             let message = "must differ from `listen`; leave it out to serve metrics there";
@@ -118,6 +144,25 @@ impl Http {
     }
 }
 
+fn network(text: &str) -> Option<IpNet> {
+    text.parse()
+        .ok()
+        .or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from))
+}
+
+/// Whether a browser could send this as `Origin`.
+fn is_origin(text: &str) -> bool {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._:[]".contains(&byte);
+    text.split_once("://").is_some_and(|(scheme, authority)| {
+        let port = authority.rsplit_once(':').map(|(_, port)| port);
+        let has_default_port = matches!((scheme, port), ("http", Some("80")) | ("https", Some("443")));
+        !has_default_port
+            && [scheme, authority]
+                .iter()
+                .all(|part| !part.is_empty() && part.bytes().all(is_plain))
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use std::path::Path;
@@ -148,6 +193,9 @@ mod tests {
                 "listen = \"127.0.0.1:1\"\nmetrics_listen = \"127.0.0.1:1\"",
                 "http.metrics_listen",
             ),
+            ("cors_origins = [\"https://app.test/\"]", "http.cors_origins"),
+            ("cors_origins = [\"https://app.test:443\"]", "http.cors_origins"),
+            ("trusted_proxies = [\"proxy.test\"]", "http.trusted_proxies"),
             ("threads = 0", "http.threads"),
             ("buffer = 1", "http.buffer"),
             ("io_timeout = \"0s\"", "http.io_timeout"),

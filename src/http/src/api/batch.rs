@@ -7,9 +7,11 @@ use std::sync::Mutex;
 
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse as _, Response};
+use bytes::BytesMut;
 use futures_util::{StreamExt as _, stream};
-use generation_client::Consistency;
-use generation_proto::{Condition, Operation, RequestOptions, ShardSession};
+use generation_client::{Condition as Test, Consistency, Op, OpResult};
+use generation_proto::txn::{Txn, TxnReply};
+use generation_proto::{Condition, Operation, Reply, RequestOptions, ShardSession};
 use http::{StatusCode, header};
 use serde::de::{DeserializeOwned, Deserializer, Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Serialize};
@@ -17,8 +19,10 @@ use tokio::time::Instant;
 use utoipa::ToSchema;
 
 use super::body;
+use super::conditions::{ANY_NODE, Preconditions};
 use super::idempotency::{self, IDEMPOTENCY_KEY, Keyed};
-use super::params::{self, CONSISTENCY, Param, Query, SESSION_TOKEN, TIMEOUT};
+use super::options::Options;
+use super::params::{self, CONSISTENCY, DATABASE, Param, Query, SESSION_TOKEN, TIMEOUT};
 use super::row::{self, Key, Row};
 use crate::budget::Charge;
 use crate::caller::Caller;
@@ -31,7 +35,7 @@ const MAX_OPERATIONS: usize = 1_000;
 /// Keys of one batch that are in flight.
 const CONCURRENCY: usize = 128;
 
-pub(super) const PARAMS: &[Param] = &[CONSISTENCY, SESSION_TOKEN, TIMEOUT, IDEMPOTENCY_KEY];
+pub(super) const PARAMS: &[Param] = &[DATABASE, CONSISTENCY, SESSION_TOKEN, TIMEOUT, IDEMPOTENCY_KEY];
 
 /// The body of a batch.
 #[derive(Debug, Deserialize, ToSchema)]
@@ -67,15 +71,33 @@ struct Item {
     value: Option<String>,
     /// put: the value in base64, instead of `value`.
     value_b64: Option<String>,
-    /// put, touch: the time to live. Without it the entry does not expire.
+    /// put, touch: the time to live; without it the entry does not expire. incr: that of a counter which it creates.
     #[schema(minimum = 1)]
     ttl_ms: Option<u64>,
-    /// put: only if the key does not exist.
+    /// The expiry in milliseconds since the Unix epoch, instead of `ttl_ms`.
+    expires_at_ms: Option<u64>,
+    /// put: keep the entry's expiry and pin, instead of `ttl_ms`.
+    keep_ttl: Option<bool>,
+    /// put with an expiry: never evict the entry.
+    pin: Option<bool>,
+    /// A write: return the value from before it.
+    previous: Option<bool>,
+    /// put, incr: only if the key does not exist.
     if_absent: Option<bool>,
-    /// put, delete: only if the entry has this version.
+    /// put, incr: only if the key exists.
+    if_present: Option<bool>,
+    /// A write: only if the entry has this version.
     if_version: Option<String>,
+    /// A write: only if the entry has this value.
+    if_value: Option<String>,
+    /// That value in base64, instead of `if_value`.
+    if_value_b64: Option<String>,
     /// incr: the amount to add; 1 by default.
     by: Option<i64>,
+    /// incr: the smallest result allowed.
+    min: Option<i64>,
+    /// incr: the largest result allowed.
+    max: Option<i64>,
 }
 
 /// The results of a batch, in the order of its operations.
@@ -109,6 +131,8 @@ struct Step {
     delta: i64,
     shard: u16,
     options: RequestOptions,
+    /// A write with an option that only a transaction can carry, and that transaction's body. `value` is then empty.
+    extended: Option<(Op, BytesMut)>,
 }
 
 /// A batch that is being executed.
@@ -136,7 +160,8 @@ pub(super) async fn batch(
     let (parts, body) = request.into_parts();
     let query = Query::parse(&parts.uri, PARAMS)?;
     let (consistency, caller) = (query.consistency()?, query.timed(caller)?);
-    if params::condition(&parts.headers)? != Condition::None {
+    let options = query.options()?;
+    if Preconditions::are_given(&parts.headers) {
         return Err(ApiError::invalid(
             "a batch takes conditions in its operations, not in headers",
         ));
@@ -151,7 +176,7 @@ pub(super) async fn batch(
     })?;
     let routes = state.routes(&caller, 0).await?;
     let validate = |(place, item): (usize, Item)| {
-        item.validate(&consistency, &routes).map_err(|error| ApiError {
+        item.validate(options, &consistency, &routes).map_err(|error| ApiError {
             message: format!("operations[{place}]: {}", error.message),
             ..error
         })
@@ -169,9 +194,19 @@ pub(super) async fn batch(
         run.claim(keyed, &mut steps, &routes).await?;
     }
     let answers = run.execute(&steps).await;
-    let results = steps.iter().zip(&answers).map(|(step, answer)| {
-        let answer = answer.as_ref().map_err(ApiError::clone);
-        match answer.and_then(|answer| Row::of_reply(&step.key, &answer.reply(), step.options.ttl_ms, &routes)) {
+    let outcomes: Vec<_> = steps
+        .iter()
+        .zip(&answers)
+        .map(|(step, answer)| step.outcome(answer))
+        .collect();
+    let results = steps.iter().zip(&outcomes).map(|(step, outcome)| {
+        let row = outcome.as_ref().map_err(ApiError::clone).and_then(|(reply, result)| {
+            match step.extended.as_ref().zip(result.as_ref()) {
+                Some(((op, _), result)) => Ok(Row::of_result(op, result, &reply.meta, &routes)),
+                None => Row::of_reply(&step.key, reply, step.options.ttl_ms, &routes),
+            }
+        });
+        match row {
             Ok(row) => ItemResult::Done(row),
             Err(error) => ItemResult::Failed(Failed {
                 key: Key::new(&step.key),
@@ -203,48 +238,149 @@ impl Verb {
 }
 
 impl Item {
-    fn validate(self, consistency: &Consistency, routes: &Routes) -> Result<Step, ApiError> {
+    /// `options` are those of the whole batch.
+    fn validate(
+        mut self,
+        options: RequestOptions,
+        consistency: &Consistency,
+        routes: &Routes,
+    ) -> Result<Step, ApiError> {
         use Verb::{Delete, Get, Incr, Put, Touch};
-        let fields: [(&str, bool, &[Verb]); 5] = [
+        const WRITES: &[Verb] = &[Put, Delete, Incr, Touch];
+        self.op.check(&[
             ("value", self.value.is_some() || self.value_b64.is_some(), &[Put]),
-            ("ttl_ms", self.ttl_ms.is_some(), &[Put, Touch]),
-            ("if_absent", self.if_absent.is_some(), &[Put]),
-            ("if_version", self.if_version.is_some(), &[Put, Delete]),
+            ("ttl_ms", self.ttl_ms.is_some(), &[Put, Incr, Touch]),
+            ("expires_at_ms", self.expires_at_ms.is_some(), &[Put, Incr, Touch]),
+            ("keep_ttl", self.keep_ttl.is_some(), &[Put]),
+            ("pin", self.pin.is_some(), &[Put]),
+            ("previous", self.previous.is_some(), WRITES),
+            ("if_absent", self.if_absent.is_some(), &[Put, Incr]),
+            ("if_present", self.if_present.is_some(), &[Put, Incr]),
+            ("if_version", self.if_version.is_some(), WRITES),
+            (
+                "if_value",
+                self.if_value.is_some() || self.if_value_b64.is_some(),
+                WRITES,
+            ),
             ("by", self.by.is_some(), &[Incr]),
-        ];
-        self.op.check(&fields)?;
+            ("min", self.min.is_some(), &[Incr]),
+            ("max", self.max.is_some(), &[Incr]),
+        ])?;
+        let condition = self.condition()?;
         let key = binary("key", self.key, self.key_b64)?;
         params::check_key(&key)?;
-        let shard = routes.slots.shard_of(&key);
-        let mut options = RequestOptions {
-            ttl_ms: self.ttl_ms.map(params::check_ttl).transpose()?,
-            condition: match (self.if_absent.unwrap_or(false), self.if_version) {
-                (true, Some(_)) => return Err(ApiError::invalid("give `if_absent` or `if_version`, not both")),
-                (true, None) => Condition::IfAbsent,
-                (false, Some(version)) => Condition::IfVersion(params::version("`if_version`", &version)?),
-                (false, None) => Condition::None,
-            },
-            ..RequestOptions::default()
-        };
-        if self.op == Get {
-            options.consistency = consistency.on_wire(shard, (0, 0));
-        }
-        Ok(Step {
+        let mut step = Step {
             verb: self.op,
+            shard: routes.shard_of(options.database, &key),
             key,
             value: match self.op {
                 Put => binary("value", self.value, self.value_b64)?,
                 _ => Vec::new(),
             },
             delta: self.by.unwrap_or(1),
-            shard,
             options,
-        })
+            extended: None,
+        };
+        if self.op == Get {
+            step.options.consistency = consistency.on_wire(step.shard, (0, 0));
+        }
+        let wanted = Options {
+            ttl_ms: self.ttl_ms.map(params::check_ttl).transpose()?,
+            expires_at_ms: self.expires_at_ms,
+            keep_ttl: self.keep_ttl == Some(true),
+            pin: self.pin == Some(true),
+            previous: self.previous == Some(true),
+            min: self.min,
+            max: self.max,
+        };
+        step.apply(&wanted, condition)?;
+        Ok(step)
+    }
+
+    fn condition(&mut self) -> Result<Option<Test>, ApiError> {
+        let version = self
+            .if_version
+            .take()
+            .map(|version| params::version("`if_version`", &version));
+        let value = match (self.if_value.take(), self.if_value_b64.take()) {
+            (None, None) => None,
+            (text, encoded) => Some(binary("if_value", text, encoded)?),
+        };
+        let conditions = [
+            (self.if_absent == Some(true)).then_some(Test::Absent),
+            (self.if_present == Some(true)).then_some(Test::Present),
+            version.transpose()?.map(Test::version),
+            value.map(Test::value),
+        ];
+        let mut given = conditions.into_iter().flatten();
+        match (given.next(), given.next()) {
+            (condition, None) => Ok(condition),
+            _ => Err(ApiError::invalid(
+                "give only one of `if_absent`, `if_present`, `if_version` and `if_value`",
+            )),
+        }
     }
 }
 
 impl Step {
+    /// Takes the options of a write. It becomes a transaction only if it must.
+    fn apply(&mut self, wanted: &Options, condition: Option<Test>) -> Result<(), ApiError> {
+        let plain = match (&condition, self.verb) {
+            _ if !wanted.is_only_ttl() || (self.verb == Verb::Incr && wanted.ttl_ms.is_some()) => None,
+            (None, _) => Some(Condition::None),
+            (Some(Test::Absent), Verb::Put) => Some(Condition::IfAbsent),
+            (Some(Test::Version(_, version)), Verb::Put | Verb::Delete) => Some(Condition::IfVersion(*version)),
+            _ => None,
+        };
+        if let Some(condition) = plain {
+            (self.options.ttl_ms, self.options.condition) = (wanted.ttl_ms, condition);
+            return Ok(());
+        }
+        let op = match self.verb {
+            Verb::Get => Op::get(&self.key),
+            Verb::Put => Op::put(&self.key, std::mem::take(&mut self.value)),
+            Verb::Delete => Op::delete(&self.key),
+            Verb::Incr => Op::incr(&self.key, self.delta),
+            Verb::Touch => Op::touch(&self.key),
+        };
+        let (op, mut body) = (
+            condition.into_iter().fold(wanted.apply(op)?, Op::only_if),
+            BytesMut::new(),
+        );
+        op.encode(&mut body)?;
+        self.extended = Some((op, body));
+        Ok(())
+    }
+
+    fn returns_value(&self) -> bool {
+        self.verb == Verb::Get || self.extended.as_ref().is_some_and(|(op, _)| op.returns_previous())
+    }
+
+    /// The reply, and the result that it holds if the step was a transaction.
+    fn outcome<'a>(&self, answer: &'a Answered) -> Result<(Reply<'a>, Option<OpResult>), ApiError> {
+        let answer = answer.as_ref().map_err(ApiError::clone)?;
+        let mut reply = answer.reply();
+        let Some((op, _)) = &self.extended else {
+            return Ok((reply, None));
+        };
+        answer.clone().ok()?;
+        let results = TxnReply::decode(reply.body)?;
+        let result = op.result(&results, reply.meta.server_time_ms)?;
+        if results.values_omitted {
+            return Err(ApiError::previous_value_lost());
+        }
+        if result.version != 0 {
+            reply.meta.version = result.version;
+        }
+        Ok((reply, Some(result)))
+    }
+
     fn operation(&self) -> Operation<'_> {
+        if let Some((_, body)) = &self.extended {
+            return Txn::decode(body, &ANY_NODE)
+                .expect("invariant: it was encoded under these limits")
+                .operation();
+        }
         let (key, value, delta) = (&self.key[..], &self.value[..], self.delta);
         match self.verb {
             Verb::Get => Operation::Get { key },
@@ -332,7 +468,7 @@ impl Run<'_> {
         {
             return Err(error.clone());
         }
-        if step.verb == Verb::Get {
+        if step.returns_value() {
             self.hold(0)?;
         }
         let (caller, options) = (self.caller, step.options);
@@ -343,6 +479,10 @@ impl Run<'_> {
         };
         if step.verb == Verb::Get {
             self.hold(answer.reply().body.len())?;
+        } else if step.returns_value() && answer.clone().ok().is_ok() {
+            // The write was executed, so its error must not say otherwise.
+            self.hold(answer.reply().body.len())
+                .map_err(|_| ApiError::previous_value_lost())?;
         }
         Ok(answer)
     }

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::batch::{Verb, binary, bounded, parse};
+use super::options::Options;
 use super::params;
 use super::row::{Content, Key, Previous};
 use crate::error::ApiError;
@@ -80,7 +81,7 @@ struct Step {
     ttl_ms: Option<u64>,
     /// The expiry in milliseconds since the Unix epoch, instead of `ttl_ms`.
     expires_at_ms: Option<u64>,
-    /// put: keep the entry's expiry, instead of `ttl_ms`.
+    /// put: keep the entry's expiry and pin, instead of `ttl_ms`.
     keep_ttl: Option<bool>,
     /// put with an expiry: never evict the entry.
     pin: Option<bool>,
@@ -92,18 +93,6 @@ struct Step {
     min: Option<i64>,
     /// incr: a larger result aborts the transaction.
     max: Option<i64>,
-}
-
-/// The options of a write beyond its key and value, from JSON or from a query.
-#[derive(Debug, Default)]
-pub(super) struct Options {
-    pub(super) ttl_ms: Option<u64>,
-    pub(super) expires_at_ms: Option<u64>,
-    pub(super) keep_ttl: bool,
-    pub(super) pin: bool,
-    pub(super) previous: bool,
-    pub(super) min: Option<i64>,
-    pub(super) max: Option<i64>,
 }
 
 /// What a transaction did.
@@ -237,35 +226,6 @@ impl Step {
             Incr => Op::incr(key, self.by.unwrap_or(1)),
             Touch => Op::touch(key),
         })
-    }
-}
-
-impl Options {
-    pub(super) fn apply(&self, op: Op) -> Result<Op, ApiError> {
-        let mut op = match (self.ttl_ms, self.expires_at_ms, self.keep_ttl) {
-            (None, None, false) => op,
-            (Some(ttl_ms), None, false) => op.ttl(std::time::Duration::from_millis(ttl_ms)),
-            (None, Some(at_ms), false) => op.expires_at(params::expiry(at_ms)?),
-            (None, None, true) => op.keep_ttl(),
-            _ => {
-                return Err(ApiError::invalid(
-                    "give only one of a time to live, `expires_at_ms` and `keep_ttl`",
-                ));
-            }
-        };
-        if self.pin {
-            op = op.pinned();
-        }
-        if self.previous {
-            op = op.returning_previous();
-        }
-        if let Some(min) = self.min {
-            op = op.at_least(min);
-        }
-        if let Some(max) = self.max {
-            op = op.at_most(max);
-        }
-        Ok(op)
     }
 }
 

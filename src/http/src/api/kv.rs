@@ -3,20 +3,20 @@
 use std::sync::Arc;
 
 use axum::Json;
-use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse as _, Response};
 use bytes::BytesMut;
 use generation_client::{Op, Rejected};
 use generation_proto::txn::TxnReply;
-use generation_proto::{Condition, Operation, Reply, RequestOptions, Status};
+use generation_proto::{Opcode, Operation, Reply, RequestOptions, Status};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 
 use super::body;
-use super::document::Options;
+use super::conditions::{IF_MATCH, IF_NONE_MATCH, Preconditions};
 use super::idempotency::{self, IDEMPOTENCY_KEY, Keyed};
+use super::options::Options;
 use super::params::{
-    self, BASE64, CONSISTENCY, IF_MATCH, KEY, KEY_B64, Kind, Param, Query, SESSION_TOKEN, TIMEOUT, TTL,
+    self, BASE64, CONSISTENCY, DATABASE, KEY, KEY_B64, Kind, Param, Query, SESSION_TOKEN, TIMEOUT, TTL,
 };
 use super::row::{self, Row};
 use crate::caller::Caller;
@@ -27,18 +27,16 @@ use crate::state::{AppState, Routes};
 const TTL_HEADER: HeaderName = HeaderName::from_static("generation-ttl-ms");
 
 const BY: Param = Param::query("by", Kind::Integer(i64::MIN), "The amount to add; 1 by default.");
-const IF_ABSENT: Param = Param::header("If-None-Match", r"^\*$", "Only if the key does not exist.");
-const IF_CHANGED: Param = Param::header(
-    "If-None-Match",
-    "",
-    "ETags. If the entry has one of them, the answer is 304.",
-);
 const EXPIRES_AT: Param = Param::query(
     "expires_at_ms",
     Kind::Integer(params::MIN_EXPIRES_AT_MS.cast_signed()),
     "The expiry in milliseconds since the Unix epoch, instead of `ttl`. A time in the past deletes the entry.",
 );
-const KEEP_TTL: Param = Param::query("keep_ttl", Kind::Flag, "Keep the entry's expiry, instead of `ttl`.");
+const KEEP_TTL: Param = Param::query(
+    "keep_ttl",
+    Kind::Flag,
+    "Keep the entry's expiry and pin, instead of `ttl`.",
+);
 const PIN: Param = Param::query("pin", Kind::Flag, "Never evict the entry. It needs an expiry.");
 const PREVIOUS: Param = Param::query("previous", Kind::Flag, "Return the value from before the write.");
 const IF_PRESENT: Param = Param::query("if_present", Kind::Flag, "Only if the key exists.");
@@ -60,10 +58,20 @@ const EXTENDED: &[Param] = &[
     MAX,
 ];
 
-pub(super) const GET: &[Param] = &[KEY, KEY_B64, CONSISTENCY, SESSION_TOKEN, TIMEOUT, IF_MATCH, IF_CHANGED];
+pub(super) const GET: &[Param] = &[
+    KEY,
+    KEY_B64,
+    DATABASE,
+    CONSISTENCY,
+    SESSION_TOKEN,
+    TIMEOUT,
+    IF_MATCH,
+    IF_NONE_MATCH,
+];
 pub(super) const PUT: &[Param] = &[
     KEY,
     KEY_B64,
+    DATABASE,
     TTL,
     EXPIRES_AT,
     KEEP_TTL,
@@ -74,28 +82,46 @@ pub(super) const PUT: &[Param] = &[
     IF_VALUE_B64,
     TIMEOUT,
     IF_MATCH,
-    IF_ABSENT,
+    IF_NONE_MATCH,
     IDEMPOTENCY_KEY,
 ];
 pub(super) const DELETE: &[Param] = &[
     KEY,
     KEY_B64,
+    DATABASE,
     PREVIOUS,
     IF_VALUE,
     IF_VALUE_B64,
     TIMEOUT,
     IF_MATCH,
+    IF_NONE_MATCH,
     IDEMPOTENCY_KEY,
 ];
-pub(super) const INCR: &[Param] = &[KEY, KEY_B64, BY, TTL, EXPIRES_AT, MIN, MAX, TIMEOUT, IDEMPOTENCY_KEY];
+pub(super) const INCR: &[Param] = &[
+    KEY,
+    KEY_B64,
+    DATABASE,
+    BY,
+    TTL,
+    EXPIRES_AT,
+    MIN,
+    MAX,
+    TIMEOUT,
+    IF_MATCH,
+    IF_NONE_MATCH,
+    IDEMPOTENCY_KEY,
+];
 pub(super) const TOUCH: &[Param] = &[
     KEY,
     KEY_B64,
+    DATABASE,
     TTL,
     EXPIRES_AT,
     IF_VALUE,
     IF_VALUE_B64,
     TIMEOUT,
+    IF_MATCH,
+    IF_NONE_MATCH,
     IDEMPOTENCY_KEY,
 ];
 
@@ -121,24 +147,24 @@ pub(super) async fn get(State(state): State<AppState>, caller: Caller, request: 
     let (parts, _) = request.into_parts();
     let query = Query::parse(&parts.uri, GET)?;
     let (key, consistency, caller) = (query.key(&parts.uri)?, query.consistency()?, query.timed(caller)?);
-    let required = params::if_match(&parts.headers)?;
+    let (preconditions, options) = (Preconditions::of_read(&parts.headers)?, query.options()?);
     let shard = if consistency.is_per_shard() {
-        state.routes(&caller, 0).await?.slots.shard_of(&key)
+        state.routes(&caller, 0).await?.shard_of(options.database, &key)
     } else {
         0
     };
     let options = RequestOptions {
         consistency: consistency.on_wire(shard, (0, 0)),
-        ..RequestOptions::default()
+        ..options
     };
     let answer = caller.call(Operation::Get { key: &key }, options).await?;
     let reply = answer.reply();
     let mut response = if answer.status() != Some(Status::Ok) {
         ApiError::of_reply(&reply).into_response()
-    } else if required.is_some_and(|version| version != reply.meta.version) {
+    } else if !preconditions.admits(reply.meta.version) {
         let message = "the entry has another version";
         ApiError::new(StatusCode::PRECONDITION_FAILED, "condition_failed", message).into_response()
-    } else if is_cached(&parts.headers, reply.meta.version) {
+    } else if preconditions.excludes(reply.meta.version) {
         StatusCode::NOT_MODIFIED.into_response()
     } else {
         if parts.method != Method::HEAD {
@@ -176,15 +202,11 @@ pub(super) async fn put(State(state): State<AppState>, caller: Caller, request: 
     let (parts, body) = request.into_parts();
     let query = Query::parse(&parts.uri, PUT)?;
     let (key, caller) = (query.key(&parts.uri)?, query.timed(caller)?);
-    let options = RequestOptions {
-        ttl_ms: query.ttl_ms()?,
-        condition: params::condition(&parts.headers)?,
-        ..RequestOptions::default()
-    };
+    let options = plain_options(Opcode::Put, &query, &parts.headers)?;
     let value = body::read(&state, &caller, &parts.headers, body).await?;
-    if query.has_any(EXTENDED) {
+    let Some(options) = options else {
         return write_extended(&state, &caller, &parts.headers, &query, Op::put(&key, &value.bytes)).await;
-    }
+    };
     let operation = Operation::Put {
         key: &key,
         value: &value.bytes,
@@ -207,16 +229,9 @@ pub(super) async fn delete(
     let (parts, _) = request.into_parts();
     let query = Query::parse(&parts.uri, DELETE)?;
     let (key, caller) = (query.key(&parts.uri)?, query.timed(caller)?);
-    let options = RequestOptions {
-        condition: params::condition(&parts.headers)?,
-        ..RequestOptions::default()
-    };
-    if options.condition == Condition::IfAbsent {
-        return Err(ApiError::invalid("DELETE does not take If-None-Match"));
-    }
-    if query.has_any(EXTENDED) {
+    let Some(options) = plain_options(Opcode::Delete, &query, &parts.headers)? else {
         return write_extended(&state, &caller, &parts.headers, &query, Op::delete(&key)).await;
-    }
+    };
     write(
         &state,
         &caller,
@@ -233,6 +248,7 @@ pub(super) async fn delete(
 #[utoipa::path(post, path = "/v1/incr/{key}", responses(
     (status = 200, description = "`value` is the new number.", body = Row),
     (status = 409, description = "The value is not a number, or the result overflows 64 bits or passes `min` or `max`.", body = ErrorBody),
+    (status = 412, description = "The condition does not hold. `ETag` is the current version.", body = ErrorBody),
 ))]
 pub(super) async fn incr(
     State(state): State<AppState>,
@@ -243,12 +259,12 @@ pub(super) async fn incr(
     let query = Query::parse(&parts.uri, INCR)?;
     let (key, caller) = (query.key(&parts.uri)?, query.timed(caller)?);
     let delta = query.get(BY, "a 64-bit integer")?.unwrap_or(1);
-    expect_plain(&state, &caller, &parts.headers, body).await?;
-    if query.has_any(EXTENDED) || query.has_any(&[TTL]) {
+    body::expect_none(&state, &caller, &parts.headers, body).await?;
+    let Some(options) = plain_options(Opcode::Incr, &query, &parts.headers)? else {
         return write_extended(&state, &caller, &parts.headers, &query, Op::incr(&key, delta)).await;
-    }
+    };
     let operation = Operation::Incr { key: &key, delta };
-    write(&state, &caller, &parts.headers, operation, RequestOptions::default()).await
+    write(&state, &caller, &parts.headers, operation, options).await
 }
 
 /// Set or remove a time to live.
@@ -265,15 +281,25 @@ pub(super) async fn touch(
     let (parts, body) = request.into_parts();
     let query = Query::parse(&parts.uri, TOUCH)?;
     let (key, caller) = (query.key(&parts.uri)?, query.timed(caller)?);
-    let options = RequestOptions {
-        ttl_ms: query.ttl_ms()?,
-        ..RequestOptions::default()
-    };
-    expect_plain(&state, &caller, &parts.headers, body).await?;
-    if query.has_any(EXTENDED) {
+    body::expect_none(&state, &caller, &parts.headers, body).await?;
+    let Some(options) = plain_options(Opcode::Touch, &query, &parts.headers)? else {
         return write_extended(&state, &caller, &parts.headers, &query, Op::touch(&key)).await;
-    }
+    };
     write(&state, &caller, &parts.headers, Operation::Touch { key: &key }, options).await
+}
+
+/// The options of a write, unless it needs a transaction.
+fn plain_options(opcode: Opcode, query: &Query<'_>, headers: &HeaderMap) -> Result<Option<RequestOptions>, ApiError> {
+    let (ttl_ms, options) = (query.ttl_ms()?, query.options()?);
+    let is_extended = query.has_any(EXTENDED) || (opcode == Opcode::Incr && ttl_ms.is_some());
+    let condition = Preconditions::of_write(headers)?
+        .as_option(opcode)
+        .filter(|_| !is_extended);
+    Ok(condition.map(|condition| RequestOptions {
+        ttl_ms,
+        condition,
+        ..options
+    }))
 }
 
 /// Executes an operation on one shard; a write under the request's idempotency key.
@@ -292,7 +318,7 @@ pub(super) async fn execute(
     {
         keyed.add(operation, options);
         keyed.claim(caller, deadline, &routes).await?;
-        if let Some(session) = keyed.number(routes.slots.shard_of(key), &mut options) {
+        if let Some(session) = keyed.number(routes.shard_of(options.database, key), &mut options) {
             idempotency::open(caller, deadline, session).await?;
         }
     }
@@ -330,22 +356,16 @@ fn write_extended<'a>(
     op: Op,
 ) -> futures_util::future::BoxFuture<'a, Result<Response, ApiError>> {
     Box::pin(async move {
-        let (op, mut buffer) = (with_options(op, query, headers)?, BytesMut::new());
-        let operation = op.encode(&mut buffer)?.operation();
-        let (answer, routes) = execute(state, caller, headers, operation, RequestOptions::default()).await?;
+        let preconditions = Preconditions::of_write(headers)?;
+        let op = with_options(op, query, &preconditions)?;
+        let (mut alone, mut guarded) = (BytesMut::new(), BytesMut::new());
+        let operation = preconditions.guard(op.encode(&mut alone)?, &mut guarded)?.operation();
+        let (answer, routes) = execute(state, caller, headers, operation, query.options()?).await?;
         let answer = answer.ok()?;
         let mut reply = answer.reply();
         let results = TxnReply::decode(reply.body)?;
         let mut response = match op.result(&results, reply.meta.server_time_ms) {
-            Ok(_) if results.values_omitted => {
-                let error = generation_client::Error::from(generation_client::InDoubt::PreviousValueLost);
-                // Not 504: a retry would get the same answer.
-                ApiError {
-                    status: StatusCode::GONE,
-                    ..error.into()
-                }
-                .into_response()
-            }
+            Ok(_) if results.values_omitted => ApiError::previous_value_lost().into_response(),
             Ok(result) if result.found => {
                 if result.version != 0 {
                     reply.meta.version = result.version;
@@ -372,7 +392,7 @@ fn write_extended<'a>(
     })
 }
 
-fn with_options(op: Op, query: &Query<'_>, headers: &HeaderMap) -> Result<Op, ApiError> {
+fn with_options(op: Op, query: &Query<'_>, preconditions: &Preconditions) -> Result<Op, ApiError> {
     use generation_client::Condition as Test;
     let options = Options {
         ttl_ms: query.ttl_ms()?,
@@ -384,23 +404,11 @@ fn with_options(op: Op, query: &Query<'_>, headers: &HeaderMap) -> Result<Op, Ap
         max: query.get(MAX, "a 64-bit integer")?,
     };
     let conditions = [
-        match params::condition(headers)? {
-            Condition::None => None,
-            Condition::IfAbsent => Some(Test::Absent),
-            Condition::IfVersion(version) => Some(Test::version(version)),
-        },
+        preconditions.as_single(),
         query.flag(IF_PRESENT)?.then_some(Test::Present),
         query.binary(IF_VALUE, IF_VALUE_B64)?.map(Test::value),
     ];
     Ok(conditions.into_iter().flatten().fold(options.apply(op)?, Op::only_if))
-}
-
-/// Refuses the conditions and the body that an operation would ignore.
-async fn expect_plain(state: &AppState, caller: &Caller, headers: &HeaderMap, body: Body) -> Result<(), ApiError> {
-    if params::condition(headers)? != Condition::None {
-        return Err(ApiError::invalid("this route does not take If-Match or If-None-Match"));
-    }
-    body::expect_none(state, caller, headers, body).await
 }
 
 /// Adds the version and the session token.
@@ -412,15 +420,4 @@ fn describe(headers: &mut HeaderMap, reply: &Reply<'_>, routes: &Routes) {
     }
     let token = value(row::session_token(&reply.meta, routes));
     headers.insert(const { HeaderName::from_static("generation-session-token") }, token);
-}
-
-fn is_cached(headers: &HeaderMap, version: u64) -> bool {
-    let lists = headers
-        .get_all(header::IF_NONE_MATCH)
-        .iter()
-        .filter_map(|list| list.to_str().ok());
-    lists
-        .flat_map(|list| list.split(','))
-        .map(str::trim)
-        .any(|tag| tag == "*" || tag.trim_start_matches("W/").trim_matches('"').parse() == Ok(version))
 }

@@ -183,6 +183,11 @@ fn parameter(param: &Param) -> Parameter {
             .schema_type(Type::Integer)
             .format(Some(SchemaFormat::KnownFormat(KnownFormat::Int64)))
             .minimum((minimum > i64::MIN).then_some(minimum)),
+        Kind::Below(end) => ObjectBuilder::new()
+            .schema_type(Type::Integer)
+            .minimum(Some(0))
+            .maximum(Some(end - 1)),
+        Kind::Preset(preset) => text().default(Some(preset.into())),
         Kind::Flag => ObjectBuilder::new().schema_type(Type::Boolean),
     };
     ParameterBuilder::new()

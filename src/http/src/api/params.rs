@@ -10,9 +10,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use base64::Engine as _;
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
 use generation_client::{Consistency, SessionToken};
-use generation_proto::Condition;
+use generation_proto::RequestOptions;
+use generation_proto::keyspace::DATABASES;
 use generation_proto::limits::MAX_KEY_LEN;
-use http::{HeaderMap, StatusCode, Uri, header};
+use http::{HeaderMap, StatusCode, Uri};
 
 use crate::caller::Caller;
 use crate::error::ApiError;
@@ -46,6 +47,10 @@ pub(super) enum Kind {
     Pattern(&'static str),
     /// A 64-bit integer with a minimum.
     Integer(i64),
+    /// An integer from 0 to below this.
+    Below(u8),
+    /// Text that a generated client should send unless it is given another.
+    Preset(&'static str),
     Flag,
 }
 
@@ -94,10 +99,10 @@ pub(super) const SESSION_TOKEN: Param = Param::query(
     Kind::Pattern(POSITIONS),
     "Tokens of earlier responses, joined by commas. The read sees at least what they saw. It implies `consistency=session`.",
 );
-pub(super) const IF_MATCH: Param = Param::header(
-    "If-Match",
-    "^\"?[1-9][0-9]{0,18}\"?$",
-    "Only if the entry has this version, as given by `ETag`.",
+pub(super) const DATABASE: Param = Param::query(
+    "database",
+    Kind::Below(DATABASES),
+    "The database of the keys, as Redis clients choose it with `SELECT`; 0 by default.",
 );
 
 /// The query string of a request.
@@ -135,7 +140,7 @@ impl<'a> Query<'a> {
         Ok(query)
     }
 
-    fn bytes(&self, param: Param) -> Option<&Cow<'a, [u8]>> {
+    pub(super) fn bytes(&self, param: Param) -> Option<&Cow<'a, [u8]>> {
         self.0
             .iter()
             .find(|(name, _)| *name == param.name)
@@ -196,6 +201,20 @@ impl<'a> Query<'a> {
             .transpose()
     }
 
+    /// The options that every request about keys has: its database.
+    pub(super) fn options(&self) -> Result<RequestOptions, ApiError> {
+        let database = self.get(DATABASE, "a number from 0 to 15")?.unwrap_or(0);
+        if database >= DATABASES {
+            return Err(ApiError::invalid(format!(
+                "`database` is {database}; expected a number from 0 to 15"
+            )));
+        }
+        Ok(RequestOptions {
+            database,
+            ..RequestOptions::default()
+        })
+    }
+
     /// Applies `timeout`.
     pub(super) fn timed(&self, caller: Caller) -> Result<Caller, ApiError> {
         match self.get::<humantime::Duration>(TIMEOUT, "a duration with a unit, such as 2s")? {
@@ -230,22 +249,6 @@ pub(super) fn single<'h>(headers: &'h HeaderMap, name: &str) -> Result<Option<&'
             "the header {name} must occur once, in ASCII"
         ))),
     }
-}
-
-/// The condition of `If-Match` or `If-None-Match: *`.
-pub(super) fn condition(headers: &HeaderMap) -> Result<Condition, ApiError> {
-    match (if_match(headers)?, single(headers, header::IF_NONE_MATCH.as_str())?) {
-        (None, None) => Ok(Condition::None),
-        (Some(version), None) => Ok(Condition::IfVersion(version)),
-        (None, Some("*")) => Ok(Condition::IfAbsent),
-        (None, Some(_)) => Err(ApiError::invalid("a write takes only `If-None-Match: *`")),
-        (Some(_), Some(_)) => Err(ApiError::invalid("give If-Match or If-None-Match, not both")),
-    }
-}
-
-pub(super) fn if_match(headers: &HeaderMap) -> Result<Option<u64>, ApiError> {
-    let tag = single(headers, header::IF_MATCH.as_str())?;
-    tag.map(|tag| version("If-Match", tag.trim_matches('"'))).transpose()
 }
 
 pub(super) fn version(name: &str, text: &str) -> Result<u64, ApiError> {
@@ -318,7 +321,7 @@ fn percent_decode(text: &str) -> Result<Cow<'_, [u8]>, ApiError> {
     Ok(percent_encoding::percent_decode_str(text).into())
 }
 
-fn quoted(text: &str) -> String {
+pub(super) fn quoted(text: &str) -> String {
     format!("{:?}", text.chars().take(QUOTED_CHARS).collect::<String>())
 }
 

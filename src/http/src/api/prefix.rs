@@ -7,13 +7,14 @@ use axum::Json;
 use axum::extract::{Request, State};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use generation_proto::prefix::{DeletePrefix, Deleted};
-use generation_proto::{Condition, Operation, RequestOptions};
+use generation_proto::{Operation, RequestOptions};
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::body;
+use super::conditions::Preconditions;
 use super::idempotency::{self, IDEMPOTENCY_KEY, Keyed};
-use super::params::{self, Kind, PREFIX, PREFIX_B64, Param, Query, TIMEOUT};
+use super::params::{DATABASE, Kind, PREFIX, PREFIX_B64, Param, Query, TIMEOUT};
 use crate::caller::Caller;
 use crate::error::{ApiError, Outcome};
 use crate::pipe::lock;
@@ -29,7 +30,7 @@ const REPETITIONS: u32 = 3;
 const ALL: Param = Param::query("all", Kind::Flag, "Every key, instead of a prefix.");
 const DRY_RUN: Param = Param::query("dry_run", Kind::Flag, "Count the keys and delete none.");
 
-pub(super) const PARAMS: &[Param] = &[PREFIX, PREFIX_B64, ALL, DRY_RUN, TIMEOUT, IDEMPOTENCY_KEY];
+pub(super) const PARAMS: &[Param] = &[PREFIX, PREFIX_B64, ALL, DATABASE, DRY_RUN, TIMEOUT, IDEMPOTENCY_KEY];
 
 /// The result of a deletion by prefix.
 #[derive(Debug, Serialize, ToSchema)]
@@ -44,6 +45,7 @@ struct Run<'a> {
     caller: &'a Caller,
     /// The first step of shard 0.
     first: DeletePrefix<'a>,
+    options: RequestOptions,
     keyed: Option<Mutex<Keyed>>,
     count: AtomicU64,
 }
@@ -71,11 +73,11 @@ pub(super) async fn delete_prefix(
             "give either a `prefix` that is not empty, or `all=true` to delete every key",
         ));
     }
-    if params::condition(&parts.headers)? != Condition::None {
+    if Preconditions::are_given(&parts.headers) {
         return Err(ApiError::invalid("this route does not take If-Match or If-None-Match"));
     }
     body::expect_none(&state, &caller, &parts.headers, body).await?;
-    let caller = query.timed(caller)?;
+    let (options, caller) = (query.options()?, query.timed(caller)?);
     let routes = state.routes(&caller, 0).await?;
     let shards = routes.map.shards.len() as u16;
     let first = DeletePrefix {
@@ -87,12 +89,13 @@ pub(super) async fn delete_prefix(
     };
     let mut keyed = Keyed::of(&parts.headers, caller.identity())?;
     if let Some(keyed) = &mut keyed {
-        keyed.add(Operation::DeletePrefix(first), RequestOptions::default());
+        keyed.add(Operation::DeletePrefix(first), options);
         keyed.claim(&caller, caller.deadline(), &routes).await?;
     }
     let run = Run {
         caller: &caller,
         first,
+        options,
         keyed: keyed.map(Mutex::new),
         count: AtomicU64::new(0),
     };
@@ -116,7 +119,7 @@ impl Run<'_> {
     async fn shard(&self, shard: u16) -> Result<(), ApiError> {
         let mut next = Some(0);
         while let Some(cursor) = next {
-            let (mut options, keyed) = (RequestOptions::default(), self.keyed.as_ref());
+            let (mut options, keyed) = (self.options, self.keyed.as_ref());
             if let Some(session) = keyed.and_then(|keyed| lock(keyed).number(shard, &mut options)) {
                 idempotency::open(self.caller, self.caller.deadline(), session).await?;
             }

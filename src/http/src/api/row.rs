@@ -62,6 +62,9 @@ pub(super) struct Row<'a> {
     #[serde(flatten)]
     #[schema(inline)]
     content: Content<'a>,
+    /// In a list of keys: the length of the value.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) value_bytes: Option<u32>,
     /// The entry's version; "0" if there is none.
     version: String,
     /// The remaining time to live.
@@ -135,6 +138,7 @@ impl<'a> Row<'a> {
             key: Key::new(key),
             found: true,
             content,
+            value_bytes: None,
             version: meta.version.to_string(),
             ttl_ms: expires_at_ms.map(|at| at.saturating_sub(meta.server_time_ms)),
             expires_at_ms,
@@ -149,6 +153,7 @@ impl<'a> Row<'a> {
     /// The result of a write that was sent as a transaction.
     pub(super) fn of_result(op: &'a Op, result: &'a OpResult, meta: &ReplyMeta, routes: &Routes) -> Self {
         Self {
+            found: result.found,
             previous: Previous::of_result(op, result),
             ..Self::new(
                 op.key(),

@@ -1,4 +1,4 @@
-//! Keys and entries as NDJSON. A page is fetched only when the client has taken the one before.
+//! Keys and entries, as a stream of NDJSON or as one page of JSON. A stream fetches a page only when the client has taken the one before.
 
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -8,13 +8,15 @@ use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 use futures_util::{StreamExt as _, stream};
 use generation_client::Consistency;
+use generation_proto::glob::Glob;
 use generation_proto::reply::Page;
 use generation_proto::{Operation, ReplyMeta, RequestOptions, Scan};
-use http::{Uri, header};
+use http::{HeaderMap, Uri, header};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::params::{CONSISTENCY, Kind, PREFIX, PREFIX_B64, Param, Query, SESSION_TOKEN, TIMEOUT};
+use super::page::{self, ACCEPT, EntryPage};
+use super::params::{CONSISTENCY, DATABASE, Kind, PREFIX, PREFIX_B64, Param, Query, SESSION_TOKEN, TIMEOUT};
 use super::row::{self, Content, Row};
 use crate::caller::Caller;
 use crate::error::ApiError;
@@ -32,34 +34,75 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
 /// The time between an error line and the abort of the response, in which the line is sent.
 const ABORT_DELAY: Duration = Duration::from_millis(100);
 
+/// The steps that matching one page against a pattern may take.
+const MATCH_STEPS: usize = 8 << 20;
+
+const MATCH: Param = Param::query(
+    "match",
+    Kind::Text,
+    "Only keys that match this pattern, with `*`, `?`, `[a-z]`, `[^a]` and `\\` as in Redis.",
+);
 const CURSOR: Param = Param::query(
     "cursor",
     Kind::Pattern(r"^[0-9]+\.[0-9]{1,20}$"),
     "Where to continue, from an earlier response.",
 );
-const LIMIT: Param = Param::query("limit", Kind::Integer(1), "The most entries to list; all by default.");
+const LIMIT: Param = Param::query(
+    "limit",
+    Kind::Integer(1),
+    "The most entries to list. By default a stream has all, and a page of JSON 1,000.",
+);
 
-pub(super) const PARAMS: &[Param] = &[PREFIX, PREFIX_B64, CURSOR, LIMIT, CONSISTENCY, SESSION_TOKEN, TIMEOUT];
+pub(super) const PARAMS: &[Param] = &[
+    PREFIX,
+    PREFIX_B64,
+    MATCH,
+    DATABASE,
+    CURSOR,
+    LIMIT,
+    CONSISTENCY,
+    SESSION_TOKEN,
+    TIMEOUT,
+    ACCEPT,
+];
 
 /// List keys.
 ///
-/// Each line is an `Entry` without its value, or a checkpoint `{"cursor"}`. The last line of a whole response is
+/// With `Accept: application/json` the response is one page: repeat the request with its `cursor` until that is null.
+///
+/// Otherwise it is a stream. Each line is an `Entry` without its value, or a checkpoint `{"cursor"}`. The last line of a whole response is
 /// `{"end": true, "count", "cursor"}`, whose cursor is null unless `limit` was reached. A scan that fails ends with `{"error", "cursor"}`.
 #[utoipa::path(get, path = "/v1/keys", responses(
-    (status = 200, description = "One JSON object a line.", content_type = "application/x-ndjson"),
+    (status = 200, description = "One page, or one JSON object a line.", content(
+        (EntryPage = "application/json"),
+        ("application/x-ndjson"),
+    )),
 ))]
-pub(super) async fn keys(State(state): State<AppState>, caller: Caller, uri: Uri) -> Result<Response, ApiError> {
-    Scanner::start(state, caller, &uri, false).await
+pub(super) async fn keys(
+    State(state): State<AppState>,
+    caller: Caller,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    Scanner::new(state, caller, &uri, false)?.respond(&headers).await
 }
 
 /// List keys with their values.
 ///
-/// The lines are those of `/v1/keys`, with values.
+/// The pages and lines are those of `/v1/keys`, with values.
 #[utoipa::path(get, path = "/v1/entries", responses(
-    (status = 200, description = "One JSON object a line.", content_type = "application/x-ndjson"),
+    (status = 200, description = "One page, or one JSON object a line.", content(
+        (EntryPage = "application/json"),
+        ("application/x-ndjson"),
+    )),
 ))]
-pub(super) async fn entries(State(state): State<AppState>, caller: Caller, uri: Uri) -> Result<Response, ApiError> {
-    Scanner::start(state, caller, &uri, true).await
+pub(super) async fn entries(
+    State(state): State<AppState>,
+    caller: Caller,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    Scanner::new(state, caller, &uri, true)?.respond(&headers).await
 }
 
 /// A shard and a position in it, written as the native client's cursor.
@@ -84,10 +127,14 @@ enum Phase {
 struct Scanner {
     state: AppState,
     caller: Caller,
+    options: RequestOptions,
     prefix: Vec<u8>,
+    pattern: Option<Glob>,
     with_values: bool,
     consistency: Consistency,
     limit: u64,
+    /// The keys to fetch at once for a pattern. It shrinks when a page has more matches than the limit leaves room for.
+    stride: u64,
     /// The next page; `None` after the last.
     cursor: Option<Cursor>,
     count: u64,
@@ -97,16 +144,26 @@ struct Scanner {
 }
 
 impl Scanner {
-    async fn start(state: AppState, caller: Caller, uri: &Uri, with_values: bool) -> Result<Response, ApiError> {
+    fn new(state: AppState, caller: Caller, uri: &Uri, with_values: bool) -> Result<Self, ApiError> {
         let query = Query::parse(uri, PARAMS)?;
         let limit = query.get(LIMIT, "a number from 1")?;
-        let mut scanner = Self {
+        let pattern = query.bytes(MATCH).map(|pattern| Glob::new(pattern)).transpose()?;
+        let prefix = query.binary(PREFIX, PREFIX_B64)?.unwrap_or_default();
+        // Only the keys with the pattern's literal start are read, and need permission.
+        let start = pattern
+            .as_ref()
+            .map(Glob::prefix)
+            .filter(|start| start.starts_with(&prefix));
+        Ok(Self {
             state,
             caller: query.timed(caller)?,
-            prefix: query.binary(PREFIX, PREFIX_B64)?.unwrap_or_default().into_owned(),
+            options: query.options()?,
+            prefix: start.unwrap_or_else(|| prefix.into_owned()),
+            pattern,
             with_values,
             consistency: query.consistency()?,
             limit: limit.map_or(u64::MAX, NonZeroU64::get),
+            stride: PAGE_ENTRIES,
             cursor: Some(
                 query
                     .get(CURSOR, "a cursor of an earlier response")?
@@ -115,12 +172,55 @@ impl Scanner {
             count: 0,
             checkpoint: (0, Instant::now()),
             phase: Phase::Running,
+        })
+    }
+
+    async fn respond(self, headers: &HeaderMap) -> Result<Response, ApiError> {
+        if page::is_preferred(headers) {
+            self.one_page().await
+        } else {
+            self.stream().await
+        }
+    }
+
+    /// Gathers entries until the limit, or until the page is large or has taken long.
+    async fn one_page(mut self) -> Result<Response, ApiError> {
+        self.limit = if self.limit == u64::MAX {
+            page::DEFAULT_ENTRIES
+        } else {
+            self.limit.min(page::MAX_ENTRIES)
         };
+        let (mut lines, mut is_first, start) = (Vec::new(), true, Instant::now());
+        let mut charges = Vec::new();
+        while let Some(cursor) = self.cursor.filter(|_| self.count < self.limit) {
+            match self.page(cursor).await {
+                Ok(more) => {
+                    charges.push(self.state.budget().charge(more.len()));
+                    lines.extend(more);
+                }
+                Err(error) if is_first => return Err(error),
+                // The next request reports it, if it lasts.
+                Err(_) => break,
+            }
+            is_first = false;
+            if lines.len() >= page::FULL_BYTES || start.elapsed() >= CHECKPOINT_INTERVAL {
+                break;
+            }
+        }
+        let json = EntryPage::of_lines(&lines, self.cursor_text().as_deref());
+        Ok(([(header::CONTENT_TYPE, "application/json")], json).into_response())
+    }
+
+    async fn stream(mut self) -> Result<Response, ApiError> {
         // An error on the first page still gets its status.
-        let first = scanner.lines().await?;
-        let rest = stream::unfold(scanner, |mut scanner| async { Some((scanner.next().await?, scanner)) });
+        let first = self.lines().await?;
+        let rest = stream::unfold(self, |mut scanner| async { Some((scanner.next().await?, scanner)) });
         let body = Body::from_stream(stream::iter([Ok(first)]).chain(rest));
-        Ok(([(header::CONTENT_TYPE, "application/x-ndjson")], body).into_response())
+        let headers = [
+            (header::CONTENT_TYPE.as_str(), "application/x-ndjson"),
+            ("x-accel-buffering", "no"),
+        ];
+        Ok((headers, body).into_response())
     }
 
     /// The next chunk. An error aborts the response, so that even a client that parses nothing notices.
@@ -164,9 +264,15 @@ impl Scanner {
     async fn page(&mut self, Cursor(shard, position): Cursor) -> Result<Vec<u8>, ApiError> {
         let deadline = self.caller.deadline();
         let _charge = self.state.budget(&self.caller).reserve(PAGE_BYTES, deadline).await?;
+        let room = self.limit - self.count;
+        let wanted = if self.pattern.is_some() {
+            room.max(self.stride)
+        } else {
+            room
+        };
         let scan = Scan {
             shard,
-            limit: PAGE_ENTRIES.min(self.limit - self.count) as u32,
+            limit: PAGE_ENTRIES.min(wanted) as u32,
             cursor: position,
             prefix: &self.prefix,
         };
@@ -177,15 +283,22 @@ impl Scanner {
         };
         let options = RequestOptions {
             consistency: self.consistency.on_wire(shard, (0, 0)),
-            ..RequestOptions::default()
+            ..self.options
         };
         let answer = self.caller.call_until(deadline, operation, options).await?.ok()?;
         let reply = answer.reply();
         let routes = self.state.routes(&self.caller, reply.meta.map_epoch).await?;
         let (page, entries) = Page::decode(reply.body)?;
-        let mut out = Vec::new();
+        let mut value_lens = Page::value_lens(reply.body).filter(|_| !self.with_values);
+        let (mut out, mut count, mut steps) = (Vec::new(), 0, MATCH_STEPS);
         for entry in entries {
-            let entry = entry?;
+            let (entry, value_bytes) = (entry?, value_lens.as_mut().and_then(Iterator::next));
+            if let Some(pattern) = &self.pattern
+                && !pattern.matches(entry.key, &mut steps)?
+            {
+                continue;
+            }
+            count += 1;
             let content = if self.with_values {
                 Content::new(entry.value)
             } else {
@@ -196,10 +309,17 @@ impl Scanner {
                 ..reply.meta
             };
             let expires_at_ms = Some(entry.expires_at_ms).filter(|at| *at != 0);
-            row::append(&mut out, &Row::new(entry.key, content, expires_at_ms, &meta, &routes));
+            let mut row = Row::new(entry.key, content, expires_at_ms, &meta, &routes);
+            row.value_bytes = value_bytes;
+            row::append(&mut out, &row);
             out.push(b'\n');
         }
-        self.count += u64::from(page.count);
+        if count > room && wanted > room {
+            // A cursor cannot point into a page.
+            self.stride /= 2;
+            return Ok(Vec::new());
+        }
+        self.count += count;
         self.cursor = if page.done {
             (usize::from(shard) + 1 < routes.map.shards.len()).then_some(Cursor(shard + 1, 0))
         } else {

@@ -6,17 +6,17 @@ use axum::response::{IntoResponse as _, Response};
 use bytes::BytesMut;
 use generation_client::Meta;
 use generation_proto::txn::TxnReply;
-use generation_proto::{Condition, RequestOptions};
 
+use super::conditions::Preconditions;
 use super::document::{Document, TransactionResults, parse_transaction};
 use super::idempotency::IDEMPOTENCY_KEY;
-use super::params::{self, Param, Query, TIMEOUT};
+use super::params::{DATABASE, Param, Query, TIMEOUT};
 use super::{body, kv};
 use crate::caller::Caller;
 use crate::error::{ApiError, ErrorBody};
 use crate::state::AppState;
 
-pub(super) const PARAMS: &[Param] = &[TIMEOUT, IDEMPOTENCY_KEY];
+pub(super) const PARAMS: &[Param] = &[DATABASE, TIMEOUT, IDEMPOTENCY_KEY];
 
 /// Execute a transaction.
 ///
@@ -27,8 +27,9 @@ pub(super) const PARAMS: &[Param] = &[TIMEOUT, IDEMPOTENCY_KEY];
 ))]
 pub(super) async fn txn(State(state): State<AppState>, caller: Caller, request: Request) -> Result<Response, ApiError> {
     let (parts, body) = request.into_parts();
-    let caller = Query::parse(&parts.uri, PARAMS)?.timed(caller)?;
-    if params::condition(&parts.headers)? != Condition::None {
+    let query = Query::parse(&parts.uri, PARAMS)?;
+    let (options, caller) = (query.options()?, query.timed(caller)?);
+    if Preconditions::are_given(&parts.headers) {
         return Err(ApiError::invalid(
             "a transaction takes conditions in `compare`, not in headers",
         ));
@@ -37,7 +38,7 @@ pub(super) async fn txn(State(state): State<AppState>, caller: Caller, request: 
     let transaction = parse_transaction(&std::mem::take(&mut received.bytes))?;
     let mut buffer = BytesMut::new();
     let operation = transaction.encode(&mut buffer)?.operation();
-    let (answer, routes) = kv::execute(&state, &caller, &parts.headers, operation, RequestOptions::default()).await?;
+    let (answer, routes) = kv::execute(&state, &caller, &parts.headers, operation, options).await?;
     let answer = answer.ok()?;
     let reply = answer.reply();
     if !operation.opcode().is_write() {

@@ -22,7 +22,7 @@ use serde_json::json;
 use tokio::time::{sleep, timeout_at};
 
 use self::relay::{Chunk, Long};
-use super::params::{self, KEY, KEY_B64, Kind, POSITIONS, PREFIX, PREFIX_B64, Param, Query, TIMEOUT};
+use super::params::{self, DATABASE, KEY, KEY_B64, Kind, POSITIONS, PREFIX, PREFIX_B64, Param, Query, TIMEOUT};
 use super::row::{self, Content, Key};
 use crate::caller::Caller;
 use crate::error::ApiError;
@@ -52,6 +52,7 @@ pub(super) const PARAMS: &[Param] = &[
     PREFIX_B64,
     KEY,
     KEY_B64,
+    DATABASE,
     ENTRIES,
     KEYS_ONLY,
     FROM,
@@ -78,6 +79,7 @@ pub(super) async fn watch(
         (prefix, None) => (prefix.unwrap_or_default(), false),
     };
     let target = Target {
+        database: query.options()?.database,
         prefix: prefix.into_owned(),
         is_key,
         with_values: !query.flag(KEYS_ONLY)?,
@@ -90,10 +92,11 @@ pub(super) async fn watch(
     target.authorize(&caller).await?;
     let start = async {
         let lease = state.lease_watch(&caller).await?;
+        let client = lease.client.in_database(target.database);
         let mut watch = if is_key {
-            lease.client.watch_key(&target.prefix)
+            client.watch_key(&target.prefix)
         } else {
-            lease.client.watch(&target.prefix)
+            client.watch(&target.prefix)
         };
         if target.with_entries {
             watch = watch.with_entries();
@@ -130,6 +133,7 @@ pub(super) async fn watch(
 
 /// What is watched.
 struct Target {
+    database: u8,
     prefix: Vec<u8>,
     is_key: bool,
     with_values: bool,
@@ -137,12 +141,22 @@ struct Target {
 }
 
 impl Target {
+    fn options(&self) -> RequestOptions {
+        RequestOptions {
+            database: self.database,
+            ..RequestOptions::default()
+        }
+    }
+
     async fn authorize(&self, caller: &Caller) -> Result<(), ApiError> {
         let (verb, body) = (
             Verb::AuthorizeWatch,
             &[&[u8::from(self.is_key)], &self.prefix[..]].concat(),
         );
-        caller.ask(Operation::Access { verb, body }).await?;
+        caller
+            .call(Operation::Access { verb, body }, self.options())
+            .await?
+            .ok()?;
         self.authorize_listing(caller).await
     }
 
@@ -161,7 +175,7 @@ impl Target {
                 prefix: &self.prefix,
             })
         };
-        let answer = caller.call(operation, RequestOptions::default()).await?;
+        let answer = caller.call(operation, self.options()).await?;
         if answer.status() == Some(Status::NotFound) {
             return Ok(());
         }

@@ -22,9 +22,15 @@ pub(super) fn every_key_works(nodes: &[Api]) {
     ];
     for (n, key) in keys.iter().enumerate() {
         let (path, value) = (encode(key), [key, &b"\0\xff"[..]].concat());
-        nodes[n % 4].send(&format!("PUT /v1/kv/{path}"), &[], &value).ok();
+        // nginx refuses a path with a zero byte.
+        let route = if nodes[0].is_proxy && key.contains(&0) {
+            "/v1/kv?key="
+        } else {
+            "/v1/kv/"
+        };
+        nodes[n % 4].send(&format!("PUT {route}{path}"), &[], &value).ok();
         for node in nodes {
-            assert_eq!(node.ask(&format!("GET /v1/kv/{path}")).ok(), value);
+            assert_eq!(node.ask(&format!("GET {route}{path}")).ok(), value);
         }
         assert_eq!(nodes[0].ask(&format!("GET /v1/kv?key={path}")).ok(), value);
     }
@@ -54,11 +60,11 @@ pub(super) fn every_key_works(nodes: &[Api]) {
 
 pub(super) fn conditions_and_expiry(nodes: &[Api]) {
     let created = nodes[0].send("PUT /v1/kv/c?ttl=1h", &["If-None-Match: *"], b"1");
-    let tag = &created.headers["etag"];
-    assert_eq!(*tag, created.ok_json()["version"].to_string());
+    let tag = created.headers["etag"].trim_start_matches("W/");
+    assert_eq!(tag, created.ok_json()["version"].to_string());
     let refused = nodes[1].send("PUT /v1/kv/c", &["If-None-Match: *"], b"2");
     refused.assert_error(412, "condition_failed");
-    assert_eq!(refused.headers["etag"], *tag);
+    assert_eq!(refused.headers["etag"], tag);
     let cached = nodes[2].send("GET /v1/kv/c", &[&format!("If-None-Match: \"7\", W/{tag}")], b"");
     assert_eq!(cached.status, 304);
     assert!((3_000_000..=3_601_000).contains(&cached.headers["generation-ttl-ms"].parse().unwrap()));
@@ -170,6 +176,7 @@ pub(super) fn mistakes(node: &Api) {
         "POST /v1/incr/x?by=1.5",
         "GET /v1/keys?cursor=9.0",
         "GET /v1/keys?limit=0",
+        "PUT /v1/kv/x?database=16",
         "GET /v1/watch?from=yesterday",
     ] {
         node.ask(request).assert_error(400, "invalid_argument");
@@ -177,6 +184,8 @@ pub(super) fn mistakes(node: &Api) {
     node.send("POST /v1/incr/x", &[], b"5")
         .assert_error(400, "invalid_argument");
     node.send("POST /v1/incr/x", &["If-Match: \"1\""], b"")
+        .assert_error(412, "condition_failed");
+    node.send("PUT /v1/kv/x", &["If-Match: newest"], b"")
         .assert_error(400, "invalid_argument");
     node.ask("GET /v1/kv/").assert_error(400, "empty_key");
     node.ask("GET /v2").assert_error(404, "unknown_route");

@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use super::api::batch;
 use super::wire::{Api, Response};
 
 fn txn(node: &Api, headers: &[&str], document: &Value) -> Response {
@@ -22,7 +23,7 @@ pub(super) fn options(nodes: &[Api]) {
     assert_eq!(created.ok_json()["previous_version"], "0");
     let wrong = put("if_value=a", b"b");
     wrong.assert_error(412, "condition_failed");
-    assert_eq!(wrong.headers["etag"], created.headers["etag"]);
+    assert_eq!(wrong.headers["etag"], created.headers["etag"].trim_start_matches("W/"));
     let swapped = put("if_value=%ff&keep_ttl=true&previous=true", b"b").ok_json();
     assert!(
         swapped["previous_value_b64"] == "/w==" && swapped["ttl_ms"].is_u64(),
@@ -56,6 +57,53 @@ pub(super) fn options(nodes: &[Api]) {
     };
     assert_eq!(take().ok_json()["previous_value"].as_str().unwrap().len(), 100_000);
     assert_eq!(take().ok_json()["previous_value"].as_str().unwrap().len(), 100_000);
+}
+
+pub(super) fn batch_options(nodes: &[Api]) {
+    let operations = json!([
+        {"op": "put", "key": "bo", "value": "a", "if_present": true},
+        {"op": "put", "key": "bo", "value": "b", "expires_at_ms": 4_102_444_800_000_u64, "pin": true},
+        {"op": "put", "key": "bo", "value": "c", "if_value": "a"},
+        {"op": "put", "key": "bo", "value": "d", "if_value_b64": "Yg==", "keep_ttl": true, "previous": true},
+        {"op": "incr", "key": "bo:n", "ttl_ms": 3_600_000, "max": 1},
+        {"op": "incr", "key": "bo:n", "max": 1},
+        {"op": "delete", "key": "bo:n", "previous": true},
+        {"op": "touch", "key": "bo:n", "expires_at_ms": 4_102_444_800_000_u64},
+    ]);
+    for node in &nodes[..2] {
+        let results = batch(node, &["Idempotency-Key: batch-options"], &operations);
+        let codes: Vec<_> = results
+            .iter()
+            .map(|result| result["error"]["code"].as_str().unwrap_or(""))
+            .collect();
+        assert_eq!(
+            codes,
+            [
+                "condition_failed",
+                "",
+                "condition_failed",
+                "",
+                "",
+                "out_of_bounds",
+                "",
+                ""
+            ]
+        );
+        assert_eq!(
+            [&results[3]["previous_value"], &results[6]["previous_value"]],
+            ["b", "1"]
+        );
+        assert!(
+            results[4]["ttl_ms"].is_u64() && results[7]["found"] == false,
+            "{results:?}"
+        );
+    }
+    let read = txn(&nodes[2], &[], &json!({"then": [{"op": "get", "key": "bo"}]})).ok_json();
+    let entry = &read["results"][0];
+    assert!(
+        entry["value"] == "d" && entry["pinned"] == true && entry["ttl_ms"].is_u64(),
+        "{entry}"
+    );
 }
 
 pub(super) fn transactions(nodes: &[Api]) {

@@ -68,7 +68,11 @@ pub(super) fn a_lost_majority_is_reported(cluster: &Cluster, nodes: &[Api]) {
         last["error"]["state"] == "not_sent" && last["cursor"].is_string(),
         "{last}"
     );
-    for request in ["PUT /v1/kv/n?timeout=500ms", "GET /v1/kv/n?timeout=500ms"] {
+    for request in [
+        "PUT /v1/kv/n?timeout=500ms",
+        "GET /v1/kv/n?timeout=500ms",
+        "GET /v1/keys?timeout=500ms",
+    ] {
         wait_until("a refusal", || {
             let response = node.once(request, &[], b"").unwrap();
             let state = &response.json()["error"]["state"];
@@ -76,7 +80,7 @@ pub(super) fn a_lost_majority_is_reported(cluster: &Cluster, nodes: &[Api]) {
                 503 => assert!(state == "not_sent" && response.headers.contains_key("retry-after")),
                 status => assert_eq!((status, state.as_str()), (504, Some("in_doubt"))),
             }
-            response.status == 503
+            response.json()["error"]["code"] == "no_quorum"
         });
     }
 }

@@ -2,9 +2,12 @@
 
 mod api;
 mod atomic;
+mod conditions;
+mod databases;
 mod faults;
 pub(crate) mod idempotency;
 mod limits;
+mod proxies;
 mod streams;
 pub(crate) mod wire;
 
@@ -18,19 +21,30 @@ use crate::processes::Cluster;
 fn any_node_serves_any_key_through_failures() {
     let cluster = Cluster::start(&["--nodes", "4", "--shards", "4"]);
     let nodes: Vec<Api> = (1..=4).map(|id| Api::of(&cluster, id)).collect();
-    api::every_key_works(&nodes);
-    api::conditions_and_expiry(&nodes);
-    api::counters_and_consistency(&nodes);
-    api::batches(&nodes);
-    api::mistakes(&nodes[0]);
-    atomic::options(&nodes);
-    atomic::transactions(&nodes);
-    atomic::prefixes(&nodes);
-    streams::scans(&nodes);
-    streams::watches(&nodes);
-    streams::the_policy_applies(&cluster, &nodes);
+    every_route_works(&cluster, &nodes);
+    conditions::a_refusal_keeps_the_connection_or_says_that_it_closes(&nodes[0]);
     faults::increments_count_once_across_a_failover(&cluster, &nodes);
     faults::a_lost_majority_is_reported(&cluster, &nodes);
+}
+
+/// `nodes` are four ways into an empty cluster.
+fn every_route_works(cluster: &Cluster, nodes: &[Api]) {
+    api::every_key_works(nodes);
+    api::conditions_and_expiry(nodes);
+    api::counters_and_consistency(nodes);
+    api::batches(nodes);
+    api::mistakes(&nodes[0]);
+    conditions::every_form(nodes);
+    atomic::options(nodes);
+    atomic::batch_options(nodes);
+    atomic::transactions(nodes);
+    atomic::prefixes(nodes);
+    streams::scans(nodes);
+    streams::pages_and_patterns(nodes);
+    streams::watches(nodes);
+    streams::the_policy_applies(cluster, nodes);
+    databases::every_route_names_one(nodes);
+    databases::the_policy_applies(cluster, nodes);
 }
 
 /// Runs a command against the cluster, and returns its JSON output.

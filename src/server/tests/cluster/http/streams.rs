@@ -60,6 +60,44 @@ pub(super) fn scans(nodes: &[Api]) {
     assert_eq!(paged, Vec::from_iter(all));
 }
 
+/// Lists the keys that [`scans`] has written.
+pub(super) fn pages_and_patterns(nodes: &[Api]) {
+    let page = |n: usize, request: &str| {
+        let response = nodes[n % 4].send(&format!("GET {request}"), &["Accept: application/json"], b"");
+        assert_eq!(response.headers["content-type"], "application/json");
+        response.ok_json()
+    };
+    for (query, limit, count) in [
+        ("prefix=s:", 700, 2_000),
+        ("match=s:*7", 30, 200),
+        ("prefix=s:1&match=*:[12]?", 3, 10),
+    ] {
+        let (mut found, mut cursor) = (Vec::new(), json!("0.0"));
+        while let Some(at) = cursor.as_str() {
+            let mut page = page(found.len(), &format!("/v1/keys?{query}&limit={limit}&cursor={at}"));
+            let entries = page["entries"].as_array().unwrap();
+            assert!(entries.len() <= limit);
+            assert!(
+                entries
+                    .iter()
+                    .all(|entry| entry["value_bytes"] == entry["key"].as_str().unwrap().len())
+            );
+            found.extend(keys(entries));
+            cursor = page["cursor"].take();
+        }
+        assert_eq!(
+            (found.len(), BTreeSet::from_iter(found).len()),
+            (count, count),
+            "{query}"
+        );
+    }
+    let first = page(0, "/v1/entries?prefix=s:");
+    assert!(first["entries"].as_array().unwrap().len() <= 1_000 && first["cursor"].is_string());
+    assert_eq!(first["entries"][0]["value"], first["entries"][0]["key"]);
+    assert_eq!(page(0, "/v1/keys?prefix=none")["entries"], json!([]));
+    assert_eq!(keys(&lines(&nodes[1], "GET /v1/keys?match=s:19?9")).count(), 10);
+}
+
 pub(super) fn watches(nodes: &[Api]) {
     let mut watch = nodes[0].stream("GET /v1/watch?prefix=w:", &[]);
     let (started, start) = watch.event();

@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 
+use flate2::write::GzDecoder;
 use serde_json::Value;
 
 use crate::processes::{Cluster, PATIENCE, wait_until};
@@ -12,7 +13,9 @@ use crate::processes::{Cluster, PATIENCE, wait_until};
 /// A node and a token.
 #[derive(Debug, Clone)]
 pub(crate) struct Api {
-    address: String,
+    pub(super) address: String,
+    /// It is a proxy, which is asked to compress.
+    pub(super) is_proxy: bool,
     pub(crate) token: String,
 }
 
@@ -28,12 +31,15 @@ pub(crate) struct Connection {
     pub(crate) stream: BufReader<TcpStream>,
     /// Lines of a chunked body that are not taken yet.
     lines: Vec<u8>,
+    /// Present while the body is compressed.
+    decoder: Option<GzDecoder<Vec<u8>>>,
 }
 
 impl Api {
     pub(crate) fn of(cluster: &Cluster, id: usize) -> Self {
         Self {
             address: cluster.http(id).strip_prefix("http://").unwrap().to_owned(),
+            is_proxy: false,
             token: cluster.token(),
         }
     }
@@ -60,6 +66,7 @@ impl Api {
             api: self.clone(),
             stream: BufReader::new(stream),
             lines: Vec::new(),
+            decoder: None,
         })
     }
 
@@ -117,6 +124,9 @@ impl Connection {
         if !has("Authorization:") && !self.api.token.is_empty() {
             write!(head, "Authorization: Bearer {}\r\n", self.api.token).unwrap();
         }
+        if self.api.is_proxy {
+            head.push_str("Accept-Encoding: gzip\r\n");
+        }
         if !has("Transfer-Encoding:") {
             write!(head, "Content-Length: {len}\r\n").unwrap();
         }
@@ -138,6 +148,8 @@ impl Connection {
         while let Some((name, value)) = self.raw_line()?.split_once(':') {
             response.headers.insert(name.to_lowercase(), value.trim().to_owned());
         }
+        let is_compressed = response.headers.contains_key("content-encoding");
+        self.decoder = is_compressed.then(|| GzDecoder::new(Vec::new()));
         Ok(response)
     }
 
@@ -195,7 +207,13 @@ impl Connection {
         let len = usize::from_str_radix(&self.raw_line()?, 16).unwrap();
         let mut chunk = vec![0; len + 2];
         self.stream.read_exact(&mut chunk)?;
-        self.lines.extend(&chunk[..len]);
+        if let Some(decoder) = &mut self.decoder {
+            decoder.write_all(&chunk[..len])?;
+            decoder.flush()?;
+            self.lines.append(decoder.get_mut());
+        } else {
+            self.lines.extend(&chunk[..len]);
+        }
         Ok(len > 0)
     }
 
