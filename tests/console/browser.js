@@ -9,13 +9,19 @@ import { ROOT } from "./cluster.js";
 
 export const TIMEOUT_MS = 60_000;
 
+/** A name for loopback. */
+export const PROXY_NAME = "proxy.test";
+
 export function launch() {
   const candidates = (process.env.PATH ?? "")
     .split(delimiter)
     .flatMap((path) => ["chromium", "chromium-browser", "google-chrome"].map((name) => join(path, name)));
   const executablePath = process.env.CHROMIUM ?? candidates.find(existsSync);
   if (!executablePath) throw new Error("install Chromium, or name it in CHROMIUM");
-  return chromium.launch({ executablePath, args: ["--disable-gpu", "--disable-quic"] });
+  return chromium.launch({
+    executablePath,
+    args: ["--disable-gpu", "--disable-quic", "--no-proxy-server", `--host-resolver-rules=MAP ${PROXY_NAME} 127.0.0.1`],
+  });
 }
 
 /**

@@ -3,9 +3,11 @@
 import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
 import { mkdtemp, rm } from "node:fs/promises";
+import { createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join, resolve } from "node:path";
 import { createInterface } from "node:readline";
+import { setTimeout as sleep } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
 
@@ -57,6 +59,34 @@ export async function startCluster(...options) {
       kill();
       await exited;
       await rm(directory, { recursive: true, force: true });
+    },
+  };
+}
+
+/**
+ * nginx in front of a cluster, as docs/proxies.md sets it up.
+ * @param {Awaited<ReturnType<typeof startCluster>>} cluster
+ */
+export async function startProxy({ directory, nodes }) {
+  const probe = createServer().listen(0, "127.0.0.1");
+  await once(probe, "listening");
+  const { port } = /** @type {import("node:net").AddressInfo} */ (probe.address());
+  await once(probe.close(), "close");
+  const addresses = nodes.map((node) => new URL(node.http).host);
+  const nginx = spawn(join(ROOT, "tests/nginx"), [directory, String(port), ...addresses], {
+    stdio: ["ignore", "ignore", "inherit"],
+  });
+  const exited = once(nginx, "exit");
+  process.on("exit", () => nginx.kill());
+  while (!(await fetch(`http://127.0.0.1:${port}/livez`).catch(() => null))) {
+    if (nginx.exitCode !== null) throw new Error("nginx did not start; install it, or name it in NGINX_BIN");
+    await sleep(50);
+  }
+  return {
+    port,
+    async stop() {
+      nginx.kill();
+      await exited;
     },
   };
 }

@@ -1,14 +1,15 @@
 // The console in Chromium, against one real cluster of three nodes. The tests run in order, and the last ones kill nodes.
 
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import { readFile, readdir, stat, writeFile } from "node:fs/promises";
-import { get } from "node:http";
+import { createServer, get, request } from "node:http";
 import { join } from "node:path";
 import { after, afterEach, before, describe, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { TIMEOUT_MS, launch, openPage } from "./browser.js";
-import { ROOT, startCluster } from "./cluster.js";
+import { PROXY_NAME, TIMEOUT_MS, launch, openPage } from "./browser.js";
+import { ROOT, startCluster, startProxy } from "./cluster.js";
 import { largeOverview } from "./large.js";
 
 const SCRIPT = "<script>alert(1)</script><img src=x onerror=alert(2)>";
@@ -26,6 +27,14 @@ const visit = (view, parameters = {}) => page.goto(`${origin}/console/#/${view}?
 async function put(key, body, query = "") {
   const response = await cluster.fetch(path(key) + query, { method: "PUT", body });
   assert.ok(response.ok, await response.text());
+}
+
+async function putAll(entries, database = 0) {
+  for (let at = 0; at < entries.length; at += 1000) {
+    const body = JSON.stringify({ operations: entries.slice(at, at + 1000).map((entry) => ({ op: "put", ...entry })) });
+    const response = await cluster.fetch(`/v1/batch?database=${database}&timeout=1m`, { method: "POST", body });
+    assert.ok((await response.json()).results.every((result) => result.found));
+  }
 }
 
 async function configure(node, change) {
@@ -77,7 +86,7 @@ describe("console", { timeout: 15 * TIMEOUT_MS }, () => {
   });
 
   test("data needs credentials, the node's own origin and a known host", async () => {
-    for (const route of ["/v1/console/overview", "/v1/console/session"]) {
+    for (const route of ["/v1/console/overview", "/v1/console/session", "/v1/console/databases?mask=1"]) {
       assert.equal((await fetch(origin + route)).status, 401);
       assert.equal((await cluster.fetch(route, { headers: { Origin: "http://other.invalid" } })).status, 403);
       assert.equal((await cluster.fetch(route)).status, 200);
@@ -112,8 +121,21 @@ describe("console", { timeout: 15 * TIMEOUT_MS }, () => {
       see(/Write p50\d+.* [µm]?s/, region("Latency")),
       see(/Hits[45]\d/, region("Hit ratio")),
       see(/Used[1-9]/, region("Memory")),
+      see(/Refused(0\.)?[1-9]/, region("Errors")),
+      see(/Expired(0\.)?[1-9]/, region("Evictions")),
+      see(/HTTP[1-9]/, region("Clients")),
     ];
-    await during(Promise.all(figures), () => Promise.all([read("hot"), read("absent"), put("hot", "x")]));
+    const refused = () => cluster.fetch("/v1/keys?cursor=99.0").then((response) => response.text());
+    const load = () => [
+      read("hot"),
+      read("absent"),
+      put("hot", "x"),
+      put(`${Math.random()}`, "", "&ttl=1ms"),
+      refused(),
+    ];
+    await during(Promise.all(figures), () => Promise.all(load()));
+    await visit("nodes");
+    await page.getByRole("row", { name: /Node 2.* \d+\.\d+\.\d+ \d+ (s|min) \d+% of 1 core.*iB.*iB/ }).waitFor();
   });
 
   test("the theme follows the system unless one is chosen", async () => {
@@ -142,16 +164,78 @@ describe("console", { timeout: 15 * TIMEOUT_MS }, () => {
   });
 
   test("keys are listed by prefix, a page at a time", async () => {
-    for (let batch = 0; batch < 10; batch += 1)
-      await Promise.all(Array.from({ length: 25 }, (_, n) => put(`user:${25 * batch + n}`, "x")));
+    await putAll(Array.from({ length: 2100 }, (_, n) => ({ key: `user:${n}`, value: "x" })));
     await page.getByLabel("Key prefix").fill("user:");
     await page.keyboard.press("Enter");
+    await region("2,000 keys, and more").waitFor();
     await button("Load more").click();
-    await region("250 keys").waitFor();
+    await region("2,100 keys").waitFor();
+    await button("Show 200 more of 1,900").click();
+    await page.getByRole("link", { name: "user:399", exact: true }).waitFor();
     await page.getByRole("link", { name: "user:0", exact: true }).focus();
     await page.keyboard.press("ArrowDown");
     await page.keyboard.press("Enter");
     await region("Entry").getByRole("heading", { name: "user:1", exact: true }).waitFor();
+  });
+
+  test("another database has a tree with sizes and times to live, patterns, and deletion by prefix", async () => {
+    const entries = [
+      { key: "shop:cart:1", value: "x".repeat(2048), ttl_ms: 36_000_000 },
+      { key: "shop:cart:2", value: "x".repeat(1024) },
+      { key: "shop:name", value: "x" },
+      { key: "top", value: "other database" },
+    ];
+    await putAll(entries, 3);
+    await visit("keys", { database: 2 });
+    await see("Database 2 has no keys.");
+    await page.getByRole("link", { name: "Database 3 has 4 keys" }).click();
+    const row = (name) => page.locator(".key-row", { hasText: name });
+    await page.getByRole("button", { name: /^shop: ?3$/ }).press("ArrowRight");
+    await see("3 KiB", row("cart:"));
+    await row("cart:").getByRole("button", { expanded: false }).click();
+    await see("10 h", row("2 KiB"));
+    await button("List").click();
+    await button("Sort by Size").click();
+    assert.deepEqual(await page.locator(".key-list a").allTextContents(), [
+      "shop:cart:1",
+      "shop:cart:2",
+      "top",
+      "shop:name",
+    ]);
+    await button("Tree").click();
+
+    await page.getByLabel("Key prefix").fill("*:cart:?");
+    await page.keyboard.press("Enter");
+    await region("2 keys").waitFor();
+    assert.equal(await page.locator("[aria-label^=Delete]").count(), 0, "a prefix has more keys than the pattern");
+
+    await page.getByLabel("Database").selectOption("0");
+    await page.getByLabel("Database").selectOption("3");
+    await page.getByRole("link", { name: "top" }).click();
+    await see("other database", value());
+    await put("shop:kept", "in database 0");
+    await row("shop:").hover();
+    await button("Delete shop:").click();
+    await see("Delete 3 keys?");
+    await button("Delete", page.getByRole("dialog")).click();
+    await see("Deleted 3 keys.");
+    await region("1 key").waitFor();
+    assert.equal(await read("shop:kept"), "in database 0");
+  });
+
+  test("no view is wider than a phone", async () => {
+    await page.setViewportSize({ width: 375, height: 700 });
+    for (const [view, text] of [
+      ["overview", "Nodes up"],
+      ["nodes", "Node 3"],
+      ["watch", "Live"],
+      ["keys", "Version"],
+    ]) {
+      await visit(view, { key: "hot" });
+      await see(text);
+      await page.waitForFunction(() => document.documentElement.scrollWidth <= 375);
+    }
+    await page.setViewportSize({ width: 1440, height: 900 });
   });
 
   test("a value is shown as JSON, text or hex, and downloaded", async () => {
@@ -197,6 +281,70 @@ describe("console", { timeout: 15 * TIMEOUT_MS }, () => {
     const stored = await cluster.fetch(path("shared"));
     assert.equal(await stored.text(), "mine");
     assert.ok(Number(stored.headers.get("Generation-Ttl-Ms")) > 3_000_000);
+  });
+
+  test("an edit changes only what was edited", async () => {
+    const body = JSON.stringify({ then: [{ op: "get", key: "lock" }] });
+    const stored = async () => (await (await cluster.fetch("/v1/txn", { method: "POST", body })).json()).results[0];
+    const edit = async (change) => {
+      await button("Edit").click();
+      await change();
+      await button("Save").click();
+      await button("Edit").waitFor();
+      const entry = await stored();
+      return [entry.value, entry.pinned, entry.expires_at_ms];
+    };
+    await put("lock", "old", "&ttl=1h&pin=true");
+    const first = (await stored()).expires_at_ms;
+    await visit("keys", { key: "lock" });
+    await region("Entry").getByText("Pinned", { exact: true }).waitFor();
+    assert.deepEqual(await edit(() => page.getByRole("textbox", { name: "Value" }).fill("new")), ["new", true, first]);
+    const [text, isPinned, second] = await edit(() => page.getByLabel("Time to live", { exact: true }).fill("2h"));
+    assert.deepEqual([text, isPinned, second > first], ["new", true, true]);
+    assert.deepEqual(await edit(() => page.getByLabel("Pinned").uncheck()), ["new", undefined, second]);
+    await visit("keys", { key: "shared" });
+    await see("mine", value());
+  });
+
+  test("the console works through nginx, also if a proxy changes the host", async () => {
+    const proxy = await startProxy(cluster);
+    // Unlike an address of loopback, a name is no secure origin, so the browser sends no Sec-Fetch-Site.
+    const renamer = createServer((incoming, outgoing) => {
+      const { method, url, headers } = incoming;
+      const options = { method, headers: { ...headers, host: "127.0.0.1" } };
+      const passed = request(`http://127.0.0.1:${proxy.port}${url}`, options, (response) =>
+        response.pipe(outgoing.writeHead(response.statusCode, response.headers)),
+      );
+      incoming.pipe(passed.on("error", () => outgoing.destroy()));
+    });
+    await once(renamer.listen(0, "127.0.0.1"), "listening");
+    try {
+      for (const front of [`http://127.0.0.1:${proxy.port}`, `http://${PROXY_NAME}:${renamer.address().port}`]) {
+        const behind = await openPage(browser, front);
+        await put("proxied", "old");
+        await behind.page.goto(`${front}/#token=${cluster.token}`);
+        await see("3 / 3", behind.page);
+        await behind.page.goto(`${front}/console/#/keys?prefix=proxied&key=proxied`);
+        await behind.page.getByLabel("Live").check();
+        await see("old", behind.page);
+        await put("proxied", "watched");
+        await see("watched", behind.page);
+        await button("Edit", behind.page).click();
+        await behind.page.getByRole("textbox", { name: "Value" }).fill(front);
+        await button("Save", behind.page).click();
+        await button("Edit", behind.page).waitFor();
+        assert.equal(await read("proxied"), front);
+        // Browsers report that they ignore this header on such an origin.
+        assert.deepEqual(
+          behind.faults.filter((fault) => !fault.includes("Cross-Origin-Opener-Policy")),
+          [],
+        );
+        await behind.page.context().close();
+      }
+    } finally {
+      renamer.close().closeAllConnections();
+      await proxy.stop();
+    }
   });
 
   test("a deletion is confirmed, and never removes an unseen change", async () => {
@@ -318,6 +466,11 @@ describe("console", { timeout: 15 * TIMEOUT_MS }, () => {
     await see("Shards 0-7 are unavailable", region("Health"));
     await page.reload();
     await see("generation cluster recover --help", region("Health"));
+    // Refusals are errors, and have no latency.
+    const attempt = () =>
+      cluster.fetch(`${path("hot")}&timeout=200ms`, { method: "PUT" }).then((reply) => reply.text());
+    const isOutage = () => /Write p50–.*Failed(0\.)?[1-9]/s.test(document.querySelector(".charts").textContent);
+    await during(page.waitForFunction(isOutage), attempt);
     // They return with settings for the next tests.
     await configure(2, (text) => `${text}\n[backup]\ndestination = "${join(cluster.directory, "backups")}"\n`);
     await configure(3, (text) => text.replace("tls = false", "tls = true"));

@@ -48,7 +48,11 @@ export function largeOverview() {
       lag: figure(Math.max(...held.map((replica) => replica.lag ?? 0))),
       used_bytes: figure(held.length * 2e7),
       budget_bytes: figure(held.length * 2 ** 25),
-      connections: figure(400),
+      clients: figure({ native: 300, redis: 80, http: 20 }),
+      cpu: figure(held.length / 10),
+      disk_available_bytes: figure(2e11),
+      version: figure("0.1.0"),
+      uptime_ms: figure(9e8),
       operations_per_s: figure(held.length * 900),
       warnings: [],
     };

@@ -1,11 +1,11 @@
 // The node's HTTP API. The token stays in this tab's session storage and travels only in the Authorization header, never in a cookie.
 
-import { fromBase64, fromText, percentEncode } from "./bytes.js";
+import { fromBase64, fromText, percentEncode, toBase64 } from "./bytes.js";
 import { sleep } from "./dom.js";
 
 const TOKEN = "generation.token";
 
-/** The time for a request that is not a stream. The node gives up earlier. */
+/** The time for a request that is not a stream or a deletion by prefix. The node gives up earlier. */
 const TIMEOUT_MS = 30_000;
 const RECONNECT_MS = 1000;
 
@@ -42,21 +42,21 @@ export function setToken(token) {
 /**
  * Sends a request. A 401 also raises the window's event `unauthenticated`.
  * @param {string} path below /v1/
- * @param {Record<string, Bytes | string | number | null | undefined>} query
- * @param {RequestInit & { isStream?: boolean }} [options]
+ * @param {Record<string, Bytes | string | number | boolean | null | undefined>} query
+ * @param {RequestInit & { isLong?: boolean, isRead?: boolean }} [options] `isLong` lifts the time limit
  * @throws {ApiError} unless the status is 2xx
  */
-async function request(path, query, { isStream, ...options } = {}) {
+async function request(path, query, { isLong, isRead, ...options } = {}) {
   const pairs = Object.entries(query).flatMap(([name, value]) => {
     if (value == null) return [];
     return `${name}=${percentEncode(value instanceof Uint8Array ? value : fromText(String(value)))}`;
   });
   const headers = new Headers(options.headers);
+  // It tells the node that this page has its origin, even if a proxy changes Host.
+  headers.set("X-Requested-With", "console");
   const token = sessionStorage.getItem(TOKEN);
   if (token !== null) headers.set("Authorization", `Bearer ${token}`);
-  const signals = [options.signal, isStream ? null : AbortSignal.timeout(TIMEOUT_MS)].filter(
-    (signal) => signal != null,
-  );
+  const signals = [options.signal, isLong ? null : AbortSignal.timeout(TIMEOUT_MS)].filter((signal) => signal != null);
   let response;
   try {
     // A relative address also works behind a proxy that adds a prefix.
@@ -69,7 +69,7 @@ async function request(path, query, { isStream, ...options } = {}) {
       redirect: "error",
     });
   } catch {
-    const doubt = options.method ? "; the change may or may not have been made" : "";
+    const doubt = options.method && !isRead ? "; the change may or may not have been made" : "";
     throw new ApiError(0, `the node at ${location.host} does not respond${doubt}`);
   }
   if (response.ok) return response;
@@ -140,64 +140,92 @@ export async function diagnostics(signal) {
 }
 
 /**
- * One page of keys, in no order.
- * @param {Bytes} prefix
- * @param {string | null} cursor
- * @param {number} limit
+ * The number of keys in each database, and 0 for those that are not asked for.
+ * @param {number[]} databases
  * @param {AbortSignal} signal
- * @param {(key: Bytes) => void} found
- * @returns {Promise<string | null>} the cursor of the next page
+ * @returns {Promise<number[]>}
  */
-export async function scan(prefix, cursor, limit, signal, found) {
-  for await (const text of lines(await request("keys", { prefix, cursor, limit }, { signal, isStream: true }))) {
-    const line = text ? JSON.parse(text) : {};
-    const key = bytesOf(line, "key");
-    if (key) found(key);
-    else if (line.error) throw new ApiError(503, line.error.message);
-    else if (line.end) return line.cursor;
-  }
-  throw new ApiError(0, "the list of keys was cut short");
+export async function keyCounts(databases, signal) {
+  const mask = databases.reduce((bits, database) => bits | (1 << database), 0);
+  return (await request("console/databases", { mask }, { signal })).json();
 }
 
 /**
+ * One page of keys, in no order.
+ * @param {{ database: number, prefix: Bytes, match: Bytes | null, cursor: string | null, limit: number }} query
+ * @param {AbortSignal} signal
+ * @returns {Promise<{ keys: (Summary & { key: Bytes })[], cursor: string | null }>}
+ */
+export async function scan(query, signal) {
+  /** @type {{ entries: { value_bytes?: number, ttl_ms: number | null }[], cursor: string | null }} */
+  const page = await (await request("keys", query, { signal, headers: { Accept: "application/json" } })).json();
+  const keys = page.entries.map((entry) => ({
+    key: bytesOf(entry, "key") ?? new Uint8Array(),
+    size: entry.value_bytes ?? null,
+    expiresAt: inBrowserTime(entry.ttl_ms),
+  }));
+  return { keys, cursor: page.cursor };
+}
+
+/** @param {number | null} ttlMs */
+function inBrowserTime(ttlMs) {
+  return ttlMs === null ? null : Date.now() + ttlMs;
+}
+
+/**
+ * Only a transaction reports the pin.
+ * @param {number} database
  * @param {Bytes} key
  * @param {AbortSignal} signal
  * @returns {Promise<Entry | null>}
  */
-export async function get(key, signal) {
-  try {
-    const response = await request("kv", { key }, { signal });
-    const ttl = response.headers.get("Generation-Ttl-Ms");
-    return {
-      value: new Uint8Array(await response.arrayBuffer()),
-      version: response.headers.get("ETag")?.replace(/\D/g, "") ?? "",
-      expiresAt: ttl === null ? null : Date.now() + Number(ttl),
-      shard: response.headers.get("Generation-Session-Token")?.split(".")[0] ?? null,
-    };
-  } catch (error) {
-    if (hasStatus(error, 404)) return null;
-    throw error;
-  }
+export async function get(database, key, signal) {
+  const body = JSON.stringify({ then: [{ op: "get", key_b64: toBase64(key) }] });
+  const reply = await (await request("txn", { database }, { method: "POST", body, signal, isRead: true })).json();
+  const [found] = reply.results;
+  if (!found.found) return null;
+  return {
+    value: bytesOf(found, "value") ?? new Uint8Array(),
+    version: found.version,
+    expiresAt: inBrowserTime(found.ttl_ms),
+    expiresAtMs: found.expires_at_ms ?? null,
+    isPinned: found.pinned === true,
+    shard: reply.shard,
+  };
 }
 
 /**
  * Writes only if the key has `version`, or with `null` only if it is absent. Otherwise the status is 412.
+ * @param {number} database
  * @param {Bytes} key
  * @param {Bytes} value
  * @param {string | null} version
- * @param {string | null} ttl
+ * @param {Lifetime} lifetime
  */
-export async function put(key, value, version, ttl) {
-  await request("kv", { key, ttl }, { method: "PUT", body: value, headers: condition(version) });
+export async function put(database, key, value, version, lifetime) {
+  await request("kv", { database, key, ...lifetime }, { method: "PUT", body: value, headers: condition(version) });
 }
 
 /**
  * Deletes only if the key has `version`.
+ * @param {number} database
  * @param {Bytes} key
  * @param {string} version
  */
-export async function remove(key, version) {
-  await request("kv", { key }, { method: "DELETE", headers: condition(version) });
+export async function remove(database, key, version) {
+  await request("kv", { database, key }, { method: "DELETE", headers: condition(version) });
+}
+
+/**
+ * Deletes the keys with a prefix, or only counts them.
+ * @param {number} database
+ * @param {Bytes} prefix
+ * @param {{ isDryRun: boolean }} options
+ * @returns {Promise<number>}
+ */
+export async function removePrefix(database, prefix, { isDryRun }) {
+  const options = { method: "DELETE", isLong: true, isRead: isDryRun };
+  return (await (await request("keys", { database, prefix, dry_run: isDryRun }, options)).json()).count;
 }
 
 /**
@@ -219,18 +247,19 @@ function condition(version) {
 
 /**
  * Reports changes until `signal` is aborted or the node refuses, and resumes after a broken connection. `EventSource` cannot send a token.
+ * @param {number} database
  * @param {Bytes} prefix
- * @param {{ keysOnly: boolean, signal: AbortSignal }} options
+ * @param {AbortSignal} signal
  * @param {Watcher} watcher
  */
-export async function watch(prefix, { keysOnly, signal }, watcher) {
-  const query = { prefix, keys_only: keysOnly ? "true" : null };
+export async function watch(database, prefix, signal, watcher) {
+  const query = { database, prefix };
   /** @type {Record<string, string>} */
   const headers = {};
   while (!signal.aborted) {
     try {
       let [data, id] = ["", ""];
-      for await (const line of lines(await request("watch", query, { headers, signal, isStream: true }))) {
+      for await (const line of lines(await request("watch", query, { headers, signal, isLong: true }))) {
         if (signal.aborted) return;
         if (line.startsWith("data:")) data += line.slice(5);
         else if (line.startsWith("id:")) id = line.slice(3).trim();

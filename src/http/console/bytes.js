@@ -51,6 +51,11 @@ export function fromBase64(text) {
   return Uint8Array.from(atob(text), (character) => character.charCodeAt(0));
 }
 
+/** @param {Bytes} bytes */
+export function toBase64(bytes) {
+  return btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join(""));
+}
+
 /**
  * One unambiguous line, with the escapes of the command line: `\t \n \r \\` and `\xNN`.
  * @param {Bytes} bytes
@@ -73,12 +78,14 @@ export function escape(bytes) {
 /**
  * The inverse of `escape`. A backslash that begins no escape stands for itself.
  * @param {string} line
+ * @param {{ isPattern?: boolean }} [options] in a pattern, an escaped byte keeps a backslash before it, so that it stays literal
  */
-export function unescape(line) {
+export function unescape(line, { isPattern } = {}) {
   const parts = line.split(/(\\x[0-9a-fA-F]{2}|\\[tnr\\])/).flatMap((part, index) => {
     if (index % 2 === 0) return [...fromText(part)];
     const named = Object.keys(NAMED).find((character) => NAMED[character] === part);
-    return [named ? named.charCodeAt(0) : parseInt(part.slice(2), 16)];
+    const byte = named ? named.charCodeAt(0) : parseInt(part.slice(2), 16);
+    return isPattern ? [0x5c, byte] : [byte];
   });
   return Uint8Array.from(parts);
 }

@@ -8,7 +8,7 @@ import { card } from "./widgets.js";
  * @typedef {object} Series
  * @property {Exclude<keyof Sample, "at_ms">} field
  * @property {string} label
- * @property {"blue" | "teal" | "violet" | "grey"} color
+ * @property {"blue" | "teal" | "violet" | "amber" | "red" | "grey"} color
  * @property {boolean} [dashed]
  * @property {boolean} [filled]
  */

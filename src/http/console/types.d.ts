@@ -23,7 +23,12 @@ interface ClusterNode {
   lag: number | null;
   used_bytes: number | null;
   budget_bytes: number | null;
-  connections: number | null;
+  clients: { native: number; redis: number; http: number } | null;
+  /** In cores. */
+  cpu: number | null;
+  disk_available_bytes: number | null;
+  version: string | null;
+  uptime_ms: number | null;
   operations_per_s: number | null;
   warnings: string[];
 }
@@ -56,6 +61,13 @@ interface Sample {
   write_p50_us: number | null;
   write_p99_us: number | null;
   hit_ratio: number | null;
+  failures_per_s: number | null;
+  refusals_per_s: number | null;
+  evictions_per_s: number | null;
+  expirations_per_s: number | null;
+  native_clients: number | null;
+  redis_clients: number | null;
+  http_clients: number | null;
   used_bytes: number | null;
   budget_bytes: number | null;
 }
@@ -88,7 +100,7 @@ interface Identity {
   identity: string;
   admin: boolean;
   /** A prefix is under `prefix` or `prefix_b64`. */
-  grants: { allow: string[] }[];
+  grants: { allow: string[]; databases?: number[] }[];
 }
 
 /** The start of a key is under `key` or `key_b64`. */
@@ -120,7 +132,27 @@ interface Entry {
   version: string;
   /** By the browser's clock. */
   expiresAt: number | null;
-  shard: string | null;
+  /** By the cluster's clock. */
+  expiresAtMs: number | null;
+  isPinned: boolean;
+  shard: number;
+}
+
+/** The parameters of a write that set its expiry and pin. */
+type Lifetime = { keep_ttl?: boolean; ttl?: string | null; expires_at_ms?: number | null; pin?: boolean };
+
+/** What a list shows of an entry. */
+interface Summary {
+  size: number | null;
+  /** By the browser's clock. */
+  expiresAt: number | null;
+}
+
+/** The keys that a view is about. The prefix and the pattern are escaped, and at most one is not empty. */
+interface Scope {
+  database: number;
+  prefix: string;
+  match: string;
 }
 
 interface Change {
@@ -128,6 +160,7 @@ interface Change {
   key: Bytes;
   value: Bytes | null;
   version: string;
+  expires_at_ms: number | null;
   shard: number;
 }
 

@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use super::series::{Activity, Interval};
-use super::topology::Topology;
+use super::topology::{Clients, Topology};
 
 /// One point of the charts. A figure is `None` if nothing was measured.
 #[derive(Debug, Clone, Copy, Serialize)]
@@ -16,6 +16,14 @@ pub(super) struct Sample {
     write_p50_us: Option<u64>,
     write_p99_us: Option<u64>,
     hit_ratio: Option<f64>,
+    failures_per_s: Option<f64>,
+    refusals_per_s: Option<f64>,
+    evictions_per_s: Option<f64>,
+    expirations_per_s: Option<f64>,
+    /// Connected clients, by protocol.
+    native_clients: Option<u64>,
+    redis_clients: Option<u64>,
+    http_clients: Option<u64>,
     /// Of one replica of each shard; `None` if a shard has none that answers.
     used_bytes: Option<u64>,
     budget_bytes: Option<u64>,
@@ -27,6 +35,11 @@ impl Sample {
             let total = interval.nodes.values().map(rate).reduce(|a, b| a + b)?;
             Some((total * 10.0).round() / 10.0)
         };
+        let removals = |rate: f64| (!interval.nodes.is_empty()).then(|| (rate * 10.0).round() / 10.0);
+        let clients = |count: fn(&Clients) -> u64| {
+            let counts = topology.nodes.iter().filter_map(|node| node.clients.as_ref());
+            counts.map(count).reduce(|a, b| a + b)
+        };
         let lookups = interval.hits + interval.misses;
         Self {
             at_ms,
@@ -37,6 +50,13 @@ impl Sample {
             write_p50_us: interval.writes.quantile(0.5),
             write_p99_us: interval.writes.quantile(0.99),
             hit_ratio: (lookups > 0).then(|| interval.hits as f64 / lookups as f64),
+            failures_per_s: total(|node| node.failures_per_s),
+            refusals_per_s: total(|node| node.refusals_per_s),
+            evictions_per_s: removals(interval.evictions_per_s),
+            expirations_per_s: removals(interval.expirations_per_s),
+            native_clients: clients(|clients| clients.native),
+            redis_clients: clients(|clients| clients.redis),
+            http_clients: clients(|clients| clients.http),
             used_bytes: topology.shards.iter().map(|shard| shard.used_bytes).sum(),
             budget_bytes: topology.shards.iter().map(|shard| shard.budget_bytes).sum(),
         }

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use generation_proto::diagnostics::BUCKETS_US;
+use generation_proto::diagnostics::{BUCKETS_US, operation_name, outcome_name};
+use generation_proto::{Class, Opcode, OpcodeKind, Status};
 
 use super::observation::Observation;
 
@@ -17,6 +18,9 @@ pub(super) struct Interval {
     pub(super) writes: Histogram,
     pub(super) hits: u64,
     pub(super) misses: u64,
+    /// Entries removed by the shards' leaders.
+    pub(super) evictions_per_s: f64,
+    pub(super) expirations_per_s: f64,
 }
 
 /// What happened on one node.
@@ -25,6 +29,11 @@ pub(super) struct Activity {
     pub(super) has_restarted: bool,
     pub(super) reads_per_s: f64,
     pub(super) writes_per_s: f64,
+    /// Requests about keys that could not be executed or are in doubt, and those that were refused for what they are.
+    pub(super) failures_per_s: f64,
+    pub(super) refusals_per_s: f64,
+    /// The CPU time of the process, in cores.
+    pub(super) cpu: Option<f64>,
     /// Requests refused because a shard or a disk was full.
     pub(super) out_of_memory: u64,
     pub(super) read_only: u64,
@@ -48,6 +57,7 @@ impl Interval {
             }
             let mut activity = Activity {
                 has_restarted: now.survey.get(node, "node.turns") < before.survey.get(node, "node.turns"),
+                cpu: now.survey.get(node, "node.cpu_ms").map(|_| 0.0),
                 ..Activity::default()
             };
             for (name, value) in now.survey.counters(node) {
@@ -56,6 +66,11 @@ impl Interval {
                 let increase = value.checked_sub(base.unwrap_or(0)).unwrap_or(value);
                 if increase > 0 {
                     interval.add(&mut activity, name, increase, seconds);
+                    // Every replica removes the same entries, and a new one repeats those in its log.
+                    if base.is_some() {
+                        let leads = |shard: &str| now.survey.get(node, &format!("shard.{shard}.leads")) != Some(0);
+                        interval.add_removals(name, increase as f64 / seconds, leads);
+                    }
                 }
             }
             interval.nodes.insert(node, activity);
@@ -68,22 +83,55 @@ impl Interval {
         match std::array::from_fn(|_| parts.next().unwrap_or("")) {
             ["node", "reads", "", ""] => activity.reads_per_s = increase as f64 / seconds,
             ["node", "writes", "", ""] => activity.writes_per_s = increase as f64 / seconds,
-            ["node", "requests", _, "out_of_memory"] => activity.out_of_memory += increase,
-            ["node", "requests", _, "read_only"] => activity.read_only += increase,
-            ["node", "latency", "get" | "multi_get", bucket] => self.reads.add(bucket, increase),
-            [
-                "node",
-                "latency",
-                "put" | "delete" | "incr" | "touch" | "multi_put" | "multi_delete",
-                bucket,
-            ] => {
-                self.writes.add(bucket, increase);
-            }
+            ["node", "cpu_ms", "", ""] => activity.cpu = Some(increase as f64 / 1e3 / seconds),
+            ["node", "requests", operation, outcome] => activity.add_outcome(operation, outcome, increase, seconds),
+            ["node", "latency", operation, bucket] => match kind_of(operation) {
+                Some(OpcodeKind::Read | OpcodeKind::MultiRead) => self.reads.add(bucket, increase),
+                Some(OpcodeKind::Write | OpcodeKind::MultiWrite) => self.writes.add(bucket, increase),
+                _ => {}
+            },
             ["shard", _, "hits", ""] => self.hits += increase,
             ["shard", _, "misses", ""] => self.misses += increase,
             _ => {}
         }
     }
+
+    fn add_removals(&mut self, name: &str, per_s: f64, leads: impl Fn(&str) -> bool) {
+        match name.strip_prefix("shard.").and_then(|rest| rest.split_once('.')) {
+            Some((shard, "evictions")) if leads(shard) => self.evictions_per_s += per_s,
+            Some((shard, "expirations")) if leads(shard) => self.expirations_per_s += per_s,
+            _ => {}
+        }
+    }
+}
+
+impl Activity {
+    fn add_outcome(&mut self, operation: &str, outcome: &str, increase: u64, seconds: f64) {
+        match outcome {
+            "out_of_memory" => self.out_of_memory += increase,
+            "read_only" => self.read_only += increase,
+            _ => {}
+        }
+        if matches!(kind_of(operation), None | Some(OpcodeKind::Node | OpcodeKind::Admin)) {
+            return;
+        }
+        let status = Status::ALL.iter().find(|status| outcome_name(status.code()) == outcome);
+        match status.map(|status| (*status, status.class())) {
+            Some((Status::OutOfMemory, _) | (_, Class::Rejected)) | None => {
+                self.refusals_per_s += increase as f64 / seconds;
+            }
+            Some((Status::Moved, _) | (_, Class::Ok | Class::Answer)) => {}
+            Some((_, Class::NotProposed | Class::InDoubt)) => self.failures_per_s += increase as f64 / seconds,
+        }
+    }
+}
+
+/// The kind of the operation that counters name so.
+fn kind_of(operation: &str) -> Option<OpcodeKind> {
+    let opcode = Opcode::ALL
+        .iter()
+        .find(|opcode| operation_name(opcode.code()) == operation);
+    opcode.map(|opcode| opcode.kind())
 }
 
 impl Histogram {

@@ -227,7 +227,7 @@ fn samples_are_differences_and_survive_a_restart() {
         (1, "node.latency.get.le_100", 90),
         (2, "node.latency.multi_get.le_1000", 10),
         (1, "node.latency.get.sum_us", 99_999),
-        (1, "node.latency.put.le_inf", 1),
+        (1, "node.latency.job.le_inf", 1),
         (1, "shard.0.used_bytes", 7),
         (2, "shard.0.used_bytes", 7),
     ] {
@@ -236,6 +236,8 @@ fn samples_are_differences_and_survive_a_restart() {
     let expected = json!([{
         "at_ms": 4_000, "reads_per_s": 200.0, "writes_per_s": 25.0, "hit_ratio": 0.75, "used_bytes": 7, "budget_bytes": null,
         "read_p50_us": 78, "read_p99_us": 950, "write_p50_us": 10_000_000, "write_p99_us": 10_000_000,
+        "failures_per_s": 0.0, "refusals_per_s": 0.0, "evictions_per_s": 0.0, "expirations_per_s": 0.0,
+        "native_clients": null, "redis_clients": null, "http_clients": null,
     }]);
     assert_eq!(scene.next()["samples"], expected);
     let idle = scene.next()["samples"][0].take();
@@ -248,6 +250,42 @@ fn samples_are_differences_and_survive_a_restart() {
     let restarted = scene.next();
     assert_eq!(restarted["samples"][0]["reads_per_s"], 5.0);
     assert_eq!(column(&restarted["events"], "text"), ["node 2 restarted"]);
+}
+
+#[test]
+fn errors_evictions_and_clients_are_counted_once() {
+    let mut scene = Scene::new();
+    (1..=3).for_each(|node| scene.set(node, "shard.0.evictions", 0));
+    scene.next();
+    for node in 1..=3 {
+        for (counter, value) in [
+            ("shard.0.evictions", 40),
+            ("node.requests.txn.no_quorum", 6),
+            ("node.requests.job.in_doubt", 2),
+            ("node.requests.put.out_of_memory", 2),
+            ("node.requests.get.not_found", 50),
+            ("node.requests.put.moved", 50),
+            ("node.requests.diagnostics.permission_denied", 50),
+            ("node.clients.native", 1),
+            ("node.clients.redis", 2),
+            ("node.clients.http", 3),
+            ("node.cpu_ms", 500),
+        ] {
+            scene.set(node, counter, value);
+        }
+    }
+    let document = scene.next();
+    let fields = [
+        "evictions_per_s",
+        "failures_per_s",
+        "refusals_per_s",
+        "native_clients",
+        "redis_clients",
+        "http_clients",
+    ];
+    let figures = fields.map(|field| &document["samples"][0][field]);
+    assert_eq!(json!(figures), json!([20.0, 12.0, 3.0, 3, 6, 9]));
+    assert_eq!(document["nodes"][0]["cpu"], 0.25);
 }
 
 #[test]

@@ -44,9 +44,23 @@ pub(super) struct Node {
     lag: Option<u64>,
     used_bytes: Option<u64>,
     budget_bytes: Option<u64>,
-    connections: Option<u64>,
+    pub(super) clients: Option<Clients>,
+    /// The CPU time of its process, in cores.
+    cpu: Option<f64>,
+    /// Free space on the file system of its data directory.
+    disk_available_bytes: Option<u64>,
+    version: Option<String>,
+    uptime_ms: Option<u64>,
     operations_per_s: Option<f64>,
     pub(super) warnings: Vec<String>,
+}
+
+/// A node's authenticated connections, by protocol.
+#[derive(Debug, Serialize)]
+pub(super) struct Clients {
+    pub(super) native: u64,
+    pub(super) redis: u64,
+    pub(super) http: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -175,6 +189,22 @@ impl Node {
             survey.responds(node.id).then(|| values.sum())
         };
         let activity = interval.nodes.get(&node.id);
+        let own = |counter: &str| survey.get(node.id, &format!("node.{counter}"));
+        let clients = || {
+            Some(Clients {
+                native: own("clients.native")?,
+                redis: own("clients.redis")?,
+                http: own("clients.http")?,
+            })
+        };
+        let version = || {
+            Some(format!(
+                "{}.{}.{}",
+                own("version.major")?,
+                own("version.minor")?,
+                own("version.patch")?
+            ))
+        };
         Self {
             id,
             addr: node.addr.to_string(),
@@ -192,7 +222,11 @@ impl Node {
             lag: held.iter().filter_map(|(_, replica)| replica.lag).max(),
             used_bytes: sum("used_bytes"),
             budget_bytes: sum("budget_bytes"),
-            connections: survey.get(node.id, "node.connections"),
+            clients: clients(),
+            cpu: activity.and_then(|activity| activity.cpu),
+            disk_available_bytes: own("disk_available_bytes"),
+            version: version(),
+            uptime_ms: own("uptime_ms"),
             operations_per_s: activity.map(|activity| (activity.reads_per_s + activity.writes_per_s).round()),
             warnings: warnings::of_node(survey, node.id, shards.len()),
         }

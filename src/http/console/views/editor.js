@@ -1,4 +1,5 @@
-// Edits an entry or creates one. Every write is conditional, so it never replaces a value that the user has not seen.
+// Edits an entry or creates one. Every write is conditional, so it never replaces a value that the user has not seen, and it
+// changes only what was edited.
 
 import * as api from "../api.js";
 import { escape, fromHex, fromText, preview, toEditableText, toHex, unescape } from "../bytes.js";
@@ -12,17 +13,19 @@ export const MAX_EDITED_BYTES = 1 << 20;
 const MAX_CONFLICT_PREVIEW = 400;
 
 /**
+ * @param {number} database
  * @param {string} name the escaped key, or the start of a new one
  * @param {Entry | null} base the entry that is edited; `null` for a new key
  * @param {AbortSignal} signal
  * @param {{ saved: (key: string) => void, cancelled: () => void }} listener
  */
-export function editor(name, base, signal, listener) {
+export function editor(database, name, base, signal, listener) {
   const plain = { class: "mono", spellcheck: "false", autocomplete: "off" };
   const key = h("input", { ...plain, required: true, value: name, oninput: () => patch(notice) });
   const value = h("textarea", { ...plain, rows: 12, "aria-label": "Value" });
   const expiry = base?.expiresAt ? `Unchanged: at ${format.clock(base.expiresAt)}` : "Never";
   const ttl = h("input", { ...plain, placeholder: expiry, "aria-describedby": "ttl-hint" });
+  const pin = h("input", { type: "checkbox", checked: base?.isPinned });
   const [forms, notice] = [h("div", { class: "toolbar" }), h("div")];
   const text = base ? toEditableText(base.value) : "";
   /** @type {"text" | "hex"} */
@@ -59,16 +62,18 @@ export function editor(name, base, signal, listener) {
   }
 
   /**
-   * A write replaces the expiry, so the remaining time is sent to keep it.
+   * What the user has left alone stays as the replaced entry has it. A key that is gone gets it back from the one that was opened.
    * @param {Entry | null} replaced
+   * @returns {Lifetime}
    */
-  function timeToLive(replaced) {
-    const typed = ttl.value.trim();
-    if (typed) return typed.toLowerCase() === "never" ? null : typed;
-    const expiresAt = replaced ? replaced.expiresAt : base?.expiresAt;
-    if (!expiresAt) return null;
-    if (expiresAt <= Date.now()) throw new Error("the key has expired meanwhile; enter a time to live, or “never”");
-    return `${Math.max(1, expiresAt - Date.now())}ms`;
+  function lifetime(replaced) {
+    const [typed, kept] = [ttl.value.trim(), replaced ?? base];
+    const isPinned = pin.checked === pin.defaultChecked ? (kept?.isPinned ?? false) : pin.checked;
+    if (typed) return { ttl: typed.toLowerCase() === "never" ? null : typed, pin: isPinned };
+    if (replaced?.isPinned === isPinned) return { keep_ttl: true };
+    if (kept?.expiresAt && kept.expiresAt <= Date.now())
+      throw new Error("the key has expired meanwhile; enter a time to live, or “never”");
+    return { expires_at_ms: kept?.expiresAtMs, pin: isPinned };
   }
 
   /** @param {Entry | null} replaced */
@@ -77,7 +82,7 @@ export function editor(name, base, signal, listener) {
     isSaving = true;
     const target = unescape(base ? name : key.value);
     try {
-      await api.put(target, bytes(), replaced?.version ?? null, timeToLive(replaced));
+      await api.put(database, target, bytes(), replaced?.version ?? null, lifetime(replaced));
       if (element.isConnected) listener.saved(escape(target));
     } catch (error) {
       patch(notice, api.hasStatus(error, 412) ? await conflict(target).catch(failure) : failure(error));
@@ -90,7 +95,7 @@ export function editor(name, base, signal, listener) {
    * @param {Bytes} target
    */
   async function conflict(target) {
-    const current = await api.get(target, signal);
+    const current = await api.get(database, target, signal);
     const what = !base
       ? "this key already exists"
       : current
@@ -135,6 +140,13 @@ export function editor(name, base, signal, listener) {
       value,
       h("label", {}, "Time to live", ttl),
       h("small", { id: "ttl-hint", class: "muted" }, "A duration such as 90s, 15m or 7d, or “never”."),
+      h(
+        "label",
+        { class: "check" },
+        pin,
+        "Pinned",
+        h("small", { class: "muted" }, "Never evicted. It needs a time to live."),
+      ),
       notice,
       h("div", { class: "actions" }, cancel, h("button", { class: "primary" }, "Save")),
     ),

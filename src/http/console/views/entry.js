@@ -25,11 +25,12 @@ const FORMS = [
  * Keys are passed in their escaped form.
  * @param {AbortSignal} signal
  * @param {Identity} identity
- * @param {{ saved: (key: string) => void, deleted: (key: string) => void }} listener
+ * @param {{ saved: (key: string) => void, seen: (key: string, entry: Entry | null) => void }} listener
  */
 export function entryPanel(signal, identity, listener) {
   const viewer = h("section", { class: "card entry", "aria-label": "Entry", tabindex: -1 });
   const element = h("div", {}, viewer);
+  let database = 0;
   /** @type {string | null} */
   let key = null;
   /** `null` if the key is absent, `undefined` if that is not known. @type {Entry | null | undefined} */
@@ -40,9 +41,12 @@ export function entryPanel(signal, identity, listener) {
   let notice = null;
   let reading = new AbortController();
 
-  /** @param {string | null} next */
-  function open(next) {
-    [key, entry, chosen, notice] = [next, undefined, null, null];
+  /**
+   * @param {number} nextDatabase
+   * @param {string | null} next
+   */
+  function open(nextDatabase, next) {
+    [database, key, entry, chosen, notice] = [nextDatabase, next, undefined, null, null];
     closeEditor();
     render();
     read();
@@ -54,8 +58,10 @@ export function entryPanel(signal, identity, listener) {
     const mine = AbortSignal.any([signal, reading.signal]);
     if (key === null) return;
     try {
-      const found = await api.get(unescape(key), mine);
-      if (!mine.aborted) entry = found;
+      const found = await api.get(database, unescape(key), mine);
+      if (mine.aborted) return;
+      entry = found;
+      listener.seen(key, found);
     } catch (error) {
       if (!mine.aborted) notice = failure(error);
     }
@@ -74,7 +80,7 @@ export function entryPanel(signal, identity, listener) {
    * @param {Entry | null} base `null` for a new key
    */
   function edit(name, base) {
-    const form = editor(name, base, signal, {
+    const form = editor(database, name, base, signal, {
       saved: listener.saved,
       cancelled() {
         closeEditor();
@@ -90,18 +96,19 @@ export function entryPanel(signal, identity, listener) {
    * @param {Entry} shown
    */
   async function remove(name, shown) {
+    const home = database;
     if (!(await confirm("Delete this key?", h("p", { class: "mono" }, name), "Delete"))) return;
     let outcome;
     try {
-      await api.remove(unescape(name), shown.version);
-      listener.deleted(name);
+      await api.remove(home, unescape(name), shown.version);
+      if (database === home) listener.seen(name, null);
       outcome = message("ok", "The key was deleted.");
     } catch (error) {
       outcome = api.hasStatus(error, 412, 404)
         ? message("warning", "Not deleted: the key has changed since it was shown.")
         : failure(error);
     }
-    if (key !== name) return;
+    if (database !== home || key !== name) return;
     notice = outcome;
     viewer.focus();
     await read();
@@ -119,14 +126,14 @@ export function entryPanel(signal, identity, listener) {
     const title = isLarge && `Values above ${format.bytes(MAX_EDITED_BYTES)} cannot be edited here`;
     const actions = shown && [
       h("button", { type: "button", onclick: () => download(name, shown.value) }, "Download"),
-      ...(may(identity, "write", unescape(name))
+      ...(may(identity, "write", database, unescape(name))
         ? [
             h("button", { type: "button", onclick: () => remove(name, shown) }, "Delete"),
             h("button", { type: "button", disabled: isLarge, title, onclick: () => edit(name, shown) }, "Edit"),
           ]
         : []),
     ];
-    const absent = shown === null ? "This key does not exist." : !notice && "Loading…";
+    const absent = shown === null ? `This key does not exist in database ${database}.` : !notice && "Loading…";
     patch(
       viewer,
       h("header", {}, h("h2", {}, name), h("div", { class: "actions" }, actions)),
@@ -136,7 +143,7 @@ export function entryPanel(signal, identity, listener) {
   }
 
   /** @param {Entry} shown */
-  function details({ value, version, expiresAt, shard }) {
+  function details({ value, version, expiresAt, isPinned, shard }) {
     const form = chosen ?? bestForm(value);
     const choose = (/** @type {Form} */ next) => {
       chosen = next;
@@ -149,7 +156,8 @@ export function entryPanel(signal, identity, listener) {
         ["Size", format.bytes(value.length)],
         ["Version", version],
         ["Expires", expiresAt === null ? "Never" : format.clock(expiresAt)],
-        ["Shard", shard === null ? format.count(null) : h("a", { href: href("shards", { shard }) }, shard)],
+        ["Eviction", isPinned ? "Pinned" : "Not pinned"],
+        ["Shard", h("a", { href: href("shards", { shard }) }, shard)],
       ]),
       h(
         "div",

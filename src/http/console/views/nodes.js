@@ -17,11 +17,25 @@ export const NODE_LEVELS = {
 
 /**
  * @param {string} title
- * @param {"cores" | "leads" | "replicas" | "lag" | "connections" | "operations_per_s"} field
+ * @param {"leads" | "replicas" | "lag" | "operations_per_s" | "disk_available_bytes" | "uptime_ms"} field
+ * @param {(value: number | null) => string} [show]
  * @returns {Column<ClusterNode>}
  */
-function figure(title, field) {
-  return { title, class: "number", cell: (node) => format.count(node[field]), order: (node) => node[field] ?? -1 };
+function figure(title, field, show = format.count) {
+  return { title, class: "number", cell: (node) => show(node[field]), order: (node) => node[field] ?? -1 };
+}
+
+/**
+ * @param {string} main
+ * @param {string} detail
+ */
+function stacked(main, detail) {
+  return [main, h("small", { class: "below" }, detail)];
+}
+
+/** @param {ClusterNode} node */
+function clientCount({ clients }) {
+  return clients && clients.native + clients.redis + clients.http;
 }
 
 /**
@@ -51,12 +65,18 @@ function columns({ controller, nodes }) {
     },
     { title: "Address", class: "mono", cell: (node) => node.addr, order: (node) => node.addr },
     ...(nodes.some((node) => node.zone) ? zone : []),
-    figure("Cores", "cores"),
-    figure("Leads", "leads"),
-    figure("Replicas", "replicas"),
-    figure("Max lag", "lag"),
-    figure("Connections", "connections"),
-    figure("Operations/s", "operations_per_s"),
+    { title: "Version", cell: (node) => node.version ?? format.count(null), order: (node) => node.version ?? "" },
+    figure("Uptime", "uptime_ms", (ms) => (ms === null ? format.count(null) : format.duration(ms))),
+    {
+      title: "CPU",
+      class: "number",
+      order: ({ cpu, cores }) => (cpu === null ? -1 : cpu / cores),
+      cell: ({ cpu, cores }) =>
+        stacked(
+          format.percent(cpu === null ? null : Math.round((100 * cpu) / cores) / 100),
+          `of ${format.plural(cores, "core")}`,
+        ),
+    },
     {
       title: "Memory",
       class: "number",
@@ -64,14 +84,33 @@ function columns({ controller, nodes }) {
       cell: ({ used_bytes: used, budget_bytes: budget }) =>
         used === null || budget === null
           ? format.bytes(null)
-          : [`${format.bytes(used)} of ${format.bytes(budget)}`, bar(used, budget, "Memory used")],
+          : [
+              format.bytes(used),
+              bar(used, budget, "Memory used"),
+              h("small", { class: "below" }, `of ${format.bytes(budget)}`),
+            ],
     },
+    figure("Disk free", "disk_available_bytes", format.bytes),
+    figure("Leads", "leads"),
+    figure("Replicas", "replicas"),
+    figure("Max lag", "lag"),
+    {
+      title: "Clients",
+      class: "number",
+      order: (node) => clientCount(node) ?? -1,
+      cell: (node) => {
+        const { native, redis, http } = node.clients ?? {};
+        const title = node.clients && `${native} native, ${redis} Redis, ${http} HTTP`;
+        return h("span", { title }, format.count(clientCount(node)));
+      },
+    },
+    figure("Ops/s", "operations_per_s"),
   ];
 }
 
 /** @type {ViewFactory} */
 export function nodesView() {
-  const content = h("div");
+  const content = h("div", { class: "nodes" });
   const filter = h("input", {
     type: "search",
     placeholder: "Id, address, zone or state",

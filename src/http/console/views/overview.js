@@ -15,11 +15,14 @@ export const HEALTH = {
   unavailable: { level: "critical", label: "Unavailable", title: "Keys are unavailable" },
 };
 
+/** @param {number | null} value */
+const perSecond = (value) => (value === null ? format.compact(value) : `${format.compact(value)}/s`);
+
 /** @type {ChartOptions[]} */
 const CHARTS = [
   {
     title: "Throughput",
-    format: (value) => (value === null ? format.compact(value) : `${format.compact(value)}/s`),
+    format: perSecond,
     idle: "Collecting samples",
     series: [
       { field: "reads_per_s", label: "Reads", color: "blue", filled: true },
@@ -29,12 +32,21 @@ const CHARTS = [
   {
     title: "Latency",
     format: format.micros,
-    idle: "No requests in this period",
+    idle: "No request was executed in this period",
     series: [
       { field: "read_p50_us", label: "Read p50", color: "blue", dashed: true },
       { field: "read_p99_us", label: "p99", color: "blue" },
       { field: "write_p50_us", label: "Write p50", color: "teal", dashed: true },
       { field: "write_p99_us", label: "p99", color: "teal" },
+    ],
+  },
+  {
+    title: "Errors",
+    format: perSecond,
+    idle: "Collecting samples",
+    series: [
+      { field: "failures_per_s", label: "Failed", color: "red", filled: true },
+      { field: "refusals_per_s", label: "Refused", color: "amber", filled: true },
     ],
   },
   {
@@ -53,6 +65,26 @@ const CHARTS = [
     series: [
       { field: "used_bytes", label: "Used", color: "violet", filled: true },
       { field: "budget_bytes", label: "Budget", color: "grey", dashed: true },
+    ],
+  },
+  {
+    title: "Evictions",
+    format: perSecond,
+    idle: "Collecting samples",
+    series: [
+      { field: "evictions_per_s", label: "Evicted", color: "amber", filled: true },
+      { field: "expirations_per_s", label: "Expired", color: "grey", dashed: true },
+    ],
+  },
+  {
+    title: "Clients",
+    format: format.compact,
+    idle: "Collecting samples",
+    steps: Array.from({ length: 21 }, (_, step) => [1, 2, 5][step % 3] * 10 ** Math.floor(step / 3)),
+    series: [
+      { field: "native_clients", label: "Native", color: "blue" },
+      { field: "redis_clients", label: "Redis", color: "violet" },
+      { field: "http_clients", label: "HTTP", color: "teal" },
     ],
   },
 ];

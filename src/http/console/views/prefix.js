@@ -1,64 +1,118 @@
-// The form that chooses a key prefix, for the browser and the watch.
+// The form that chooses a database and a prefix, for the watch, or also a pattern, for the browser.
 
+import * as api from "../api.js";
 import { escape } from "../bytes.js";
-import { h, href } from "../dom.js";
-import { prefixes } from "../grants.js";
+import { h, href, patch } from "../dom.js";
+import * as format from "../format.js";
+import { DATABASES, may, prefixes } from "../grants.js";
 
 /** @import { Child } from "../dom.js" */
+
+/**
+ * The address of a view of some keys.
+ * @param {"keys" | "watch"} view
+ * @param {Partial<Scope>} scope
+ * @param {string} [key] the selected one
+ */
+export function scopeHref(view, { database, prefix, match }, key) {
+  return href(view, { database: database || null, prefix, match, key });
+}
 
 /**
  * @param {object} options
  * @param {"keys" | "watch"} options.view
  * @param {Identity} options.identity
+ * @param {AbortSignal} options.signal
  * @param {string} options.action the label of the button
- * @param {() => void} options.again called when the same prefix is submitted again
+ * @param {() => void} options.again called when the same scope is submitted again
  * @param {...Child} tools
  */
-export function prefixForm({ view, identity, action, again }, ...tools) {
-  const allowed = prefixes(identity, view === "keys" ? "read" : "watch").map(escape);
-  const placeholder = "Key prefix, such as user: (\\xNN for any byte)";
+export function prefixForm({ view, identity, signal, action, again }, ...tools) {
+  const takesPattern = view === "keys";
+  const allowed = (/** @type {number} */ database) =>
+    prefixes(identity, takesPattern ? "read" : "watch", database).map(escape);
+  const usable = DATABASES.filter((database) => allowed(database).length > 0);
+  const countable = usable.filter((database) => may(identity, "read", database, new Uint8Array()));
   const input = h("input", {
     class: "mono",
-    "aria-label": "Key prefix",
-    placeholder,
+    "aria-label": takesPattern ? "Key prefix or pattern" : "Key prefix",
+    placeholder: takesPattern ? "Prefix, or a pattern such as user:*:cart" : "Key prefix, such as user:",
     spellcheck: "false",
     autocomplete: "off",
+    autocapitalize: "off",
   });
-  let current = "";
+  /** @type {HTMLSelectElement} */
+  const select = h("select", {
+    "aria-label": "Database",
+    onchange: () => (location.hash = scopeHref(view, { database: Number(select.value) })),
+  });
+  const hint = h("div", { class: "muted" });
+  /** @type {Scope} */
+  let current = { database: 0, prefix: "", match: "" };
+  /** By database. @type {number[]} */
+  let counts = [];
 
   /** @param {SubmitEvent} event */
   function onsubmit(event) {
     event.preventDefault();
-    const prefix = input.value || fallback();
-    input.value = prefix;
-    if (prefix === current) again();
-    else location.hash = href(view, { prefix });
+    const { database } = current;
+    const text = (input.value ||= fallback(database));
+    const isPattern = takesPattern && /[*?]/.test(text);
+    if (text === (current.match || current.prefix)) again();
+    else location.hash = scopeHref(view, isPattern ? { database, match: text } : { database, prefix: text });
   }
 
-  /** An identity that may not see every key starts at a prefix that it may see. */
-  function fallback() {
-    return allowed.includes("") ? "" : (allowed[0] ?? "");
+  /**
+   * An identity that may not see every key starts at a prefix that it may see.
+   * @param {number} database
+   */
+  function fallback(database) {
+    return allowed(database).includes("") ? "" : (allowed(database)[0] ?? "");
   }
 
-  const links = allowed.flatMap((prefix, index) => [
-    index > 0 && ", ",
-    h("a", { class: "mono", href: href(view, { prefix }) }, prefix),
-  ]);
+  function render() {
+    const { database } = current;
+    const options = DATABASES.filter((number) => number === database || usable.includes(number)).map((number) =>
+      h(
+        "option",
+        { value: number },
+        `Database ${number}`,
+        counts[number] > 0 && ` · ${format.compact(counts[number])}`,
+      ),
+    );
+    patch(select, options);
+    select.value = String(database);
+    const links = allowed(database).flatMap((prefix, index) => [
+      index > 0 && ", ",
+      h("a", { class: "mono", href: scopeHref(view, { database, prefix }) }, prefix),
+    ]);
+    patch(hint, fallback(database) === "" ? [] : ["Your roles allow these prefixes: ", ...links]);
+  }
+
   return {
     element: h(
       "div",
       { class: "stack" },
-      h("form", { class: "toolbar", role: "search", onsubmit }, input, h("button", {}, action), tools),
-      fallback() !== "" && h("p", { class: "muted" }, "Your roles allow these prefixes: ", links),
+      h("form", { class: "toolbar scope", role: "search", onsubmit }, select, input, h("button", {}, action), tools),
+      hint,
     ),
     /**
-     * Shows the prefix of an address, and returns it.
+     * Shows the scope of an address, and returns it.
      * @param {URLSearchParams} parameters
      */
     take(parameters) {
-      current = parameters.get("prefix") || fallback();
-      input.value = current;
+      const database = DATABASES.find((number) => String(number) === parameters.get("database")) ?? usable[0] ?? 0;
+      const match = (takesPattern && parameters.get("match")) || "";
+      current = { database, match, prefix: match ? "" : parameters.get("prefix") || fallback(database) };
+      input.value = current.match || current.prefix;
+      render();
       return current;
+    },
+    /** Counts the keys of each database again. If that fails, the earlier counts stay: the list reports the error. */
+    async count() {
+      if (countable.length > 0) counts = await api.keyCounts(countable, signal).catch(() => counts);
+      render();
+      return counts;
     },
   };
 }

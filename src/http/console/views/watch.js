@@ -2,13 +2,13 @@
 
 import * as api from "../api.js";
 import { escape, preview, unescape } from "../bytes.js";
-import { coalesce, h, href, patch } from "../dom.js";
+import { coalesce, h, patch } from "../dom.js";
 import * as format from "../format.js";
 import { badge, card, empty, failure, table, time } from "../widgets.js";
-import { prefixForm } from "./prefix.js";
+import { prefixForm, scopeHref } from "./prefix.js";
 
 /** @import { Column } from "../widgets.js" */
-/** @typedef {{ atMs: number, event: string, key: Bytes | null, value: Bytes, size: number | null, version: string, shard: number }} Row */
+/** @typedef {{ atMs: number, database: number, event: string, key: Bytes | null, value: Bytes, size: number | null, version: string, shard: number }} Row */
 
 const MAX_ROWS = 200;
 
@@ -25,9 +25,9 @@ const COLUMNS = [
   {
     title: "Key",
     class: "mono fill",
-    cell: ({ key }) =>
+    cell: ({ database, key }) =>
       key
-        ? h("a", { href: href("keys", { key: escape(key) }) }, preview(key, PREVIEW))
+        ? h("a", { href: scopeHref("keys", { database }, escape(key)) }, preview(key, PREVIEW))
         : "Changes to this shard were missed",
   },
   { title: "Value", class: "mono fill", cell: (row) => preview(row.value, PREVIEW) },
@@ -40,7 +40,7 @@ const COLUMNS = [
 export function watchView(signal, identity) {
   const pause = h("input", { type: "checkbox", onchange: render });
   const form = prefixForm(
-    { view: "watch", identity, action: "Watch", again: start },
+    { view: "watch", identity, signal, action: "Watch", again: start },
     h("label", { class: "check" }, pause, "Pause"),
   );
   const feed = h("div");
@@ -49,14 +49,14 @@ export function watchView(signal, identity) {
   let rows = [];
   /** What is displayed; it stands still during a pause. @type {Row[]} */
   let shown = [];
-  let [prefix, total, state] = ["", 0, "Connecting"];
+  let [database, prefix, total, state] = [0, "", 0, "Connecting"];
   /** @type {unknown} */
   let error;
   let watching = new AbortController();
 
-  /** @param {Omit<Row, "atMs">} row */
+  /** @param {Omit<Row, "atMs" | "database">} row */
   function add(row) {
-    rows.push({ ...row, atMs: Date.now() });
+    rows.push({ ...row, database, atMs: Date.now() });
     if (rows.length > MAX_ROWS) rows.shift();
     renderSoon();
   }
@@ -75,20 +75,16 @@ export function watchView(signal, identity) {
     watching = new AbortController();
     [rows, shown, total] = [[], [], 0];
     enter("Connecting");
-    api.watch(
-      unescape(prefix),
-      { keysOnly: false, signal: AbortSignal.any([signal, watching.signal]) },
-      {
-        started: () => enter("Live"),
-        failed: (reason, isFinal) => enter(isFinal ? "Stopped" : "Reconnecting", reason),
-        missed: (shard) => add({ event: "missed", key: null, value: new Uint8Array(), size: null, version: "", shard }),
-        changed({ event, key, value, version, shard }) {
-          total += 1;
-          const size = event === "put" ? (value?.length ?? null) : null;
-          add({ event, key, version, shard, size, value: value?.slice(0, PREVIEW + 4) ?? new Uint8Array() });
-        },
+    api.watch(database, unescape(prefix), AbortSignal.any([signal, watching.signal]), {
+      started: () => enter("Live"),
+      failed: (reason, isFinal) => enter(isFinal ? "Stopped" : "Reconnecting", reason),
+      missed: (shard) => add({ event: "missed", key: null, value: new Uint8Array(), size: null, version: "", shard }),
+      changed({ event, key, value, version, shard }) {
+        total += 1;
+        const size = event === "put" ? (value?.length ?? null) : null;
+        add({ event, key, version, shard, size, value: value?.slice(0, PREVIEW + 4) ?? new Uint8Array() });
       },
-    );
+    });
   }
 
   function render() {
@@ -112,7 +108,8 @@ export function watchView(signal, identity) {
   return {
     element: h("div", { class: "stack" }, form.element, feed),
     navigate(parameters) {
-      prefix = form.take(parameters);
+      ({ database, prefix } = form.take(parameters));
+      form.count();
       start();
     },
   };

@@ -47,6 +47,7 @@ const FILES: &[(&str, &[u8])] = embed![
     "views/overview.js",
     "views/prefix.js",
     "views/shards.js",
+    "views/tree.js",
     "views/watch.js",
     "widgets.js",
 ];
@@ -76,7 +77,9 @@ fn respond(name: &str, content: &'static [u8], hash: u64, request: &HeaderMap) -
         ("cross-origin-resource-policy", "same-origin"),
         ("referrer-policy", "same-origin"),
     ];
-    if request.get(header::IF_NONE_MATCH).is_some_and(|known| *known == etag) {
+    // A proxy that compresses the file weakens its tag.
+    let known = request.get(header::IF_NONE_MATCH).and_then(|known| known.to_str().ok());
+    if known.is_some_and(|known| known.contains(&etag)) {
         (StatusCode::NOT_MODIFIED, headers).into_response()
     } else {
         (headers, content).into_response()
