@@ -80,7 +80,7 @@ pub enum RequestError {
     /// The keys of a transaction are in several slots.
     #[error(
         "the keys of a transaction must be in one slot: give them the same tag in braces, as in {{user:1}}:name and \
-         {{user:1}}:email, so that only the tag decides their slot"
+         {{user:1}}:email, so that only the tag decides their slot; or run `generation database set N --unsharded`"
     )]
     CrossSlot,
     /// A step of a transaction cannot be executed as it is.

@@ -28,6 +28,7 @@ pub mod map;
 mod opcode;
 pub mod options;
 pub mod peer;
+pub mod placement;
 pub mod prefix;
 pub mod reply;
 pub mod request;

@@ -10,6 +10,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 use crate::limits::{
     FRAME_OVERHEAD, MAX_NAME_LEN, MAX_NODES, MAX_REPLICAS, MAX_SHARDS, MAX_ZONES, MIN_FRAME_LIMIT, SLOTS,
 };
+use crate::placement::Placement;
 use crate::slot::slot_of;
 use crate::wire::{take, take_bytes};
 
@@ -298,6 +299,11 @@ impl Map {
     /// Reads a map and validates it: a map that is `Ok` routes every key to a shard that exists. What a later minor version
     /// appended is skipped.
     pub fn decode(bytes: &[u8]) -> Result<Self, MapError> {
+        Self::decode_placed(bytes).map(|(map, _)| map)
+    }
+
+    /// [`Map::decode`], with the placement of the databases that follows the map.
+    pub fn decode_placed(bytes: &[u8]) -> Result<(Self, Placement), MapError> {
         const CUT: MapError = MapError::Malformed("it is truncated");
         let mut rest = bytes;
         let head: &MapHead = take(&mut rest).ok_or(CUT)?;
@@ -373,7 +379,7 @@ impl Map {
             (*name).clone_into(&mut node.zone);
         }
         SlotTable::new(&map.ranges, map.shards.len())?;
-        Ok(map)
+        Ok((map, Placement::decode(rest)))
     }
 
     /// The node of an id.

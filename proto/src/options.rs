@@ -8,6 +8,7 @@ use bytes::BytesMut;
 
 use crate::error::RequestError;
 use crate::keyspace::DATABASES;
+use crate::placement::UNSHARDED;
 use crate::wire::take_bytes;
 
 /// Tags below this one must be understood, tags from it on may be ignored.
@@ -40,6 +41,8 @@ pub mod request_tag {
     pub const TRACE: u8 = 0x82;
     /// No value: forward the request instead of answering `Moved`; see [`crate::forward`]. May be ignored.
     pub const FORWARD: u8 = 0x88;
+    /// No value: the request was routed by the slot of an unsharded database. See [`crate::placement`]. May be ignored.
+    pub const UNSHARDED: u8 = 0x90;
 }
 
 /// Tags of reply options.
@@ -150,7 +153,7 @@ pub struct RequestOptions {
     pub idempotency: Option<Idempotency>,
     /// Epoch of the client's map; lets the node tell a stale client.
     pub map_epoch: Option<u32>,
-    /// The database of the request's keys, below [`DATABASES`].
+    /// The database of the request's keys, below [`DATABASES`]. For encoding, [`UNSHARDED`] may be added to it.
     pub database: u8,
 }
 
@@ -190,8 +193,11 @@ impl RequestOptions {
         if self.idempotency.is_some() {
             len += OPTION_HEAD + 12;
         }
-        if self.database != 0 {
+        if self.database & !UNSHARDED != 0 {
             len += OPTION_HEAD + 1;
+        }
+        if self.database & UNSHARDED != 0 {
+            len += OPTION_HEAD;
         }
         if self.map_epoch.is_some() {
             len += OPTION_HEAD + 4;
@@ -240,8 +246,11 @@ impl RequestOptions {
             value[4..].copy_from_slice(&idempotency.request.to_le_bytes());
             put(out, request_tag::IDEMPOTENCY, &value);
         }
-        if self.database != 0 {
-            put(out, request_tag::DATABASE, &[self.database]);
+        if self.database & !UNSHARDED != 0 {
+            put(out, request_tag::DATABASE, &[self.database & !UNSHARDED]);
+        }
+        if self.database & UNSHARDED != 0 {
+            put(out, request_tag::UNSHARDED, &[]);
         }
         if let Some(epoch) = self.map_epoch {
             put(out, request_tag::MAP_EPOCH, &epoch.to_le_bytes());

@@ -335,6 +335,12 @@ impl<'a> Request<'a> {
             decode_options(opcode, options)?
         };
         let operation = Operation::decode(opcode, body, limits)?;
+        if let Operation::Txn(txn) | Operation::TxnRead(txn) = &operation
+            && txn.spans_slots()
+            && !crate::placement::is_marked(frame)
+        {
+            return Err(RequestError::CrossSlot);
+        }
         if let Some(session) = &options.session {
             check_numbers(session, &operation)?;
         }
@@ -534,8 +540,8 @@ impl<'a> Operation<'a> {
                 check_value(value, limits)?;
                 Self::Put { key, value }
             }
-            Opcode::Txn => Self::Txn(Txn::decode(std::mem::take(&mut rest), limits)?),
-            Opcode::TxnRead => Self::TxnRead(read_only(Txn::decode(std::mem::take(&mut rest), limits)?)?),
+            Opcode::Txn => Self::Txn(Txn::decode_spanning(std::mem::take(&mut rest), limits)?),
+            Opcode::TxnRead => Self::TxnRead(read_only(Txn::decode_spanning(std::mem::take(&mut rest), limits)?)?),
             Opcode::Job => Self::Job(Job::decode(std::mem::take(&mut rest))?),
             Opcode::DeletePrefix => Self::DeletePrefix(DeletePrefix::decode(std::mem::take(&mut rest))?),
             Opcode::MultiGet => Self::MultiGet(KeyList::decode(opcode, &mut rest, limits)?),

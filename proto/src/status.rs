@@ -92,6 +92,8 @@ statuses! {
     PermissionDenied = 25, Rejected;
     /// The session is unknown or has expired; the request was not executed, now or before under this answer.
     SessionExpired = 26, Rejected;
+    /// The request was routed by key although its database is unsharded, or the other way round.
+    Misrouted = 30, Rejected;
 
     /// The shard is led elsewhere: the option `moved` says where.
     Moved = 32, NotProposed;

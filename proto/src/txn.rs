@@ -238,6 +238,11 @@ pub struct Program<'p> {
 impl Program<'_> {
     /// Encodes the transaction into `buffer` (cleared first), and validates it as a node with `limits` would.
     pub fn build<'a>(&self, limits: &Limits, buffer: &'a mut BytesMut) -> Result<Txn<'a>, RequestError> {
+        self.build_spanning(limits, buffer)?.in_one_slot()
+    }
+
+    /// [`Program::build`] for an unsharded database, in which the keys need no common tag.
+    pub fn build_spanning<'a>(&self, limits: &Limits, buffer: &'a mut BytesMut) -> Result<Txn<'a>, RequestError> {
         check_counts(self.compares.len(), self.then.len(), self.otherwise.len())?;
         for compare in self.compares {
             check_compare(compare, limits)?;
@@ -247,7 +252,7 @@ impl Program<'_> {
         }
         buffer.clear();
         codec::encode(self, buffer);
-        Txn::decode(buffer, limits)
+        Txn::decode_spanning(buffer, limits)
     }
 }
 
@@ -261,25 +266,32 @@ pub struct Txn<'a> {
     otherwise_at: u32,
     key_len: u16,
     is_read_only: bool,
+    spans_slots: bool,
 }
 
 impl<'a> Txn<'a> {
     /// Validates the body of a `Txn` or `TxnRead` request.
     pub fn decode(body: &'a [u8], limits: &Limits) -> Result<Self, RequestError> {
+        Self::decode_spanning(body, limits)?.in_one_slot()
+    }
+
+    /// [`Txn::decode`] for an unsharded database, in which the keys need no common tag.
+    pub fn decode_spanning(body: &'a [u8], limits: &Limits) -> Result<Self, RequestError> {
         let malformed = RequestError::BodyLength(Opcode::Txn, body.len());
         in_range("the length of the transaction", body.len(), 0, limits.max_txn_len())?;
         let mut rest = body;
         let head = codec::head(&mut rest)?;
         check_counts(head.compares, head.then, head.otherwise)?;
         let mut first: Option<(&[u8], u16)> = None;
-        let mut check_slot = |key: &'a [u8]| match *first.get_or_insert_with(|| (key, slot_of(key))) {
-            (first, slot) if first == key || slot == slot_of(key) => Ok(()),
-            _ => Err(RequestError::CrossSlot),
+        let mut spans_slots = false;
+        let mut note_slot = |key: &'a [u8]| {
+            let (first, slot) = *first.get_or_insert_with(|| (key, slot_of(key)));
+            spans_slots = spans_slots || (first != key && slot != slot_of(key));
         };
         for _ in 0..head.compares {
             let compare = codec::compare(&mut rest).ok_or(malformed)?;
             check_compare(&compare, limits)?;
-            check_slot(compare.key)?;
+            note_slot(compare.key);
         }
         let (mut starts, mut is_read_only) = ([0; 2], true);
         for (start, count) in starts.iter_mut().zip([head.then, head.otherwise]) {
@@ -287,7 +299,7 @@ impl<'a> Txn<'a> {
             for _ in 0..count {
                 let step = codec::step(&mut rest).ok_or(malformed)?;
                 check_step(&step, limits)?;
-                step.keys().try_for_each(&mut check_slot)?;
+                step.keys().for_each(&mut note_slot);
                 is_read_only &= !step.writes();
             }
         }
@@ -299,7 +311,21 @@ impl<'a> Txn<'a> {
             otherwise_at: starts[1],
             key_len: key.len() as u16,
             is_read_only,
+            spans_slots,
         })
+    }
+
+    /// Whether its keys are in several slots of a sharded database.
+    pub const fn spans_slots(&self) -> bool {
+        self.spans_slots
+    }
+
+    const fn in_one_slot(self) -> Result<Self, RequestError> {
+        if self.spans_slots {
+            Err(RequestError::CrossSlot)
+        } else {
+            Ok(self)
+        }
     }
 
     /// The encoded body.

@@ -69,6 +69,7 @@ export function largeOverview() {
     backup: null,
     nodes,
     shards,
+    databases: [],
     samples: [],
     events: [],
   };

@@ -150,11 +150,14 @@ class Cluster:
 
 
 class Valkey:
-    def __init__(self) -> None:
+    def __init__(self, has_port: bool = False) -> None:
+        with socket.create_server(("127.0.0.1", 0)) as free:
+            self.port: int = free.getsockname()[1] if has_port else 0
         # The path of a socket must be short.
         self.directory = Path(tempfile.mkdtemp(dir="/tmp"))
         self.path = self.directory / "socket"
-        command = [str(VALKEY), "--port", "0", "--unixsocket", str(self.path), "--save", ""]
+        command = [str(VALKEY), "--port", str(self.port), "--bind", "127.0.0.1"]
+        command += ["--unixsocket", str(self.path), "--save", ""]
         self.process = subprocess.Popen(command, cwd=self.directory, stdout=subprocess.DEVNULL)
         with socket.socket(socket.AF_UNIX) as probe:
             wait_until("Valkey", lambda: probe.connect_ex(str(self.path)) == 0)

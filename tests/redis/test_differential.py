@@ -22,6 +22,12 @@ EXTREMES: list[Word] = [2**63 - 1, -(2**63), 2**63, "x", "", "1.0"]
 GLOBS = ["*", "?", "a*", "*b", "{t}?", "[ab]", "[^a]*", "[a-c]?", "a\\*", "\\[b]", "*[", "*a*b*", "{t}[b-a]*"]
 
 CALL = "return redis.call(unpack(ARGV))"
+LIST = """
+redis.pcall(unpack(ARGV, 2))
+local all, page = redis.call('keys', ARGV[1]), redis.call('scan', 0, 'match', ARGV[1], 'count', 1000)
+table.sort(all) table.sort(page[2])
+return {all, page}
+"""
 SCRIPTS = [
     CALL,
     "return redis.pcall(unpack(ARGV))",
@@ -62,8 +68,11 @@ EXPRESSIONS = [
 
 
 class Generator:
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, is_unsharded: bool) -> None:
         self.random = random.Random(seed)
+        self.is_unsharded = is_unsharded
+        # Keys that one atomic command may use.
+        self.together = SPREAD if is_unsharded else TAGGED
 
     def pick(self, *choices: Any) -> Any:
         return self.random.choice(choices)
@@ -109,7 +118,7 @@ class Generator:
     def data(self, keys: list[Word]) -> Command:
         """Any data command. Those that need one slot get tagged keys."""
         key, value = self.pick(*keys), self.pick(*VALUES)
-        one, other = self.pick(*TAGGED), self.pick(*TAGGED)
+        one, other = self.pick(*self.together), self.pick(*self.together)
         expire, unit = self.pick(("EXPIRE", "EX"), ("PEXPIRE", "PX"), ("EXPIREAT", "EXAT"), ("PEXPIREAT", "PXAT"))
         command: Command = self.pick(
             *(self.plain(keys) for _ in range(8)),
@@ -129,10 +138,17 @@ class Generator:
         return command
 
     def script(self) -> Command:
+        if self.is_unsharded and self.random.random() < 0.3:
+            command: Command = self.pick(
+                ["EVAL", CALL, 0, *self.data(SPREAD)],
+                ["EVAL", LIST, 0, self.pick(*GLOBS), *self.data(SPREAD)],
+                ["EVAL", CALL, 0, self.pick("DBSIZE", "DBSIZE", "FLUSHDB")],
+            )
+            return command
         if self.random.random() < 0.25:
             return ["EVAL", "return " + self.pick(*EXPRESSIONS), 0]
         name = self.pick("EVAL", "EVAL", "EVAL", "EVAL_RO")
-        return [name, self.pick(*SCRIPTS), len(TAGGED) + 1, *TAGGED, "{t}float", *self.data(TAGGED)]
+        return [name, self.pick(*SCRIPTS), len(self.together) + 1, *self.together, "{t}float", *self.data(self.together)]
 
     def block(self, command: Callable[[], Command]) -> list[Command]:
         commands = [command() for _ in range(self.pick(0, 1, 3, 6))]
@@ -140,9 +156,9 @@ class Generator:
         return [["MULTI"], *commands, *spoilers, [self.pick(*["EXEC"] * 6, "DISCARD")]]
 
     def watch(self) -> list[Command]:
-        key = self.pick(*TAGGED)
+        key = self.pick(*self.together)
         between = self.pick([], [["GET", key]], [["SET", key, "new"]], [["SET", key, "new"], ["UNWATCH"]])
-        command = self.pick(self.script, lambda: self.data(TAGGED))
+        command = self.pick(self.script, lambda: self.data(self.together))
         return [["WATCH", key, "{t}other"], *between, *self.block(command)]
 
     def rare(self) -> Command:
@@ -173,9 +189,9 @@ class Generator:
         commands: list[Command] = []
         for _ in range(self.pick(1, 5, 30)):
             commands += self.pick(
-                *[lambda: [self.data(TAGGED + SPREAD)]] * 12,
+                *[lambda: [self.data(self.together + SPREAD)]] * 12,
                 *[lambda: [self.script()]] * 3,
-                lambda: self.block(lambda: self.data(TAGGED)),
+                lambda: self.block(lambda: self.data(self.together)),
                 lambda: self.block(lambda: self.plain(SPREAD)),
                 self.watch,
                 lambda: [self.rare()],
@@ -203,8 +219,7 @@ def normalize(command: Command, reply: Any) -> Any:
 
 
 class Differential(unittest.TestCase):
-    def compare(self, ours: Wire, theirs: Wire, seed: int, count: int) -> None:
-        generator = Generator(seed)
+    def compare(self, ours: Wire, theirs: Wire, generator: Generator, count: int) -> None:
         batch: list[Command] = [["EVAL", f"return {text}", 0] for text in EXPRESSIONS]
         batch.append(["FLUSHALL"])
         while count > 0:
@@ -220,9 +235,11 @@ class Differential(unittest.TestCase):
             count -= len(batch)
             batch = generator.batch()
 
-    def check(self, count: int, *options: str) -> None:
+    def check(self, count: int, *options: str, is_unsharded: bool = False) -> None:
         cluster = Cluster("--shards", "4", *options)
         self.addCleanup(cluster.stop)
+        for database in ("0", "1", "15") if is_unsharded else ():
+            cluster.run("database", "set", database, "--unsharded")
         valkey = Valkey()
         self.addCleanup(valkey.stop)
         for protocol in (2, 3):
@@ -230,10 +247,13 @@ class Differential(unittest.TestCase):
             for wire in (ours, theirs):
                 self.assertNotIsInstance(wire("HELLO", protocol), Error)
             with self.subTest(protocol=protocol):
-                self.compare(ours, theirs, SEED * 1_000 + count + protocol, count)
+                self.compare(ours, theirs, Generator(SEED * 1_000 + count + protocol, is_unsharded), count)
 
     def test_standalone(self) -> None:
         self.check(12_000, "--durability", "memory", "--cores", "2")
 
     def test_replicated(self) -> None:
         self.check(2_000, "--durability", "memory", "--nodes", "3")
+
+    def test_unsharded(self) -> None:
+        self.check(3_000, "--durability", "memory", "--nodes", "3", is_unsharded=True)

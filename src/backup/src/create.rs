@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::{StreamExt as _, stream};
 use generation_client::{Client, Map};
+use generation_engine::databases::Databases;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -19,6 +20,7 @@ use crate::download::Download;
 use crate::manifest::{Contents, Image, Manifest, Section};
 use crate::origin::{self, Origin};
 use crate::progress::{Limiter, Observer, Progress, Stage};
+use crate::restore::settings;
 use crate::survey::Survey;
 use crate::{BackupId, Entry, Error, access};
 
@@ -92,6 +94,7 @@ pub(crate) async fn take(
         },
         started: BTreeMap::new(),
         failed_nodes: BTreeSet::new(),
+        databases: Databases::default(),
     };
     let result = copier.run(upload, subject).await;
     for download in copier.started.into_values() {
@@ -116,6 +119,8 @@ struct Copier<'a> {
     started: BTreeMap<u16, Download>,
     /// Nodes that are asked last.
     failed_nodes: BTreeSet<u64>,
+    /// The newest settings in the images so far.
+    databases: Databases,
 }
 
 /// Whose fault it is that a shard was not copied.
@@ -149,6 +154,7 @@ impl Copier<'_> {
                 .map(|section| (crate::manifest::ACCESS_SECTION.to_owned(), section))
                 .into_iter()
                 .chain([(origin::SECTION.to_owned(), Section::of_origin(&origin))])
+                .chain(settings::section(&self.databases).map(|section| (settings::SECTION.to_owned(), section)))
                 .collect(),
         };
         upload.commit(manifest.encode()).await?;
@@ -237,6 +243,7 @@ impl Copier<'_> {
             never = pump(&mut download, &mut self.limiter, timeout, sender) => match never {},
         };
         let (index, node, progressed_at) = (download.index(), download.node, download.progressed_at);
+        settings::merge(&mut self.databases, download.databases());
         download.close().await;
         match written {
             Ok(()) => self.progress = progress,
@@ -288,6 +295,7 @@ fn sources(map: &Map, number: u16, survey: &Survey, failed: &BTreeSet<u64>) -> V
 
 #[cfg(test)]
 mod tests {
+    use generation_engine::databases::Databases;
     use generation_proto::map::{Replica, Shard};
 
     use super::*;

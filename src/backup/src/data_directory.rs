@@ -9,6 +9,7 @@ use futures_util::{StreamExt as _, stream};
 use generation_access::Policy;
 use generation_access::messages::{self, Versioned};
 use generation_engine::cluster::Cluster;
+use generation_engine::databases::Databases;
 use generation_engine::machine::Head;
 use tokio::io::AsyncReadExt as _;
 
@@ -33,6 +34,7 @@ pub(crate) struct Snapshot {
     path: PathBuf,
     epoch: u32,
     pub(crate) head: Head,
+    pub(crate) databases: Databases,
 }
 
 impl DataDirectory {
@@ -146,7 +148,15 @@ impl Snapshot {
                     });
                 }
                 let (epoch, head) = (header.epoch, *head);
-                return Ok((header.cluster, Self { path, epoch, head }));
+                return Ok((
+                    header.cluster,
+                    Self {
+                        path,
+                        epoch,
+                        head,
+                        databases: parser.databases,
+                    },
+                ));
             }
             let len = file.read(&mut block).map_err(|error| unreadable(&path, &error))?;
             parser.feed(&block[..len], None)?;

@@ -104,6 +104,11 @@ impl Download {
             .map_or(0, |(_, head)| head.index + head.index_offset)
     }
 
+    /// The databases' settings in the image, once entries have come.
+    pub(crate) const fn databases(&self) -> &generation_engine::databases::Databases {
+        &self.parser.databases
+    }
+
     /// Releases the image. The node does that by itself if the request fails.
     pub(crate) async fn close(self) {
         let close = Backup::Close {

@@ -15,6 +15,7 @@ pub mod catalog;
 mod cluster;
 mod create;
 mod data_directory;
+pub mod databases;
 pub mod destination;
 mod download;
 mod entry;

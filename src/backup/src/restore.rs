@@ -1,7 +1,7 @@
 //! Restores a backup into a cluster of any shape.
 //!
 //! ```text
-//! read and check everything ─▶ check capacity ─▶ apply the policy ─▶ raise versions ─▶ delete what is replaced ─▶ write
+//! read and check everything ─▶ check capacity ─▶ apply the policy ─▶ raise versions ─▶ delete what is replaced ─▶ set databases ─▶ write
 //! ```
 //! Nothing is changed before the third step. Entries are written as ordinary puts, which can be repeated, so a restore that was
 //! interrupted continues with the shards of the source that it had not finished.
@@ -9,6 +9,7 @@
 mod capacity;
 mod checkpoint;
 mod databases;
+pub(crate) mod settings;
 mod writer;
 
 use std::num::NonZeroU64;
@@ -88,6 +89,8 @@ pub struct Restored {
     pub new_tokens: Vec<String>,
     /// Settings in which the cluster differs from the backup: the name, the backup's value and the cluster's.
     pub differing_settings: Vec<(String, String, String)>,
+    /// The databases that were given settings of the backup.
+    pub set_databases: Vec<u8>,
 }
 
 /// A restore that failed.
@@ -130,11 +133,12 @@ pub async fn restore(
     let policy = Plan::new(client, source, options.policy, options.patience).await?;
     let mut shards = source.shards();
     shards.retain(|shard| resumed.as_ref().is_none_or(|resumed| !resumed.done.contains(shard)));
-    let demand = capacity::measure(client, source, &shards, options, &target, observer).await?;
-    let evicts = resumed.is_none() && demand.check(client, source, options, &target, observer).await?;
     let deletes = resumed
         .as_ref()
         .map_or(options.existing == Existing::Replace, |resumed| resumed.has_to_delete);
+    let settings = settings::Plan::new(client, source, options, deletes).await?;
+    let demand = capacity::measure(client, source, &shards, options, (&target, &settings), observer).await?;
+    let evicts = resumed.is_none() && demand.check(client, source, options, &target, observer).await?;
     let only_deletes = deletes && resumed.is_none() && demand.entries() == 0;
     if only_deletes && !options.allow_emptying && count_keys(client, &options.prefix, 1, options).await? > 0 {
         return Err(Error::Usage(format!(
@@ -143,7 +147,7 @@ pub async fn restore(
         ))
         .into());
     }
-    let differing_settings = differing_settings(source, &target);
+    let differing_settings = [differing_settings(source, &target), settings.differing.clone()].concat();
     if options.dry_run {
         return Ok(Restored {
             written: demand.entries(),
@@ -157,6 +161,7 @@ pub async fn restore(
             policy: policy.outcome,
             new_tokens: policy.new_tokens,
             differing_settings,
+            set_databases: settings.changed(),
         });
     }
     if demand.is_extended {
@@ -176,7 +181,7 @@ pub async fn restore(
         })?,
     };
     let writer = Writer::new(client, options, target[0].clock, demand.entries(), observer);
-    let written = write(&writer, source, &shards, checkpoint).await;
+    let written = write(&writer, source, &shards, checkpoint, settings.apply(client, options)).await;
     written.map_err(|error| RestoreError {
         error,
         is_partial: true,
@@ -187,6 +192,7 @@ pub async fn restore(
         policy: policy.outcome,
         new_tokens: policy.new_tokens,
         differing_settings,
+        set_databases: settings.changed(),
         ..writer.counts()
     })
 }
@@ -247,12 +253,19 @@ async fn begin(client: &Client, source: &Source, options: &RestoreOptions) -> Re
     Ok(checkpoint)
 }
 
-async fn write(writer: &Writer<'_>, source: &Source, shards: &[u16], mut checkpoint: Checkpoint) -> Result<(), Error> {
+async fn write(
+    writer: &Writer<'_>,
+    source: &Source,
+    shards: &[u16],
+    mut checkpoint: Checkpoint,
+    set_databases: impl Future<Output = Result<(), Error>>,
+) -> Result<(), Error> {
     if checkpoint.has_to_delete {
         writer.delete_existing().await?;
         checkpoint.has_to_delete = false;
         checkpoint.save()?;
     }
+    set_databases.await?;
     let written = stream::iter(shards).map(async |&shard| {
         writer.write(source.read(shard).await?).await?;
         Ok::<u16, Error>(shard)

@@ -1,6 +1,7 @@
 //! Turns the bytes of a snapshot, from a node or from a file, into entries. Every chunk is checked before it is used.
 
 use bytes::BytesMut;
+use generation_engine::databases::Databases;
 use generation_engine::machine::{Head, HeadError};
 use generation_engine::snapshot_file::payload::{decode_entry, decode_state};
 use generation_engine::snapshot_file::{CHUNK_HEADER_BYTES, ChunkFault, ChunkKind, Decoder, SnapshotHeader, chunk_len};
@@ -15,6 +16,8 @@ pub(crate) struct Parser {
     buffer: BytesMut,
     decoder: Decoder,
     head: Option<Head>,
+    /// The databases' settings, once the head has come.
+    pub(crate) databases: Databases,
     /// The entries that the state announces and that have not come yet.
     outstanding: u64,
     is_complete: bool,
@@ -27,6 +30,7 @@ impl Parser {
             buffer: BytesMut::new(),
             decoder: Decoder::new(),
             head: None,
+            databases: Databases::default(),
             outstanding: 0,
             is_complete: false,
         }
@@ -65,6 +69,7 @@ impl Parser {
                         HeadError::Malformed => self.corrupt(&error.to_string()),
                     })?;
                     (self.head, self.outstanding) = (Some(head), state.records);
+                    self.databases = state.rules.map(|rule| rule.database);
                 }
                 (ChunkKind::Entries, Some(head)) => {
                     let lead_ms = lead_ms.unwrap_or(head.clock_offset_ms.cast_signed());

@@ -12,6 +12,7 @@ pub mod client_config;
 pub mod cluster;
 pub mod completions;
 pub mod connection;
+pub mod database;
 pub mod dev;
 pub mod diagnostics;
 pub mod exit;
@@ -70,6 +71,8 @@ pub enum Command {
     Access(access::Args),
     /// Bootstrap a cluster, add and remove nodes, and change its configuration.
     Cluster(cluster::Args),
+    /// Show the numbered databases, and set their placement, policy, quota and reads.
+    Database(database::Args),
     /// Show the status of the cluster, its nodes and its shards.
     Status(status::Args),
     /// Show each node's counters.
@@ -130,6 +133,7 @@ pub fn main(commit: &str, serve: fn(&serve::Args, &Globals) -> Result<Exit, Fail
         Command::Certs(args) => certs::run(&args, &globals),
         Command::Access(args) => access::run(&args, &globals),
         Command::Cluster(args) => cluster::run(&args, &globals),
+        Command::Database(args) => database::run(&args, &globals),
         Command::Status(args) => status::run(&args, &globals),
         Command::Stats(args) => stats::run(&args, &globals),
         Command::Diagnostics(args) => diagnostics::run(&args, &globals),

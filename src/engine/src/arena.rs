@@ -226,7 +226,7 @@ impl Arena {
 
     /// The page a slot belongs to.
     #[inline]
-    fn page_of(&self, slot: Ref) -> u32 {
+    pub(crate) fn page_of(&self, slot: Ref) -> u32 {
         first_unit(slot / GRANULES_PER_UNIT, self.class(slot))
     }
 

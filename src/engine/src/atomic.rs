@@ -99,6 +99,14 @@ impl<'a> Atomic<'a> {
             }
     }
 
+    /// The first key of a transaction.
+    pub fn first_key(&self) -> Option<&'a [u8]> {
+        match &self.request {
+            Request::Txn(txn) => txn.program.keys().next(),
+            Request::DeletePrefix(_) | Request::Effects(_) => None,
+        }
+    }
+
     /// The longest its answer can be without values.
     pub(crate) fn bare_answer_len(&self) -> usize {
         match &self.request {

@@ -40,6 +40,7 @@
 //!   50 Reconfigure    as Configure
 //!   51 SetClockOffset u64 milliseconds
 //!   52 RaiseIndex     u64 index
+//!   57 SetDatabase    u8 database, its rule as drawn in `shard::rules`; it makes the entry one of version 6
 //!
 //! prefix     0  u8   64: the command that follows is in another database than 0. It makes the entry one of version 5.
 //!            1  u8   database, 1 to 15
@@ -68,6 +69,7 @@ use crate::config::{DATABASES, MAX_KEY_BYTES, MAX_VALUE_BYTES, Policy};
 use crate::format;
 use crate::session::keys::Claim;
 use crate::session::{SESSION_WINDOW, SessionLimits, SessionWrite};
+use crate::shard::Rule;
 
 /// The format version of entries that the first release can read.
 pub const BATCH_VERSION: u8 = format::FIRST;
@@ -162,6 +164,8 @@ pub enum Operation<'a> {
     SetClockOffset(u64),
     /// Raises the index that versions are made from to this one, unless it is higher. Needs [`format::RESTORE`].
     RaiseIndex(u64),
+    /// Replaces the rule of the database with this number. Needs [`format::JOBS`].
+    SetDatabase(u8, Rule),
 }
 
 impl<'a> Operation<'a> {
@@ -210,6 +214,7 @@ impl<'a> Operation<'a> {
             | Self::AllocateReplicaId
             | Self::Reconfigure(_)
             | Self::SetClockOffset(_)
+            | Self::SetDatabase(..)
             | Self::RaiseIndex(_) => 0,
         }
     }
@@ -393,6 +398,11 @@ impl BatchWriter {
                 self.buffer.extend([code::SET_CLOCK_OFFSET, 0]);
                 self.buffer.extend(offset_ms.to_le_bytes());
             }
+            Operation::SetDatabase(number, rule) => {
+                self.version = self.version.max(format::JOBS);
+                self.buffer.extend([code::SET_DATABASE, 0, *number]);
+                rule.encode(&mut self.buffer);
+            }
             Operation::RaiseIndex(index) => {
                 self.version = self.version.max(format::RESTORE);
                 self.buffer.extend([code::RAISE_INDEX, 0]);
@@ -528,6 +538,9 @@ fn condition_flag(condition: Condition) -> u8 {
 fn check(operation: &Operation<'_>) -> Result<usize, PushError> {
     if operation.database() >= DATABASES {
         return Err(PushError::Database(operation.database()));
+    }
+    if let Operation::SetDatabase(number @ DATABASES.., _) = operation {
+        return Err(PushError::Database(*number));
     }
     if let Operation::Atomic(atomic) = operation {
         check_session(atomic.session.as_ref())?;

@@ -7,7 +7,7 @@
 //! - The committed budgets of the shards on a node add up to at most the node's budget. After that is lowered, no budget on the node
 //!   rises until they do again.
 //! - An order evicts only if the entries on one of the shard's nodes, and those that its evicting shards are about to add, do not fit.
-//! - Pinned entries, and all entries under `no-evict`, keep their budget.
+//! - Pinned entries, and all entries of a `no-evict` cluster or database, keep their budget.
 //! - Without writes, orders cease.
 //!
 //! Not here: electing the coordinator, messages, and carrying out an order.
@@ -36,8 +36,10 @@ pub struct Usage {
     pub ceiling_bytes: u64,
     /// Its entries, with the writes in flight.
     pub used_bytes: u64,
-    /// Its pinned entries.
+    /// Its pinned entries, but for the protected ones.
     pub pinned_bytes: u64,
+    /// The entries of its `no-evict` databases, if others evict; then at least 1.
+    pub protected_bytes: u64,
     /// The writes that wait for a loan.
     pub waiting_bytes: u64,
     /// The largest of them.
@@ -60,7 +62,7 @@ impl Usage {
     /// What cannot be evicted.
     pub const fn fixed_bytes(&self) -> u64 {
         if self.can_evict {
-            self.pinned_bytes
+            self.pinned_bytes.saturating_add(self.protected_bytes)
         } else {
             self.used_bytes
         }

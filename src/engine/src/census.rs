@@ -13,9 +13,18 @@ pub struct KeyCount {
     pub expiring: u64,
 }
 
+/// What the entries of one database cost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct Usage {
+    pub(crate) bytes: u64,
+    /// Cost and number of the pinned ones.
+    pub(crate) pinned: (u64, u64),
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Census {
     pub(crate) databases: [KeyCount; DATABASES as usize],
+    pub(crate) usage: [Usage; DATABASES as usize],
     /// Cost and number of the pinned entries.
     pub(crate) pinned: (u64, u64),
 }
@@ -23,25 +32,43 @@ pub(crate) struct Census {
 impl Census {
     #[inline]
     pub(crate) fn add(&mut self, database: u8, flags: u8, cost: u64) {
-        let count = &mut self.databases[usize::from(database)];
+        let (count, usage) = (
+            &mut self.databases[usize::from(database)],
+            &mut self.usage[usize::from(database)],
+        );
         count.keys += 1;
+        usage.bytes += cost;
         if flags & EXPIRES != 0 {
             count.expiring += 1;
             if flags & PINNED != 0 {
-                self.pinned = (self.pinned.0 + cost, self.pinned.1 + 1);
+                for pinned in [&mut self.pinned, &mut usage.pinned] {
+                    *pinned = (pinned.0 + cost, pinned.1 + 1);
+                }
             }
         }
     }
 
     #[inline]
     pub(crate) fn remove(&mut self, database: u8, flags: u8, cost: u64) {
-        let count = &mut self.databases[usize::from(database)];
+        let (count, usage) = (
+            &mut self.databases[usize::from(database)],
+            &mut self.usage[usize::from(database)],
+        );
         count.keys -= 1;
+        usage.bytes -= cost;
         if flags & EXPIRES != 0 {
             count.expiring -= 1;
             if flags & PINNED != 0 {
-                self.pinned = (self.pinned.0 - cost, self.pinned.1 - 1);
+                for pinned in [&mut self.pinned, &mut usage.pinned] {
+                    *pinned = (pinned.0 - cost, pinned.1 - 1);
+                }
             }
         }
+    }
+
+    /// The databases that have entries, a bit for each.
+    pub(crate) fn occupied(&self) -> u16 {
+        let counts = self.databases.iter().rev();
+        counts.fold(0, |mask, count| mask << 1 | u16::from(count.keys > 0))
     }
 }

@@ -26,6 +26,7 @@ pub(crate) mod code {
     pub(crate) const RECONFIGURE: u8 = 50;
     pub(crate) const SET_CLOCK_OFFSET: u8 = 51;
     pub(crate) const RAISE_INDEX: u8 = 52;
+    pub(crate) const SET_DATABASE: u8 = 57;
     pub(crate) const DATABASE: u8 = 64;
 }
 

@@ -67,7 +67,18 @@ pub enum Command<'a> {
     },
 }
 
-impl Command<'_> {
+impl<'a> Command<'a> {
+    /// Its key, unless it is an eviction or an expiry.
+    #[inline]
+    pub const fn key(&self) -> Option<&'a [u8]> {
+        match *self {
+            Self::Put { key, .. } | Self::Delete { key, .. } | Self::Incr { key, .. } | Self::Touch { key, .. } => {
+                Some(key)
+            }
+            Self::Evict { .. } | Self::Expire { .. } => None,
+        }
+    }
+
     /// What it adds to a shard at most, by [`crate::cost`].
     #[inline]
     pub fn max_cost(&self) -> u64 {

@@ -48,6 +48,7 @@ pub mod batch;
 pub mod budget;
 pub mod cluster;
 mod codec;
+pub mod databases;
 pub mod journal;
 pub mod machine;
 pub mod mutants;
@@ -59,9 +60,11 @@ pub use census::KeyCount;
 pub use command::{Command, Condition, Outcome, Victim};
 pub use config::{DATABASES, MAX_KEY_BYTES, MAX_VALUE_BYTES, PINNED_SHARE, Policy, ShardConfig, cost};
 pub use progress::Progress;
-pub use shard::{Change, ChangeKind, Cursor, EntryRef, Overlay, OverlayLimit, Restore, RestoreError, Shard};
+pub use shard::{
+    ByDatabase, Change, ChangeKind, Cursor, EntryRef, Overlay, OverlayLimit, Restore, RestoreError, Rule, Shard,
+};
 pub use snapshot::{SnapshotBusy, SnapshotEntry, SnapshotHead, Tolerated};
-pub use stats::ShardStats;
+pub use stats::{DatabaseStats, ShardStats};
 pub use version::Version;
 
 #[cfg(test)]

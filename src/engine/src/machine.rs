@@ -62,6 +62,8 @@ pub enum Reply {
     Outdated,
     /// Not executed: the earlier transactions of the log entry have copied too many bytes.
     Throttled,
+    /// Not executed: the placement of its database is changing, or has changed.
+    Closed,
     /// A write under an idempotency key was executed, now or when it came first.
     Receipt(Box<Receipt>),
     /// The idempotency key stands for another request.
@@ -243,7 +245,8 @@ impl Machine {
         let mut ordinal = 0;
         loop {
             // Most operations are commands without a session, and what such a run touches can be fetched ahead.
-            let run = std::iter::from_fn(|| operations.next_if(is_plain).and_then(plain));
+            let is_open = !self.shard.is_closed(0);
+            let run = std::iter::from_fn(|| operations.next_if(|next| is_open && is_plain(next)).and_then(plain));
             let mut applied = 0;
             self.shard.apply_batch(run, |number, outcome| {
                 applied = number + 1;
@@ -292,6 +295,11 @@ impl Machine {
         let now_ms = self.shard.shard_time_ms();
         let apply = |shard: &mut Shard, command| shard.in_database(operation.database(), |shard| apply(shard, command));
         match operation {
+            Operation::Command { command, database, .. }
+                if self.shard.is_closed(*database) && command.key().is_some() =>
+            {
+                Reply::Closed
+            }
             Operation::Command {
                 command, session: None, ..
             } => Reply::Outcome(apply(&mut self.shard, command)),
@@ -337,6 +345,10 @@ impl Machine {
                     self.index_offset += step;
                     self.shard.begin(*index, 0);
                 }
+                Reply::Configured
+            }
+            Operation::SetDatabase(number, rule) => {
+                self.shard.set_rule(*number, *rule);
                 Reply::Configured
             }
             Operation::AllocateReplicaId => {
@@ -436,6 +448,9 @@ impl Machine {
                 ..*atomic
             };
             return self.apply_keyed((keyed, write), atomic.lead_ms(), |this| this.apply_atomic(&plain, tell));
+        }
+        if matches!(atomic.request, Request::Txn(_)) && self.shard.is_closed(atomic.database) {
+            return Reply::Closed;
         }
         let (now_ms, mut is_throttled) = (self.shard.shard_time_ms(), false);
         let run = || {

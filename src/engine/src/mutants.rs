@@ -172,6 +172,16 @@ mutants! {
     UnitsShareVersion = "units-share-version",
     /// Watchers are told only of the first command of a pipeline.
     UnitsUntold = "units-untold",
+    /// An entry of a `no-evict` database can be evicted.
+    ProtectedEvicted = "protected-evicted",
+    /// A database grows past its quota.
+    QuotaIgnored = "quota-ignored",
+    /// A shard that has closed a database still takes its keys.
+    ClosingIgnored = "closing-ignored",
+    /// A shard closes a database of which it holds keys.
+    OccupiedClosed = "occupied-closed",
+    /// A read of the connected node's replica does not wait for the writes that the node has acknowledged.
+    AcknowledgedIgnored = "acknowledged-ignored",
     /// A segment file that a crash left short is used as it is.
     ShortSegmentKept = "short-segment-kept",
     /// A frame must leave room for the reserve even in an empty segment.

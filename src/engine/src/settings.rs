@@ -236,6 +236,16 @@ pub(crate) fn milliseconds(text: &str) -> Option<u64> {
     quantity(text, &TIME_UNITS)
 }
 
+/// Reads a whole number of bytes, with or without a unit.
+pub(crate) fn parse_size(text: &str) -> Option<u64> {
+    quantity(text, &SIZE_UNITS)
+}
+
+/// A size as [`parse_size`] reads it.
+pub(crate) fn size_text(bytes: u64) -> String {
+    with_unit(bytes, &SIZE_UNITS)
+}
+
 fn quantity(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     let (number, unit) = text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
     let (_, factor) = units.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit))?;

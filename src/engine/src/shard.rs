@@ -3,8 +3,11 @@
 mod changes;
 mod keyspace;
 mod prefix;
+mod quota;
+mod rules;
 mod txn;
 
+use self::rules::{Delta, Rules};
 use crate::arena::{NIL, Ref};
 use crate::command::{Command, Condition, Outcome, Victim};
 use crate::config::{self, DATABASES, MAX_COUNTER_LEN, MAX_KEY_BYTES, MAX_VALUE_BYTES, Policy, SLACK, ShardConfig};
@@ -15,11 +18,13 @@ use crate::list::List;
 use crate::mutants::{Mutant, active};
 use crate::progress::Progress;
 use crate::snapshot::{SnapshotBusy, SnapshotEntry, SnapshotHead, Tolerated};
-use crate::stats::ShardStats;
-use crate::store::{BATCH, LEVELS, Lifetime, PROMOTE_AT, Store};
+use crate::stats::{DatabaseStats, ShardStats};
+use crate::store::{BATCH, LEVELS, Levels, Lifetime, PROMOTE_AT, Store};
 use crate::version::Version;
 
 pub use changes::{Change, ChangeKind};
+pub use quota::ByDatabase;
+pub use rules::Rule;
 pub use txn::{Overlay, OverlayLimit};
 
 /// Keys of a batch whose buckets are asked for together.
@@ -95,7 +100,10 @@ pub struct Shard {
     tolerated: Tolerated,
     /// The sum of all entries' digests.
     digest: u128,
+    /// Hits, misses and evictions are counted by database.
     counters: ShardStats,
+    by_database: [DatabaseStats; DATABASES as usize],
+    rules: Rules,
 }
 
 /// How often victims are looked for with what commands need exactly, before what they need at most is made room for.
@@ -121,7 +129,7 @@ impl Shard {
             config.max_value_bytes <= MAX_VALUE_BYTES,
             "max_value_bytes is above the engine's limit"
         );
-        Self {
+        let mut shard = Self {
             config,
             store: Store::new(config.policy, KeyHasher::new(config.seed, mask), config.budget_bytes),
             index: 0,
@@ -131,7 +139,11 @@ impl Shard {
             tolerated: Tolerated::default(),
             digest: 0,
             counters: ShardStats::default(),
-        }
+            by_database: Default::default(),
+            rules: Rules::default(),
+        };
+        shard.follow_rules();
+        shard
     }
 
     /// The hash of a key under the shard's secret seed.
@@ -422,7 +434,7 @@ impl Shard {
     /// Offers entries whose removal makes room for writes that are not applied yet, as `incoming_bytes` by [`Shard::cost`] and as
     /// `incoming_records`. Count everything that has been proposed to the log and not applied; entries offered before and still
     /// there are counted as gone and not offered again. Appends to `victims`, as many as what is to come needs (a long value may need
-    /// more than a log entry holds) or [`Shard::MAX_VICTIMS_PER_CALL`]; nothing when all fits or the policy is [`Policy::NoEvict`].
+    /// more than a log entry holds) or [`Shard::MAX_VICTIMS_PER_CALL`]; nothing when all fits or nothing may be evicted.
     pub fn propose_victims(&mut self, incoming_bytes: u64, incoming_records: u64, victims: &mut Vec<Victim>) {
         let (bytes, records) = self.store.offered();
         for count in 0.. {
@@ -537,7 +549,7 @@ impl Shard {
     pub fn exceeds_lowered_limit(&self) -> bool {
         let max_records = self.config.max_records.unwrap_or(u64::MAX);
         let was_cut = self.tolerated.bytes > self.config.budget_bytes || self.tolerated.records > max_records;
-        was_cut && self.over_budget(0, 0)
+        was_cut && self.over_budget(0, 0) && (!self.is_governed() || self.store.kept().1 > self.fixed().1)
     }
 
     /// Offers entries whose time is at or before `now_ms`, looking at some `max_work` entries (a page of them at least; pages in
@@ -655,6 +667,7 @@ impl Shard {
             state_hash: self.state_hash(),
             tolerated: self.tolerated,
             has_databases: self.key_counts()[0].keys < self.store.len(),
+            rules: self.rules.each,
         })
     }
 
@@ -683,10 +696,12 @@ impl Shard {
         shard.position = u32::from(u16::MAX) + 1;
         shard.time_ms = head.time_ms;
         shard.tolerated = head.tolerated;
+        shard.rules.each = head.rules;
+        shard.follow_rules();
         shard.store.reserve(head.records);
         Restore {
             shard,
-            levels: [List::EMPTY; LEVELS],
+            levels: [[List::EMPTY; LEVELS]; _],
             head,
         }
     }
@@ -696,13 +711,11 @@ impl Shard {
     pub fn set_budget(&mut self, budget_bytes: u64, max_records: Option<u64>) {
         self.config.budget_bytes = budget_bytes;
         self.config.max_records = max_records;
-        self.tolerated = match self.config.policy {
-            Policy::NoEvict => Tolerated::default(),
-            Policy::Lru | Policy::S3Fifo => Tolerated {
-                bytes: self.store.used_bytes(),
-                records: self.store.len(),
-            },
+        let held = Tolerated {
+            bytes: self.store.used_bytes(),
+            records: self.store.len(),
         };
+        self.tolerated = if self.evicts() { held } else { Tolerated::default() };
     }
 
     /// Changes the policy, on every replica at the same place in the log. `false`, and nothing has changed, where entries are held
@@ -721,6 +734,7 @@ impl Shard {
         if policy != self.config.policy {
             self.config.policy = policy;
             self.store.set_policy(policy);
+            self.follow_rules();
         }
     }
 
@@ -742,7 +756,11 @@ impl Shard {
 
     /// Counters and gauges.
     pub fn stats(&self) -> ShardStats {
+        let sum = |counter: fn(&DatabaseStats) -> u64| self.by_database.iter().map(counter).sum();
         ShardStats {
+            hits: sum(|database| database.hits),
+            misses: sum(|database| database.misses),
+            evictions: sum(|database| database.evictions),
             records: self.store.len(),
             used_bytes: self.store.used_bytes(),
             budget_bytes: self.config.budget_bytes,
@@ -755,10 +773,20 @@ impl Shard {
         }
     }
 
-    /// An order-independent digest of all entries (database, key, value, version, expiry, pin) and shard time. Replicas that have applied the
+    /// Counters and gauges of one database.
+    pub fn database_stats(&self, database: u8) -> DatabaseStats {
+        let (census, place) = (self.store.census(), usize::from(database));
+        DatabaseStats {
+            records: census.databases[place].keys,
+            used_bytes: census.usage[place].bytes,
+            ..self.by_database[place]
+        }
+    }
+
+    /// An order-independent digest of all entries (database, key, value, version, expiry, pin), the databases' rules and shard time. Replicas that have applied the
     /// same log have the same; it is maintained with each write, so asking costs nothing.
     pub fn state_hash(&self) -> u128 {
-        digest::shard(self.digest, self.time_ms)
+        digest::shard(self.digest.wrapping_add(self.rules.digest), self.time_ms)
     }
 
     /// Validates the whole state against its invariants. Takes time proportional to it.
@@ -884,14 +912,14 @@ impl Shard {
 
     fn evict(&mut self, version: Version, hash: u64, expected: Version) -> Outcome {
         let mut digest = 0;
-        if !self
+        let Some(database) = self
             .store
             .evict(hash, expected, |last| digest = view_digest(hash, last))
-        {
+        else {
             return Outcome::NotFound;
-        }
+        };
         self.digest = self.digest.wrapping_sub(digest);
-        self.counters.evictions += 1;
+        self.by_database[usize::from(database % DATABASES)].evictions += 1;
         Outcome::Applied { version }
     }
 
@@ -946,12 +974,12 @@ impl Shard {
             .config
             .max_records
             .is_some_and(|max| old.is_none() && self.store.len() >= self.ceiling(max, self.tolerated.records));
-        let too_many_pins = is_pinned && {
-            let (bytes, records) = self.pinned();
-            let replaced = u64::from(old.is_some_and(|old| old.is_pinned()));
-            !self.pins_fit(bytes - replaced * old_cost + cost, records - replaced + 1)
+        let breaks_rules = (is_pinned || self.is_governed()) && {
+            let mut delta = Delta::default();
+            delta.add(old.map(|old| (old_cost, old.is_pinned())), Some((cost, is_pinned)));
+            self.refusal(std::iter::once((self.store.database, delta))).is_some()
         };
-        if refused || too_many || too_many_pins {
+        if refused || too_many || breaks_rules {
             self.counters.refused += 1;
             return Outcome::OutOfMemory;
         }
@@ -994,9 +1022,10 @@ impl Shard {
     /// How far apply may go: the budget itself where nothing is ever evicted; 2 % above it (or above what a cut of it left behind)
     /// where the leader evicts ahead of what it has in flight.
     fn ceiling(&self, budget: u64, tolerated: u64) -> u64 {
-        match self.config.policy {
-            Policy::NoEvict => budget,
-            Policy::Lru | Policy::S3Fifo => budget.max(tolerated).saturating_add(budget / SLACK),
+        if self.evicts() {
+            budget.max(tolerated).saturating_add(budget / SLACK)
+        } else {
+            budget
         }
     }
 
@@ -1056,12 +1085,13 @@ impl Shard {
 
     #[inline]
     fn count_lookup(&mut self, found: Option<Ref>) -> Option<EntryRef<'_>> {
+        let counters = &mut self.by_database[usize::from(self.store.database % DATABASES)];
         if let Some(entry) = found {
-            self.counters.hits += 1;
+            counters.hits += 1;
             self.store.touch(entry);
             Some(EntryRef::new(&self.store.view(entry)))
         } else {
-            self.counters.misses += 1;
+            counters.misses += 1;
             None
         }
     }
@@ -1071,7 +1101,7 @@ impl Shard {
 #[derive(Debug)]
 pub struct Restore {
     shard: Shard,
-    levels: [List; LEVELS],
+    levels: Levels,
     head: SnapshotHead,
 }
 
@@ -1138,7 +1168,7 @@ impl Restore {
     /// If what was added is not what the head describes.
     pub fn finish(mut self) -> Result<Shard, RestoreError> {
         let (shard, head) = (&mut self.shard, &self.head);
-        shard.store.finish_restore(self.levels);
+        shard.store.finish_restore(&self.levels);
         let complete = shard.store.len() == head.records
             && shard.store.used_bytes() == head.used_bytes
             && shard.state_hash() == head.state_hash;

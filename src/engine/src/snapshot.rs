@@ -28,6 +28,8 @@ pub struct SnapshotHead {
     pub tolerated: Tolerated,
     /// Whether any entry is in a database other than 0.
     pub has_databases: bool,
+    /// The databases' rules.
+    pub rules: [crate::Rule; crate::DATABASES as usize],
 }
 
 /// Bytes and records above the budget that a cut of it left behind. A function of the log, and so part of a snapshot.

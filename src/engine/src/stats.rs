@@ -30,3 +30,18 @@ pub struct ShardStats {
     /// Memory held by copies of entries that changed while a snapshot was under way, until its next slice.
     pub snapshot_bytes: u64,
 }
+
+/// Counters and gauges of one database in one shard, as in [`ShardStats`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct DatabaseStats {
+    /// Entries held.
+    pub records: u64,
+    /// The sum of their costs.
+    pub used_bytes: u64,
+    /// Lookups that found an entry.
+    pub hits: u64,
+    /// Lookups that did not.
+    pub misses: u64,
+    /// Entries removed to make room.
+    pub evictions: u64,
+}

@@ -5,6 +5,7 @@
 //! and the lists are its two queues. Everything else (index, arena, migration, sweep, snapshots) is shared.
 //!
 //! What was offered for removal stays in its list, at the old end. Pinned entries are in a third list, from which no victim is chosen.
+//! A database with settings has a list of its [own].
 //!
 //! Keys are hashed, found and inserted in the selected database ([`Store::database`]). A reference means the same in all of them.
 //!
@@ -12,13 +13,15 @@
 //! its oldest; without a snapshot under way all entries have the store's parity.
 
 mod coldest;
+mod own;
 mod recency;
 
 pub(crate) use coldest::Coldest;
 
+use self::own::OwnLists;
 use crate::arena::{NEVER, NIL, Ref, Slots};
 use crate::census::Census;
-use crate::config::{Policy, cost};
+use crate::config::{DATABASES, Policy, cost};
 use crate::cpu;
 use crate::entries::{Entries, View, coarse};
 use crate::entry::{self, EXPIRES, Header, MAIN, OFFERED, PARITY, PINNED};
@@ -36,6 +39,9 @@ const FIRST: usize = 0;
 const SECOND: usize = 1;
 /// The pinned entries.
 const PINS: usize = 2;
+/// The list of database 0, if it has one; the others follow. Their entries are counted with the pinned ones.
+const OWN: usize = 3;
+const LISTS: usize = OWN + DATABASES as usize;
 /// Where entries are counted that were offered for removal, whichever list they are in.
 const GIVEN_UP: usize = 3;
 
@@ -59,6 +65,9 @@ pub(crate) const BATCH: usize = 16;
 
 /// How many degrees of recency a snapshot tells apart.
 pub(crate) const LEVELS: usize = SnapshotEntry::HOTTEST as usize + 1;
+
+/// The entries of a snapshot by their recency: those of the shared lists, and those of each database with a list.
+pub(crate) type Levels = [[List; LEVELS]; 1 + DATABASES as usize];
 
 /// Entries moved per write while memory is being packed.
 const MOVES_PER_WRITE: usize = 4;
@@ -104,9 +113,10 @@ pub(crate) struct Store {
     /// The selected database.
     pub(crate) database: u8,
     census: Census,
-    lists: [List; 3],
+    own: OwnLists,
+    lists: [List; LISTS],
     /// The oldest entry of each list that was not offered for removal; [`NIL`] if there is none.
-    kept: [Ref; 3],
+    kept: [Ref; LISTS],
     /// The sum of costs in each list but for what was offered, and of that.
     bytes: [u64; 4],
     /// The number of entries, likewise.
@@ -136,8 +146,9 @@ impl Store {
             index: Index::new(budget_bytes),
             database: 0,
             census: Census::default(),
-            lists: [List::EMPTY; 3],
-            kept: [NIL; 3],
+            own: OwnLists::default(),
+            lists: [List::EMPTY; LISTS],
+            kept: [NIL; LISTS],
             bytes: [0; 4],
             records: [0; 4],
             ghost: Ghost::default(),
@@ -155,10 +166,10 @@ impl Store {
     /// Changes the policy. All entries that are not pinned move to the first list, those of S3-FIFO's small queue at its old end.
     pub(crate) fn set_policy(&mut self, policy: Policy) {
         self.forget_offers();
-        let [small, mut all, pins] = self.lists;
+        let [small, mut all, ..] = self.lists;
         all.append_older(&mut self.entries, small);
-        self.lists = [all, List::EMPTY, pins];
-        self.kept = [all.oldest, NIL, pins.oldest];
+        (self.lists[FIRST], self.lists[SECOND]) = (all, List::EMPTY);
+        (self.kept[FIRST], self.kept[SECOND]) = (all.oldest, NIL);
         for counts in [&mut self.bytes, &mut self.records] {
             counts[FIRST] += std::mem::take(&mut counts[SECOND]);
         }
@@ -437,6 +448,12 @@ impl Store {
         let cost = cost(key.len(), value.len());
         self.census.add(self.database, self.entries.header(entry).flags(), cost);
         self.index.insert(hash, entry, &self.entries);
+        if let Some(own) = self.own_list(entry).filter(|_| list != PINS) {
+            self.entries.header_mut(entry).set_stamp(self.age.generation);
+            self.push_newest(own, entry);
+            self.count_in(entry);
+            return self.count_use();
+        }
         self.push_newest(list, entry);
         self.bytes[list] += cost;
         self.records[list] += 1;
@@ -451,7 +468,14 @@ impl Store {
     /// a part of a loop that is longer than the cache and its memory, where an endless small queue would keep nothing.
     fn filling_main(&self) -> bool {
         let (kept, _) = self.kept();
-        kept.abs_diff(self.full_bytes) > self.full_bytes / FILLING_SHARE && self.bytes[FIRST] * SMALL_SHARE >= kept
+        kept.abs_diff(self.full_bytes) > self.full_bytes / FILLING_SHARE && self.has_small_share(kept)
+    }
+
+    /// S3-FIFO: whether the small queue has its share of the `kept` bytes, of which the databases' own lists are no part.
+    #[inline]
+    fn has_small_share(&self, kept: u64) -> bool {
+        let apart = if self.own.any == 0 { 0 } else { self.bytes[PINS] };
+        self.bytes[FIRST] * SMALL_SHARE >= kept - apart
     }
 
     /// Makes room for a snapshot of so many entries.
@@ -466,7 +490,7 @@ impl Store {
 
     /// Adds an entry of a snapshot at the newest end of the list that its recency names. [`Store::finish_restore`] makes the lists
     /// what the policy wants.
-    pub(crate) fn restore(&mut self, hash: u64, from: &SnapshotEntry<'_>, levels: &mut [List; LEVELS]) {
+    pub(crate) fn restore(&mut self, hash: u64, from: &SnapshotEntry<'_>, levels: &mut Levels) {
         let level = from.recency.min(SnapshotEntry::HOTTEST);
         let flags = self.parity | if from.is_pinned { PINNED } else { 0 };
         let entry = self.entries.create(
@@ -477,7 +501,8 @@ impl Store {
             flags,
         );
         self.add_to_census(entry);
-        match self.policy {
+        let own = self.own_list(entry);
+        match if own.is_some() { Policy::Lru } else { self.policy } {
             Policy::S3Fifo => self.entries.header_mut(entry).set(MAIN, level >= LEVELS as u8 / 2),
             // As old as it was: what is used from now on is told from it.
             Policy::Lru => self.entries.header_mut(entry).set_stamp((level + 1) % LEVELS as u8),
@@ -487,15 +512,20 @@ impl Store {
         let list = if from.is_pinned {
             &mut self.lists[PINS]
         } else {
-            &mut levels[usize::from(level)]
+            &mut levels[own.map_or(0, |list| 1 + list - OWN)][usize::from(level)]
         };
         list.push_newest(&mut self.entries, entry);
         self.count_in(entry);
     }
 
     /// Links what was restored: the higher the level, the newer.
-    pub(crate) fn finish_restore(&mut self, levels: [List; LEVELS]) {
-        for (level, older) in levels.into_iter().enumerate().rev() {
+    pub(crate) fn finish_restore(&mut self, [shared, own @ ..]: &Levels) {
+        for (list, levels) in self.lists[OWN..].iter_mut().zip(own) {
+            for older in levels.iter().rev() {
+                list.append_older(&mut self.entries, *older);
+            }
+        }
+        for (level, &older) in shared.iter().enumerate().rev() {
             let main = self.policy == Policy::S3Fifo && level >= LEVELS / 2;
             self.lists[if main { SECOND } else { FIRST }].append_older(&mut self.entries, older);
         }
@@ -517,13 +547,19 @@ impl Store {
     ) {
         self.preserve(entry);
         let flags = self.entries.header(entry).flags();
-        // Without an expiry there is no pin either, and the census stays as it is.
+        // Without an expiry there is no pin either, and only the bytes of the census change.
         let has_lifetime = flags & EXPIRES != 0 || expires_at_ms != 0;
         if has_lifetime {
             self.census.remove(self.entries.database(entry), flags, old_cost);
         }
-        let account = self.account_of(flags);
-        self.bytes[account] = self.bytes[account] - old_cost + cost;
+        if cost != old_cost {
+            let account = self.account_of(entry);
+            self.bytes[account] = self.bytes[account] - old_cost + cost;
+            if !has_lifetime {
+                let usage = &mut self.census.usage[usize::from(self.entries.database(entry))];
+                usage.bytes = usage.bytes - old_cost + cost;
+            }
+        }
         let entry = if self.entries.overwrite(entry, value, version, expires_at_ms) {
             entry
         } else {
@@ -582,21 +618,23 @@ impl Store {
         self.discard(entry);
     }
 
-    /// Removes the entry of this name to make room, and remembers it where the policy wants that. `last` sees what it was; `false` if there
-    /// is no such entry.
-    pub(crate) fn evict(&mut self, hash: u64, version: Version, last: impl FnOnce(&View<'_>)) -> bool {
+    /// Removes the entry of this name to make room, and remembers it where the policy wants that. `last` sees what it was. Returns its
+    /// database, unless there is no such entry or its database does not evict.
+    pub(crate) fn evict(&mut self, hash: u64, version: Version, last: impl FnOnce(&View<'_>)) -> Option<u8> {
+        if self.own.is_governed() && !self.may_evict(self.find_version(hash, version)?) {
+            return None;
+        }
         let entries = &self.entries;
         let is_it = |entry| entries.header(entry).version.get() == version.get();
-        let Some(entry) = self.index.remove(hash, is_it, entries) else {
-            return false;
-        };
+        let entry = self.index.remove(hash, is_it, entries)?;
+        let database = self.entries.database(entry);
         let view = self.entries.view(entry);
         last(&view);
         if self.policy == Policy::S3Fifo && view.flags & MAIN == 0 {
             self.ghost.insert(hash, self.len());
         }
         self.discard(entry);
-        true
+        Some(database)
     }
 
     /// Gives up an entry that is in the index no more.
@@ -611,6 +649,9 @@ impl Store {
     /// Counts an entry as used.
     #[inline]
     pub(crate) fn touch(&mut self, entry: Ref) {
+        if let Some(list) = self.own_list(entry) {
+            return self.touch_own(entry, list);
+        }
         match self.policy {
             Policy::Lru => {
                 if self.lists[FIRST].newest == entry {
@@ -650,12 +691,17 @@ impl Store {
         let list = match self.policy {
             Policy::Lru => {
                 self.catch_up(FIRST);
-                FIRST
+                Some(FIRST)
             }
-            Policy::S3Fifo => self.choose_s3_fifo(),
-            Policy::NoEvict => return None,
+            Policy::S3Fifo => Some(self.choose_s3_fifo()),
+            Policy::NoEvict => None,
         };
-        let entry = self.kept[list];
+        let list = if self.own.any == 0 {
+            list
+        } else {
+            self.choose_list(list)
+        };
+        let entry = self.kept[list?];
         if entry == NIL {
             return None;
         }
@@ -723,15 +769,15 @@ impl Store {
         let header = self.entries.header_mut(entry);
         header.set(OFFERED, true);
         let header = *header;
-        let (list, cost) = (self.list_of(header.flags()), self.entries.cost_by(&header, entry));
+        let (list, cost) = (self.list_of(entry), self.entries.cost_by(&header, entry));
         if self.kept[list] == entry {
             self.kept[list] = header.newer.get();
         } else {
             self.lists[list].unlink(&mut self.entries, entry);
             self.lists[list].insert_below(&mut self.entries, self.kept[list], entry);
         }
-        self.bytes[list] -= cost;
-        self.records[list] -= 1;
+        self.bytes[list.min(PINS)] -= cost;
+        self.records[list.min(PINS)] -= 1;
         self.bytes[GIVEN_UP] += cost;
         self.records[GIVEN_UP] += 1;
     }
@@ -746,11 +792,11 @@ impl Store {
 
     /// Takes back all offers. What was offered is what its list gives up next.
     pub(crate) fn forget_offers(&mut self) {
-        for list in [FIRST, SECOND, PINS] {
+        for list in 0..LISTS {
             let mut offered = self.lists[list].oldest;
             while offered != self.kept[list] {
-                self.bytes[list] += self.entries.cost(offered);
-                self.records[list] += 1;
+                self.bytes[list.min(PINS)] += self.entries.cost(offered);
+                self.records[list.min(PINS)] += 1;
                 let header = self.entries.header_mut(offered);
                 header.set(OFFERED, false);
                 offered = header.newer.get();
@@ -918,12 +964,12 @@ impl Store {
             version: view.version,
             expires_at_ms: view.expires_at_ms,
             is_pinned: view.is_pinned(),
-            recency: self.recency(view.flags),
+            recency: self.recency(view.flags, self.list_of(entry)),
         }
     }
 
-    fn recency(&self, flags: u8) -> u8 {
-        match self.policy {
+    fn recency(&self, flags: u8, list: usize) -> u8 {
+        match if list >= OWN { Policy::Lru } else { self.policy } {
             Policy::S3Fifo => flags >> entry::USES_SHIFT | if flags & MAIN == 0 { 0 } else { 4 },
             Policy::Lru => {
                 let age = self.age.generation.wrapping_sub(flags >> entry::STAMP_SHIFT) % LEVELS as u8;
@@ -958,11 +1004,14 @@ impl Store {
         }
     }
 
-    /// The list of an entry with these flags.
+    /// The list that an entry belongs into.
     #[inline]
-    fn list_of(&self, flags: u8) -> usize {
+    fn list_of(&self, entry: Ref) -> usize {
+        let flags = self.entries.header(entry).flags();
         if flags & PINNED != 0 {
             PINS
+        } else if let Some(list) = self.own_list(entry) {
+            list
         } else if self.policy == Policy::S3Fifo && flags & MAIN != 0 {
             SECOND
         } else {
@@ -970,24 +1019,27 @@ impl Store {
         }
     }
 
-    /// Where an entry with these flags is counted.
+    /// Where an entry is counted.
     #[inline]
-    fn account_of(&self, flags: u8) -> usize {
-        if flags & OFFERED != 0 {
+    fn account_of(&self, entry: Ref) -> usize {
+        if self.is_offered(entry) {
             GIVEN_UP
         } else {
-            self.list_of(flags)
+            self.list_of(entry).min(PINS)
         }
     }
 
     /// The entry at `old`, with its header, is at `new` now.
     fn moved(&mut self, old: Ref, new: Ref) {
-        let list = self.list_of(self.entries.header(new).flags());
+        let list = self.list_of(old);
         if self.kept[list] == old {
             self.kept[list] = new;
         }
         self.recall_scout(old);
         self.lists[list].moved(&mut self.entries, old, new);
+        if self.own.is_moving() {
+            self.relist(new, list);
+        }
     }
 
     #[inline]
@@ -999,15 +1051,20 @@ impl Store {
     }
 
     fn enlist(&mut self, entry: Ref) {
-        let list = self.list_of(self.entries.header(entry).flags());
+        let list = self.list_of(entry);
         self.push_newest(list, entry);
         self.count_in(entry);
     }
 
     /// Takes an entry out of its list, and out of the counts. Returns its header.
     fn delist(&mut self, entry: Ref) -> Header {
+        self.delist_from(entry, self.list_of(entry))
+    }
+
+    #[inline]
+    fn delist_from(&mut self, entry: Ref, list: usize) -> Header {
         let header = *self.entries.header(entry);
-        let (list, account) = (self.list_of(header.flags()), self.account_of(header.flags()));
+        let account = if header.has(OFFERED) { GIVEN_UP } else { list.min(PINS) };
         let cost = self.entries.cost_by(&header, entry);
         if self.kept[list] == entry {
             self.kept[list] = header.newer.get();
@@ -1020,7 +1077,7 @@ impl Store {
     }
 
     fn count_in(&mut self, entry: Ref) {
-        let account = self.account_of(self.entries.header(entry).flags());
+        let account = self.account_of(entry);
         self.bytes[account] += self.entries.cost(entry);
         self.records[account] += 1;
     }
@@ -1030,7 +1087,7 @@ impl Store {
     fn choose_s3_fifo(&mut self) -> usize {
         for passed_over in 0.. {
             let (kept, _) = self.kept();
-            let from_small = self.bytes[FIRST] * SMALL_SHARE >= kept || self.kept[SECOND] == NIL;
+            let from_small = self.has_small_share(kept) || self.kept[SECOND] == NIL;
             let list = if from_small { FIRST } else { SECOND };
             self.catch_up(list);
             let entry = self.kept[list];
@@ -1072,7 +1129,7 @@ impl Store {
                 assert!(self.entries.arena.is_live(entry), "a list names a free slot");
                 let flags = self.entries.header(entry).flags();
                 assert_eq!(
-                    self.list_of(flags),
+                    self.list_of(entry),
                     number,
                     "an entry is in another list than its flags say"
                 );
@@ -1082,7 +1139,7 @@ impl Store {
                 );
                 assert!(flags & (PINNED | EXPIRES) != PINNED, "a pinned entry has no expiry");
                 census.add(self.entries.database(entry), flags, self.entries.cost(entry));
-                let account = self.account_of(flags);
+                let account = self.account_of(entry);
                 if account != GIVEN_UP {
                     assert_eq!(
                         records[GIVEN_UP], offered,

@@ -50,6 +50,7 @@ pub struct Overview {
     topology: Topology,
     findings: Vec<Finding>,
     backup: Value,
+    databases: Vec<Value>,
     /// Oldest first.
     samples: Vec<Sample>,
     /// Newest first.
@@ -83,6 +84,7 @@ struct Document<'a> {
     backup: Option<&'a Value>,
     nodes: &'a [Node],
     shards: &'a [Shard],
+    databases: &'a [Value],
     samples: &'a [Sample],
     events: Vec<&'a Event>,
 }
@@ -120,12 +122,25 @@ impl Monitor {
             findings: findings::of(&now, &topology, &self.refusals),
             topology,
             backup: now.backups.json(),
+            databases: databases(&now),
             samples: self.samples.iter().copied().collect(),
             events: self.events.newest_first(),
         };
         self.previous = Some(now);
         overview
     }
+}
+
+/// The databases that are set or used, as `generation database list --json` shows them.
+fn databases(now: &Observation) -> Vec<Value> {
+    let mut report = generation_backup::databases::Report::default();
+    for node in now.survey.nodes() {
+        report.add(node, now.survey.counters(node));
+    }
+    let listed = report.in_use();
+    listed
+        .map(|(number, listed)| listed.json(number, listed.shard(&now.map)))
+        .collect()
 }
 
 impl Overview {
@@ -165,6 +180,7 @@ impl Overview {
             backup: with_backups.then_some(&self.backup),
             nodes: &self.topology.nodes,
             shards: &self.topology.shards,
+            databases: &self.databases,
             samples: &self.samples[self.samples.partition_point(|sample| sample.at_ms <= after_ms)..],
             events: events.collect(),
         }

@@ -79,6 +79,21 @@ interface ClusterEvent {
   text: string;
 }
 
+interface Database {
+  database: number;
+  placement: "sharded" | "unsharded";
+  /** Of an unsharded database. */
+  shard: number | null;
+  policy: "default" | "evict" | "no-evict";
+  quota_bytes: number | null;
+  reads: "linearizable" | "session";
+  keys: number;
+  used_bytes: number;
+  hits: number;
+  misses: number;
+  evictions: number;
+}
+
 interface Overview {
   cluster: string;
   durability: string;
@@ -90,6 +105,7 @@ interface Overview {
   backup: { destination: string; running: boolean; last_good: { age_ms: number } | null } | null;
   nodes: ClusterNode[];
   shards: Shard[];
+  databases: Database[];
   /** Oldest first. */
   samples: Sample[];
   /** Newest first. */

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use generation_proto::access::Verb;
 use generation_proto::access::Verb;
+use generation_proto::placement::Routing;
 use generation_proto::reply::ReplyError;
+use generation_proto::request::Scope;
 use generation_proto::retry::Attempt;
 use generation_proto::shares::Holder;
 use generation_proto::trace::TraceContext;
@@ -111,6 +113,11 @@ impl Caller {
         Ok(identity["admin"] == true || identity["backup"] == true)
     }
 
+    /// How the node treats the databases.
+    pub(crate) fn routing(&self) -> Routing {
+        self.pipe.routing()
+    }
+
     /// Gives each call this much time instead of `http.request_timeout`.
     #[must_use]
     pub fn with_timeout(self, timeout: Duration) -> Self {
@@ -164,6 +171,9 @@ impl Caller {
         };
         let (mut pause, mut doubt, mut refusal) = (FIRST_PAUSE, None, None);
         loop {
+            if matches!(operation.scope(), Scope::Key(_) | Scope::Multi(_)) {
+                request.options.database = self.routing().placement.option(options.database);
+            }
             let answer = match self.attempt(deadline, &mut request).await {
                 Ok(answer) => answer,
                 // That the shard has no majority says more than that the last attempt ran out of time.
@@ -173,6 +183,11 @@ impl Caller {
                 Err(error) => return Err(doubt.unwrap_or(error)),
             };
             let reply = answer.reply();
+            // This thread and the core learn of a change of placement one after the other.
+            if reply.meta.status() == Some(Status::Misrouted) {
+                sleep(FIRST_PAUSE).await;
+                continue;
+            }
             let attempt = Attempt::of_status(reply.meta.status);
             if !attempt.may_resend(is_write, options.session.is_some()) {
                 return doubt.filter(|_| attempt != Attempt::Executed).map_or(Ok(answer), Err);
@@ -323,7 +338,7 @@ mod tests {
     async fn call(operation: Operation<'_>, session: Option<Session>, statuses: &[Status]) -> Result<(), Outcome> {
         let (mailbox, mut deliveries) = Mailbox::new(1);
         let node = Arc::new(Scripted(mailbox, Mutex::new(statuses.iter().copied().collect())));
-        let exchange = Exchange::new(0, 1, 1);
+        let exchange = Exchange::new(0, &node.0, 1);
         let pipe = exchange.open(Credentials::Local, ([127, 0, 0, 1], 0).into());
         tokio::spawn(exchange.run(node.clone(), deliveries.remove(0)));
         let caller = Caller::on(pipe, None, Duration::from_mins(1)).await.unwrap();

@@ -27,6 +27,7 @@ mod pipe;
 mod pipes;
 mod proxies;
 mod routes;
+mod routing;
 mod seats;
 mod server;
 mod state;

@@ -3,6 +3,7 @@
 //! A scrape needs no credentials. So it shows no key, value or client name, and the cores are asked at most once a second. No label has a
 //! value that a client chooses, and none names a shard or a core.
 
+mod databases;
 mod families;
 mod node;
 
@@ -39,6 +40,7 @@ struct Scraper {
     health: Health,
     export: Arc<ExportCounters>,
     totals: Mutex<ShardTotals>,
+    database_totals: Mutex<databases::DatabaseTotals>,
 }
 
 pub(crate) fn routes(state: &AppState, health: &Health, export: Arc<ExportCounters>) -> Router<AppState> {
@@ -47,6 +49,7 @@ pub(crate) fn routes(state: &AppState, health: &Health, export: Arc<ExportCounte
         health: health.clone(),
         export,
         totals: Mutex::default(),
+        database_totals: Mutex::default(),
     });
     let cached = Cached::new(LIFETIME);
     let handler = async move || {
@@ -75,6 +78,7 @@ impl Scraper {
         out.gauge("ready", "Whether /readyz answers 200.")
             .set(&[], is_ready.into());
         node::translate(&stats, &mut lock(&self.totals), &mut out);
+        databases::translate(&stats, &mut lock(&self.database_totals), &mut out);
         if let Ok(schedule) = schedule {
             backups(&Schedules::decode(node.id, schedule.reply().body), &mut out);
         }

@@ -8,12 +8,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use bytes::{Bytes, BytesMut};
+use generation_proto::placement::Routing;
 use generation_proto::trace::TraceContext;
 use generation_proto::{Decoder, Frame, Reply, Request, Side, Status};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
 use crate::backend::{Backend, CONSUMED_STEP_BYTES, Closed, Credentials, FromCore, MAX_PENDING, ToCore};
 use crate::error::ApiError;
+use crate::routing::SharedRouting;
 
 /// Locks a mutex whose contents stay valid if a holder panics.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -63,6 +65,7 @@ impl Answer {
 #[derive(Debug, Clone)]
 pub struct Mailbox {
     threads: Vec<mpsc::UnboundedSender<Vec<FromCore>>>,
+    routing: Arc<SharedRouting>,
 }
 
 /// One thread's end of the [`Mailbox`].
@@ -71,7 +74,18 @@ pub(crate) type Deliveries = mpsc::UnboundedReceiver<Vec<FromCore>>;
 impl Mailbox {
     pub(crate) fn new(threads: usize) -> (Self, Vec<Deliveries>) {
         let (threads, receivers) = (0..threads).map(|_| mpsc::unbounded_channel()).unzip();
-        (Self { threads }, receivers)
+        (
+            Self {
+                threads,
+                routing: Arc::default(),
+            },
+            receivers,
+        )
+    }
+
+    /// Tells the server how the node treats the databases. It never blocks.
+    pub fn set_routing(&self, routing: &Routing) {
+        self.routing.set(routing);
     }
 
     /// Delivers the messages of one turn. It never blocks.
@@ -99,13 +113,15 @@ pub(crate) struct Exchange {
     /// Unsent messages, by core.
     outbox: Mutex<Vec<Vec<ToCore>>>,
     has_mail: Notify,
+    routing: Arc<SharedRouting>,
 }
 
 impl Exchange {
-    pub(crate) fn new(thread: usize, threads: usize, cores: u16) -> Arc<Self> {
+    pub(crate) fn new(thread: usize, mailbox: &Mailbox, cores: u16) -> Arc<Self> {
         Arc::new(Self {
             thread: thread as u64,
-            threads: threads as u64,
+            threads: mailbox.threads.len() as u64,
+            routing: Arc::clone(&mailbox.routing),
             opened: AtomicU64::new(0),
             pipes: Mutex::default(),
             outbox: Mutex::new((0..cores).map(|_| Vec::new()).collect()),
@@ -181,6 +197,11 @@ pub(crate) struct Pipe {
 }
 
 impl Pipe {
+    /// How the node treats the databases.
+    pub(crate) fn routing(&self) -> Routing {
+        self.exchange.routing.get()
+    }
+
     /// Waits until the credentials are accepted or refused.
     pub(crate) async fn identity(&self) -> Result<Arc<str>, Closed> {
         if let Phase::Open(identity) = &*self.phase.borrow() {

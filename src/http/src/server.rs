@@ -106,9 +106,11 @@ impl Server {
 
     /// Starts the threads. Each calls `on_thread` first.
     pub fn start(self, node: NodeInfo, backend: &Arc<dyn Backend>, on_thread: fn()) -> io::Result<Running> {
-        let count = self.threads.len();
         let exchange = |(thread, (runtime, _)): (usize, &(Runtime, _))| {
-            (runtime.handle().clone(), Exchange::new(thread, count, backend.cores()))
+            (
+                runtime.handle().clone(),
+                Exchange::new(thread, &self.mailbox, backend.cores()),
+            )
         };
         let handles: Vec<_> = self.threads.iter().enumerate().map(exchange).collect();
         let (first, max_connections) = (handles[0].0.clone(), self.config.max_connections);

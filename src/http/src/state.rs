@@ -102,8 +102,9 @@ pub(crate) struct Routes {
 
 impl Routes {
     /// The shard of a key of a database.
-    pub(crate) fn shard_of(&self, _database: u8, key: &[u8]) -> u16 {
-        self.slots.shard_of(key)
+    pub(crate) fn shard_of(&self, caller: &Caller, database: u8, key: &[u8]) -> u16 {
+        self.slots
+            .shard_of_slot(caller.routing().placement.slot_of(database, key))
     }
 }
 

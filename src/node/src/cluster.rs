@@ -3,6 +3,7 @@
 pub(crate) mod agreement;
 pub(crate) mod budgets;
 pub(crate) mod controller;
+pub(crate) mod databases;
 pub(crate) mod fitness;
 pub(crate) mod leadership;
 pub(crate) mod quiescer;

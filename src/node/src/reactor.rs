@@ -227,7 +227,7 @@ impl<E: Env> Core<E> {
         if let Some(control) = &core.control {
             control.show_view(&mut core.service);
             let agreed = control.context().agreement.get();
-            core.set_agreed(Some(agreed));
+            core.set_agreed(Some(&agreed));
         }
         core.review_peers(core.env.now(), core.env.unix_ms());
         core
@@ -336,7 +336,7 @@ impl<E: Env> Core<E> {
                 }
             }
         }
-        self.set_agreed(agreed);
+        self.set_agreed(agreed.as_ref());
         count == MESSAGES_PER_TURN
     }
 
@@ -409,7 +409,7 @@ impl<E: Env> Core<E> {
         self.next_tick = now + self.limits.sweep_interval;
         let control = self.control.as_mut();
         let agreed = control.and_then(|control| control.tick_agreement(&mut self.service, now));
-        self.set_agreed(agreed);
+        self.set_agreed(agreed.as_ref());
         self.service.tick(now, &clock);
         self.review_peers(now, clock.wall_ms);
         if let Some(control) = &mut self.control {
@@ -430,11 +430,11 @@ impl<E: Env> Core<E> {
             .review(now, now_ms, &mut self.socket.driver, self.service.policy());
     }
 
-    fn set_agreed(&mut self, agreed: Option<Agreed>) {
+    fn set_agreed(&mut self, agreed: Option<&Agreed>) {
         if let Some(agreed) = agreed {
             self.peers.set_relaying(agreed.format >= format::JOBS);
         }
-        if let Some(max_value_len) = agreed.and_then(|agreed| self.service.set_agreed(&agreed)) {
+        if let Some(max_value_len) = agreed.and_then(|agreed| self.service.set_agreed(agreed)) {
             self.connections.allow_values(max_value_len);
         }
     }

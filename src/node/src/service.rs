@@ -55,7 +55,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use generation_access::{Permission, Policy};
+use generation_engine::cluster::databases as record;
+use generation_engine::databases::Retention;
 use generation_engine::settings::Key;
+use generation_proto::placement::Routing;
 use generation_proto::{Limits, Operation, Request, Status};
 use generation_redis::job::Runner;
 
@@ -84,6 +87,7 @@ use self::replies::Replies;
 use self::router::Router;
 use self::throttle::Throttle;
 use self::watches::{Sink, Watches};
+use crate::cluster::databases::KnownDatabases;
 use crate::env::disk::Disk;
 use crate::env::{CoreId, Env};
 use crate::peers::{PeerId, Peers};
@@ -108,6 +112,7 @@ macro_rules! executor {
             requests: $service.inbox.requests(),
             limits: $service.limits,
             node_limits: &$service.node_limits,
+            databases: &$service.databases,
             replies: &mut $service.replies,
             stats: &mut $service.counters.stats,
             observer: &mut $service.observer,
@@ -123,6 +128,7 @@ pub(crate) struct Service<D: Disk> {
     limits: Limits,
     node_limits: NodeLimits,
     eviction_policy: String,
+    databases: Rc<KnownDatabases>,
     access: Access,
     clients: Clients,
     inbox: Inbox,
@@ -258,9 +264,19 @@ impl<D: Disk> Service<D> {
         self.shards.context()
     }
 
-    /// The eviction policy in force, as the configuration names it.
-    pub(crate) fn eviction_policy(&self) -> String {
-        self.eviction_policy.clone()
+    /// A database's eviction policy, as the configuration names it.
+    pub(crate) fn eviction_policy(&self, database: u8) -> String {
+        match self.databases.get()[usize::from(database)].retention {
+            Retention::Default => self.eviction_policy.clone(),
+            Retention::Evict => "lru".to_owned(),
+            Retention::NoEvict => "no-evict".to_owned(),
+        }
+    }
+
+    /// Where the databases are, and how they are read.
+    #[inline]
+    pub(crate) fn routing(&self) -> &Routing {
+        self.router.routing()
     }
 
     pub(crate) fn stats(&mut self) -> &mut NodeStats {
@@ -305,7 +321,15 @@ impl<D: Disk> Service<D> {
             Forwarder::new(context, peers.clone(), channel, mailbox)
         });
         let shared = context.as_ref().map(|context| Rc::clone(&context.agreement.budgets));
-        Self {
+        let databases = match &context {
+            Some(context) => Rc::clone(&context.agreement.databases),
+            None => Rc::new(KnownDatabases::new(
+                &config.databases,
+                (config.node, config.shards),
+                true,
+            )),
+        };
+        let mut service = Self {
             budgets: Budgets::new(config, core, peers.clone(), shared),
             jobs: Jobs::new(runner),
             limits: config.limits,
@@ -330,11 +354,15 @@ impl<D: Disk> Service<D> {
             map: ShardMap::new(config, cores, is_managed, peers.clone()),
             watches: Watches::new(config.shards, &config.node_limits, histories),
             admin: Admin::new(config),
-            counters: Counters::new(config, core, peers.clone()),
+            counters: Counters::new(config, core, peers.clone(), Rc::clone(&databases)),
+            databases,
             observer: Observer::new(core, &config.node_limits),
             scratch: Scratch::default(),
             ready: Vec::new(),
-        }
+        };
+        service.shards.set_standalone_rules(&service.databases);
+        service.follow_databases(None);
+        service
     }
 
     /// Prepares a turn. The front ends submit their requests after this.
@@ -608,6 +636,7 @@ impl<D: Disk> Service<D> {
         self.observer.tick(now, &mut self.shards, &active);
         self.sweeper.begin(&mut self.shards, &active, self.inbox.submitted());
         self.publish_shards();
+        self.follow_databases(Some(now));
         self.forward(now, |_, _| true, Forwarder::tick);
     }
 
@@ -648,6 +677,10 @@ impl<D: Disk> Service<D> {
         let controller = self.shards.context().and_then(|context| context.controller.as_ref());
         self.map.set_view(view, controller.map(|controller| controller.addr()));
         self.replies.set_map_epoch(view.epoch);
+        if let Some(cluster) = &view.cluster {
+            self.databases.replace(&record::of(cluster), 0);
+            self.follow_databases(None);
+        }
         self.access.set_view(view);
         self.clients.accounts.follow(self.access.policy());
         self.access.review(&mut self.clients, &mut self.counters.stats);
@@ -726,6 +759,20 @@ impl<D: Disk> Service<D> {
             && self.jobs.is_idle()
             && self.shards.is_idle()
             && self.clients.is_empty()
+    }
+
+    /// Routes by the databases' newest settings. Only with the time can a change of placement end.
+    fn follow_databases(&mut self, now: Option<Instant>) {
+        if let Some((context, standings)) = self.shards.context().zip(self.map.standings()) {
+            self.databases.follow(standings, &context.agreement.get(), now);
+        }
+        if self
+            .router
+            .set_routing(self.databases.routing(), self.databases.placed())
+        {
+            self.watches
+                .end_misplaced(|database, key, shard| self.router.has_left(database, key, shard));
+        }
     }
 
     fn resume(&mut self, moment: Moment) {

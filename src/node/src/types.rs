@@ -6,6 +6,7 @@ pub mod access;
 pub mod bridge;
 pub(crate) mod clocks;
 pub(crate) mod config;
+pub(crate) mod databases;
 pub(crate) mod datagram;
 pub mod failpoints;
 pub(crate) mod fitness;

@@ -1,7 +1,8 @@
 //! The Redis connections of one core.
 //!
 //! # Invariants
-//! - A connection's replies leave in the order of its commands, and its commands on one slot take effect in that order.
+//! - A connection's replies leave in the order of its commands, and its commands on one slot take effect in that order. An unsharded
+//!   database is one slot.
 //! - A write executes at most once. One whose outcome stays unknown ends its connection without a reply.
 //! - A connection is released only when no request is in flight on its behalf.
 
@@ -25,6 +26,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Instant;
 
+use generation_proto::placement::Routing;
 use generation_proto::{Frame, Limits, Reply};
 use slab::Slab;
 
@@ -54,6 +56,8 @@ pub struct Moment {
     pub session_window: u64,
     /// What the leaders of all shards can do.
     pub leaders: Leaders,
+    /// Where the databases are, and how they are read.
+    pub routing: Routing,
 }
 
 /// What a connection needs of its socket.
@@ -101,6 +105,7 @@ impl Gateway {
         (self.shared.context.limits, self.shared.context.unix_ms) = (moment.limits, moment.unix_ms);
         self.shared.calls.set_session_window(moment.session_window);
         self.shared.leaders = moment.leaders;
+        (self.shared.context.routing, self.shared.frames.routing) = (moment.routing, moment.routing);
         self.shared.begin(moment.now);
     }
 

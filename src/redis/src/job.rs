@@ -6,6 +6,7 @@
 //! Not here: when a job runs, how its effects are logged, and who may use which key. Those are the node's, behind [`Draft`].
 
 pub(crate) mod calls;
+mod keyspace;
 pub(crate) mod program;
 mod run;
 
@@ -16,12 +17,26 @@ use self::program::UnitResult;
 pub use self::program::commands_in;
 pub use self::run::{Finished, Run, Runner};
 
+/// A request for the keys of an unsharded database.
+#[derive(Debug, Clone, Copy)]
+pub struct Listing<'a> {
+    /// The database.
+    pub database: u8,
+    /// The caller must be allowed to read all keys that begin with it. Only those are listed.
+    pub prefix: &'a [u8],
+    /// A cursor and about how many keys to look at from there. `None`: all keys.
+    pub page: Option<(u32, usize)>,
+}
+
 /// The state that a job runs on. Its writes stay private until the node has logged them.
 ///
 /// An error is the text of a Redis error reply. It ends the current unit, which is then discarded.
 pub trait Draft {
     /// Runs a transaction as a part of the current unit, and returns the body of its reply.
     fn execute(&mut self, database: u8, txn: Txn<'_>) -> Result<&[u8], String>;
+
+    /// Visits keys as the current unit sees them. Returns the next cursor, 0 at the end, and how many entries it has looked at.
+    fn list(&mut self, listing: Listing<'_>, visit: &mut dyn FnMut(&[u8])) -> Result<(u32, usize), String>;
 
     /// Whether the job's caller may run a transaction, in whichever slot.
     fn permits(&self, database: u8, txn: Txn<'_>) -> bool;

@@ -23,6 +23,7 @@ pub mod job;
 mod number;
 mod parser;
 mod plan;
+mod scan;
 mod script;
 mod value;
 

@@ -48,6 +48,7 @@ pub(crate) enum Shape {
 /// What planning depends on.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Context {
+    pub(crate) routing: generation_proto::placement::Routing,
     pub(crate) limits: Limits,
     pub(crate) unix_ms: u64,
 }

@@ -18,7 +18,7 @@ impl Host for Anyone {
         Ok("anyone".to_owned())
     }
 
-    fn eviction_policy(&self) -> String {
+    fn eviction_policy(&self, _: u8) -> String {
         "lru".to_owned()
     }
 
@@ -163,6 +163,7 @@ impl Core {
     fn new(core: u16, inputs: &[&str]) -> Self {
         let now = Instant::now();
         let moment = Moment {
+            routing: generation_proto::placement::Routing::default(),
             now,
             unix_ms: 1,
             limits: Limits::default(),

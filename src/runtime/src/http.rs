@@ -223,6 +223,10 @@ impl Bridge for Queues {
     fn send(&self, _: CoreId, messages: &mut Vec<Outbound>) {
         self.mailbox.deliver(messages.drain(..).map(from_core));
     }
+
+    fn set_routing(&self, routing: generation_proto::placement::Routing) {
+        self.mailbox.set_routing(&routing);
+    }
 }
 
 /// The HTTP server's side.

@@ -581,6 +581,8 @@ fn core_config(
             // What the log holds was let in by whoever led then, and every replica has to take it, whatever its own file says.
             max_value_bytes: MAX_VALUE_BYTES,
         },
+        // The configuration has been validated.
+        databases: generation_node::DatabasesConfig::new(&config.database_settings().unwrap_or_default()),
         limits: generation_proto::Limits {
             max_value_len: config.limits.max_value.as_u64() as usize,
             ..generation_proto::Limits::default()

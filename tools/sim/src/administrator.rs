@@ -8,7 +8,9 @@ use std::fmt;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
+use generation_node::databases::Setting;
 use generation_node::records::Cluster;
+use generation_node::records::databases::setting_name;
 use generation_node::records::records::NodeState;
 use generation_proto::cluster::{Founding, Verb, encode_setting};
 use generation_proto::{Operation, RequestOptions, Status};
@@ -48,6 +50,8 @@ pub enum Order {
     Replicate(u8),
     /// A setting of the cluster is to have this value.
     Configure(&'static str, u16),
+    /// A database is to have this setting.
+    SetDatabase(u8, Setting),
 }
 
 impl Order {
@@ -57,7 +61,9 @@ impl Order {
             Self::Drain(node) => Some((node, NodeState::Draining)),
             Self::Resume(node) => Some((node, NodeState::Up)),
             Self::Decommission(node) | Self::Replace(node) => Some((node, NodeState::Leaving)),
-            Self::Found { .. } | Self::Join(_) | Self::Replicate(_) | Self::Configure(..) => None,
+            Self::Found { .. } | Self::Join(_) | Self::Replicate(_) | Self::Configure(..) | Self::SetDatabase(..) => {
+                None
+            }
         }
     }
 }
@@ -268,6 +274,11 @@ impl Administrator {
                 Order::Configure(setting, value) => {
                     let mut body = BytesMut::new();
                     encode_setting(setting, &value.to_string(), &mut body);
+                    (member, Verb::Configure, body.freeze())
+                }
+                Order::SetDatabase(number, setting) => {
+                    let ((name, value), mut body) = (setting.text(), BytesMut::new());
+                    encode_setting(&setting_name(number, name), &value, &mut body);
                     (member, Verb::Configure, body.freeze())
                 }
                 Order::Replicate(replication) => {

@@ -34,6 +34,9 @@ pub struct Header {
     /// Whether entries may vanish without an event that says so, as under memory pressure where removals are not noted.
     #[serde(default)]
     pub pressure: bool,
+    /// Whether all keys of database 0 are in one slot.
+    #[serde(default)]
+    pub unsharded: bool,
 }
 
 impl Header {
@@ -45,6 +48,7 @@ impl Header {
             scenario: scenario.to_owned(),
             seed: seed.to_string(),
             pressure: false,
+            unsharded: false,
         }
     }
 }
@@ -145,6 +149,14 @@ impl Op {
 /// How a history names a key of another database than 0.
 pub fn in_database(database: u8, key: &str) -> String {
     format!("@{database}/{key}")
+}
+
+/// The database and the key that [`in_database`] has named.
+pub fn database_of(key: &str) -> (u8, &str) {
+    let named = key.strip_prefix('@').and_then(|rest| rest.split_once('/'));
+    named
+        .and_then(|(database, key)| Some((database.parse().ok()?, key)))
+        .unwrap_or((0, key))
 }
 
 /// Whether a key is in database 0, the only one that watchers see.

@@ -37,6 +37,7 @@ mod sleep;
 mod sockets;
 mod storage;
 mod tcp;
+mod tenants;
 mod workload;
 mod world;
 

@@ -115,6 +115,8 @@ fn scenarios_of(mutant: Mutant) -> &'static [&'static str] {
         Mutant::HungDiskLeads => &["fitness-stalled-disk"],
         Mutant::HandOverUnawaited => &["fitness-stops"],
         Mutant::FlapsForgotten => &["fitness-flapping"],
+        Mutant::ProtectedEvicted | Mutant::QuotaIgnored | Mutant::AcknowledgedIgnored => &["databases-fixed"],
+        Mutant::ClosingIgnored | Mutant::OccupiedClosed => &["databases-managed"],
         Mutant::VotesTwice => CONTESTING,
         Mutant::ChecksumIgnored => ROTTING,
         Mutant::WatchRepeats => WATCHING,

@@ -22,6 +22,7 @@ use crate::points::{Ambush, Kill};
 use crate::removals;
 use crate::scenario::{Incident, IncidentKind, Plan, Removals, Scenario};
 use crate::sim::{Replicas, Sim};
+use crate::tenants::Tenants;
 use crate::workload::{Clients, Counts, Workload};
 use crate::world::Counters;
 
@@ -114,6 +115,7 @@ pub fn run(scenario: &Scenario, seed: u64, omission: &Omission) -> Run {
     }
     let mut header = Header::new(scenario.name, seed);
     header.pressure = plan.removals == Removals::Untold;
+    header.unsharded = plan.workload.is_unsharded;
     let workload_seed = dice.roll();
     let mut course = Course::new(&plan, omission);
     let work = plan.workload.clone();
@@ -124,6 +126,10 @@ pub fn run(scenario: &Scenario, seed: u64, omission: &Omission) -> Run {
     if !plan.orders.is_empty() {
         course.administrator = Some(Administrator::new(&mut sim, &plan.orders, plan.nodes));
     }
+    course.tenants = plan
+        .workload
+        .has_tenants
+        .then(|| Tenants::new(&mut sim, &plan, !workload_seed));
     let outcome = catch_panic(|| course.drive(&mut sim, &mut *workload));
     let (operations, counters) = (workload.counts(), sim.counters());
     let history = workload.take_history();
@@ -136,6 +142,10 @@ pub fn run(scenario: &Scenario, seed: u64, omission: &Omission) -> Run {
         }),
     }
     violations.extend(course.unconverged.take());
+    if let Some(tenants) = course.tenants.take() {
+        violations.extend(tenants.violations);
+        judged.extend(tenants.judged);
+    }
     if convergence::rolls_back(&plan) {
         let applies = |property: &str| property == "panic" || convergence::DESPITE_ROLLBACK.contains(&property);
         violations.retain(|violation| applies(violation.property));
@@ -289,6 +299,7 @@ struct Course<'a> {
     calm: bool,
     audited: bool,
     administrator: Option<Administrator>,
+    tenants: Option<Tenants>,
     /// Everything was looked at again once nothing moved any more, or should not have.
     audited_again: bool,
     unsettled: Option<String>,
@@ -325,6 +336,7 @@ impl<'a> Course<'a> {
             calm: false,
             audited: false,
             administrator: None,
+            tenants: None,
             audited_again: false,
             unsettled: None,
             unconverged: None,
@@ -354,7 +366,8 @@ impl<'a> Course<'a> {
         sim.until(|sim| {
             self.turn(sim, workload);
             workload.turn(sim);
-            (self.audited && workload.is_done() && self.has_settled(sim, workload)).then_some(())
+            let is_done = workload.is_done() && self.tenants.as_ref().is_none_or(Tenants::is_done);
+            (self.audited && is_done && self.has_settled(sim, workload)).then_some(())
         });
         self.unconverged = convergence::check(sim, self.plan);
         if self.plan.removals == Removals::Logged {
@@ -447,6 +460,7 @@ impl<'a> Course<'a> {
         }
         if self.calm && !self.audited && elapsed >= self.plan.calm + RECOVERY {
             self.audited = true;
+            self.tenants.iter_mut().for_each(Tenants::audit);
             workload.audit(self.plan.setup.shards);
             if let Some(administrator) = &mut self.administrator {
                 administrator.survey();
@@ -455,6 +469,9 @@ impl<'a> Course<'a> {
         }
         if let Some(administrator) = &mut self.administrator {
             administrator.turn(sim);
+        }
+        if let Some(tenants) = &mut self.tenants {
+            tenants.turn(sim);
         }
     }
 

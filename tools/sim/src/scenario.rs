@@ -3,6 +3,7 @@
 mod broken_links;
 mod budgets;
 mod cluster;
+mod databases;
 mod fitness;
 mod forwarded;
 mod group;
@@ -105,6 +106,9 @@ pub const SCENARIOS: &[Scenario] = &[
     broken_links::NATIVE,
     broken_links::FORWARDED,
     broken_links::REDIS,
+    databases::UNSHARDED,
+    databases::FIXED,
+    databases::MANAGED,
 ];
 
 impl Scenario {

@@ -68,6 +68,8 @@ pub struct NodeSetup {
     pub shards: u16,
     /// Configuration of each shard.
     pub shard: ShardConfig,
+    /// The databases' settings in its file.
+    pub databases: generation_node::databases::Databases,
     /// Limits of keys and values.
     pub limits: generation_proto::Limits,
     /// Whether nodes are configured differently, and otherwise with every start: how they evict, and how long values may be.
@@ -126,6 +128,7 @@ impl Default for NodeSetup {
             peer_limits: PeerLimits::default(),
             replication: None,
             redis_timeout: None,
+            databases: generation_node::databases::Databases::default(),
             clock_read_cost: Duration::ZERO,
             old_release: None,
         }
@@ -392,6 +395,7 @@ impl Sim {
             epoch: self.epoch(node),
             replication: setup.replication.clone(),
             shard,
+            databases: generation_node::DatabasesConfig::new(&setup.databases),
             limits,
             node_limits: setup.node_limits.clone(),
             quic_limits: setup.quic_limits.clone(),

@@ -1,14 +1,19 @@
 //! Whether the entries of a restore fit the cluster, node by node and by the engine's own accounting.
 
+use std::collections::BTreeMap;
+
 use generation_client::Client;
 use generation_engine::PINNED_SHARE;
 use generation_engine::budget::MIN_SHARE;
-use generation_engine::format;
+use generation_engine::databases::{Database, Databases, Retention};
 use generation_engine::settings::Key;
+use generation_engine::{Policy, format};
 use generation_proto::SlotTable;
 use generation_proto::map::NodeState;
+use generation_proto::placement::Placement;
 
 use super::databases::{occupied, slot_table};
+use super::settings::Plan;
 use super::{Existing, RestoreOptions};
 use crate::cluster::{Shard, persist};
 use crate::progress::Observer;
@@ -25,6 +30,7 @@ struct Load {
 #[derive(Debug)]
 struct Loads {
     table: SlotTable,
+    placement: Placement,
     shards: Vec<Load>,
 }
 
@@ -32,7 +38,11 @@ struct Loads {
 #[derive(Debug)]
 pub(super) struct Demand {
     incoming: Loads,
-    pinned: Loads,
+    /// Those of databases that do not evict.
+    protected: Loads,
+    /// By shard and database: all entries, and the pinned ones.
+    parts: BTreeMap<(u16, u8), (Load, Load)>,
+    databases: Databases,
     longest_value: usize,
     /// Whether any entry is pinned or in a database other than 0.
     pub(super) is_extended: bool,
@@ -45,12 +55,14 @@ pub(super) async fn measure(
     source: &Source,
     shards: &[u16],
     options: &RestoreOptions,
-    target: &[Shard],
+    (target, settings): (&[Shard], &Plan),
     observer: Observer<'_>,
 ) -> Result<Demand, Error> {
     let mut demand = Demand {
-        incoming: Loads::new(client)?,
-        pinned: Loads::new(client)?,
+        incoming: Loads::new(client, settings.placement())?,
+        protected: Loads::new(client, settings.placement())?,
+        parts: BTreeMap::new(),
+        databases: settings.after,
         longest_value: 0,
         is_extended: false,
         expired: 0,
@@ -58,9 +70,15 @@ pub(super) async fn measure(
     let visit = async |mut batch: Vec<Entry>| {
         demand.expired += select(&mut batch, &options.prefix, target[0].clock.now_ms());
         for entry in batch {
-            demand.incoming.add(&entry.key, entry.value.len());
+            let (database, key, len) = (entry.database, &entry.key, entry.value.len());
+            let shard = demand.incoming.add(database, key, len);
+            let (all, pinned) = demand.parts.entry((shard, database)).or_default();
+            all.add(key, len);
             if entry.is_pinned {
-                demand.pinned.add(&entry.key, entry.value.len());
+                pinned.add(key, len);
+            }
+            if !demand.evicts(database, target) {
+                demand.protected.add(database, key, len);
             }
             demand.is_extended |= entry.is_extended();
             demand.longest_value = demand.longest_value.max(entry.value.len());
@@ -84,6 +102,14 @@ impl Demand {
         self.incoming.shards.iter().map(|load| load.records).sum()
     }
 
+    /// Whether the cluster may evict the entries of a database.
+    fn evicts(&self, database: u8, target: &[Shard]) -> bool {
+        let policy = target[0].settings.get(Key::Policy);
+        let evicts = policy.is_some_and(|policy| Key::Policy.display(policy, 1) != "no-evict");
+        let policy = if evicts { Policy::Lru } else { Policy::NoEvict };
+        self.databases[usize::from(database)].retention.evicts(policy)
+    }
+
     /// Refuses a restore that would not fit, unless eviction is allowed. Returns whether the cluster will evict.
     pub(super) async fn check(
         &self,
@@ -104,15 +130,11 @@ impl Demand {
             )));
         }
         self.check_pins(source, target)?;
-        let evicts = |shard: &Shard| {
-            let policy = shard.settings.get(Key::Policy);
-            policy.is_some_and(|policy| Key::Policy.display(policy, 1) != "no-evict")
-        };
-        let evicts = target.iter().all(evicts);
-        let mut freed = Loads::new(client)?;
+        let is_over_quota = self.check_quotas(source, options, target)?;
+        let mut freed = Loads::new(client, client.placement())?;
         let nodes = Node::all(client).await;
-        if self.excess(target, &nodes, &freed).is_none() {
-            return Ok(false);
+        if self.incoming.excess(target, &nodes, &freed).is_none() {
+            return Ok(is_over_quota);
         }
         // It takes another pass to count what the restore deletes or overwrites, so that is done only if it matters.
         match options.existing {
@@ -120,9 +142,10 @@ impl Demand {
             Existing::Replace if !options.prefix.is_empty() => freed.add_existing(client, options).await?,
             Existing::Replace | Existing::Refuse => freed.shards = target.iter().map(Load::of).collect(),
         }
-        let Some(excess) = self.excess(target, &nodes, &freed) else {
-            return Ok(false);
+        let Some(excess) = self.incoming.excess(target, &nodes, &freed) else {
+            return Ok(is_over_quota);
         };
+        let evicts = self.protected.excess(target, &nodes, &freed).is_none();
         if options.allow_eviction && evicts {
             return Ok(true);
         }
@@ -132,43 +155,82 @@ impl Demand {
         )))
     }
 
+    /// Refuses entries that exceed their database's quota, unless it may evict them. Returns whether it will.
+    fn check_quotas(&self, source: &Source, options: &RestoreOptions, target: &[Shard]) -> Result<bool, Error> {
+        let mut is_over = false;
+        for (&(shard, number), (load, _)) in &self.parts {
+            let quota = self.databases[usize::from(number)].shard_quota_bytes(target.len() as u16);
+            if quota == 0 || load.bytes <= quota {
+                continue;
+            }
+            let evicts = self.evicts(number, target);
+            if !(evicts && options.allow_eviction) {
+                let or_evict = if evicts { ", or pass --allow-eviction" } else { "" };
+                return Err(Error::Refused(format!(
+                    "{source} does not fit the cluster: shard {shard} would hold {} bytes of database {number}, and its part of the \
+                     quota is {quota}. Run `generation database set {number} --quota SIZE`, restore less with --prefix{or_evict}",
+                    load.bytes
+                )));
+            }
+            is_over = true;
+        }
+        Ok(is_over)
+    }
+
     /// Refuses pinned entries that exceed their share of a shard. Eviction cannot make room for those.
     fn check_pins(&self, source: &Source, target: &[Shard]) -> Result<(), Error> {
-        for (number, (shard, load)) in target.iter().zip(&self.pinned.shards).enumerate() {
-            let limit = |key| shard.settings.get(key).unwrap_or(u64::MAX);
-            let key = if load.bytes > limit(Key::Budget) / PINNED_SHARE {
-                Key::Budget
+        // By shard, and by database for those that have a share of their own.
+        let mut shares: BTreeMap<(u16, Option<u8>), Load> = BTreeMap::new();
+        for (&(shard, number), (_, pinned)) in &self.parts {
+            let Database {
+                is_unsharded,
+                retention,
+                quota_bytes,
+                ..
+            } = self.databases[usize::from(number)];
+            let is_own = is_unsharded || retention != Retention::Default || quota_bytes > 0;
+            if !is_own || self.evicts(number, target) {
+                let share = shares.entry((shard, is_own.then_some(number))).or_default();
+                (share.records, share.bytes) = (share.records + pinned.records, share.bytes + pinned.bytes);
+            }
+        }
+        for ((number, own), load) in shares {
+            let limit = |key| target[usize::from(number)].settings.get(key).unwrap_or(u64::MAX);
+            let quota = own.map_or(0, |own| {
+                self.databases[usize::from(own)].shard_quota_bytes(target.len() as u16)
+            });
+            let name = if quota > 0 && load.bytes > quota / PINNED_SHARE {
+                "--quota"
+            } else if load.bytes > limit(Key::Budget) / PINNED_SHARE {
+                Key::Budget.name()
             } else if load.records > limit(Key::MaxRecords).div_ceil(PINNED_SHARE) {
-                Key::MaxRecords
+                Key::MaxRecords.name()
             } else {
                 continue;
             };
             return Err(Error::Refused(format!(
                 "{source} does not fit the cluster: shard {number} would hold {} pinned entries of {} bytes, more than 1/{PINNED_SHARE} \
-                 of its limit. Raise `{}`, or restore less with --prefix",
-                load.records,
-                load.bytes,
-                key.name()
+                 of its limit. Raise `{name}`, or restore less with --prefix",
+                load.records, load.bytes,
             )));
         }
         Ok(())
     }
+}
 
+impl Loads {
     /// Describes the node whose budget would be exceeded most, if any.
-    fn excess_of_nodes(&self, target: &[Shard], nodes: &[Node], freed: &Loads) -> Option<String> {
+    fn excess_of_nodes(&self, target: &[Shard], nodes: &[Node], freed: &Self) -> Option<String> {
         let over = nodes.iter().filter_map(|node| {
             let least = node.budget_bytes / node.shards.len().max(1) as u64 / MIN_SHARE;
             let of_shard = |&number: &usize| {
                 let kept = target[number].used_bytes.saturating_sub(freed.shards[number].bytes);
-                least.max(kept + self.incoming.shards[number].bytes)
+                least.max(kept + self.shards[number].bytes)
             };
             let held: u64 = node.shards.iter().map(of_shard).sum();
             // Shards do not lend each other the very last of a node's budget.
             let needed = held + if node.shards.len() > 1 { held / 32 } else { 0 };
-            let is_written = node
-                .shards
-                .iter()
-                .any(|&number| self.incoming.shards[number].records > 0);
+            let is_written = node.shards.iter().any(|&number| self.shards[number].records > 0);
             (is_written && needed > node.budget_bytes)
                 .then(|| (needed - node.budget_bytes, held, node.id, node.budget_bytes))
         });
@@ -182,14 +244,14 @@ impl Demand {
     }
 
     /// Describes the limit that the fullest node or shard would exceed, if any.
-    fn excess(&self, target: &[Shard], nodes: &[Node], freed: &Loads) -> Option<String> {
+    fn excess(&self, target: &[Shard], nodes: &[Node], freed: &Self) -> Option<String> {
         let count = target.len() as u16;
         let of_key = |key: Key, unit: &str, amount: fn(Load) -> u64| {
             let over = target.iter().enumerate().filter_map(|(number, shard)| {
                 let kept = amount(Load::of(shard)).saturating_sub(amount(freed.shards[number]));
-                let needed = kept + amount(self.incoming.shards[number]);
+                let needed = kept + amount(self.shards[number]);
                 let limit = shard.settings.get(key).filter(|limit| needed > *limit)?;
-                Some((needed, limit, number)).filter(|_| self.incoming.shards[number].records > 0)
+                Some((needed, limit, number)).filter(|_| self.shards[number].records > 0)
             });
             let (needed, limit, number) = over.max()?;
             let step = if key == Key::Budget { 64 << 10 } else { 1 };
@@ -254,6 +316,11 @@ impl Node {
 }
 
 impl Load {
+    fn add(&mut self, key: &[u8], value_len: usize) {
+        self.records += 1;
+        self.bytes += generation_engine::cost(key.len(), value_len);
+    }
+
     const fn of(shard: &Shard) -> Self {
         Self {
             records: shard.records,
@@ -263,17 +330,19 @@ impl Load {
 }
 
 impl Loads {
-    fn new(client: &Client) -> Result<Self, Error> {
+    fn new(client: &Client, placement: Placement) -> Result<Self, Error> {
         Ok(Self {
+            placement,
             table: slot_table(client)?,
             shards: vec![Load::default(); client.known_map().shards.len()],
         })
     }
 
-    fn add(&mut self, key: &[u8], value_len: usize) {
-        let load = &mut self.shards[usize::from(self.table.shard_of(key))];
-        load.records += 1;
-        load.bytes += generation_engine::cost(key.len(), value_len);
+    /// Adds an entry, and returns its shard.
+    fn add(&mut self, database: u8, key: &[u8], value_len: usize) -> u16 {
+        let shard = self.table.shard_of_slot(self.placement.slot_of(database, key));
+        self.shards[usize::from(shard)].add(key, value_len);
+        shard
     }
 
     /// Adds the cluster's entries with the prefix.
@@ -284,7 +353,7 @@ impl Loads {
             while let Some(at) = cursor {
                 let page = persist(options.patience, || scan.page(at)).await?;
                 for entry in page.entries {
-                    self.add(&entry.key, entry.value.len());
+                    self.add(database, &entry.key, entry.value.len());
                 }
                 cursor = page.next;
             }
@@ -314,7 +383,7 @@ impl Loads {
                 let replies = client.multi_get(keys).database(entries[0].database).await;
                 for (entry, reply) in entries.iter().zip(replies) {
                     if let Some(value) = reply?.value() {
-                        self.add(&entry.key, value.len());
+                        self.add(entry.database, &entry.key, value.len());
                     }
                 }
             }

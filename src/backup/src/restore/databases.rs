@@ -45,10 +45,11 @@ pub(super) async fn occupied(client: &Client, patience: Duration) -> Result<Vec<
 /// Whether the cluster accepts writes to numbered databases, and so pins. It asks with a deletion whose condition cannot hold.
 pub(super) async fn are_supported(client: &Client, patience: Duration) -> Result<bool, Error> {
     let key = b"restore";
-    let shard = slot_table(client)?.shard_of(key);
+    let placement = client.placement();
+    let shard = slot_table(client)?.shard_of_slot(placement.slot_of(1, key));
     let options = RequestOptions {
         condition: Condition::IfVersion(u64::MAX),
-        database: 1,
+        database: placement.option(1),
         ..RequestOptions::default()
     };
     let ask = async || match client.ask_shard(shard, Operation::Delete { key }, options).await {

@@ -172,14 +172,13 @@ impl<'a> Writer<'a> {
         let txn = program
             .build(&limits, &mut buffer)
             .map_err(|error| Rejected::InvalidArgument(error.to_string()))?;
+        let placement = self.client.placement();
+        let shard = table.shard_of_slot(placement.slot_of(entry.database, &entry.key));
         let options = RequestOptions {
-            database: entry.database,
+            database: placement.option(entry.database),
             ..RequestOptions::default()
         };
-        let (_, body) = self
-            .client
-            .ask_shard(table.shard_of(&entry.key), txn.operation(), options)
-            .await?;
+        let (_, body) = self.client.ask_shard(shard, txn.operation(), options).await?;
         let problem = match TxnReply::decode(&body).map(|reply| reply.abort) {
             Ok(None) => return Ok(()),
             Ok(Some(_)) => "the shard has no room for it beside its other pinned entries".to_owned(),

@@ -109,7 +109,12 @@ impl Restore {
 
     fn report(&self, source: &Source, restored: &Restored, start: Instant, globals: &Globals) -> Result<Exit, Failure> {
         let differs = |(name, backup, cluster): &(String, String, String)| {
-            format!("`{name}` is {cluster} in this cluster and {backup} in the backup; a restore changes no setting")
+            let rule = if name.starts_with("database.") {
+                "a restore sets only empty databases, through a controller, and replaces only defaults"
+            } else {
+                "a restore changes no setting"
+            };
+            format!("`{name}` is {cluster} in this cluster and {backup} in the backup; {rule}")
         };
         let mut warnings: Vec<String> = restored.differing_settings.iter().map(differs).collect();
         if restored.evicts {
@@ -144,7 +149,7 @@ impl Restore {
         } = restored;
         let json: Value = json!({
             "id": id_of(source), "restored": written, "expired": expired, "deleted": deleted,
-            "dry_run": self.dry_run, "policy": policy, "warnings": warnings,
+            "dry_run": self.dry_run, "policy": policy, "set_databases": restored.set_databases, "warnings": warnings,
         });
         let text = if self.dry_run {
             format!(
@@ -161,7 +166,16 @@ impl Restore {
             PolicyOutcome::Applied => text + "\napplied its access policy",
             _ => text,
         };
-        print(globals, &json, &text)
+        let verb = if self.dry_run { "would apply" } else { "applied" };
+        let set = restored
+            .set_databases
+            .iter()
+            .map(|number| format!("{verb} the settings of database {number}"));
+        print(
+            globals,
+            &json,
+            &[text].into_iter().chain(set).collect::<Vec<_>>().join("\n"),
+        )
     }
 }
 

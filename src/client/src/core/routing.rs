@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 
 use generation_proto::map::{MapError, Node, NodeState, Shard};
 use generation_proto::options::Moved;
+use generation_proto::placement::Placement;
 use generation_proto::{Map, ShardLeader, SlotTable};
 
 /// Where to send a request.
@@ -39,6 +40,7 @@ pub struct Routes {
     map: Map,
     slots: SlotTable,
     leaders: Vec<Hint>,
+    placement: Placement,
 }
 
 /// What is known of a shard's leader.
@@ -101,7 +103,22 @@ impl Routes {
     pub fn new(map: Map) -> Result<Self, MapError> {
         let slots = SlotTable::new(&map.ranges, map.shards.len())?;
         let leaders = map.shards.iter().map(Hint::of).collect();
-        Ok(Self { map, slots, leaders })
+        Ok(Self {
+            map,
+            slots,
+            leaders,
+            placement: Placement::default(),
+        })
+    }
+
+    /// Where the databases' keys are.
+    pub const fn placement(&self) -> &Placement {
+        &self.placement
+    }
+
+    /// Takes the placement that came with a map.
+    pub const fn place(&mut self, placement: Placement) {
+        self.placement = placement;
     }
 
     /// The map.
@@ -131,7 +148,12 @@ impl Routes {
         self.map.shards.len() as u16
     }
 
-    /// The shard of a key.
+    /// The shard of a slot.
+    pub fn shard_of_slot(&self, slot: u16) -> u16 {
+        self.slots.shard_of_slot(slot)
+    }
+
+    /// The shard of a key of a sharded database.
     pub fn shard_of(&self, key: &[u8]) -> u16 {
         self.slots.shard_of(key)
     }
@@ -227,6 +249,7 @@ impl Routes {
                 new.take_newer(*old);
             }
         }
+        routes.place(self.placement);
         *self = routes;
         Ok(installed)
     }

@@ -311,6 +311,12 @@ impl Transaction {
 
     /// Validates and encodes the transaction.
     pub fn encode<'b>(&self, buffer: &'b mut BytesMut) -> Result<Txn<'b>, Rejected> {
+        let txn = self.encode_spanning(buffer)?;
+        (!txn.spans_slots()).then_some(txn).ok_or(Rejected::CrossSlot)
+    }
+
+    /// [`Transaction::encode`] for an unsharded database, in which the keys need no common tag.
+    pub fn encode_spanning<'b>(&self, buffer: &'b mut BytesMut) -> Result<Txn<'b>, Rejected> {
         let compares = self.compares.iter().map(|(key, condition)| Compare {
             key,
             test: condition.test(),
@@ -325,7 +331,7 @@ impl Transaction {
             then,
             otherwise,
         };
-        program.build(&ANY_NODE, buffer).map_err(rejection)
+        program.build_spanning(&ANY_NODE, buffer).map_err(rejection)
     }
 
     /// Interprets the reply to the transaction.

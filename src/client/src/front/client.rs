@@ -492,6 +492,13 @@ impl Client {
         Ok((answer.meta, answer.body()))
     }
 
+    /// Where the databases' keys are, as of the latest [map](Client::map). It is for Generation's own tools, and is not part of
+    /// the stable interface.
+    #[doc(hidden)]
+    pub fn placement(&self) -> generation_proto::placement::Placement {
+        self.inner.placement()
+    }
+
     /// Sends a raw request to the leader of `shard`, without a session or the near cache, and returns the reply. It is for
     /// Generation's own tools, and is not part of the stable interface.
     #[doc(hidden)]

@@ -27,7 +27,6 @@ use super::options::in_database;
 use super::pool::Key;
 use super::scan::{Scan, keep_both};
 use super::state::Inner;
-use crate::core::consistency::Consistency;
 use crate::core::error::{ConnectError, Error, NotSent, Refusal};
 use crate::core::refresh::Reason;
 use crate::core::retry::{backoff, jittered};
@@ -152,7 +151,9 @@ impl Spec {
 
     /// For each shard, whether it may hold watched keys.
     pub(super) fn shards(&self) -> Vec<bool> {
-        let only = self.is_key.then(|| self.client.shard_of(self.database, &self.prefix));
+        let only = self
+            .is_key
+            .then(|| self.client.route(self.database, &self.prefix).shard);
         (0..self.client.read_routes().shards())
             .map(|shard| only.is_none_or(|only| only == shard))
             .collect()
@@ -669,18 +670,13 @@ async fn list(watch: Spec, shard: u16, number: u64, reports: mpsc::Sender<(u64, 
     };
     if watch.is_key {
         let key = Bytes::from(watch.prefix.clone());
-        if watch.client.shard_of(watch.database, &key) != shard {
+        if watch.client.route(watch.database, &key).shard != shard {
             let _ = report(Report::Listed(shard, Vec::new(), true)).await;
             return;
         }
         let read = watch
             .client
-            .get(
-                shard,
-                (watch.database, &key),
-                &Consistency::Linearizable,
-                Some(watch.patience),
-            )
+            .get_latest((watch.database, &key), Some(watch.patience))
             .await;
         let listed = match read {
             Ok(read) => {

@@ -16,6 +16,7 @@ use super::attempt::{To, deadline_ms, encode};
 use super::connection::Connection;
 use super::dispatch::Failed;
 use super::options::in_database;
+use super::placement::Route;
 use super::pool::Key;
 use super::state::Inner;
 use crate::core::consistency::Consistency;
@@ -28,15 +29,25 @@ use crate::core::silence::Hearing;
 const SHORT_KEY_BYTES: usize = 2 << 10;
 
 impl Inner {
-    /// Reads one key of `shard` from the cluster.
+    /// Reads one key linearizably.
+    pub(super) async fn get_latest(
+        self: &Arc<Self>,
+        (database, key): (u8, &[u8]),
+        timeout: Option<Duration>,
+    ) -> Result<GetReply, Error> {
+        let get = |route, timeout| self.get(route, key, &Consistency::Linearizable, timeout);
+        self.routed((database, key), timeout, get).await
+    }
+
+    /// Reads one key from the cluster.
     #[allow(
         clippy::manual_async_fn,
         reason = "an async function would store its arguments twice"
     )]
     pub(super) fn get<'a>(
         self: &'a Arc<Self>,
-        shard: u16,
-        (database, key): (u8, &'a [u8]),
+        Route { shard, database }: Route,
+        key: &'a [u8],
         consistency: &'a Consistency,
         timeout: Option<Duration>,
     ) -> impl Future<Output = Result<GetReply, Error>> + 'a {

@@ -15,7 +15,6 @@ use tokio::time::sleep;
 use super::feeds::{AbortOnDrop, ChangeKind, WatchEvent};
 use super::state::Inner;
 use super::watch::Watch;
-use crate::core::consistency::Consistency;
 use crate::core::error::Error;
 
 /// Keys that one client watches for locks: half the streams that a node allows a connection.
@@ -113,15 +112,7 @@ async fn publish(inner: &Arc<Inner>, database: u8, key: &[u8], hints: &watch::Se
         let value = match event {
             Some(WatchEvent::Change(change)) => (change.kind == ChangeKind::Put).then_some(change.value),
             // At the start, and after a gap.
-            _ => inner
-                .get(
-                    inner.shard_of(database, key),
-                    (database, key),
-                    &Consistency::Linearizable,
-                    None,
-                )
-                .await?
-                .into_value(),
+            _ => inner.get_latest((database, key), None).await?.into_value(),
         };
         hints.send_replace(value.map_or(Hint::Absent, Hint::Value));
         event = events.try_next().await?;

@@ -15,7 +15,6 @@ use super::hints::{Hint, Subscription};
 use super::lease::{Lease, LockGuard, RETRY_DELAY, is_transient};
 use super::state::FOREVER;
 use super::transaction::Transact;
-use crate::core::consistency::Consistency;
 use crate::core::error::{Error, NotSent, Rejected};
 use crate::core::retry::{backoff, jittered};
 use crate::core::transaction::{Condition, Op, OpResult, Transaction};
@@ -154,13 +153,7 @@ impl Lock {
     /// The current holder of the lock, by a linearizable read.
     pub async fn holder(&self) -> Result<Option<Holder>, Error> {
         super::dispatch::check_key(&self.key)?;
-        let (inner, database) = (&self.client.inner, self.client.database);
-        let read = inner.get(
-            inner.shard_of(database, &self.key),
-            (database, &self.key),
-            &Consistency::Linearizable,
-            None,
-        );
+        let read = self.client.inner.get_latest((self.client.database, &self.key), None);
         Ok(read.await?.value().map(Holder::parse))
     }
 

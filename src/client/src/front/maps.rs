@@ -11,11 +11,10 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, select_ok};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt, TryFutureExt};
-use generation_proto::Map;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::pool::Key;
-use super::seeds::STAGGER;
+use super::seeds::{PlacedMap, STAGGER};
 use super::state::Inner;
 use crate::core::error::{Error, NotSent};
 use crate::core::refresh::Reason;
@@ -77,7 +76,7 @@ impl Inner {
     }
 
     /// The map from the node of the known one that answers first; the last error, if there was anybody to ask.
-    async fn map_from_nodes(self: &Arc<Self>, from: Option<Key>) -> Result<Map, Option<Error>> {
+    async fn map_from_nodes(self: &Arc<Self>, from: Option<Key>) -> Result<PlacedMap, Option<Error>> {
         let wait = self.settings.connect_timeout;
         let mut asked: FuturesUnordered<_> = self
             .order(from)
@@ -131,13 +130,15 @@ impl Inner {
         order
     }
 
-    fn install(&self, map: Map) -> Result<(), Error> {
+    fn install(&self, (map, placement): PlacedMap) -> Result<(), Error> {
         let epoch = map.epoch;
         let mut routes = self.write_routes();
         let installed = routes.install(map).map_err(|error| NotSent::Protocol {
             peer: self.settings.cluster.clone(),
             reason: error.to_string(),
         })?;
+        // It has no epoch: a node refuses a request that was routed by an outdated one.
+        routes.place(placement);
         let shards = usize::from(routes.shards());
         let nodes: Vec<(u64, SocketAddr)> = routes.map().nodes.iter().map(|node| (node.id, node.addr)).collect();
         self.is_replicated.store(routes.is_replicated(), Ordering::Relaxed);

@@ -36,6 +36,7 @@ mod near;
 mod once;
 mod ops;
 mod options;
+mod placement;
 mod pool;
 mod prefix;
 mod probe;

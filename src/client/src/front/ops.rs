@@ -10,6 +10,7 @@ use super::answer::Answer;
 use super::dispatch::check_key;
 use super::handle::Client;
 use super::options::{Sending, common_options, read_options, ttl_ms};
+use super::placement::Route;
 use super::transaction::{self, execute_alone};
 use crate::core::consistency::Consistency;
 use crate::core::error::{Error, Rejected};
@@ -49,22 +50,19 @@ impl<'c, K: AsRef<[u8]>> Get<'c, K> {
         let key = self.key.as_ref();
         check_key(key)?;
         let database = self.client.database;
-        let shard = inner.shard_of(database, key);
         let consistency = self.consistency.as_ref().unwrap_or(&inner.settings.consistency);
-        match &self.client.near {
-            Some(near) if database == 0 && consistency.is_any_replicas() => {
-                let wanted = consistency.on_wire(shard, inner.seen(shard));
-                // Boxed, so that it does not make every read's future larger.
-                Box::pin(near.get(
-                    inner,
-                    (shard, key),
-                    wanted,
-                    inner.get(shard, (database, key), consistency, self.timeout),
-                ))
-                .await
-            }
-            _ => inner.get(shard, (database, key), consistency, self.timeout).await,
-        }
+        let near = self.client.near.as_ref();
+        let near = near.filter(|_| database == 0 && consistency.is_any_replicas());
+        let get = |route: Route, timeout| async move {
+            let Some(near) = near else {
+                return inner.get(route, key, consistency, timeout).await;
+            };
+            let wanted = consistency.on_wire(route.shard, inner.seen(route.shard));
+            let read = inner.get(route, key, consistency, timeout);
+            // Boxed, so that it does not make every read's future larger.
+            Box::pin(near.get(inner, (route.shard, key), wanted, read)).await
+        };
+        inner.routed((database, key), self.timeout, get).await
     }
 }
 
@@ -425,14 +423,8 @@ async fn write(
 ) -> Result<WriteReply, Error> {
     let key = operation.key().expect("invariant: every write here is about one key");
     check_key(key)?;
-    let answer = transaction::write(
-        client,
-        client.inner.shard_of(client.database, key),
-        operation,
-        options,
-        timeout,
-    )
-    .await?;
+    let send = |route, timeout| transaction::write(client, route, operation, options, timeout);
+    let answer = client.inner.routed((client.database, key), timeout, send).await?;
     write_reply(&operation, &answer)
 }
 

@@ -9,10 +9,12 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use generation_proto::limits::MAX_KEY_LEN;
+use generation_proto::placement::UNSHARDED;
 use generation_proto::{Operation, RequestOptions, prefix};
 
 use super::handle::Client;
 use super::options::Sending;
+use super::placement::Route;
 use super::transaction::write;
 use crate::core::error::{Error, Rejected};
 
@@ -105,7 +107,11 @@ impl<'c> DeletePrefix<'c> {
                 cursor,
                 prefix,
             });
-            let answer = write(client, shard, step, RequestOptions::default(), self.timeout).await?;
+            let route = Route {
+                shard,
+                database: client.database.min(!UNSHARDED),
+            };
+            let answer = write(client, route, step, RequestOptions::default(), self.timeout).await?;
             let deleted = prefix::Deleted::decode(&answer.body()).map_err(|error| answer.malformed(&error))?;
             count.fetch_add(deleted.count.into(), Ordering::Relaxed);
             next = deleted.next;

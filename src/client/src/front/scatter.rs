@@ -11,6 +11,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt;
 use futures_util::stream;
 use generation_proto::limits::{FRAME_OVERHEAD, MAX_BATCH};
+use generation_proto::placement::Placement;
 use generation_proto::reply::MultiResult;
 use generation_proto::request::{self, ItemList, KeyList};
 use generation_proto::{Class, Condition, Opcode, Operation, RequestOptions, Status};
@@ -21,6 +22,7 @@ use super::answer::{Answer, is_silence, keep};
 use super::attempt::To;
 use super::dispatch::check_key;
 use super::once::{Sessions, Unfinished};
+use super::placement::is_misrouted;
 use super::state::Inner;
 use crate::core::choice::{Turn, falls_back};
 use crate::core::consistency::Consistency;
@@ -46,6 +48,22 @@ const _: () = assert!(BATCH_KEYS <= MAX_BATCH, "a batch is one request");
 pub(super) trait Source: Sync {
     fn len(&self) -> usize;
     fn item(&self, n: usize) -> request::Item<'_>;
+}
+
+/// Some items of another source.
+struct Part<'s> {
+    source: &'s dyn Source,
+    members: &'s [usize],
+}
+
+impl Source for Part<'_> {
+    fn len(&self) -> usize {
+        self.members.len()
+    }
+
+    fn item(&self, n: usize) -> request::Item<'_> {
+        self.source.item(self.members[n])
+    }
 }
 
 /// One key's result.
@@ -103,6 +121,8 @@ pub(super) struct Scatter<'s> {
     condition: Condition,
     consistency: Option<&'s Consistency>,
     database: u8,
+    /// What the keys are routed by.
+    placement: Placement,
     allowed: Duration,
     start: Instant,
 }
@@ -125,6 +145,7 @@ impl<'s> Scatter<'s> {
             condition,
             consistency,
             database: 0,
+            placement: inner.placement(),
             allowed: inner.allowed(timeout),
             start: Instant::now(),
         }
@@ -135,16 +156,42 @@ impl<'s> Scatter<'s> {
     }
 
     pub(super) async fn run(self) -> Vec<Outcome> {
-        let span = tracing::debug_span!("multi", operation = ?self.opcode, keys = self.source.len());
-        self.rounds().instrument(span).await
+        self.write(None).await
     }
 
+    /// Executes the request, and again for the keys that were routed by an outdated placement.
     pub(super) async fn write(self, sessions: Option<&Sessions>) -> Vec<Outcome> {
-        let Some(sessions) = sessions else {
-            return self.run().await;
-        };
+        let mut results = self.pass(sessions).await;
+        loop {
+            let is_again = |n: &usize| results[*n].as_ref().is_err_and(is_misrouted);
+            let members: Vec<usize> = (0..results.len()).filter(is_again).collect();
+            let Some(first) = members.first() else {
+                return results;
+            };
+            let shard = self.inner.route(self.database, self.source.item(*first).key).shard;
+            if !Box::pin(self.inner.relearn(shard, self.start + self.allowed)).await {
+                return results;
+            }
+            let again = Scatter {
+                source: &Part {
+                    source: self.source,
+                    members: &members,
+                },
+                placement: self.inner.placement(),
+                ..self
+            };
+            for (n, outcome) in members.iter().zip(Box::pin(again.pass(sessions)).await) {
+                results[*n] = outcome;
+            }
+        }
+    }
+
+    async fn pass(&self, sessions: Option<&Sessions>) -> Vec<Outcome> {
         let span = tracing::debug_span!("multi", operation = ?self.opcode, keys = self.source.len());
-        Box::pin(self.once(sessions)).instrument(span).await
+        match sessions {
+            None => self.rounds().instrument(span).await,
+            Some(sessions) => Box::pin(self.once(sessions)).instrument(span).await,
+        }
     }
 
     /// Executes each write exactly once: every batch is of one shard, and is resent whole under the same numbers until all of it is
@@ -183,7 +230,7 @@ impl<'s> Scatter<'s> {
                 *result = Some(Err(error));
                 continue;
             }
-            let shard = routes.shard_of(item.key);
+            let shard = routes.shard_of_slot(self.placement.slot_of(self.database, item.key));
             let bytes = item.key.len() + item.value.len() + ItemList::ITEM_OVERHEAD;
             let (place, filled) = open.entry(shard).or_insert((usize::MAX, 0));
             let fits = batches
@@ -208,7 +255,7 @@ impl<'s> Scatter<'s> {
     async fn outcomes_once(&self, sessions: &Sessions, shard: u16, members: &[usize]) -> Vec<Outcome> {
         let options = RequestOptions {
             condition: self.condition,
-            database: self.database,
+            database: self.placement.option(self.database),
             ..RequestOptions::default()
         };
         let mut buffer = BytesMut::new();
@@ -375,7 +422,7 @@ impl<'s> Scatter<'s> {
                 results[n] = Some(Err(Rejected::ValueTooLarge { len, limit }.into()));
                 continue;
             }
-            let shard = routes.shard_of(item.key);
+            let shard = routes.shard_of_slot(self.placement.slot_of(self.database, item.key));
             let known = &mut targets[usize::from(shard)];
             let known = known.get_or_insert_with(|| {
                 let leader = || self.inner.leader_or_detour(&routes, shard, round);
@@ -430,7 +477,7 @@ impl<'s> Scatter<'s> {
     async fn exchange(&self, batch: &Batch) -> Result<(Vec<Outcome>, bool), Error> {
         let mut options = RequestOptions {
             condition: self.condition,
-            database: self.database,
+            database: self.placement.option(self.database),
             ..RequestOptions::default()
         };
         if let Some(consistency) = self.consistency {

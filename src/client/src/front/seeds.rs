@@ -19,6 +19,7 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use generation_proto::map::NodeState;
+use generation_proto::placement::Placement;
 use generation_proto::{Map, Operation, Reply, Request, RequestOptions, Status};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -105,7 +106,7 @@ pub(super) struct Seeds {
 }
 
 /// A map, and the node that has sent it.
-type Sent = (u64, Map);
+type Sent = (u64, PlacedMap);
 
 struct Seed {
     name: String,
@@ -134,7 +135,7 @@ impl Seeds {
     }
 
     /// The map from whichever seed answers first, and what is wrong with each where none does.
-    pub(super) async fn map(&self, pool: &Arc<Pool>) -> Result<Map, ConnectError> {
+    pub(super) async fn map(&self, pool: &Arc<Pool>) -> Result<PlacedMap, ConnectError> {
         let attempts = self.all.iter().map(|seed| self.map_from(pool, seed));
         let (node, map) = first_of_cluster(attempts)
             .await
@@ -149,7 +150,7 @@ impl Seeds {
     /// The map of the connected node or, if that was removed from the cluster, of a member that it names.
     pub(super) async fn map_through(&self, pool: &Arc<Pool>, connection: &Arc<Connection>) -> Result<Sent, Error> {
         let (node, map) = (connection.peer.node, fetch_map(connection, self.wait).await?);
-        if self.is_direct || !is_removed(node, &map) {
+        if self.is_direct || !is_removed(node, &map.0) {
             return Ok((node, map));
         }
         let removed = || {
@@ -158,13 +159,13 @@ impl Seeds {
                 node,
             })
         };
-        let others = map.nodes.iter().filter(|other| other.id != node).take(MEMBERS_ASKED);
+        let others = map.0.nodes.iter().filter(|other| other.id != node).take(MEMBERS_ASKED);
         let others: Vec<(u64, SocketAddr)> = others.map(|other| (other.id, other.addr)).collect();
         let attempts = others.into_iter().map(|(id, addr)| async move {
             let key = Key { addr, core: 0 };
             let connection = pool.get(key, Some(id), Instant::now() + self.wait).await?;
             match fetch_map(&connection, self.wait).await? {
-                map if is_removed(id, &map) => Err(removed()),
+                map if is_removed(id, &map.0) => Err(removed()),
                 map => Ok((id, map)),
             }
         });
@@ -249,7 +250,7 @@ fn first_of_cluster<E>(
         while let Some(result) = attempts.next().await {
             match result {
                 // It is new, or has lost its disk.
-                Ok(sent) if sent.1.epoch == 0 => outside = outside.or(Some(sent)),
+                Ok(sent) if sent.1.0.epoch == 0 => outside = outside.or(Some(sent)),
                 Ok(sent) => return Ok(sent),
                 Err(error) => errors.push(error),
             }
@@ -274,8 +275,11 @@ fn not_usable(addr: SocketAddr, error: Error) -> ConnectError {
     }
 }
 
+/// A map, and the placement of the databases that came with it.
+pub(super) type PlacedMap = (Map, Placement);
+
 /// Fetches a node's copy of the map.
-async fn fetch_map(connection: &Arc<Connection>, wait: Duration) -> Result<Map, Error> {
+async fn fetch_map(connection: &Arc<Connection>, wait: Duration) -> Result<PlacedMap, Error> {
     let peer = connection.peer.addr.as_str();
     let request = |id, out: &mut _| {
         Request {
@@ -298,5 +302,5 @@ async fn fetch_map(connection: &Arc<Connection>, wait: Duration) -> Result<Map, 
         }
         .into());
     }
-    Map::decode(reply.body).map_err(|error| protocol_error(peer, false, &error.to_string()))
+    Map::decode_placed(reply.body).map_err(|error| protocol_error(peer, false, &error.to_string()))
 }

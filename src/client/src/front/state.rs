@@ -121,17 +121,18 @@ impl Inner {
             settings.connect_timeout,
             settings.is_direct,
         );
-        let map = match seeds.map(&pool).await {
+        let (map, placement) = match seeds.map(&pool).await {
             Ok(map) => map,
             Err(error) => {
                 pool.close();
                 return Err(error);
             }
         };
-        let routes = Routes::new(map).map_err(|error| ConnectError::Handshake {
+        let mut routes = Routes::new(map).map_err(|error| ConnectError::Handshake {
             peer: settings.seeds.join(", "),
             reason: error.to_string(),
         })?;
+        routes.place(placement);
         let seen = Mutex::new(vec![(0, 0); usize::from(routes.shards())]);
         let is_replicated = AtomicBool::new(routes.is_replicated());
         Ok(Arc::new(Self {
@@ -204,10 +205,6 @@ impl Inner {
 
     pub(crate) fn random(&self) -> u64 {
         next_random(&self.random)
-    }
-
-    pub(crate) fn shard_of(&self, _database: u8, key: &[u8]) -> u16 {
-        self.read_routes().shard_of(key)
     }
 
     pub(crate) fn read_routes(&self) -> std::sync::RwLockReadGuard<'_, Routes> {

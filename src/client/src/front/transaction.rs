@@ -13,7 +13,8 @@ use super::answer::Answer;
 use super::attempt::{To, request_len};
 use super::handle::Client;
 use super::options::{Sending, common_options, in_database};
-use crate::core::error::{Error, InDoubt, NotSent};
+use super::placement::Route;
+use crate::core::error::{Error, InDoubt, NotSent, Rejected};
 use crate::core::reply::{Entry, Meta};
 use crate::core::retry::{RetryPolicy, backoff, jittered};
 use crate::core::transaction::{Condition, Op, OpResult, Transaction, TransactionReply};
@@ -41,7 +42,12 @@ impl<'c> Transact<'c> {
     /// Sends the transaction. A failed comparison is not an error: see [`TransactionReply::succeeded`].
     pub async fn send(self) -> Result<TransactionReply, Error> {
         let mut buffer = BytesMut::new();
-        let answer = execute(self.client, self.transaction.encode(&mut buffer)?, self.timeout).await?;
+        let answer = execute(
+            self.client,
+            self.transaction.encode_spanning(&mut buffer)?,
+            self.timeout,
+        )
+        .await?;
         let body = answer.body();
         let reply = decode(&answer, &body, |succeeded| self.transaction.operations(succeeded).len())?;
         Ok(self.transaction.results(&reply, answer.meta)?)
@@ -150,15 +156,15 @@ pub(super) async fn execute_alone(
     Ok((result, answer.meta))
 }
 
-/// Sends a write to a shard, in the client's database, and in its session if it has one.
+/// Sends a write, in the client's session if it has one.
 pub(super) async fn write(
     client: &Client,
-    shard: u16,
+    Route { shard, database }: Route,
     operation: Operation<'_>,
     options: RequestOptions,
     timeout: Option<Duration>,
 ) -> Result<Answer, Error> {
-    let (inner, database) = (&client.inner, client.database);
+    let inner = &client.inner;
     let options = RequestOptions { database, ..options };
     match &client.sessions {
         None => inner.call(To::Shard(shard), operation, options, None, timeout).await,
@@ -171,18 +177,21 @@ pub(super) async fn write(
 }
 
 async fn execute(client: &Client, txn: Txn<'_>, timeout: Option<Duration>) -> Result<Answer, Error> {
-    let (shard, options) = (
-        client.inner.shard_of(client.database, txn.key()),
-        in_database(client.database),
-    );
-    if txn.is_read_only() {
-        client
-            .inner
-            .call(To::Shard(shard), txn.operation(), options, None, timeout)
-            .await
-    } else {
-        write(client, shard, txn.operation(), options, timeout).await
+    let inner = &client.inner;
+    if txn.spans_slots() {
+        Box::pin(inner.confirm_sharded(client.database, timeout)).await;
     }
+    let send = |route: Route, timeout| async move {
+        let (to, options) = (To::Shard(route.shard), in_database(route.database));
+        if txn.spans_slots() && !route.is_unsharded() {
+            Err(Rejected::CrossSlot.into())
+        } else if txn.is_read_only() {
+            inner.call(to, txn.operation(), options, None, timeout).await
+        } else {
+            write(client, route, txn.operation(), options, timeout).await
+        }
+    };
+    inner.routed((client.database, txn.key()), timeout, send).await
 }
 
 /// Decodes a reply, which must have as many results as `expected` says for the list that ran.

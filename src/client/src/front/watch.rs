@@ -62,6 +62,14 @@ impl Watch {
 
     /// Starts the watch. When this returns, every shard is watched and all later writes are delivered.
     pub async fn start(self) -> Result<WatchStream, Error> {
+        let spec = &self.spec;
+        let start = |_, _| Self { spec: spec.clone() }.start_once();
+        spec.client
+            .routed((spec.database, &spec.prefix), Some(spec.patience), start)
+            .await
+    }
+
+    async fn start_once(self) -> Result<WatchStream, Error> {
         if self.spec.prefix.len() > generation_proto::limits::MAX_KEY_LEN {
             return Err(Rejected::InvalidArgument("the prefix exceeds the maximum key length".to_owned()).into());
         }

@@ -8,6 +8,7 @@ use crate::config::{DATABASES, MAX_VALUE_BYTES, Policy};
 use crate::format;
 use crate::session::keys::Claim;
 use crate::session::{KeyShare, SESSION_WINDOW, SessionLimits, SessionWrite};
+use crate::shard::Rule;
 
 /// What makes bytes no log entry. Offsets count from the start of the entry and name the operation at fault. Nothing has been
 /// applied.
@@ -267,6 +268,7 @@ fn unprefixed<'a>(reader: &mut Reader<'a>, total: usize) -> Result<Operation<'a>
             });
         }
         code::SET_CLOCK_OFFSET => return Ok(Operation::SetClockOffset(fields.need(Reader::u64)?)),
+        code::SET_DATABASE => return fields.set_database(),
         code::RAISE_INDEX => return fields.raised_index().map(Operation::RaiseIndex),
         _ => return Ok(Operation::AllocateReplicaId),
     };
@@ -294,6 +296,7 @@ fn allowed_flags(code: u8) -> Option<u8> {
         | code::RECONFIGURE
         | code::SET_CLOCK_OFFSET
         | code::RAISE_INDEX
+        | code::SET_DATABASE
         | code::ALLOCATE_REPLICA_ID => Some(0),
         _ => None,
     }
@@ -341,6 +344,14 @@ impl<'a> Fields<'_, 'a> {
     fn atomic(&mut self, code: u8, session: Option<SessionWrite>) -> Result<Operation<'a>, BatchError> {
         let atomic = Atomic::decode(code, session, self.reader);
         atomic.map(Operation::Atomic).ok_or(self.invalid("atomic operation"))
+    }
+
+    #[cold]
+    fn set_database(&mut self) -> Result<Operation<'a>, BatchError> {
+        match (self.need(Reader::u8)?, Rule::decode(self.bytes(Rule::BYTES)?)) {
+            (number @ ..DATABASES, Some(rule)) => Ok(Operation::SetDatabase(number, rule)),
+            _ => Err(self.invalid("database rule")),
+        }
     }
 
     fn raised_index(&mut self) -> Result<u64, BatchError> {

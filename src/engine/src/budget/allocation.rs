@@ -6,7 +6,7 @@
 //! |---|---|
 //! | 1 | what cannot be evicted |
 //! | 2 | the minimum share, and room for more pins |
-//! | 3 | the largest waiting entry |
+//! | 3 | the largest waiting entry; beside a `no-evict` database all of them, and headroom for it |
 //! | 4 | seven eighths of the entries, which bounds what one round evicts |
 //! | 5 | the size at which the shard's victims are as old as those of the others on its nodes |
 //! | 6 | all entries and waiting writes |
@@ -30,6 +30,9 @@ const MAX_AGE_MS: u64 = 1 << 40;
 
 /// A shard may pin a quarter of its budget. With this multiple of its pins, they can double before the next round.
 const BUDGET_PER_PINNED: u64 = 8;
+
+/// Others evict for this share of a shard's protected entries beyond its waiting writes, as a divisor, so that few have to wait.
+const PROTECTED_HEADROOM: u64 = 16;
 
 /// What is known of a shard.
 #[derive(Debug, Clone, Copy)]
@@ -90,7 +93,12 @@ impl Tiers {
         let fixed = usage.fixed_bytes().min(most);
         let for_pins = usage.pinned_bytes.saturating_mul(BUDGET_PER_PINNED).min(even_share);
         let floor = fixed.max(even_share / MIN_SHARE).max(for_pins).max(1);
-        let largest = fixed.saturating_add(usage.largest_bytes).clamp(floor.min(most), most);
+        let urgent = if usage.protected_bytes > 0 && waiting > 0 {
+            waiting + usage.protected_bytes / PROTECTED_HEADROOM
+        } else {
+            usage.largest_bytes
+        };
+        let largest = fixed.saturating_add(urgent).clamp(floor.min(most), most);
         // A full shard of large entries never quite reaches its budget.
         let occupied = floor.max(if usage.is_evicting {
             used.max(budget.min(2 * used))

@@ -130,7 +130,7 @@ impl Gauge {
     /// A shard's usage if no write and no change of its budget is under way.
     pub fn usage(&self, shard: &Shard, now_ms: u64) -> Usage {
         let stats = shard.stats();
-        let can_evict = shard.config().policy != crate::Policy::NoEvict;
+        let can_evict = shard.evicts();
         // An evicting shard may pass its budget by a little, which nodes allow for.
         let is_overfull = !can_evict || stats.used_bytes > shard.config().most_bytes();
         let unseen = self
@@ -151,7 +151,8 @@ impl Gauge {
             } else {
                 stats.used_bytes.min(stats.budget_bytes)
             },
-            pinned_bytes: shard.pinned().0,
+            pinned_bytes: shard.evictable_pins().0,
+            protected_bytes: shard.protected().map_or(0, |(bytes, _)| bytes.max(1)),
             waiting_bytes: 0,
             largest_bytes: 0,
             inflow_bytes: self.inflow_bytes,

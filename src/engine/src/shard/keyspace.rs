@@ -3,14 +3,16 @@
 //! A key belongs to one of [`DATABASES`] databases. Every method of [`Shard`] that takes or visits keys means database 0, except inside
 //! [`Shard::in_database`]. The database is part of a key's hash, so evictions, expiries and the state hash need nothing else to name it.
 //!
-//! A pinned entry has an expiry and is never evicted. Pinned entries take at most one [`PINNED_SHARE`]th of the budget.
+//! A pinned entry has an expiry and is never evicted. Pinned entries take at most one [`crate::PINNED_SHARE`]th of the budget,
+//! apart from those of databases with [rules](super::rules) of their own. What does not grow is allowed even above that, so that a cut of the
+//! budget does not keep a lock from being renewed.
 
 #[cfg(test)]
 mod tests;
 
 use super::Shard;
 use crate::census::KeyCount;
-use crate::config::{DATABASES, PINNED_SHARE};
+use crate::config::DATABASES;
 
 impl Shard {
     /// Runs `work` with every key meaning one of `database`.
@@ -46,14 +48,5 @@ impl Shard {
     /// The bytes, by [`Shard::cost`], and the number of pinned entries in all databases.
     pub const fn pinned(&self) -> (u64, u64) {
         self.store.census().pinned
-    }
-
-    /// Whether a write may bring the pinned entries to these totals. What does not grow is allowed even above the limit, so that a cut of
-    /// the budget does not keep a lock from being renewed.
-    pub fn pins_fit(&self, bytes: u64, records: u64) -> bool {
-        let (held_bytes, held_records) = self.pinned();
-        let max_records = self.config.max_records.unwrap_or(u64::MAX);
-        bytes <= held_bytes.max(self.config.budget_bytes / PINNED_SHARE)
-            && records <= held_records.max(max_records.div_ceil(PINNED_SHARE))
     }
 }

@@ -14,10 +14,12 @@ use std::borrow::Cow;
 
 use self::draft::{Bounds, Draft, Fault, Slot};
 pub use self::overlay::{Overlay, OverlayLimit};
+use super::rules::{Delta, numbers};
 use super::{Change, ChangeKind, Shard, view_digest};
 use crate::atomic::answer::StepOutcome;
 use crate::atomic::{Answer, Effects, Txn};
 use crate::command::Victim;
+use crate::config::DATABASES;
 use crate::mutants::{Mutant, active};
 use crate::store::Lifetime;
 use crate::version::Version;
@@ -108,7 +110,7 @@ impl Shard {
         for slot in slots.iter().filter(|slot| slot.changed.is_absent()) {
             let live = slot.stored.filter(|_| slot.was_live);
             if slot.is_read {
-                self.count_lookup(live);
+                self.in_database(slot.database, |shard| _ = shard.count_lookup(live));
             } else if let Some(entry) = live {
                 self.store.touch(entry);
             }
@@ -118,7 +120,7 @@ impl Shard {
     /// Why the net effect of a draft does not fit, if it does not. What does not grow is never refused.
     fn refuses(&self, slots: &[Slot<'_>]) -> Option<StepOutcome> {
         let (mut bytes, mut records) = (self.store.used_bytes(), self.store.len());
-        let (mut pinned_bytes, mut pinned_records) = self.pinned();
+        let (mut deltas, mut changed) = ([Delta::default(); DATABASES as usize], 0);
         for slot in slots.iter().filter(|slot| slot.is_modified()) {
             let old = slot
                 .stored
@@ -127,20 +129,22 @@ impl Shard {
                 let len = slot.value(self).map_or(0, <[u8]>::len);
                 (self.cost(slot.key.len(), len), entry.pinned)
             });
+            if self.is_governed() || [old, new].into_iter().flatten().any(|(_, pinned)| pinned) {
+                deltas[usize::from(slot.database)].add(old, new);
+                changed |= 1 << slot.database;
+            }
             for (side, sign) in [(new, 1), (old, -1)] {
-                let Some((cost, pinned)) = side else { continue };
+                let Some((cost, _)) = side else { continue };
                 bytes = bytes.wrapping_add_signed(sign * cost.cast_signed());
                 records = records.wrapping_add_signed(sign);
-                if pinned {
-                    pinned_bytes = pinned_bytes.wrapping_add_signed(sign * cost.cast_signed());
-                    pinned_records = pinned_records.wrapping_add_signed(sign);
-                }
             }
         }
         let most_bytes = self.ceiling(self.config.budget_bytes, self.tolerated.bytes);
         let most_records = self.ceiling(self.config.max_records.unwrap_or(u64::MAX), self.tolerated.records);
-        if !self.pins_fit(pinned_bytes, pinned_records) {
-            return Some(StepOutcome::PinLimit);
+        if changed != 0
+            && let Some(reason) = self.refusal(numbers(changed).map(|number| (number, deltas[usize::from(number)])))
+        {
+            return Some(reason);
         }
         let is_over = bytes > most_bytes.max(self.store.used_bytes()) || records > most_records.max(self.store.len());
         (is_over && !active(Mutant::BudgetIgnored)).then_some(StepOutcome::OutOfMemory)

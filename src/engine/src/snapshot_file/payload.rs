@@ -10,6 +10,7 @@
 //!   32  u64   bytes above the budget that a cut of it left behind
 //!   40  u64   records above it
 //!   48  [u8 64, if any entry is in a database other than 0]
+//!       [u8 69 and the rule of each database (`shard::rules`), if any was ever set]
 //!       the rest of the state, as `crate::machine` has it
 //!
 //! entries chunk: one after the other
@@ -24,7 +25,7 @@
 use crate::codec::{u32_at, u64_at};
 use crate::machine::{Head, HeadError};
 use crate::mutants::{Mutant, active};
-use crate::{SnapshotEntry, SnapshotHead, Tolerated, Version};
+use crate::{DATABASES, Rule, SnapshotEntry, SnapshotHead, Tolerated, Version};
 
 /// What the state chunk begins with.
 const STATE_BYTES: usize = 48;
@@ -32,6 +33,9 @@ const STATE_BYTES: usize = 48;
 /// Marks an image with numbered databases. A release without them reads it as an unknown version of the state and refuses the image, so
 /// its backup cannot take their keys for keys of database 0.
 const HAS_DATABASES: u8 = 64;
+
+/// Precedes the databases' rules.
+const HAS_RULES: u8 = 69;
 
 /// What an entry takes beside key and value.
 pub const ENTRY_BYTES: usize = 23;
@@ -44,6 +48,10 @@ pub fn encode_state(entries: &SnapshotHead, head: &Head, out: &mut Vec<u8>) {
     out.extend(entries.tolerated.bytes.to_le_bytes());
     out.extend(entries.tolerated.records.to_le_bytes());
     out.extend(entries.has_databases.then_some(HAS_DATABASES));
+    if entries.rules.iter().any(|rule| *rule != Rule::default()) {
+        out.push(HAS_RULES);
+        entries.rules.iter().for_each(|rule| rule.encode(out));
+    }
     head.encode(out);
 }
 
@@ -51,7 +59,17 @@ pub fn encode_state(entries: &SnapshotHead, head: &Head, out: &mut Vec<u8>) {
 pub fn decode_state(payload: &[u8]) -> Result<(SnapshotHead, Head), HeadError> {
     let (entries, head) = payload.split_at_checked(STATE_BYTES).ok_or(HeadError::Malformed)?;
     let marked = head.strip_prefix(&[HAS_DATABASES]);
-    let head = Head::decode(marked.unwrap_or(head))?;
+    let (mut head, mut rules) = (marked.unwrap_or(head), [Rule::default(); DATABASES as usize]);
+    if let Some(rest) = head.strip_prefix(&[HAS_RULES]) {
+        head = rest;
+        for rule in &mut rules {
+            *rule = head
+                .split_off(..Rule::BYTES)
+                .and_then(Rule::decode)
+                .ok_or(HeadError::Malformed)?;
+        }
+    }
+    let head = Head::decode(head)?;
     let entries = SnapshotHead {
         index: head.index.checked_add(head.index_offset).ok_or(HeadError::Malformed)?,
         time_ms: head.time_ms,
@@ -63,6 +81,7 @@ pub fn decode_state(payload: &[u8]) -> Result<(SnapshotHead, Head), HeadError> {
             records: u64_at(entries, 40),
         },
         has_databases: marked.is_some(),
+        rules,
     };
     Ok((entries, head))
 }

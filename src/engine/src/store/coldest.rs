@@ -12,6 +12,9 @@ const MAX_EXAMINED: u64 = 192;
 /// Among so many of the oldest entries, one was probably never used after it was written.
 const MAX_WRITES_EXAMINED: usize = 16;
 
+/// Pages whose entries move to other lists at each look, while any do.
+const PAGES_PER_LOOK: usize = 128;
+
 /// The next victims.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Coldest {
@@ -28,6 +31,7 @@ impl Store {
     /// Examines the next victims. `may_age` does what evictions would, so that later calls see more: it ends LRU's present generation if
     /// they belong to it, and passes over the oldest entries that S3-FIFO would spare.
     pub(crate) fn coldest(&mut self, may_age: bool) -> Coldest {
+        self.move_entries(PAGES_PER_LOOK);
         if may_age && self.policy == Policy::S3Fifo {
             self.pass_over_used();
         }
@@ -57,6 +61,11 @@ impl Store {
                 };
             }
             Policy::NoEvict => {}
+        }
+        if self.own.any != 0 {
+            let of_list = |list| self.oldest(list).take(MAX_WRITES_EXAMINED).map(written).max();
+            let indexes = self.evicting_lists().filter_map(of_list);
+            coldest.written_index = indexes.chain(coldest.written_index).min();
         }
         if may_age
             && coldest

@@ -9,18 +9,16 @@ impl Store {
     /// See [`crate::Shard::recent_uses`].
     pub(crate) fn recent_uses(&self, most: usize) -> Vec<u64> {
         let mut hashes = Vec::new();
-        if self.policy == Policy::NoEvict {
-            return hashes;
-        }
         let mut visited = 0;
-        for list in [SECOND, FIRST] {
+        let shared = [SECOND, FIRST].into_iter().filter(|_| self.policy != Policy::NoEvict);
+        for list in shared.chain(self.evicting_lists()) {
             let mut entry = self.lists[list].newest;
             while entry != NIL && hashes.len().max(visited) < most {
                 let header = self.entries.header(entry);
                 let uses = match self.policy {
                     Policy::S3Fifo if list == SECOND => PROMOTE_AT,
-                    Policy::S3Fifo => header.uses(),
-                    Policy::Lru | Policy::NoEvict => 1,
+                    Policy::S3Fifo if list == FIRST => header.uses(),
+                    _ => 1,
                 };
                 hashes.extend(std::iter::repeat_n(self.entries.hash(entry), uses.into()));
                 entry = header.older.get();

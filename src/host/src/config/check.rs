@@ -31,6 +31,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
             "network",
             "http",
             "redis",
+            "databases",
             "backup",
             "monitoring",
             "log",
@@ -96,6 +97,8 @@ const SECTIONS: &[(&str, &[&str])] = &[
             "io_timeout",
         ],
     ),
+    // A list, whose entries check their own keys.
+    ("databases", &[]),
     ("backup", &["destination", "interval", "keep", "keep_for", "rate"]),
     ("monitoring", &["slow_request", "otlp_endpoint", "trace_ratio"]),
     ("log", &["filter", "format"]),
@@ -218,12 +221,15 @@ fn unknown_key(key: &str, section: &str) -> String {
         format!(" in [{section}]")
     };
     let known = keys_of(section).unwrap_or_default();
-    let advice = if let Some((home, _)) = SECTIONS.iter().find(|(_, keys)| keys.contains(&key)) {
+    let home = SECTIONS.iter().find(|(_, keys)| keys.contains(&key));
+    let advice = if let Some((home, _)) = home.filter(|_| section != "databases") {
         if home.is_empty() {
             "it belongs above all sections".to_owned()
         } else {
             format!("it belongs in [{home}]")
         }
+    } else if section == "databases" {
+        "begin each database with `[[databases]]`".to_owned()
     } else if let Some(meant) = similar(key, known) {
         format!("did you mean `{meant}`?")
     } else {

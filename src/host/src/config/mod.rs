@@ -9,6 +9,7 @@ mod backup;
 mod bound;
 mod check;
 mod cluster;
+mod databases;
 mod files;
 mod gossip;
 mod http;
@@ -32,6 +33,7 @@ pub use access::Access;
 pub use address::{Address, AddressError};
 pub use backup::{Backup, MIN_BACKUP_RATE};
 pub use cluster::{Cluster, Durability, Journal, JournalShare, Member};
+pub use databases::Database;
 pub use gossip::{Gossip, GossipSettings, gossip_port};
 pub use http::Http;
 pub use monitoring::Monitoring;
@@ -96,6 +98,8 @@ pub struct Config {
     pub http: Http,
     /// `[redis]`.
     pub redis: Redis,
+    /// `[[databases]]`.
+    pub databases: Vec<Database>,
     /// `[backup]`.
     pub backup: Backup,
     /// `[monitoring]`.
@@ -230,6 +234,7 @@ impl Default for Config {
             network: Network::default(),
             http: Http::default(),
             redis: Redis::default(),
+            databases: Vec::new(),
             backup: Backup::default(),
             monitoring: Monitoring::default(),
             log: Log::default(),
@@ -431,6 +436,7 @@ impl Config {
         self.validate_gossip()?;
         self.http.validate()?;
         self.redis.validate()?;
+        self.database_settings()?;
         self.monitoring.validate()?;
         let shard_bytes = self.memory.budget.as_u64() / u64::from(self.shards);
         let max_value = self.limits.max_value.as_u64();

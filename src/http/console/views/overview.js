@@ -4,6 +4,7 @@ import { chart } from "../chart.js";
 import { h, href, patch } from "../dom.js";
 import * as format from "../format.js";
 import { card, choice, icon, prose } from "../widgets.js";
+import { databaseTable } from "./databases.js";
 import { eventList } from "./events.js";
 
 /** @import { ChartOptions } from "../chart.js" */
@@ -100,6 +101,7 @@ const PERIODS = [
 /** @type {ViewFactory} */
 export function overviewView(signal) {
   const [health, figures, periods, events] = [h("div"), h("div", { class: "figures" }), h("div"), h("div")];
+  const databases = h("div");
   const charts = CHARTS.map((options) => chart(options, signal));
   let minutes = "5";
   /** @type {Overview | undefined} */
@@ -113,6 +115,7 @@ export function overviewView(signal) {
     if (!current) return;
     patch(health, healthPanel(current));
     patch(figures, figureTiles(current));
+    patch(databases, databaseTable(current));
     patch(events, eventList(current, current.events.slice(0, 5)));
     // A short history fills the charts, down to one minute.
     const known = current.taken_ms - (current.samples[0]?.at_ms ?? current.taken_ms);
@@ -133,6 +136,7 @@ export function overviewView(signal) {
         { class: "charts" },
         charts.map(({ element }) => element),
       ),
+      databases,
       card("Recent events", h("a", { href: href("events") }, "All events"), events),
     ),
     navigate(parameters) {

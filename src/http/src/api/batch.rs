@@ -9,7 +9,7 @@ use axum::extract::{Request, State};
 use axum::response::{IntoResponse as _, Response};
 use bytes::BytesMut;
 use futures_util::{StreamExt as _, stream};
-use generation_client::{Condition as Test, Consistency, Op, OpResult};
+use generation_client::{Condition as Test, Op, OpResult};
 use generation_proto::txn::{Txn, TxnReply};
 use generation_proto::{Condition, Operation, Reply, RequestOptions, ShardSession};
 use http::{StatusCode, header};
@@ -28,7 +28,7 @@ use crate::budget::Charge;
 use crate::caller::Caller;
 use crate::error::{ApiError, Outcome};
 use crate::pipe::lock;
-use crate::state::{AppState, Routes};
+use crate::state::AppState;
 
 const MAX_OPERATIONS: usize = 1_000;
 
@@ -159,7 +159,7 @@ pub(super) async fn batch(
 ) -> Result<Response, ApiError> {
     let (parts, body) = request.into_parts();
     let query = Query::parse(&parts.uri, PARAMS)?;
-    let (consistency, caller) = (query.consistency()?, query.timed(caller)?);
+    let (consistency, caller) = (query.reads(&caller)?, query.timed(caller)?);
     let options = query.options()?;
     if Preconditions::are_given(&parts.headers) {
         return Err(ApiError::invalid(
@@ -176,7 +176,10 @@ pub(super) async fn batch(
     })?;
     let routes = state.routes(&caller, 0).await?;
     let validate = |(place, item): (usize, Item)| {
-        item.validate(options, &consistency, &routes).map_err(|error| ApiError {
+        item.validate(options, &consistency, |key| {
+            routes.shard_of(&caller, options.database, key)
+        })
+        .map_err(|error| ApiError {
             message: format!("operations[{place}]: {}", error.message),
             ..error
         })
@@ -242,8 +245,8 @@ impl Item {
     fn validate(
         mut self,
         options: RequestOptions,
-        consistency: &Consistency,
-        routes: &Routes,
+        consistency: &params::Reads,
+        shard_of: impl Fn(&[u8]) -> u16,
     ) -> Result<Step, ApiError> {
         use Verb::{Delete, Get, Incr, Put, Touch};
         const WRITES: &[Verb] = &[Put, Delete, Incr, Touch];
@@ -271,7 +274,7 @@ impl Item {
         params::check_key(&key)?;
         let mut step = Step {
             verb: self.op,
-            shard: routes.shard_of(options.database, &key),
+            shard: shard_of(&key),
             key,
             value: match self.op {
                 Put => binary("value", self.value, self.value_b64)?,
@@ -282,7 +285,7 @@ impl Item {
             extended: None,
         };
         if self.op == Get {
-            step.options.consistency = consistency.on_wire(step.shard, (0, 0));
+            step.options.consistency = consistency.on_wire(step.shard);
         }
         let wanted = Options {
             ttl_ms: self.ttl_ms.map(params::check_ttl).transpose()?,

@@ -146,15 +146,18 @@ struct Octets(#[expect(dead_code, reason = "the type only describes a body")] Ve
 pub(super) async fn get(State(state): State<AppState>, caller: Caller, request: Request) -> Result<Response, ApiError> {
     let (parts, _) = request.into_parts();
     let query = Query::parse(&parts.uri, GET)?;
-    let (key, consistency, caller) = (query.key(&parts.uri)?, query.consistency()?, query.timed(caller)?);
+    let (key, consistency, caller) = (query.key(&parts.uri)?, query.reads(&caller)?, query.timed(caller)?);
     let (preconditions, options) = (Preconditions::of_read(&parts.headers)?, query.options()?);
     let shard = if consistency.is_per_shard() {
-        state.routes(&caller, 0).await?.shard_of(options.database, &key)
+        state
+            .routes(&caller, 0)
+            .await?
+            .shard_of(&caller, options.database, &key)
     } else {
         0
     };
     let options = RequestOptions {
-        consistency: consistency.on_wire(shard, (0, 0)),
+        consistency: consistency.on_wire(shard),
         ..options
     };
     let answer = caller.call(Operation::Get { key: &key }, options).await?;
@@ -318,7 +321,7 @@ pub(super) async fn execute(
     {
         keyed.add(operation, options);
         keyed.claim(caller, deadline, &routes).await?;
-        if let Some(session) = keyed.number(routes.shard_of(options.database, key), &mut options) {
+        if let Some(session) = keyed.number(routes.shard_of(caller, options.database, key), &mut options) {
             idempotency::open(caller, deadline, session).await?;
         }
     }

@@ -224,6 +224,14 @@ impl<'a> Query<'a> {
         }
     }
 
+    /// The consistency of reads of keys. Unless the request names one, it is the database's.
+    pub(super) fn reads(&self, caller: &Caller) -> Result<Reads, ApiError> {
+        if self.bytes(CONSISTENCY).is_some() || self.bytes(SESSION_TOKEN).is_some() {
+            return self.consistency().map(Reads::Asked);
+        }
+        Ok(Reads::Default(caller.routing().consistency(self.options()?.database)))
+    }
+
     pub(super) fn consistency(&self) -> Result<Consistency, ApiError> {
         let token = self.get::<SessionToken>(SESSION_TOKEN, "tokens of earlier responses, joined by commas")?;
         match (
@@ -235,6 +243,25 @@ impl<'a> Query<'a> {
                 "`session_token` goes with `consistency=session` only",
             )),
             (consistency, None) => Ok(consistency.unwrap_or_default()),
+        }
+    }
+}
+
+/// See [`Query::reads`].
+pub(super) enum Reads {
+    Asked(Consistency),
+    Default(generation_proto::Consistency),
+}
+
+impl Reads {
+    pub(super) fn is_per_shard(&self) -> bool {
+        matches!(self, Self::Asked(consistency) if consistency.is_per_shard())
+    }
+
+    pub(super) fn on_wire(&self, shard: u16) -> generation_proto::Consistency {
+        match self {
+            Self::Asked(consistency) => consistency.on_wire(shard, (0, 0)),
+            Self::Default(consistency) => *consistency,
         }
     }
 }

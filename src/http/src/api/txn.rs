@@ -37,7 +37,11 @@ pub(super) async fn txn(State(state): State<AppState>, caller: Caller, request: 
     let mut received = body::read(&state, &caller, &parts.headers, body).await?;
     let transaction = parse_transaction(&std::mem::take(&mut received.bytes))?;
     let mut buffer = BytesMut::new();
-    let operation = transaction.encode(&mut buffer)?.operation();
+    let operation = if caller.routing().placement.home(options.database).is_some() {
+        transaction.encode_spanning(&mut buffer)?.operation()
+    } else {
+        transaction.encode(&mut buffer)?.operation()
+    };
     let (answer, routes) = kv::execute(&state, &caller, &parts.headers, operation, options).await?;
     let answer = answer.ok()?;
     let reply = answer.reply();

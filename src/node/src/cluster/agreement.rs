@@ -11,6 +11,7 @@
 //!  1  u8   format that it knows to be in use
 //!  2  u64  longest value that its journal can hold
 //! 10  the settings of its configuration file (`generation_engine::settings`)
+//! 58  those of its databases (`generation_engine::databases`), unless none is set
 //! ```
 //! A node of the first release refuses the request, or answers it with one zero byte.
 //!
@@ -24,6 +25,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use generation_engine::batch::Configuration;
 use generation_engine::cluster::memory;
+use generation_engine::databases::{self, Databases};
 use generation_engine::format;
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::settings::{Key, Settings};
@@ -31,6 +33,7 @@ use generation_proto::peer::Refusal;
 use openraft_rt::AsyncRuntime as _;
 
 use crate::cluster::budgets::SharedBudgets;
+use crate::cluster::databases::KnownDatabases;
 use crate::peers::{PeerError, PeerId, Peers};
 use crate::raft::runtime::Runtime;
 use crate::types::config::CoreConfig;
@@ -52,6 +55,7 @@ struct Announcement {
     in_use: u8,
     value_capacity: u64,
     file: Settings,
+    databases: Databases,
 }
 
 impl Announcement {
@@ -62,6 +66,7 @@ impl Announcement {
             in_use: format::FIRST,
             value_capacity: u64::MAX,
             file: Settings::default(),
+            databases: Databases::default(),
         }
     }
 
@@ -69,6 +74,14 @@ impl Announcement {
         let mut out = vec![self.supported, self.in_use];
         out.extend(self.value_capacity.to_le_bytes());
         self.file.encode(&mut out);
+        if self.databases != Databases::default() {
+            // A file names no slot, which the encoding of an unsharded database has.
+            let slotted = self.databases.map(|database| databases::Database {
+                slot: Some(0),
+                ..database
+            });
+            databases::encode_all(&slotted, &mut out);
+        }
         out.into()
     }
 
@@ -80,6 +93,9 @@ impl Announcement {
             in_use,
             value_capacity: u64::from_le_bytes(*capacity),
             file: Settings::decode(rest.first_chunk()?),
+            databases: databases::decode_all(rest.get(Settings::BYTES..)?)
+                .unwrap_or_default()
+                .map(|database| databases::Database { slot: None, ..database }),
         })
     }
 }
@@ -92,6 +108,7 @@ pub(crate) struct Agreement {
     /// The newest format that this node announces.
     pub(crate) supported: u8,
     pub(crate) budgets: Rc<SharedBudgets>,
+    pub(crate) databases: Rc<KnownDatabases>,
     file: Settings,
     value_capacity: u64,
     agreed: Cell<Agreed>,
@@ -124,6 +141,11 @@ impl Agreement {
             shards: config.shards.into(),
             supported,
             budgets: Rc::default(),
+            databases: Rc::new(KnownDatabases::new(
+                &config.databases,
+                (config.node, config.shards),
+                false,
+            )),
             file,
             value_capacity: (entry_bytes as u64).saturating_sub(ENTRY_OVERHEAD_BYTES).max(max_value),
             agreed: Cell::new(Agreed {
@@ -131,6 +153,7 @@ impl Agreement {
                 decided: Settings::default(),
                 effective: file,
                 is_informed: false,
+                databases: Default::default(),
             }),
             heard: RefCell::default(),
             current: RefCell::default(),
@@ -140,13 +163,14 @@ impl Agreement {
         })
     }
 
+    #[inline]
     pub(crate) fn get(&self) -> Agreed {
         self.agreed.get()
     }
 
     /// Takes in what core 0 has worked out.
-    pub(crate) fn set(&self, agreed: Agreed) {
-        self.agreed.set(agreed);
+    pub(crate) fn set(&self, agreed: &Agreed) {
+        self.agreed.set(*agreed);
     }
 
     /// The settings of this node's configuration file.
@@ -214,7 +238,7 @@ impl Agreement {
     /// Takes in a node's announcement, and returns this node's.
     pub(crate) fn answer(&self, from: u64, payload: &[u8]) -> Bytes {
         if let Some(announcement) = Announcement::decode(payload) {
-            self.hear(from, announcement);
+            self.hear(from, &announcement);
         }
         self.own().encode()
     }
@@ -246,9 +270,9 @@ impl Agreement {
                 match call.await {
                     Ok(reply) => this.hear(
                         node,
-                        Announcement::decode(&reply).unwrap_or_else(Announcement::of_first_release),
+                        &Announcement::decode(&reply).unwrap_or_else(Announcement::of_first_release),
                     ),
-                    Err(PeerError::Refused(Refusal::Unanswered)) => this.hear(node, Announcement::of_first_release()),
+                    Err(PeerError::Refused(Refusal::Unanswered)) => this.hear(node, &Announcement::of_first_release()),
                     Err(_) => {}
                 }
                 this.asking.borrow_mut().remove(&node);
@@ -319,8 +343,26 @@ impl Agreement {
             decided,
             effective: effective.with(Key::MaxValue, max_value),
             is_informed,
+            databases: self.common_databases(view),
         };
         self.agreed.replace(agreed) != agreed
+    }
+
+    /// With a fixed node list: the settings of each database that a majority of the files has.
+    fn common_databases(&self, view: &View) -> [Option<databases::Database>; generation_engine::DATABASES as usize] {
+        let heard = self.heard.borrow();
+        let others = self
+            .others(view)
+            .take_while(|_| !view.managed)
+            .filter_map(|node| heard.get(&node));
+        let files: Vec<_> = others
+            .map(|heard| &heard.databases)
+            .chain([&self.databases.file])
+            .collect();
+        std::array::from_fn(|place| {
+            let all = || files.iter().map(|file| file[place]);
+            all().find(|one| !view.managed && 2 * all().filter(|other| other == one).count() > view.members.len())
+        })
     }
 
     /// Compares this node's file with the cluster, and logs each difference once. `in_shard` is the configuration of a replica on this node.
@@ -372,17 +414,18 @@ impl Agreement {
             in_use: self.get().format,
             value_capacity: self.value_capacity,
             file: self.file,
+            databases: self.databases.file,
         }
     }
 
-    fn hear(&self, node: u64, announcement: Announcement) {
+    fn hear(&self, node: u64, announcement: &Announcement) {
         if announcement.supported < self.get().format {
             tracing::error!(
                 node,
                 "a node runs a release that is too old for this cluster's format; upgrade it"
             );
         }
-        self.heard.borrow_mut().insert(node, announcement);
+        self.heard.borrow_mut().insert(node, *announcement);
         self.current.borrow_mut().insert(node);
     }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Instant;
 
+use generation_proto::placement::Routing;
 use generation_proto::{Frame, close_code};
 
 use crate::env::disk::Disk;
@@ -39,6 +40,8 @@ pub(crate) struct Pipes {
     readable: VecDeque<u64>,
     /// The last turn left messages in the bridge.
     has_more: bool,
+    /// What the threads were told last.
+    routing: Routing,
     inbound: Vec<Inbound>,
     outbound: Vec<Outbound>,
     touched: Vec<ChannelRef>,
@@ -53,6 +56,7 @@ impl Pipes {
             by_client: BTreeMap::new(),
             readable: VecDeque::new(),
             has_more: false,
+            routing: Routing::default(),
             inbound: Vec::new(),
             outbound: Vec::new(),
             touched: Vec::new(),
@@ -61,6 +65,10 @@ impl Pipes {
 
     /// Takes the thread's messages, and submits requests while the turn has room.
     pub(crate) fn read<D: Disk>(&mut self, service: &mut Service<D>, now: Instant, stopping: bool) {
+        if self.core == 0 && self.routing != *service.routing() {
+            self.routing = *service.routing();
+            self.bridge.set_routing(self.routing);
+        }
         let mut inbound = std::mem::take(&mut self.inbound);
         self.bridge.receive(self.core, MESSAGES_PER_TURN, &mut inbound);
         self.has_more = inbound.len() == MESSAGES_PER_TURN;

@@ -114,6 +114,7 @@ impl RedisFrontend {
             limits: config.limits,
             session_window: config.node_limits.session_window,
             leaders: Leaders::Unknown,
+            routing: generation_proto::placement::Routing::default(),
         };
         let seats = Shares::new(listener.config.max_connections.div_ceil(env.cores().into()));
         let env = env.clone();
@@ -150,6 +151,7 @@ impl RedisFrontend {
             unix_ms,
             limits,
             session_window,
+            routing: *service.routing(),
             leaders: match service.groups().map(|groups| groups.agreement.get().format) {
                 None | Some(format::JOBS..) => Leaders::RunJobs,
                 Some(format::ATOMIC) => Leaders::RunTransactions,
@@ -417,8 +419,8 @@ impl<D: Disk> Host for NodeHost<'_, D> {
         client.is_some_and(|(client, _)| self.service.is_administrator(client))
     }
 
-    fn eviction_policy(&self) -> String {
-        self.service.eviction_policy()
+    fn eviction_policy(&self, database: u8) -> String {
+        self.service.eviction_policy(database)
     }
 
     fn is_cut_off(&mut self) -> bool {

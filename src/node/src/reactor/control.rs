@@ -108,7 +108,7 @@ impl<E: Env> Control<E> {
         let context = &self.context;
         match message {
             MeshMessage::Agreed(agreed) => {
-                context.agreement.set(*agreed);
+                context.agreement.set(&agreed);
                 return Some(*agreed);
             }
             MeshMessage::Cluster(cluster) => {
@@ -137,7 +137,7 @@ impl<E: Env> Control<E> {
     pub(super) fn tick_agreement(&mut self, service: &mut Service<E::Disk>, now: Instant) -> Option<Agreed> {
         let agreed = self.upkeep.tick(&self.context, &self.peers, now)?;
         service.broadcast(|| MeshMessage::Agreed(Box::new(agreed)));
-        self.context.agreement.set(agreed);
+        self.context.agreement.set(&agreed);
         Some(agreed)
     }
 

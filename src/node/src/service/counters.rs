@@ -1,5 +1,6 @@
 //! One core's part of the reply to `Stats`. [`crate::stats`] lists the names.
 
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,10 +8,12 @@ use bytes::BytesMut;
 use generation_engine::format;
 use generation_engine::session::SessionTable;
 
+use crate::cluster::databases::KnownDatabases;
 use crate::env::disk::Disk;
 use crate::peers::Peers;
 use crate::shard::local::{LocalShards, Member};
 use crate::types::config::CoreConfig;
+use crate::types::databases;
 use crate::types::gossip::Gossip;
 use crate::types::ids::CoreId;
 use crate::types::memory::MemoryBound;
@@ -29,13 +32,14 @@ pub(super) struct Counters {
     /// 48 bits that stand for the identity of the data directory. That may seed the key hashes, so it is not shown whole.
     directory_id: u64,
     core: CoreId,
+    databases: Rc<KnownDatabases>,
     peers: Peers,
     /// Only core 0 reports gossip.
     gossip: Option<Arc<dyn Gossip>>,
 }
 
 impl Counters {
-    pub(super) fn new(config: &CoreConfig, core: CoreId, peers: Peers) -> Self {
+    pub(super) fn new(config: &CoreConfig, core: CoreId, peers: Peers, databases: Rc<KnownDatabases>) -> Self {
         Self {
             stats: NodeStats::default(),
             clock_step_ms: 0,
@@ -45,6 +49,7 @@ impl Counters {
             process_times: config.node_limits.process_times,
             directory_id: (config.peers.directory ^ config.peers.directory >> 64) as u64 & ((1 << 48) - 1),
             core,
+            databases,
             peers,
             gossip: config.gossip.clone().filter(|_| core == 0),
         }
@@ -141,8 +146,10 @@ impl Counters {
             member.with(|shard| {
                 let state = state.unwrap_or_else(|| (shard.applied_index(), shard.state_hash()));
                 stats::encode_shard(number, shard, core, state, out);
+                databases::encode_of_shard(number, shard, out);
             });
         }
+        databases::encode_of_core(core, &self.databases.get(), out);
         self.peers.encode_stats(core, out);
         if let Some(controller) = controller {
             controller.encode_stats(out);

@@ -5,6 +5,7 @@
 
 mod jobs;
 mod keys;
+mod placement;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -139,7 +140,9 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         {
             return false;
         }
-        let shard = self.router.shard_of(key);
+        let Some(shard) = self.router.plain_shard_of(key) else {
+            return false;
+        };
         if let Source::Channel(channel) = incoming.source {
             if admitted.as_ref().is_none_or(|plain| plain.channel != channel) {
                 *admitted = Admission::admit_plain(self.clients, self.replies, channel, self.moment.stopping);
@@ -223,13 +226,12 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
             Verdict::Execute if self.asks_to_forward(incoming) => Verdict::ForwardUnlessLeading,
             verdict => verdict,
         };
+        if !matches!(verdict, Verdict::Defer | Verdict::Done) && !self.is_routed(&admitted) {
+            return;
+        }
         match verdict {
             Verdict::Execute => self.execute(&admitted),
-            Verdict::ForwardUnlessLeading
-                if self
-                    .shard_of(&request.operation)
-                    .is_some_and(|shard| self.map.leads(shard)) =>
-            {
+            Verdict::ForwardUnlessLeading if self.shard_of(&request).is_some_and(|shard| self.map.leads(shard)) => {
                 self.execute(&admitted);
             }
             Verdict::Forward | Verdict::ForwardUnlessLeading => self.forward(&admitted),
@@ -254,7 +256,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
     fn execute(&mut self, admitted: &Admitted<'t>) {
         let (origin, options) = (admitted.origin, &admitted.request.options);
         let condition = condition(options.condition);
-        let shard = self.shard_of(&admitted.request.operation);
+        let shard = self.shard_of(&admitted.request);
         if shard.is_some_and(|shard| !self.claim(admitted, shard)) {
             return;
         }
@@ -352,9 +354,9 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
     }
 
     /// The shard that an operation is about, if there is exactly one.
-    fn shard_of(&self, operation: &Operation<'_>) -> Option<u16> {
-        match operation.scope() {
-            Scope::Key(key) => Some(self.router.shard_of(key)),
+    fn shard_of(&self, request: &Request<'_>) -> Option<u16> {
+        match request.operation.scope() {
+            Scope::Key(key) => Some(self.router.shard_of(request.options.database, key)),
             Scope::Shard(shard) => Some(shard),
             Scope::Backup(request) => Backups::<D>::shard_of(request),
             Scope::Node | Scope::Multi(_) => None,
@@ -398,7 +400,10 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         if let Some(parts) = Parts::of(&admitted.request) {
             return self.forward_parts(admitted, &parts);
         }
-        let Some(shard) = self.shard_of(operation).filter(|_| is_forwardable(operation.opcode())) else {
+        let Some(shard) = self
+            .shard_of(&admitted.request)
+            .filter(|_| is_forwardable(operation.opcode()))
+        else {
             return self.execute(admitted);
         };
         let is_atomic = needs_atomic_format(operation.opcode());
@@ -422,14 +427,15 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         let mut latest: BTreeMap<&[u8], usize> = BTreeMap::new();
         let trace = self.observer.trace_of(&admitted.incoming.frame);
         parts.for_each(|position, key, part| {
-            let mut encoded = BytesMut::new();
+            let (mut encoded, mut part, database) = (BytesMut::new(), *part, part.options.database);
+            part.options.database = self.router.routing().placement.option(database);
             match trace {
-                Some(trace) if position < TRACED_PARTS => trace.encode(part, &mut encoded),
+                Some(trace) if position < TRACED_PARTS => trace.encode(&part, &mut encoded),
                 _ => part.encode(&mut encoded),
             }
             let request = Forward {
                 origin: Origin::Gather { gather, position },
-                shard: self.router.shard_of(key),
+                shard: self.router.shard_of(database, key),
                 frame: reframe(Side::Server, encoded),
                 deadline: admitted.deadline,
             };
@@ -457,7 +463,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
             Origin::Channel { channel, id, opcode } => Some(self.replies.gather(channel, id, opcode, parts.len())),
             _ => None,
         };
-        let is_late = self.moment.is_past(deadline);
+        let (is_late, is_misplaced) = (self.moment.is_past(deadline), self.is_misplaced(admitted));
         let trace = self.observer.trace_of(&incoming.frame);
         let mut elsewhere: BTreeMap<CoreId, Vec<u32>> = BTreeMap::new();
         parts.for_each(|position, key, part| {
@@ -468,9 +474,11 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
                 }
                 (None, _) => return,
             };
-            let shard = self.router.shard_of(key);
+            let shard = self.router.shard_of(part.options.database, key);
             if is_late {
                 self.replies.late(origin);
+            } else if is_misplaced {
+                self.replies.misplaced(origin);
             } else if self.router.is_local(shard) {
                 if let Some(trace) = trace.filter(|_| position < TRACED_PARTS) {
                     self.observer
@@ -681,7 +689,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         let origin = admitted.origin;
         // The places ascend.
         let last = watch.places.iter().last().map_or(0, |place| place.shard);
-        if !self.exists(last, origin) {
+        if !self.exists(last, origin) || !self.is_watch_routed(admitted, watch) {
             return;
         }
         let account = self.replies.account_of(origin).cloned().unwrap_or_default();
@@ -731,6 +739,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         self.map.refresh(self.shards, self.router);
         let mut body = BytesMut::new();
         self.map.for_client().encode(&mut body);
+        self.router.routing().placement.encode(&mut body);
         self.replies.ok(origin, &body);
     }
 

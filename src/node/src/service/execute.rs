@@ -5,10 +5,12 @@
 
 mod lookups;
 mod reads;
+mod screen;
 mod timings;
 mod txns;
 mod writes;
 
+use std::rc::Rc;
 use std::time::Instant;
 
 use bytes::BytesMut;
@@ -21,6 +23,7 @@ use super::batcher::Batch;
 use super::inbox::{Incoming, Moment};
 use super::observe::Observer;
 use super::replies::Replies;
+use crate::cluster::databases::KnownDatabases;
 use crate::env::disk::Disk;
 use crate::shard::group::Group;
 use crate::shard::local::Member;
@@ -48,6 +51,7 @@ pub(super) struct Executor<'s> {
     pub(super) requests: &'s [Incoming],
     pub(super) limits: Limits,
     pub(super) node_limits: &'s NodeLimits,
+    pub(super) databases: &'s Rc<KnownDatabases>,
     pub(super) replies: &'s mut Replies,
     pub(super) stats: &'s mut NodeStats,
     pub(super) observer: &'s mut Observer,
@@ -62,6 +66,7 @@ impl Executor<'_> {
     /// Executes a batch.
     pub(super) fn execute<D: Disk>(&mut self, shard: u16, member: &mut Member<D>, batch: &mut Batch<'_>) {
         self.time = member.time(&self.moment.clock);
+        self.screen(shard, member, batch);
         self.observer.note_writes(shard, batch, self.moment.now);
         match member {
             Member::Elsewhere => {}

@@ -561,6 +561,13 @@ impl<D: Disk> Forwarder<D> {
             }
             return;
         }
+        if ticket.nodes.last() != Some(&self.context.node) {
+            self.context
+                .agreement
+                .databases
+                .answered
+                .note(ticket.shard, reply.meta.index);
+        }
         match reply.meta.status() {
             Some(Status::Moved) => self.attempt(cx, key, reply.options.moved.map_or(0, |moved| moved.leader)),
             Some(Status::ShuttingDown) if ticket.nodes.last() != Some(&self.context.node) => self.attempt(cx, key, 0),

@@ -272,7 +272,7 @@ impl Jobs {
         if is_ready && has_time {
             let mut round = queue.round.take().or_else(|| {
                 let overlay = member.with(|state| Overlay::new(state, executor.time.now_ms))?;
-                Some(Round::new(overlay, tenure, executor))
+                Some(Round::new((shard, overlay), tenure, executor))
             });
             let has_ended = round
                 .as_mut()

@@ -8,6 +8,7 @@ use crate::env::disk::Disk;
 use crate::peers::Peers;
 use crate::shard::local::LocalShards;
 use crate::types::config::CoreConfig;
+use crate::types::databases::Standing;
 use crate::types::ids::{CoreId, home};
 use crate::types::mesh::{Led, ShardView};
 use crate::types::view::View;
@@ -18,6 +19,8 @@ pub(super) struct ShardMap {
     map: Map,
     /// By shard: the report for the controller, if this node leads it.
     led: Vec<Option<Led>>,
+    /// By shard, with a fixed node list.
+    standings: Vec<Standing>,
     /// The controller's records decide the membership.
     is_managed: bool,
     peers: Peers,
@@ -37,6 +40,7 @@ impl ShardMap {
         Self {
             node: config.node,
             led: vec![None; map.shards.len()],
+            standings: vec![Standing::default(); map.shards.len()],
             announcer: Announcer::new(&map.shards),
             map,
             is_managed,
@@ -58,6 +62,11 @@ impl ShardMap {
             .shards
             .get(usize::from(shard))
             .is_some_and(|shard| shard.leader == self.node)
+    }
+
+    /// What this node's replicas have applied of the databases' settings, unless a controller has their record.
+    pub(super) fn standings(&self) -> Option<&[Standing]> {
+        (!self.is_managed).then_some(&self.standings)
     }
 
     pub(super) fn announcer(&mut self) -> &mut Announcer {
@@ -111,8 +120,16 @@ impl ShardMap {
             group.watch();
             let Some(shard) = group.view() else { continue };
             let led = if self.is_managed { group.led() } else { None };
-            if *self.shard(number) != shard || self.led[usize::from(number)] != led {
-                let view = ShardView { number, shard, led };
+            let replica = group.replica().filter(|_| !self.is_managed);
+            let standing = replica.map(|replica| replica.machine().with(|machine| Standing::of(machine.shard())));
+            let (standing, place) = (standing.unwrap_or_default(), usize::from(number));
+            if *self.shard(number) != shard || self.led[place] != led || self.standings[place] != standing {
+                let view = ShardView {
+                    number,
+                    shard,
+                    led,
+                    standing,
+                };
                 self.update(view.clone());
                 self.unsent.push(view);
             }
@@ -120,7 +137,16 @@ impl ShardMap {
     }
 
     /// Records a shard as its core sees it.
-    pub(super) fn update(&mut self, ShardView { number, shard, led }: ShardView) {
+    pub(super) fn update(
+        &mut self,
+        ShardView {
+            number,
+            shard,
+            led,
+            standing,
+        }: ShardView,
+    ) {
+        self.standings[usize::from(number)] = standing;
         self.announcer.note(number, &shard);
         self.map.shards[usize::from(number)] = shard;
         self.led[usize::from(number)] = led;

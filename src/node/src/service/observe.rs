@@ -136,13 +136,14 @@ impl Observer {
         channel.timers().weigh(request.id, incoming.arrival, weight);
         let is_write = request.operation.opcode().is_write();
         if let Some(key) = request.operation.key() {
-            self.hot.count(key, weight.into(), is_write);
+            self.hot.count((request.options.database, key), weight.into(), is_write);
         } else if let Some(parts) = Parts::of(&request) {
             // One key stands for all.
             let (keys, chosen) = (parts.len() as u64, self.sampler.below(parts.len() as u32));
             parts.for_each(|position, key, _| {
                 if position == chosen {
-                    self.hot.count(key, u64::from(weight) * keys, is_write);
+                    self.hot
+                        .count((request.options.database, key), u64::from(weight) * keys, is_write);
                 }
             });
         }
@@ -238,7 +239,7 @@ impl Observer {
         let (key, shard) = first_key(&first.frame, |key| {
             (
                 key.map(Key::new).unwrap_or_default(),
-                key.map(|key| router.shard_of(key)),
+                key.map(|key| router.shard_of(database_of(&first.frame), key)),
             )
         });
         let request = SlowRequest {
@@ -331,7 +332,8 @@ impl Observer {
             }
             _ => {
                 self.slow.encode(out);
-                self.hot.encode(now, |key| router.shard_of(key), out);
+                self.hot
+                    .encode(now, |database, key| router.shard_of(database, key), out);
                 self.large.encode(shards, out);
             }
         }
@@ -350,6 +352,15 @@ fn stages(line: &Timeline) -> [(Stage, Instant); 4] {
 
 fn micros(from: Instant, to: Instant) -> u64 {
     Duration::as_micros(&to.saturating_duration_since(from)) as u64
+}
+
+#[cold]
+fn database_of(frame: &Frame) -> u8 {
+    let limits = Limits {
+        max_value_len: frame.payload.len(),
+        ..Limits::default()
+    };
+    Request::decode(frame, &limits).map_or(0, |request| request.options.database)
 }
 
 /// Works with the first key of a request, if it has one.

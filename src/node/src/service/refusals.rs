@@ -23,6 +23,8 @@ const LOAN_RETRY: Duration = Duration::from_millis(20);
 /// How long a client waits for sessions or idempotency keys to expire.
 const CROWDED_RETRY: Duration = Duration::from_secs(10);
 
+pub(super) const MISPLACED: &str = "the placement of the database is changing";
+
 impl Replies {
     /// Answers for a shard that cannot take the request.
     pub(super) fn not_executed(&mut self, shard: u16, origin: Origin, refused: Refused) {
@@ -100,6 +102,11 @@ impl Replies {
     /// Refuses another core's request for a shard that this core does not own. Passing it on could make it circle.
     pub(super) fn moving(&mut self, origin: Origin) {
         self.refuse(origin, Status::Busy, "the shard is moving to another core of the node");
+    }
+
+    /// Refuses a request on whose database's placement this node and the shard, or another node, do not agree yet.
+    pub(super) fn misplaced(&mut self, origin: Origin) {
+        self.refuse(origin, Status::Busy, MISPLACED);
     }
 
     /// Refuses a write whose shard has yet to get the budget for it.

@@ -2,6 +2,7 @@
 
 use generation_proto::SlotTable;
 use generation_proto::map::Map;
+use generation_proto::placement::Routing;
 
 use crate::shard::assignment::Assignment;
 use crate::types::ids::CoreId;
@@ -12,6 +13,11 @@ pub(super) struct Router {
     core: CoreId,
     cores: CoreId,
     table: SlotTable,
+    routing: Routing,
+    /// Database 0 is sharded, and stays so.
+    is_plain: bool,
+    /// The databases that were ever about to become unsharded, a bit for each.
+    placed: u16,
     assignment: Assignment,
     /// By shard: its core, as of `moves` changes of the assignment.
     owners: Vec<CoreId>,
@@ -25,6 +31,9 @@ impl Router {
             core,
             cores,
             table: table.expect("invariant: even ranges cover every slot"),
+            routing: Routing::default(),
+            is_plain: true,
+            placed: 0,
             owners: assignment.cores(),
             moves: assignment.changes(),
             assignment,
@@ -40,9 +49,32 @@ impl Router {
         has_changed
     }
 
+    /// Returns whether a placement has changed.
+    pub(super) fn set_routing(&mut self, routing: Routing, placed: u16) -> bool {
+        self.placed = placed;
+        self.is_plain = routing.placement.home(0).is_none() && routing.changing & 1 == 0;
+        std::mem::replace(&mut self.routing, routing).placement != routing.placement
+    }
+
+    /// Whether a key is elsewhere than in this shard, in a database whose placement a client may be wrong about.
+    pub(super) fn has_left(&self, database: u8, key: &[u8], shard: u16) -> bool {
+        self.placed >> database & 1 == 1 && self.shard_of(database, key) != shard
+    }
+
     #[inline]
-    pub(super) fn shard_of(&self, key: &[u8]) -> u16 {
-        self.table.shard_of(key)
+    pub(super) fn routing(&self) -> &Routing {
+        &self.routing
+    }
+
+    #[inline]
+    pub(super) fn shard_of(&self, database: u8, key: &[u8]) -> u16 {
+        self.table.shard_of_slot(self.routing.placement.slot_of(database, key))
+    }
+
+    /// The shard of a key of database 0, if a request without options may ask for it.
+    #[inline]
+    pub(super) fn plain_shard_of(&self, key: &[u8]) -> Option<u16> {
+        self.is_plain.then(|| self.table.shard_of(key))
     }
 
     pub(super) fn shard_of_slot(&self, slot: u16) -> u16 {

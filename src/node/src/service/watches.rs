@@ -97,6 +97,8 @@ struct Watcher {
     is_ready: bool,
     /// Notices sent to another core have not been acknowledged yet.
     is_waiting: bool,
+    /// Its key has moved to another shard.
+    is_misplaced: bool,
     /// Notices from other cores that wait for room in its channel.
     relayed: Vec<(CoreId, Bytes)>,
     /// Other cores that watch on its behalf.
@@ -319,6 +321,7 @@ impl Watches {
                 behind,
                 is_ready: true,
                 is_waiting: false,
+                is_misplaced: false,
                 relayed: Vec::new(),
                 helpers,
             },
@@ -341,6 +344,21 @@ impl Watches {
             self.remembered.push(shard);
             // The other replicas begin their histories with the next tick.
             self.next_announcement = None;
+        }
+    }
+
+    /// Has the watchers of a key told that their shard is gone, if `has_left` says so of their database, key and shard.
+    pub(super) fn end_misplaced(&mut self, has_left: impl Fn(u8, &[u8], u16) -> bool) {
+        for &shard in &self.remembered {
+            for (number, follower) in &mut self.shards[usize::from(shard)].followers {
+                let Some(watcher) = self.watchers.get_mut(number) else {
+                    continue;
+                };
+                if matches!(&watcher.wanted, Wanted::Key(key) if has_left(watcher.database, key, shard)) {
+                    watcher.is_misplaced = true;
+                    put_behind(&mut self.watchers, &mut self.ready, shard, *number, follower);
+                }
+            }
         }
     }
 
@@ -505,7 +523,7 @@ impl Watches {
                     let history = history.get_or_insert_with(|| History::new(shard, reached.index, histories));
                     is_done = delivery.append(history, reached);
                 });
-            if !is_here {
+            if !is_here || delivery.watcher.is_misplaced {
                 delivery.notice(NoticeKind::Gone, 0);
                 followers.remove(&number);
             } else if !is_done {
@@ -775,6 +793,7 @@ mod tests {
             behind: vec![0],
             is_ready: false,
             is_waiting: false,
+            is_misplaced: false,
             relayed: Vec::new(),
             helpers: Vec::new(),
         };
@@ -842,6 +861,7 @@ mod tests {
             behind: vec![0],
             is_ready: false,
             is_waiting: false,
+            is_misplaced: false,
             relayed: Vec::new(),
             helpers: Vec::new(),
         };

@@ -4,8 +4,8 @@
 //! - A cut is made in steps, each behind the evictions that it needs, so no entry or turn grows with the size of the cut.
 //! - One step is under way at a time, and is repeated unchanged until it is applied. So no budget above [`Allotment::ceiling`] can commit.
 
+use generation_engine::Shard;
 use generation_engine::budget::Usage;
-use generation_engine::{Policy, Shard};
 
 /// See the module. It lasts for one term.
 #[derive(Debug, Default)]
@@ -97,7 +97,7 @@ impl Allotment {
 /// The budget that one call's worth of victims makes room for.
 fn lowest_step(shard: &Shard) -> u64 {
     let stats = shard.stats();
-    if shard.config().policy == Policy::NoEvict || stats.records == 0 {
+    if !shard.evicts() || stats.records == 0 {
         return 0;
     }
     let freed = stats.used_bytes.div_ceil(stats.records) * Shard::MAX_VICTIMS_PER_CALL as u64;

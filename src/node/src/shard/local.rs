@@ -12,6 +12,7 @@ use generation_engine::settings::Key;
 
 use super::group::{Group, GroupContext};
 use super::standalone::Standalone;
+use crate::cluster::databases::KnownDatabases;
 use crate::env::disk::Disk;
 use crate::raft::history::History;
 use crate::types::config::CoreConfig;
@@ -120,6 +121,17 @@ impl<D: Disk> LocalShards<D> {
 
     pub(crate) fn context(&self) -> Option<&Rc<GroupContext<D>>> {
         self.context.as_ref()
+    }
+
+    /// Gives the standalone shards the rules that follow from the file.
+    pub(crate) fn set_standalone_rules(&mut self, databases: &KnownDatabases) {
+        for (number, member) in (0..).zip(&mut self.members) {
+            while let Member::Standalone(standalone) = member
+                && let Some((place, rule)) = databases.next_rule(number, standalone.shard())
+            {
+                standalone.shard_mut().set_rule(place, rule);
+            }
+        }
     }
 
     /// The budget that this node's replicas share, in bytes.

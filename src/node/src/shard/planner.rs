@@ -8,7 +8,7 @@
 use generation_engine::batch::Operation;
 use generation_engine::machine::Machine;
 use generation_engine::mutants::{Mutant, active};
-use generation_engine::{Command, Policy, Shard, Version, Victim};
+use generation_engine::{ByDatabase, Command, Shard, Version, Victim};
 
 /// Sessions expired by one step of the sweep.
 const SESSIONS_PER_SWEEP: usize = 256;
@@ -27,6 +27,11 @@ pub(crate) trait Log {
 
     /// Appends an operation that no client waits for.
     fn append(&mut self, operation: &Operation<'_>);
+
+    /// The most that the unapplied writes add to each database. It is asked for only while some database has a quota.
+    fn pending_by_database(&mut self) -> ByDatabase {
+        ByDatabase::default()
+    }
 }
 
 /// The operation that removes an expired entry.
@@ -43,15 +48,23 @@ pub(crate) struct Planner {
 impl Planner {
     /// Appends the evictions that `commands` need beside the `pending` writes, and returns their growth. `None`: evicting everything is not
     /// enough, and each command must go through [`Planner::admit`].
+    #[expect(clippy::needless_pass_by_value, reason = "an iterator is made to be used up")]
     pub(crate) fn make_room<'a, 'c: 'a>(
         &mut self,
         log: &mut impl Log,
         commands: impl Iterator<Item = (u8, &'a Command<'c>)> + Clone,
         pending: Growth,
     ) -> Option<Growth> {
-        self.evict(log, pending, |shard, victims| {
-            shard.make_room(commands, pending, victims)
-        })
+        let operations = commands.clone().map(|(database, command)| Operation::Command {
+            command: *command,
+            session: None,
+            database,
+        });
+        let is_within_quotas = self.evict_for_quotas(log, &operations);
+        let growth = self.evict(log, pending, |shard, victims| {
+            shard.make_room(commands.clone(), pending, victims)
+        });
+        growth.filter(|_| is_within_quotas)
     }
 
     /// [`Planner::make_room`] for operations of any kind.
@@ -64,11 +77,35 @@ impl Planner {
     ) -> Option<Growth> {
         let commands = operations.clone().filter_map(Operation::scoped_command);
         let atomics = operations.clone().filter_map(Operation::atomic);
-        self.evict(log, pending, |shard, victims| {
+        let is_within_quotas = self.evict_for_quotas(log, &operations.clone().copied());
+        let growth = self.evict(log, pending, |shard, victims| {
             shard.make_room_sparing(atomics, pending, victims, |shard, under_way, victims| {
                 shard.make_room(commands.clone(), under_way, victims)
             })
-        })
+        });
+        growth.filter(|_| is_within_quotas)
+    }
+
+    /// Appends the evictions that keep databases within their quotas. Returns whether the operations will fit those.
+    #[inline]
+    fn evict_for_quotas<'c>(
+        &mut self,
+        log: &mut impl Log,
+        operations: &(impl Iterator<Item = Operation<'c>> + Clone),
+    ) -> bool {
+        if !log.with_machine(|machine| machine.shard().has_quotas()) {
+            return true;
+        }
+        let pending = log.pending_by_database();
+        let fits = log.with_machine(|machine| {
+            machine
+                .shard_mut()
+                .make_quota_room(operations, &pending, &mut self.victims)
+        });
+        for Victim { hash, version } in self.victims.drain(..) {
+            log.append(&Command::Evict { hash, version }.into());
+        }
+        fits
     }
 
     /// Appends the evictions that `choose` offers for writes of the growth that it returns.
@@ -88,7 +125,7 @@ impl Planner {
                 }
             }
             // Without eviction, apply refuses what does not fit.
-            let evicts = shard.config().policy != Policy::NoEvict && !active(Mutant::BudgetIgnored);
+            let evicts = shard.evicts() && !active(Mutant::BudgetIgnored);
             let (bytes, records) = sum(pending, growth);
             (!evicts || shard.has_room(bytes, records)).then_some(growth)
         });
@@ -104,6 +141,11 @@ impl Planner {
         if pending == (0, 0) {
             // The batch's earlier writes are applied, and may be its victims.
             self.make_room_for(log, std::iter::once(operation), pending);
+        }
+        if !self.evict_for_quotas(log, &std::iter::once(*operation))
+            && log.pending_by_database() != ByDatabase::default()
+        {
+            return None;
         }
         log.with_machine(|machine| {
             let shard = machine.shard_mut();
@@ -121,8 +163,13 @@ impl Planner {
                 | Operation::AllocateReplicaId
                 | Operation::Reconfigure(_)
                 | Operation::SetClockOffset(_)
+                | Operation::SetDatabase(..)
                 | Operation::RaiseIndex(_) => (0, 0),
             };
+            if shard.is_governed() && !shard.has_room(growth.0, growth.1) && pending != (0, 0) {
+                // Nothing is left to evict, so waiting would not help.
+                return Some((0, 0));
+            }
             let (bytes, records) = sum(pending, growth);
             // A write that does not fit by itself is rejected when it is applied.
             (pending == (0, 0) || growth == (0, 0) || machine.shard().has_room(bytes, records)).then_some(growth)

@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 
 use generation_engine::batch::{Batch, BatchWriter, Operation, PushError};
 use generation_engine::machine::{Machine, Reply};
-use generation_engine::{Command, Condition, Outcome as Executed, Version};
+use generation_engine::{ByDatabase, Command, Condition, Outcome as Executed, Version};
 use generation_proto::Opcode;
 use generation_proto::diagnostics::Key;
 use openraft_rt::AsyncRuntime as _;
@@ -86,6 +86,8 @@ struct Flight<K> {
     tokens: Vec<(K, u32)>,
     bytes: u64,
     records: u64,
+    /// The most that it adds to each database, if any has a quota.
+    by_database: Option<Box<ByDatabase>>,
     /// Size of the entry, once it is proposed.
     len_bytes: usize,
     deadline: Instant,
@@ -93,6 +95,12 @@ struct Flight<K> {
     /// When it began to gather, and its first request.
     since: Instant,
     first: Option<(Opcode, Key)>,
+}
+
+impl<K> Flight<K> {
+    fn count_by_database(&mut self, operation: &Operation<'_>) {
+        operation.add_max_cost(self.by_database.get_or_insert_default());
+    }
 }
 
 /// An entry that is being batched.
@@ -307,6 +315,9 @@ impl<K> Proposer<K> {
             match (!is_broken).then(|| entry.batch.push(&operation)) {
                 Some(Ok(ordinal)) => {
                     entry.flight.tokens.push((token, ordinal));
+                    if has_quotas(replica) {
+                        entry.flight.count_by_database(&operation);
+                    }
                     entry.flight.first = entry.flight.first.take().or_else(|| describe(&operation));
                     continue;
                 }
@@ -343,7 +354,9 @@ impl<K> Proposer<K> {
         let pending = (pending.0.max(offered.0), pending.1.max(offered.1));
         let mut planner = std::mem::take(&mut self.planner);
         let operations = writes.iter().map(|write| &write.operation);
-        let growth = planner.make_room_for(&mut self.tail(replica, now), operations, pending);
+        let mut tail = self.tail(replica, now);
+        tail.precedes_batched = true;
+        let growth = planner.make_room_for(&mut tail, operations, pending);
         self.planner = planner;
         // What does not fit by itself is rejected when it is applied.
         growth.or((pending == (0, 0)).then_some((0, 0)))
@@ -604,6 +617,7 @@ impl<K> Proposer<K> {
             tokens: Vec::new(),
             bytes: 0,
             records: 0,
+            by_database: None,
             len_bytes: 0,
             deadline: now + self.timeout,
             proposed: now,
@@ -736,7 +750,7 @@ impl<K> Proposer<K> {
             let operations = writes.iter().map(|write| &write.operation);
             whole = planner.make_room_for(&mut self.tail(replica, now), operations, pending);
         }
-        let mut growth = whole.unwrap_or_default();
+        let (mut growth, has_quotas) = (whole.unwrap_or_default(), has_quotas(replica));
         for Write { token, operation } in writes.drain(..) {
             if whole.is_none() {
                 let Some(more) = planner.admit(&mut self.tail(replica, now), &operation, sum(pending, growth)) else {
@@ -746,6 +760,9 @@ impl<K> Proposer<K> {
                 growth = sum(growth, more);
             }
             self.push_for(now, token, &operation);
+            if has_quotas && let Some(last) = self.gathering.back_mut() {
+                last.flight.count_by_database(&operation);
+            }
         }
         self.planner = planner;
         growth
@@ -774,6 +791,7 @@ impl<K> Proposer<K> {
                         | Operation::ExpireKeys
                         | Operation::AllocateReplicaId
                         | Operation::SetClockOffset(_)
+                        | Operation::SetDatabase(..)
                         | Operation::RaiseIndex(_) => (0, 0),
                     };
                     pending = sum(pending, growth);
@@ -788,8 +806,13 @@ impl<K> Proposer<K> {
             proposer: self,
             replica,
             now,
+            precedes_batched: false,
         }
     }
+}
+
+fn has_quotas<D: Disk, T: Transport>(replica: &Replica<D, T>) -> bool {
+    replica.machine().with(|machine| machine.shard().has_quotas())
 }
 
 /// The current batch, as the planner sees it.
@@ -797,6 +820,8 @@ struct Tail<'a, K, D: Disk, T: Transport> {
     proposer: &'a mut Proposer<K>,
     replica: &'a Replica<D, T>,
     now: Instant,
+    /// It goes before the batched writes, whose victims are then still there.
+    precedes_batched: bool,
 }
 
 impl<K, D: Disk, T: Transport> Log for Tail<'_, K, D, T> {
@@ -807,6 +832,34 @@ impl<K, D: Disk, T: Transport> Log for Tail<'_, K, D, T> {
     fn append(&mut self, operation: &Operation<'_>) {
         let pushed = self.proposer.push(self.now, operation);
         pushed.expect("invariant: an eviction or an expiry fits an entry");
+    }
+
+    fn pending_by_database(&mut self) -> ByDatabase {
+        let mut pending = ByDatabase::default();
+        if self.precedes_batched {
+            pending = self.with_machine(|machine| machine.shard().offered_by_database());
+        }
+        let gathering = self.proposer.gathering.iter().map(|entry| &entry.flight);
+        for added in self
+            .proposer
+            .flights
+            .values()
+            .chain(gathering)
+            .filter_map(|flight| flight.by_database.as_deref())
+        {
+            pending.iter_mut().zip(added).for_each(|(sum, bytes)| *sum += bytes);
+        }
+        for batch in self
+            .replica
+            .inherited()
+            .iter()
+            .filter_map(|commands| Batch::parse(&commands.0).ok())
+        {
+            batch
+                .operations()
+                .for_each(|operation| operation.add_max_cost(&mut pending));
+        }
+        pending
     }
 }
 

@@ -81,6 +81,7 @@ pub(super) fn describe(operation: &Operation<'_>) -> Option<(Opcode, Key)> {
         | Operation::AllocateReplicaId
         | Operation::Reconfigure(_)
         | Operation::SetClockOffset(_)
+        | Operation::SetDatabase(..)
         | Operation::RaiseIndex(_) => return None,
     };
     Some((opcode, Key::new(key)))

@@ -11,6 +11,7 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use generation_proto::Frame;
+use generation_proto::placement::Routing;
 
 use crate::types::identity::Credentials;
 use crate::types::ids::CoreId;
@@ -91,4 +92,7 @@ pub trait Bridge: Send + Sync {
 
     /// Delivers and drains the messages of one turn of `core`.
     fn send(&self, core: CoreId, messages: &mut Vec<Outbound>);
+
+    /// Tells the front end how this node treats the databases. Core 0 calls it at its start, and at each change.
+    fn set_routing(&self, _routing: Routing) {}
 }

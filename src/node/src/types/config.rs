@@ -12,6 +12,7 @@ use generation_quic::ServerCrypto;
 
 use crate::types::access::AccessConfig;
 use crate::types::bridge::Bridge;
+use crate::types::databases::DatabasesConfig;
 use crate::types::gossip::Gossip;
 use crate::types::host::Restarter;
 use crate::types::identity::Authorize;
@@ -270,6 +271,8 @@ pub struct CoreConfig {
     pub replication: Option<Replication>,
     /// Configuration of each shard.
     pub shard: ShardConfig,
+    /// The databases' settings.
+    pub databases: DatabasesConfig,
     /// Longest key and value accepted.
     pub limits: Limits,
     /// Queue limits and timeouts.

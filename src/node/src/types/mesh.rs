@@ -10,12 +10,15 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use generation_engine::DATABASES;
 use generation_engine::cluster::Cluster;
+use generation_engine::databases::{Database, Vote};
 use generation_engine::settings::Settings;
 use generation_proto::Frame;
 use generation_proto::map::Shard;
 
 use crate::types::clocks::Clocks;
+use crate::types::databases::Standing;
 use crate::types::datagram::Datagram;
 use crate::types::fitness::{DiskState, Fitness};
 use crate::types::gossip::LeaderHint;
@@ -124,6 +127,8 @@ pub struct ShardView {
     pub shard: Shard,
     /// The leader's report, if this node leads it.
     pub led: Option<Led>,
+    /// With a fixed node list: what this node's replica has applied of the databases' settings.
+    pub standing: Standing,
 }
 
 /// The liveness of another node.
@@ -188,6 +193,8 @@ pub struct Agreed {
     pub(crate) effective: Settings,
     /// Whether `effective` rests on the cluster's records, or on the files of a majority of the nodes.
     pub(crate) is_informed: bool,
+    /// With a fixed node list: the settings of each database that a majority of the files has.
+    pub(crate) databases: [Option<Database>; DATABASES as usize],
 }
 
 /// A shard as its leader sees it.
@@ -213,6 +220,8 @@ pub struct Led {
     pub voters: BTreeSet<u64>,
     /// The nodes with learners, and the approximate lag of each in log entries; 0 if it is within what a voter may lag.
     pub learners: BTreeMap<u64, u64>,
+    /// Its votes on changes of placement.
+    pub votes: Vec<Vote>,
 }
 
 impl Led {

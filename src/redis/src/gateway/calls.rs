@@ -113,6 +113,11 @@ impl Calls {
         &mut self.requests
     }
 
+    #[inline]
+    pub(super) fn shard_of(&self, slot: u16) -> u16 {
+        self.ranges[self.ranges.partition_point(|range| range.last < slot)].shard
+    }
+
     pub(super) fn retries(&self) -> u64 {
         self.retries
     }
@@ -128,7 +133,7 @@ impl Calls {
     ) {
         let shard = (self.sessions.is_some() && is_write(&frame)).then(|| match target {
             Target::Shard(shard) => Some(shard),
-            Target::Slot(slot) => Some(self.ranges[self.ranges.partition_point(|range| range.last < slot)].shard),
+            Target::Slot(slot) => Some(self.shard_of(slot)),
             Target::Node => None,
         });
         let call = Call {
@@ -257,6 +262,9 @@ impl Calls {
             Status::ShuttingDown => Ending::Stopping,
             Status::NoQuorum => Ending::TimedOut(error("CLUSTERDOWN The command was not executed:")),
             _ if is_transient => Ending::TimedOut(error("TRYAGAIN The command was not executed:")),
+            Status::Misrouted => Ending::Refused(Error::new(
+                "TRYAGAIN The command was not executed: the placement of its database has changed",
+            )),
             Status::PermissionDenied => Ending::Refused(error("NOPERM")),
             Status::ReadOnly | Status::DiskFailed => Ending::Refused(error("MISCONF")),
             _ => Ending::Refused(error("ERR")),

@@ -12,7 +12,7 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use generation_proto::Frame;
-use generation_proto::slot::slot_of;
+use generation_proto::placement::Placement;
 use generation_proto::txn::{Compare, Test};
 
 use self::block::Block;
@@ -35,6 +35,8 @@ pub(super) const MAX_ARGUMENTS: usize = 1 << 18;
 
 /// The longest script call, or block that runs as a job.
 const MAX_JOB_BYTES: usize = 32 << 20;
+
+const CHANGING: Error = Error::new("TRYAGAIN The command was not executed: the placement of its database is changing");
 
 const CUT_OFF: Error = Error::new("MASTERDOWN This node cannot reach a majority of most shards: use another node");
 
@@ -65,8 +67,10 @@ pub(super) struct Client {
     pub(super) selecting: Option<u8>,
     /// Its next command waits until all earlier ones are answered.
     pub(super) awaits_idle: bool,
-    /// Its credentials were refused, so its next command waits for the next tick.
+    /// Its next command waits for the next tick: its credentials were refused, or its database's placement is changing.
     pub(super) is_throttled: bool,
+    /// Since when its next command has waited for its database's placement to change.
+    awaits_placement_since: Option<Instant>,
 }
 
 impl Client {
@@ -90,6 +94,7 @@ impl Client {
             selecting: None,
             awaits_idle: false,
             is_throttled: false,
+            awaits_placement_since: None,
         }
     }
 
@@ -242,13 +247,24 @@ impl Dispatcher<'_> {
         {
             return Err(Error::new("NOAUTH Authentication required."));
         }
+        let routing = &self.shared.context.routing;
+        if (routing.changing != 0 || self.client.awaits_placement_since.is_some()) && self.awaits_placement(command)? {
+            return Ok(Progress::Postponed);
+        }
         if let Some(block) = &mut self.client.block
             && !matches!(
                 command,
                 Command::Exec | Command::Discard | Command::Quit | Command::Reset
             )
         {
-            block.add(command, args, self.shared.config.max_request_bytes)?;
+            let is_unsharded = self
+                .shared
+                .context
+                .routing
+                .placement
+                .home(self.client.database)
+                .is_some();
+            block.add(command, args, is_unsharded, self.shared.config.max_request_bytes)?;
             return Ok(self.reply(&Value::status("QUEUED")));
         }
         match command.spec().kind {
@@ -257,19 +273,51 @@ impl Dispatcher<'_> {
             Kind::Script => {
                 let mut unit = Unit::command(self.client.database);
                 unit.add_script(command, args, self.script(command, args)?);
-                self.job(unit, common_slot(command.keys(args)).ok_or(Error::CROSS_SLOT)?)
+                self.job(unit, self.common_slot(command.keys(args)).ok_or(Error::CROSS_SLOT)?)
             }
             Kind::Server => self.server(command, args),
         }
     }
 
+    /// Whether a command has to wait until it is known how its keys are placed.
+    #[cold]
+    fn awaits_placement(&mut self, command: Command) -> Result<bool, Error> {
+        let has_keys = match command.spec().kind {
+            Kind::Read | Kind::Write | Kind::Script => true,
+            Kind::Constant | Kind::Server => matches!(command, Command::Exec | Command::Watch) || command.is_keyspace(),
+        };
+        let since = self.client.awaits_placement_since.take().unwrap_or(self.shared.now);
+        if !has_keys || self.shared.context.routing.changing >> self.client.database & 1 == 0 {
+            return Ok(false);
+        }
+        if since + self.shared.config.request_timeout <= self.shared.now {
+            self.client.block.iter_mut().for_each(Block::spoil);
+            if command == Command::Exec {
+                self.client.clear();
+            }
+            return Err(CHANGING);
+        }
+        (self.client.awaits_placement_since, self.client.is_throttled) = (Some(since), true);
+        Ok(true)
+    }
+
+    /// The slot of all these keys of the selected database, if they have the same one.
+    pub(super) fn common_slot<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) -> Option<u16> {
+        only_slot(slots(
+            &self.shared.context.routing.placement,
+            self.client.database,
+            keys,
+        ))
+    }
+
     #[inline]
     fn data(&mut self, command: Command, args: Args<'_>) -> Result<Progress, Error> {
         let (database, limits) = (self.client.database, self.shared.context.limits);
+        let slot_of = |this: &Self, key| this.shared.context.routing.placement.slot_of(database, key);
         match Plan::new(command, args, self.shared.context)? {
             Plan::One(step, shape) => {
-                let slot = slot_of(step.key);
-                if matches!(command, Command::Rename | Command::RenameNx) && slot_of(args.at(2)) != slot {
+                let slot = slot_of(self, step.key);
+                if matches!(command, Command::Rename | Command::RenameNx) && slot_of(self, args.at(2)) != slot {
                     return Err(Error::CROSS_SLOT);
                 }
                 let frame = self
@@ -279,15 +327,25 @@ impl Dispatcher<'_> {
                 Ok(self.request(frame, Render::Command(shape), slot))
             }
             Plan::Many(steps, shape) => {
-                let slot = common_slot(steps.iter().map(|step| step.key));
+                let slot = self.common_slot(steps.iter().map(|step| step.key));
                 match slot.map(|slot| (slot, self.shared.frames.steps(database, &steps, &limits))) {
                     Some((slot, Ok(frame))) => Ok(self.request(frame, Render::Command(shape), slot)),
+                    Some((slot, Err(_))) if self.shared.context.routing.placement.home(database).is_some() => {
+                        let mut unit = Unit::command(database);
+                        unit.add_command(args);
+                        if self.exceeds_job(&unit, steps.len()) && self.shared.config.cross_slot {
+                            return self.gather(vec![(database, Plan::Many(steps, shape))], false);
+                        }
+                        self.job(unit, slot)
+                    }
                     Some((_, Err(error))) if !self.shared.config.cross_slot => Err(error),
                     _ => self.gather(vec![(database, Plan::Many(steps, shape))], false),
                 }
             }
             Plan::IfAllAbsent(steps) => {
-                let slot = common_slot(steps.iter().map(|step| step.key)).ok_or(Error::CROSS_SLOT)?;
+                let slot = self
+                    .common_slot(steps.iter().map(|step| step.key))
+                    .ok_or(Error::CROSS_SLOT)?;
                 let absent: Vec<_> = steps
                     .iter()
                     .map(|step| Compare {
@@ -305,7 +363,7 @@ impl Dispatcher<'_> {
             Plan::AddFloat(key, _) => {
                 let mut unit = Unit::command(database);
                 unit.add_command(args);
-                self.job(unit, slot_of(key))
+                self.job(unit, slot_of(self, key))
             }
             // A load balancer checks its nodes with it.
             Plan::Reply(_) if command == Command::Ping && self.host.is_cut_off() => Err(CUT_OFF),
@@ -342,13 +400,8 @@ impl Dispatcher<'_> {
             Command::Auth => handshake::auth(self, args)?,
             Command::Reset => handshake::reset(self),
             _ => {
-                self.shared.eviction_policy = self.host.eviction_policy();
-                self.client.task = Some(Box::new(Task::new(
-                    command,
-                    args,
-                    self.client.database,
-                    self.shared.node.shards,
-                )?));
+                let (database, policy) = (self.client.database, self.host.eviction_policy(self.client.database));
+                self.client.task = Some(Box::new(Task::new(command, args, database, policy, self.shared)?));
                 return Ok(Progress::Taken);
             }
         };
@@ -356,9 +409,15 @@ impl Dispatcher<'_> {
     }
 }
 
-/// The slot of all keys, if they have the same one. Without keys it is [`NO_SLOT`]. Libraries pass a script the empty key for none.
-pub(super) fn common_slot<'k>(keys: impl Iterator<Item = &'k [u8]>) -> Option<u16> {
-    let mut slots = keys.filter(|key| !key.is_empty()).map(slot_of);
+/// The slots of some keys of a database. An unsharded one has its slot even without keys. Libraries pass a script the empty key for none.
+fn slots<'k>(placement: &Placement, database: u8, keys: impl Iterator<Item = &'k [u8]>) -> impl Iterator<Item = u16> {
+    let home = placement.home(database);
+    let keys = keys.take_while(move |_| home.is_none()).filter(|key| !key.is_empty());
+    home.into_iter().chain(keys.map(generation_proto::slot::slot_of))
+}
+
+/// The one slot that all are; [`NO_SLOT`] if there is none.
+fn only_slot(mut slots: impl Iterator<Item = u16>) -> Option<u16> {
     let first = slots.next().unwrap_or(NO_SLOT);
     slots.all(|slot| slot == first).then_some(first)
 }

@@ -3,7 +3,8 @@
 use bytes::{Buf as _, BufMut as _, BytesMut};
 use generation_proto::frame::HEADER_LEN;
 use generation_proto::options::request_tag;
-use generation_proto::txn::{Action, Compare, ExpireIf, Expiry, Program, Step, Test};
+use generation_proto::placement::Routing;
+use generation_proto::txn::{Action, Compare, ExpireIf, Expiry, Program, Step, Test, Txn};
 use generation_proto::{Condition, Frame, Limits, Operation, Request, RequestOptions, Session};
 
 use crate::value::{Error, PAGE};
@@ -21,6 +22,7 @@ const OPTIONS_LEN_AT: usize = 6;
 #[derive(Debug, Default)]
 pub(super) struct Frames {
     chunk: BytesMut,
+    pub(super) routing: Routing,
 }
 
 impl Frames {
@@ -48,6 +50,19 @@ impl Frames {
         )
     }
 
+    /// The options of an operation on keys of a database.
+    #[inline]
+    fn options(&self, database: u8, operation: &Operation<'_>) -> RequestOptions {
+        let mut options = RequestOptions {
+            database: self.routing.placement.option(database),
+            ..RequestOptions::default()
+        };
+        if matches!(operation, Operation::Get { .. } | Operation::TxnRead(_)) {
+            options.consistency = self.routing.consistency(database);
+        }
+        options
+    }
+
     /// A request for some steps: a plain operation if there is one for them, which is cheaper, or else a transaction.
     #[inline]
     pub(super) fn steps(&mut self, database: u8, steps: &[Step<'_>], limits: &Limits) -> Result<Frame, Error> {
@@ -59,8 +74,7 @@ impl Frames {
                 RequestOptions {
                     ttl_ms,
                     condition,
-                    database,
-                    ..RequestOptions::default()
+                    ..self.options(database, &operation)
                 },
             ));
         }
@@ -82,8 +96,12 @@ impl Frames {
             otherwise: &[],
         };
         let mut body = BytesMut::with_capacity(128);
-        match program.build(limits, &mut body) {
-            Ok(txn) => Ok(self.in_database(database, txn.operation())),
+        let built = match self.routing.placement.home(database) {
+            Some(_) => program.build_spanning(limits, &mut body),
+            None => program.build(limits, &mut body),
+        };
+        match built.map(Txn::operation) {
+            Ok(operation) => Ok(self.request(operation, self.options(database, &operation))),
             Err(error) => Err(format!("ERR too much for one atomic step: {error}, see {PAGE}").into()),
         }
     }

@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 
 use generation_proto::Frame;
-use generation_proto::slot::slot_of;
 use generation_proto::txn::Step;
 
 use super::calls::is_write;
@@ -64,7 +63,13 @@ impl Gather {
             for step in steps {
                 let frame = frames.steps(database, &[*step], &cx.limits);
                 gather.part_bytes += frame.as_ref().map_or(0, |frame| frame.payload.len());
-                let request = |frame| Part::Request(frame, shape, (slot_of(step.key), database));
+                let request = |frame| {
+                    Part::Request(
+                        frame,
+                        shape,
+                        (cx.routing.placement.slot_of(database, step.key), database),
+                    )
+                };
                 gather
                     .parts
                     .push_back(frame.map_or_else(|error| Part::Reply(error.into()), request));

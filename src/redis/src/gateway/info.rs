@@ -28,13 +28,24 @@ const SECTIONS: [&str; 8] = [
 ];
 
 /// A node's counters: its own by name, and the sums over its replicas by `shard.NAME`.
-#[derive(Debug, Default)]
-pub(super) struct Figures(BTreeMap<String, u64>);
+#[derive(Debug)]
+pub(super) struct Figures {
+    counters: BTreeMap<String, u64>,
+    /// That of the selected database.
+    eviction_policy: String,
+}
 
 impl Figures {
+    pub(super) const fn new(eviction_policy: String) -> Self {
+        Self {
+            counters: BTreeMap::new(),
+            eviction_policy,
+        }
+    }
+
     /// Reads the reply to `Stats`.
-    pub(super) fn new(body: &[u8]) -> Self {
-        let mut figures = BTreeMap::new();
+    pub(super) fn read(&mut self, body: &[u8]) {
+        let figures = &mut self.counters;
         for Stat { name, value } in Stat::decode_all(body).flatten() {
             if let Some(name) = name.strip_prefix("node.") {
                 figures.insert(name.to_owned(), value);
@@ -43,11 +54,10 @@ impl Figures {
                 *sum = sum.wrapping_add(value);
             }
         }
-        Self(figures)
     }
 
     fn get(&self, name: &str) -> u64 {
-        self.0.get(name).copied().unwrap_or(0)
+        self.counters.get(name).copied().unwrap_or(0)
     }
 }
 
@@ -118,7 +128,7 @@ fn fields(section: &str, figures: &Figures, shared: &Shared) -> Vec<(&'static st
             ("used_memory_human", human(figures.get("shard.used_bytes"))),
             ("maxmemory", figure("memory_budget_bytes")),
             ("maxmemory_human", human(figures.get("memory_budget_bytes"))),
-            ("maxmemory_policy", eviction_policy(shared)),
+            ("maxmemory_policy", eviction_policy(figures)),
         ],
         "Persistence" => vec![
             ("loading", "0".to_owned()),
@@ -141,8 +151,8 @@ fn fields(section: &str, figures: &Figures, shared: &Shared) -> Vec<(&'static st
     }
 }
 
-fn eviction_policy(shared: &Shared) -> String {
-    match shared.eviction_policy.as_str() {
+fn eviction_policy(figures: &Figures) -> String {
+    match figures.eviction_policy.as_str() {
         "no-evict" => "noeviction".to_owned(),
         policy => format!("allkeys-{policy}"),
     }
@@ -170,7 +180,7 @@ pub(super) fn config(patterns: &[Glob], figures: &Figures, shared: &Shared) -> V
         ("databases", DATABASES.to_string()),
         ("maxclients", shared.config.max_connections.to_string()),
         ("maxmemory", figures.get("memory_budget_bytes").to_string()),
-        ("maxmemory-policy", eviction_policy(shared)),
+        ("maxmemory-policy", eviction_policy(figures)),
         ("notify-keyspace-events", String::new()),
         ("port", shared.config.port.to_string()),
         ("proto-max-bulk-len", shared.context.limits.max_value_len.to_string()),

@@ -27,8 +27,8 @@ pub trait Host {
         false
     }
 
-    /// The eviction policy, as the configuration names it.
-    fn eviction_policy(&self) -> String;
+    /// A database's eviction policy, as the configuration names it.
+    fn eviction_policy(&self, database: u8) -> String;
 
     /// Whether this node cannot reach a majority of most shards.
     fn is_cut_off(&mut self) -> bool;
@@ -108,8 +108,6 @@ pub(super) struct Shared {
     /// Compiles new scripts.
     pub(super) interpreter: Interpreter,
     pub(super) counters: Counters,
-    /// As [`Host::eviction_policy`] last said.
-    pub(super) eviction_policy: String,
     /// The interpreter's count at the start of this turn, and the turn's other work on jobs.
     instructions: usize,
     pub(super) work: usize,
@@ -119,6 +117,7 @@ impl Shared {
     pub(super) fn new(config: Config, node: Node, clock: Clock, now: Instant, unix_ms: u64) -> Self {
         Self {
             context: Context {
+                routing: generation_proto::placement::Routing::default(),
                 limits: generation_proto::Limits::default(),
                 unix_ms,
             },
@@ -131,7 +130,6 @@ impl Shared {
             legacy_jobs: Vec::new(),
             interpreter: Interpreter::new(clock),
             counters: Counters::default(),
-            eviction_policy: String::new(),
             instructions: 0,
             work: 0,
             config,

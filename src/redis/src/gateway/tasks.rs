@@ -1,7 +1,9 @@
 //! Commands that visit all shards: `SCAN`, `KEYS`, `DBSIZE`, `FLUSHDB`, `FLUSHALL`, `INFO` and `CONFIG GET`.
 //!
 //! A `SCAN` cursor is a shard in the upper half and a position in the lower. Positions hold on every replica, so no state is kept.
+//! An unsharded database is looked for in its own shard alone, and the upper half counts from there.
 
+use std::ops::Range;
 use std::time::Instant;
 
 use generation_proto::glob::Glob;
@@ -14,16 +16,14 @@ use generation_proto::{Frame, Opcode, Operation, Reply, Scan};
 use super::calls::Ending;
 use super::info::{self, Figures};
 use super::shared::Shared;
-use crate::command::{Command, Word, integer};
+use crate::command::{Command, Word};
 use crate::parser::Args;
-use crate::value::{Error, Value, shown};
+use crate::scan::{GLOB_STEPS, INVALID_CURSOR, ScanArgs, check_flush};
+use crate::value::{Error, Value};
 
 /// Keys in one page, and the pages that one `SCAN` reads to find its `COUNT`.
 const PAGE_KEYS: usize = 1_024;
 const PAGES_PER_SCAN: usize = 64;
-
-/// Steps of matching for one page.
-const GLOB_STEPS: usize = 8 << 20;
 
 /// Patterns in one `CONFIG GET`.
 const MAX_PATTERNS: usize = 64;
@@ -40,6 +40,7 @@ pub(super) enum Advance {
 
 #[derive(Debug)]
 struct Listing {
+    shards: Range<u16>,
     cursor: u64,
     glob: Glob,
     /// Whether the type that was asked for is `string`.
@@ -64,6 +65,8 @@ enum Goal {
 pub(super) struct Task {
     goal: Goal,
     database: u8,
+    /// The shards that can hold keys of that database.
+    shards: Range<u16>,
     /// Its calls in flight.
     calls: usize,
     error: Option<Error>,
@@ -74,18 +77,33 @@ pub(super) struct Task {
 }
 
 impl Task {
-    pub(super) fn new(command: Command, args: Args<'_>, database: u8, shards: u16) -> Result<Self, Error> {
-        let is_mode = |mode| matches!(Word::new(mode).as_str(), "sync" | "async");
+    pub(super) fn new(
+        command: Command,
+        args: Args<'_>,
+        database: u8,
+        policy: String,
+        shared: &Shared,
+    ) -> Result<Self, Error> {
+        let home = shared
+            .context
+            .routing
+            .placement
+            .home(database)
+            .map(|slot| shared.calls.shard_of(slot));
+        let (all, shards) = (
+            shared.node.shards,
+            home.map_or(0..shared.node.shards, |shard| shard..shard + 1),
+        );
         let goal = match command {
-            Command::Scan => Goal::List(Listing::scan(args, shards)?),
-            Command::Keys => Goal::List(Listing::new(0, Glob::new(args.at(1))?)),
+            Command::Scan => Goal::List(Listing::scan(ScanArgs::new(args)?, shards.clone())?),
+            Command::Keys => Goal::List(Listing::new(
+                ScanArgs::of_pattern(Glob::new(args.at(1))?),
+                shards.clone(),
+            )),
             Command::DbSize => Goal::Size,
-            Command::FlushDb | Command::FlushAll if args.len() > 2 || !args.from(1).all(is_mode) => {
-                return Err(Error::SYNTAX);
-            }
-            Command::FlushDb => Goal::Flush(vec![1 << database; shards.into()]),
+            Command::FlushDb => check_flush(args).map(|()| Goal::Flush(vec![1 << database; all.into()]))?,
             // The counts will tell.
-            Command::FlushAll => Goal::Flush(vec![0; shards.into()]),
+            Command::FlushAll => check_flush(args).map(|()| Goal::Flush(vec![0; all.into()]))?,
             Command::Info => Goal::Info(info::sections(args)),
             _ if Word::new(args.at(1)).as_str() != "get" => return Err(Error::subcommand(args.at(1))),
             _ if !(3..3 + MAX_PATTERNS).contains(&args.len()) => return Err(Error::arity("config|get")),
@@ -98,11 +116,12 @@ impl Task {
         Ok(Self {
             goal,
             database,
+            shards,
             calls: 0,
             error: None,
             has_written: false,
             counts: KeyCounts::default(),
-            figures: Figures::default(),
+            figures: Figures::new(policy),
         })
     }
 
@@ -125,9 +144,17 @@ impl Task {
                 let page = listing.request(self.database, shared);
                 return self.proceed(vec![page], shared);
             }
-            Goal::Size => shards.map(|shard| count(shard, 1 << self.database)).collect(),
+            Goal::Size => self
+                .shards
+                .clone()
+                .map(|shard| count(shard, 1 << self.database))
+                .collect(),
             Goal::Flush(left) if left[0] == 0 => shards.map(|shard| count(shard, u16::MAX)).collect(),
-            Goal::Flush(_) => shards.map(|shard| (shard, self.database, deletion(shard, 0))).collect(),
+            Goal::Flush(_) => self
+                .shards
+                .clone()
+                .map(|shard| (shard, self.database, deletion(shard, 0)))
+                .collect(),
             Goal::Info(sections) if sections.contains(&"Keyspace") => {
                 shards.map(|shard| count(shard, u16::MAX)).chain([stats]).collect()
             }
@@ -213,7 +240,7 @@ impl Task {
                 Ok(None)
             }
             _ => {
-                self.figures = Figures::new(reply.body);
+                self.figures.read(reply.body);
                 Ok(None)
             }
         }
@@ -231,52 +258,31 @@ const fn deletion(shard: u16, cursor: u64) -> Operation<'static> {
 }
 
 impl Listing {
-    fn new(cursor: u64, glob: Glob) -> Self {
+    fn new(args: ScanArgs, shards: Range<u16>) -> Self {
         Self {
-            cursor,
-            glob,
-            wants_strings: true,
+            shards,
+            cursor: args.cursor,
+            glob: args.glob,
+            wants_strings: args.wants_strings,
             left: None,
             keys: Vec::new(),
             bytes: 0,
         }
     }
 
-    fn scan(args: Args<'_>, shards: u16) -> Result<Self, Error> {
-        let cursor = str::from_utf8(args.at(1))
-            .ok()
-            .and_then(|text| text.parse::<u64>().ok());
-        let cursor = cursor
-            .filter(|cursor| cursor >> 32 < shards.into())
-            .ok_or(Error::new("ERR invalid cursor"))?;
-        let (mut listing, mut count) = (Self::new(cursor, Glob::new(b"*")?), 10);
-        let mut options = args.from(2);
-        while let Some(option) = options.next() {
-            let value = options.next().ok_or(Error::SYNTAX)?;
-            match Word::new(option).as_str() {
-                "match" => listing.glob = Glob::new(value)?,
-                "count" => {
-                    count = usize::try_from(integer(value)?)
-                        .ok()
-                        .filter(|count| *count > 0)
-                        .ok_or(Error::SYNTAX)?;
-                }
-                "type" => match Word::new(value).as_str() {
-                    name @ ("string" | "list" | "set" | "zset" | "hash" | "stream") => {
-                        listing.wants_strings = name == "string";
-                    }
-                    _ => return Err(format!("ERR unknown type name '{}'", shown(value)).into()),
-                },
-                _ => return Err(Error::SYNTAX),
-            }
+    fn scan(args: ScanArgs, shards: Range<u16>) -> Result<Self, Error> {
+        if args.cursor >> 32 >= shards.len() as u64 {
+            return Err(INVALID_CURSOR);
         }
-        listing.left = Some((count, PAGES_PER_SCAN));
-        Ok(listing)
+        Ok(Self {
+            left: Some((args.count, PAGES_PER_SCAN)),
+            ..Self::new(args, shards)
+        })
     }
 
     fn request(&self, database: u8, shared: &mut Shared) -> (u16, Frame) {
         let scan = Scan {
-            shard: (self.cursor >> 32) as u16,
+            shard: self.shards.start + (self.cursor >> 32) as u16,
             limit: self.left.map_or(PAGE_KEYS, |(keys, _)| keys.min(PAGE_KEYS)) as u32,
             cursor: self.cursor & u64::from(u32::MAX),
             prefix: &self.glob.prefix(),
@@ -296,7 +302,7 @@ impl Listing {
             }
         }
         let shard = (self.cursor >> 32) + u64::from(page.done);
-        let is_last = shard == u64::from(shared.node.shards);
+        let is_last = shard == self.shards.len() as u64;
         self.cursor = if is_last {
             0
         } else {

@@ -1,7 +1,6 @@
 //! Executes the data commands of a unit on its [`Draft`]. They become the same steps as when they are sent by themselves.
 
 use bytes::BytesMut;
-use generation_proto::slot::slot_of;
 use generation_proto::txn::{Action, Expiry, Outcome, Program, Step, StepResult, Txn, TxnReply};
 
 use super::{Draft, stopped};
@@ -80,8 +79,11 @@ impl Calls<'_> {
 
     /// Runs a native transaction, and returns the body of its reply.
     pub(super) fn transaction(&mut self, body: &[u8]) -> Result<&[u8], Halt> {
-        let txn = Txn::decode(body, &self.context.limits).map_err(|_| Halt::malformed())?;
+        let txn = Txn::decode_spanning(body, &self.context.limits).map_err(|_| Halt::malformed())?;
         self.check_slot(txn.key())?;
+        if txn.spans_slots() && self.context.routing.placement.home(self.database).is_none() {
+            return Err(Halt::Failed(Error::CROSS_SLOT));
+        }
         let reply = self.draft.execute(self.database, txn)?;
         self.work += STEP_WORK * txn.steps().count() + (body.len() + reply.len()) / BYTES_PER_WORK;
         Ok(reply)
@@ -118,19 +120,21 @@ impl Calls<'_> {
                 then: &[*step],
                 ..Program::default()
             };
-            let txn = program.build(&self.context.limits, self.buffer);
+            let txn = program.build_spanning(&self.context.limits, self.buffer);
             txn.is_ok_and(|txn| self.draft.permits(self.database, txn))
         })
     }
 
-    fn check_slot(&self, key: &[u8]) -> Result<(), Halt> {
+    pub(super) fn check_slot(&self, key: &[u8]) -> Result<(), Halt> {
+        let needed = self.context.routing.placement.slot_of(self.database, key);
         match self.slot {
-            None => Err(Halt::NeedsSlot(slot_of(key))),
-            Some(slot) if slot == slot_of(key) => Ok(()),
+            None => Err(Halt::NeedsSlot(needed)),
+            Some(slot) if slot == needed => Ok(()),
             Some(_) => Err(format!(
                 "CROSSSLOT Script attempted to access '{}', which is not in the slot of its other keys, and has changed nothing. \
-                 Give them a common {{tag}}, see {PAGE}",
-                shown(key)
+                 Give them a common {{tag}}, or run `generation database set {} --unsharded`, see {PAGE}",
+                shown(key),
+                self.database
             )
             .into()),
         }
@@ -142,7 +146,8 @@ impl Calls<'_> {
             then: &[step],
             ..Program::default()
         };
-        let txn = program.build(&self.context.limits, self.buffer);
+        // The slots of a command's keys have been checked.
+        let txn = program.build_spanning(&self.context.limits, self.buffer);
         let txn = txn.map_err(|error| stopped(&error))?;
         let body = self.draft.execute(self.database, txn)?;
         self.work += STEP_WORK + (txn.body().len() + body.len()) / BYTES_PER_WORK;
@@ -161,7 +166,7 @@ impl Calls<'_> {
         self.step(step, |result| shape.render(&[result], unix_ms).into_owned())
     }
 
-    fn many(&mut self, steps: &[Step<'_>], shape: Shape) -> Result<Value<'static>, Halt> {
+    pub(super) fn many(&mut self, steps: &[Step<'_>], shape: Shape) -> Result<Value<'static>, Halt> {
         if shape == Shape::Values {
             let values = steps.iter().map(|step| self.rendered(*step, Shape::Value));
             return values.collect::<Result<_, _>>().map(Value::Array);
@@ -226,6 +231,7 @@ impl Commands for ScriptCalls<'_, '_> {
         };
         let result = match command {
             Command::Select => self.calls.select(args),
+            _ if command.is_keyspace() => self.calls.keyspace(command, args),
             _ => self.calls.command(command, args),
         };
         let halt = match result {
@@ -258,15 +264,15 @@ impl ScriptCalls<'_, '_> {
             return Err(Error::new("ERR Wrong number of args calling command from script"));
         }
         match command.spec().kind {
-            Kind::Server if command == Command::Select => Ok(command),
+            _ if self.is_read_only && (command == Command::FlushDb || command.spec().kind == Kind::Write) => {
+                Err(Error::new("ERR Write commands are not allowed from read-only scripts."))
+            }
+            Kind::Server if command == Command::Select || command.is_keyspace() => Ok(command),
             Kind::Script | Kind::Server => Err(format!(
                 "ERR This command is not allowed from script: '{}', see {PAGE}",
                 command.spec().name
             )
             .into()),
-            Kind::Write if self.is_read_only => {
-                Err(Error::new("ERR Write commands are not allowed from read-only scripts."))
-            }
             Kind::Read | Kind::Write | Kind::Constant => Ok(command),
         }
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use generation_proto::Limits;
+use generation_proto::placement::Routing;
 use siphasher::sip128::SipHasher13;
 
 use super::calls::{Calls, Halt, ScriptCalls};
@@ -129,11 +130,21 @@ impl Runner {
     }
 
     /// Starts a job on the keys of `slot`. The time is the one that its commands see.
-    pub fn start(&mut self, program: Bytes, slot: Option<u16>, limits: Limits, unix_ms: u64) -> Run {
+    pub fn start(
+        &mut self,
+        program: Bytes,
+        slot: Option<u16>,
+        (limits, routing): (Limits, Routing),
+        unix_ms: u64,
+    ) -> Run {
         Run {
             program,
             slot,
-            context: Context { limits, unix_ms },
+            context: Context {
+                routing,
+                limits,
+                unix_ms,
+            },
             left: None,
             unit: None,
             script: None,
@@ -324,6 +335,7 @@ impl Slice<'_> {
                 let command = Command::of(args).map_err(Halt::Failed)?;
                 match command.spec().kind {
                     command::Kind::Script => self.script(command, args)?,
+                    command::Kind::Server if command.is_keyspace() => Some(self.calls.keyspace(command, args)?),
                     command::Kind::Server => return Err(Halt::malformed()),
                     command::Kind::Read | command::Kind::Write | command::Kind::Constant => {
                         Some(self.calls.command(command, args)?)

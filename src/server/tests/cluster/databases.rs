@@ -20,7 +20,7 @@ const KEYS: usize = 300;
 /// The databases that [`fill`] writes to.
 const USED: [u8; 3] = [0, 1, 15];
 
-async fn connect(config: &Path) -> Client {
+pub(crate) async fn connect(config: &Path) -> Client {
     let config = ClientConfig::load(config).unwrap();
     Client::builder()
         .config(config)

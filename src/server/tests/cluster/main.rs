@@ -21,6 +21,7 @@ mod load;
 mod membership;
 mod memory;
 mod monitoring;
+mod placement;
 mod recency;
 mod redis_clients;
 mod settings;

@@ -46,7 +46,7 @@ impl Host for Anyone {
         token.map(|_| "anyone".to_owned()).ok_or_else(String::new)
     }
 
-    fn eviction_policy(&self) -> String {
+    fn eviction_policy(&self, _: u8) -> String {
         "lru".to_owned()
     }
 
@@ -63,6 +63,7 @@ impl Host for Anyone {
 fn serve(data: &[u8]) {
     let (now, limits) = (Instant::now(), Limits::default());
     let moment = Moment {
+            routing: generation_proto::placement::Routing::default(),
         now,
         unix_ms: 1 << 40,
         limits,

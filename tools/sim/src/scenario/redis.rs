@@ -96,7 +96,7 @@ pub(super) const DOUBTS: Scenario = Scenario {
 };
 
 /// The plan of one of these scenarios, with Redis clients.
-fn with_redis(scenarios: &[Scenario], dice: &mut Dice) -> Plan {
+pub(super) fn with_redis(scenarios: &[Scenario], dice: &mut Dice) -> Plan {
     let plan = (scenarios[dice.below(scenarios.len() as u64) as usize].plan)(dice);
     add_clients(plan, dice)
 }

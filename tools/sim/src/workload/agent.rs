@@ -363,7 +363,7 @@ impl Agent {
         current: &mut Current,
     ) -> Option<Attempt> {
         let routes = endpoint.routes.as_ref()?;
-        let shard = shard_of(routes, &current.op);
+        let (shard, database) = (shard_of(routes, &current.op), routes.placement().option(0));
         let mut detour = None;
         let target = if setup.any_node {
             current.through.or_else(|| self.any_core(endpoint, sim.now()))
@@ -395,6 +395,7 @@ impl Agent {
         };
         let mut options = RequestOptions {
             deadline_ms: Some((left.as_millis() as u32).max(1)),
+            database,
             ..RequestOptions::default()
         };
         if current.in_session {
@@ -678,8 +679,8 @@ fn operation<'a>(
 fn shard_of(routes: &Routes, op: &Op) -> u16 {
     match op {
         Op::Scan { shard } => *shard,
-        Op::Txn(txn) => routes.shard_of(txn.then[0].key.as_bytes()),
-        _ => routes.shard_of(op.key().expect("invariant: all but scans have a key").as_bytes()),
+        Op::Txn(txn) => super::shard_of_key(routes, &txn.then[0].key),
+        _ => super::shard_of_key(routes, op.key().expect("invariant: all but scans have a key")),
     }
 }
 

@@ -60,6 +60,8 @@ pub(crate) struct Endpoint {
     pub(crate) retry_map_at: Option<Instant>,
     /// The map names nobody who can help: another node is asked for its own.
     outdated: bool,
+    /// It takes only maps in which database 0 is unsharded.
+    awaits_unsharded: bool,
 }
 
 impl Endpoint {
@@ -78,6 +80,7 @@ impl Endpoint {
             nodes,
             retry_map_at: None,
             outdated: false,
+            awaits_unsharded: false,
         }
     }
 
@@ -222,6 +225,14 @@ impl Endpoint {
         self.asking = Some((key, id, until));
     }
 
+    /// With `is_unsharded` it has no routes until a node says that database 0 is unsharded.
+    pub(super) fn awaiting(self, is_unsharded: bool) -> Self {
+        Self {
+            awaits_unsharded: is_unsharded,
+            ..self
+        }
+    }
+
     /// Has another node asked for its map.
     pub(crate) fn renew_map(&mut self) {
         self.outdated = true;
@@ -234,6 +245,9 @@ impl Endpoint {
             let response = sim.clients[self.client].response(key, id);
             if let Some(response) = &response {
                 self.install(response);
+                if self.awaits_unsharded && self.routes.is_none() {
+                    sim.wake_at(*self.retry_map_at.insert(now + PATIENCE / 20));
+                }
             }
             if response.is_some() || now >= until || !self.is_alive(sim, key) {
                 self.asking = None;
@@ -262,10 +276,16 @@ impl Endpoint {
         if response.meta.status() != Some(Status::Ok) {
             return;
         }
-        let map = Map::decode(&response.body).expect("a node's map can be read");
+        let (map, placement) = Map::decode_placed(&response.body).expect("a node's map can be read");
+        if self.awaits_unsharded && placement.home(0).is_none() {
+            return;
+        }
         match &mut self.routes {
             Some(routes) => drop(routes.install(map).expect("a node's map is whole")),
             None => self.routes = Some(Routes::new(map).expect("a node's map is whole")),
+        }
+        if let Some(routes) = &mut self.routes {
+            routes.place(placement);
         }
     }
 }

@@ -12,6 +12,8 @@ mod watcher;
 
 use std::time::Duration;
 
+use generation_client::core::routing::Routes;
+
 use self::agent::Agent;
 pub(crate) use self::agent::late;
 pub(crate) use self::endpoint::{Endpoint, Way};
@@ -20,11 +22,17 @@ use self::redis::{Author, RedisAgent};
 pub use self::txns::Transactions;
 use self::watcher::Watcher;
 use crate::dice::Dice;
-use crate::history::{Event, Header, History, Op, Outcome};
+use crate::history::{Event, Header, History, Op, Outcome, database_of};
 use crate::sim::Sim;
 
 /// The slots that keys and counters are spread over where there are Redis clients, whose blocks and scripts need keys of one slot.
 pub(crate) const SLOTS: u64 = 2;
+
+/// The shard of a key of the history.
+fn shard_of_key(routes: &Routes, key: &str) -> u16 {
+    let (database, key) = database_of(key);
+    routes.shard_of_slot(routes.placement().slot_of(database, key.as_bytes()))
+}
 
 /// How well a cluster must serve while a majority of every shard is healthy and connected. The incidents say who is not.
 #[derive(Debug, Clone, Copy)]
@@ -84,6 +92,10 @@ pub struct WorkloadSetup {
     pub transactions: Option<Transactions>,
     /// Redis clients, if any. Each of their pipelines counts as one of the `operations`.
     pub redis: Option<RedisClients>,
+    /// Whether database 0 is to be unsharded. Clients wait for that, and use no tags.
+    pub is_unsharded: bool,
+    /// Whether other databases have settings and clients of their own.
+    pub has_tenants: bool,
 }
 
 impl WorkloadSetup {
@@ -99,6 +111,7 @@ impl WorkloadSetup {
 
     fn tag(&self, number: u64) -> String {
         self.redis
+            .filter(|_| !self.is_unsharded)
             .map_or_else(String::new, |_| format!("{{slot-{}}}", number % SLOTS))
     }
 }
@@ -127,6 +140,8 @@ impl Default for WorkloadSetup {
             watchers: 0,
             transactions: None,
             redis: None,
+            is_unsharded: false,
+            has_tenants: false,
         }
     }
 }
@@ -231,7 +246,7 @@ impl Workload {
             ..generation_quic::Limits::default()
         };
         let endpoints: Vec<_> = (0..setup.endpoints)
-            .map(|_| Endpoint::new(sim.client(limits.clone()), nodes))
+            .map(|_| Endpoint::new(sim.client(limits.clone()), nodes).awaiting(setup.is_unsharded))
             .collect();
         let agents: Vec<_> = (0..setup.endpoints * setup.agents)
             .map(|number| Agent::new(number as u32, number % setup.endpoints, sim.now(), dice.roll()))

@@ -5,6 +5,7 @@ mod bad_input;
 mod bad_peers;
 mod broken_links;
 mod common;
+mod databases;
 mod disk;
 mod faults;
 mod fitness;

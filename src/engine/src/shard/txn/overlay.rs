@@ -9,9 +9,10 @@ use std::collections::BTreeMap;
 use super::draft::{Below, Draft, Entry, Fault, WHOLE};
 use crate::atomic::effects::{Effect, NewEntry};
 use crate::atomic::{Answer, EffectsWriter, MAX_EFFECTS, Txn};
-use crate::config::{Policy, cost};
+use crate::config::cost;
 use crate::mutants::{Mutant, active};
-use crate::shard::Shard;
+use crate::shard::rules::numbers;
+use crate::shard::{Cursor, Shard};
 use crate::version::Version;
 
 /// Bytes of values that one unit may read and build.
@@ -86,6 +87,8 @@ struct Totals {
     logged_bytes: usize,
     copied_bytes: usize,
     growth: (u64, u64),
+    /// The databases that they wrote to, a bit for each.
+    written: u16,
 }
 
 impl Overlay {
@@ -170,6 +173,72 @@ impl Overlay {
         }
     }
 
+    /// Visits the keys of a database that the current unit sees, and returns how many entries that took looking at. `None`: more than
+    /// `max_work`, or the database has no list of its own. Nothing has been visited then.
+    pub fn keys(&self, shard: &Shard, database: u8, max_work: usize, mut visit: impl FnMut(&[u8])) -> Option<usize> {
+        let work = (shard.database_stats(database).records + shard.pinned().1) as usize;
+        for entry in shard.store.entries_of(database).filter(|_| work <= max_work)? {
+            let (key, expires_at_ms) = (shard.store.key(entry), shard.store.expires_at_ms(entry));
+            if shard.store.database_of(entry) == database
+                && self.is_live(expires_at_ms)
+                && self.entry(database, key).is_none()
+            {
+                visit(key);
+            }
+        }
+        self.written_keys(database).for_each(visit);
+        Some(work + self.unit.len() + self.kept.len())
+    }
+
+    /// Visits about `limit` of them in hash order, as [`Shard::scan_coarsely`] does with [`Cursor::COARSE_BITS`], and looks at about
+    /// `max_work` entries. Returns where to go on.
+    pub fn scan(
+        &self,
+        shard: &mut Shard,
+        (database, cursor): (u8, Cursor),
+        (limit, max_work): (usize, usize),
+        mut visit: impl FnMut(&[u8]),
+    ) -> Option<Cursor> {
+        let next = shard.in_database(database, |shard| {
+            shard.scan_coarsely(
+                Cursor::COARSE_BITS,
+                cursor,
+                &[],
+                (limit, usize::MAX, max_work),
+                |key, entry| {
+                    if self.is_live(entry.expires_at_ms) && self.entry(database, key).is_none() {
+                        visit(key);
+                    }
+                },
+            )
+        });
+        let is_passed = |key: &&[u8]| {
+            let position = Cursor::from(shard.hash_in(database, key));
+            position >= cursor && next.is_none_or(|next| position < next)
+        };
+        self.written_keys(database).filter(is_passed).for_each(visit);
+        next
+    }
+
+    const fn is_live(&self, expires_at_ms: u64) -> bool {
+        expires_at_ms == 0 || expires_at_ms > self.now_ms
+    }
+
+    /// The live keys of a database that units have written.
+    fn written_keys(&self, database: u8) -> impl Iterator<Item = &[u8]> {
+        let kept = self.kept.iter().filter(|(name, _)| !self.unit.contains_key(name));
+        let is_live = |written: &Written| {
+            written
+                .entry
+                .as_ref()
+                .is_some_and(|entry| self.is_live(entry.expires_at_ms))
+        };
+        let live = kept
+            .chain(&self.unit)
+            .filter(move |(name, written)| name.0 == database && is_live(written));
+        live.map(|(name, _)| &name.1[..])
+    }
+
     /// Ends the current unit, and adds its net effect of at most `max_bytes` to `out`. Later units see it.
     pub fn keep(&mut self, out: &mut EffectsWriter, max_bytes: usize) -> Result<(), OverlayLimit> {
         // A key that was created and removed again leaves no trace.
@@ -203,6 +272,7 @@ impl Overlay {
         totals.growth.0 += growth.0.max(0).cast_unsigned();
         totals.growth.1 += growth.1.max(0).cast_unsigned();
         for (name, mut written) in std::mem::take(&mut self.unit) {
+            self.totals.written |= 1 << name.0;
             if let Some(below) = self.kept.get_mut(&name) {
                 inherit_value(&mut written, below);
             }
@@ -229,13 +299,20 @@ impl Overlay {
             logged_bytes,
             copied_bytes,
             growth: (bytes, records),
+            written,
         } = self.totals;
         let config = shard.config();
-        let lacks_room = if config.policy == Policy::NoEvict {
-            (bytes, records) != (0, 0) && !shard.has_room(bytes, records)
-        } else {
+        let lacks_room = if shard.evicts() {
             bytes > config.budget_bytes / FULL_SHARE || records > config.max_records.unwrap_or(u64::MAX) / FULL_SHARE
+        } else {
+            (bytes, records) != (0, 0) && !shard.has_room(bytes, records)
         };
+        let lacks_quota = |number: u8| match shard.quota(number) {
+            0 => false,
+            quota if shard.rules.bounded >> number & 1 == 1 => bytes > quota / FULL_SHARE,
+            quota => bytes > 0 && shard.database_stats(number).used_bytes + bytes > quota,
+        };
+        let lacks_room = lacks_room || (shard.is_governed() && numbers(written).any(lacks_quota));
         lacks_room || changes >= FULL_CHANGES || logged_bytes >= FULL_BYTES || copied_bytes >= FULL_COPY_BYTES
     }
 

@@ -3,11 +3,12 @@
 //! What a transaction adds depends on writes that are not applied yet, so it is estimated from above: every step of the larger list
 //! counts as executed.
 
+use crate::atomic::effects::Effect;
 use crate::atomic::program::{Action, Step};
 use crate::atomic::{Atomic, Request, Txn};
 use crate::command::Victim;
 use crate::config::MAX_COUNTER_LEN;
-use crate::shard::Shard;
+use crate::shard::{ByDatabase, Shard};
 
 /// Bytes by [`Shard::cost`], and entries.
 type Growth = (u64, u64);
@@ -92,12 +93,33 @@ impl Shard {
     /// As [`Shard::needs`].
     pub fn atomic_needs(&mut self, atomic: &Atomic<'_>) -> Growth {
         self.in_database(atomic.database, |shard| {
-            shard.estimate(atomic, |key| {
-                let entry = shard.store.find(shard.hash(key), key);
-                let kept = entry.filter(|&entry| !shard.store.is_offered(entry));
-                kept.map(|entry| shard.store.cost(entry))
-            })
+            shard.estimate(atomic, |key| shard.kept_cost(key))
         })
+    }
+
+    /// The bytes that it adds to the selected database. Appends the hashes of the keys that it names there.
+    pub(in crate::shard) fn atomic_needs_here(&self, atomic: &Atomic<'_>, named: &mut Vec<u64>) -> u64 {
+        match &atomic.request {
+            Request::Txn(txn) if atomic.database == self.store.database => {
+                named.extend(txn.program.keys().map(|key| self.hash(key)));
+                self.estimate(atomic, |key| self.kept_cost(key)).0
+            }
+            Request::Effects(effects) => {
+                let own = || effects.all().filter(|effect| effect.database == self.store.database);
+                named.extend(own().map(|effect| self.hash(effect.key)));
+                let needs =
+                    |effect: Effect<'_>| new_cost(&effect).saturating_sub(self.kept_cost(effect.key).unwrap_or(0));
+                own().map(needs).sum()
+            }
+            Request::Txn(_) | Request::DeletePrefix(_) => 0,
+        }
+    }
+
+    /// The cost of a key's entry, unless that is absent or offered for removal.
+    fn kept_cost(&self, key: &[u8]) -> Option<u64> {
+        let entry = self.store.find(self.hash(key), key);
+        let kept = entry.filter(|&entry| !self.store.is_offered(entry));
+        kept.map(|entry| self.store.cost(entry))
     }
 
     /// `cost_of` gives the cost of a key's entry, if it can be counted on.
@@ -126,6 +148,16 @@ impl Shard {
 }
 
 impl Atomic<'_> {
+    /// Adds to `growth` the most that it adds to each database.
+    pub(in crate::shard) fn add_max_cost(&self, growth: &mut ByDatabase) {
+        if let Request::Effects(effects) = &self.request {
+            let all = effects.all();
+            all.for_each(|effect| growth[usize::from(effect.database)] += new_cost(&effect));
+        } else {
+            growth[usize::from(self.database)] += self.max_cost();
+        }
+    }
+
     /// What it adds to a shard at most, by [`crate::cost`].
     pub fn max_cost(&self) -> u64 {
         let txn = match &self.request {
@@ -155,6 +187,14 @@ impl Atomic<'_> {
         };
         of_list(true).max(of_list(false))
     }
+}
+
+/// The cost of the entry that an effect leaves, if it writes a value.
+fn new_cost(effect: &Effect<'_>) -> u64 {
+    let value = effect.entry.and_then(|entry| entry.value);
+    value.map_or(0, |(unchanged, rest)| {
+        crate::cost(effect.key.len(), unchanged + rest.len())
+    })
 }
 
 fn step_growth(txn: &Txn<'_>, step: &Step<'_>, cost_of: impl Fn(&[u8]) -> Option<u64>) -> Growth {

@@ -10,7 +10,8 @@
 //!          u8 1 if replicas are being moved (optional)
 //! reports  head, u16 count of { u16 shard, tenure, u64 last order, u8 count of { u64 member },
 //!          u64 budget, ceiling, used, pinned, waiting, largest, inflow, least and most age in ms,
-//!          u8 1 can evict + 2 is evicting + 4 is unwritten }
+//!          u8 1 can evict + 2 is evicting + 4 is unwritten },
+//!          if any has protected entries: u16 count of { u64 their bytes }
 //! ```
 
 use bytes::{Buf as _, BufMut as _, Bytes};
@@ -73,7 +74,14 @@ impl Message {
                 });
                 out.put_u8(notice.is_rebalancing.into());
             }
-            Self::Reports(_, reports) => put_list(&mut out, reports, put_report),
+            Self::Reports(_, reports) => {
+                put_list(&mut out, reports, put_report);
+                if reports.iter().any(|report| report.usage.protected_bytes > 0) {
+                    put_list(&mut out, reports, |out, report| {
+                        out.put_u64_le(report.usage.protected_bytes);
+                    });
+                }
+            }
         }
         out.into()
     }
@@ -96,7 +104,13 @@ impl Message {
                 };
                 Some(Self::Notice(ballot, notice))
             }
-            REPORTS => Some(Self::Reports(ballot, list(from, report)?)),
+            REPORTS => {
+                let mut reports = list(from, report)?;
+                for (report, bytes) in reports.iter_mut().zip(list(from, word).unwrap_or_default()) {
+                    report.usage.protected_bytes = bytes;
+                }
+                Some(Self::Reports(ballot, reports))
+            }
             _ => None,
         }
     }
@@ -237,6 +251,7 @@ mod tests {
             ceiling_bytes: 12,
             used_bytes: 13,
             pinned_bytes: 14,
+            protected_bytes: 0,
             waiting_bytes: 15,
             largest_bytes: 16,
             inflow_bytes: 17,

@@ -46,7 +46,7 @@ impl<D: Disk> Controller<D> {
                 .usage(*shard)
                 .filter(|usage| group.bytes > 0 || usage.used_bytes >= negligible)
             {
-                (group.bytes, group.pinned_bytes) = (usage.used_bytes, usage.pinned_bytes);
+                (group.bytes, group.pinned_bytes) = (usage.used_bytes, usage.pinned_bytes + usage.protected_bytes);
             }
         }
     }

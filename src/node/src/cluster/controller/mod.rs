@@ -26,6 +26,7 @@
 mod access;
 mod addresses;
 mod admin;
+mod databases;
 mod gossiping;
 mod memory;
 pub(crate) mod persisted;

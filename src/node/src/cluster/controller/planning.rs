@@ -21,6 +21,7 @@ use super::Controller;
 use super::admin::{Question, malformed, refused};
 use super::report::{Led, Report};
 use super::stalls::Stalls;
+use crate::cluster::databases::Ballots;
 use crate::env::disk::Disk;
 use crate::raft::runtime::CoreInstant;
 use crate::types::clocks::Clocks;
@@ -48,6 +49,7 @@ pub(super) struct Planner {
     leaderless: Stalls<u16, u32>,
     /// Live nodes that report outdated records, with the version.
     outdated: Stalls<u64, u64>,
+    pub(super) ballots: Ballots,
 }
 
 impl Planner {
@@ -57,6 +59,7 @@ impl Planner {
             clocks: RefCell::default(),
             leaderless: Stalls::default(),
             outdated: Stalls::default(),
+            ballots: Ballots::default(),
         }
     }
 
@@ -166,7 +169,12 @@ impl<D: Disk> Controller<D> {
         let seen = self.observe(now);
         let planned = plan(&self.records.get(), &seen);
         self.note_rebalancing(&self.records.get(), &seen, &planned, now);
-        for step in planned.steps.into_iter().chain(self.upgrade()) {
+        for step in planned
+            .steps
+            .into_iter()
+            .chain(self.upgrade())
+            .chain(self.settle_databases(now))
+        {
             if !self.has_budget_for(&step, CoreInstant::now().get()) {
                 continue;
             }
@@ -276,6 +284,9 @@ impl<D: Disk> Controller<D> {
             }
             Verb::Configure => {
                 let (name, value) = decode_setting(body).ok_or_else(|| malformed(verb))?;
+                if let Some(steps) = self.set_database(name, value) {
+                    return Ok((steps?, Bytes::new()));
+                }
                 self.check_capacity(name, value)?;
                 preflight::set_config(&cluster, name, value)
             }

@@ -13,14 +13,19 @@
 //!     u64  for each node above that does not vote yet, in that order: log entries that it lacks, roughly
 //!     u64  for each shard above: version of its record that its core goes by
 //!     u64  the memory budget in its configuration file; 0: not known
+//!          votes on changes of placement, each: u8 0xdb, u16 shard, u8 database, u64 revision, u8 1 if closed
 //! ```
 //! The fields after the shards are optional, and further ones are ignored, so that releases can be mixed.
 
 use std::collections::BTreeSet;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use generation_engine::databases::Vote;
 
 pub(crate) use crate::types::mesh::Led;
+
+/// What a vote begins with.
+const VOTE: u8 = 0xdb;
 
 /// A load that is not known.
 const UNKNOWN: u64 = u64::MAX;
@@ -80,6 +85,15 @@ impl Report {
             out.put_u64_le(led.record);
         }
         out.put_u64_le(self.file_budget_bytes);
+        for led in self.led.iter().take(count) {
+            for vote in &led.votes {
+                out.put_u8(VOTE);
+                out.put_u16_le(led.shard);
+                out.put_u8(vote.number);
+                out.put_u64_le(vote.revision);
+                out.put_u8(vote.is_closed.into());
+            }
+        }
         out.freeze()
     }
 
@@ -103,6 +117,7 @@ impl Report {
                     .into_iter()
                     .map(|learner| (learner, 0))
                     .collect(),
+                votes: Vec::new(),
             })
         };
         let mut led = (0..count).map(|_| led(&mut bytes)).collect::<Option<Vec<_>>>()?;
@@ -114,12 +129,21 @@ impl Report {
         for led in &mut led {
             led.record = bytes.try_get_u64_le().unwrap_or(records);
         }
+        let file_budget_bytes = bytes.try_get_u64_le().unwrap_or(0);
+        while bytes.try_get_u8() == Ok(VOTE) {
+            let shard = bytes.try_get_u16_le().ok()?;
+            led.iter_mut().find(|led| led.shard == shard)?.votes.push(Vote {
+                number: bytes.try_get_u8().ok()?,
+                revision: bytes.try_get_u64_le().ok()?,
+                is_closed: bytes.try_get_u8().ok()? == 1,
+            });
+        }
         Some(Self {
             records,
             silent,
             has_failed,
             limit_bytes,
-            file_budget_bytes: bytes.try_get_u64_le().unwrap_or(0),
+            file_budget_bytes,
             led,
         })
     }
@@ -151,6 +175,7 @@ mod tests {
                     changing: true,
                     voters: [1, 2, u64::MAX].into(),
                     learners: [(4, 300), (6, 0), (7, 90_000)].into(),
+                    votes: Vec::new(),
                 },
                 Led {
                     shard: crate::types::view::CONTROLLER,
@@ -163,6 +188,7 @@ mod tests {
                     changing: false,
                     voters: BTreeSet::new(),
                     learners: BTreeMap::new(),
+                    votes: Vec::new(),
                 },
             ],
         };

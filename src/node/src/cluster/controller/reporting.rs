@@ -224,6 +224,7 @@ pub(crate) fn led_by<D: Disk>(
         changing: members.changing || shards.is_changing(shard),
         learners,
         voters,
+        votes: replica.machine().with(|machine| machine.shard().votes().collect()),
     }
 }
 

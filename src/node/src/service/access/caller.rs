@@ -67,15 +67,30 @@ impl Caller {
 
     /// Checks a transaction as admission would. The error is the reason for refusing it.
     pub(in crate::service) fn check(&self, database: u8, txn: Txn<'_>) -> Result<(), String> {
-        let allows = |permission, key: &[u8]| {
-            let wanted = (kind(database, permission), key);
-            let after = self
-                .prefixes
-                .partition_point(|(kind, prefix)| (*kind, &prefix[..]) <= wanted);
-            let nearest = self.prefixes[..after].last();
-            nearest.is_some_and(|(kind, prefix)| *kind == wanted.0 && key.starts_with(prefix))
-        };
+        let allows = |permission, key: &[u8]| self.allows(database, permission, key);
         rules::check_txn(database, txn, allows).map_err(|lack| lack.message(&self.name))
+    }
+
+    /// Checks a listing of the keys with a prefix likewise.
+    pub(in crate::service) fn check_listing(&self, database: u8, prefix: &[u8]) -> Result<(), String> {
+        let reason = || {
+            format!(
+                "{} may not read all keys of database {database} that the pattern can match",
+                self.name
+            )
+        };
+        self.allows(database, Permission::Read, prefix)
+            .then_some(())
+            .ok_or_else(reason)
+    }
+
+    fn allows(&self, database: u8, permission: Permission, key: &[u8]) -> bool {
+        let wanted = (kind(database, permission), key);
+        let after = self
+            .prefixes
+            .partition_point(|(kind, prefix)| (*kind, &prefix[..]) <= wanted);
+        let nearest = self.prefixes[..after].last();
+        nearest.is_some_and(|(kind, prefix)| *kind == wanted.0 && key.starts_with(prefix))
     }
 }
 

@@ -4,7 +4,6 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use generation_engine::Policy;
 use generation_engine::budget::{Gauge, Order, Report, Tenure, Terms, Usage};
 use generation_proto::Status;
 
@@ -119,7 +118,7 @@ impl Account {
             return;
         };
         let limit_bytes = self.terms(member).limit_bytes.max(budget_bytes);
-        let (can_evict, pinned_bytes) = evictable(member);
+        let (can_evict, fixed_bytes) = evictable(member);
         batch.operations.retain(|(origin, operation)| {
             let cost = operation.max_cost();
             if cost > limit_bytes {
@@ -130,7 +129,7 @@ impl Account {
                 replies.fail(shard, *origin, Status::ValueTooLarge, &message);
                 return false;
             }
-            let is_early = !may_wait && can_evict && cost > budget_bytes && cost + pinned_bytes <= limit_bytes;
+            let is_early = !may_wait && can_evict && cost > budget_bytes && cost + fixed_bytes <= limit_bytes;
             if is_early {
                 replies.awaiting_memory(shard, *origin);
             }
@@ -278,8 +277,17 @@ impl Account {
             return true;
         }
         // Under pressure only what the shard cannot make room for by itself waits for the others to evict.
-        let (can_evict, pinned_bytes) = evictable(member);
-        let least_bytes = pinned_bytes + demand.largest_bytes;
+        let (can_evict, fixed_bytes) = evictable(member);
+        // Entries of a `no-evict` database cannot make room for each other.
+        let unapplied = member.with(|shard| {
+            shard
+                .protected()
+                .map(|_| room.used_bytes.saturating_sub(shard.used_bytes()))
+        });
+        let least_bytes = fixed_bytes
+            + unapplied
+                .flatten()
+                .map_or(demand.largest_bytes, |bytes| bytes + demand.bytes);
         let is_oversized = least_bytes > room.budget_bytes && least_bytes <= terms.limit_bytes;
         (can_evict && is_oversized) || (room.is_rising && self.waiting.front().is_some())
     }
@@ -318,9 +326,9 @@ pub(super) fn put_off_excess<D: Disk>(
     });
 }
 
-/// Whether a shard's policy evicts, and its pinned bytes.
+/// Whether a shard evicts, and the bytes that it cannot evict then.
 fn evictable<D: Disk>(member: &mut Member<D>) -> (bool, u64) {
     member
-        .with(|shard| (shard.config().policy != Policy::NoEvict, shard.pinned().0))
+        .with(|shard| (shard.evicts(), shard.fixed().0))
         .unwrap_or_default()
 }

@@ -27,6 +27,9 @@ impl<D: Disk> Dispatcher<'_, '_, D> {
                 return self.replies.refuse(origin, Status::Busy, message);
             }
             let is_here = self.router.is_local(shard) && (!may_forward || self.map.leads(shard));
+            if self.router.routing().changing & job.databases != 0 && job.databases != u16::MAX {
+                return self.replies.misplaced(origin);
+            }
             let mut frame = admitted.incoming.frame.clone();
             if let Some(own) = own.as_ref().filter(|_| !is_here) {
                 frame.payload = [&payload[..payload.len() - job.caller.len()], own].concat().into();

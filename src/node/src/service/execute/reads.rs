@@ -204,6 +204,7 @@ impl Executor<'_> {
                     database: read.database,
                 };
                 match &read.what {
+                    What::Entry(key) if !self.may_read((shard, state), &reader, key) => {}
                     What::Entry(key) => {
                         keys.push(key);
                         readers.push(reader);

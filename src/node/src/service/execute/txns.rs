@@ -25,6 +25,14 @@ impl Executor<'_> {
         body: &[u8],
     ) -> Option<Victim> {
         let (txn, now_ms) = (atomic::txn(body, &self.limits, self.time), self.time.now_ms);
+        if txn
+            .program
+            .keys()
+            .next()
+            .is_some_and(|key| !self.may_read((shard, state), reader, key))
+        {
+            return None;
+        }
         // It would copy long values in vain.
         if let Origin::Channel { channel, .. } = reader.origin
             && self.replies.channels().is_full(channel)

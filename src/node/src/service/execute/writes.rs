@@ -146,6 +146,7 @@ impl Executor<'_> {
             ),
             Reply::KeysFull => return self.replies.keys_full(shard, origin),
             Reply::Outdated => return self.replies.outdated(origin),
+            Reply::Closed => return self.replies.misplaced(origin),
             Reply::Throttled => {
                 let message = "too many transactions on long values at once";
                 return self.replies.refuse(origin, Status::Busy, message);

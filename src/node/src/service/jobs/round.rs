@@ -1,19 +1,23 @@
 //! A *round* is the jobs that share a log entry. They run one after the other on one overlay, so each sees what those before it wrote.
 
+use std::rc::Rc;
+
 use bytes::Bytes;
 use generation_engine::atomic::{Answer, Atomic, EffectsWriter, Request};
 use generation_engine::batch::Operation;
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::session::SessionWrite;
-use generation_engine::{Overlay, Shard};
+use generation_engine::{Cursor, Overlay, Shard};
 use generation_proto::Limits;
 use generation_proto::txn::Txn;
-use generation_redis::job::{Draft, Run, Runner, stopped};
+use generation_redis::job::{Draft, Listing, Run, Runner, stopped};
 
 use super::Queued;
-use crate::service::access::Access;
+use crate::cluster::databases::KnownDatabases;
+use crate::service::access::{Access, Caller};
 use crate::service::atomic;
 use crate::service::execute::Executor;
+use crate::service::refusals::MISPLACED;
 use crate::types::origin::Origin;
 use crate::types::stats::NodeStats;
 use crate::types::time::ShardTime;
@@ -25,6 +29,10 @@ const MAX_RESULT_BYTES: usize = 1 << 20;
 /// The longest results that are logged for a job that wrote, and for one that did not. The latter can run again if they are lost.
 const KEPT_RESULT_BYTES: usize = 1 << 20;
 const KEPT_READ_BYTES: usize = 256;
+
+/// Entries that a command of a job may look at to list all keys, and to list a page of them. It cannot pause meanwhile.
+const MAX_LISTED: usize = 100_000;
+const PAGE_WORK: usize = 16 << 10;
 
 /// A job that has run.
 #[derive(Debug)]
@@ -62,6 +70,8 @@ impl Done {
 pub(super) struct Round {
     /// `None` for jobs without keys.
     overlay: Option<Overlay>,
+    shard: u16,
+    databases: Rc<KnownDatabases>,
     /// The epoch and the term of its leader.
     tenure: Option<(u32, u64)>,
     time: ShardTime,
@@ -74,9 +84,10 @@ pub(super) struct Round {
 }
 
 impl Round {
-    pub(super) fn new(overlay: Overlay, tenure: Option<(u32, u64)>, executor: &Executor<'_>) -> Self {
+    pub(super) fn new((shard, overlay): (u16, Overlay), tenure: Option<(u32, u64)>, executor: &Executor<'_>) -> Self {
         Self {
             overlay: Some(overlay),
+            shard,
             tenure,
             time: executor.time,
             ..Self::keyless(executor)
@@ -86,6 +97,8 @@ impl Round {
     pub(super) fn keyless(executor: &Executor<'_>) -> Self {
         Self {
             overlay: None,
+            shard: 0,
+            databases: Rc::clone(executor.databases),
             tenure: None,
             time: ShardTime::of_wall_clock(executor.moment.clock.wall_ms),
             limits: executor.limits,
@@ -125,7 +138,12 @@ impl Round {
 
     pub(super) fn start(&mut self, job: Queued, runner: &mut Runner) {
         let unix_ms = self.time.to_wall(self.time.now_ms);
-        let run = runner.start(job.program.clone(), job.slot, self.limits, unix_ms);
+        let run = runner.start(
+            job.program.clone(),
+            job.slot,
+            (self.limits, self.databases.routing()),
+            unix_ms,
+        );
         self.current = Some((job, run, EffectsWriter::default()));
     }
 
@@ -140,6 +158,7 @@ impl Round {
         let (job, mut run, mut effects) = self.current.take().expect("invariant: a job has started");
         let mut draft = JobDraft {
             shard: self.overlay.as_mut().zip(shard),
+            placed: (self.shard, &self.databases),
             job: &job,
             effects: &mut effects,
             time: self.time,
@@ -181,6 +200,8 @@ impl Round {
 /// The overlay as one job may use it.
 struct JobDraft<'a> {
     shard: Option<(&'a mut Overlay, &'a mut Shard)>,
+    /// The shard's number, and where keys belong.
+    placed: (u16, &'a KnownDatabases),
     job: &'a Queued,
     effects: &'a mut EffectsWriter,
     time: ShardTime,
@@ -191,20 +212,62 @@ struct JobDraft<'a> {
     stats: &'a mut NodeStats,
 }
 
-impl Draft for JobDraft<'_> {
-    fn execute(&mut self, database: u8, txn: Txn<'_>) -> Result<&[u8], String> {
+impl JobDraft<'_> {
+    /// The state that a key of a database is in, if `check` lets the caller at it.
+    fn admit(
+        &mut self,
+        (database, key): (u8, &[u8]),
+        check: impl FnOnce(&Caller) -> Result<(), String>,
+    ) -> Result<(&mut Overlay, &mut Shard), String> {
         let is_admitted = self.covers(database)?;
         let Some((overlay, shard)) = self.shard.as_mut().filter(|_| is_admitted) else {
             return Err("ERR internal error: the job was not admitted for this key".to_owned());
         };
         if let Some(caller) = &self.job.caller
-            && let Err(reason) = caller.check(database, txn)
+            && let Err(reason) = check(caller)
         {
             self.access.refused_job(caller, &reason, self.stats);
             return Err(format!("NOPERM {reason}"));
         }
-        let answer = overlay.execute(shard, database, &atomic::txn(txn.body(), &self.limits, self.time));
+        let (number, databases) = self.placed;
+        if !databases.admits((number, shard), database, key) {
+            return Err(format!("TRYAGAIN The command was not executed: {MISPLACED}"));
+        }
+        Ok((overlay, shard))
+    }
+}
+
+impl Draft for JobDraft<'_> {
+    fn execute(&mut self, database: u8, txn: Txn<'_>) -> Result<&[u8], String> {
+        let logged = atomic::txn(txn.body(), &self.limits, self.time);
+        let (overlay, shard) = self.admit((database, txn.key()), |caller| caller.check(database, txn))?;
+        let answer = overlay.execute(shard, database, &logged);
         Ok(self.answer.insert(answer.map_err(|limit| stopped(&limit))?).body())
+    }
+
+    fn list(&mut self, listing: Listing<'_>, visit: &mut dyn FnMut(&[u8])) -> Result<(u32, usize), String> {
+        let Listing { database, prefix, page } = listing;
+        let (overlay, shard) = self.admit((database, prefix), |caller| caller.check_listing(database, prefix))?;
+        let visit = |key: &[u8]| {
+            if key.starts_with(prefix) {
+                visit(key);
+            }
+        };
+        let Some((cursor, limit)) = page else {
+            let work = overlay.keys(shard, database, MAX_LISTED, visit);
+            let too_many = || {
+                stopped(&format_args!(
+                    "it would list more than {MAX_LISTED} keys at once; use SCAN"
+                ))
+            };
+            return Ok((0, work.ok_or_else(too_many)?));
+        };
+        let cursor = Cursor::from(u64::from(cursor) << Cursor::COARSE_BITS);
+        let next = overlay.scan(shard, (database, cursor), (limit, PAGE_WORK), visit);
+        // The shard's other databases are passed over too.
+        let ratio = shard.stats().records / shard.database_stats(database).records.max(1);
+        let work = limit.saturating_mul(ratio as usize).clamp(1_024, PAGE_WORK);
+        Ok((next.map_or(0, |next| (next.get() >> Cursor::COARSE_BITS) as u32), work))
     }
 
     fn permits(&self, database: u8, txn: Txn<'_>) -> bool {

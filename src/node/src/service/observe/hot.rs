@@ -20,6 +20,8 @@ const ONE: u64 = 1_000;
 #[derive(Debug, Default)]
 struct Slot {
     key: Vec<u8>,
+    /// The database of its last sample.
+    database: u8,
     /// The weights of this key's own samples.
     reads: u64,
     writes: u64,
@@ -39,12 +41,13 @@ pub(super) struct HotKeys {
 }
 
 impl HotKeys {
-    pub(super) fn count(&mut self, key: &[u8], weight: u64, is_write: bool) {
+    pub(super) fn count(&mut self, (database, key): (u8, &[u8]), weight: u64, is_write: bool) {
         let fingerprint = fingerprint(key);
         let mut known = self.fingerprints.iter().zip(&self.slots);
         let found = known.position(|(other, slot)| *other == fingerprint && slot.key == key);
         let place = found.unwrap_or_else(|| self.replace(key, fingerprint));
         let slot = &mut self.slots[place];
+        slot.database = database;
         slot.is_confirmed = found.is_some() || weight == 1;
         *(if is_write { &mut slot.writes } else { &mut slot.reads }) += weight * ONE;
         self.weights[place] += weight * ONE;
@@ -81,7 +84,7 @@ impl HotKeys {
         self.halved.map_or(Duration::ZERO, covered)
     }
 
-    pub(super) fn encode(&self, now: Instant, shard_of: impl Fn(&[u8]) -> u16, out: &mut BytesMut) {
+    pub(super) fn encode(&self, now: Instant, shard_of: impl Fn(u8, &[u8]) -> u16, out: &mut BytesMut) {
         let is_reported = |slot: &&Slot| slot.is_confirmed && slot.reads + slot.writes >= ONE / 2;
         let mut slots: Vec<&Slot> = self.slots.iter().filter(is_reported).collect();
         slots.sort_by_key(|slot| std::cmp::Reverse(slot.reads + slot.writes));
@@ -89,7 +92,7 @@ impl HotKeys {
         let per_ks = |weight: u64| weight.saturating_mul(1_000_000 / ONE) / covered_ms;
         for slot in slots.into_iter().take(REPORTED) {
             HotKey {
-                shard: shard_of(&slot.key),
+                shard: shard_of(slot.database, &slot.key),
                 reads_per_ks: per_ks(slot.reads),
                 writes_per_ks: per_ks(slot.writes),
                 key: Key::new(&slot.key),
@@ -120,7 +123,7 @@ mod tests {
         let at = |second| start + Duration::from_secs(second);
         let report = |hot: &HotKeys, second| {
             let mut out = BytesMut::new();
-            hot.encode(at(second), |_| 0, &mut out);
+            hot.encode(at(second), |_, _| 0, &mut out);
             Report::decode(&out).unwrap().hot
         };
         let mut hot = HotKeys::default();
@@ -128,8 +131,8 @@ mod tests {
             hot.tick(at(second));
             for number in 0..250 {
                 match number % 50 {
-                    0 => hot.count(b"hot", 100, number == 0),
-                    _ => hot.count(format!("{second}/{number}").as_bytes(), 100, false),
+                    0 => hot.count((0, b"hot"), 100, number == 0),
+                    _ => hot.count((0, format!("{second}/{number}").as_bytes()), 100, false),
                 }
             }
         }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use generation_engine::mutants::{Mutant, active};
 use generation_proto::Consistency;
+use generation_proto::placement::Routing;
 
 use super::read_queue::{Outcome, Read};
 use super::redirect::Refused;
@@ -15,6 +16,9 @@ use crate::raft::runtime::current;
 use crate::shard::confirmer::Reads;
 use crate::shard::timing::Timeline;
 use crate::types::origin::Origin;
+
+/// For how long after a `ReadIndex` round the reads in the session of a whole node need none.
+const NODE_SESSION_AGE: Duration = Duration::from_secs(1);
 
 /// Whether a read may be served.
 pub(crate) enum Readiness {
@@ -29,7 +33,7 @@ pub(crate) enum Readiness {
 impl<D: Disk> Group<D> {
     /// Decides whether an arriving read may be served at once, and queues it otherwise. `since_boot` is read only if needed, once for all
     /// reads.
-    pub(crate) fn read_now(&mut self, now: Instant, since_boot: &LazyCell<Duration>, read: Read) -> Readiness {
+    pub(crate) fn read_now(&mut self, now: Instant, since_boot: &LazyCell<Duration>, mut read: Read) -> Readiness {
         let Some(replica) = self.replica() else {
             return Readiness::Never(read.origin, self.not_here(now));
         };
@@ -41,6 +45,25 @@ impl<D: Disk> Group<D> {
         }
         let applied = replica.machine().applied().map_or(0, |applied| applied.index);
         match read.consistency {
+            Consistency::Session {
+                shard: Routing::NODE_SESSION,
+                index: node,
+                ..
+            } => {
+                let databases = &self.context.agreement.databases;
+                let is_wanted = databases.routing().consistency(read.database) == Routing::session_of(node);
+                // A replica that has never been confirmed may lack what this node answered before it restarted.
+                let is_recent = |at| age_at(**since_boot, at) <= NODE_SESSION_AGE;
+                let has_answered = databases.answered.index(self.shard) <= replica.machine().shard_index()
+                    || active(Mutant::AcknowledgedIgnored);
+                if replica.alone().is_some()
+                    || (is_wanted && has_answered && self.reads.confirmed_at(applied).is_some_and(is_recent))
+                {
+                    return Readiness::Now(read, 0);
+                }
+                read.consistency = Consistency::Linearizable;
+                self.reads.push(read);
+            }
             Consistency::Session { shard, epoch, index } => {
                 let own = replica.config().machine.epoch;
                 // A token of another shard does not constrain this one.

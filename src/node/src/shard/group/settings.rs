@@ -1,4 +1,4 @@
-//! Brings a shard's replicated configuration and clock offset in line with what the cluster has agreed on.
+//! Brings a shard's replicated configuration, databases' rules and clock offset in line with what the cluster has agreed on.
 //!
 //! A leader never imposes its own configuration file: a shard keeps its configuration until the cluster has decided on another.
 
@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use generation_engine::batch::Operation;
 use generation_engine::settings::Key;
-use generation_engine::{Policy, format};
+use generation_engine::{Policy, Rule, format};
 
 use super::{Group, Replica, Token};
 use crate::env::disk::Disk;
@@ -49,7 +49,8 @@ impl<D: Disk> Group<D> {
     pub(crate) fn adjust(&mut self, now: Instant, reading: &Reading) {
         let has_data = |replica: &Replica<D>| replica.machine().with(|machine| machine.shard().shard_time_ms() > 0);
         let Some(replica) = self.leading() else { return };
-        if !has_data(&replica) && (!self.allotment.current().is_active() || self.awaits_settings(&replica)) {
+        let is_wanted = self.allotment.current().is_active() || self.next_rule(&replica).is_some();
+        if !has_data(&replica) && (!is_wanted || self.awaits_settings(&replica)) {
             return;
         }
         if self.next_adjustment(&replica, reading).is_some() && self.may_propose(now).is_ok() {
@@ -57,6 +58,21 @@ impl<D: Disk> Group<D> {
             let now_ms = self.clock.last().now_ms;
             self.proposer.propose(&replica, now, now_ms, &mut writes, &self.wake);
         }
+    }
+
+    /// Whether this replica leads, and has not applied all that earlier leaders logged.
+    pub(crate) fn has_unapplied_term(&self) -> bool {
+        self.replica().is_some_and(|replica| {
+            let applied = replica.machine().applied();
+            replica.leads() && applied.is_none_or(|applied| applied.leader_id.term != replica.term())
+        })
+    }
+
+    fn next_rule(&self, replica: &Replica<D>) -> Option<(u8, Rule)> {
+        let databases = &self.context.agreement.databases;
+        replica
+            .machine()
+            .with(|machine| databases.next_rule(self.shard, machine.shard()))
     }
 
     fn next_adjustment(&mut self, replica: &Replica<D>, reading: &Reading) -> Option<Operation<'static>> {
@@ -74,10 +90,9 @@ impl<D: Disk> Group<D> {
         }
         let applied = head.configuration;
         let evicts = applied.policy != Policy::NoEvict;
-        let is_overfull = evicts
-            && replica
-                .machine()
-                .with(|machine| machine.shard().exceeds_lowered_limit());
+        let is_overfull = replica
+            .machine()
+            .with(|machine| machine.shard().evicts() && machine.shard().exceeds_lowered_limit());
         let is_raised = wanted.budget_bytes > applied.budget_bytes
             || wanted.max_records.unwrap_or(u64::MAX) > applied.max_records.unwrap_or(u64::MAX);
         // Victims are chosen by the applied configuration, which lags behind the decision to stop evicting or to undo a lower limit.
@@ -97,6 +112,19 @@ impl<D: Disk> Group<D> {
         }
         if wanted.policy != head.configuration.policy {
             return Some(Operation::Reconfigure(wanted));
+        }
+        // A rule that is in force comes again only for its evictions, which a new configuration carries as well.
+        let is_new = |number: u8, rule: &Rule| {
+            let applied = replica
+                .machine()
+                .with(|machine| machine.shard().rules()[usize::from(number)]);
+            applied.database != rule.database
+        };
+        let rule = self
+            .next_rule(replica)
+            .filter(|(number, rule)| wanted == head.configuration || is_new(*number, rule));
+        if let Some((number, rule)) = rule {
+            return Some(Operation::SetDatabase(number, rule));
         }
         // A shard above a lowered limit does not wait for writes: each proposal carries some of the evictions.
         let is_decided = [Key::Budget, Key::MaxRecords].map(|key| agreed.decided.get(key).is_some()) != [false; 2]

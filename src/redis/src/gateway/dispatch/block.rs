@@ -7,7 +7,7 @@ use generation_proto::limits::MAX_TXN_STEPS;
 use generation_proto::txn::{Action, Compare, Relation, Step, Test};
 
 use super::handshake;
-use super::{Dispatcher, MAX_ARGUMENTS, Progress, common_slot};
+use super::{Dispatcher, MAX_ARGUMENTS, Progress, only_slot, slots};
 use crate::command::{Command, Kind, Stored, selected};
 use crate::gateway::info;
 use crate::gateway::pipeline::State;
@@ -33,6 +33,8 @@ enum Part<'a> {
     /// With its database.
     Command(&'a Stored, u8, Plan<'a>),
     Script(&'a Stored, Arc<Script>),
+    /// A command about all keys of its database.
+    Keyspace(&'a Stored),
     Select(u8),
     Reply(Value<'static>),
 }
@@ -41,7 +43,7 @@ impl<'a> Part<'a> {
     fn steps(&self) -> &[Step<'a>] {
         match self {
             Self::Command(_, _, plan) => plan.steps().map_or(&[], |(steps, _)| steps),
-            Self::Script(..) | Self::Select(_) | Self::Reply(_) => &[],
+            Self::Script(..) | Self::Keyspace(_) | Self::Select(_) | Self::Reply(_) => &[],
         }
     }
 
@@ -49,7 +51,7 @@ impl<'a> Part<'a> {
     fn is_steps(&self) -> bool {
         match self {
             Self::Command(_, _, plan) => matches!(plan, Plan::Reply(_)) || plan.steps().is_some(),
-            Self::Script(..) => false,
+            Self::Script(..) | Self::Keyspace(_) => false,
             Self::Select(_) | Self::Reply(_) => true,
         }
     }
@@ -60,7 +62,7 @@ impl<'a> Part<'a> {
             Self::Command(_, database, plan) => (database, plan),
             Self::Reply(value) => (0, Plan::Reply(value)),
             Self::Select(_) => (0, Plan::Reply(Value::OK)),
-            Self::Script(..) => unreachable!("invariant: a script is no steps"),
+            Self::Script(..) | Self::Keyspace(_) => unreachable!("invariant: only a job runs it"),
         }
     }
 
@@ -73,7 +75,7 @@ impl<'a> Part<'a> {
             }
             Self::Reply(value) => Piece::Value(value.clone()),
             Self::Select(_) => Piece::Value(Value::OK),
-            Self::Script(..) => unreachable!("invariant: a script is no steps"),
+            Self::Script(..) | Self::Keyspace(_) => unreachable!("invariant: only a job runs it"),
         }
     }
 }
@@ -100,12 +102,18 @@ impl Block {
         };
     }
 
-    pub(super) fn add(&mut self, command: Command, args: Args<'_>, max_bytes: usize) -> Result<(), Error> {
+    pub(super) fn add(
+        &mut self,
+        command: Command,
+        args: Args<'_>,
+        is_unsharded: bool,
+        max_bytes: usize,
+    ) -> Result<(), Error> {
         let is_local = matches!(
             command,
             Command::Unwatch | Command::Select | Command::Client | Command::Describe | Command::Script
         );
-        if command.spec().kind == Kind::Server && !is_local {
+        if command.spec().kind == Kind::Server && !is_local && !(is_unsharded && command.is_keyspace()) {
             self.spoil();
             return Err(format!("ERR Command '{}' not allowed inside a transaction", command.spec().name).into());
         }
@@ -125,9 +133,9 @@ impl Block {
 
 impl Dispatcher<'_> {
     pub(super) fn watch(&mut self, args: Args<'_>) -> Result<Progress, Error> {
+        let watched = self.client.watches.iter().map(|(key, _)| key.as_slice());
+        let slot = self.common_slot(watched.chain(args.from(1))).ok_or(Error::CROSS_SLOT)?;
         let (client, cx) = (&mut *self.client, self.shared.context);
-        let watched = client.watches.iter().map(|(key, _)| key.as_slice());
-        let slot = common_slot(watched.chain(args.from(1))).ok_or(Error::CROSS_SLOT)?;
         if !client.watches.is_empty() && client.watched_database != client.database {
             return Err(ONE_DATABASE);
         }
@@ -166,10 +174,7 @@ impl Dispatcher<'_> {
     }
 
     fn run_block(&mut self, commands: &[Stored], watches: &[Watch]) -> Result<Progress, Error> {
-        let keys = commands
-            .iter()
-            .flat_map(|stored| stored.command.keys(stored.args.args()));
-        let slot = common_slot(watches.iter().map(|(key, _)| key.as_slice()).chain(keys));
+        let slot = self.slot_of_block(commands, watches);
         let (mut database, entries) = (self.client.database, self.pipeline.seqs().end);
         let parts = commands.iter().map(|stored| self.part(stored, &mut database)).collect();
         let progress = self.run_parts(parts, slot, watches)?;
@@ -185,6 +190,27 @@ impl Dispatcher<'_> {
         Ok(progress)
     }
 
+    /// The slot of all keys of a block, if they have the same one.
+    fn slot_of_block(&self, commands: &[Stored], watches: &[Watch]) -> Option<u16> {
+        let (placement, mut database) = (&self.shared.context.routing.placement, self.client.database);
+        let watched = watches
+            .iter()
+            .map(|(key, _)| placement.slot_of(self.client.watched_database, key));
+        let of_commands = commands.iter().filter_map(|Stored { command, args }| {
+            if *command == Command::Select {
+                database = selected(args.args()).unwrap_or(database);
+            }
+            let has_keys = !matches!(command.spec().kind, Kind::Constant | Kind::Server) || command.is_keyspace();
+            has_keys.then(|| slots(placement, database, command.keys(args.args())))
+        });
+        only_slot(watched.chain(of_commands.flatten()))
+    }
+
+    /// Whether plain steps are too many, or too long, to run as one unit.
+    pub(super) fn exceeds_job(&self, unit: &Unit, steps: usize) -> bool {
+        steps > MAX_ATOMIC_STEPS || unit.len_bytes() + steps * STEP_BYTES > self.shared.context.limits.max_txn_len()
+    }
+
     fn part<'a>(&mut self, stored: &'a Stored, database: &mut u8) -> Part<'a> {
         let (command, args) = (stored.command, stored.args.args());
         let part = match command {
@@ -195,6 +221,7 @@ impl Dispatcher<'_> {
             Command::Describe => info::commands(args).map(Part::Reply),
             Command::Script => self.local_script_command(args).map(Part::Reply),
             Command::Unwatch => Ok(Part::Reply(Value::OK)),
+            _ if command.is_keyspace() => Ok(Part::Keyspace(stored)),
             _ if command.spec().kind == Kind::Script => {
                 self.script(command, args).map(|script| Part::Script(stored, script))
             }
@@ -231,11 +258,10 @@ impl Dispatcher<'_> {
         }
         let unit = self.unit(&parts, watches);
         // What works key by key without a tag must not fail with one. The length of values that are read is not known beforehand.
-        let count = steps().count();
+        let is_sharded = self.shared.context.routing.placement.home(database).is_none();
         let may_fail = self.shared.leaders == Leaders::RunTransactions
-            || count > MAX_ATOMIC_STEPS
-            || unit.len_bytes() + count * STEP_BYTES > self.shared.context.limits.max_txn_len()
-            || (is_in_one_database && steps().any(|step| step.returns_value));
+            || self.exceeds_job(&unit, steps().count())
+            || (is_sharded && is_in_one_database && steps().any(|step| step.returns_value));
         if may_gather && may_fail && self.shared.config.cross_slot {
             return gather(self, parts);
         }
@@ -246,7 +272,7 @@ impl Dispatcher<'_> {
         let mut unit = Unit::block(self.client.database, self.client.watched_database, watches);
         for part in parts {
             match part {
-                Part::Command(stored, ..) => unit.add_command(stored.args.args()),
+                Part::Command(stored, ..) | Part::Keyspace(stored) => unit.add_command(stored.args.args()),
                 Part::Script(stored, script) => unit.add_script(stored.command, stored.args.args(), Arc::clone(script)),
                 Part::Select(database) => unit.add_select(*database),
                 Part::Reply(value) => unit.add_reply(value, self.pipeline.protocol),

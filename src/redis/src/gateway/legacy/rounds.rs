@@ -238,7 +238,12 @@ impl Round<'_> {
             let mut program = ProgramWriter::default();
             program.add(&job.unit, true);
             let program = program.finish(job.protocol).into();
-            run = Some(Box::new(runner.start(program, Some(job.slot), cx.limits, cx.unix_ms)));
+            run = Some(Box::new(runner.start(
+                program,
+                Some(job.slot),
+                (cx.limits, cx.routing),
+                cx.unix_ms,
+            )));
             self.shared.counters.scripts += job.unit.scripts.len() as u64;
         }
         let before = runner.work();

@@ -77,6 +77,10 @@ impl Draft for View {
         Ok(&self.reply)
     }
 
+    fn list(&mut self, _: crate::job::Listing<'_>, _: &mut dyn FnMut(&[u8])) -> Result<(u32, usize), String> {
+        Err("ERR a script may list keys once every node runs this release: finish the upgrade first".to_owned())
+    }
+
     /// The grants are not known here. They are checked when the changes are committed.
     fn permits(&self, _: u8, _: Txn<'_>) -> bool {
         true

@@ -82,11 +82,14 @@ impl Command {
     /// A script that executes `ops`. It adds to counters by reading and writing them.
     fn script(ops: Vec<Op>, declares_keys: bool) -> Self {
         let steps: Vec<_> = ops.iter().flat_map(steps).collect();
-        let tag_len = 1 + steps[0][1].find('}').expect("invariant: keys have tags");
+        let tag_len = steps[0][1].find('}').map_or(0, |end| end + 1);
         let keys: Vec<String> = if declares_keys {
             steps.iter().map(|[_, key, _]| key.clone()).collect()
         } else {
-            vec![steps[0][1][..tag_len].to_owned()]
+            (tag_len > 0)
+                .then(|| steps[0][1][..tag_len].to_owned())
+                .into_iter()
+                .collect()
         };
         let mut command = Self::bare(Role::Plain, &["EVAL", SCRIPT, &keys.len().to_string()]);
         command.words.extend(keys);

@@ -41,7 +41,7 @@ pub(super) fn outcomes(command: &Command, reply: &Resp, routes: &Routes, epoch: 
         };
         let reply = results.get(*position..).and_then(|results| interpret(op, results));
         Outcome::Done(Reply {
-            shard: routes.shard_of(key.as_bytes()),
+            shard: crate::workload::shard_of_key(routes, key),
             epoch,
             unversioned: true,
             ..reply.unwrap_or_else(|| unexpected())

@@ -1,5 +1,5 @@
--- Runs the steps in ARGV, three arguments each, and returns their replies. A key is the tag of KEYS[1] and a name.
-local tag, replies = string.match(KEYS[1], '^{.-}'), {}
+-- Runs the steps in ARGV, three arguments each, and returns their replies. A key is the tag of KEYS[1], if any, and a name.
+local tag, replies = string.match(KEYS[1] or '', '^{.-}') or '', {}
 for i = 1, #ARGV, 3 do
   local verb, key, argument = ARGV[i], tag .. ARGV[i + 1], ARGV[i + 2]
   if verb == 'add' then

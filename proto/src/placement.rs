@@ -1,0 +1,170 @@
+//! Unsharded databases, all of whose keys are in one slot.
+//!
+//! A request for keys of such a database says that it was routed that way, with the option [`request_tag::UNSHARDED`]. A node refuses a
+//! request that was routed otherwise than its database is placed, since its session and its redirects would be of another shard.
+
+use bytes::{BufMut as _, BytesMut};
+
+use crate::frame::Frame;
+use crate::keyspace::DATABASES;
+use crate::limits::SLOTS;
+use crate::options::{Consistency, next, request_tag};
+use crate::slot::slot_of;
+
+/// Added to [`crate::RequestOptions::database`], it has the request encoded with the option. Decoding leaves it out: see [`is_marked`].
+pub const UNSHARDED: u8 = 0x80;
+
+/// The slot of a sharded database.
+const NO_SLOT: u16 = u16::MAX;
+
+/// Where the databases' keys are.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Placement {
+    slots: [u16; DATABASES as usize],
+}
+
+impl Default for Placement {
+    fn default() -> Self {
+        Self::new([None; DATABASES as usize])
+    }
+}
+
+impl Placement {
+    /// The placement with this slot for each unsharded database.
+    pub fn new(slots: [Option<u16>; DATABASES as usize]) -> Self {
+        Self {
+            slots: slots.map(|slot| slot.filter(|slot| *slot < SLOTS).unwrap_or(NO_SLOT)),
+        }
+    }
+
+    /// The slot of all keys of a database, if it is unsharded.
+    #[inline]
+    pub fn home(&self, database: u8) -> Option<u16> {
+        let slot = self.slots.get(usize::from(database));
+        slot.copied().filter(|slot| *slot != NO_SLOT)
+    }
+
+    /// The slot of a key.
+    #[inline]
+    pub fn slot_of(&self, database: u8, key: &[u8]) -> u16 {
+        self.home(database).unwrap_or_else(|| slot_of(key))
+    }
+
+    /// [`crate::RequestOptions::database`] for a request that is routed by this placement.
+    #[inline]
+    pub fn option(&self, database: u8) -> u8 {
+        // A number that is too high stays so, and is refused.
+        self.home(database)
+            .map_or(database.min(!UNSHARDED), |_| database | UNSHARDED)
+    }
+
+    /// Appends what follows a map, unless all databases are sharded: a `u16` slot for each, all ones if it is sharded.
+    pub fn encode(&self, out: &mut BytesMut) {
+        if *self != Self::default() {
+            for slot in self.slots {
+                out.put_u16_le(slot);
+            }
+        }
+    }
+
+    /// Reads what follows a map.
+    pub(crate) fn decode(bytes: &[u8]) -> Self {
+        let (slots, _) = bytes.as_chunks();
+        Self::new(std::array::from_fn(|number| {
+            slots.get(number).map(|slot| u16::from_le_bytes(*slot))
+        }))
+    }
+}
+
+/// Whether a request says that it was routed by the slot of an unsharded database.
+#[inline]
+pub fn is_marked(frame: &Frame) -> bool {
+    let mut rest = frame.payload.get(..frame.options_len.into()).unwrap_or_default();
+    std::iter::from_fn(|| next(&mut rest)).any(|(tag, _)| tag == request_tag::UNSHARDED)
+}
+
+/// How the front ends of one node treat the databases.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Routing {
+    /// Where their keys are.
+    pub placement: Placement,
+    /// Those whose placement is about to change, a bit for each.
+    pub changing: u16,
+    /// Those that are read at the node's own replica, a bit for each.
+    pub session_reads: u16,
+    /// The node.
+    pub node: u64,
+}
+
+impl Routing {
+    /// The consistency of a read that asks for none.
+    #[inline]
+    pub const fn consistency(&self, database: u8) -> Consistency {
+        if self.session_reads >> (database % DATABASES) & 1 == 1 {
+            Self::session_of(self.node)
+        } else {
+            Consistency::Linearizable
+        }
+    }
+
+    /// The session of a whole node, which has seen all that the node has answered. Any other node reads linearizably.
+    pub const fn session_of(node: u64) -> Consistency {
+        Consistency::Session {
+            shard: Self::NODE_SESSION,
+            epoch: 0,
+            index: node,
+        }
+    }
+
+    /// What stands for the shard in [`Routing::session_of`].
+    pub const NODE_SESSION: u16 = u16::MAX;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::txn::{Program, Step};
+    use crate::{Decoder, Limits, Map, Request, RequestError, RequestOptions, Side};
+
+    fn placement() -> Placement {
+        Placement::new(std::array::from_fn(|number| (number % 3 == 0).then_some(77)))
+    }
+
+    #[test]
+    fn only_a_marked_transaction_may_span_slots() {
+        let (limits, mut body) = (Limits::default(), BytesMut::new());
+        let program = Program {
+            then: &[Step::put(b"a", b"1"), Step::put(b"b", b"2")],
+            ..Program::default()
+        };
+        assert_eq!(program.build(&limits, &mut body).err(), Some(RequestError::CrossSlot));
+        let operation = program.build_spanning(&limits, &mut body).unwrap().operation();
+        let decoded = [0, 1, 3].map(|database| {
+            let options = RequestOptions {
+                database: placement().option(database),
+                ..RequestOptions::default()
+            };
+            let (mut out, mut decoder) = (BytesMut::new(), Decoder::new(Side::Server, usize::MAX));
+            let id = 1;
+            Request { id, options, operation }.encode(&mut out);
+            decoder.feed(out.freeze());
+            let frame = decoder.next_frame().unwrap().unwrap();
+            Request::decode(&frame, &limits).map(|request| request.options.database)
+        });
+        assert_eq!(decoded, [Ok(0), Err(RequestError::CrossSlot), Ok(3)]);
+    }
+
+    #[test]
+    fn it_follows_the_map_which_reads_as_without_it() {
+        let map = Map {
+            ranges: Map::even_ranges(1),
+            shards: vec![crate::map::Shard::default()],
+            ..Map::default()
+        };
+        let mut body = BytesMut::new();
+        map.encode(&mut body);
+        assert_eq!(Map::decode_placed(&body), Ok((map.clone(), Placement::default())));
+        placement().encode(&mut body);
+        assert_eq!(Map::decode_placed(&body), Ok((map, placement())));
+    }
+}

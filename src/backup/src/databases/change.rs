@@ -1,0 +1,161 @@
+//! Changes a database's settings, and waits until the cluster applies them.
+
+use std::time::Duration;
+
+use bytes::BytesMut;
+use generation_client::{Client, Error, NotSent};
+use generation_engine::cluster::databases::setting_name;
+use generation_engine::databases::{Database, Setting};
+use generation_proto::cluster::{Verb, encode_setting};
+use tokio::time::{Instant, sleep};
+
+use super::{Listed, Report};
+
+/// How often the nodes are asked whether they have a change.
+const POLL: Duration = Duration::from_millis(50);
+
+/// Why a database does not have the settings.
+#[derive(Debug, thiserror::Error)]
+pub enum ChangeError {
+    /// Nothing was changed.
+    #[error("{0}")]
+    Refused(String),
+    /// A request failed, and nothing was changed.
+    #[error(transparent)]
+    Failed(Error),
+    /// Some of the settings may have been changed.
+    #[error("{0}")]
+    InDoubt(String),
+}
+
+/// Gives a database these settings. It returns when every node that answers and every shard applies them.
+///
+/// A change of placement can be refused by the shards, so it goes first. Only a quota that the new placement needs precedes it.
+pub async fn change(
+    client: &Client,
+    number: u8,
+    settings: &[Setting],
+    patience: Duration,
+) -> Result<Listed, ChangeError> {
+    let deadline = Instant::now() + patience;
+    let shards = client.known_map().shards.len() as u16;
+    let before = Report::take(client)
+        .await
+        .map_err(ChangeError::Failed)?
+        .database(number);
+    let wanted = settings.iter().copied().fold(before.settings, Database::with);
+    wanted.check_quota(shards).map_err(ChangeError::Refused)?;
+    let is_moving = wanted.is_unsharded != before.settings.is_unsharded;
+    if is_moving && count_keys(client, number).await.map_err(ChangeError::Failed)? > 0 {
+        return Err(ChangeError::Refused(not_empty(number)));
+    }
+    let is_too_small = before
+        .settings
+        .with(Setting::Unsharded(wanted.is_unsharded))
+        .check_quota(shards)
+        .is_err();
+    let mut settings = settings.to_vec();
+    settings.sort_by_key(|setting| match setting {
+        Setting::Quota(_) if is_too_small => 0,
+        Setting::Unsharded(_) => 1,
+        _ => 2,
+    });
+    let mut has_changed = false;
+    for setting in settings {
+        let revision = Report::take(client)
+            .await
+            .map(|report| report.database(number).settings.revision);
+        let step = async {
+            let revision = revision.map_err(ChangeError::Failed)?;
+            send(client, number, setting).await?;
+            applied(client, (number, setting), revision, deadline).await
+        };
+        match step.await {
+            Ok(()) => has_changed |= !before.settings.settings().contains(&setting),
+            Err(error) if has_changed => return Err(ChangeError::InDoubt(error.to_string())),
+            Err(error) => return Err(error),
+        }
+    }
+    // The client routes by the new placement from here on. Without this, it would find out by itself.
+    let _ = client.map().await;
+    let after = Report::take(client).await;
+    Ok(after.map_or(
+        Listed {
+            settings: wanted,
+            ..before
+        },
+        |report| report.database(number),
+    ))
+}
+
+fn not_empty(number: u8) -> String {
+    format!(
+        "database {number} has keys, and its placement changes only while it is empty: stop its writers and delete the keys, or use \
+         another database"
+    )
+}
+
+async fn count_keys(client: &Client, number: u8) -> Result<u64, Error> {
+    let mut keys = 0;
+    for shard in 0..client.known_map().shards.len() as u16 {
+        let count = generation_proto::Operation::Count {
+            shard,
+            databases: 1 << number,
+        };
+        let (_, body) = client
+            .ask_shard(shard, count, generation_proto::RequestOptions::default())
+            .await?;
+        let counts = generation_proto::keyspace::KeyCounts::decode(&body);
+        keys += counts.map_or(0, |counts| counts.0[usize::from(number)].keys);
+    }
+    Ok(keys)
+}
+
+async fn send(client: &Client, number: u8, setting: Setting) -> Result<(), ChangeError> {
+    let ((name, value), mut body) = (setting.text(), BytesMut::new());
+    encode_setting(&setting_name(number, name), &value, &mut body);
+    match client.ask_cluster(None, Verb::Configure, &body).await {
+        Ok(_) => Ok(()),
+        Err(Error::InDoubt(_) | Error::NotSent(NotSent::NoQuorum { .. } | NotSent::DiskFailed { .. })) => {
+            Err(ChangeError::InDoubt(format!(
+                "the controller did not confirm the {name} of database {number}"
+            )))
+        }
+        Err(error) => Err(ChangeError::Failed(error)),
+    }
+}
+
+/// Waits for a setting that was recorded after the revision `before`.
+async fn applied(
+    client: &Client,
+    (number, setting): (u8, Setting),
+    before: u64,
+    deadline: Instant,
+) -> Result<(), ChangeError> {
+    let shards = client.known_map().shards.len() as u16;
+    let mut laggard = "the cluster".to_owned();
+    while Instant::now() < deadline {
+        if let Ok(report) = Report::take(client).await {
+            let now = report.database(number).settings;
+            let is_set = now.settings().contains(&setting);
+            match report.laggard(number, shards) {
+                _ if now.is_changing => {}
+                None if is_set => return Ok(()),
+                Some(behind) if is_set => laggard = behind,
+                _ if now.revision > before && matches!(setting, Setting::Unsharded(_)) => {
+                    let problem = format!(
+                        "{}. If it has none, a shard did not answer: see `generation status`",
+                        not_empty(number)
+                    );
+                    return Err(ChangeError::Refused(problem));
+                }
+                _ => {}
+            }
+        }
+        sleep(POLL).await;
+    }
+    Err(ChangeError::InDoubt(format!(
+        "the {} of database {number} is recorded, but {laggard} does not apply it yet",
+        setting.text().0
+    )))
+}

@@ -1,0 +1,171 @@
+//! The databases' settings in a backup, and what a restore does with them.
+//!
+//! A restore gives a database the backup's settings only if it is empty, or about to be emptied, and only those that the cluster has left
+//! at their default. Every other difference is reported.
+
+use std::collections::BTreeMap;
+
+use generation_client::Client;
+use generation_engine::cluster::databases::setting_name;
+use generation_engine::databases::{self, Database, Databases, Setting};
+use generation_proto::cluster::Verb;
+use generation_proto::placement::Placement;
+
+use super::databases::occupied;
+use super::{Existing, RestoreOptions};
+use crate::cluster::{persist, shard_count};
+use crate::databases::{ChangeError, Report, change};
+use crate::manifest::Section;
+use crate::{Error, Source};
+
+/// The name of the section: for each database that is set, its settings by name as `generation database list` shows them.
+pub(crate) const SECTION: &str = "databases";
+
+type Named = BTreeMap<u8, BTreeMap<String, String>>;
+
+/// Keeps the later settings of each database.
+pub(crate) fn merge(newest: &mut Databases, others: &Databases) {
+    for (newest, other) in newest.iter_mut().zip(others) {
+        if other.revision > newest.revision {
+            *newest = *other;
+        }
+    }
+}
+
+/// The section of a backup, unless all settings are the default. A release that does not know it restores the entries without it.
+pub(crate) fn section(databases: &Databases) -> Option<Section> {
+    let set = (0..)
+        .zip(databases)
+        .filter(|(_, database)| database.settings() != Database::default().settings());
+    let text = |setting: Setting| (setting.text().0.to_owned(), setting.text().1);
+    let named: Named = set
+        .map(|(number, database)| (number, database.settings().map(text).into()))
+        .collect();
+    (!named.is_empty()).then(|| Section {
+        required: false,
+        data: serde_json::json!(named),
+    })
+}
+
+impl Source {
+    fn databases(&self) -> Result<Databases, Error> {
+        let mut all = Databases::default();
+        match self {
+            Self::Snapshots(directory) => {
+                for snapshot in directory.snapshots.values() {
+                    merge(&mut all, &snapshot.databases);
+                }
+            }
+            Self::Backup(_, manifest) => {
+                let unreadable = || {
+                    Error::Usage(format!(
+                        "cannot read the databases' settings in {self}: use the release that wrote it, or a newer one"
+                    ))
+                };
+                let named = manifest
+                    .sections
+                    .get(SECTION)
+                    .map(|section| serde_json::from_value(section.data.clone()));
+                let named: Named = named.transpose().map_err(|_| unreadable())?.unwrap_or_default();
+                for (number, settings) in named {
+                    let database = all.get_mut(usize::from(number)).ok_or_else(unreadable)?;
+                    for (name, value) in settings {
+                        *database = database.with(Setting::parse(&name, &value).map_err(|_| unreadable())?);
+                    }
+                }
+            }
+        }
+        Ok(all)
+    }
+}
+
+/// The settings that a restore is to make.
+#[derive(Debug)]
+pub(super) struct Plan {
+    changes: BTreeMap<u8, Vec<Setting>>,
+    /// The cluster's settings after them.
+    pub(super) after: Databases,
+    /// The name, the backup's value and the cluster's.
+    pub(super) differing: Vec<(String, String, String)>,
+}
+
+impl Plan {
+    /// Decides, and changes nothing.
+    pub(super) async fn new(
+        client: &Client,
+        source: &Source,
+        options: &RestoreOptions,
+        deletes: bool,
+    ) -> Result<Self, Error> {
+        let (theirs, shards) = (source.databases()?, shard_count(client)?);
+        let mut plan = Self {
+            changes: BTreeMap::new(),
+            after: *persist(options.patience, || Report::take(client)).await?.settings(),
+            differing: Vec::new(),
+        };
+        let mut fixed: Vec<u8> = (0..).zip(&theirs).map(|(number, _)| number).collect();
+        if theirs != Databases::default() && has_controller(client, options).await? {
+            let is_emptied = deletes && options.existing == Existing::Replace && options.prefix.is_empty();
+            let occupied = occupied(client, options.patience).await?;
+            fixed.retain(|number| !is_emptied && occupied.iter().any(|(_, database)| database == number));
+        }
+        for (number, database) in (0..).zip(theirs) {
+            let ours = plan.after[usize::from(number)].settings();
+            for ((theirs, ours), default) in database
+                .settings()
+                .into_iter()
+                .zip(ours)
+                .zip(Database::default().settings())
+            {
+                if theirs == ours {
+                    continue;
+                }
+                let next = databases::set(&plan.after, number, theirs, shards, 0).map(|next| Database {
+                    is_changing: false,
+                    ..next.with(theirs)
+                });
+                let is_free = ours == default && !fixed.contains(&number);
+                if let Some(next) = next.filter(|next| is_free && next.check_quota(shards).is_ok()) {
+                    plan.after[usize::from(number)] = next;
+                    plan.changes.entry(number).or_default().push(theirs);
+                } else {
+                    let (name, value) = theirs.text();
+                    plan.differing.push((setting_name(number, name), value, ours.text().1));
+                }
+            }
+        }
+        Ok(plan)
+    }
+
+    /// Where the keys will be.
+    pub(super) fn placement(&self) -> Placement {
+        Placement::new(self.after.map(|database| database.home()))
+    }
+
+    /// The databases that get settings.
+    pub(super) fn changed(&self) -> Vec<u8> {
+        self.changes.keys().copied().collect()
+    }
+
+    /// Makes the settings. No entry may be written before.
+    pub(super) async fn apply(&self, client: &Client, options: &RestoreOptions) -> Result<(), Error> {
+        for (number, settings) in &self.changes {
+            change(client, *number, settings, options.patience)
+                .await
+                .map_err(|error| match error {
+                    ChangeError::Refused(message) => Error::Refused(message),
+                    ChangeError::Failed(error) => error.into(),
+                    ChangeError::InDoubt(message) => Error::Unavailable(message),
+                })?;
+        }
+        persist(options.patience, || client.map()).await.map(drop)
+    }
+}
+
+async fn has_controller(client: &Client, options: &RestoreOptions) -> Result<bool, Error> {
+    match persist(options.patience, || client.ask_cluster(None, Verb::Records, &[])).await {
+        Ok(_) => Ok(true),
+        Err(Error::Refused(_)) => Ok(false),
+        Err(error) => Err(error),
+    }
+}

@@ -1,0 +1,193 @@
+//! `generation database`: the settings and figures of the numbered databases.
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use bytesize::ByteSize;
+use generation_backup::databases::{self, ChangeError, Listed, Report};
+use generation_client::{Client, Error, Rejected};
+use generation_node::databases::Setting;
+use generation_proto::cluster::Verb;
+use generation_proto::keyspace::DATABASES;
+
+use crate::connection::{Connection, administrative, block_on, positive_duration};
+use crate::{Exit, Failure, Globals, serve};
+
+/// Options of `generation database`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    generation database list\n  \
+    generation database set 1 --unsharded --policy no-evict    # locks, sessions and jobs\n  \
+    generation database set 0 --quota 4GiB --reads session     # a cache\n\n\
+    Without a controller, the same settings are under `[[databases]]` in the configuration file.")]
+pub struct Args {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Command {
+    /// Show the settings, keys, bytes, hits and evictions of database 0, and of the others that are set or used.
+    List(List),
+    /// Change a database's settings, and wait until every connected node applies them.
+    Set(Set),
+}
+
+#[derive(Debug, clap::Args)]
+struct List {
+    #[command(flatten)]
+    connection: Connection,
+    /// Show all 16 databases.
+    #[arg(long)]
+    all: bool,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("settings").required(true).multiple(true))]
+struct Set {
+    #[command(flatten)]
+    connection: Connection,
+    /// The database, from 0 to 15.
+    #[arg(value_name = "N", value_parser = clap::value_parser!(u8).range(..i64::from(DATABASES)))]
+    number: u8,
+    /// Keep all its keys in one slot, so that every command, transaction and script is atomic over any keys. It must be empty, and
+    /// must fit one node.
+    #[arg(long, group = "settings", conflicts_with = "sharded")]
+    unsharded: bool,
+    /// Spread its keys over all shards. It must be empty.
+    #[arg(long, group = "settings")]
+    sharded: bool,
+    /// Whether its entries may be evicted. `default` follows the cluster's policy.
+    #[arg(long, group = "settings", value_name = "evict|no-evict|default", value_parser = setting("policy"))]
+    policy: Option<Setting>,
+    /// The most that one copy of its entries may take. At the quota it evicts its own entries, or refuses writes.
+    #[arg(long, group = "settings", value_name = "SIZE|none", value_parser = setting("quota"))]
+    quota: Option<Setting>,
+    /// How Redis and HTTP requests read it. `session` reads the connected node's replica, and sees every write that was acknowledged
+    /// through that node.
+    #[arg(long, group = "settings", value_name = "linearizable|session", value_parser = setting("reads"))]
+    reads: Option<Setting>,
+    /// How long to wait for the nodes to apply the change.
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = positive_duration)]
+    wait: Duration,
+}
+
+fn setting(name: &'static str) -> impl Fn(&str) -> Result<Setting, String> + Clone {
+    move |value| Setting::parse(name, value).map_err(|expected| format!("expected {expected}"))
+}
+
+/// Runs `generation database`.
+pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
+    let connection = match &args.command {
+        Command::List(list) => &list.connection,
+        Command::Set(set) => &set.connection,
+    };
+    block_on(async {
+        let client = connection.connect_for_data().await?;
+        let result = match &args.command {
+            Command::List(list) => list.run(&client, globals).await,
+            Command::Set(set) => set.run(&client, globals).await,
+        };
+        client.close().await;
+        result
+    })
+}
+
+impl List {
+    async fn run(&self, client: &Client, globals: &Globals) -> Result<Exit, Failure> {
+        let report = Report::take(client).await.map_err(administrative)?;
+        let rows: Vec<_> = if self.all {
+            (0..DATABASES).map(|number| (number, report.database(number))).collect()
+        } else {
+            report.in_use().collect()
+        };
+        let printed = print(client, &rows, globals)?;
+        let missing: Vec<u64> = report
+            .missing_shards(client.known_map().shards.len() as u16)
+            .map(u64::from)
+            .collect();
+        if missing.is_empty() {
+            return Ok(printed);
+        }
+        let shards = generation_health::survey::shards(missing);
+        let message = format!("the figures lack {shards}, of which no replica responds; see `generation status`");
+        Err(Failure::new(Exit::Unavailable, message))
+    }
+}
+
+impl Set {
+    async fn run(&self, client: &Client, globals: &Globals) -> Result<Exit, Failure> {
+        // A node keeps trying to reach the controller after the client's timeout, so a change that it is sent would end in doubt.
+        match client.ask_cluster(None, Verb::Progress, &[]).await {
+            Err(Error::Rejected(Rejected::InvalidArgument(_))) => {
+                let message = "this cluster has no controller: put the settings under `[[databases]]` in the configuration file of every \
+                    node, and restart the nodes";
+                return Err(Failure::new(Exit::Rejected, message));
+            }
+            answer => drop(answer.map_err(administrative)?),
+        }
+        let placement = (self.unsharded || self.sharded).then_some(Setting::Unsharded(self.unsharded));
+        let settings: Vec<Setting> = [placement, self.policy, self.quota, self.reads]
+            .into_iter()
+            .flatten()
+            .collect();
+        let listed = databases::change(client, self.number, &settings, self.wait).await;
+        let listed = listed.map_err(|error| match error {
+            ChangeError::Refused(message) => Failure::new(Exit::Rejected, message),
+            ChangeError::Failed(error) => administrative(error),
+            ChangeError::InDoubt(message) => {
+                Failure::new(Exit::InDoubt, message).in_doubt("see `generation database list`, or repeat the command")
+            }
+        })?;
+        print(client, &[(self.number, listed)], globals)
+    }
+}
+
+fn print(client: &Client, rows: &[(u8, Listed)], globals: &Globals) -> Result<Exit, Failure> {
+    let (map, mut text) = (client.known_map(), String::new());
+    let titles = [
+        "database",
+        "placement",
+        "policy",
+        "quota",
+        "reads",
+        "keys",
+        "used",
+        "hits",
+        "misses",
+        "evicted",
+    ];
+    let mut lines = vec![titles.map(str::to_owned)];
+    for (number, listed) in rows {
+        let shard = listed.shard(&map);
+        // Writing to a string does not fail.
+        let _ = writeln!(text, "{}", listed.json(*number, shard));
+        let [placement, policy, quota, reads] = listed.settings.settings().map(|setting| setting.text().1);
+        lines.push([
+            number.to_string(),
+            shard.map_or(placement.clone(), |shard| format!("{placement} (shard {shard})")),
+            policy,
+            quota,
+            reads,
+            listed.keys.to_string(),
+            ByteSize::b(listed.used_bytes).display().iec().to_string(),
+            listed.hits.to_string(),
+            listed.misses.to_string(),
+            listed.evictions.to_string(),
+        ]);
+    }
+    serve::print(&if globals.json { text } else { table(&lines) })
+}
+
+fn table<const N: usize>(lines: &[[String; N]]) -> String {
+    let widths: [usize; N] = std::array::from_fn(|place| lines.iter().map(|line| line[place].len()).max().unwrap_or(0));
+    let line = |cells: &[String; N]| {
+        let cells: Vec<String> = cells
+            .iter()
+            .zip(widths)
+            .map(|(cell, width)| format!("{cell:width$}"))
+            .collect();
+        cells.join("  ").trim_end().to_owned() + "\n"
+    };
+    lines.iter().map(line).collect()
+}

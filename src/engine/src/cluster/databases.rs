@@ -1,0 +1,64 @@
+//! The record of the databases' settings, from format 6: a version byte, and each database as [`crate::databases`] encodes it.
+
+use super::records::RECORD_VERSION;
+use super::step::Step;
+use super::view::Cluster;
+use crate::databases::{self, Database, Databases, Setting};
+use crate::format;
+
+/// The key of the record.
+pub const KEY: &[u8] = b"databases";
+
+/// The name under which a database's setting is configured.
+pub fn setting_name(number: u8, name: &str) -> String {
+    format!("database.{number}.{name}")
+}
+
+/// The database and the setting in a [`setting_name`].
+pub fn parse_name(name: &str) -> Option<(u8, &str)> {
+    let (number, name) = name.strip_prefix("database.")?.split_once('.')?;
+    Some((number.parse().ok()?, name))
+}
+
+/// The recorded settings.
+pub fn of(cluster: &Cluster) -> Databases {
+    match cluster.raw_record(KEY) {
+        Some(([RECORD_VERSION, each @ ..], _)) => databases::decode_all(each).unwrap_or_default(),
+        _ => Databases::default(),
+    }
+}
+
+/// The step that gives a database these settings.
+pub fn step(cluster: &Cluster, number: u8, database: Database, text: String) -> Step {
+    let (mut all, mut value) = (of(cluster), vec![RECORD_VERSION]);
+    all[usize::from(number)] = database;
+    databases::encode_all(&all, &mut value);
+    Step {
+        key: KEY.to_vec(),
+        expected_version: cluster.raw_record(KEY).map_or(0, |(_, version)| version),
+        value,
+        text,
+    }
+}
+
+/// Changes a database's setting, or begins to change its placement. The wall clock keeps revisions growing even if the records are
+/// recovered from an older copy than the shards.
+pub fn set(cluster: &Cluster, number: u8, (name, value): (&str, &str), unix_ms: u64) -> Result<Option<Step>, String> {
+    let config = cluster.config().filter(|config| config.format >= format::JOBS);
+    let config = config.ok_or("databases can be set once every node runs this release: finish the upgrade first")?;
+    let all = of(cluster);
+    let current = all.get(usize::from(number));
+    let current = current.ok_or_else(|| format!("there is no database {number}; they are 0 to 15"))?;
+    let setting =
+        Setting::parse(name, value).map_err(|expected| format!("invalid {name} {value:?}: expected {expected}"))?;
+    current.with(setting).check_quota(config.shards)?;
+    let next = databases::set(&all, number, setting, config.shards, unix_ms);
+    Ok(next.map(|next| {
+        step(
+            cluster,
+            number,
+            next,
+            format!("{name} of database {number} set to {value}"),
+        )
+    }))
+}

@@ -1,0 +1,353 @@
+//! The settings of the numbered databases: placement, policy, quota and reads.
+//!
+//! One record decides them: the controller's, or without a controller the log of shard 0. Each shard's leader copies them into its own log.
+//!
+//! # Changing the placement
+//! ```text
+//! record: changing ─▶ each shard closes the database if it holds none of its keys ─┬▶ all have closed it ─▶ record: new placement
+//!                                                                                  └▶ otherwise ──────────▶ record: old placement
+//! ```
+//! A closed shard refuses the database's writes when it applies them. So a racing write either precedes the closing, and the change is
+//! given up, or is not executed.
+//!
+//! # Encoding of a database
+//! Little-endian.
+//! ```text
+//!  0  u64  revision
+//!  8  u64  quota in bytes, 0: none
+//! 16  u16  slot, all ones: none
+//! 18  u8   policy: 0 default, 1 evict, 2 no-evict
+//! 19  u8   1 unsharded + 2 changing + 4 session reads
+//! ```
+
+use crate::codec::Reader;
+use crate::config::{DATABASES, Policy};
+use crate::settings::{SHARD_BYTES, parse_size, size_text};
+
+/// How many slots there are.
+const SLOTS: u16 = 16_384;
+
+const NO_SLOT: u16 = u16::MAX;
+
+/// Whether a database's entries may be evicted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Retention {
+    /// As the cluster's policy says.
+    #[default]
+    Default,
+    /// They may.
+    Evict,
+    /// They may not.
+    NoEvict,
+}
+
+impl Retention {
+    /// All, by their codes.
+    pub const ALL: [Self; 3] = [Self::Default, Self::Evict, Self::NoEvict];
+
+    /// Its name on the command line.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Default => "default",
+            Self::Evict => "evict",
+            Self::NoEvict => "no-evict",
+        }
+    }
+
+    /// Whether entries may be evicted in a cluster with this policy.
+    pub const fn evicts(self, cluster: Policy) -> bool {
+        match self {
+            Self::Default => !matches!(cluster, Policy::NoEvict),
+            Self::Evict => true,
+            Self::NoEvict => false,
+        }
+    }
+}
+
+/// The settings of one database. The default is one that was never set.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Database {
+    /// Grows with every change.
+    pub revision: u64,
+    /// The slot of all its keys while it is unsharded. It is chosen once, so a request never has to say which one it means.
+    pub slot: Option<u16>,
+    /// Whether all its keys are in that slot.
+    pub is_unsharded: bool,
+    /// Whether it is about to get the other placement.
+    pub is_changing: bool,
+    /// Whether its entries may be evicted.
+    pub retention: Retention,
+    /// The most that one copy of its entries may take, by [`crate::cost`]; 0: no limit.
+    pub quota_bytes: u64,
+    /// Whether Redis and HTTP requests read the connected node's replica.
+    pub has_session_reads: bool,
+}
+
+/// The settings of all databases, by number.
+pub type Databases = [Database; DATABASES as usize];
+
+/// One setting with its new value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Setting {
+    /// [`Database::is_unsharded`].
+    Unsharded(bool),
+    /// [`Database::retention`].
+    Retention(Retention),
+    /// [`Database::quota_bytes`].
+    Quota(u64),
+    /// [`Database::has_session_reads`].
+    SessionReads(bool),
+}
+
+impl Setting {
+    /// Reads `placement`, `policy`, `quota` or `reads` with its value. The error says what was expected.
+    pub fn parse(name: &str, value: &str) -> Result<Self, &'static str> {
+        match (name, value) {
+            ("placement", "sharded" | "unsharded") => Ok(Self::Unsharded(value == "unsharded")),
+            ("placement", _) => Err("sharded or unsharded"),
+            ("policy", _) => {
+                let found = Retention::ALL.into_iter().find(|retention| retention.name() == value);
+                found.map(Self::Retention).ok_or("evict, no-evict or default")
+            }
+            ("quota", "none") => Ok(Self::Quota(0)),
+            ("quota", _) => {
+                let bytes = parse_size(value).filter(|bytes| *bytes > 0);
+                bytes.map(Self::Quota).ok_or("`none`, or a size like 512MiB or 4GiB")
+            }
+            ("reads", "linearizable" | "session") => Ok(Self::SessionReads(value == "session")),
+            ("reads", _) => Err("linearizable or session"),
+            _ => Err("placement, policy, quota or reads"),
+        }
+    }
+
+    /// Its name and its value, as [`Setting::parse`] takes them.
+    pub fn text(self) -> (&'static str, String) {
+        match self {
+            Self::Unsharded(true) => ("placement", "unsharded".to_owned()),
+            Self::Unsharded(false) => ("placement", "sharded".to_owned()),
+            Self::Retention(retention) => ("policy", retention.name().to_owned()),
+            Self::Quota(0) => ("quota", "none".to_owned()),
+            Self::Quota(bytes) => ("quota", size_text(bytes)),
+            Self::SessionReads(true) => ("reads", "session".to_owned()),
+            Self::SessionReads(false) => ("reads", "linearizable".to_owned()),
+        }
+    }
+}
+
+/// What a shard has applied of a change of placement.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Vote {
+    /// The database.
+    pub number: u8,
+    /// The revision of its settings.
+    pub revision: u64,
+    /// Whether the shard has closed it. If not, it held keys of it.
+    pub is_closed: bool,
+}
+
+impl Database {
+    /// The length of the encoding.
+    pub const BYTES: usize = 20;
+
+    /// The slot of all its keys, if it is unsharded.
+    pub fn home(&self) -> Option<u16> {
+        self.slot.filter(|_| self.is_unsharded)
+    }
+
+    /// Its settings.
+    pub const fn settings(&self) -> [Setting; 4] {
+        [
+            Setting::Unsharded(self.is_unsharded),
+            Setting::Retention(self.retention),
+            Setting::Quota(self.quota_bytes),
+            Setting::SessionReads(self.has_session_reads),
+        ]
+    }
+
+    /// The same with one setting replaced at once, as a configuration file has it.
+    #[must_use]
+    pub const fn with(mut self, setting: Setting) -> Self {
+        match setting {
+            Setting::Unsharded(is_unsharded) => self.is_unsharded = is_unsharded,
+            Setting::Retention(retention) => self.retention = retention,
+            Setting::Quota(bytes) => self.quota_bytes = bytes,
+            Setting::SessionReads(has_them) => self.has_session_reads = has_them,
+        }
+        self
+    }
+
+    /// The part of its quota that one of `shards` shards enforces; 0: no limit.
+    pub fn shard_quota_bytes(&self, shards: u16) -> u64 {
+        let parts = if self.is_unsharded { 1 } else { shards.max(1) };
+        self.quota_bytes.div_ceil(parts.into())
+    }
+
+    /// Refuses a quota that leaves a shard too little.
+    pub fn check_quota(&self, shards: u16) -> Result<(), String> {
+        let least = *SHARD_BYTES.start();
+        if (1..least).contains(&self.shard_quota_bytes(shards)) {
+            let parts = if self.is_unsharded { 1 } else { shards };
+            let least = size_text(least * u64::from(parts));
+            return Err(format!(
+                "the quota must be at least {least}: 64KiB for each shard of the database"
+            ));
+        }
+        Ok(())
+    }
+
+    /// The settings that end its change of placement, once every shard has voted or one is against it. `votes` has each shard's.
+    /// With `is_late` a missing vote counts as against.
+    pub fn settled(&self, votes: impl Iterator<Item = Option<Vote>>, is_late: bool) -> Option<Self> {
+        let (mut is_complete, mut is_refused) = (true, false);
+        for vote in votes {
+            match vote.filter(|vote| vote.revision == self.revision) {
+                Some(vote) => is_refused |= !vote.is_closed,
+                None => is_complete = false,
+            }
+        }
+        (self.is_changing && (is_complete || is_refused || is_late)).then_some(Self {
+            revision: self.revision + 1,
+            is_unsharded: self.is_unsharded ^ (is_complete && !is_refused),
+            is_changing: false,
+            ..*self
+        })
+    }
+
+    /// Appends the encoding.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        out.extend(self.revision.to_le_bytes());
+        out.extend(self.quota_bytes.to_le_bytes());
+        out.extend(self.slot.unwrap_or(NO_SLOT).to_le_bytes());
+        let flags =
+            u8::from(self.is_unsharded) | u8::from(self.is_changing) << 1 | u8::from(self.has_session_reads) << 2;
+        out.extend([self.retention as u8, flags]);
+    }
+
+    /// Reads what [`Database::encode`] wrote.
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut reader = Reader::new(bytes);
+        let (revision, quota_bytes, slot) = (reader.u64()?, reader.u64()?, reader.u16()?);
+        let (retention, flags) = (*Retention::ALL.get(usize::from(reader.u8()?))?, reader.u8()?);
+        let is_valid = flags < 8 && (slot < SLOTS || (slot == NO_SLOT && flags.trailing_zeros() >= 2));
+        (is_valid && reader.remaining() == 0).then_some(Self {
+            revision,
+            slot: (slot != NO_SLOT).then_some(slot),
+            is_unsharded: flags & 1 != 0,
+            is_changing: flags & 2 != 0,
+            retention,
+            quota_bytes,
+            has_session_reads: flags & 4 != 0,
+        })
+    }
+}
+
+/// Appends the encodings of all databases.
+pub fn encode_all(databases: &Databases, out: &mut Vec<u8>) {
+    for database in databases {
+        database.encode(out);
+    }
+}
+
+/// Reads what [`encode_all`] wrote, and ignores what follows it.
+pub fn decode_all(bytes: &[u8]) -> Option<Databases> {
+    let (mut databases, mut reader) = (Databases::default(), Reader::new(bytes));
+    for database in &mut databases {
+        *database = Database::decode(reader.take(Database::BYTES)?)?;
+    }
+    Some(databases)
+}
+
+/// The slot for a database that becomes unsharded: in the middle of the shard with the fewest unsharded ones, from shard `number` on.
+pub fn choose_slot(databases: &Databases, number: u8, shards: u16) -> u16 {
+    // As `generation_proto::Map::even_ranges`.
+    let (each, more) = (SLOTS / shards, SLOTS % shards);
+    let first = |shard: u16| shard * each + shard.min(more);
+    let homes = databases.iter().filter(|other| other.is_unsharded || other.is_changing);
+    let count = |shard: &u16| {
+        let is_here = |slot: u16| (first(*shard)..first(*shard + 1)).contains(&slot);
+        homes.clone().filter(|other| other.slot.is_some_and(is_here)).count()
+    };
+    let candidates = (0..shards.min(DATABASES.into())).map(|step| (u16::from(number) + step) % shards);
+    let shard = candidates.min_by_key(count).unwrap_or(0);
+    first(shard) + (each / 2 + u16::from(number)) % each
+}
+
+/// The next settings of a database after one is set, at a revision of at least `least_revision`. A placement only begins to change.
+/// `None`: it has that setting already.
+pub fn set(databases: &Databases, number: u8, setting: Setting, shards: u16, least_revision: u64) -> Option<Database> {
+    let current = databases[usize::from(number)];
+    let next = match setting {
+        Setting::Unsharded(wanted) if wanted == current.is_unsharded => Database {
+            is_changing: false,
+            ..current
+        },
+        Setting::Unsharded(_) => Database {
+            is_changing: true,
+            slot: current.slot.or_else(|| Some(choose_slot(databases, number, shards))),
+            ..current
+        },
+        _ => current.with(setting),
+    };
+    (next != current).then_some(Database {
+        revision: least_revision.max(current.revision + 1),
+        ..next
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn changing() -> Database {
+        set(&Databases::default(), 1, Setting::Unsharded(true), 3, 7).unwrap()
+    }
+
+    #[test]
+    fn a_placement_changes_only_when_every_shard_has_closed_this_revision() {
+        let vote = |revision, is_closed| {
+            Some(Vote {
+                number: 1,
+                revision,
+                is_closed,
+            })
+        };
+        let outcome = |votes: [_; 2], is_late| {
+            let settled = changing().settled(votes.into_iter(), is_late);
+            settled.map(|database| (database.is_unsharded, database.is_changing))
+        };
+        assert_eq!(outcome([vote(7, true), vote(7, true)], false), Some((true, false)));
+        assert_eq!(outcome([vote(7, false), None], false), Some((false, false)));
+        for missing in [None, vote(6, true)] {
+            assert_eq!(outcome([vote(7, true), missing], false), None);
+            assert_eq!(outcome([vote(7, true), missing], true), Some((false, false)));
+        }
+    }
+
+    #[test]
+    fn unsharded_databases_take_different_shards_while_there_are_any() {
+        let mut databases = Databases::default();
+        let shards = [1, 4, 7].map(|number| {
+            databases[usize::from(number)] = set(&databases, number, Setting::Unsharded(true), 3, 0).unwrap();
+            databases[usize::from(number)].slot.unwrap() / 5_462
+        });
+        assert_eq!(shards, [1, 2, 0]);
+        assert!(choose_slot(&databases, 15, SLOTS) < SLOTS);
+    }
+
+    #[test]
+    fn settings_are_read_as_they_are_written() {
+        let database = changing()
+            .with(Setting::Quota(8 << 20))
+            .with(Setting::SessionReads(true));
+        for setting in database.settings() {
+            let (name, value) = setting.text();
+            assert_eq!(Setting::parse(name, &value), Ok(setting));
+        }
+        let mut bytes = Vec::new();
+        database.encode(&mut bytes);
+        assert_eq!(Database::decode(&bytes), Some(database));
+        bytes[16..18].fill(0xff);
+        assert_eq!(Database::decode(&bytes), None, "it changes and has no slot");
+        assert!(Setting::parse("quota", "0").is_err() && database.with(Setting::Quota(9)).check_quota(3).is_err());
+    }
+}

@@ -1,0 +1,277 @@
+//! What the databases' settings mean in one shard: which are closed, which are evicted, and how much each may hold.
+//!
+//! A database is *governed* if it is unsharded, or has a policy or a quota. It then has an eviction list and a share for pins of its own.
+//!
+//! # Invariants
+//! - A closed database has no entries here, and gets none.
+//! - No eviction removes an entry of a database that does not evict, and such entries never grow past the budget.
+//! - A write never takes a database past its quota, plus 2 % if it evicts. It is above that only after the quota was lowered.
+//!
+//! # Encoding of a rule
+//! The database's settings ([`crate::databases`]), u16 shards of the cluster, u8 1 if it is closed.
+
+#[cfg(test)]
+mod tests;
+
+use super::Shard;
+use crate::atomic::answer::StepOutcome;
+use crate::config::{DATABASES, PINNED_SHARE, Policy, SLACK};
+use crate::databases::{Database, Retention, Vote};
+use crate::digest;
+use crate::mutants::{Mutant, active};
+
+/// A database's settings in one shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Rule {
+    /// The settings.
+    pub database: Database,
+    /// How many shards the cluster has.
+    pub shards: u16,
+    /// Whether the shard takes none of its keys. In the log it says that the database is unsharded in another shard.
+    pub is_closed: bool,
+}
+
+impl Rule {
+    /// The length of the encoding.
+    pub(crate) const BYTES: usize = Database::BYTES + 3;
+
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        self.database.encode(out);
+        out.extend(self.shards.to_le_bytes());
+        out.push(self.is_closed.into());
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let (database, &[low, high, is_closed @ ..=1]) = bytes.split_last_chunk()? else {
+            return None;
+        };
+        Some(Self {
+            database: Database::decode(database)?,
+            shards: u16::from_le_bytes([low, high]),
+            is_closed: is_closed == 1,
+        })
+    }
+}
+
+/// The rules of all databases, and what follows from them: a bit for each database.
+#[derive(Debug, Default)]
+pub(super) struct Rules {
+    pub(super) each: [Rule; DATABASES as usize],
+    pub(super) governed: u16,
+    closed: u16,
+    placed: u16,
+    evictable: u16,
+    /// Those that evict at a quota.
+    pub(super) bounded: u16,
+    /// 0 while no database was ever set.
+    pub(super) digest: u128,
+}
+
+/// What a write adds to one database.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Delta {
+    bytes: i64,
+    records: i64,
+    pinned_bytes: i64,
+    pinned_records: i64,
+}
+
+impl Delta {
+    /// Counts the replacement of one entry by another, each given by its cost and whether it is pinned.
+    pub(super) fn add(&mut self, old: Option<(u64, bool)>, new: Option<(u64, bool)>) {
+        for (side, sign) in [(new, 1), (old, -1)] {
+            let Some((cost, is_pinned)) = side else { continue };
+            self.bytes += sign * cost.cast_signed();
+            self.records += sign;
+            self.pinned_bytes += i64::from(is_pinned) * sign * cost.cast_signed();
+            self.pinned_records += i64::from(is_pinned) * sign;
+        }
+    }
+}
+
+/// The databases in a mask.
+pub(super) fn numbers(mask: u16) -> impl Iterator<Item = u8> + Clone {
+    (0..DATABASES).filter(move |number| mask >> number & 1 == 1)
+}
+
+/// Whether an amount grows, and ends above a limit.
+fn exceeds(held: u64, added: i64, limit: u64) -> bool {
+    added > 0 && held.saturating_add_signed(added) > limit
+}
+
+impl Shard {
+    /// The databases' rules, by number.
+    pub const fn rules(&self) -> &[Rule; DATABASES as usize] {
+        &self.rules.each
+    }
+
+    /// The databases that have ever been about to become unsharded, a bit for each.
+    #[inline]
+    pub const fn placed_databases(&self) -> u16 {
+        self.rules.placed
+    }
+
+    /// The databases that have entries here, a bit for each.
+    pub fn occupied_databases(&self) -> u16 {
+        self.store.census().occupied()
+    }
+
+    /// Whether the shard takes no key of a database.
+    #[inline]
+    pub fn is_closed(&self, database: u8) -> bool {
+        self.rules.closed >> database & 1 == 1 && !active(Mutant::ClosingIgnored)
+    }
+
+    /// Its votes on the changes of placement that it knows of.
+    pub fn votes(&self) -> impl Iterator<Item = Vote> {
+        let changing = (0..)
+            .zip(&self.rules.each)
+            .filter(|(_, rule)| rule.database.is_changing);
+        changing.map(|(number, rule)| Vote {
+            number,
+            revision: rule.database.revision,
+            is_closed: rule.is_closed,
+        })
+    }
+
+    /// Replaces a database's rule, on every replica at the same place in the log, unless it has a later one.
+    pub fn set_rule(&mut self, number: u8, mut rule: Rule) {
+        let is_empty = self.key_counts()[usize::from(number)].keys == 0 || active(Mutant::OccupiedClosed);
+        rule.is_closed = is_empty && (rule.is_closed || rule.database.is_changing);
+        let current = &mut self.rules.each[usize::from(number)];
+        if rule.database.revision >= current.database.revision && rule != *current {
+            *current = rule;
+            self.follow_rules();
+        }
+    }
+
+    /// Whether any entry may be evicted.
+    #[inline]
+    pub fn evicts(&self) -> bool {
+        self.config.policy != Policy::NoEvict || self.rules.evictable != 0
+    }
+
+    /// Whether any database is unsharded, or has a policy or a quota.
+    #[inline]
+    pub const fn is_governed(&self) -> bool {
+        self.rules.governed != 0
+    }
+
+    /// The bytes and the number of the entries of databases that do not evict. `None` unless the shard has both kinds of database.
+    pub fn protected(&self) -> Option<(u64, u64)> {
+        let census = self.store.census();
+        let protected = numbers(!self.rules.evictable).map(usize::from);
+        let held = protected.map(|number| (census.usage[number].bytes, census.databases[number].keys));
+        let is_mixed = self.is_governed() && self.rules.evictable != 0;
+        held.reduce(|a, b| (a.0 + b.0, a.1 + b.1)).filter(|_| is_mixed)
+    }
+
+    /// The bytes and the number of the pinned entries that are not [protected](Self::protected) anyway.
+    pub fn evictable_pins(&self) -> (u64, u64) {
+        match self.protected() {
+            Some(_) => self.pinned_in(self.rules.evictable),
+            None => self.pinned(),
+        }
+    }
+
+    /// The bytes and the number of the entries that an evicting shard cannot evict.
+    pub fn fixed(&self) -> (u64, u64) {
+        let (protected, pins) = (self.protected().unwrap_or_default(), self.evictable_pins());
+        (protected.0 + pins.0, protected.1 + pins.1)
+    }
+
+    /// The bytes and the number of the pinned entries of some databases.
+    pub(super) fn pinned_in(&self, databases: u16) -> (u64, u64) {
+        let pinned = numbers(databases).map(|number| self.store.census().usage[usize::from(number)].pinned);
+        pinned.fold((0, 0), |a, b| (a.0 + b.0, a.1 + b.1))
+    }
+
+    /// This shard's part of a database's quota; 0: it has none.
+    pub(super) fn quota(&self, database: u8) -> u64 {
+        let rule = &self.rules.each[usize::from(database)];
+        rule.database.shard_quota_bytes(rule.shards)
+    }
+
+    /// How far apply lets a database that evicts at its quota go.
+    pub(super) fn quota_ceiling(&self, database: u8) -> u64 {
+        self.quota(database).saturating_add(self.quota(database) / SLACK)
+    }
+
+    /// Works out what follows from the rules and the policy.
+    pub(super) fn follow_rules(&mut self) {
+        let (each, policy) = (self.rules.each, self.config.policy);
+        let mask = |holds: &dyn Fn(&Rule) -> bool| {
+            each.iter()
+                .rev()
+                .fold(0, |mask, rule| mask << 1 | u16::from(holds(rule)))
+        };
+        let evictable = mask(&|rule| rule.database.retention.evicts(policy));
+        let limited = mask(&|rule| rule.database.quota_bytes > 0);
+        let governed =
+            limited | mask(&|rule| rule.database.is_unsharded || rule.database.retention != Retention::Default);
+        let mut bytes = Vec::new();
+        for rule in &each {
+            rule.encode(&mut bytes);
+        }
+        let is_set = each != [Rule::default(); DATABASES as usize];
+        self.rules = Rules {
+            each,
+            governed,
+            closed: mask(&|rule| rule.is_closed),
+            placed: mask(&|rule| rule.database.slot.is_some()),
+            evictable,
+            bounded: limited & evictable,
+            digest: if is_set { digest::entry(0, &bytes, 0, 0) } else { 0 },
+        };
+        self.store.set_lists(governed, evictable);
+    }
+
+    /// Why the rules refuse a write that adds this much to each of its databases, if they do. What does not grow is never refused.
+    #[cold]
+    pub(super) fn refusal(&self, deltas: impl Iterator<Item = (u8, Delta)>) -> Option<StepOutcome> {
+        let (budget, max_records) = (self.config.budget_bytes, self.config.max_records.unwrap_or(u64::MAX));
+        let (mut fixed, mut shared_pins) = ((0, 0), (0, 0));
+        for (number, delta) in deltas {
+            let (usage, quota) = (self.store.census().usage[usize::from(number)], self.quota(number));
+            let has = |mask: u16| mask >> number & 1 == 1;
+            let pins = (delta.pinned_bytes, delta.pinned_records);
+            let limit = if has(self.rules.evictable) {
+                self.quota_ceiling(number)
+            } else {
+                quota
+            };
+            // After a cut the leader evicts faster than it writes.
+            let is_cut = has(self.rules.evictable) && usage.bytes > limit && delta.bytes.unsigned_abs() <= limit;
+            if quota > 0 && exceeds(usage.bytes, delta.bytes, limit) && !is_cut && !active(Mutant::QuotaIgnored) {
+                return Some(StepOutcome::OutOfMemory);
+            }
+            let room = if quota == 0 { budget } else { quota.min(budget) };
+            if !has(self.rules.governed) {
+                shared_pins = (shared_pins.0 + pins.0, shared_pins.1 + pins.1);
+            } else if has(self.rules.evictable)
+                && (exceeds(usage.pinned.0, pins.0, room / PINNED_SHARE)
+                    || exceeds(usage.pinned.1, pins.1, max_records.div_ceil(PINNED_SHARE)))
+            {
+                return Some(StepOutcome::PinLimit);
+            }
+            let added = if has(self.rules.evictable) {
+                pins
+            } else {
+                (delta.bytes, delta.records)
+            };
+            fixed = (fixed.0 + added.0, fixed.1 + added.1);
+        }
+        let pinned = self.pinned_in(!self.rules.governed);
+        if exceeds(pinned.0, shared_pins.0, budget / PINNED_SHARE)
+            || exceeds(pinned.1, shared_pins.1, max_records.div_ceil(PINNED_SHARE))
+        {
+            return Some(StepOutcome::PinLimit);
+        }
+        let held = if fixed.0 > 0 || fixed.1 > 0 {
+            self.fixed()
+        } else {
+            (0, 0)
+        };
+        (exceeds(held.0, fixed.0, budget) || exceeds(held.1, fixed.1, max_records)).then_some(StepOutcome::OutOfMemory)
+    }
+}

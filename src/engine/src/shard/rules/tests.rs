@@ -1,0 +1,231 @@
+use proptest::prelude::*;
+
+use super::*;
+use crate::batch::{Batch, BatchWriter, Operation};
+use crate::machine::{Machine, Reply};
+use crate::session::SessionLimits;
+use crate::snapshot_file::payload::{decode_entry, decode_state, encode_entry, encode_state};
+use crate::{ByDatabase, Command, Condition, Outcome, Progress, ShardConfig, Version, Victim, cost};
+
+const BUDGET: u64 = 400_000;
+
+fn machine(policy: Policy) -> Machine {
+    let config = ShardConfig {
+        budget_bytes: BUDGET,
+        policy,
+        ..ShardConfig::default()
+    };
+    Machine::new(config, SessionLimits::default(), 1)
+}
+
+/// Applies operations through the encoding of the log, and returns the last reply.
+fn log(machine: &mut Machine, operations: &[Operation<'_>]) -> Option<Reply> {
+    let mut writer = BatchWriter::new();
+    for operation in operations {
+        writer.push(operation).unwrap();
+    }
+    let (bytes, mut last) = (writer.finish(1), None);
+    machine.apply(machine.log_index() + 1, &Batch::parse(&bytes).unwrap(), |_, reply| {
+        last = Some(reply)
+    });
+    last
+}
+
+fn set(machine: &mut Machine, number: u8, database: Database) {
+    let revision = machine.shard().rules()[usize::from(number)].database.revision + 1;
+    let rule = Rule {
+        database: Database { revision, ..database },
+        shards: 1,
+        is_closed: false,
+    };
+    log(machine, &[Operation::SetDatabase(number, rule)]);
+}
+
+fn settings(retention: Retention, quota_bytes: u64) -> Database {
+    Database {
+        retention,
+        quota_bytes,
+        ..Database::default()
+    }
+}
+
+/// Writes as a leader does, behind the evictions that the write needs. Returns whether it was stored.
+fn put(machine: &mut Machine, database: u8, key: u32, len: usize) -> bool {
+    let (key, value) = (key.to_be_bytes(), vec![7; len]);
+    let command = Command::Put {
+        key: &key,
+        value: &value,
+        expires_at_ms: 0,
+        condition: Condition::None,
+    };
+    let session = None;
+    let write = Operation::Command {
+        command,
+        session,
+        database,
+    };
+    let (shard, mut victims) = (machine.shard_mut(), Vec::new());
+    shard.make_quota_room(&std::iter::once(write), &ByDatabase::default(), &mut victims);
+    shard.make_room(std::iter::once((database, &command)), (0, 0), &mut victims);
+    let evictions = victims
+        .iter()
+        .map(|&Victim { hash, version }| Command::Evict { hash, version }.into());
+    let operations: Vec<_> = evictions.chain([write]).collect();
+    matches!(log(machine, &operations), Some(Reply::Outcome(Outcome::Applied { .. })))
+}
+
+fn fill(machine: &mut Machine, database: u8, count: u32) -> usize {
+    (0..count).filter(|key| put(machine, database, *key, 1_000)).count()
+}
+
+fn has(machine: &mut Machine, database: u8, key: u32) -> bool {
+    let shard = machine.shard_mut();
+    shard.in_database(database, |shard| shard.get(&key.to_be_bytes()).is_some())
+}
+
+fn pin(shard: &mut Shard, database: u8, key: u32) -> bool {
+    shard.begin(shard.applied_index() + 1, 0);
+    let (key, version) = (key.to_be_bytes(), Version::new(shard.applied_index(), 0));
+    let hash = shard.hash_in(database, &key);
+    shard.in_database(database, |shard| {
+        shard.write_pinned(version, hash, None, &key, &[0; 1_000], 9, true)
+    }) != Outcome::OutOfMemory
+}
+
+/// A copy through the encoding of a snapshot.
+fn copy(machine: &mut Machine) -> Shard {
+    let (head, mut state, mut bytes) = (machine.head(), Vec::new(), Vec::new());
+    let shard = machine.shard_mut();
+    encode_state(&shard.snapshot_begin().unwrap(), &head, &mut state);
+    while shard.snapshot_slice(64, |entry| encode_entry(&entry, &mut bytes)) == Progress::More {}
+    let (mut restore, mut rest) = (
+        Shard::restore(*shard.config(), decode_state(&state).unwrap().0),
+        &bytes[..],
+    );
+    while let Some((entry, after)) = decode_entry(rest) {
+        restore.push(&[entry]).unwrap();
+        rest = after;
+    }
+    restore.finish().unwrap()
+}
+
+#[test]
+fn a_database_that_does_not_evict_keeps_its_entries_and_stops_at_the_budget() {
+    for policy in [Policy::Lru, Policy::S3Fifo, Policy::NoEvict] {
+        let mut machine = machine(policy);
+        assert_eq!(fill(&mut machine, 1, 100), 100);
+        set(&mut machine, 0, settings(Retention::Evict, 0));
+        set(&mut machine, 1, settings(Retention::NoEvict, 0));
+        assert_eq!(fill(&mut machine, 0, 2_000), 2_000, "{policy:?}");
+        assert_eq!(machine.shard().database_stats(1).records, 100);
+        assert_eq!(fill(&mut machine, 1, 500) as u64, BUDGET / cost(4, 1_000), "{policy:?}");
+        assert_eq!(machine.shard().database_stats(1).evictions, 0);
+        machine.check();
+    }
+}
+
+#[test]
+fn an_eviction_that_was_planned_before_the_policy_changed_removes_nothing() {
+    let (mut machine, mut victims) = (machine(Policy::Lru), Vec::new());
+    fill(&mut machine, 1, 1);
+    machine.shard_mut().propose_victims(BUDGET, 0, &mut victims);
+    set(&mut machine, 1, settings(Retention::NoEvict, 0));
+    let Victim { hash, version } = victims[0];
+    log(&mut machine, &[Command::Evict { hash, version }.into()]);
+    assert!(has(&mut machine, 1, 0));
+}
+
+#[test]
+fn a_quota_evicts_the_least_recently_used_of_its_own_database_or_refuses() {
+    let (mut machine, quota) = (machine(Policy::Lru), 100 * cost(4, 1_000));
+    set(&mut machine, 1, settings(Retention::Default, quota));
+    set(&mut machine, 2, settings(Retention::NoEvict, quota));
+    fill(&mut machine, 0, 50);
+    for key in 0..1_000 {
+        assert!(put(&mut machine, 1, key, 1_000) && has(&mut machine, 1, 0));
+    }
+    assert_eq!(fill(&mut machine, 2, 150), 100);
+    assert!(!put(&mut machine, 1, 5_000, 2 * quota as usize), "it can never fit");
+    let held = [0, 1, 2].map(|number| machine.shard().database_stats(number));
+    assert_eq!(
+        held.map(|held| (held.records, held.evictions)),
+        [(50, 0), (100, 900), (100, 0)]
+    );
+    assert_eq!(held.map(|held| held.hits), [0, 1_000, 0]);
+}
+
+#[test]
+fn a_lowered_quota_refuses_no_write_and_is_reached() {
+    let mut machine = machine(Policy::S3Fifo);
+    fill(&mut machine, 0, 300);
+    set(&mut machine, 0, settings(Retention::Default, 70_000));
+    assert_eq!(machine.shard().exceeded_quota(), Some(0));
+    assert!(put(&mut machine, 0, 999, 1_000));
+    assert_eq!(machine.shard().exceeded_quota(), None);
+    assert_eq!(machine.shard().database_stats(0).records, 70_000 / cost(4, 1_000));
+}
+
+#[test]
+fn one_database_cannot_use_up_the_pins_of_another() {
+    let mut machine = machine(Policy::Lru);
+    set(&mut machine, 1, settings(Retention::Default, 100_000));
+    let pinned =
+        [0, 1, 2].map(|database| (0..200).filter(|key| pin(machine.shard_mut(), database, *key)).count() as u64);
+    // Those that were never set share theirs.
+    assert_eq!(pinned, [BUDGET / 4, 100_000 / 4, 0].map(|bytes| bytes / cost(4, 1_000)));
+}
+
+#[test]
+fn only_an_empty_database_is_closed_and_then_takes_no_write() {
+    let mut machine = machine(Policy::Lru);
+    fill(&mut machine, 1, 1);
+    for number in [0, 1] {
+        let (slot, is_changing) = (Some(5), true);
+        set(
+            &mut machine,
+            number,
+            Database {
+                slot,
+                is_changing,
+                ..Database::default()
+            },
+        );
+    }
+    let closed: Vec<_> = machine.shard().votes().map(|vote| vote.is_closed).collect();
+    assert_eq!(closed, [true, false]);
+    assert_eq!([0, 1].map(|database| put(&mut machine, database, 9, 1)), [false, true]);
+    assert!(copy(&mut machine).is_closed(0));
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(24))]
+
+    /// Settings change while entries are written, resized and moved between lists.
+    #[test]
+    fn the_lists_stay_whole_and_the_rules_hold(
+        policy in 0..3_usize,
+        steps in proptest::collection::vec((0..40_u8, 0..3_u8, 0..400_u32, 0..2_500_usize), 1..900),
+    ) {
+        let mut machine = machine([Policy::Lru, Policy::S3Fifo, Policy::NoEvict][policy]);
+        for (kind, number, key, len) in steps {
+            let before = [0, 1, 2].map(|number| machine.shard().database_stats(number));
+            match kind {
+                0 => set(&mut machine, number, settings(Retention::ALL[len % 3], u64::from(key % 3) * 70_000)),
+                1 => machine.check(),
+                2..10 => _ = has(&mut machine, number, key),
+                _ => _ = put(&mut machine, number, key, len),
+            }
+            let shard = machine.shard();
+            for (number, before) in (0..).zip(before) {
+                let (after, database) = (shard.database_stats(number), shard.rules()[usize::from(number)].database);
+                prop_assert!(database.retention.evicts(shard.config().policy) || after.evictions == before.evictions);
+                let most = if database.quota_bytes == 0 { u64::MAX } else { shard.quota_ceiling(number) };
+                prop_assert!(after.used_bytes <= most || before.used_bytes > most);
+            }
+        }
+        machine.check();
+        let restored = copy(&mut machine);
+        restored.check();
+        prop_assert_eq!(restored.state_hash(), machine.shard().state_hash());
+    }
+}

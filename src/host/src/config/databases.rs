@@ -1,0 +1,109 @@
+//! `[[databases]]`: the settings of numbered databases, for a node without a controller.
+
+use bytesize::ByteSize;
+use generation_node::databases::{self, Databases, Setting};
+use serde::Deserialize;
+
+use super::{Config, ConfigError, wrong};
+
+/// One entry of `[[databases]]`. A key that is left out has its default.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Database {
+    /// Its number, from 0 to 15.
+    pub number: u8,
+    /// Whether all its keys are in one slot.
+    #[serde(default)]
+    pub unsharded: bool,
+    /// `evict`, `no-evict` or `default`.
+    pub policy: Option<String>,
+    /// The most that its entries may take.
+    pub quota: Option<ByteSize>,
+    /// `linearizable` or `session`.
+    pub reads: Option<String>,
+}
+
+impl Database {
+    fn settings(&self) -> Result<databases::Database, String> {
+        let mut database = databases::Database::default()
+            .with(Setting::Unsharded(self.unsharded))
+            .with(Setting::Quota(self.quota.map_or(0, |quota| quota.as_u64().max(1))));
+        for (name, value) in [("policy", &self.policy), ("reads", &self.reads)] {
+            if let Some(value) = value {
+                let setting = Setting::parse(name, value);
+                database =
+                    database.with(setting.map_err(|expected| format!("`{name}` must be {expected}, not {value:?}"))?);
+            }
+        }
+        Ok(database)
+    }
+}
+
+impl Config {
+    /// The settings of all databases by the file.
+    pub fn database_settings(&self) -> Result<Databases, ConfigError> {
+        if self.cluster.is_managed() && !self.databases.is_empty() {
+            let message = "this cluster has a controller, which keeps these settings; remove them, and run `generation database set`";
+            return wrong("databases", message);
+        }
+        let mut all = Databases::default();
+        for (place, entry) in self.databases.iter().enumerate() {
+            let number = entry.number;
+            let Some(database) = all.get_mut(usize::from(number)) else {
+                return wrong("databases", format!("there is no database {number}; they are 0 to 15"));
+            };
+            if self.databases[..place].iter().any(|earlier| earlier.number == number) {
+                return wrong(
+                    "databases",
+                    format!("database {number} is listed twice; merge its entries"),
+                );
+            }
+            match entry
+                .settings()
+                .and_then(|settings| settings.check_quota(self.shards).map(|()| settings))
+            {
+                Ok(settings) => *database = settings,
+                Err(message) => return wrong("databases", format!("database {number}: {message}")),
+            }
+        }
+        Ok(all)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use generation_node::databases::Retention;
+
+    use super::*;
+
+    fn settings(text: &str) -> Result<Databases, String> {
+        let config: Config = toml::from_str(text).map_err(|error| error.to_string())?;
+        config.database_settings().map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn entries_are_read_and_mistakes_name_their_database() {
+        let entry = "[[databases]]\nnumber = 2\n";
+        let read = settings(&format!("{entry}unsharded = true\npolicy = 'no-evict'\nquota = '8MiB'")).unwrap()[2];
+        assert_eq!(
+            (read.is_unsharded, read.retention, read.quota_bytes),
+            (true, Retention::NoEvict, 8 << 20)
+        );
+        for (text, error) in [
+            (
+                format!("{entry}policy = 'lru'"),
+                "database 2: `policy` must be evict, no-evict or default",
+            ),
+            (format!("{entry}quota = '0B'"), "database 2: the quota must be at least"),
+            (format!("{entry}qouta = '1GiB'"), "unknown field `qouta`"),
+            (format!("{entry}{entry}"), "database 2 is listed twice"),
+            (entry.replace('2', "16"), "there is no database 16"),
+            (
+                format!("[cluster]\nid = '{:032}'\n{entry}", 1),
+                "generation database set",
+            ),
+        ] {
+            assert!(settings(&text).unwrap_err().contains(error), "{text}");
+        }
+    }
+}

@@ -1,0 +1,274 @@
+//! The databases' settings as one core knows them, and who decides them.
+//!
+//! | node | record | who ends a change of placement |
+//! |---|---|---|
+//! | standalone | its file | nobody: its shards start empty |
+//! | static | the log of shard 0, which follows the files of a majority | the leader of shard 0 |
+//! | managed | the controller's | the controller's leader |
+//!
+//! Not here: the rules of a change (`generation_engine::databases`).
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use generation_engine::databases::{self, Database, Databases, Setting, Vote};
+use generation_engine::{DATABASES, Rule, Shard, format};
+use generation_proto::placement::{Placement, Routing};
+use generation_proto::{Map, SlotTable};
+
+use crate::types::databases::{Answered, DatabasesConfig, Standing};
+use crate::types::mesh::Agreed;
+
+/// How long a change of placement waits for the shards' votes. Those that have voted refuse the database's requests meanwhile.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Since when the changes of placement have been waiting, by database and revision.
+#[derive(Debug, Default)]
+pub(crate) struct Ballots(RefCell<BTreeMap<u8, (u64, Instant)>>);
+
+impl Ballots {
+    /// The settings that end a database's change of placement, if that can end. `votes` has those of each shard.
+    pub(crate) fn settle<'a>(
+        &self,
+        (number, database): (u8, &Database),
+        votes: impl Iterator<Item = &'a [Vote]>,
+        now: Instant,
+    ) -> Option<Database> {
+        if !database.is_changing {
+            return None;
+        }
+        let mut begun = self.0.borrow_mut();
+        let (revision, since) = begun.entry(number).or_insert((database.revision, now));
+        if std::mem::replace(revision, database.revision) != database.revision {
+            *since = now;
+        }
+        let votes = votes.map(|votes| votes.iter().copied().find(|vote| vote.number == number));
+        database.settled(votes, *since + VOTE_TIMEOUT <= now)
+    }
+}
+
+/// See the module.
+#[derive(Debug)]
+pub(crate) struct KnownDatabases {
+    shards: u16,
+    table: SlotTable,
+    pub(crate) file: Databases,
+    current: RefCell<Databases>,
+    /// With a fixed node list: what shard 0 is to log next.
+    next: Cell<Option<(u8, Database)>>,
+    ballots: Ballots,
+    pub(crate) answered: Answered,
+    routing: Cell<Routing>,
+    /// The databases that have a revision, and those that have a slot.
+    set: Cell<u16>,
+    placed: Cell<u16>,
+}
+
+/// The databases that something holds for, a bit for each.
+fn mask(databases: &Databases, holds: impl Fn(&Database) -> bool) -> u16 {
+    let each = databases.iter().rev();
+    each.fold(0, |mask, database| mask << 1 | u16::from(holds(database)))
+}
+
+impl KnownDatabases {
+    /// A standalone node has the settings of its file from the start.
+    pub(crate) fn new(config: &DatabasesConfig, (node, shards): (u64, u16), is_standalone: bool) -> Self {
+        let table = SlotTable::new(&Map::even_ranges(shards), shards.into());
+        let known = Self {
+            shards,
+            table: table.expect("invariant: even ranges cover every slot"),
+            file: config.file,
+            current: RefCell::default(),
+            next: Cell::new(None),
+            ballots: Ballots::default(),
+            answered: config.answered.clone(),
+            routing: Cell::new(Routing {
+                node,
+                ..Routing::default()
+            }),
+            set: Cell::new(0),
+            placed: Cell::new(0),
+        };
+        if is_standalone {
+            let mut all = config.file;
+            for number in (0..DATABASES).filter(|number| config.file[usize::from(*number)] != Database::default()) {
+                let mut database = config.file[usize::from(number)];
+                database.slot = database
+                    .is_unsharded
+                    .then(|| databases::choose_slot(&all, number, shards));
+                database.revision = 1;
+                all[usize::from(number)] = database;
+            }
+            known.replace(&all, 0);
+        }
+        known
+    }
+
+    pub(crate) fn get(&self) -> Databases {
+        *self.current.borrow()
+    }
+
+    #[inline]
+    pub(crate) fn routing(&self) -> Routing {
+        self.routing.get()
+    }
+
+    /// The databases that have ever been about to become unsharded, a bit for each.
+    #[inline]
+    pub(crate) fn placed(&self) -> u16 {
+        self.placed.get()
+    }
+
+    /// Takes the record's settings. The placement of the `pending` databases is about to change, although the record does not say so yet.
+    pub(crate) fn replace(&self, databases: &Databases, pending: u16) {
+        self.current.replace(*databases);
+        self.set.set(mask(databases, |database| database.revision > 0));
+        self.placed.set(mask(databases, |database| database.slot.is_some()));
+        self.routing.set(Routing {
+            placement: Placement::new(databases.map(|database| database.home())),
+            changing: pending | mask(databases, |database| database.is_changing),
+            session_reads: mask(databases, |database| database.has_session_reads),
+            ..self.routing.get()
+        });
+    }
+
+    /// With a fixed node list: takes the newest settings that this node's replicas have, and works out the next step towards the files.
+    pub(crate) fn follow(&self, standings: &[Standing], agreed: &Agreed, now: Option<Instant>) {
+        let mut current = Databases::default();
+        for applied in standings.iter().filter_map(|standing| standing.databases.as_deref()) {
+            for (newest, database) in current.iter_mut().zip(applied) {
+                if database.revision > newest.revision {
+                    *newest = *database;
+                }
+            }
+        }
+        let occupied = standings.iter().fold(0, |mask, standing| mask | standing.occupied);
+        let files: Databases = std::array::from_fn(|place| agreed.databases[place].unwrap_or(current[place]));
+        // Until the others have been heard, no request may go by a placement that this node's file is about to change.
+        let expected = if agreed.is_informed { &files } else { &self.file };
+        let differing = mask(expected, |file| file.is_unsharded) ^ mask(&current, |database| database.is_unsharded);
+        self.replace(&current, differing & !occupied);
+        self.next.set(
+            (0..DATABASES)
+                .filter(|_| agreed.format >= format::JOBS)
+                .find_map(|number| {
+                    let (database, file) = (&current[usize::from(number)], &files[usize::from(number)]);
+                    let votes = standings.iter().map(|standing| &standing.votes[..]);
+                    let is_possible =
+                        |setting: &Setting| !matches!(setting, Setting::Unsharded(_)) || occupied >> number & 1 == 0;
+                    let set = |setting| databases::set(&current, number, setting, self.shards, 0);
+                    let next = if database.is_changing {
+                        self.ballots.settle((number, database), votes, now?)
+                    } else {
+                        file.settings().into_iter().rev().filter(is_possible).find_map(set)
+                    };
+                    Some((number, next?))
+                }),
+        );
+    }
+
+    /// The rule that a shard's leader is to log next. One that is in force comes again while its database exceeds its quota, since each
+    /// log entry carries some of the evictions.
+    #[inline]
+    pub(crate) fn next_rule(&self, number: u16, shard: &Shard) -> Option<(u8, Rule)> {
+        let next = self.next.get().filter(|_| number == 0);
+        if self.set.get() == 0 && next.is_none() {
+            return None;
+        }
+        let current = self.current.borrow();
+        let is_newer = |(place, database): &(u8, Database)| {
+            database.revision > shard.rules()[usize::from(*place)].database.revision
+        };
+        let exceeded = || {
+            shard
+                .exceeded_quota()
+                .map(|place| (place, shard.rules()[usize::from(place)].database))
+        };
+        let (place, database) = (0..).zip(*current).chain(next).find(is_newer).or_else(exceeded)?;
+        let rule = Rule {
+            database,
+            shards: self.shards,
+            is_closed: database
+                .home()
+                .is_some_and(|slot| self.table.shard_of_slot(slot) != number),
+        };
+        Some((place, rule))
+    }
+
+    /// Whether a key belongs to a shard both by this node's placement and by the shard's own rule.
+    pub(crate) fn is_placed(&self, (number, shard): (u16, &Shard), database: u8, key: &[u8]) -> bool {
+        let placement = self.routing.get().placement;
+        shard.rules()[usize::from(database)].database.home() == placement.home(database)
+            && self.table.shard_of_slot(placement.slot_of(database, key)) == number
+            && !shard.is_closed(database)
+    }
+
+    /// [`KnownDatabases::is_placed`], which holds by routing for a database that was never to be unsharded.
+    #[inline]
+    pub(crate) fn admits(&self, (number, shard): (u16, &Shard), database: u8, key: &[u8]) -> bool {
+        (self.placed() | shard.placed_databases()) >> database & 1 == 0
+            || self.is_placed((number, shard), database, key)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use generation_engine::databases::Retention;
+    use generation_engine::settings::Settings;
+    use generation_engine::{Command, Condition, ShardConfig};
+
+    use super::*;
+    use crate::types::time::test_origin;
+
+    /// Lets the leaders of a fixed node list follow `files`. `between` runs after each round.
+    fn settle(known: &KnownDatabases, shards: &mut [Shard], files: &Databases, mut between: impl FnMut(&mut [Shard])) {
+        for _ in 0..12 {
+            let agreed = Agreed {
+                format: format::JOBS,
+                decided: Settings::default(),
+                effective: Settings::default(),
+                is_informed: true,
+                databases: files.map(Some),
+            };
+            known.follow(
+                &shards.iter().map(Standing::of).collect::<Vec<_>>(),
+                &agreed,
+                Some(test_origin()),
+            );
+            for (number, shard) in (0..).zip(shards.iter_mut()) {
+                known
+                    .next_rule(number, shard)
+                    .into_iter()
+                    .for_each(|(place, rule)| shard.set_rule(place, rule));
+            }
+            between(shards);
+        }
+    }
+
+    #[test]
+    fn the_files_unshard_a_database_unless_a_write_comes_before_the_closing() {
+        let mut files = Databases::default();
+        (files[0].is_unsharded, files[0].retention) = (true, Retention::NoEvict);
+        for races in [false, true] {
+            let known = KnownDatabases::new(&DatabasesConfig::default(), (1, 2), false);
+            let mut shards = [(); 2].map(|()| Shard::new(ShardConfig::default()));
+            settle(&known, &mut shards, &files, |shards| {
+                if races && shards[0].is_closed(0) && shards[1].applied_index() == 0 {
+                    shards[1].begin(1, 1);
+                    let (key, value, condition) = (&b"foo"[..], &b"v"[..], Condition::None);
+                    let expires_at_ms = 0;
+                    shards[1].apply(&Command::Put {
+                        key,
+                        value,
+                        expires_at_ms,
+                        condition,
+                    });
+                }
+            });
+            let admitted = [0, 1].map(|number| known.admits((number, &shards[usize::from(number)]), 0, b"foo"));
+            assert_eq!((admitted, known.routing().changing), ([!races, races], 0));
+            assert_eq!(known.get()[0].retention, Retention::NoEvict);
+        }
+    }
+}

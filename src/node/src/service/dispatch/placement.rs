@@ -1,0 +1,73 @@
+//! Refuses a request that was routed otherwise than its database is placed on this node.
+
+use generation_proto::Status;
+use generation_proto::placement::is_marked;
+use generation_proto::request::Scope;
+use generation_proto::watch::Watch;
+
+use super::{Admitted, Dispatcher};
+use crate::env::disk::Disk;
+use crate::service::clients::Frontend;
+use crate::service::inbox::Source;
+
+impl<D: Disk> Dispatcher<'_, '_, D> {
+    /// Whether a request for keys may go on. If not, it has been refused.
+    #[inline]
+    pub(super) fn is_routed(&mut self, admitted: &Admitted<'_>) -> bool {
+        match (admitted.request.operation.scope(), admitted.incoming.source) {
+            // Another core's keys are answered one by one.
+            (Scope::Multi(_), Source::Mesh { .. }) => true,
+            (Scope::Key(_) | Scope::Multi(_), _) if self.is_misplaced(admitted) => {
+                self.refuse_misplaced(admitted);
+                false
+            }
+            _ => true,
+        }
+    }
+
+    /// Whether a watch names the shard of its key, if it has one. If not, it has been refused.
+    pub(super) fn is_watch_routed(&mut self, admitted: &Admitted<'_>, watch: &Watch<'_>) -> bool {
+        let database = admitted.request.options.database;
+        let mut shards = watch.places.iter().map(|place| place.shard);
+        let is_routed = !watch.is_key || !shards.all(|shard| self.router.has_left(database, watch.prefix, shard));
+        if !is_routed {
+            let message = format!(
+                "the placement of database {database} is not the one that this watch was routed by: start it again; a client of an \
+                 earlier release must be upgraded"
+            );
+            self.reject(admitted.origin, Status::Misrouted, &message);
+        }
+        is_routed
+    }
+
+    /// Whether its database is placed otherwise than the request says, or is about to be.
+    #[inline]
+    pub(super) fn is_misplaced(&self, admitted: &Admitted<'_>) -> bool {
+        let (routing, database) = (self.router.routing(), admitted.request.options.database);
+        routing.changing >> database & 1 == 1
+            || routing.placement.home(database).is_some() != is_marked(&admitted.incoming.frame)
+    }
+
+    #[cold]
+    fn refuse_misplaced(&mut self, admitted: &Admitted<'_>) {
+        let (routing, database) = (self.router.routing(), admitted.request.options.database);
+        let channel = match admitted.incoming.source {
+            Source::Channel(channel) => self.replies.channels().get(channel),
+            Source::Mesh { .. } => None,
+        };
+        // Where another node or core has routed it, either of the two is behind.
+        if routing.changing >> database & 1 == 1
+            || channel.is_none_or(|channel| channel.frontend() == Frontend::Forwarder)
+        {
+            return self.replies.misplaced(admitted.origin);
+        }
+        let message = if routing.placement.home(database).is_some() {
+            format!(
+                "database {database} is unsharded, and the client has routed by key: a client of an earlier release must be upgraded"
+            )
+        } else {
+            format!("database {database} is sharded, and the client has routed as if it were not")
+        };
+        self.reject(admitted.origin, Status::Misrouted, &message);
+    }
+}

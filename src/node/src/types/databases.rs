@@ -1,0 +1,124 @@
+//! What the cores of a node share about the databases' settings, and the databases' counters.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::BytesMut;
+use generation_engine::databases::{Databases, Vote};
+use generation_engine::{DatabaseStats, Shard, Version};
+use generation_proto::limits::MAX_SHARDS;
+
+use crate::types::stats;
+
+/// The databases' part of a node's configuration.
+#[derive(Debug, Clone, Default)]
+pub struct DatabasesConfig {
+    /// The settings in its file. They count only without a controller.
+    pub file: Databases,
+    /// Shared by all clones.
+    pub(crate) answered: Answered,
+}
+
+impl DatabasesConfig {
+    /// For one start of a node.
+    pub fn new(file: &Databases) -> Self {
+        Self {
+            file: *file,
+            answered: Answered::default(),
+        }
+    }
+}
+
+/// By shard: the newest state that a reply has shown which this node passed on from another. Only forwarding writes it.
+#[derive(Clone)]
+pub(crate) struct Answered(Arc<[AtomicU64]>);
+
+impl Default for Answered {
+    fn default() -> Self {
+        Self((0..MAX_SHARDS).map(|_| AtomicU64::new(0)).collect())
+    }
+}
+
+impl std::fmt::Debug for Answered {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Answered").finish_non_exhaustive()
+    }
+}
+
+impl Answered {
+    /// Notes a reply, before its client can see it. Indexes grow across a shard's epochs too.
+    pub(crate) fn note(&self, shard: u16, index: u64) {
+        let newest = &self.0[usize::from(shard)];
+        if index <= Version::MAX_INDEX && newest.load(Ordering::Relaxed) < index {
+            newest.fetch_max(index, Ordering::SeqCst);
+        }
+    }
+
+    pub(crate) fn index(&self, shard: u16) -> u64 {
+        self.0[usize::from(shard)].load(Ordering::SeqCst)
+    }
+}
+
+/// What a replica has applied of the databases' settings. With a fixed node list, the cores tell each other.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Standing {
+    /// `None`: no database was ever set.
+    pub(crate) databases: Option<Box<Databases>>,
+    pub(crate) votes: Vec<Vote>,
+    /// The databases that it holds keys of, a bit for each.
+    pub(crate) occupied: u16,
+}
+
+impl Standing {
+    pub(crate) fn of(shard: &Shard) -> Self {
+        let is_set = shard.rules().iter().any(|rule| rule.database.revision > 0);
+        Self {
+            databases: is_set.then(|| Box::new(shard.rules().map(|rule| rule.database))),
+            votes: shard.votes().collect(),
+            occupied: shard.occupied_databases(),
+        }
+    }
+}
+
+/// Appends `shard.S.database.N.NAME` for the databases that are set or used.
+pub(crate) fn encode_of_shard(number: u16, shard: &Shard, out: &mut BytesMut) {
+    for (database, rule) in (0..).zip(shard.rules()) {
+        let held = shard.database_stats(database);
+        if held == DatabaseStats::default() && rule.database.revision == 0 {
+            continue;
+        }
+        for (name, value) in [
+            ("records", held.records),
+            ("used_bytes", held.used_bytes),
+            ("hits", held.hits),
+            ("misses", held.misses),
+            ("evictions", held.evictions),
+            ("revision", rule.database.revision),
+        ] {
+            stats::encode_of_shard(number, &[(&format!("database.{database}.{name}"), value)], out);
+        }
+    }
+}
+
+/// Appends the revision that a core knows of each database that is set, and from core 0 its settings as `node.database.N.NAME`.
+pub(crate) fn encode_of_core(core: u16, databases: &Databases, out: &mut BytesMut) {
+    for (number, database) in databases
+        .iter()
+        .enumerate()
+        .filter(|(_, database)| database.revision > 0)
+    {
+        stats::encode_of_core(core, &format!("database.{number}.revision"), database.revision, out);
+        let settings = [
+            ("revision", database.revision),
+            ("unsharded", database.is_unsharded.into()),
+            ("slot", database.slot.unwrap_or(0).into()),
+            ("changing", database.is_changing.into()),
+            ("policy", database.retention as u64),
+            ("quota_bytes", database.quota_bytes),
+            ("session_reads", database.has_session_reads.into()),
+        ];
+        for (name, value) in settings.into_iter().filter(|_| core == 0) {
+            stats::encode_of_node(&format!("database.{number}.{name}"), value, out);
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! The arguments of `SCAN` and of the flush commands.
+
+use generation_proto::glob::Glob;
+
+use crate::command::{Word, integer};
+use crate::parser::Args;
+use crate::value::{Error, shown};
+
+/// Steps of matching for one page of keys.
+pub(crate) const GLOB_STEPS: usize = 8 << 20;
+
+pub(crate) const INVALID_CURSOR: Error = Error::new("ERR invalid cursor");
+
+#[derive(Debug)]
+pub(crate) struct ScanArgs {
+    pub(crate) cursor: u64,
+    pub(crate) glob: Glob,
+    pub(crate) count: usize,
+    /// Whether the type that was asked for is `string`.
+    pub(crate) wants_strings: bool,
+}
+
+impl ScanArgs {
+    /// Those of a first `SCAN` with a pattern.
+    pub(crate) const fn of_pattern(glob: Glob) -> Self {
+        Self {
+            cursor: 0,
+            glob,
+            count: 10,
+            wants_strings: true,
+        }
+    }
+
+    pub(crate) fn new(args: Args<'_>) -> Result<Self, Error> {
+        let mut scan = Self::of_pattern(Glob::new(b"*")?);
+        let cursor = str::from_utf8(args.at(1)).ok().and_then(|text| text.parse().ok());
+        scan.cursor = cursor.ok_or(INVALID_CURSOR)?;
+        let mut options = args.from(2);
+        while let Some(option) = options.next() {
+            let value = options.next().ok_or(Error::SYNTAX)?;
+            match Word::new(option).as_str() {
+                "match" => scan.glob = Glob::new(value)?,
+                "count" => {
+                    let count = usize::try_from(integer(value)?).ok().filter(|count| *count > 0);
+                    scan.count = count.ok_or(Error::SYNTAX)?;
+                }
+                "type" => match Word::new(value).as_str() {
+                    name @ ("string" | "list" | "set" | "zset" | "hash" | "stream") => {
+                        scan.wants_strings = name == "string";
+                    }
+                    _ => return Err(format!("ERR unknown type name '{}'", shown(value)).into()),
+                },
+                _ => return Err(Error::SYNTAX),
+            }
+        }
+        Ok(scan)
+    }
+}
+
+/// Checks the arguments of `FLUSHDB` or `FLUSHALL`.
+pub(crate) fn check_flush(args: Args<'_>) -> Result<(), Error> {
+    let is_mode = |mode| matches!(Word::new(mode).as_str(), "sync" | "async");
+    (args.len() <= 2 && args.from(1).all(is_mode))
+        .then_some(())
+        .ok_or(Error::SYNTAX)
+}
