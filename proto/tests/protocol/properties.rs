@@ -627,7 +627,7 @@ proptest! {
     /// An option that this version does not know: skipped if it may be, else refused, wherever it stands.
     #[test]
     fn unknown_options_are_skipped_or_refused(owned in a_request(), tag: u8, value in vec(any::<u8>(), 0..40), first: bool) {
-        prop_assume!(![1, 2, 3, 4, 5, 6, 0x10, 0x81].contains(&tag));
+        prop_assume!(![1, 2, 3, 4, 5, 6, 7, 0x10, 0x81].contains(&tag));
         let mut bytes = owned.encode();
         let options_len = u16::from_le_bytes([bytes[6], bytes[7]]);
         let at = if first { 16 } else { 16 + usize::from(options_len) };

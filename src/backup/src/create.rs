@@ -295,7 +295,6 @@ fn sources(map: &Map, number: u16, survey: &Survey, failed: &BTreeSet<u64>) -> V
 
 #[cfg(test)]
 mod tests {
-    use generation_engine::databases::Databases;
     use generation_proto::map::{Replica, Shard};
 
     use super::*;

@@ -151,11 +151,11 @@ pub fn needed_relays(survey: &Survey, stopped: &[u64]) -> Vec<String> {
     let lost = links.filter(|&(node, (peer, relay))| {
         stopped.contains(&relay) && !stopped.contains(&peer) && !has_relay(node, peer)
     });
-    let lines = lost.map(|(node, (peer, relay))| {
+    let texts = lost.map(|(node, (peer, relay))| {
         let (one, other) = (node.min(peer), node.max(peer));
         format!("the link between nodes {one} and {other} is broken, and only node {relay} can relay their traffic")
     });
-    Vec::from_iter(lines.collect::<BTreeSet<_>>())
+    Vec::from_iter(texts.collect::<BTreeSet<_>>())
 }
 
 /// The heartbeat interval to recommend for a round trip, as in a node's log: a third of it, rounded up to 10 ms.

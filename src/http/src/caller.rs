@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use generation_proto::access::Verb;
-use generation_proto::access::Verb;
 use generation_proto::placement::Routing;
 use generation_proto::reply::ReplyError;
 use generation_proto::request::Scope;

@@ -12,6 +12,7 @@ use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 use axum::{Extension, Json, Router};
 use futures_util::{StreamExt as _, stream};
+use generation_proto::Operation;
 use generation_proto::keyspace::{DATABASES, KeyCounts};
 use generation_proto::reply::ReplyError;
 use serde_json::Value;

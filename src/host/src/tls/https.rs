@@ -169,12 +169,12 @@ mod tests {
 
     /// Completes a handshake with a client of `issuer`, and returns whether that has presented its certificate.
     fn presents(server: &Arc<ServerConfig>, trusted: &Authority, issuer: &Authority) -> bool {
-        let issued = issuer
+        let leaf = issuer
             .issue(Role::Client("a".into()), &[], DAY, SystemTime::now())
             .unwrap();
         let der = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
-        let key = PrivateKeyDer::from_pem_slice(issued.key_pem.as_bytes()).unwrap();
-        let own = CertifiedKey::from_der(vec![der(&issued.certificate_pem)], key, &provider()).unwrap();
+        let key = PrivateKeyDer::from_pem_slice(leaf.key_pem.as_bytes()).unwrap();
+        let own = CertifiedKey::from_der(vec![der(&leaf.certificate_pem)], key, &provider()).unwrap();
         let mut roots = RootCertStore::empty();
         roots.add(der(trusted.certificate_pem())).unwrap();
         let config = ClientConfig::builder_with_provider(provider())

@@ -28,7 +28,7 @@ use crate::budget::Charge;
 use crate::caller::Caller;
 use crate::error::{ApiError, Outcome};
 use crate::pipe::lock;
-use crate::state::AppState;
+use crate::state::{AppState, Routes};
 
 const MAX_OPERATIONS: usize = 1_000;
 

@@ -195,7 +195,7 @@ impl Scanner {
         while let Some(cursor) = self.cursor.filter(|_| self.count < self.limit) {
             match self.page(cursor).await {
                 Ok(more) => {
-                    charges.push(self.state.budget().charge(more.len()));
+                    charges.push(self.state.budget(&self.caller).charge(more.len()));
                     lines.extend(more);
                 }
                 Err(error) if is_first => return Err(error),

@@ -76,6 +76,8 @@ pub(super) enum Sink {
 enum Wanted {
     Key(Bytes),
     Prefix(Bytes),
+    /// A key that has moved to another shard.
+    Moved,
 }
 
 #[derive(Debug)]
@@ -97,8 +99,6 @@ struct Watcher {
     is_ready: bool,
     /// Notices sent to another core have not been acknowledged yet.
     is_waiting: bool,
-    /// Its key has moved to another shard.
-    is_misplaced: bool,
     /// Notices from other cores that wait for room in its channel.
     relayed: Vec<(CoreId, Bytes)>,
     /// Other cores that watch on its behalf.
@@ -135,7 +135,9 @@ impl Watcher {
 
     /// What examining one change counts against the scan budget: comparing a long prefix takes longer.
     fn scan_cost(&self) -> usize {
-        let (Wanted::Key(bytes) | Wanted::Prefix(bytes)) = &self.wanted;
+        let (Wanted::Key(bytes) | Wanted::Prefix(bytes)) = &self.wanted else {
+            return 1;
+        };
         1 + bytes.len() / (8 * PREFIX_BYTES)
     }
 
@@ -144,6 +146,7 @@ impl Watcher {
             && match &self.wanted {
                 Wanted::Key(key) => change.key() == &key[..],
                 Wanted::Prefix(prefix) => change.key().starts_with(prefix),
+                Wanted::Moved => false,
             }
     }
 
@@ -321,7 +324,6 @@ impl Watches {
                 behind,
                 is_ready: true,
                 is_waiting: false,
-                is_misplaced: false,
                 relayed: Vec::new(),
                 helpers,
             },
@@ -355,7 +357,7 @@ impl Watches {
                     continue;
                 };
                 if matches!(&watcher.wanted, Wanted::Key(key) if has_left(watcher.database, key, shard)) {
-                    watcher.is_misplaced = true;
+                    watcher.wanted = Wanted::Moved;
                     put_behind(&mut self.watchers, &mut self.ready, shard, *number, follower);
                 }
             }
@@ -523,7 +525,7 @@ impl Watches {
                     let history = history.get_or_insert_with(|| History::new(shard, reached.index, histories));
                     is_done = delivery.append(history, reached);
                 });
-            if !is_here || delivery.watcher.is_misplaced {
+            if !is_here || matches!(delivery.watcher.wanted, Wanted::Moved) {
                 delivery.notice(NoticeKind::Gone, 0);
                 followers.remove(&number);
             } else if !is_done {
@@ -793,7 +795,6 @@ mod tests {
             behind: vec![0],
             is_ready: false,
             is_waiting: false,
-            is_misplaced: false,
             relayed: Vec::new(),
             helpers: Vec::new(),
         };
@@ -861,7 +862,6 @@ mod tests {
             behind: vec![0],
             is_ready: false,
             is_waiting: false,
-            is_misplaced: false,
             relayed: Vec::new(),
             helpers: Vec::new(),
         };

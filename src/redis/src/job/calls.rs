@@ -140,7 +140,7 @@ impl Calls<'_> {
         }
     }
 
-    fn step<T>(&mut self, step: Step<'_>, take: impl FnOnce(StepResult<'_>) -> T) -> Result<T, Halt> {
+    pub(super) fn step<T>(&mut self, step: Step<'_>, take: impl FnOnce(StepResult<'_>) -> T) -> Result<T, Halt> {
         let program = Program {
             continue_on_error: true,
             then: &[step],
@@ -166,7 +166,7 @@ impl Calls<'_> {
         self.step(step, |result| shape.render(&[result], unix_ms).into_owned())
     }
 
-    pub(super) fn many(&mut self, steps: &[Step<'_>], shape: Shape) -> Result<Value<'static>, Halt> {
+    fn many(&mut self, steps: &[Step<'_>], shape: Shape) -> Result<Value<'static>, Halt> {
         if shape == Shape::Values {
             let values = steps.iter().map(|step| self.rendered(*step, Shape::Value));
             return values.collect::<Result<_, _>>().map(Value::Array);

@@ -7,7 +7,6 @@ use super::Listing;
 use super::calls::{Calls, Halt};
 use crate::command::Command;
 use crate::parser::Args;
-use crate::plan::Shape;
 use crate::scan::{GLOB_STEPS, ScanArgs, check_flush};
 use crate::value::{Error, PAGE, Value};
 
@@ -72,8 +71,10 @@ impl Calls<'_> {
             return Err(super::stopped(&format_args!("the keys that '{name}' found exceed {most_bytes} bytes")).into());
         }
         if command == Command::FlushDb {
-            let steps: Vec<_> = keys.iter().map(|key| Step::new(key, Action::Delete)).collect();
-            return self.many(&steps, Shape::Count).map(|_| Value::OK);
+            for key in &keys {
+                self.step(Step::new(key, Action::Delete), |_| ())?;
+            }
+            return Ok(Value::OK);
         }
         let keys = Value::Array(keys.into_iter().map(Value::bulk).collect());
         Ok(match command {

@@ -7,8 +7,6 @@ use generation_sim::runner::{Omission, replay_line, run};
 use generation_sim::scenario::Scenario;
 use generation_sim::{Host, NodeSetup};
 
-use crate::common::cluster::{Cluster, replication};
-use crate::common::planted::{Mutant, guards_against};
 use crate::common::*;
 
 /// Nodes of which each leads one shard.

@@ -3,8 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::common::cluster::{Cluster, replication};
-use crate::common::planted::{Mutant, guards_against};
 use crate::common::*;
 use bytes::BytesMut;
 use generation_node::{Durability, Membership, NodeLimits, Replication, Timing};

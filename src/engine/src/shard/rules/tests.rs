@@ -26,7 +26,7 @@ fn log(machine: &mut Machine, operations: &[Operation<'_>]) -> Option<Reply> {
     }
     let (bytes, mut last) = (writer.finish(1), None);
     machine.apply(machine.log_index() + 1, &Batch::parse(&bytes).unwrap(), |_, reply| {
-        last = Some(reply)
+        last = Some(reply);
     });
     last
 }

@@ -180,6 +180,7 @@ mod tests {
             epoch: 1,
             term,
             record: 0,
+            votes: Vec::new(),
             bytes: 0,
             load: None,
             changing: false,

@@ -369,7 +369,7 @@ impl Exchange {
         let Some(code) = code else { return };
         let leaves = [close_code::SHUTTING_DOWN, close_code::STOPPED].contains(&code);
         if leaves && incarnation != 0 && incarnation == self.nodes[node].incarnation {
-            self.set_gone(driver, node);
+            self.set_exited(driver, node);
         }
     }
 

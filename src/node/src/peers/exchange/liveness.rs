@@ -69,7 +69,7 @@ impl Exchange {
         }
         while let Some(node) = self.monitor.next_confirmed_down() {
             if let Some(index) = self.nodes.index_of(node) {
-                self.set_gone(driver, index);
+                self.set_exited(driver, index);
             }
         }
         while let Some(node) = self.monitor.next_closed_port() {
@@ -83,7 +83,7 @@ impl Exchange {
     }
 
     /// Declares a node down without waiting for the detector's timeout.
-    pub(super) fn set_gone(&mut self, driver: &mut Driver, index: usize) {
+    pub(super) fn set_exited(&mut self, driver: &mut Driver, index: usize) {
         if self.monitor.detector().is_some_and(|detector| detector.gone(index)) {
             self.nodes[index].has_exited = true;
             self.set_alive(driver, index, false);

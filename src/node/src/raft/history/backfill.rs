@@ -9,11 +9,12 @@
 //! request:  u32 epoch, u64 after, u64 until
 //! reply:    u8 0: the changes after `after` are not retained; 1: `until` is not applied yet; 2: a page follows
 //! page:     u64 since, then all changes after `since` up to `until`, newest first
-//! change:   u64 version, u64 expiry, u8 kind, u8 1 if its transaction continues, u32 key length, u32 value length, key, value
+//! change:   u64 version, u64 expiry, u8 kind, u8 1 if its transaction continues, u8 database, u32 key length,
+//!           u32 value length, key, value
 //! ```
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use generation_engine::ChangeKind;
+use generation_engine::{ChangeKind, DATABASES};
 
 use super::{History, Remembered, end_of};
 
@@ -98,6 +99,7 @@ impl Page {
             let expires_at_ms = bytes.try_get_u64_le().ok()?;
             let kind = *KINDS.get(usize::from(bytes.try_get_u8().ok()?))?;
             let continues = bytes.try_get_u8().ok()? == 1;
+            let database = bytes.try_get_u8().ok().filter(|database| *database < DATABASES)?;
             let (key_len, value_len) = (bytes.try_get_u32_le().ok()?, bytes.try_get_u32_le().ok()?);
             let (own, rest) = bytes.split_at_checked(key_len as usize + value_len as usize)?;
             bytes = rest;
@@ -106,6 +108,7 @@ impl Page {
                 version: newest,
                 expires_at_ms,
                 continues,
+                database,
                 key_len,
                 bytes: own.into(),
             });
@@ -208,6 +211,7 @@ pub(crate) fn answer(history: Option<&History>, epoch: u32, applied: u64, reques
                 .find_map(|(code, kind)| (kind == change.kind).then_some::<u8>(code)),
         );
         out.put_u8(change.continues.into());
+        out.put_u8(change.database);
         out.put_u32_le(change.key_len);
         out.put_u32_le(change.value().len() as u32);
         out.put_slice(&change.bytes);
@@ -236,6 +240,7 @@ mod tests {
                 version: Version::new(index, 0),
                 expires_at_ms: index,
                 continues: index.is_multiple_of(2),
+                database: (index % 16) as u8,
             });
         }
         history
@@ -256,7 +261,9 @@ mod tests {
         fetches
     }
 
-    fn listed(history: &History, after: u64) -> Option<Vec<(ChangeKind, u64, u64, bool, &[u8], &[u8])>> {
+    type Listed<'a> = (ChangeKind, u64, u64, bool, u8, &'a [u8], &'a [u8]);
+
+    fn listed(history: &History, after: u64) -> Option<Vec<Listed<'_>>> {
         let changes = history.after(after)?;
         let changes = changes.map(|it| {
             (
@@ -264,6 +271,7 @@ mod tests {
                 it.version,
                 it.expires_at_ms,
                 it.continues,
+                it.database,
                 it.key(),
                 it.value(),
             )

@@ -303,7 +303,7 @@ pub(super) fn put_off_excess<D: Disk>(
     let Some(room) = member.room() else { return };
     let mut free_bytes = room.budget_bytes.saturating_sub(room.used_bytes);
     member.with(|state| {
-        if state.config().policy != Policy::NoEvict || waiting::demand(batch).bytes <= free_bytes {
+        if state.evicts() || waiting::demand(batch).bytes <= free_bytes {
             return;
         }
         batch.merge_writes();

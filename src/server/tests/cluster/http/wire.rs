@@ -47,6 +47,7 @@ impl Api {
     pub(super) fn at(address: &str, token: &str) -> Self {
         Self {
             address: address.to_owned(),
+            is_proxy: false,
             token: token.to_owned(),
         }
     }
