@@ -138,6 +138,14 @@ describe("console", { timeout: 15 * TIMEOUT_MS }, () => {
     await page.getByRole("row", { name: /Node 2.* \d+\.\d+\.\d+ \d+ (s|min) \d+% of 1 core.*iB.*iB/ }).waitFor();
   });
 
+  test("the overview lists the databases that are set", async () => {
+    await cluster.run("database", "set", "9", "--unsharded", "--policy", "no-evict", "--quota", "1MiB");
+    await putAll([{ key: "job", value: "x" }], 9);
+    await visit("overview");
+    const name = /^9 Unsharded, in shard \d+ no-evict linearizable 1 .* of 1(\.0+)? MiB/;
+    await region("Databases").getByRole("row", { name }).waitFor();
+  });
+
   test("the theme follows the system unless one is chosen", async () => {
     const isDark = () =>
       page.evaluate(() => Number(getComputedStyle(document.body).backgroundColor.match(/\d+/)[0]) < 128);

@@ -58,7 +58,9 @@ class Databases(unittest.TestCase):
         thread = threading.Thread(target=writer.pipeline, args=[commands])
         thread.start()
         while thread.is_alive():
-            last, first = (0 if reply == NIL else int(reply) for reply in (reader("GET", "last"), reader("GET", "first")))
+            last, first = (
+                0 if reply == NIL else int(reply) for reply in (reader("GET", "last"), reader("GET", "first"))
+            )
             self.assertLessEqual(last, first)
         self.assertEqual(reader("MGET", "first", "last"), [b"2999", b"2999"])
 

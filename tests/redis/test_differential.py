@@ -148,7 +148,14 @@ class Generator:
         if self.random.random() < 0.25:
             return ["EVAL", "return " + self.pick(*EXPRESSIONS), 0]
         name = self.pick("EVAL", "EVAL", "EVAL", "EVAL_RO")
-        return [name, self.pick(*SCRIPTS), len(self.together) + 1, *self.together, "{t}float", *self.data(self.together)]
+        return [
+            name,
+            self.pick(*SCRIPTS),
+            len(self.together) + 1,
+            *self.together,
+            "{t}float",
+            *self.data(self.together),
+        ]
 
     def block(self, command: Callable[[], Command]) -> list[Command]:
         commands = [command() for _ in range(self.pick(0, 1, 3, 6))]
