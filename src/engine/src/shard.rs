@@ -504,7 +504,7 @@ impl Shard {
     }
 
     /// What `command` adds at most, in bytes by [`Shard::cost`] and in entries: as if its key were not there. Nothing where no shard of this
-    /// budget holds it: everything would be evicted for it in vain.
+    /// budget, or its database's quota, holds it: everything would be evicted for it in vain.
     #[inline]
     pub fn growth(&self, command: &Command<'_>) -> (u64, u64) {
         let cost = match command {
@@ -514,7 +514,7 @@ impl Shard {
                 return (0, 0);
             }
         };
-        if cost > self.ceiling(self.config.budget_bytes, self.tolerated.bytes) {
+        if cost > self.ceiling(self.config.budget_bytes, self.tolerated.bytes) || self.never_fits_quota(cost) {
             return (0, 0);
         }
         (cost, 1)

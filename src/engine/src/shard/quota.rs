@@ -27,6 +27,12 @@ impl Shard {
         self.rules.bounded != 0
     }
 
+    /// Whether so many bytes exceed the whole quota of the selected database.
+    #[inline]
+    pub(super) fn never_fits_quota(&self, bytes: u64) -> bool {
+        self.is_governed() && (1..bytes).contains(&self.quota_ceiling(self.store.database))
+    }
+
     /// A database that holds more than its quota, and has entries left to offer.
     pub fn exceeded_quota(&self) -> Option<u8> {
         numbers(self.rules.bounded).find(|&number| {

@@ -31,13 +31,14 @@ const ERRORS: &[(&str, &str)] = &[
 
 const WRITE_ERRORS: &[(&str, &str)] = &[
     ("408", "The body arrived too slowly."),
+    ("422", "The `Idempotency-Key` was sent with a different request."),
     (
         "504",
         "In doubt: the write may have been executed. Retry only with the same `Idempotency-Key`.",
     ),
     (
         "507",
-        "The shard's memory is full, and its policy is `no-evict`; or pinned entries have used up their share.",
+        "The shard's memory is full, and nothing may be evicted; or a quota or the share of pinned entries is used up.",
     ),
 ];
 

@@ -600,7 +600,7 @@ fn what_the_journal_would_not_take_is_refused_and_the_rest_is_written() {
         ];
         let answers = propose(&bench, &mut proposer, &replica, 1_000, &commands).await;
         let refused = Answer::Refused(PushError::EntryLength {
-            len: too_much.len() + 1 + 68,
+            len: too_much.len() + 1 + 76,
             limit: replica.entry_bytes(),
         });
         assert_eq!(answers[1], refused);

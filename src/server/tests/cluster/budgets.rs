@@ -71,7 +71,11 @@ fn put(cluster: &Cluster, len: usize) -> String {
 fn sum(cluster: &Cluster, node: u64, name: &str) -> u64 {
     let (stats, prefix) = (text(cluster, "stats"), format!("node.{node}.shard."));
     let counters = stats.lines().filter_map(|line| line.split_once(' '));
-    let counters = counters.filter(|(key, _)| key.starts_with(&prefix) && key.rsplit('.').next() == Some(name));
+    let counters = counters.filter(|(key, _)| {
+        key.strip_prefix(&prefix)
+            .and_then(|key| key.split_once('.'))
+            .is_some_and(|key| key.1 == name)
+    });
     counters.map(|(_, value)| value.trim().parse::<u64>().unwrap()).sum()
 }
 

@@ -133,7 +133,7 @@ fn a_backup_restores_the_settings_unless_they_are_in_a_file() {
     assert_eq!(settings(&new, 1), settings(&old, 1));
     assert_restored(&new);
 
-    let mut alone = Cluster::start(&["--shards", "2"]);
+    let mut alone = Cluster::start(&["--durability", "memory", "--shards", "2"]);
     assert_fails(&alone, "database set 1 --unsharded", 1, "[[databases]]");
     alone.stop();
     let file = alone.data().join("node-1.toml");

@@ -368,7 +368,11 @@ impl Agent {
         let target = if setup.any_node {
             current.through.or_else(|| self.any_core(endpoint, sim.now()))
         } else {
-            let any = self.replica(endpoint, sim.now(), shard, current);
+            // The liveness check judges the library's routing, which asks no follower that may have stopped answering.
+            let is_asked = setup.liveness.is_none() || setup.relaxed_per_mille > 0;
+            let any = is_asked
+                .then(|| self.replica(endpoint, sim.now(), shard, current))
+                .flatten();
             let target = any.or_else(|| endpoint.target(sim.now(), shard, current.tries));
             let bypassed = target.filter(|_| setup.detours);
             detour = bypassed.and_then(|target| endpoint.detour(sim, target, shard, current.tries));

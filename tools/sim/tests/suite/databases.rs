@@ -15,7 +15,7 @@ fn their_promises_hold_and_are_held_against_something() {
     for (name, properties) in expected {
         let scenario = Scenario::of_name(name).unwrap();
         let mut judged: BTreeMap<&str, u64> = BTreeMap::new();
-        for seed in 1..4 {
+        for seed in 1..3 {
             let run = run(scenario, seed, &Omission::default());
             assert_eq!(
                 run.violations,

@@ -226,6 +226,8 @@ fn one_node_alone_does_not_find_a_leader_down_early() {
     let mut cluster = cluster(8);
     cluster.pass(2);
     let before = cluster.terms();
+    // The detector's timeout counts from the last message.
+    Load::new(&mut cluster, &[0, 1], ms(10)).run(&mut cluster, ms(100));
     cluster.sim.partition(&[Host::Node(0)], &[Host::Node(1)]);
     cluster.sim.run_for(ms(380));
     assert!(cluster.sim.peers(1, 0).is_alive(1) && cluster.sim.peers(0, 0).is_alive(2));

@@ -126,9 +126,13 @@ impl Shard {
     fn estimate(&self, atomic: &Atomic<'_>, cost_of: impl Fn(&[u8]) -> Option<u64>) -> Growth {
         let most_bytes = self.ceiling(self.config.budget_bytes, self.tolerated.bytes);
         let most_records = self.ceiling(self.config.max_records.unwrap_or(u64::MAX), self.tolerated.records);
-        // Everything would be evicted in vain for what the shard cannot hold.
+        // Everything would be evicted in vain for what the shard or the quota cannot hold.
+        let is_in_one_database = || match &atomic.request {
+            Request::Effects(effects) => effects.all().all(|effect| effect.database == self.store.database),
+            _ => true,
+        };
         let if_possible = |(bytes, records): Growth| {
-            if bytes > most_bytes || records > most_records {
+            if bytes > most_bytes || records > most_records || (self.never_fits_quota(bytes) && is_in_one_database()) {
                 (0, 0)
             } else {
                 (bytes, records)
