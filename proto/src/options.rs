@@ -8,8 +8,10 @@ use bytes::BytesMut;
 
 use crate::error::RequestError;
 use crate::keyspace::DATABASES;
-use crate::placement::UNSHARDED;
 use crate::wire::take_bytes;
+
+/// Added to [`RequestOptions::database`], it has the request encoded with [`request_tag::UNSHARDED`]. Decoding leaves it out.
+pub const UNSHARDED: u8 = 0x80;
 
 /// Tags below this one must be understood, tags from it on may be ignored.
 pub const IGNORABLE: u8 = 0x80;

@@ -8,11 +8,9 @@ use bytes::{BufMut as _, BytesMut};
 use crate::frame::Frame;
 use crate::keyspace::DATABASES;
 use crate::limits::SLOTS;
+pub use crate::options::UNSHARDED;
 use crate::options::{Consistency, next, request_tag};
 use crate::slot::slot_of;
-
-/// Added to [`crate::RequestOptions::database`], it has the request encoded with the option. Decoding leaves it out: see [`is_marked`].
-pub const UNSHARDED: u8 = 0x80;
 
 /// The slot of a sharded database.
 const NO_SLOT: u16 = u16::MAX;

@@ -333,7 +333,7 @@ describe("console", { timeout: 15 * TIMEOUT_MS }, () => {
         await behind.page.goto(`${front}/#token=${cluster.token}`);
         await see("3 / 3", behind.page);
         await behind.page.goto(`${front}/console/#/keys?prefix=proxied&key=proxied`);
-        await behind.page.getByLabel("Live").check();
+        await behind.page.getByLabel("Live", { exact: true }).check();
         await see("old", behind.page);
         await put("proxied", "watched");
         await see("watched", behind.page);
@@ -372,7 +372,7 @@ describe("console", { timeout: 15 * TIMEOUT_MS }, () => {
     await put("live:a", "old");
     await visit("keys", { prefix: "live:", key: "live:a" });
     await see("old", value());
-    await page.getByLabel("Live").check();
+    await page.getByLabel("Live", { exact: true }).check();
     await region("1 key").waitFor();
     await put("live:a", "new");
     await put("live:b", "x");

@@ -179,7 +179,7 @@ class Tls(unittest.TestCase):
         certs, port = cluster.data / "certs", cluster.port(1)
         cluster.run("certs", "client", "web", "--ca", str(certs), "--out", str(certs))
         connected = cluster.connect()
-        cluster.restart(1, tls=True, max_connections=3)
+        cluster.restart(1, tls=True, max_connections=4)
         self.assertEqual((connected.rest(), cluster.port(1)), (b"", port))
 
         def connect(is_known: bool, version: ssl.TLSVersion = ssl.TLSVersion.TLSv1_3) -> Wire:
@@ -201,5 +201,9 @@ class Tls(unittest.TestCase):
         self.assertEqual(old.pipeline([["RESET"], ["STRLEN", "a"], ["QUIT"]]), ["RESET", len(value), "OK"])
         self.assertEqual(old.rest(), b"")
         last = connect(True)
+        self.assertEqual(last("PING"), "PONG")
+        # An address that holds nothing gets the last place.
+        anonymous = connect(False)
         self.assertRaises(OSError, connect, True)
+        self.assertRegex(anonymous("GET", "a"), "^NOAUTH ")
         self.assertEqual(last("PING"), "PONG")

@@ -40,7 +40,7 @@
 //!   50 Reconfigure    as Configure
 //!   51 SetClockOffset u64 milliseconds
 //!   52 RaiseIndex     u64 index
-//!   57 SetDatabase    u8 database, its rule as drawn in `shard::rules`; it makes the entry one of version 6
+//!   57 SetDatabase    u8 database, its rule as drawn in `databases`; it makes the entry one of version 6
 //!
 //! prefix     0  u8   64: the command that follows is in another database than 0. It makes the entry one of version 5.
 //!            1  u8   database, 1 to 15
@@ -66,10 +66,10 @@ use crate::atomic::Atomic;
 use crate::codec::{code, put_at};
 use crate::command::{Command, Condition};
 use crate::config::{DATABASES, MAX_KEY_BYTES, MAX_VALUE_BYTES, Policy};
+use crate::databases::Rule;
 use crate::format;
 use crate::session::keys::Claim;
 use crate::session::{SESSION_WINDOW, SessionLimits, SessionWrite};
-use crate::shard::Rule;
 
 /// The format version of entries that the first release can read.
 pub const BATCH_VERSION: u8 = format::FIRST;

@@ -19,6 +19,7 @@
 //! 18  u8   policy: 0 default, 1 evict, 2 no-evict
 //! 19  u8   1 unsharded + 2 changing + 4 session reads
 //! ```
+//! A [`Rule`] adds u16 shards of the cluster, and u8 1 if it is closed.
 
 use crate::codec::Reader;
 use crate::config::{DATABASES, Policy};
@@ -237,6 +238,39 @@ impl Database {
             retention,
             quota_bytes,
             has_session_reads: flags & 4 != 0,
+        })
+    }
+}
+
+/// A database's settings in one shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Rule {
+    /// The settings.
+    pub database: Database,
+    /// How many shards the cluster has.
+    pub shards: u16,
+    /// Whether the shard takes none of its keys. In the log it says that the database is unsharded in another shard.
+    pub is_closed: bool,
+}
+
+impl Rule {
+    /// The length of the encoding.
+    pub(crate) const BYTES: usize = Database::BYTES + 3;
+
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        self.database.encode(out);
+        out.extend(self.shards.to_le_bytes());
+        out.push(self.is_closed.into());
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let (database, &[low, high, is_closed @ ..=1]) = bytes.split_last_chunk()? else {
+            return None;
+        };
+        Some(Self {
+            database: Database::decode(database)?,
+            shards: u16::from_le_bytes([low, high]),
+            is_closed: is_closed == 1,
         })
     }
 }

@@ -59,9 +59,10 @@ pub mod snapshot_file;
 pub use census::KeyCount;
 pub use command::{Command, Condition, Outcome, Victim};
 pub use config::{DATABASES, MAX_KEY_BYTES, MAX_VALUE_BYTES, PINNED_SHARE, Policy, ShardConfig, cost};
+pub use databases::Rule;
 pub use progress::Progress;
 pub use shard::{
-    ByDatabase, Change, ChangeKind, Cursor, EntryRef, Overlay, OverlayLimit, Restore, RestoreError, Rule, Shard,
+    ByDatabase, Change, ChangeKind, Cursor, EntryRef, Overlay, OverlayLimit, Restore, RestoreError, Shard,
 };
 pub use snapshot::{SnapshotBusy, SnapshotEntry, SnapshotHead, Tolerated};
 pub use stats::{DatabaseStats, ShardStats};

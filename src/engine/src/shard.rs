@@ -24,7 +24,6 @@ use crate::version::Version;
 
 pub use changes::{Change, ChangeKind};
 pub use quota::ByDatabase;
-pub use rules::Rule;
 pub use txn::{Overlay, OverlayLimit};
 
 /// Keys of a batch whose buckets are asked for together.

@@ -126,10 +126,13 @@ pub fn run(scenario: &Scenario, seed: u64, omission: &Omission) -> Run {
     if !plan.orders.is_empty() {
         course.administrator = Some(Administrator::new(&mut sim, &plan.orders, plan.nodes));
     }
-    course.tenants = plan
-        .workload
-        .has_tenants
-        .then(|| Tenants::new(&mut sim, &plan, !workload_seed));
+    course.tenants = plan.workload.has_tenants.then(|| {
+        Tenants::new(
+            &mut sim,
+            (plan.nodes, plan.setup.cores, plan.setup.shards),
+            !workload_seed,
+        )
+    });
     let outcome = catch_panic(|| course.drive(&mut sim, &mut *workload));
     let (operations, counters) = (workload.counts(), sim.counters());
     let history = workload.take_history();

@@ -17,7 +17,6 @@ use generation_engine::databases::{Databases, Retention, Setting};
 use crate::check::Violation;
 use crate::dice::Dice;
 use crate::resp::{Resp, RespConnection};
-use crate::scenario::Plan;
 use crate::sim::{Replicas, Sim};
 
 const KEPT: u8 = 2;
@@ -110,7 +109,7 @@ pub(crate) struct Tenants {
 }
 
 impl Tenants {
-    pub(crate) fn new(sim: &mut Sim, plan: &Plan, seed: u64) -> Self {
+    pub(crate) fn new(sim: &mut Sim, shape: (usize, u16, u16), seed: u64) -> Self {
         let now = sim.now();
         let tenant = |database| Tenant {
             database,
@@ -124,7 +123,7 @@ impl Tenants {
         };
         Self {
             client: sim.client(generation_quic::Limits::default()),
-            shape: (plan.nodes, plan.setup.cores, plan.setup.shards),
+            shape,
             all: (KEPT..=RELAXED).map(tenant).collect(),
             is_auditing: false,
             next_look: now,

@@ -5,10 +5,10 @@ use crate::atomic::Atomic;
 use crate::codec::Reader;
 use crate::command::{Command, Condition};
 use crate::config::{DATABASES, MAX_VALUE_BYTES, Policy};
+use crate::databases::Rule;
 use crate::format;
 use crate::session::keys::Claim;
 use crate::session::{KeyShare, SESSION_WINDOW, SessionLimits, SessionWrite};
-use crate::shard::Rule;
 
 /// What makes bytes no log entry. Offsets count from the start of the entry and name the operation at fault. Nothing has been
 /// applied.

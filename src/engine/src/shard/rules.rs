@@ -6,9 +6,6 @@
 //! - A closed database has no entries here, and gets none.
 //! - No eviction removes an entry of a database that does not evict, and such entries never grow past the budget.
 //! - A write never takes a database past its quota, plus 2 % if it evicts. It is above that only after the quota was lowered.
-//!
-//! # Encoding of a rule
-//! The database's settings ([`crate::databases`]), u16 shards of the cluster, u8 1 if it is closed.
 
 #[cfg(test)]
 mod tests;
@@ -16,42 +13,9 @@ mod tests;
 use super::Shard;
 use crate::atomic::answer::StepOutcome;
 use crate::config::{DATABASES, PINNED_SHARE, Policy, SLACK};
-use crate::databases::{Database, Retention, Vote};
+use crate::databases::{Retention, Rule, Vote};
 use crate::digest;
 use crate::mutants::{Mutant, active};
-
-/// A database's settings in one shard.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Rule {
-    /// The settings.
-    pub database: Database,
-    /// How many shards the cluster has.
-    pub shards: u16,
-    /// Whether the shard takes none of its keys. In the log it says that the database is unsharded in another shard.
-    pub is_closed: bool,
-}
-
-impl Rule {
-    /// The length of the encoding.
-    pub(crate) const BYTES: usize = Database::BYTES + 3;
-
-    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        self.database.encode(out);
-        out.extend(self.shards.to_le_bytes());
-        out.push(self.is_closed.into());
-    }
-
-    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        let (database, &[low, high, is_closed @ ..=1]) = bytes.split_last_chunk()? else {
-            return None;
-        };
-        Some(Self {
-            database: Database::decode(database)?,
-            shards: u16::from_le_bytes([low, high]),
-            is_closed: is_closed == 1,
-        })
-    }
-}
 
 /// The rules of all databases, and what follows from them: a bit for each database.
 #[derive(Debug, Default)]

@@ -650,6 +650,9 @@ impl<K> Proposer<K> {
         now_ms: u64,
         wake: &Rc<dyn Fn()>,
     ) {
+        // Jobs that rest keep their reservation, and a wait that is over must not wake the core meanwhile.
+        self.wait
+            .take_if(|wait| self.reservation.is_due() && wait.until() <= now);
         let is_stopped = self.held || self.reservation.is_due() || self.confirmation.get() == Confirmation::UnderWay;
         if self.gathering.is_empty() || is_stopped {
             return;

@@ -98,7 +98,7 @@ fn a_write_whose_leader_dies_at_any_moment_counts_once() {
 #[test]
 fn claims_and_whole_replies_survive_snapshots_and_restarts_and_then_expire() {
     let mut cluster = Cluster::new(2, setup());
-    let (plain, value) = (RequestOptions::default(), &[7; 70_000][..]);
+    let (plain, value) = (RequestOptions::default(), &vec![7; 70_000][..]);
     let put = execute(&mut cluster, Operation::Put { key: b"k", value }, plain);
     assert_eq!(status(&put), Status::Ok, "{:?}", put.message);
     let (then, mut buffer) = (&[Step::put(b"k", b"new").returning_value()], BytesMut::new());

@@ -960,13 +960,13 @@ fn the_second_follower_gets_fewer_and_larger_appends_until_it_is_needed() {
 
 #[test]
 fn a_leader_that_has_exited_is_replaced_before_its_lease_ends() {
-    for (seed, closed_ports, lease_reads, is_fast) in [
-        (34, ClosedPorts::Reported, false, true),
-        (35, ClosedPorts::Reported, false, true),
-        (36, ClosedPorts::Reported, false, true),
-        (37, ClosedPorts::Unreported, false, false),
+    for (seed, closed_ports, lease_reads, expected_ms) in [
+        (34, ClosedPorts::Reported, false, 0..280),
+        (35, ClosedPorts::Reported, false, 0..280),
+        (36, ClosedPorts::Reported, false, 0..280),
+        (37, ClosedPorts::Unreported, false, 280..550),
         // Reads on a lease rely on the followers' waiting.
-        (38, ClosedPorts::Reported, true, false),
+        (38, ClosedPorts::Reported, true, 550..1_500),
     ] {
         let mut setup = setup();
         setup.replication.as_mut().unwrap().timing.lease_reads = lease_reads;
@@ -985,8 +985,7 @@ fn a_leader_that_has_exited_is_replaced_before_its_lease_ends() {
             followers.iter().any(leads).then_some(())
         });
         let took = sim.elapsed().saturating_sub(killed);
-        let expected = if is_fast { 0..280 } else { 550..1_500 };
-        assert!(expected.contains(&took.as_millis()), "seed {seed}: {took:?}");
+        assert!(expected_ms.contains(&took.as_millis()), "seed {seed}: {took:?}");
     }
 }
 

@@ -154,10 +154,10 @@ fn the_window_and_the_table_are_bounded() {
         })
         .collect();
     let statuses: Vec<Status> = ids.into_iter().map(|id| status(&wait(&mut sim, lane, id))).collect();
-    let (last, others) = statuses.split_last().unwrap();
-    assert!(others.iter().all(|status| *status == Status::Ok));
-    // One place was taken.
-    assert_eq!(*last, Status::Busy);
+    // One identity gets seven eighths of the table, and had one place already.
+    let (opened, refused) = statuses.split_at(statuses.len() / 8 * 7 - 1);
+    assert!(opened.iter().all(|status| *status == Status::Ok));
+    assert!(refused.iter().all(|status| *status == Status::Busy));
     assert_eq!(
         status(&call(&mut sim, lane, Operation::CloseSession(SESSION))),
         Status::Ok

@@ -2,6 +2,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::batch::{Batch, BatchWriter, Operation};
+use crate::databases::Database;
 use crate::machine::{Machine, Reply};
 use crate::session::SessionLimits;
 use crate::snapshot_file::payload::{decode_entry, decode_state, encode_entry, encode_state};
