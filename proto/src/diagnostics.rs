@@ -99,8 +99,13 @@ Reason {
     DiskHung = 8,
     /// Its disk takes much longer for journal writes than those of the other nodes.
     DiskSlow = 9,
+    /// It was removed from its cluster.
+    Removed = 10,
 }
 }
+
+/// The message with which a node that was removed refuses requests for keys.
+pub const NODE_REMOVED: &str = "this node was removed from the cluster: connect to one of its members";
 
 /// The name of an operation in counters, metrics and JSON, such as `multi_get`.
 pub fn operation_name(code: u8) -> String {

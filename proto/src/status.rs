@@ -67,7 +67,7 @@ statuses! {
     NotANumber = 3, Answer;
     /// `Incr` beyond the range of a 64-bit signed number.
     Overflow = 4, Answer;
-    /// The shard's budget is used up and its policy is `no-evict`; nothing was stored.
+    /// The shard's budget or the database's quota is used up, and the policy is `no-evict`; nothing was stored.
     OutOfMemory = 5, Answer;
 
     /// The frame or the request's body cannot be read as what it says it is.

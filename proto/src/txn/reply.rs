@@ -85,7 +85,7 @@ impl Outcome {
             Self::Overflow => "the sum does not fit a 64-bit integer",
             Self::OutOfBounds => "the sum is outside the increment's bounds",
             Self::ValueTooLarge => "the value would be longer than the node accepts",
-            Self::OutOfMemory => "the writes do not fit the shard's memory budget",
+            Self::OutOfMemory => "the writes do not fit the shard's memory budget or the database's quota",
             Self::PinLimit => "pinned entries have used up their share of the shard's memory budget",
             Self::TooLarge => "the transaction returns or builds too many bytes: split it",
         }

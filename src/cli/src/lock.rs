@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use futures_util::{Stream, StreamExt as _, stream};
 use generation_client::{Lock, LockGuard, LockLost};
+use generation_proto::keyspace::DATABASES;
 use rustix::process::{Pid, Signal};
 use tokio::signal::unix::{self, SignalKind};
 use tokio::time::{Instant, sleep_until};
@@ -48,6 +49,9 @@ pub struct Args {
     /// Time between SIGTERM and SIGKILL when the lock is lost, at most a third of --ttl [default: a tenth of --ttl, at most 1s].
     #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
     kill_after: Option<Duration>,
+    /// The database of the lock's key, from 0 to 15.
+    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = clap::value_parser!(u8).range(..i64::from(DATABASES)))]
+    database: u8,
     /// Become the command, and die with this parent process.
     #[arg(long, hide = true, value_name = "PID")]
     child_of: Option<i32>,
@@ -72,7 +76,7 @@ pub fn run(args: &Args, globals: &Globals) -> Result<ExitCode, Failure> {
         return Ok(become_command(parent, &args.command, globals));
     }
     block_on(async {
-        let client = args.connection.connect_for_data().await?;
+        let client = args.connection.in_database(args.database).connect_for_data().await?;
         let owner = args.owner.clone().unwrap_or_else(|| {
             format!(
                 "{}:{}",

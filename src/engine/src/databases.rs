@@ -113,7 +113,9 @@ impl Setting {
             ("quota", "none") => Ok(Self::Quota(0)),
             ("quota", _) => {
                 let bytes = parse_size(value).filter(|bytes| *bytes > 0);
-                bytes.map(Self::Quota).ok_or("`none`, or a size like 512MiB or 4GiB")
+                bytes
+                    .map(Self::Quota)
+                    .ok_or("`none`, or a whole number above 0 with a unit, like 512MiB or 4GiB")
             }
             ("reads", "linearizable" | "session") => Ok(Self::SessionReads(value == "session")),
             ("reads", _) => Err("linearizable or session"),

@@ -16,6 +16,7 @@ use http::{HeaderMap, StatusCode, header};
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::binding::Binding;
 use crate::error::{ApiError, Outcome};
 use crate::pipe::{Answer, Pipe};
 use crate::pipes::{Pipes, Sender};
@@ -171,7 +172,11 @@ impl Caller {
         let (mut pause, mut doubt, mut refusal) = (FIRST_PAUSE, None, None);
         loop {
             if matches!(operation.scope(), Scope::Key(_) | Scope::Multi(_)) {
-                request.options.database = self.routing().placement.option(options.database);
+                let placement = self.routing().placement;
+                if (options.idempotency).is_some_and(|key| !Binding(key).fits(&placement, options.database)) {
+                    return Err(Binding::broken());
+                }
+                request.options.database = placement.option(options.database);
             }
             let answer = match self.attempt(deadline, &mut request).await {
                 Ok(answer) => answer,
@@ -200,6 +205,9 @@ impl Caller {
                 request.options.consistency = Consistency::Linearizable;
             }
             let mut error = ApiError::of_reply(&reply);
+            if error.code == "node_removed" {
+                return Err(doubt.unwrap_or(error));
+            }
             let wait = error.retry_after.unwrap_or_default().max(pause);
             // After a long wait the node may delay the next attempt too, and a timeout would hide the reason.
             let is_long = wait >= LONG_WAIT;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
+use generation_proto::diagnostics::NODE_REMOVED;
 use generation_proto::reply::ReplyError;
 use generation_proto::{Class, Reply, Status, close_code};
 use http::{HeaderValue, StatusCode, header};
@@ -99,6 +100,11 @@ impl ApiError {
         }
     }
 
+    /// 503: no retry on this node will succeed.
+    pub(crate) fn node_removed() -> Self {
+        Self::unavailable("node_removed", NODE_REMOVED)
+    }
+
     /// The error for a reply whose status is not `Ok`.
     pub fn of_reply(reply: &Reply<'_>) -> Self {
         use StatusCode as Http;
@@ -118,7 +124,7 @@ impl ApiError {
             Some(Status::OutOfMemory) => (
                 Http::INSUFFICIENT_STORAGE,
                 "out_of_memory",
-                "the shard's memory budget is used up; delete entries or raise the budget",
+                "the shard's memory budget or the database's quota is used up; delete entries, or raise the limit",
             ),
             Some(Status::KeyTooLarge) => (Http::PAYLOAD_TOO_LARGE, "key_too_large", "the key is too long"),
             Some(Status::ValueTooLarge | Status::FrameTooLarge) => {
@@ -131,6 +137,7 @@ impl ApiError {
                 "the record of the idempotency key has expired",
             ),
             Some(Status::Busy) => (Http::SERVICE_UNAVAILABLE, "busy", "the node is busy"),
+            Some(Status::NoQuorum) if reply.options.message == Some(NODE_REMOVED) => return Self::node_removed(),
             Some(Status::NoQuorum) => (Http::SERVICE_UNAVAILABLE, "no_quorum", "the shard has no quorum"),
             Some(Status::TooStale) => (Http::SERVICE_UNAVAILABLE, "too_stale", "the replica is too stale"),
             Some(Status::DeadlineExceeded) => (Http::SERVICE_UNAVAILABLE, "timeout", "the deadline has passed"),

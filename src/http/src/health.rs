@@ -9,7 +9,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::routing::get;
 use generation_proto::Operation;
-use generation_proto::diagnostics::{Reason, Report, Topic, Unready};
+use generation_proto::diagnostics::{NODE_REMOVED, Reason, Report, Topic, Unready};
 use http::StatusCode;
 
 use crate::cached::Cached;
@@ -114,6 +114,9 @@ fn respond(verdict: Verdict) -> (StatusCode, String) {
 
 /// One line for each reason.
 fn explain(unready: &[Unready]) -> String {
+    if unready.iter().any(|unready| unready.reason == Reason::Removed) {
+        return format!("{NODE_REMOVED}\n");
+    }
     let mut by_reason: BTreeMap<Reason, Vec<Option<u16>>> = BTreeMap::new();
     for unready in unready {
         by_reason.entry(unready.reason).or_default().push(unready.shard);

@@ -11,6 +11,7 @@
 
 mod api;
 pub mod backend;
+mod binding;
 mod budget;
 mod cached;
 mod caller;

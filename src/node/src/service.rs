@@ -581,6 +581,16 @@ impl<D: Disk> Service<D> {
         }
     }
 
+    /// Whether the peers say that this node was removed from the cluster.
+    pub(crate) const fn is_removed(&self) -> bool {
+        self.replies.is_removed()
+    }
+
+    /// Sets [`Service::is_removed`].
+    pub(crate) const fn set_removed(&mut self, is_removed: bool) {
+        self.replies.set_removed(is_removed);
+    }
+
     /// Sends what this turn has queued for other cores.
     pub(crate) fn flush_mesh(&mut self, env: &impl Env) {
         self.replies.flush(env, &mut self.counters.stats);

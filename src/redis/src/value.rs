@@ -32,7 +32,7 @@ impl Error {
     pub(crate) const NO_SUCH_KEY: Self = Self::new("ERR no such key");
     pub(crate) const CROSS_SLOT: Self = Self::new(
         "CROSSSLOT Keys in request don't hash to the same slot. Give them a common {tag}, as in {user1}:a and {user1}:b, \
-         or run `generation database set N --unsharded`",
+         or keep them in one database and run `generation database set N --unsharded`",
     );
 
     pub(crate) const fn new(text: &'static str) -> Self {

@@ -306,6 +306,7 @@ impl World {
             MeshMessage::Failed => (18, 0),
             MeshMessage::Disk(_) => (31, 0),
             MeshMessage::Fitness(_) => (32, 0),
+            MeshMessage::Removed(is_removed) => (33, usize::from(*is_removed)),
             MeshMessage::Agreed(_) => (19, 0),
             MeshMessage::Spent(_, spent) => (30, spent.operations as usize),
             MeshMessage::Budget(_) => (20, 0),

@@ -168,7 +168,7 @@ impl Demand {
                 let or_evict = if evicts { ", or pass --allow-eviction" } else { "" };
                 return Err(Error::Refused(format!(
                     "{source} does not fit the cluster: shard {shard} would hold {} bytes of database {number}, and its part of the \
-                     quota is {quota}. Run `generation database set {number} --quota SIZE`, restore less with --prefix{or_evict}",
+                     quota is {quota}. Run `generation database set {number} --quota SIZE`, or restore less with --prefix{or_evict}",
                     load.bytes
                 )));
             }

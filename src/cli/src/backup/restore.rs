@@ -110,7 +110,8 @@ impl Restore {
     fn report(&self, source: &Source, restored: &Restored, start: Instant, globals: &Globals) -> Result<Exit, Failure> {
         let differs = |(name, backup, cluster): &(String, String, String)| {
             let rule = if name.starts_with("database.") {
-                "a restore sets only empty databases, through a controller, and replaces only defaults"
+                "a restore sets only empty databases, through a controller, and replaces only defaults; \
+                 use `generation database set`, or `[[databases]]` in the configuration without a controller"
             } else {
                 "a restore changes no setting"
             };

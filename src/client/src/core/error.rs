@@ -169,9 +169,9 @@ pub enum Rejected {
     /// The result of an `incr` does not fit a signed 64-bit integer.
     #[error("the sum overflows a 64-bit signed number; the entry is unchanged")]
     Overflow,
-    /// The shard's memory budget is exhausted, and nothing can be evicted.
+    /// The shard's memory budget or the database's quota is exhausted, and nothing can be evicted.
     #[error(
-        "the shard is out of memory or entries, and nothing may be evicted (the policy is no-evict, or pinned entries are at their limit): delete entries, or raise the cluster's `memory.budget` or `memory.max_records`"
+        "the shard is out of memory or entries, or the database is at its quota, and nothing may be evicted (the policy is no-evict, or pinned entries are at their limit): delete entries, or raise the cluster's `memory.budget` or `memory.max_records`, or the quota that `generation database list` shows"
     )]
     OutOfMemory,
     /// The key is empty.

@@ -75,7 +75,7 @@ pub enum Refusal {
     },
     /// Too few nodes would remain.
     #[error(
-        "{nodes} nodes would remain for {replication} replicas of each shard: add a node first, or lower the replication factor (1, 3 or 5)"
+        "{nodes} nodes would remain for {replication} replicas of each shard: add a node first, or lower the replication factor (1, 3 or 5) with `generation cluster config set replication`"
     )]
     BelowReplication {
         /// Nodes that would hold replicas.

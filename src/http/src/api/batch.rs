@@ -410,7 +410,7 @@ impl Run<'_> {
             }
         }
         let (caller, deadline, mut ids) = (self.caller, self.deadline, Vec::new());
-        keyed.claim(caller, deadline, routes).await?;
+        keyed.claim(caller, deadline, routes, steps[0].options.database).await?;
         for (place, step) in steps.iter_mut().enumerate() {
             match step.verb {
                 Verb::Get => keyed.number_read(place, &mut step.options),

@@ -20,6 +20,7 @@ use ring::digest::{Context, SHA256, digest};
 use tokio::time::Instant;
 
 use super::params::{Param, single};
+use crate::binding::Binding;
 use crate::caller::Caller;
 use crate::error::ApiError;
 use crate::pipe::Answer;
@@ -88,28 +89,41 @@ impl Keyed {
     }
 
     /// Binds the key to this request, if the cluster's format allows that.
-    pub(super) async fn claim(&mut self, caller: &Caller, deadline: Instant, routes: &Routes) -> Result<(), ApiError> {
-        let option = Some(Idempotency {
+    pub(super) async fn claim(
+        &mut self,
+        caller: &Caller,
+        deadline: Instant,
+        routes: &Routes,
+        database: u8,
+    ) -> Result<(), ApiError> {
+        let key = Idempotency {
             owner: self.owner,
             request: u64::from_le_bytes(head(self.whole().finish().as_ref())),
-        });
-        let claim = Operation::OpenSession(ShardSession {
+        };
+        let binding = Binding::new(key, &caller.routing().placement, database);
+        let home = ShardSession {
             id: self.key,
             shard: routes.slots.shard_of(&self.key.to_le_bytes()),
-        });
-        let options = RequestOptions {
-            idempotency: option,
-            ..RequestOptions::default()
         };
-        let answer = caller.call_until(deadline, claim, options).await?;
+        let claim = |binding: Binding| {
+            let options = RequestOptions {
+                idempotency: Some(binding.0),
+                ..RequestOptions::default()
+            };
+            caller.call_until(deadline, Operation::OpenSession(home), options)
+        };
+        let answer = claim(binding).await?;
         match answer.status() {
             Some(Status::UnsupportedOption) => Ok(()),
+            Some(Status::ConditionFailed) if claim(binding.other()).await?.status() == Some(Status::Ok) => {
+                Err(Binding::broken())
+            }
             Some(Status::ConditionFailed) => Err(ApiError::new(
                 StatusCode::UNPROCESSABLE_ENTITY,
                 "idempotency_key_reused",
                 "this Idempotency-Key was sent with a different request: repeat that one exactly, or use a new key",
             )),
-            _ => answer.ok().map(|_| self.option = option),
+            _ => answer.ok().map(|_| self.option = Some(binding.0)),
         }
     }
 

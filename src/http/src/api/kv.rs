@@ -320,7 +320,7 @@ pub(super) async fn execute(
         && operation.opcode().is_write()
     {
         keyed.add(operation, options);
-        keyed.claim(caller, deadline, &routes).await?;
+        keyed.claim(caller, deadline, &routes, options.database).await?;
         if let Some(session) = keyed.number(routes.shard_of(caller, options.database, key), &mut options) {
             idempotency::open(caller, deadline, session).await?;
         }

@@ -90,7 +90,9 @@ pub(super) async fn delete_prefix(
     let mut keyed = Keyed::of(&parts.headers, caller.identity())?;
     if let Some(keyed) = &mut keyed {
         keyed.add(Operation::DeletePrefix(first), options);
-        keyed.claim(&caller, caller.deadline(), &routes).await?;
+        keyed
+            .claim(&caller, caller.deadline(), &routes, options.database)
+            .await?;
     }
     let run = Run {
         caller: &caller,

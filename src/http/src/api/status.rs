@@ -4,6 +4,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 use generation_proto::Operation;
+use generation_proto::map::NodeState;
 use serde_json::Value;
 
 use crate::caller::Caller;
@@ -17,6 +18,12 @@ use crate::state::AppState;
 pub(super) async fn status(State(state): State<AppState>, caller: Caller) -> Result<Response, ApiError> {
     // The survey reads every node's counters, so the caller must be allowed to read this node's.
     caller.ask(Operation::Stats).await?;
+    let routes = state.routes(&caller, 0).await?;
+    // No other node lists itself as down.
+    let own = routes.map.node(state.node().id);
+    if own.is_some_and(|node| node.state == NodeState::Down) {
+        return Err(ApiError::node_removed());
+    }
     let sees_backups = caller.may_see_backups().await?;
     let status = state.status().await?;
     if sees_backups {

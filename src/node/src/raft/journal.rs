@@ -98,7 +98,7 @@ pub struct JournalConfig {
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// The disk.
-    #[error("cannot {action} {path} of the journal: {error}")]
+    #[error("journal: cannot {action} `{path}`: {error}")]
     Io {
         /// What was tried.
         action: &'static str,

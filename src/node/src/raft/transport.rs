@@ -17,6 +17,11 @@ pub struct PeerTransport {
 }
 
 impl PeerTransport {
+    /// See [`Peers::is_expelled`].
+    pub(crate) fn is_expelled(&self) -> bool {
+        self.peers.is_expelled()
+    }
+
     /// Over `peers`, to the nodes of the newest of `views`.
     pub const fn new(peers: Peers, views: Views) -> Self {
         Self { peers, views }

@@ -118,6 +118,7 @@ impl<E: Env> Control<E> {
             MeshMessage::Clocks(clocks) => context.leadership.set_clocks(clocks),
             MeshMessage::Disk(state) => self.yielding.set_disk(from, state),
             MeshMessage::Fitness(fitness) => context.leadership.set_fitness(*fitness),
+            MeshMessage::Removed(is_removed) => service.set_removed(is_removed),
             MeshMessage::Failed => context
                 .controller
                 .iter()
@@ -151,6 +152,7 @@ impl<E: Env> Control<E> {
         }
         if self.env.core() == 0 {
             self.compare_clocks(service, now);
+            self.announce_removal(service);
         }
         self.yielding.tick(service, now, self.env.stopping());
         if !stopping {
@@ -262,6 +264,14 @@ impl<E: Env> Control<E> {
             controller.note_failure();
         } else if self.env.core() > 0 {
             service.post(0, MeshMessage::Failed);
+        }
+    }
+
+    fn announce_removal(&self, service: &mut Service<E::Disk>) {
+        let is_removed = self.peers.is_expelled();
+        if is_removed != service.is_removed() {
+            service.set_removed(is_removed);
+            service.broadcast(|| MeshMessage::Removed(is_removed));
         }
     }
 

@@ -306,7 +306,6 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
                     .add_operation(shard, origin, batch::Operation::CloseSession { session });
             }
             Operation::Ping { payload } => self.replies.ok(origin, payload),
-            Operation::Map if self.router.core() != 0 && self.map.may_be_removed() => self.send_to_core(admitted, 0),
             Operation::Map => self.map(origin),
             Operation::Leaders => self.leaders(admitted),
             Operation::Stats => self.stats(admitted),
@@ -738,7 +737,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
     fn map(&mut self, origin: Origin) {
         self.map.refresh(self.shards, self.router);
         let mut body = BytesMut::new();
-        self.map.for_client().encode(&mut body);
+        self.map.for_client(self.replies.is_removed()).encode(&mut body);
         self.router.routing().placement.encode(&mut body);
         self.replies.ok(origin, &body);
     }

@@ -75,9 +75,9 @@ impl ShardMap {
 
     /// The map for a client, with the nodes' liveness. A node that was removed knows nothing of that. It lists itself alone as down, which
     /// has the client ask the others.
-    pub(super) fn for_client(&self) -> Map {
+    pub(super) fn for_client(&self, is_expelled: bool) -> Map {
         let mut map = self.map.clone();
-        let is_removed = self.is_managed && (self.peers.is_expelled() || map.node(self.node).is_none());
+        let is_removed = self.is_managed && (is_expelled || map.node(self.node).is_none());
         for node in &mut map.nodes {
             node.addr = self.peers.locate(node.id).unwrap_or(node.addr);
             let is_down = if node.id == self.node {
@@ -90,13 +90,6 @@ impl ShardMap {
             }
         }
         map
-    }
-
-    /// Whether most peers are down, as they are for a node that was removed. Only core 0 knows whether that is why.
-    pub(super) fn may_be_removed(&self) -> bool {
-        let peers = self.map.nodes.iter().filter(|node| node.id != self.node);
-        let down = peers.clone().filter(|node| !self.peers.is_alive(node.id));
-        self.is_managed && 2 * down.count() > peers.count()
     }
 
     /// Reads this core's shards from their groups. Shards without a replica here are read only when something they depend on has changed.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use generation_proto::diagnostics::NODE_REMOVED;
 use generation_proto::{ReplyOptions, Status};
 
 use super::replies::Replies;
@@ -29,6 +30,7 @@ impl Replies {
     /// Answers for a shard that cannot take the request.
     pub(super) fn not_executed(&mut self, shard: u16, origin: Origin, refused: Refused) {
         let (status, message) = match refused {
+            Refused::Leaderless | Refused::NoQuorum if self.is_removed() => (Status::NoQuorum, NODE_REMOVED),
             Refused::Moved(moved) => {
                 let message = if moved.leader == 0 {
                     "this node's replica of the shard has stopped: another node is the leader, or will be soon"

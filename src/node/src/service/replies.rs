@@ -96,12 +96,22 @@ pub(super) struct Replies {
     /// Part of every reply.
     server_time_ms: u64,
     map_epoch: u32,
+    /// The peers say that this node was removed from the cluster.
+    is_removed: bool,
     /// Counters: requests refused as `Busy`, and as `DeadlineExceeded`.
     busy: u64,
     late: u64,
 }
 
 impl Replies {
+    pub(super) const fn is_removed(&self) -> bool {
+        self.is_removed
+    }
+
+    pub(super) const fn set_removed(&mut self, is_removed: bool) {
+        self.is_removed = is_removed;
+    }
+
     /// Applies new limits for keys and values.
     pub(super) fn set_limits(&mut self, limits: generation_proto::Limits) {
         self.reply_bytes = limits.max_frame_len() - FRAME_OVERHEAD;
@@ -128,6 +138,7 @@ impl Replies {
             forward_limit_bytes: limits.forwarded_bytes,
             server_time_ms: 0,
             map_epoch: config.epoch,
+            is_removed: false,
             forward_limit: limits.forwarded,
             busy: 0,
             late: 0,

@@ -73,6 +73,8 @@ pub enum MeshMessage {
     Disk(DiskState),
     /// From core 0: which nodes are fit to lead.
     Fitness(Box<Fitness>),
+    /// From core 0: whether the peers say that this node was removed from the cluster.
+    Removed(bool),
 }
 
 /// An encoded message between the budget coordinator and a shard's leader.

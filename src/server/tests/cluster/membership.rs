@@ -7,6 +7,7 @@ use std::process::Output;
 use generation_server::config::gossip_port;
 use serde_json::{Value, json};
 
+use crate::http::wire::Api;
 use crate::load::{Load, assert_all_there};
 use crate::processes::{Cluster, Serving, wait_until};
 
@@ -85,6 +86,7 @@ fn nodes_come_and_go_and_no_acknowledged_write_is_lost() {
     assert_eq!(share(&status, 2), (0, 0), "{status}");
     let message = refused(&cluster, &["cluster", "decommission", "3"]);
     assert!(message.contains("replication"), "{message}");
+    says_it_was_removed(&Api::of(&cluster, 2));
     load.wait_for_more(100);
     let keys = load.finish();
     assert_all_there(&cluster.config(), &keys);
@@ -242,4 +244,20 @@ fn the_last_node_says_what_is_missing_and_the_cluster_is_recovered_from_it() {
     run(&cluster, &["cluster", "rebalance", "--wait", "2m"]);
     cluster.wait_until_alike(2);
     assert_eq!(cluster.status()["problems"], json!([]));
+}
+
+fn says_it_was_removed(api: &Api) {
+    // Each request has a connection of its own, so they reach every core.
+    for request in [
+        "GET /v1/kv/k",
+        "PUT /v1/kv/k",
+        "DELETE /v1/kv/k",
+        "GET /v1/status",
+        "GET /readyz",
+    ] {
+        wait_until(request, || {
+            let response = api.once(request, &[], b"").unwrap_or_default();
+            response.status == 503 && String::from_utf8_lossy(&response.body).contains("was removed from the cluster")
+        });
+    }
 }

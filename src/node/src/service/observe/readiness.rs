@@ -52,6 +52,9 @@ impl Readiness {
         if view.targets.is_empty() {
             return report(None, (context.core == 0).then_some(Reason::Uninitialised));
         }
+        if context.transport.is_expelled() {
+            return report(None, Some(Reason::Removed));
+        }
         let is_wanted = |shard| view.targets(shard).contains(&context.node);
         for shard in (0..router.shards() as u16).filter(|shard| router.is_local(*shard)) {
             let (replica, has_failed) = (context.shards.replica(shard), context.shards.failure().is_some());

@@ -115,7 +115,13 @@ impl Block {
         );
         if command.spec().kind == Kind::Server && !is_local && !(is_unsharded && command.is_keyspace()) {
             self.spoil();
-            return Err(format!("ERR Command '{}' not allowed inside a transaction", command.spec().name).into());
+            let cure = if command.is_keyspace() {
+                " of a sharded database: see `generation database set N --unsharded`"
+            } else {
+                ""
+            };
+            let name = command.spec().name;
+            return Err(format!("ERR Command '{name}' not allowed inside a transaction{cure}").into());
         }
         let stored = Stored {
             command,

@@ -182,6 +182,7 @@ pub(super) fn locks(cluster: &Cluster) {
     let (first, first_token) = holder(cluster, "1h", "echo $GENERATION_LOCK_TOKEN; exec sleep 300");
     let (_, refusal) = run_with(cluster, &["lock", "job", "--wait", "100ms", "--", "true"], "", 4);
     assert!(refusal.contains("held by \"me\""), "{refusal}");
+    run(cluster, "lock job --database 1 --no-wait -- true", 0);
     kill_process(Pid::from_child(&first), Signal::TERM).unwrap();
     assert_eq!(end(first), Some(128 + 15));
 

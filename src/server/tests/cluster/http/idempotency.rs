@@ -144,3 +144,24 @@ fn an_identity_that_takes_all_its_room_leaves_room_for_others() {
         client.incr("app/n", 1).await.unwrap();
     });
 }
+
+#[test]
+fn a_write_is_not_executed_again_after_its_database_has_changed_its_placement() {
+    let cluster = Cluster::start(&["--nodes", "1", "--shards", "4"]);
+    let api = Api::of(&cluster, 1);
+    wait_for_claims(&api);
+    for placement in ["--unsharded", "--sharded"] {
+        let increment = |n| {
+            let (request, key) = (
+                format!("POST /v1/incr/n{n}?database=3"),
+                format!("Idempotency-Key: {placement}{n}"),
+            );
+            api.send(&request, &[&key], b"")
+        };
+        (0..8).for_each(|n| assert_eq!(increment(n).status, 200));
+        api.ask("DELETE /v1/keys?all=true&database=3&timeout=1m").ok();
+        run(&cluster, &["database", "set", "3", placement]);
+        (0..8).for_each(|n| increment(n).assert_error(410, "placement_changed"));
+        assert!(api.ask("GET /v1/keys?database=3").ok().is_empty());
+    }
+}
