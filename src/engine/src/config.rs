@@ -1,5 +1,11 @@
 //! The configuration of a shard, and the limits it cannot pass.
 
+use std::ops::RangeInclusive;
+
+/// A shard's budget in bytes. Below it, fixed costs outweigh the entries. A shard addresses 32 GiB, and takes up to a fifth more than it
+/// accounts for while entry sizes drift.
+pub const SHARD_BYTES: RangeInclusive<u64> = 64 << 10..=26 << 30;
+
 /// The longest key, in bytes.
 pub const MAX_KEY_BYTES: usize = u16::MAX as usize;
 

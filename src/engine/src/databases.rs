@@ -22,8 +22,8 @@
 //! A [`Rule`] adds u16 shards of the cluster, and u8 1 if it is closed.
 
 use crate::codec::Reader;
-use crate::config::{DATABASES, Policy};
-use crate::settings::{SHARD_BYTES, parse_size, size_text};
+use crate::config::{DATABASES, Policy, SHARD_BYTES};
+use crate::units::{parse_size, size_text};
 
 /// How many slots there are.
 const SLOTS: u16 = 16_384;

@@ -41,6 +41,7 @@ mod shard;
 mod snapshot;
 mod stats;
 mod store;
+mod units;
 mod version;
 
 pub mod atomic;

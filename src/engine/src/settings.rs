@@ -7,8 +7,10 @@
 use std::ops::RangeInclusive;
 
 use crate::batch::Configuration;
+pub use crate::config::SHARD_BYTES;
 use crate::config::{MAX_VALUE_BYTES, Policy};
 use crate::session::{SESSION_WINDOW, SessionLimits};
+use crate::units::{milliseconds, parse_size, size_text, time_text};
 
 const POLICIES: [(Policy, &str); 3] = [
     (Policy::Lru, "lru"),
@@ -18,30 +20,11 @@ const POLICIES: [(Policy, &str); 3] = [
 
 const UNLIMITED: u64 = u64::MAX;
 
-/// A shard's budget in bytes. Below it, fixed costs outweigh the entries. A shard addresses 32 GiB, and takes up to a fifth more than it
-/// accounts for while entry sizes drift.
-pub const SHARD_BYTES: RangeInclusive<u64> = 64 << 10..=26 << 30;
-
 /// A session's window. Clients send up to 256 keys in one request.
 pub const SESSION_WINDOWS: RangeInclusive<u64> = 256..=SESSION_WINDOW;
 
 /// A session's idle timeout in milliseconds: a second to a week.
 pub const SESSION_IDLE_MS: RangeInclusive<u64> = 1_000..=7 * 24 * 3_600_000;
-
-const SIZE_UNITS: [(&str, u64); 10] = [
-    ("TiB", 1 << 40),
-    ("GiB", 1 << 30),
-    ("MiB", 1 << 20),
-    ("KiB", 1 << 10),
-    ("B", 1),
-    ("", 1),
-    ("kB", 1_000),
-    ("MB", 1_000_000),
-    ("GB", 1_000_000_000),
-    ("TB", 1_000_000_000_000),
-];
-
-const TIME_UNITS: [(&str, u64); 4] = [("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
 
 /// One setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -109,12 +92,12 @@ impl Key {
                 // Dividing among the shards may have dropped a few bytes of a round size.
                 let round = total.checked_next_multiple_of(1 << 10);
                 let round = round.filter(|round| round - total < u64::from(shards));
-                with_unit(round.unwrap_or(total), &SIZE_UNITS)
+                size_text(round.unwrap_or(total))
             }
             Self::MaxRecords if value == UNLIMITED => "unlimited".to_owned(),
             Self::MaxRecords => total.to_string(),
-            Self::MaxValue => with_unit(value, &SIZE_UNITS),
-            Self::SessionIdle => with_unit(value, &TIME_UNITS),
+            Self::MaxValue => size_text(value),
+            Self::SessionIdle => time_text(value),
             Self::SessionWindow => value.to_string(),
         }
     }
@@ -130,13 +113,14 @@ impl Key {
                     .map(|(policy, _)| policy_code(*policy))
                     .ok_or("lru, s3-fifo or no-evict")
             }
-            Self::Budget => within(quantity(text, &SIZE_UNITS).map(per_shard), SHARD_BYTES)
+            Self::Budget => within(parse_size(text).map(per_shard), SHARD_BYTES)
                 .ok_or("a size like 512MiB or 4GiB that gives each shard 64KiB to 26GiB"),
             Self::MaxRecords if text == "unlimited" => Ok(UNLIMITED),
             Self::MaxRecords => within(text.parse().ok().map(per_shard), 1..=UNLIMITED)
                 .ok_or("`unlimited`, or a whole number that is at least the number of shards"),
-            Self::MaxValue => within(quantity(text, &SIZE_UNITS), 1..=MAX_VALUE_BYTES as u64)
-                .ok_or("a size like 16KiB or 8MiB, below 16MiB"),
+            Self::MaxValue => {
+                within(parse_size(text), 1..=MAX_VALUE_BYTES as u64).ok_or("a size like 16KiB or 8MiB, below 16MiB")
+            }
             Self::SessionIdle => {
                 within(milliseconds(text), SESSION_IDLE_MS).ok_or("a time like 90s or 10m, from 1s to 168h")
             }
@@ -229,34 +213,6 @@ impl Settings {
         let (words, _) = bytes.as_chunks::<8>();
         Self(std::array::from_fn(|place| u64::from_le_bytes(words[place])))
     }
-}
-
-/// Reads a whole number of `ms`, `s`, `m` or `h` as milliseconds.
-pub(crate) fn milliseconds(text: &str) -> Option<u64> {
-    quantity(text, &TIME_UNITS)
-}
-
-/// Reads a whole number of bytes, with or without a unit.
-pub(crate) fn parse_size(text: &str) -> Option<u64> {
-    quantity(text, &SIZE_UNITS)
-}
-
-/// A size as [`parse_size`] reads it.
-pub(crate) fn size_text(bytes: u64) -> String {
-    with_unit(bytes, &SIZE_UNITS)
-}
-
-fn quantity(text: &str, units: &[(&str, u64)]) -> Option<u64> {
-    let (number, unit) = text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
-    let (_, factor) = units.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit))?;
-    number.parse::<u64>().ok()?.checked_mul(*factor)
-}
-
-/// The value in the first of `units` that divides it.
-fn with_unit(value: u64, units: &[(&str, u64)]) -> String {
-    let unit = units.iter().find(|(_, factor)| value.is_multiple_of(*factor));
-    let (name, factor) = unit.expect("invariant: every list of units has the factor 1");
-    format!("{}{name}", value / factor)
 }
 
 fn policy(code: u64) -> Option<(Policy, &'static str)> {

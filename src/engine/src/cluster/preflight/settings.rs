@@ -6,7 +6,8 @@ use crate::cluster::records::{Config, NodeState, REPLICATION_FACTORS, Record};
 use crate::cluster::step::Step;
 use crate::cluster::view::Cluster;
 use crate::format;
-use crate::settings::{Key, milliseconds};
+use crate::settings::Key;
+use crate::units::milliseconds;
 
 /// A setting of a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
