@@ -73,10 +73,12 @@ pub(super) fn check(history: &History, report: &mut Report) {
         report.judged();
         let why = match &operation.returned {
             Some((_, Outcome::Done(reply))) if reply.status == "out_of_memory" => "found no room".to_owned(),
-            Some((at, Outcome::Done(_))) if at - operation.called <= limit => continue,
-            Some((at, Outcome::Done(_))) => format!("took {} ms", (at - operation.called) / NANOS_PER_MS),
-            Some((_, Outcome::Refused { code })) => format!("was refused ({code})"),
+            Some((_, Outcome::Refused { code })) if !VERDICTS.contains(&code.as_str()) => {
+                format!("was refused ({code})")
+            }
             Some((_, Outcome::InDoubt { code })) => format!("was left in doubt ({code})"),
+            Some((at, _)) if at - operation.called <= limit => continue,
+            Some((at, _)) => format!("took {} ms", (at - operation.called) / NANOS_PER_MS),
             None => "never returned".to_owned(),
         };
         let through = attachment.node.map(|node| format!(" through node {node}"));
@@ -90,6 +92,9 @@ pub(super) fn check(history: &History, report: &mut Report) {
         ));
     }
 }
+
+/// The refusals with which a shard that works ends a Redis script over its limits, or a block whose watched key has changed.
+const VERDICTS: [&str; 3] = ["ERR", "EXECABORT", "watched_key_changed"];
 
 /// The time within which an operation must succeed, in nanoseconds, if it must.
 fn promised(periods: &[Period<'_>], operation: &Operation, attachment: Attachment) -> Option<u64> {
