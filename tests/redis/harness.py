@@ -111,17 +111,17 @@ class Cluster:
     def run(self, *arguments: str) -> str:
         return subprocess.check_output([GENERATION, *arguments], cwd=self.directory, text=True).strip()
 
-    def port(self, node: int) -> int:
-        return int(self.nodes[node]["redis"].rpartition(":")[2])
+    def port(self, node: int, listener: str = "redis") -> int:
+        return int(self.nodes[node][listener].rpartition(":")[2])
 
     def url(self, node: int, database: int = 0) -> str:
         return f"redis://:{self.token}@{self.nodes[node]['redis']}/{database}"
 
-    def dial(self, node: int = 1) -> socket.socket:
-        return socket.create_connection(("127.0.0.1", self.port(node)))
+    def dial(self, node: int = 1, listener: str = "redis") -> socket.socket:
+        return socket.create_connection(("127.0.0.1", self.port(node, listener)))
 
-    def connect(self, node: int = 1, token: str | None = None) -> Wire:
-        wire = Wire(self.dial(node))
+    def connect(self, node: int = 1, token: str | None = None, listener: str = "redis") -> Wire:
+        wire = Wire(self.dial(node, listener))
         assert wire("AUTH", token or self.token) == "OK"
         return wire
 

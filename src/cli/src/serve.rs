@@ -45,6 +45,9 @@ pub struct Args {
     /// Address and TCP port for Redis clients.
     #[arg(long, value_name = "ADDR:PORT")]
     redis_listen: Option<SocketAddr>,
+    /// Address and TCP port for Redis Cluster clients.
+    #[arg(long, value_name = "ADDR:PORT")]
+    redis_cluster_listen: Option<SocketAddr>,
     /// Directory for persistent data.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
@@ -99,6 +102,11 @@ pub fn load(args: &Args) -> Result<Loaded, Failure> {
         ("--advertise", "advertise", text(args.advertise.as_ref())),
         ("--http-listen", "http.listen", text(args.http_listen.as_ref())),
         ("--redis-listen", "redis.listen", text(args.redis_listen.as_ref())),
+        (
+            "--redis-cluster-listen",
+            "redis.cluster_listen",
+            text(args.redis_cluster_listen.as_ref()),
+        ),
         ("--data-dir", "data_dir", data_dir),
         ("--cores", "cores", text(args.cores.as_ref())),
         ("--shards", "shards", text(args.shards.as_ref())),

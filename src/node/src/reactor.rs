@@ -24,8 +24,7 @@ use crate::env::rooted::Rooted;
 use crate::env::{CoreId, Env};
 use crate::frontend::bridge::Pipes;
 use crate::frontend::quic::{self, Connections};
-use crate::frontend::redis::sharing::SharedScripts;
-use crate::frontend::redis::{RedisFrontend, RedisListener, draw_seed};
+use crate::frontend::redis::{RedisFrontend, RedisListener, SharedListener, draw_seed};
 use crate::peers::{Peers, Routed};
 use crate::raft::runtime::{Ambient, ambient, within};
 use crate::raft::shards::Shards;
@@ -136,7 +135,7 @@ pub struct Core<E: Env> {
     connections: Connections,
     pipes: Option<Pipes>,
     redis: Option<Box<RedisFrontend>>,
-    scripts: SharedScripts,
+    listener: SharedListener,
     /// The front ends take turns to submit first, so that none starves another.
     first_frontend: u8,
     service: Service<E::Disk>,
@@ -169,7 +168,7 @@ impl<E: Env> Core<E> {
 
     /// Has the core serve Redis clients too. `config` is the one that it was opened with.
     pub fn serve_redis(&mut self, listener: RedisListener, config: &CoreConfig) {
-        self.scripts.get_or_init(|| listener.config.scripts.clone());
+        self.listener.get_or_init(|| listener.config.clone());
         let frontend = RedisFrontend::new(listener, &self.env, config, self.peers.clone());
         self.redis = Some(Box::new(frontend));
     }
@@ -193,9 +192,9 @@ impl<E: Env> Core<E> {
         let clock = env.clone();
         let runner = Runner::new(Rc::new(move || clock.now()), draw_seed(&env));
         let mut core = Self {
-            scripts: groups
+            listener: groups
                 .as_ref()
-                .map(|groups| Rc::clone(&groups.scripts))
+                .map(|groups| Rc::clone(&groups.listener))
                 .unwrap_or_default(),
             ambient,
             limits: config.node_limits.clone(),
@@ -421,7 +420,7 @@ impl<E: Env> Core<E> {
         self.service.set_clock_step(self.clock.held_ms());
         self.service.tick_watches(now);
         if let Some(redis) = &mut self.redis {
-            redis.tick();
+            redis.tick(&self.service, now);
         }
     }
 

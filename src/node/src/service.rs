@@ -581,6 +581,11 @@ impl<D: Disk> Service<D> {
         }
     }
 
+    /// The nodes and the shards' leaders, as this core knows them.
+    pub(crate) const fn map(&self) -> &generation_proto::Map {
+        self.map.get()
+    }
+
     /// Whether the peers say that this node was removed from the cluster.
     pub(crate) const fn is_removed(&self) -> bool {
         self.replies.is_removed()

@@ -132,6 +132,16 @@ commands! {
     Keys "keys" 2 Server None,
     FlushDb "flushdb" -1 Server None,
     FlushAll "flushall" -1 Server None,
+    Role "role" 1 Server None,
+    Sentinel "sentinel" -2 Server None,
+    Subscribe "subscribe" -2 Server None,
+    Psubscribe "psubscribe" -2 Server None,
+    Unsubscribe "unsubscribe" -1 Server None,
+    Punsubscribe "punsubscribe" -1 Server None,
+    Cluster "cluster" -2 Server None,
+    Asking "asking" 1 Server None,
+    ReadOnly "readonly" 1 Server None,
+    ReadWrite "readwrite" 1 Server None,
 }
 
 /// Redis's commands that are left out, by the feature that they belong to.
@@ -166,7 +176,7 @@ const UNSUPPORTED: &[(&str, &str)] = &[
     ("HyperLogLogs", "pfadd pfcount pfmerge"),
     (
         "pub/sub commands",
-        "psubscribe publish pubsub punsubscribe spublish ssubscribe subscribe sunsubscribe unsubscribe",
+        "psubscribe publish pubsub spublish ssubscribe subscribe sunsubscribe",
     ),
     ("functions", "fcall fcall_ro function"),
 ];
@@ -246,9 +256,6 @@ pub(crate) fn unknown(args: Args<'_>) -> Error {
         Some((feature, _)) => format!(
             "ERR unknown command '{name}': {feature} are not supported. Generation serves the string subset of Redis, see {PAGE}"
         ),
-        None if word.as_str() == "cluster" => {
-            format!("ERR This instance has cluster support disabled. Any node serves any key, see {PAGE}")
-        }
         None => format!("ERR unknown command '{name}'. Generation serves the string subset of Redis, see {PAGE}"),
     }
     .into()

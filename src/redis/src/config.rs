@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::script::{CACHE_BYTES, MEMORY_BYTES, ScriptCache};
+use crate::topology::Endpoints;
 
 /// The settings of a node's Redis listener. Its cores get clones of one value.
 #[derive(Debug, Clone)]
@@ -21,6 +22,12 @@ pub struct Config {
     pub io_timeout: Duration,
     /// The listener's port, for `INFO`.
     pub port: u16,
+    /// Where clients are told to reach this node.
+    pub endpoints: Endpoints,
+    /// Whether the listeners use TLS.
+    pub is_tls: bool,
+    /// The names that `SENTINEL MASTERS` lists beside those of the databases.
+    pub master_names: Vec<String>,
     /// The process, for `INFO`.
     pub process_id: u32,
     /// The node's scripts.
@@ -37,6 +44,9 @@ impl Default for Config {
             request_timeout: Duration::from_secs(10),
             io_timeout: Duration::from_secs(30),
             port: 0,
+            endpoints: Endpoints::default(),
+            is_tls: false,
+            master_names: vec!["mymaster".to_owned()],
             process_id: 0,
             scripts: ScriptCache::default(),
         }

@@ -9,7 +9,9 @@
 mod calls;
 mod chain;
 mod connection;
+mod discovery;
 mod dispatch;
+mod events;
 mod frames;
 mod gather;
 mod info;
@@ -39,6 +41,7 @@ pub use self::shared::{CROWDED, Counters, Host, Leaders};
 use crate::config::{Config, Node};
 use crate::job::Runner;
 use crate::script::{Clock, ScriptOwner};
+use crate::topology::Topology;
 
 /// Commands that one turn starts.
 const COMMANDS_PER_TURN: usize = 4_096;
@@ -125,6 +128,21 @@ impl Gateway {
         entry.insert(Connection::new(id, number, remote, self.shared.now));
         self.touch(id);
         Some(id)
+    }
+
+    /// Notes that a new connection is to the Redis Cluster port.
+    pub fn serve_as_cluster(&mut self, id: ConnectionId) {
+        self.connections[id].client.is_cluster = true;
+    }
+
+    /// Whether a client has asked where the nodes are. From then on the gateway needs a [topology](Self::set_topology) before each tick.
+    pub const fn wants_topology(&self) -> bool {
+        self.shared.discovery.is_wanted()
+    }
+
+    /// Replaces what clients are told about the nodes.
+    pub fn set_topology(&mut self, topology: Topology) {
+        self.shared.discovery.update(topology, self.shared.now);
     }
 
     /// Notes that a client's certificate has authenticated it.

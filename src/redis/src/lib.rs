@@ -25,9 +25,11 @@ mod parser;
 mod plan;
 mod scan;
 mod script;
+mod topology;
 mod value;
 
 pub use config::{Config, Node};
 pub use gateway::{CROWDED, ConnectionId, Counters, Gateway, Host, Leaders, Moment, State};
 pub use parser::{Args, ParseLimits, Parser, ProtocolError};
 pub use script::{Clock, ScriptCache, Sharing};
+pub use topology::{Endpoint, Endpoints, Topology};

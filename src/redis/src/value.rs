@@ -120,6 +120,8 @@ pub(crate) enum Value<'a> {
     Set(Vec<Value<'a>>),
     /// Keys and values in turn.
     Map(Vec<Value<'a>>),
+    /// A message to a subscriber.
+    Push(Vec<Value<'a>>),
     /// A script's reply, already in its client's protocol.
     Encoded(Vec<u8>),
 }
@@ -153,6 +155,7 @@ impl Value<'_> {
             Self::Array(values) => Value::Array(all(values)),
             Self::Set(values) => Value::Set(all(values)),
             Self::Map(values) => Value::Map(all(values)),
+            Self::Push(values) => Value::Push(all(values)),
             Self::Encoded(bytes) => Value::Encoded(bytes),
         }
     }
@@ -176,7 +179,10 @@ impl Value<'_> {
         match (self, protocol) {
             (Self::Set(values), Protocol::Resp3) => aggregate(b'~', values.len(), values),
             (Self::Map(values), Protocol::Resp3) => aggregate(b'%', values.len() / 2, values),
-            (Self::Array(values) | Self::Set(values) | Self::Map(values), _) => aggregate(b'*', values.len(), values),
+            (Self::Push(values), Protocol::Resp3) => aggregate(b'>', values.len(), values),
+            (Self::Array(values) | Self::Set(values) | Self::Map(values) | Self::Push(values), _) => {
+                aggregate(b'*', values.len(), values);
+            }
             (Self::Nil | Self::NilArray, Protocol::Resp3) => out.extend_from_slice(b"_\r\n"),
             (Self::Nil, _) => out.extend_from_slice(b"$-1\r\n"),
             (Self::NilArray, _) => out.extend_from_slice(b"*-1\r\n"),

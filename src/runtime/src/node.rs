@@ -127,7 +127,7 @@ impl NodeError {
     pub fn key(&self, config: &Config) -> Option<&'static str> {
         match self {
             Self::Config(ConfigError::Value { key, .. }) | Self::Http(HttpError::Listen { key, .. }) => Some(key),
-            Self::Redis(_) => Some("redis.listen"),
+            Self::Redis(error) => Some(error.key),
             Self::Tls(error) => {
                 let mut files = reload::files(config).into_iter();
                 files.find(|(_, path)| path == error.path()).map(|(key, _)| key)
@@ -283,7 +283,7 @@ pub struct Node {
     gossip: Option<Arc<UdpGossip>>,
     backups: Option<Backups>,
     http: Option<Http>,
-    redis: Option<(SocketAddr, Arc<Https>)>,
+    redis: Option<(Arc<Listener>, Arc<Https>)>,
     executors: Executors<()>,
     directory: DataDirectory,
 }
@@ -357,8 +357,8 @@ impl Node {
         core.backup_schedule = report;
         core.bridge = bridge;
         let http = Unstarted::bind(config, &mut core, address, cores, https)?;
-        let listener = Listener::bind(config, cores, &redis_tls)?;
-        let redis = listener.as_ref().map(|listener| (listener.address, redis_tls));
+        let listener = Listener::bind(config, (&written.advertised(core.node), core.addr), cores, &redis_tls)?;
+        let redis = listener.clone().map(|listener| (listener, redis_tls));
         let data = directory.path().to_owned();
         let cpus = preflight::pinned(config, cores);
         let executors = Executors::open(
@@ -422,7 +422,12 @@ impl Node {
 
     /// Where it listens for Redis clients, if it does.
     pub fn redis_address(&self) -> Option<SocketAddr> {
-        self.redis.as_ref().map(|(address, _)| *address)
+        self.redis.as_ref().map(|(listener, _)| listener.address)
+    }
+
+    /// Where it listens for Redis Cluster clients, if it does.
+    pub fn redis_cluster_address(&self) -> Option<SocketAddr> {
+        self.redis.as_ref()?.0.cluster_address
     }
 
     /// The URL of its metrics listener, if it has one.

@@ -28,8 +28,8 @@ pub struct Cluster {
     pids: Vec<Pid>,
     /// The URLs of the nodes' HTTP listeners.
     urls: Vec<Value>,
-    /// The addresses of their Redis listeners.
-    redis: Vec<Value>,
+    /// The addresses of their Redis listeners: the standalone one, and the cluster port.
+    redis: Vec<[Value; 2]>,
 }
 
 impl Cluster {
@@ -56,7 +56,10 @@ impl Cluster {
         let nodes = ready["nodes"].as_array().unwrap();
         self.pids = nodes.iter().map(|node| pid(&node["pid"])).collect();
         self.urls = nodes.iter().map(|node| node["http"].clone()).collect();
-        self.redis = nodes.iter().map(|node| node["redis"].clone()).collect();
+        self.redis = nodes
+            .iter()
+            .map(|node| ["redis", "redis_cluster"].map(|name| node[name].clone()))
+            .collect();
     }
 
     /// Changes an option that it was started with, for its next start.
@@ -130,7 +133,12 @@ impl Cluster {
 
     /// The address of a node's Redis listener, which a restart keeps.
     pub fn redis(&self, id: usize) -> &str {
-        self.redis[id - 1].as_str().unwrap()
+        self.redis[id - 1][0].as_str().unwrap()
+    }
+
+    /// The address of a node's Redis Cluster port, which a restart keeps.
+    pub fn redis_cluster(&self, id: usize) -> &str {
+        self.redis[id - 1][1].as_str().unwrap()
     }
 
     /// An administrator's token.

@@ -143,7 +143,7 @@ impl Tcp for SimTcp {
         let completions = std::mem::take(&mut self.listener().completions);
         for (socket, completion) in completions {
             let event = match &completion {
-                Completion::Accepted { client } => Event::Accepted(client_addr(*client)),
+                Completion::Accepted { client } => Event::Accepted(client_addr(*client), 0),
                 Completion::Received(bytes) => Event::Received(bytes),
                 Completion::Sent => Event::Sent(0),
                 Completion::Ended => Event::Ended,

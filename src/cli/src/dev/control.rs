@@ -51,6 +51,9 @@ pub(super) enum Answer {
         /// Its Redis listener.
         #[serde(default)]
         redis: Option<String>,
+        /// Its Redis Cluster port.
+        #[serde(default)]
+        redis_cluster: Option<String>,
     },
     /// Why not.
     Refused(String),

@@ -225,17 +225,18 @@ fn node_config(plan: &NodePlan, args: &Args, founding: &Founding, zone: &str, cp
     let _ = write!(
         text,
         "\n[redis]\nlisten = \"{}\"\ntls = false\n",
-        redis_address(plan.listen)
+        redis_addresses(plan.listen)[0]
     );
     // A filter is a free text; Rust's escapes are TOML's for what can stand on a command line.
     let _ = write!(text, "\n[log]\nfilter = {:?}\n", args.log);
     text
 }
 
-/// Where a node would like to listen for Redis clients: from 6379 on beside the default ports, and otherwise on any free port.
-pub(super) fn redis_address(listen: SocketAddr) -> SocketAddr {
+/// Where a node would like to listen for Redis and Redis Cluster clients: from 6379 and 7000 on beside the default ports, and otherwise on
+/// any free port.
+pub(super) fn redis_addresses(listen: SocketAddr) -> [SocketAddr; 2] {
     let place = listen.port().checked_sub(7_400).filter(|place| *place < 100);
-    SocketAddr::new(listen.ip(), place.map_or(0, |place| 6_379 + place))
+    [6_379, 7_000].map(|first| SocketAddr::new(listen.ip(), place.map_or(0, |place| first + place)))
 }
 
 /// Records the URL of the first node's HTTP listener, for scripts.

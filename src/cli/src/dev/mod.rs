@@ -214,10 +214,11 @@ fn tell(data: &Path, request: &Request, globals: &Globals) -> Result<Exit, Failu
             pid,
             http,
             redis,
+            redis_cluster,
         } => serve::print(&if globals.json {
             format!(
                 "{}\n",
-                serde_json::json!({ "id": id, "addr": addr, "pid": pid, "http": http, "redis": redis })
+                serde_json::json!({ "id": id, "addr": addr, "pid": pid, "http": http, "redis": redis, "redis_cluster": redis_cluster })
             )
         } else {
             format!("node {id} is listening on {addr} with pid {pid}\n")
@@ -296,8 +297,8 @@ struct Supervisor<'a> {
     nodes: Vec<(NodePlan, Option<Running>)>,
     tell: mpsc::Sender<Happened>,
     interrupt: Interrupt,
-    /// By place: where a node has listened for Redis clients, so that a restart keeps the port.
-    redis: BTreeMap<usize, SocketAddr>,
+    /// By place: where a node has listened for Redis clients, so that a restart keeps the ports.
+    redis: BTreeMap<usize, [SocketAddr; 2]>,
     args: &'a Args,
     founding: Founding,
 }
@@ -358,7 +359,8 @@ impl Supervisor<'_> {
         }
         for (place, started) in starting {
             let running = self.nodes[place].1.insert(started.wait(&self.interrupt)?);
-            self.redis.extend(running.redis.map(|address| (place, address)));
+            let redis = running.redis.zip(running.redis_cluster);
+            self.redis.extend(redis.map(|addresses| (place, addresses.into())));
             if let Some(url) = running.http.as_ref().filter(|_| place == 0) {
                 files::write_http_url(&self.args.data, url)?;
             }
@@ -418,6 +420,7 @@ impl Supervisor<'_> {
                     pid: running.pid,
                     http: running.http.clone(),
                     redis: running.redis.map(|address| address.to_string()),
+                    redis_cluster: running.redis_cluster.map(|address| address.to_string()),
                 },
                 None => Answer::Refused(format!("node {id} exited right after starting")),
             },
@@ -475,6 +478,7 @@ impl Supervisor<'_> {
                 pid: running.pid,
                 http: running.http.clone(),
                 redis: running.redis.map(|address| address.to_string()),
+                redis_cluster: running.redis_cluster.map(|address| address.to_string()),
             }),
             None => Ok(Answer::Refused(format!("node {id} exited right after starting"))),
         }
@@ -515,7 +519,12 @@ fn announcement(
     if json {
         let nodes: Vec<_> = running
             .iter()
-            .map(|node| serde_json::json!({ "id": node.id, "addr": node.addr.to_string(), "pid": node.pid, "http": node.http, "redis": node.redis }))
+            .map(|node| {
+                serde_json::json!({
+                    "id": node.id, "addr": node.addr.to_string(), "pid": node.pid, "http": node.http,
+                    "redis": node.redis, "redis_cluster": node.redis_cluster,
+                })
+            })
             .collect();
         return format!(
             "{}\n",
@@ -536,6 +545,8 @@ fn announcement(
         .filter_map(|node| Some(node.redis?.to_string()))
         .collect();
     let redis = redis.join(", ");
+    let cluster = running.iter().find_map(|node| Some(node.redis_cluster?.to_string()));
+    let cluster = cluster.unwrap_or_default();
     let http = running.iter().find_map(|node| node.http.as_deref()).unwrap_or_default();
     format!(
         "Generation is listening on {} (UDP, QUIC): cores {cores}, shards {shards}, memory {memory}, durability \
@@ -543,7 +554,7 @@ fn announcement(
          Client configuration: {}\n\
          Administrator's token: {token}\n\
          HTTP API: {http}/v1, web console: {http}/console/\n\
-         Redis: {redis} (the password is the token)\n\n\
+         Redis: {redis} (the password is the token), Redis Cluster: {cluster}\n\n\
          Try, in another terminal:\n  \
          generation kv put{option} greeting hello\n  \
          generation kv get{option} greeting\n  \

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde::Deserialize;
 
-use super::files::{NodePlan, redis_address};
+use super::files::{NodePlan, redis_addresses};
 use super::interrupt::{Interrupt, POLL};
 use crate::{Exit, Failure};
 
@@ -31,6 +31,8 @@ pub(super) struct Running {
     pub(super) http: Option<String>,
     /// Its Redis listener.
     pub(super) redis: Option<SocketAddr>,
+    /// Its Redis Cluster port.
+    pub(super) redis_cluster: Option<SocketAddr>,
     /// Its process.
     pub(super) pid: u32,
     /// The process itself: its number may be another's once it has ended.
@@ -50,6 +52,7 @@ struct ReadyNode {
     addr: SocketAddr,
     http: Option<String>,
     redis: Option<SocketAddr>,
+    redis_cluster: Option<SocketAddr>,
 }
 
 /// A process that was started and does not serve yet.
@@ -65,10 +68,10 @@ pub(super) struct Starting {
 
 /// Starts the node of `plan`. `on_end` is called on a thread of its own when it has ended, however it ends. Must be called on a
 /// thread that lives as long as this process: the node dies with the thread that started it. `redis` is where the node listened for Redis
-/// clients before.
+/// and Redis Cluster clients before.
 pub(super) fn start(
     plan: &NodePlan,
-    redis: Option<SocketAddr>,
+    redis: Option<[SocketAddr; 2]>,
     on_end: impl FnOnce(u64) + Send + 'static,
 ) -> Result<Starting, Failure> {
     let id = plan.id;
@@ -81,11 +84,10 @@ pub(super) fn start(
     let program = std::env::current_exe().map_err(|error| failed(&error))?;
     // HTTP has the TCP port with the number of the node's UDP port, or any free one.
     let is_taken = TcpListener::bind(plan.listen).is_err();
-    let redis = match redis {
-        Some(before) => generation_host::tcp::bind_alone(before).map(|_| before),
-        None => TcpListener::bind(redis_address(plan.listen)).map(|_| redis_address(plan.listen)),
-    };
-    let redis = redis.unwrap_or(SocketAddr::new(plan.listen.ip(), 0));
+    let [redis, redis_cluster] = redis.unwrap_or_else(|| redis_addresses(plan.listen)).map(|wanted| {
+        let is_free = generation_host::tcp::bind_alone(wanted).is_ok();
+        SocketAddr::new(wanted.ip(), if is_free { wanted.port() } else { 0 })
+    });
     let mut command = Command::new(program);
     // Its configuration file alone decides.
     for variable in generation_host::config::Sources::variables() {
@@ -102,6 +104,7 @@ pub(super) fn start(
         .arg(&plan.config)
         .args(is_taken.then_some("--http-listen=127.0.0.1:0"))
         .arg(format!("--redis-listen={redis}"))
+        .arg(format!("--redis-cluster-listen={redis_cluster}"))
         // The filter is in the file; the environment's would win over it.
         .env_remove("GENERATION_LOG")
         .stdin(Stdio::null())
@@ -169,10 +172,10 @@ impl Starting {
     /// as it is, to be stopped with the others.
     pub(super) fn wait(self, interrupt: &Interrupt) -> Result<Running, Failure> {
         let until = Instant::now() + START;
-        let (addr, http, redis) = loop {
+        let (addr, http, redis, redis_cluster) = loop {
             match self.ready.recv_timeout(POLL) {
-                Ok(Some(node)) => break (node.addr, node.http, node.redis),
-                Err(mpsc::RecvTimeoutError::Timeout) if interrupt.is_set() => break (self.listen, None, None),
+                Ok(Some(node)) => break (node.addr, node.http, node.redis, node.redis_cluster),
+                Err(mpsc::RecvTimeoutError::Timeout) if interrupt.is_set() => break (self.listen, None, None, None),
                 Err(mpsc::RecvTimeoutError::Timeout) if Instant::now() < until => {}
                 Ok(None) | Err(mpsc::RecvTimeoutError::Timeout) => {
                     signal(&self.process, Signal::KILL);
@@ -198,6 +201,7 @@ impl Starting {
             addr,
             http,
             redis,
+            redis_cluster,
             pid: self.pid,
             process: self.process,
             ended: self.ended,

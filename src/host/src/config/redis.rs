@@ -8,7 +8,7 @@ use bytesize::ByteSize;
 use generation_node::RedisConfig;
 use serde::Deserialize;
 
-use super::{ConfigError, duration, listener, wrong};
+use super::{Address, ConfigError, duration, listener, wrong};
 
 /// What a connection takes beside its buffered commands and replies, in bytes.
 const CONNECTION_BYTES: usize = 16 << 10;
@@ -19,7 +19,15 @@ const CONNECTION_BYTES: usize = 16 << 10;
 pub struct Redis {
     /// The listener.
     pub listen: Option<SocketAddr>,
-    /// Whether it uses TLS.
+    /// Where Sentinel clients are told to reach it; `None` = the node's advertised host.
+    pub advertise: Option<Address>,
+    /// The names that `SENTINEL MASTERS` lists beside those of the databases.
+    pub master_names: Vec<String>,
+    /// The listener for Redis Cluster clients.
+    pub cluster_listen: Option<SocketAddr>,
+    /// Where those are told to reach it; `None` = the node's advertised host.
+    pub cluster_advertise: Option<Address>,
+    /// Whether the listeners use TLS.
     pub tls: bool,
     /// Whether it may go without TLS on an address other than loopback.
     pub allow_plaintext: bool,
@@ -48,6 +56,10 @@ impl Default for Redis {
         let defaults = RedisConfig::default();
         Self {
             listen: None,
+            advertise: None,
+            master_names: defaults.master_names,
+            cluster_listen: None,
+            cluster_advertise: None,
             tls: true,
             allow_plaintext: false,
             certificate: None,
@@ -72,6 +84,8 @@ impl Redis {
             cross_slot: self.cross_slot,
             request_timeout: self.request_timeout,
             io_timeout: self.io_timeout,
+            is_tls: self.tls,
+            master_names: self.master_names.clone(),
             ..RedisConfig::default()
         }
     }
@@ -88,7 +102,10 @@ impl Redis {
     }
 
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
-        listener::check_plaintext("redis.tls", self.listen, self.tls || self.allow_plaintext)?;
+        for listen in [self.listen, self.cluster_listen] {
+            listener::check_plaintext("redis.tls", listen, self.tls || self.allow_plaintext)?;
+        }
+        self.validate_discovery()?;
         listener::check_pair("redis.certificate", [self.certificate.as_deref(), self.key.as_deref()])?;
         if !(1..=1_000_000).contains(&self.max_connections) {
             return wrong("redis.max_connections", "must be 1 to 1000000");
@@ -104,6 +121,38 @@ impl Redis {
         }
         if !(Duration::from_secs(1)..=Duration::from_hours(1)).contains(&self.io_timeout) {
             return wrong("redis.io_timeout", "must be \"1s\" to \"1h\"");
+        }
+        Ok(())
+    }
+
+    fn validate_discovery(&self) -> Result<(), ConfigError> {
+        if self.cluster_listen.is_some() && self.listen.is_none() {
+            return wrong("redis.cluster_listen", "needs `redis.listen` too");
+        }
+        if (self.cluster_listen).is_some_and(|address| address.port() != 0 && Some(address) == self.listen) {
+            return wrong("redis.cluster_listen", "must differ from `redis.listen`");
+        }
+        for (key, address) in [
+            ("redis.advertise", &self.advertise),
+            ("redis.cluster_advertise", &self.cluster_advertise),
+        ] {
+            if let Some(address) = address
+                .as_ref()
+                .filter(|address| address.is_wildcard() || address.port() == 0)
+            {
+                return wrong(
+                    key,
+                    format!("clients cannot reach {address}; set a host and a port that they can reach"),
+                );
+            }
+        }
+        let is_name =
+            |name: &String| (1..=64).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic());
+        if self.master_names.len() > 64 || !self.master_names.iter().all(is_name) {
+            return wrong(
+                "redis.master_names",
+                "must be up to 64 names of 1 to 64 ASCII characters without spaces",
+            );
         }
         Ok(())
     }
@@ -123,6 +172,14 @@ mod tests {
             ("listen = \"0.0.0.0:6379\"\ntls = false", "redis.tls: without TLS"),
             ("listen = \"0.0.0.0:6379\"\ntls = false\nallow_plaintext = true", "ok"),
             ("key = \"a.key\"", "redis.certificate"),
+            ("cluster_listen = '[::1]:7000'", "needs `redis.listen`"),
+            ("listen = '[::1]:1'\ncluster_listen = '[::1]:1'", "must differ"),
+            (
+                "listen = '[::1]:1'\ncluster_listen = '[::]:2'\ntls = false",
+                "without TLS",
+            ),
+            ("cluster_advertise = '0.0.0.0:1'", "redis.cluster_advertise"),
+            ("master_names = ['my master']", "redis.master_names"),
             ("max_request = 1", "redis.max_request"),
             ("io_timeout = \"0s\"", "redis.io_timeout"),
             ("cross_slots = false", "did you mean `cross_slot`"),

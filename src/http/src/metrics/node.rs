@@ -24,6 +24,7 @@ const PLAIN: &[(&str, u64, MetricType, &str, &str)] = &[
     ("redis_connections", 1, Gauge, "redis_connections", "Open Redis connections."),
     ("redis_commands", 1, Counter, "redis_commands", "Redis commands read."),
     ("redis_unsupported", 1, Counter, "redis_unsupported_commands", "Redis commands that are not supported."),
+    ("redis_redirects", 1, Counter, "redis_redirects", "Commands of Redis Cluster clients that were answered MOVED."),
     ("redis_retries", 1, Counter, "redis_retries", "Requests for Redis commands that the node sent again."),
     ("redis_scripts", 1, Counter, "redis_script_runs", "Runs of Lua scripts, repeated ones included."),
     ("redis_conflicts", 1, Counter, "redis_script_conflicts", "Rounds of scripts repeated because their keys had changed."),

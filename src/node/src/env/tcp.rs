@@ -1,4 +1,4 @@
-//! The TCP listener of one core, and its connections. Operations are queued, start at a flush, and are reported as events.
+//! The TCP listeners of one core, and their connections. Operations are queued, start at a flush, and are reported as events.
 
 use std::net::SocketAddr;
 
@@ -8,8 +8,8 @@ pub type SocketId = usize;
 /// What has happened on a socket.
 #[derive(Debug)]
 pub enum Event<'a> {
-    /// It is new, from this address.
-    Accepted(SocketAddr),
+    /// It is new, from this address, on the listener of this index.
+    Accepted(SocketAddr, usize),
     /// Bytes have arrived.
     Received(&'a [u8]),
     /// Some of a send is done, and this many bytes are left.
@@ -40,6 +40,6 @@ pub trait Tcp {
     /// Resumes accepting if an error, such as a lack of file descriptors, has suspended it.
     fn resume(&self);
 
-    /// Closes the listener.
+    /// Closes the listeners.
     fn stop_accepting(&self);
 }

@@ -1,9 +1,11 @@
 //! The Redis front end: TCP sockets on one side of a [`Gateway`], and the service's channels on the other. Each authenticated connection
 //! is one client with one channel, whose output is always taken at once.
 
+pub(crate) mod directory;
 pub(crate) mod sharing;
 mod socket;
 
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -15,6 +17,7 @@ use generation_proto::shares::{Holder, Shares};
 use generation_redis::{CROWDED, Config, ConnectionId, Gateway, Host, Leaders, Node, Sharing, State};
 use rustls::{ServerConfig, ServerConnection};
 
+use self::directory::Directory;
 use self::sharing::Exchanges;
 use self::socket::Socket;
 use crate::env::Env;
@@ -30,9 +33,15 @@ use crate::types::origin::ChannelRef;
 /// For how long the verdict on being cut off is reused.
 const VERDICT_TIME: Duration = Duration::from_millis(100);
 
+/// The index of the Redis Cluster port among a core's listeners.
+const CLUSTER_PORT: usize = 1;
+
+/// The listener's settings, from which the core answers other nodes once it serves Redis clients.
+pub(crate) type SharedListener = Rc<OnceCell<Config>>;
+
 /// What one core needs to serve Redis clients.
 pub struct RedisListener {
-    /// The core's listener.
+    /// The core's listeners: the standalone one, and optionally that for Redis Cluster clients.
     pub tcp: Rc<dyn Tcp>,
     /// `None`: plaintext.
     pub tls: Option<Arc<ServerConfig>>,
@@ -64,6 +73,7 @@ struct Peers {
 /// What the gateway asks about other nodes.
 struct Cluster {
     exchanges: Exchanges,
+    directory: Directory,
     /// The start of this turn.
     now: Instant,
     /// Whether the node is cut off, and until when that holds.
@@ -131,6 +141,7 @@ impl RedisFrontend {
                 by_client: BTreeMap::new(),
             },
             cluster: Cluster {
+                directory: Directory::new(nodes.clone()),
                 exchanges: Exchanges::new(nodes),
                 now: moment.now,
                 verdict: None,
@@ -216,7 +227,13 @@ impl RedisFrontend {
     }
 
     /// The periodic work.
-    pub(crate) fn tick(&mut self) {
+    pub(crate) fn tick<D: Disk>(&mut self, service: &Service<D>, now: Instant) {
+        let groups = service.groups().map(Rc::as_ref);
+        if self.gateway.wants_topology()
+            && let Some(topology) = self.cluster.directory.topology(service.map(), groups, now)
+        {
+            self.gateway.set_topology(topology);
+        }
         self.gateway.tick();
         self.tcp.resume();
     }
@@ -224,8 +241,8 @@ impl RedisFrontend {
     fn poll<D: Disk>(&mut self, service: &mut Service<D>) {
         let mut refused = Vec::new();
         Rc::clone(&self.tcp).poll(&mut |socket, event| {
-            if let Event::Accepted(remote) = event {
-                refused.extend(self.accept(socket, remote).is_none().then_some(socket));
+            if let Event::Accepted(remote, listener) = event {
+                refused.extend(self.accept(socket, remote, listener).is_none().then_some(socket));
             } else if let Some(&Some(connection)) = self.peers.by_socket.get(socket) {
                 self.handle(service, connection, &event);
             }
@@ -243,7 +260,7 @@ impl RedisFrontend {
         }
     }
 
-    fn accept(&mut self, socket: SocketId, remote: SocketAddr) -> Option<()> {
+    fn accept(&mut self, socket: SocketId, remote: SocketAddr, listener: usize) -> Option<()> {
         let tls = self.tls.clone().map(ServerConnection::new).transpose().ok()?;
         // It may turn out to be an administrator's, so it can have a reserved seat until it authenticates.
         let holder = Holder::at(remote.ip());
@@ -255,6 +272,9 @@ impl RedisFrontend {
             self.peers.seats.give_back(&holder, 1);
             return None;
         };
+        if listener == CLUSTER_PORT {
+            self.gateway.serve_as_cluster(connection);
+        }
         place(&mut self.peers.connections, connection).holder = Some(holder);
         *place(&mut self.peers.by_socket, socket) = Some(connection);
         place(&mut self.peers.connections, connection).socket = Some(Socket::new(socket, remote, tls));
@@ -266,7 +286,7 @@ impl RedisFrontend {
             return;
         };
         match *event {
-            Event::Accepted(_) => {}
+            Event::Accepted(..) => {}
             Event::Received(bytes) => match socket.received(bytes, connection, &mut self.gateway) {
                 Ok(false) => {}
                 Ok(true) => {
@@ -355,6 +375,7 @@ impl RedisFrontend {
         stats.redis_commands = counters.commands;
         stats.redis_unsupported = counters.unsupported;
         stats.redis_retries = counters.retries;
+        stats.redis_redirects = counters.redirects;
         stats.redis_scripts = counters.scripts;
         stats.redis_conflicts = counters.conflicts;
         stats.redis_received_bytes = counters.received_bytes;

@@ -13,7 +13,7 @@ use crate::cluster::fitness;
 use crate::cluster::quiescer::{self, Quiescer};
 use crate::env::Env;
 use crate::env::disk::Disk as _;
-use crate::frontend::redis::sharing::{self, SharedScripts};
+use crate::frontend::redis::{SharedListener, directory, sharing};
 use crate::peers::{Answer, Handler, Liveness, PeerId, Peers, Request};
 use crate::raft::history::{self, Histories, backfill};
 use crate::raft::joining::sole_voter::STANDING;
@@ -46,7 +46,7 @@ pub(super) struct PeerHandler<E: Env> {
     pub(super) agreement: Rc<Agreement>,
     pub(super) assessor: SharedAssessor,
     pub(super) mailbox: Rc<Mailbox>,
-    pub(super) scripts: SharedScripts,
+    pub(super) listener: SharedListener,
 }
 
 impl<E: Env> PeerHandler<E> {
@@ -156,8 +156,12 @@ impl<E: Env> Handler for PeerHandler<E> {
             return answer.reply(self.agreement.answer(from.node, &payload));
         }
         if (shard, kind) == (CONTROLLER, sharing::KIND) {
-            let scripts = self.scripts.get().map(|scripts| scripts.answer(&payload));
+            let scripts = self.listener.get().map(|config| config.scripts.answer(&payload));
             return answer.reply(scripts.unwrap_or_default().into());
+        }
+        if (shard, kind) == (CONTROLLER, directory::KIND) {
+            let endpoints = self.listener.get().map(|config| config.endpoints.encode());
+            return answer.reply(endpoints.unwrap_or_default().into());
         }
         if kind == wire::kind::PRE_VOTE && self.quiescer.is_recovering(self.env.now()) {
             // Dropping the answer grants nothing, and the candidate asks again.

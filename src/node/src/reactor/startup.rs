@@ -20,7 +20,7 @@ use crate::cluster::quiescer::Quiescer;
 use crate::env::disk::Disk;
 use crate::env::rooted::Rooted;
 use crate::env::{CoreId, Env};
-use crate::frontend::redis::sharing::SharedScripts;
+use crate::frontend::redis::SharedListener;
 use crate::peers::Peers;
 use crate::raft::handover::Held;
 use crate::raft::history::Histories;
@@ -58,7 +58,7 @@ pub(super) struct Groups<D: Disk> {
     pub(super) upkeep: Upkeep,
     pub(super) assessor: SharedAssessor,
     pub(super) mailbox: Rc<Mailbox>,
-    pub(super) scripts: SharedScripts,
+    pub(super) listener: SharedListener,
 }
 
 /// Derives the assignment of shards to cores from all cores' disks. Other messages that arrive meanwhile go into `early`. Also returns
@@ -204,13 +204,13 @@ pub(super) async fn open_groups<E: Env>(
     };
     let waker = env.clone();
     let histories = Histories::new(config.node_limits.watch_history_bytes, move || waker.wake());
-    let (mailbox, scripts) = (Rc::new(Mailbox::default()), SharedScripts::default());
+    let (mailbox, listener) = (Rc::new(Mailbox::default()), SharedListener::default());
     let assessor = (core == 0).then(|| Assessor::new(config, replication.timing, peers.clone(), env.now()));
     let assessor = assessor.map(|assessor| Rc::new(RefCell::new(assessor)));
     peers.set_handler(Rc::new(PeerHandler {
         assessor: assessor.clone(),
         mailbox: Rc::clone(&mailbox),
-        scripts: Rc::clone(&scripts),
+        listener: Rc::clone(&listener),
         env: env.clone(),
         peers: peers.clone(),
         assignment: assignment.clone(),
@@ -250,7 +250,7 @@ pub(super) async fn open_groups<E: Env>(
         upkeep: Upkeep::new(env.now(), marked),
         assessor,
         mailbox,
-        scripts,
+        listener,
     })
 }
 

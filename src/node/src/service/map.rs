@@ -52,6 +52,10 @@ impl ShardMap {
         }
     }
 
+    pub(super) const fn get(&self) -> &Map {
+        &self.map
+    }
+
     pub(super) fn shard(&self, shard: u16) -> &Shard {
         &self.map.shards[usize::from(shard)]
     }

@@ -168,6 +168,8 @@ NodeStats {
     redis_unsupported,
     /// Requests for Redis commands that were sent again.
     redis_retries,
+    /// Commands of Redis Cluster clients that were answered `MOVED`.
+    redis_redirects,
     /// Runs of Lua scripts, repeated ones included.
     redis_scripts,
     /// Rounds of scripts that were repeated because another client had written their keys.

@@ -118,6 +118,10 @@ impl Calls {
         self.ranges[self.ranges.partition_point(|range| range.last < slot)].shard
     }
 
+    pub(super) fn ranges(&self) -> &[SlotRange] {
+        &self.ranges
+    }
+
     pub(super) fn retries(&self) -> u64 {
         self.retries
     }

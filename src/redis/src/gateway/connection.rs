@@ -266,7 +266,19 @@ impl Connection {
             self.input.shrink_to_fit();
             self.pipeline.shrink();
         }
-        std::mem::take(&mut self.client.is_throttled)
+        let has_events = self.client.subscriptions.is_some() && self.send_events(shared);
+        std::mem::take(&mut self.client.is_throttled) || has_events
+    }
+
+    /// Gives a subscriber that has read everything the events that it lacks. Returns whether there were any.
+    fn send_events(&mut self, shared: &Shared) -> bool {
+        let is_ready = self.phase == Phase::Open && self.is_idle() && !self.client.is_busy() && self.unsent() == 0;
+        let subscriptions = self.client.subscriptions.as_mut().filter(|_| is_ready);
+        let messages = subscriptions.map_or_else(Vec::new, |subscriptions| subscriptions.catch_up(shared));
+        for message in &messages {
+            self.pipeline.push_reply(message);
+        }
+        !messages.is_empty()
     }
 
     /// Whether an entry still waits for its reply.

@@ -4,8 +4,10 @@
 //! key by key, what spans shards, and what changes the identity or the protocol.
 
 mod block;
+mod cluster;
 mod handshake;
 mod scripts;
+mod sentinel;
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -18,6 +20,7 @@ use generation_proto::txn::{Compare, Test};
 use self::block::Block;
 use self::scripts::AfterSharing;
 use super::calls::{ConnectionId, is_write};
+use super::events::Subscriptions;
 use super::gather::Gather;
 use super::info;
 use super::pipeline::{Class, Entry, NO_SLOT, Pipeline, State};
@@ -42,12 +45,16 @@ const CUT_OFF: Error = Error::new("MASTERDOWN This node cannot reach a majority 
 
 /// The state that a client's commands build.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(super) struct Client {
     pub(super) id: ConnectionId,
     /// Its id in replies, which is unique on the node.
     pub(super) number: u64,
     pub(super) remote: SocketAddr,
     pub(super) since: Instant,
+    /// It is connected to the Redis Cluster port.
+    pub(super) is_cluster: bool,
+    pub(super) subscriptions: Option<Box<Subscriptions>>,
     pub(super) identity: Option<Rc<str>>,
     pub(super) anonymous_since: Instant,
     pub(super) database: u8,
@@ -67,7 +74,8 @@ pub(super) struct Client {
     pub(super) selecting: Option<u8>,
     /// Its next command waits until all earlier ones are answered.
     pub(super) awaits_idle: bool,
-    /// Its next command waits for the next tick: its credentials were refused, or its database's placement is changing.
+    /// Its next command waits for the next tick: its credentials were refused, its database's placement is changing, or the nodes'
+    /// addresses are not known yet.
     pub(super) is_throttled: bool,
     /// Since when its next command has waited for its database's placement to change.
     awaits_placement_since: Option<Instant>,
@@ -80,6 +88,8 @@ impl Client {
             number,
             remote,
             since: now,
+            is_cluster: false,
+            subscriptions: None,
             identity: None,
             anonymous_since: now,
             database: 0,
@@ -247,6 +257,16 @@ impl Dispatcher<'_> {
         {
             return Err(Error::new("NOAUTH Authentication required."));
         }
+        if self.client.subscriptions.is_some()
+            && let Some(value) = self.while_subscribed(command, args)
+        {
+            return Ok(self.reply(&value));
+        }
+        if self.client.is_cluster
+            && let Some(progress) = self.redirect(command, args)
+        {
+            return Ok(progress);
+        }
         let routing = &self.shared.context.routing;
         if (routing.changing != 0 || self.client.awaits_placement_since.is_some()) && self.awaits_placement(command)? {
             return Ok(Progress::Postponed);
@@ -299,6 +319,12 @@ impl Dispatcher<'_> {
         }
         (self.client.awaits_placement_since, self.client.is_throttled) = (Some(since), true);
         Ok(true)
+    }
+
+    /// Whether a command has to wait until the nodes' addresses are known.
+    fn awaits_topology(&mut self) -> bool {
+        self.client.is_throttled = !self.shared.discovery.is_known();
+        self.client.is_throttled
     }
 
     /// The slot of all these keys of the selected database, if they have the same one.
@@ -395,13 +421,24 @@ impl Dispatcher<'_> {
             Command::Script => return self.script_command(args),
             Command::Client => handshake::client(self, args)?,
             Command::Describe => info::commands(args)?,
+            Command::Role => sentinel::role(),
+            Command::Sentinel => return self.sentinel(args),
+            Command::Cluster | Command::Asking | Command::ReadOnly | Command::ReadWrite => {
+                return self.cluster(command, args);
+            }
             _ if !self.is_idle => return Ok(Progress::Postponed),
+            Command::Subscribe | Command::Psubscribe => return self.subscribe(command, args),
+            Command::Unsubscribe | Command::Punsubscribe => return self.unsubscribe(command, args),
+            Command::DbSize | Command::Keys if self.client.is_cluster && self.awaits_topology() => {
+                return Ok(Progress::Postponed);
+            }
             Command::Hello => handshake::hello(self, args)?,
             Command::Auth => handshake::auth(self, args)?,
             Command::Reset => handshake::reset(self),
             _ => {
                 let (database, policy) = (self.client.database, self.host.eviction_policy(self.client.database));
-                self.client.task = Some(Box::new(Task::new(command, args, database, policy, self.shared)?));
+                let task = Task::new(command, args, (database, self.client.is_cluster), policy, self.shared)?;
+                self.client.task = Some(Box::new(task));
                 return Ok(Progress::Taken);
             }
         };

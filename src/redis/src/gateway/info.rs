@@ -33,13 +33,16 @@ pub(super) struct Figures {
     counters: BTreeMap<String, u64>,
     /// That of the selected database.
     eviction_policy: String,
+    /// They are for a client of the Redis Cluster port.
+    is_cluster: bool,
 }
 
 impl Figures {
-    pub(super) const fn new(eviction_policy: String) -> Self {
+    pub(super) const fn new(eviction_policy: String, is_cluster: bool) -> Self {
         Self {
             counters: BTreeMap::new(),
             eviction_policy,
+            is_cluster,
         }
     }
 
@@ -59,6 +62,11 @@ impl Figures {
     fn get(&self, name: &str) -> u64 {
         self.counters.get(name).copied().unwrap_or(0)
     }
+}
+
+/// What `INFO` and `HELLO` call the kind of server.
+pub(super) const fn mode(is_cluster: bool) -> &'static str {
+    if is_cluster { "cluster" } else { "standalone" }
 }
 
 /// The sections that the arguments of `INFO` choose.
@@ -107,7 +115,7 @@ fn fields(section: &str, figures: &Figures, shared: &Shared) -> Vec<(&'static st
     match section {
         "Server" => vec![
             ("redis_version", REDIS_VERSION.to_owned()),
-            ("redis_mode", "standalone".to_owned()),
+            ("redis_mode", mode(figures.is_cluster).to_owned()),
             ("server_name", "generation".to_owned()),
             ("generation_version", shared.node.software.clone()),
             ("generation_node", shared.node.id.to_string()),
@@ -145,8 +153,8 @@ fn fields(section: &str, figures: &Figures, shared: &Shared) -> Vec<(&'static st
             ("keyspace_hits", figure("shard.hits")),
             ("keyspace_misses", figure("shard.misses")),
         ],
-        "Replication" => vec![("role", "master".to_owned())],
-        "Cluster" => vec![("cluster_enabled", "0".to_owned())],
+        "Replication" => vec![("role", "master".to_owned()), ("connected_slaves", "0".to_owned())],
+        "Cluster" => vec![("cluster_enabled", u8::from(figures.is_cluster).to_string())],
         _ => Vec::new(),
     }
 }
@@ -176,7 +184,10 @@ pub(super) fn config(patterns: &[Glob], figures: &Figures, shared: &Shared) -> V
             if shared.node.is_durable { "yes" } else { "no" }.to_owned(),
         ),
         ("client-query-buffer-limit", shared.config.max_request_bytes.to_string()),
-        ("cluster-enabled", "no".to_owned()),
+        (
+            "cluster-enabled",
+            if figures.is_cluster { "yes" } else { "no" }.to_owned(),
+        ),
         ("databases", DATABASES.to_string()),
         ("maxclients", shared.config.max_connections.to_string()),
         ("maxmemory", figures.get("memory_budget_bytes").to_string()),

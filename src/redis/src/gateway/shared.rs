@@ -3,11 +3,13 @@
 use std::time::Instant;
 
 use super::calls::{Calls, ConnectionId};
+use super::discovery::Discovery;
 use super::frames::Frames;
 use crate::config::{Config, Node};
 use crate::job::program::Unit;
 use crate::plan::Context;
 use crate::script::{Clock, Interpreter, Sharing};
+use crate::topology::Endpoint;
 use crate::value::Protocol;
 
 /// The work on scripts after which a turn starts no more of it, in Lua instructions.
@@ -83,6 +85,8 @@ pub struct Counters {
     pub unsupported: u64,
     /// Requests that were sent again.
     pub retries: u64,
+    /// Commands that were answered `MOVED`.
+    pub redirects: u64,
     /// Runs of scripts, repeated ones included.
     pub scripts: u64,
     /// Scripts that were repeated because another client had written their keys, which happens only with leaders of format 5.
@@ -103,6 +107,7 @@ pub(super) struct Shared {
     pub(super) deadline: Instant,
     pub(super) calls: Calls,
     pub(super) frames: Frames,
+    pub(super) discovery: Discovery,
     pub(super) leaders: Leaders,
     pub(super) legacy_jobs: Vec<LegacyJob>,
     /// Compiles new scripts.
@@ -126,6 +131,7 @@ impl Shared {
             deadline: now,
             calls: Calls::new(&node),
             frames: Frames::default(),
+            discovery: Discovery::new(node.id, config.endpoints.clone()),
             leaders: Leaders::Unknown,
             legacy_jobs: Vec::new(),
             interpreter: Interpreter::new(clock),
@@ -144,6 +150,19 @@ impl Shared {
 
     pub(super) fn renew_budget(&mut self) {
         (self.instructions, self.work) = (self.interpreter.instructions(), 0);
+    }
+
+    /// The shard of an unsharded database.
+    #[inline]
+    pub(super) fn home_shard(&self, database: u8) -> Option<u16> {
+        let slot = self.context.routing.placement.home(database)?;
+        Some(self.calls.shard_of(slot))
+    }
+
+    /// The node that leads an unsharded database, with its standalone listener.
+    pub(super) fn leader_of_database(&self, database: u8) -> Option<(u64, &Endpoint)> {
+        let (node, endpoints) = self.discovery.leader(self.home_shard(database)?)?;
+        Some((node, &endpoints.standalone))
     }
 
     /// Whether this turn may compile or run another script.

@@ -2,8 +2,9 @@
 //!
 //! A `SCAN` cursor is a shard in the upper half and a position in the lower. Positions hold on every replica, so no state is kept.
 //! An unsharded database is looked for in its own shard alone, and the upper half counts from there.
+//!
+//! Redis Cluster clients add up `DBSIZE` and `KEYS` of all masters, so on that port these cover the shards whose master this node is.
 
-use std::ops::Range;
 use std::time::Instant;
 
 use generation_proto::glob::Glob;
@@ -40,7 +41,7 @@ pub(super) enum Advance {
 
 #[derive(Debug)]
 struct Listing {
-    shards: Range<u16>,
+    shards: Vec<u16>,
     cursor: u64,
     glob: Glob,
     /// Whether the type that was asked for is `string`.
@@ -66,7 +67,7 @@ pub(super) struct Task {
     goal: Goal,
     database: u8,
     /// The shards that can hold keys of that database.
-    shards: Range<u16>,
+    shards: Vec<u16>,
     /// Its calls in flight.
     calls: usize,
     error: Option<Error>,
@@ -80,20 +81,19 @@ impl Task {
     pub(super) fn new(
         command: Command,
         args: Args<'_>,
-        database: u8,
+        (database, is_cluster): (u8, bool),
         policy: String,
         shared: &Shared,
     ) -> Result<Self, Error> {
-        let home = shared
-            .context
-            .routing
-            .placement
-            .home(database)
-            .map(|slot| shared.calls.shard_of(slot));
-        let (all, shards) = (
-            shared.node.shards,
-            home.map_or(0..shared.node.shards, |shard| shard..shard + 1),
-        );
+        let all = shared.node.shards;
+        let mut shards = shared
+            .home_shard(database)
+            .map_or_else(|| (0..all).collect(), |shard| vec![shard]);
+        if is_cluster && matches!(command, Command::Keys | Command::DbSize) {
+            let masters = shared.discovery.masters();
+            let master = |shard| shared.discovery.master(shard, &masters).map(|(node, _)| node);
+            shards.retain(|shard| master(*shard) == Some(shared.node.id));
+        }
         let goal = match command {
             Command::Scan => Goal::List(Listing::scan(ScanArgs::new(args)?, shards.clone())?),
             Command::Keys => Goal::List(Listing::new(
@@ -121,7 +121,7 @@ impl Task {
             error: None,
             has_written: false,
             counts: KeyCounts::default(),
-            figures: Figures::new(policy),
+            figures: Figures::new(policy, is_cluster),
         })
     }
 
@@ -139,21 +139,21 @@ impl Task {
         let count = |shard, databases| (shard, 0, Operation::Count { shard, databases });
         let (shards, stats) = (0..shared.node.shards, (0, 0, Operation::Stats));
         let operations: Vec<_> = match &self.goal {
-            _ if self.calls > 0 => Vec::new(),
+            _ if self.calls > 0 || self.shards.is_empty() => Vec::new(),
             Goal::List(listing) => {
                 let page = listing.request(self.database, shared);
                 return self.proceed(vec![page], shared);
             }
             Goal::Size => self
                 .shards
-                .clone()
-                .map(|shard| count(shard, 1 << self.database))
+                .iter()
+                .map(|&shard| count(shard, 1 << self.database))
                 .collect(),
             Goal::Flush(left) if left[0] == 0 => shards.map(|shard| count(shard, u16::MAX)).collect(),
             Goal::Flush(_) => self
                 .shards
-                .clone()
-                .map(|shard| (shard, self.database, deletion(shard, 0)))
+                .iter()
+                .map(|&shard| (shard, self.database, deletion(shard, 0)))
                 .collect(),
             Goal::Info(sections) if sections.contains(&"Keyspace") => {
                 shards.map(|shard| count(shard, u16::MAX)).chain([stats]).collect()
@@ -258,7 +258,7 @@ const fn deletion(shard: u16, cursor: u64) -> Operation<'static> {
 }
 
 impl Listing {
-    fn new(args: ScanArgs, shards: Range<u16>) -> Self {
+    fn new(args: ScanArgs, shards: Vec<u16>) -> Self {
         Self {
             shards,
             cursor: args.cursor,
@@ -270,7 +270,7 @@ impl Listing {
         }
     }
 
-    fn scan(args: ScanArgs, shards: Range<u16>) -> Result<Self, Error> {
+    fn scan(args: ScanArgs, shards: Vec<u16>) -> Result<Self, Error> {
         if args.cursor >> 32 >= shards.len() as u64 {
             return Err(INVALID_CURSOR);
         }
@@ -282,7 +282,7 @@ impl Listing {
 
     fn request(&self, database: u8, shared: &mut Shared) -> (u16, Frame) {
         let scan = Scan {
-            shard: self.shards.start + (self.cursor >> 32) as u16,
+            shard: self.shards[(self.cursor >> 32) as usize],
             limit: self.left.map_or(PAGE_KEYS, |(keys, _)| keys.min(PAGE_KEYS)) as u32,
             cursor: self.cursor & u64::from(u32::MAX),
             prefix: &self.glob.prefix(),

@@ -47,7 +47,7 @@ pub(super) fn push_reply(stack: &Stack<'_>, reply: &Value<'_>, protocol: Protoco
         (Value::Bulk(bytes), _) => return stack.push_string(bytes),
         (Value::Double(number), Protocol::Resp2) => return stack.push_string(format_number(*number)),
         (Value::Verbatim(text), Protocol::Resp2) => return stack.push_string(text),
-        (Value::Array(items), _) | (Value::Set(items) | Value::Map(items), Protocol::Resp2) => {
+        (Value::Array(items) | Value::Push(items), _) | (Value::Set(items) | Value::Map(items), Protocol::Resp2) => {
             stack.push_table(items.len());
             for (position, item) in (1..).zip(items) {
                 push_reply(stack, item, protocol);

@@ -196,11 +196,11 @@ impl GlommioEnv {
         output.expect("invariant: a task that has ended has its output")
     }
 
-    /// Takes the core's one TCP listener. Its events end a park, so they must be polled in every turn.
-    pub fn listen(&self, listener: TcpListener) -> io::Result<Rc<dyn Tcp>> {
-        let tcp = Rc::new(TcpRing::new(listener)?);
+    /// Takes the core's TCP listeners, once. Their events end a park, so they must be polled in every turn.
+    pub fn listen(&self, listeners: Vec<TcpListener>) -> io::Result<Rc<dyn Tcp>> {
+        let tcp = Rc::new(TcpRing::new(listeners)?);
         let taken = self.core.tcp.set(Rc::clone(&tcp));
-        taken.map_err(|_| io::Error::other("the core has a TCP listener already"))?;
+        taken.map_err(|_| io::Error::other("the core has its TCP listeners already"))?;
         Ok(tcp)
     }
 

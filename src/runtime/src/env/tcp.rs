@@ -1,4 +1,4 @@
-//! A core's TCP listener and connections, on an io_uring of their own. One system call starts all receives and sends of a turn.
+//! A core's TCP listeners and connections, on an io_uring of their own. One system call starts all receives and sends of a turn.
 //!
 //! # Invariant
 //! A socket has at most one receive and one send in flight. Its descriptor and their buffers stay in the slab, untouched, until both
@@ -29,7 +29,7 @@ const KEPT_BYTES: usize = 32 << 10;
 /// The silence after which a peer is probed, so that the connections of dead hosts end.
 const KEEPALIVE: Duration = Duration::from_mins(5);
 
-/// The low bits of an operation's user data. The others are its socket.
+/// The low bits of an operation's user data. The others are its socket, or the index of its listener.
 const ACCEPT: u64 = 0;
 const RECEIVE: u64 = 1;
 const SEND: u64 = 2;
@@ -46,9 +46,8 @@ struct Connection {
 
 struct Inner {
     ring: IoUring,
-    /// `None` once it is closed.
-    listener: Option<Socket>,
-    is_accepting: bool,
+    /// Each with whether an accept is in flight. Empty once they are closed.
+    listeners: Vec<(Socket, bool)>,
     connections: Slab<Connection>,
     /// Operations that the ring had no room for.
     backlog: Vec<squeue::Entry>,
@@ -63,14 +62,13 @@ pub(super) struct TcpRing {
 }
 
 impl TcpRing {
-    pub(super) fn new(listener: TcpListener) -> io::Result<Self> {
+    pub(super) fn new(listeners: Vec<TcpListener>) -> io::Result<Self> {
         let ring = IoUring::builder().setup_cqsize(COMPLETIONS).build(SUBMISSIONS)?;
         // SAFETY: the ring is open, and is not moved or closed before its descriptor has been copied.
         let descriptor = unsafe { BorrowedFd::borrow_raw(ring.as_raw_fd()) }.try_clone_to_owned()?;
         let mut inner = Inner {
             ring,
-            listener: Some(listener.into()),
-            is_accepting: false,
+            listeners: listeners.into_iter().map(|socket| (socket.into(), false)).collect(),
             connections: Slab::new(),
             backlog: Vec::new(),
             completed: Vec::new(),
@@ -101,7 +99,7 @@ impl Tcp for TcpRing {
         completed.extend(inner.ring.completion().map(|entry| (entry.user_data(), entry.result())));
         for (data, result) in completed.drain(..) {
             match (data & 3, (data >> 2) as usize) {
-                (ACCEPT, _) => inner.accepted(result, handle),
+                (ACCEPT, listener) => inner.accepted(listener, result, handle),
                 (kind, id) => inner.transferred(id, kind, result, handle),
             }
         }
@@ -155,9 +153,9 @@ impl Tcp for TcpRing {
     fn stop_accepting(&self) {
         let inner = &mut *self.inner.borrow_mut();
         // A queued accept names the descriptor, which is about to be closed.
-        inner.backlog.retain(|entry| entry.get_user_data() != ACCEPT);
+        inner.backlog.retain(|entry| entry.get_user_data() & 3 != ACCEPT);
         inner.submit();
-        if let Some(listener) = inner.listener.take() {
+        for (listener, _) in inner.listeners.drain(..) {
             let _ = listener.shutdown(Shutdown::Both);
         }
     }
@@ -165,19 +163,25 @@ impl Tcp for TcpRing {
 
 impl Inner {
     fn accept(&mut self) {
-        if let Some(listener) = self.listener.as_ref().filter(|_| !self.is_accepting) {
+        for index in 0..self.listeners.len() {
+            let (listener, is_accepting) = &mut self.listeners[index];
+            if std::mem::replace(is_accepting, true) {
+                continue;
+            }
             let accept = opcode::Accept::new(
                 types::Fd(listener.as_raw_fd()),
                 std::ptr::null_mut(),
                 std::ptr::null_mut(),
             );
-            self.is_accepting = true;
-            self.push(accept.flags(libc::SOCK_CLOEXEC).build().user_data(ACCEPT));
+            let data = ((index as u64) << 2) | ACCEPT;
+            self.push(accept.flags(libc::SOCK_CLOEXEC).build().user_data(data));
         }
     }
 
-    fn accepted(&mut self, result: i32, handle: &mut dyn FnMut(SocketId, Event<'_>)) {
-        self.is_accepting = false;
+    fn accepted(&mut self, listener: usize, result: i32, handle: &mut dyn FnMut(SocketId, Event<'_>)) {
+        if let Some((_, is_accepting)) = self.listeners.get_mut(listener) {
+            *is_accepting = false;
+        }
         if result < 0 {
             tracing::debug!(error = %io::Error::from_raw_os_error(-result), "cannot accept a TCP connection");
             return;
@@ -203,7 +207,7 @@ impl Inner {
             is_sending: false,
             is_closed: false,
         });
-        handle(id, Event::Accepted(remote));
+        handle(id, Event::Accepted(remote, listener));
     }
 
     fn receive(&mut self, id: SocketId) {
@@ -295,7 +299,7 @@ impl Drop for Inner {
     fn drop(&mut self) {
         // The ring holds on to its sockets for a while after it is closed.
         let open = self.connections.iter().map(|(_, connection)| &connection.socket);
-        for socket in open.chain(&self.listener) {
+        for socket in open.chain(self.listeners.iter().map(|(socket, _)| socket)) {
             let _ = socket.shutdown(Shutdown::Both);
         }
         for connection in self

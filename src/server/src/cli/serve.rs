@@ -56,8 +56,13 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
                     own[name] = url.into();
                 }
             }
-            if let Some(address) = node.redis_address() {
-                own["redis"] = address.to_string().into();
+            for (name, address) in [
+                ("redis", node.redis_address()),
+                ("redis_cluster", node.redis_cluster_address()),
+            ] {
+                if let Some(address) = address {
+                    own[name] = address.to_string().into();
+                }
             }
             let nodes = [own];
             print(&format!("{}\n", serde_json::json!({ "ready": true, "nodes": nodes })))?;

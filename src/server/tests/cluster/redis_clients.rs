@@ -1,8 +1,13 @@
 //! redis-rs against real nodes. Other libraries, and the comparison with Valkey, are in `tests/redis`.
 
-use redis::{Commands as _, Connection};
+use std::fs;
 
-use crate::processes::Cluster;
+use redis::cluster::ClusterClient;
+use redis::sentinel::{SentinelClientBuilder, SentinelServerType};
+use redis::{Commands as _, Connection, ConnectionAddr, TlsCertificates, TlsMode};
+
+use crate::backups::json;
+use crate::processes::{Cluster, wait_until};
 
 fn connect(cluster: &Cluster, node: usize, protocol: &str) -> Connection {
     let url = format!(
@@ -59,4 +64,76 @@ fn pipelined_writes_count_once_and_in_order_when_a_leader_is_killed() {
     assert_eq!(doubled.0, 2 * count);
     let keys: Vec<String> = second.scan().unwrap().map(Result::unwrap).collect();
     assert_eq!(keys, ["count"]);
+}
+
+fn over_tls(address: &str) -> ConnectionAddr {
+    let (host, port) = address.split_once(':').unwrap();
+    ConnectionAddr::TcpTls {
+        host: host.to_owned(),
+        port: port.parse().unwrap(),
+        insecure: false,
+        tls_params: None,
+    }
+}
+
+#[test]
+fn sentinel_and_cluster_clients_survive_the_loss_of_their_node_over_tls() {
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let mut cluster = Cluster::start(&["--nodes", "3", "--shards", "1"]);
+    json(&cluster, "database set 1 --unsharded");
+    for id in 1..=3 {
+        let path = cluster.data().join(format!("node-{id}.toml"));
+        let text = fs::read_to_string(&path).unwrap();
+        let (head, redis) = text.split_once("[redis]").unwrap();
+        fs::write(path, format!("{head}[redis]{}", redis.replacen("tls = false", "", 1))).unwrap();
+        cluster.restart_well(id);
+    }
+    let certificates = TlsCertificates {
+        client_tls: None,
+        root_cert: Some(fs::read(cluster.data().join("certs/ca.pem")).unwrap()),
+    };
+    let sentinels = [1, 2, 3].map(|id| over_tls(cluster.redis(id)));
+    let mut sentinel = SentinelClientBuilder::new(sentinels, "db1", SentinelServerType::Master)
+        .unwrap()
+        .set_client_to_sentinel_password(cluster.token())
+        .set_client_to_sentinel_tls_mode(TlsMode::Secure)
+        .set_client_to_sentinel_certificates(certificates.clone())
+        .set_client_to_redis_password(cluster.token())
+        .set_client_to_redis_tls_mode(TlsMode::Secure)
+        .set_client_to_redis_certificates(certificates.clone())
+        .set_client_to_redis_db(1)
+        .build()
+        .unwrap();
+    let seed = format!(
+        "rediss://:{}@{}",
+        cluster.token(),
+        cluster.redis_cluster(cluster.leader(0))
+    );
+    let client = ClusterClient::builder([seed]).certs(certificates).build().unwrap();
+    let mut sharded = None;
+    wait_until("a connection", || {
+        sharded = client.get_connection().ok();
+        sharded.is_some()
+    });
+    let mut sharded = sharded.unwrap();
+
+    let mut counts = [0_u64; 2];
+    for is_first in [true, false] {
+        wait_until("the leader as the master", || {
+            let master = sentinel
+                .get_client()
+                .map(|client| client.get_connection_info().addr().to_string());
+            master.is_ok_and(|master| master == cluster.redis(cluster.leader(0)))
+        });
+        let before = counts;
+        wait_until("both counters", || {
+            let direct = sentinel.get_connection().and_then(|mut master| master.incr("n", 1));
+            counts = [direct, sharded.incr("n", 1)].map(Result::unwrap_or_default);
+            !counts.contains(&0)
+        });
+        assert!(counts[0] > before[0] && counts[1] > before[1], "{counts:?}");
+        if is_first {
+            cluster.kill(&[cluster.leader(0)]);
+        }
+    }
 }

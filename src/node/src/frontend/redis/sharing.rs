@@ -3,13 +3,13 @@
 //! A message is a request of kind [`KIND`] to core 0, under the controller's shard number. `generation_redis` defines its bytes. A node
 //! without a Redis listener answers with none.
 
-use std::cell::{OnceCell, RefCell};
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use generation_engine::format;
-use generation_redis::{ConnectionId, ScriptCache, Sharing};
+use generation_redis::{ConnectionId, Sharing};
 
 use crate::env::disk::Disk;
 use crate::peers::{PeerId, Peers};
@@ -21,9 +21,6 @@ pub(crate) const KIND: u8 = 92;
 
 /// How long a client waits for a node that does not answer. That node asks for the script when it needs it.
 const TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The script cache that answers other nodes, once the core serves Redis clients.
-pub(crate) type SharedScripts = Rc<OnceCell<ScriptCache>>;
 
 /// A connection, and the answers to its message.
 type Ended = (ConnectionId, Vec<Bytes>);

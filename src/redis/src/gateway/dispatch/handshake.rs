@@ -3,7 +3,7 @@
 use super::Dispatcher;
 use crate::command::Word;
 use crate::gateway::CROWDED;
-use crate::gateway::info::REDIS_VERSION;
+use crate::gateway::info::{REDIS_VERSION, mode};
 use crate::number::parse_i64;
 use crate::parser::Args;
 use crate::value::{Error, Protocol, Value, shown};
@@ -52,7 +52,7 @@ pub(super) fn hello(cx: &mut Dispatcher<'_>, args: Args<'_>) -> Result<Value<'st
         ("version", Value::bulk(REDIS_VERSION)),
         ("proto", Value::Integer(protocol as i64)),
         ("id", Value::count(cx.client.number)),
-        ("mode", Value::bulk("standalone")),
+        ("mode", Value::bulk(mode(cx.client.is_cluster))),
         ("role", Value::bulk("master")),
         ("modules", Value::Array(Vec::new())),
     ];
@@ -80,6 +80,7 @@ pub(super) fn reset(cx: &mut Dispatcher<'_>) -> Value<'static> {
     }
     (cx.client.database, cx.pipeline.protocol) = (0, Protocol::Resp2);
     cx.client.labels[NAME].clear();
+    cx.client.subscriptions = None;
     Value::status("RESET")
 }
 

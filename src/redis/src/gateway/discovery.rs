@@ -1,0 +1,141 @@
+//! Which node a client is sent to for a shard. Sentinel and Redis Cluster replies both come from here.
+
+use std::time::{Duration, Instant};
+
+use crate::topology::{Endpoint, Endpoints, Topology};
+
+/// For how long a leader is known before clients are redirected to it. Nodes learn of a leader at different times, and a client that two
+/// of them send back and forth gives up within milliseconds.
+const SETTLED: Duration = Duration::from_secs(1);
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct Discovery {
+    node: u64,
+    own: Endpoints,
+    /// A client has asked. Until then the node collects no addresses.
+    is_wanted: bool,
+    /// `None` until the first update.
+    topology: Option<Topology>,
+    /// By shard: since when it has its leader, unless that is long enough.
+    changed: Vec<Option<Instant>>,
+}
+
+impl Discovery {
+    pub(super) const fn new(node: u64, own: Endpoints) -> Self {
+        Self {
+            node,
+            own,
+            is_wanted: false,
+            topology: None,
+            changed: Vec::new(),
+        }
+    }
+
+    pub(super) const fn is_wanted(&self) -> bool {
+        self.is_wanted
+    }
+
+    /// Asks for updates, and returns whether there has been one.
+    pub(super) const fn is_known(&mut self) -> bool {
+        self.is_wanted = true;
+        self.topology.is_some()
+    }
+
+    pub(super) fn update(&mut self, topology: Topology, now: Instant) {
+        let before = self.topology.take().unwrap_or_default().leaders;
+        self.changed.resize(topology.leaders.len(), None);
+        for (shard, changed) in self.changed.iter_mut().enumerate() {
+            if before.get(shard) == topology.leaders.get(shard) {
+                changed.take_if(|since| *since + SETTLED <= now);
+            } else {
+                *changed = Some(now);
+            }
+        }
+        self.topology = Some(topology);
+    }
+
+    /// This node's listeners.
+    pub(super) const fn own(&self) -> &Endpoints {
+        &self.own
+    }
+
+    /// The other nodes that are up.
+    pub(super) fn others(&self) -> impl Iterator<Item = (u64, &Endpoints)> {
+        let others = self.topology.iter().flat_map(|topology| &topology.others);
+        others.map(|(node, endpoints)| (*node, endpoints))
+    }
+
+    /// A shard's leader, if it is up and has a listener.
+    pub(super) fn leader(&self, shard: u16) -> Option<(u64, &Endpoints)> {
+        let topology = self.topology.as_ref()?;
+        let leader = *topology.leaders.get(usize::from(shard))?;
+        let own = (leader == self.node).then_some(&self.own);
+        Some((leader, own.or_else(|| topology.others.get(&leader))?))
+    }
+
+    /// The nodes that are up and have a Redis Cluster port, in the order of their ids.
+    pub(super) fn masters(&self) -> Vec<(u64, &Endpoint)> {
+        let all = self.others().chain([(self.node, &self.own)]);
+        let mut masters: Vec<_> = all.filter_map(cluster_port).collect();
+        masters.sort_unstable_by_key(|(node, _)| *node);
+        masters
+    }
+
+    /// The one of [`Discovery::masters`] that cluster clients use for a shard. They need one even if its leader is none of them.
+    pub(super) fn master<'a>(&'a self, shard: u16, masters: &[(u64, &'a Endpoint)]) -> Option<(u64, &'a Endpoint)> {
+        let stand_in = || masters.get(usize::from(shard).checked_rem(masters.len())?).copied();
+        self.leader(shard).and_then(cluster_port).or_else(stand_in)
+    }
+
+    /// Where a cluster client is redirected for a shard. Without a redirect this node forwards the command.
+    #[inline]
+    pub(super) fn redirect(&self, shard: u16) -> Option<&Endpoint> {
+        let (leader, endpoint) = self.leader(shard).and_then(cluster_port)?;
+        (leader != self.node && self.changed[usize::from(shard)].is_none()).then_some(endpoint)
+    }
+}
+
+/// The 40 digits by which clients know a node.
+pub(super) fn run_id(node: u64) -> String {
+    format!("{node:040x}")
+}
+
+fn cluster_port((node, endpoints): (u64, &Endpoints)) -> Option<(u64, &Endpoint)> {
+    Some((node, endpoints.cluster.as_ref()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn endpoints(port: u16, has_cluster_port: bool) -> Endpoints {
+        let standalone = Endpoint {
+            host: "h".to_owned(),
+            port,
+        };
+        Endpoints {
+            cluster: has_cluster_port.then(|| standalone.clone()),
+            standalone,
+        }
+    }
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "a test needs some instant to start from")]
+    fn every_shard_has_a_master_and_only_a_settled_leader_gets_redirects() {
+        let (mut discovery, start) = (Discovery::new(1, endpoints(1, true)), Instant::now());
+        // Node 3 has no cluster port, and node 4 is down.
+        let mut redirects = |leaders: [u64; 5], after_ms| {
+            let others = [(2, endpoints(2, true)), (3, endpoints(3, false))].into();
+            let leaders = leaders.into();
+            discovery.update(Topology { others, leaders }, start + Duration::from_millis(after_ms));
+            let masters = discovery.masters();
+            assert!((0..5).all(|shard| matches!(discovery.master(shard, &masters), Some((1 | 2, _)))));
+            [0, 1, 2, 3, 4].map(|shard| discovery.redirect(shard).map_or(0, |endpoint| endpoint.port))
+        };
+        assert_eq!(redirects([1, 2, 3, 4, 0], 0), [0; 5]);
+        assert_eq!(redirects([1, 2, 3, 4, 0], 1_000), [0, 2, 0, 0, 0]);
+        assert_eq!(redirects([2, 2, 3, 4, 0], 1_100), [0, 2, 0, 0, 0]);
+        assert_eq!(redirects([2, 0, 3, 4, 0], 2_100), [2, 0, 0, 0, 0]);
+    }
+}

@@ -1,0 +1,172 @@
+//! The Redis Cluster port: `CLUSTER`, and redirects.
+//!
+//! A node is the master of the slots that it leads, and has no replicas. A command is redirected only once the connection's earlier ones
+//! are answered, so that its repetition elsewhere cannot overtake them.
+
+use std::fmt::Write as _;
+
+use generation_proto::limits::SLOTS;
+use generation_proto::slot::slot_of;
+
+use super::{Block, Dispatcher, Progress, only_slot};
+use crate::command::{Command, Word};
+use crate::gateway::discovery::run_id;
+use crate::gateway::shared::Shared;
+use crate::parser::Args;
+use crate::topology::Endpoint;
+use crate::value::{Error, PAGE, Value};
+
+const DOWN: Error = Error::new("CLUSTERDOWN This node cannot reach a majority of most shards: use another node");
+
+/// A node with its slots, as inclusive ranges.
+struct Master<'a> {
+    node: u64,
+    endpoint: &'a Endpoint,
+    ranges: Vec<[u16; 2]>,
+}
+
+impl Dispatcher<'_> {
+    /// `CLUSTER`, and the commands that only cluster clients send.
+    pub(super) fn cluster(&mut self, command: Command, args: Args<'_>) -> Result<Progress, Error> {
+        if !self.client.is_cluster {
+            self.shared.counters.unsupported += 1;
+            return Err(format!(
+                "ERR This instance has cluster support disabled. Any node serves any key on this port, and cluster clients use \
+                 `redis.cluster_listen`, see {PAGE}"
+            )
+            .into());
+        }
+        if command != Command::Cluster {
+            return Ok(self.reply(&Value::OK));
+        }
+        if self.awaits_topology() {
+            return Ok(Progress::Postponed);
+        }
+        let (is_cut_off, own) = (self.host.is_cut_off(), self.shared.node.id);
+        let masters = || masters(self.client.database, self.shared);
+        let value = match (Word::new(args.at(1)).as_str(), args.len()) {
+            ("slots" | "shards" | "nodes", 2) if is_cut_off => return Err(DOWN),
+            ("slots", 2) => slots(&masters()),
+            ("shards", 2) => shards(&masters(), self.shared.config.is_tls),
+            ("nodes", 2) => nodes(&masters(), own),
+            ("info", 2) => info(&masters(), is_cut_off),
+            ("myid", 2) => Value::bulk(run_id(own)),
+            ("keyslot", 3) => Value::count(slot_of(args.at(2))),
+            (name @ ("slots" | "shards" | "nodes" | "info" | "myid" | "keyslot"), _) => {
+                return Err(Error::arity(&format!("cluster|{name}")));
+            }
+            _ => return Err(Error::subcommand(args.at(1))),
+        };
+        Ok(self.reply(&value))
+    }
+
+    /// Redirects a cluster client's command, if another node leads its slot.
+    pub(super) fn redirect(&mut self, command: Command, args: Args<'_>) -> Option<Progress> {
+        // The keys that it watches are known only here.
+        if !self.shared.discovery.is_known() || !self.client.watches.is_empty() {
+            return None;
+        }
+        let slot = only_slot(command.keys(args).map(slot_of)).filter(|slot| *slot < SLOTS)?;
+        let home = self.shared.home_shard(self.client.database);
+        let shard = home.unwrap_or_else(|| self.shared.calls.shard_of(slot));
+        let endpoint = self.shared.discovery.redirect(shard)?;
+        if !self.is_idle {
+            return Some(Progress::Postponed);
+        }
+        let moved = Error::from(format!("MOVED {slot} {endpoint}"));
+        self.shared.counters.redirects += 1;
+        self.client.block.iter_mut().for_each(Block::spoil);
+        Some(self.reply(&moved.into()))
+    }
+}
+
+fn masters(database: u8, shared: &Shared) -> Vec<Master<'_>> {
+    let (nodes, home) = (shared.discovery.masters(), shared.home_shard(database));
+    let empty = |&(node, endpoint)| Master {
+        node,
+        endpoint,
+        ranges: Vec::new(),
+    };
+    let mut masters: Vec<_> = nodes.iter().map(empty).collect();
+    for range in shared.calls.ranges() {
+        let master = shared.discovery.master(home.unwrap_or(range.shard), &nodes);
+        let place = master.and_then(|(node, _)| nodes.binary_search_by_key(&node, |(other, _)| *other).ok());
+        let Some(place) = place else { continue };
+        let ranges = &mut masters[place].ranges;
+        match ranges.last_mut() {
+            Some([_, last]) if *last + 1 == range.first => *last = range.last,
+            _ => ranges.push([range.first, range.last]),
+        }
+    }
+    masters
+}
+
+fn slots(masters: &[Master<'_>]) -> Value<'static> {
+    let mut ranges: Vec<_> = masters
+        .iter()
+        .flat_map(|master| master.ranges.iter().map(move |range| (*range, master)))
+        .collect();
+    ranges.sort_unstable_by_key(|(range, _)| *range);
+    let describe = |([first, last], master): ([u16; 2], &Master<'_>)| {
+        let node = vec![
+            Value::bulk(master.endpoint.host.as_str()),
+            Value::count(master.endpoint.port),
+            Value::bulk(run_id(master.node)),
+            Value::Map(Vec::new()),
+        ];
+        Value::Array(vec![Value::count(first), Value::count(last), Value::Array(node)])
+    };
+    Value::Array(ranges.into_iter().map(describe).collect())
+}
+
+fn shards(masters: &[Master<'_>], is_tls: bool) -> Value<'static> {
+    let map = |fields: Vec<(&str, Value<'static>)>| {
+        let pairs = fields.into_iter().flat_map(|(name, value)| [Value::bulk(name), value]);
+        Value::Map(pairs.collect())
+    };
+    let describe = |master: &Master<'_>| {
+        let host = || Value::bulk(master.endpoint.host.as_str());
+        let node = map(vec![
+            ("id", Value::bulk(run_id(master.node))),
+            (
+                if is_tls { "tls-port" } else { "port" },
+                Value::count(master.endpoint.port),
+            ),
+            ("ip", host()),
+            ("endpoint", host()),
+            ("role", Value::bulk("master")),
+            ("replication-offset", Value::Integer(0)),
+            ("health", Value::bulk("online")),
+        ]);
+        let slots = master.ranges.iter().flatten().copied().map(Value::count).collect();
+        map(vec![
+            ("slots", Value::Array(slots)),
+            ("nodes", Value::Array(vec![node])),
+        ])
+    };
+    Value::Array(masters.iter().map(describe).collect())
+}
+
+fn nodes(masters: &[Master<'_>], own: u64) -> Value<'static> {
+    let mut text = String::new();
+    for Master { node, endpoint, ranges } in masters {
+        let myself = if *node == own { "myself," } else { "" };
+        let _ = write!(text, "{} {endpoint}@0 {myself}master - 0 0 0 connected", run_id(*node));
+        for [first, last] in ranges {
+            let _ = write!(text, " {first}-{last}");
+        }
+        text.push('\n');
+    }
+    Value::Verbatim(text)
+}
+
+fn info(masters: &[Master<'_>], is_cut_off: bool) -> Value<'static> {
+    let (state, working) = if is_cut_off { ("fail", 0) } else { ("ok", SLOTS) };
+    let size = masters.iter().filter(|master| !master.ranges.is_empty()).count();
+    Value::Verbatim(format!(
+        "cluster_state:{state}\r\ncluster_slots_assigned:{SLOTS}\r\ncluster_slots_ok:{working}\r\ncluster_slots_pfail:0\r\n\
+         cluster_slots_fail:{}\r\ncluster_known_nodes:{}\r\ncluster_size:{size}\r\n",
+        SLOTS - working,
+        masters.len()
+    ))
+}

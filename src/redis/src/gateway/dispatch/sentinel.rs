@@ -1,0 +1,158 @@
+//! `SENTINEL`, `ROLE`, and subscriptions to a Sentinel's events.
+//!
+//! Every node is a master without replicas, since it serves every key. So a client that keeps its connection after a leader has moved
+//! only pays for the forwarding.
+
+use generation_proto::keyspace::DATABASES;
+
+use super::{CUT_OFF, Dispatcher, Progress};
+use crate::command::{Command, Word, unknown};
+use crate::gateway::discovery::run_id;
+use crate::gateway::events::{Subscriptions, Topic};
+use crate::gateway::shared::Shared;
+use crate::parser::Args;
+use crate::topology::Endpoint;
+use crate::value::{Error, Protocol, Value};
+
+impl Dispatcher<'_> {
+    pub(super) fn sentinel(&mut self, args: Args<'_>) -> Result<Progress, Error> {
+        if self.host.is_cut_off() {
+            return Err(CUT_OFF);
+        }
+        if self.awaits_topology() {
+            return Ok(Progress::Postponed);
+        }
+        let shared = &*self.shared;
+        let value = match (Word::new(args.at(1)).as_str(), args.len()) {
+            ("get-master-addr-by-name", 3) => {
+                let (_, Endpoint { host, port }) = master(args.at(2), shared);
+                Value::Array(vec![Value::bulk(host.as_str()), Value::bulk(port.to_string())])
+            }
+            ("master", 3) => describe_master(args.at(2), shared),
+            ("masters", 2) => {
+                let databases = (0..DATABASES).map(|database| format!("db{database}"));
+                let names = databases.chain(shared.config.master_names.iter().cloned());
+                Value::Array(names.map(|name| describe_master(name.as_bytes(), shared)).collect())
+            }
+            ("replicas" | "slaves", 3) => Value::Array(Vec::new()),
+            ("sentinels", 3) => {
+                let others = shared.discovery.others().map(|(node, endpoints)| {
+                    Value::Map(describe(
+                        run_id(node).as_bytes(),
+                        (node, &endpoints.standalone),
+                        "sentinel",
+                    ))
+                });
+                Value::Array(others.collect())
+            }
+            ("myid", 2) => Value::bulk(run_id(shared.node.id)),
+            (
+                name
+                @ ("get-master-addr-by-name" | "master" | "masters" | "replicas" | "slaves" | "sentinels" | "myid"),
+                _,
+            ) => return Err(Error::arity(&format!("sentinel|{name}"))),
+            _ => return Err(Error::subcommand(args.at(1))),
+        };
+        Ok(self.reply(&value))
+    }
+
+    pub(super) fn subscribe(&mut self, command: Command, args: Args<'_>) -> Result<Progress, Error> {
+        if !args.from(1).all(Subscriptions::is_of_sentinel) {
+            self.shared.counters.unsupported += 1;
+            return Err(unknown(args));
+        }
+        let held = self.client.subscriptions.as_ref().map_or(0, |held| held.len());
+        let longest = args.from(1).map(<[u8]>::len).max().unwrap_or(0);
+        Subscriptions::check_room(held, args.len() - 1, longest)?;
+        if self.awaits_topology() {
+            return Ok(Progress::Postponed);
+        }
+        let new = || Box::new(Subscriptions::new(self.shared));
+        let subscriptions = self.client.subscriptions.get_or_insert_with(new);
+        for name in args.from(1) {
+            subscriptions.add(topic(command), name);
+            let confirmation = confirmation(command, Value::bulk(name), subscriptions.len());
+            self.pipeline.push_reply(&confirmation);
+        }
+        Ok(Progress::Taken)
+    }
+
+    pub(super) fn unsubscribe(&mut self, command: Command, args: Args<'_>) -> Result<Progress, Error> {
+        Subscriptions::check_room(0, args.len() - 1, 0)?;
+        let held = self.client.subscriptions.take();
+        let mut subscriptions = held.unwrap_or_else(|| Box::new(Subscriptions::new(self.shared)));
+        let names = match args.len() {
+            1 => subscriptions.names(topic(command)),
+            _ => args.from(1).map(<[u8]>::to_vec).collect(),
+        };
+        if names.is_empty() {
+            self.reply(&confirmation(command, Value::Nil, subscriptions.len()));
+        }
+        for name in names {
+            subscriptions.remove(topic(command), &name);
+            self.reply(&confirmation(command, Value::bulk(name), subscriptions.len()));
+        }
+        self.client.subscriptions = Some(subscriptions).filter(|left| left.len() > 0);
+        Ok(Progress::Taken)
+    }
+
+    /// The reply of a subscriber's command, where it differs: in RESP2 a message cannot be told from other replies.
+    #[cold]
+    pub(super) fn while_subscribed(&self, command: Command, args: Args<'_>) -> Option<Value<'static>> {
+        use Command::{Psubscribe, Punsubscribe, Quit, Reset, Subscribe, Unsubscribe};
+        Some(match command {
+            _ if self.pipeline.protocol == Protocol::Resp3 => return None,
+            Subscribe | Psubscribe | Unsubscribe | Punsubscribe | Quit | Reset => return None,
+            Command::Ping => Value::Array(vec![Value::bulk("pong"), Value::bulk(args.get(1).unwrap_or_default())]),
+            _ => Error::from(format!(
+                "ERR Can't execute '{}': only (P)SUBSCRIBE / (P)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context",
+                command.spec().name
+            ))
+            .into(),
+        })
+    }
+}
+
+pub(super) fn role() -> Value<'static> {
+    Value::Array(vec![Value::bulk("master"), Value::Integer(0), Value::Array(Vec::new())])
+}
+
+/// The leader of the unsharded database that a name stands for, or else this node.
+fn master<'a>(name: &[u8], shared: &'a Shared) -> (u64, &'a Endpoint) {
+    let database = (0..DATABASES).find(|database| name == format!("db{database}").as_bytes());
+    let leader = database.and_then(|database| shared.leader_of_database(database));
+    leader.unwrap_or((shared.node.id, &shared.discovery.own().standalone))
+}
+
+fn describe_master(name: &[u8], shared: &Shared) -> Value<'static> {
+    let others = shared.discovery.others().count().to_string();
+    let mut fields = describe(name, master(name, shared), "master");
+    let rest = [
+        "role-reported",
+        "master",
+        "num-slaves",
+        "0",
+        "num-other-sentinels",
+        &others,
+    ];
+    fields.extend(rest.map(Value::bulk));
+    Value::Map(fields)
+}
+
+fn describe(name: &[u8], (node, endpoint): (u64, &Endpoint), flags: &str) -> Vec<Value<'static>> {
+    let (port, id) = (endpoint.port.to_string(), run_id(node));
+    let rest = ["ip", &endpoint.host, "port", &port, "runid", &id, "flags", flags];
+    let name = [Value::bulk("name"), Value::bulk(name)];
+    name.into_iter().chain(rest.map(Value::bulk)).collect()
+}
+
+const fn topic(command: Command) -> Topic {
+    match command {
+        Command::Psubscribe | Command::Punsubscribe => Topic::Pattern,
+        _ => Topic::Channel,
+    }
+}
+
+fn confirmation(command: Command, name: Value<'static>, count: usize) -> Value<'static> {
+    Value::Push(vec![Value::bulk(command.spec().name), name, Value::count(count)])
+}
