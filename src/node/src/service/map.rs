@@ -16,6 +16,8 @@ use crate::types::view::View;
 /// See the module.
 pub(super) struct ShardMap {
     node: u64,
+    /// Its entry in the first map, for when the records no longer have one.
+    own: Option<Node>,
     map: Map,
     /// By shard: the report for the controller, if this node leads it.
     led: Vec<Option<Led>>,
@@ -39,6 +41,7 @@ impl ShardMap {
         let map = initial(config, cores);
         Self {
             node: config.node,
+            own: map.node(config.node).cloned(),
             led: vec![None; map.shards.len()],
             standings: vec![Standing::default(); map.shards.len()],
             announcer: Announcer::new(&map.shards),
@@ -82,6 +85,11 @@ impl ShardMap {
     pub(super) fn for_client(&self, is_expelled: bool) -> Map {
         let mut map = self.map.clone();
         let is_removed = self.is_managed && (is_expelled || map.node(self.node).is_none());
+        if let Err(place) = map.nodes.binary_search_by_key(&self.node, |node| node.id)
+            && let Some(own) = self.own.clone().filter(|_| is_expelled)
+        {
+            map.nodes.insert(place, own);
+        }
         for node in &mut map.nodes {
             node.addr = self.peers.locate(node.id).unwrap_or(node.addr);
             let is_down = if node.id == self.node {

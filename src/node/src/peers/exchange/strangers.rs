@@ -4,7 +4,7 @@
 //! only sign of that. While [asked to](Exchange::note_strangers), it reads a stranger's hello before it refuses the connection. A hello
 //! that names this node's data directory proves that its sender has the cluster's records, and the sender is reported.
 //!
-//! A node that the records mark as removed is told so by the reason of its refusal. Its peers drop it before it can fetch that record, so
+//! A node that the records mark as removed is told so by the reason of its refusal. Its peers mostly drop it before it can fetch that record, so
 //! this is how it [learns](Exchange::is_expelled).
 //!
 //! Nothing else is sent to a stranger, so a certificate alone does not reveal the directory.
@@ -87,8 +87,12 @@ impl Exchange {
         self.strangers.gone = nodes;
     }
 
-    /// Whether more peers refuse this node as removed than accept it. One alone may belong to another cluster of the same name.
+    /// Whether this node has the record of its removal, or more peers refuse it as removed than accept it. One alone may belong to another
+    /// cluster of the same name.
     pub(in crate::peers) fn is_expelled(&self) -> bool {
+        if self.strangers.gone.contains(&self.local.id.node) {
+            return true;
+        }
         let expelled_at = &self.strangers.expelled_at;
         if expelled_at.is_empty() {
             return false;

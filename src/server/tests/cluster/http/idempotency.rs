@@ -162,6 +162,9 @@ fn a_write_is_not_executed_again_after_its_database_has_changed_its_placement() 
         api.ask("DELETE /v1/keys?all=true&database=3&timeout=1m").ok();
         run(&cluster, &["database", "set", "3", placement]);
         (0..8).for_each(|n| increment(n).assert_error(410, "placement_changed"));
-        assert!(api.ask("GET /v1/keys?database=3").ok().is_empty());
+        assert_eq!(
+            api.ask("DELETE /v1/keys?all=true&database=3&timeout=1m").ok_json()["count"],
+            0
+        );
     }
 }
