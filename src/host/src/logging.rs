@@ -8,7 +8,8 @@ use crate::config::{Log, LogFormat};
 
 /// What openraft may say unless the rules name it: it tells of every vote and every call to a node that is away at the levels that are
 /// for people, once for each shard. What matters of that, the node says itself.
-const OPENRAFT: &str = "openraft=error";
+/// `raft_inner` only reports calls that meet a replica which has stopped, as they do in every shutdown.
+const OPENRAFT: &str = "openraft::raft::raft_inner=off,openraft=error";
 
 /// The filter of some rules. The error is what is wrong with them.
 fn filter(rules: &str) -> Result<EnvFilter, String> {
@@ -85,7 +86,7 @@ mod tests {
 
     #[test]
     fn openraft_is_quiet_unless_it_is_asked() {
-        assert_eq!(filter("info").unwrap().to_string(), "openraft=error,info");
+        assert_eq!(filter("info").unwrap().to_string(), format!("{OPENRAFT},info"));
         assert_eq!(
             filter("info,openraft=debug").unwrap().to_string(),
             "openraft=debug,info"
