@@ -248,7 +248,8 @@ impl Connections {
         let (limits, frame_bytes) = (&mut self.limits, self.frame_limits.max_frame_len());
         limits.upload_bytes = limits.upload_bytes.max(frame_bytes);
         limits.unfinished_bytes = limits.unfinished_bytes.max(frame_bytes);
-        limits.unread_bytes = limits.unread_bytes.max(frame_bytes);
+        // Watchers that take turns hold up to half of the configured limit, and then one more notice.
+        limits.unread_bytes = limits.unread_bytes.max(2 * frame_bytes);
     }
 
     /// Closes every connection that is ordered closed, without waiting for acknowledgements.

@@ -708,6 +708,10 @@ impl Delivery<'_> {
                     && let Some(is_held) = &mut self.is_held
                 {
                     **is_held = true;
+                    // A watch that has just resumed would otherwise hear nothing until its turn, and give up.
+                    if !has_sent && std::mem::take(&mut self.follower.is_due) {
+                        self.notice(NoticeKind::Mark, sent);
+                    }
                     return false;
                 }
                 *self.notices += 1;

@@ -147,3 +147,26 @@ fn http_and_redis_clients_keep_a_node_under_a_limit_at_its_bound() {
     assert!(peak <= bound && peak - before < bound / 2);
     drop(cluster);
 }
+
+#[test]
+fn every_watcher_that_reads_gets_a_value_that_is_as_long_as_the_limit_on_unread_replies() {
+    let cluster = start("1", &[("limits", "max_value = '2MiB'\nbuffers = '16MiB'")]);
+    let api = tenant(&cluster, "a");
+    let mut watches: Vec<_> = (0..72).map(|_| api.stream("GET /v1/watch?key=big", &[])).collect();
+    for watch in &mut watches {
+        watch.event();
+    }
+    thread::scope(|scope| {
+        for watch in &mut watches {
+            scope.spawn(|| assert_eq!(watch.event().0["value"].as_str().map(str::len), Some(2 * MIB)));
+        }
+        api.send("PUT /v1/kv/big", &[], &vec![b'a'; 2 * MIB]).ok();
+    });
+    let stats = cluster
+        .command()
+        .args(["stats", "--config"])
+        .arg(cluster.config())
+        .output();
+    let stats = String::from_utf8(stats.unwrap().stdout).unwrap();
+    assert!(stats.contains("connections_overloading 0\n"), "{stats}");
+}
