@@ -22,14 +22,17 @@ class Base(unittest.TestCase):
         self.cluster = Cluster("--nodes", "3", "--shards", "6", "--cores", "2")
         self.addCleanup(self.cluster.stop)
         self.cluster.run("database", "set", "1", "--unsharded")
-        listed = json.loads(self.cluster.run("database", "list", "--json"))
-        self.home: int = next(row["shard"] for row in listed["databases"] if row["database"] == 1)
+        listed = map(json.loads, self.cluster.run("database", "list", "--json").splitlines())
+        self.home: int = next(row["shard"] for row in listed if row["database"] == 1)
 
     def settle(self) -> None:
         wait_until("even leaders", lambda: sorted(self.cluster.leaders()) == [1, 1, 2, 2, 3, 3])
 
     def address(self, node: int) -> list[bytes]:
         return [b"127.0.0.1", b"%d" % self.cluster.port(node)]
+
+    def wait_for_address(self, wire: Wire, name: str, node: int) -> None:
+        wait_until(name, lambda: wire("SENTINEL", "get-master-addr-by-name", name) == self.address(node))
 
     def wait_for_master(self, wire: Wire) -> int:
         """Returns the node that leads database 1, once `wire` names it."""
@@ -51,7 +54,7 @@ class Replies(Base):
             wire = self.cluster.connect(node)
             old = self.wait_for_master(wire)
             for name in ("mymaster", "db0", "db01", "anything"):
-                self.assertEqual(wire("SENTINEL", "get-master-addr-by-name", name), self.address(node))
+                self.wait_for_address(wire, name, node)
             names = [master[1].decode() for master in wire("SENTINEL", "masters")]
             self.assertEqual(names, [*(f"db{n}" for n in range(16)), "mymaster"])
             wait_until("both other sentinels", lambda w=wire: len(w("SENTINEL", "sentinels", "db1")) == 2)  # type: ignore[misc]
@@ -186,6 +189,6 @@ class Clients(Base):
                     self.assertEqual(pool.submit(js.stdout.readline).result(TIMEOUT), step)
             finally:
                 js.kill()
-        self.assertEqual(clients["cluster-3"].dbsize(), 6 * len(KEYS))
+        self.assertEqual(clients["cluster-3"].dbsize(target_nodes=redis.RedisCluster.PRIMARIES), 6 * len(KEYS))
         for client in clients.values():
             client.close()

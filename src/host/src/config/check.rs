@@ -288,7 +288,7 @@ fn line_error(path: &Path, text: &str, error: &toml::de::Error, key: Option<Stri
 pub(super) fn message(error: &toml::de::Error) -> String {
     // A message quotes the value, and a backup destination under the wrong key may hold a password.
     if error.message().contains("://") || error.message().contains("password=") {
-        "an address does not belong here; a backup destination is `destination = \"…\"` under [backup]".to_owned()
+        "a URL does not belong here; an address is \"HOST:PORT\", and a backup destination is `destination = \"…\"` under [backup]".to_owned()
     } else {
         let message = error.message().split_whitespace().collect::<Vec<_>>().join(" ");
         // That is all that the library for sizes says.

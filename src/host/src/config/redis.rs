@@ -146,6 +146,9 @@ impl Redis {
                 );
             }
         }
+        if self.advertise.is_some() && self.advertise == self.cluster_advertise {
+            return wrong("redis.cluster_advertise", "must differ from `redis.advertise`");
+        }
         let is_name =
             |name: &String| (1..=64).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic());
         if self.master_names.len() > 64 || !self.master_names.iter().all(is_name) {
@@ -179,6 +182,8 @@ mod tests {
                 "without TLS",
             ),
             ("cluster_advertise = '0.0.0.0:1'", "redis.cluster_advertise"),
+            ("advertise = 'a:1'\ncluster_advertise = 'a:1'", "must differ"),
+            ("advertise = 'redis://a:1'", "HOST:PORT"),
             ("master_names = ['my master']", "redis.master_names"),
             ("max_request = 1", "redis.max_request"),
             ("io_timeout = \"0s\"", "redis.io_timeout"),

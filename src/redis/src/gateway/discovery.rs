@@ -55,11 +55,6 @@ impl Discovery {
         self.topology = Some(topology);
     }
 
-    /// This node's listeners.
-    pub(super) const fn own(&self) -> &Endpoints {
-        &self.own
-    }
-
     /// The other nodes that are up.
     pub(super) fn others(&self) -> impl Iterator<Item = (u64, &Endpoints)> {
         let others = self.topology.iter().flat_map(|topology| &topology.others);
@@ -72,6 +67,16 @@ impl Discovery {
         let leader = *topology.leaders.get(usize::from(shard))?;
         let own = (leader == self.node).then_some(&self.own);
         Some((leader, own.or_else(|| topology.others.get(&leader))?))
+    }
+
+    /// The node for a client that may use any shard: this one, unless it leads none, as when it is drained.
+    pub(super) fn any_leader(&self) -> (u64, &Endpoints) {
+        let leaders = self.topology.as_ref().map_or(&[][..], |topology| &topology.leaders);
+        // Nodes start at different shards, to spread their clients.
+        let mut shards =
+            (0..leaders.len() as u64).map(|step| (self.node.wrapping_add(step) % leaders.len() as u64) as u16);
+        let other = (!leaders.contains(&self.node)).then(|| shards.find_map(|shard| self.leader(shard)));
+        other.flatten().unwrap_or((self.node, &self.own))
     }
 
     /// The nodes that are up and have a Redis Cluster port, in the order of their ids.
@@ -137,5 +142,6 @@ mod tests {
         assert_eq!(redirects([1, 2, 3, 4, 0], 1_000), [0, 2, 0, 0, 0]);
         assert_eq!(redirects([2, 2, 3, 4, 0], 1_100), [0, 2, 0, 0, 0]);
         assert_eq!(redirects([2, 0, 3, 4, 0], 2_100), [2, 0, 0, 0, 0]);
+        assert_eq!(discovery.any_leader().0, 3, "this node leads nothing");
     }
 }

@@ -54,6 +54,8 @@ pub(super) struct Client {
     pub(super) since: Instant,
     /// It is connected to the Redis Cluster port.
     pub(super) is_cluster: bool,
+    /// It has authenticated under the user name `sentinel`.
+    is_sentinel: bool,
     pub(super) subscriptions: Option<Box<Subscriptions>>,
     pub(super) identity: Option<Rc<str>>,
     pub(super) anonymous_since: Instant,
@@ -89,6 +91,7 @@ impl Client {
             remote,
             since: now,
             is_cluster: false,
+            is_sentinel: false,
             subscriptions: None,
             identity: None,
             anonymous_since: now,
@@ -421,7 +424,7 @@ impl Dispatcher<'_> {
             Command::Script => return self.script_command(args),
             Command::Client => handshake::client(self, args)?,
             Command::Describe => info::commands(args)?,
-            Command::Role => sentinel::role(),
+            Command::Role => sentinel::role(self.client.is_sentinel, self.shared),
             Command::Sentinel => return self.sentinel(args),
             Command::Cluster | Command::Asking | Command::ReadOnly | Command::ReadWrite => {
                 return self.cluster(command, args);

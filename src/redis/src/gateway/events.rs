@@ -87,9 +87,10 @@ impl Subscriptions {
             if told.as_ref().is_some_and(|(_, old)| old == new) {
                 continue;
             }
-            // Without a leader, this node has named itself.
-            let own = || (shared.node.id, shared.discovery.own().standalone.clone());
-            let (former, old) = told.replace((node, new.clone())).unwrap_or_else(own);
+            // Without a leader, a stand-in has been named.
+            let (stand_in, endpoints) = shared.discovery.any_leader();
+            let named = || (stand_in, endpoints.standalone.clone());
+            let (former, old) = told.replace((node, new.clone())).unwrap_or_else(named);
             if former != shared.node.id && shared.discovery.others().all(|(other, _)| other != former) {
                 events.push(("+sdown", format!("master db{database} {} {}", old.host, old.port)));
             }

@@ -95,6 +95,7 @@ fn sentinel_and_cluster_clients_survive_the_loss_of_their_node_over_tls() {
     let sentinels = [1, 2, 3].map(|id| over_tls(cluster.redis(id)));
     let mut sentinel = SentinelClientBuilder::new(sentinels, "db1", SentinelServerType::Master)
         .unwrap()
+        .set_client_to_sentinel_username("sentinel")
         .set_client_to_sentinel_password(cluster.token())
         .set_client_to_sentinel_tls_mode(TlsMode::Secure)
         .set_client_to_sentinel_certificates(certificates.clone())

@@ -24,18 +24,18 @@ pub(super) fn hello(cx: &mut Dispatcher<'_>, args: Args<'_>) -> Result<Value<'st
         Some(Some(_)) => return Err(Error::new("NOPROTO unsupported protocol version")),
         Some(None) => return Err(Error::new("ERR Protocol version is not an integer or out of range")),
     };
-    let (mut token, mut name) = (None, None);
+    let (mut credentials, mut name) = (None, None);
     let mut options = args.from(2);
     while let Some(option) = options.next() {
         let syntax = || Error::from(format!("ERR Syntax error in HELLO option '{}'", shown(option)));
         match Word::new(option).as_str() {
-            "auth" => token = Some(options.nth(1).ok_or_else(syntax)?),
+            "auth" => credentials = Some(options.next().zip(options.next()).ok_or_else(syntax)?),
             "setname" => name = Some(label("Client names", options.next().ok_or_else(syntax)?)?),
             _ => return Err(syntax()),
         }
     }
-    if let Some(token) = token {
-        authenticate(cx, token)?;
+    if let Some((user, token)) = credentials {
+        authenticate(cx, user, token)?;
     }
     if cx.client.identity.is_none() {
         return Err(Error::new(
@@ -64,12 +64,13 @@ pub(super) fn hello(cx: &mut Dispatcher<'_>, args: Args<'_>) -> Result<Value<'st
     ))
 }
 
-/// The password is a token. It says who the client is, so the user name is ignored.
+/// The password is a token. It says who the client is, so the user name changes only the reply to `ROLE`.
 pub(super) fn auth(cx: &mut Dispatcher<'_>, args: Args<'_>) -> Result<Value<'static>, Error> {
     if args.len() > 3 {
         return Err(Error::SYNTAX);
     }
-    authenticate(cx, args.at(args.len() - 1)).map(|()| Value::OK)
+    let user = if args.len() == 3 { args.at(1) } else { b"default" };
+    authenticate(cx, user, args.at(args.len() - 1)).map(|()| Value::OK)
 }
 
 pub(super) fn reset(cx: &mut Dispatcher<'_>) -> Value<'static> {
@@ -80,7 +81,7 @@ pub(super) fn reset(cx: &mut Dispatcher<'_>) -> Value<'static> {
     }
     (cx.client.database, cx.pipeline.protocol) = (0, Protocol::Resp2);
     cx.client.labels[NAME].clear();
-    cx.client.subscriptions = None;
+    (cx.client.subscriptions, cx.client.is_sentinel) = (None, false);
     Value::status("RESET")
 }
 
@@ -119,7 +120,7 @@ pub(super) fn client(cx: &mut Dispatcher<'_>, args: Args<'_>) -> Result<Value<'s
     Ok(Value::OK)
 }
 
-fn authenticate(cx: &mut Dispatcher<'_>, token: &[u8]) -> Result<(), Error> {
+fn authenticate(cx: &mut Dispatcher<'_>, user: &[u8], token: &[u8]) -> Result<(), Error> {
     let verdict = cx
         .host
         .authenticate(cx.client.id, Some(&String::from_utf8_lossy(token)));
@@ -129,6 +130,7 @@ fn authenticate(cx: &mut Dispatcher<'_>, token: &[u8]) -> Result<(), Error> {
         _ => format!("WRONGPASS invalid username-password pair or user is disabled: {reason}"),
     })?;
     cx.client.identity = Some(identity.into());
+    cx.client.is_sentinel = user == b"sentinel";
     Ok(())
 }
 

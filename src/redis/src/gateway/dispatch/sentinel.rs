@@ -30,8 +30,7 @@ impl Dispatcher<'_> {
             }
             ("master", 3) => describe_master(args.at(2), shared),
             ("masters", 2) => {
-                let databases = (0..DATABASES).map(|database| format!("db{database}"));
-                let names = databases.chain(shared.config.master_names.iter().cloned());
+                let names = master_names(shared);
                 Value::Array(names.map(|name| describe_master(name.as_bytes(), shared)).collect())
             }
             ("replicas" | "slaves", 3) => Value::Array(Vec::new()),
@@ -113,15 +112,26 @@ impl Dispatcher<'_> {
     }
 }
 
-pub(super) fn role() -> Value<'static> {
+/// redis-rs wants `sentinel` from a Sentinel and `master` from a master, and only the user name can tell its two connections apart.
+pub(super) fn role(is_sentinel: bool, shared: &Shared) -> Value<'static> {
+    if is_sentinel {
+        let names = master_names(shared).map(Value::bulk).collect();
+        return Value::Array(vec![Value::bulk("sentinel"), Value::Array(names)]);
+    }
     Value::Array(vec![Value::bulk("master"), Value::Integer(0), Value::Array(Vec::new())])
 }
 
-/// The leader of the unsharded database that a name stands for, or else this node.
+fn master_names(shared: &Shared) -> impl Iterator<Item = String> {
+    let databases = (0..DATABASES).map(|database| format!("db{database}"));
+    databases.chain(shared.config.master_names.iter().cloned())
+}
+
+/// The leader of the unsharded database that a name stands for, or else that of any shard.
 fn master<'a>(name: &[u8], shared: &'a Shared) -> (u64, &'a Endpoint) {
     let database = (0..DATABASES).find(|database| name == format!("db{database}").as_bytes());
     let leader = database.and_then(|database| shared.leader_of_database(database));
-    leader.unwrap_or((shared.node.id, &shared.discovery.own().standalone))
+    let (node, endpoints) = shared.discovery.any_leader();
+    leader.unwrap_or((node, &endpoints.standalone))
 }
 
 fn describe_master(name: &[u8], shared: &Shared) -> Value<'static> {
