@@ -125,10 +125,12 @@ class Replies(Base):
         leader = self.cluster.leaders()[self.home]
         for node, wire in wires.items():
             self.assertEqual(wire("SELECT", 1), "OK")
-            self.assertEqual([(a, b, at[1]) for a, b, at in wire("CLUSTER", "SLOTS")], [(0, 16_383, ports[leader])])
+            [[first, last, master, *replicas]] = wire("CLUSTER", "SLOTS")
+            self.assertEqual((first, last, master[1], len(replicas)), (0, 16_383, ports[leader], 2))
             self.assertEqual(isinstance(wire("INCR", "a"), Error), node != leader)
             self.assertEqual(wire.pipeline([["DBSIZE"], ["READONLY"]]), [int(node == leader), "OK"])
             self.assertEqual(wire("KEYS", "*"), [b"a"] * (node == leader))
+            self.assertNotIsInstance(wire("EXISTS", "a"), Error)
             self.assertIn(b"cluster_enabled:1", wire("INFO", "cluster"))
 
         cli = [str(VALKEY.with_name("valkey-cli")), "--no-auth-warning", "-a", self.cluster.token]

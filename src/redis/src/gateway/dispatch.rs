@@ -54,6 +54,8 @@ pub(super) struct Client {
     pub(super) since: Instant,
     /// It is connected to the Redis Cluster port.
     pub(super) is_cluster: bool,
+    /// It has sent `READONLY`, so its reads are not redirected.
+    reads_anywhere: bool,
     /// It has authenticated under the user name `sentinel`.
     is_sentinel: bool,
     pub(super) subscriptions: Option<Box<Subscriptions>>,
@@ -91,6 +93,7 @@ impl Client {
             remote,
             since: now,
             is_cluster: false,
+            reads_anywhere: false,
             is_sentinel: false,
             subscriptions: None,
             identity: None,

@@ -105,18 +105,14 @@ fn sentinel_and_cluster_clients_survive_the_loss_of_their_node_over_tls() {
         .set_client_to_redis_db(1)
         .build()
         .unwrap();
-    let seed = format!(
-        "rediss://:{}@{}",
-        cluster.token(),
-        cluster.redis_cluster(cluster.leader(0))
-    );
-    let client = ClusterClient::builder([seed]).certs(certificates).build().unwrap();
-    let mut sharded = None;
-    wait_until("a connection", || {
-        sharded = client.get_connection().ok();
-        sharded.is_some()
+    let seeds = [1, 2, 3].map(|id| format!("rediss://:{}@{}", cluster.token(), cluster.redis_cluster(id)));
+    let client = ClusterClient::builder(seeds).certs(certificates).build().unwrap();
+    wait_until("a list of all nodes", || {
+        let nodes = client
+            .get_connection()
+            .and_then(|mut any| redis::cmd("CLUSTER").arg("NODES").query::<String>(&mut any));
+        nodes.is_ok_and(|nodes| nodes.matches("slave").count() == 2)
     });
-    let mut sharded = sharded.unwrap();
 
     let mut counts = [0_u64; 2];
     for is_first in [true, false] {
@@ -129,7 +125,9 @@ fn sentinel_and_cluster_clients_survive_the_loss_of_their_node_over_tls() {
         let before = counts;
         wait_until("both counters", || {
             let direct = sentinel.get_connection().and_then(|mut master| master.incr("n", 1));
-            counts = [direct, sharded.incr("n", 1)].map(Result::unwrap_or_default);
+            // A blocking connection keeps dialling a master that is dead, so each attempt takes a new one.
+            let sharded = client.get_connection().and_then(|mut sharded| sharded.incr("n", 1));
+            counts = [direct, sharded].map(Result::unwrap_or_default);
             !counts.contains(&0)
         });
         assert!(counts[0] > before[0] && counts[1] > before[1], "{counts:?}");

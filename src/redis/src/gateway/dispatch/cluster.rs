@@ -1,7 +1,8 @@
 //! The Redis Cluster port: `CLUSTER`, and redirects.
 //!
-//! A node is the master of the slots that it leads, and has no replicas. A command is redirected only once the connection's earlier ones
-//! are answered, so that its repetition elsewhere cannot overtake them.
+//! A node is the master of the slots that it leads. One without slots is listed as a replica, because clients forget every other node, and
+//! could be left with a single master. A command is redirected only once the connection's earlier ones are answered, so that its repetition
+//! elsewhere cannot overtake them.
 
 use std::fmt::Write as _;
 
@@ -9,7 +10,7 @@ use generation_proto::limits::SLOTS;
 use generation_proto::slot::slot_of;
 
 use super::{Block, Dispatcher, Progress, only_slot};
-use crate::command::{Command, Word};
+use crate::command::{Command, Kind, Word};
 use crate::gateway::discovery::run_id;
 use crate::gateway::shared::Shared;
 use crate::parser::Args;
@@ -18,10 +19,9 @@ use crate::value::{Error, PAGE, Value};
 
 const DOWN: Error = Error::new("CLUSTERDOWN This node cannot reach a majority of most shards: use another node");
 
-/// A node with its slots, as inclusive ranges.
+/// A master's slots, as inclusive ranges, and its nodes: itself, and then those that are listed as its replicas.
 struct Master<'a> {
-    node: u64,
-    endpoint: &'a Endpoint,
+    nodes: Vec<(u64, &'a Endpoint)>,
     ranges: Vec<[u16; 2]>,
 }
 
@@ -37,6 +37,9 @@ impl Dispatcher<'_> {
             .into());
         }
         if command != Command::Cluster {
+            if command != Command::Asking {
+                self.client.reads_anywhere = command == Command::ReadOnly;
+            }
             return Ok(self.reply(&Value::OK));
         }
         if self.awaits_topology() {
@@ -66,6 +69,9 @@ impl Dispatcher<'_> {
         if !self.shared.discovery.is_known() || !self.client.watches.is_empty() {
             return None;
         }
+        if self.client.reads_anywhere && command.spec().kind == Kind::Read {
+            return None;
+        }
         let slot = only_slot(command.keys(args).map(slot_of)).filter(|slot| *slot < SLOTS)?;
         let home = self.shared.home_shard(self.client.database);
         let shard = home.unwrap_or_else(|| self.shared.calls.shard_of(slot));
@@ -82,9 +88,8 @@ impl Dispatcher<'_> {
 
 fn masters(database: u8, shared: &Shared) -> Vec<Master<'_>> {
     let (nodes, home) = (shared.discovery.masters(), shared.home_shard(database));
-    let empty = |&(node, endpoint)| Master {
-        node,
-        endpoint,
+    let empty = |&node| Master {
+        nodes: vec![node],
         ranges: Vec::new(),
     };
     let mut masters: Vec<_> = nodes.iter().map(empty).collect();
@@ -98,6 +103,10 @@ fn masters(database: u8, shared: &Shared) -> Vec<Master<'_>> {
             _ => ranges.push([range.first, range.last]),
         }
     }
+    let idle: Vec<_> = masters.extract_if(.., |master| master.ranges.is_empty()).collect();
+    for (replica, place) in idle.into_iter().zip((0..masters.len()).cycle()) {
+        masters[place].nodes.extend(replica.nodes);
+    }
     masters
 }
 
@@ -108,13 +117,15 @@ fn slots(masters: &[Master<'_>]) -> Value<'static> {
         .collect();
     ranges.sort_unstable_by_key(|(range, _)| *range);
     let describe = |([first, last], master): ([u16; 2], &Master<'_>)| {
-        let node = vec![
-            Value::bulk(master.endpoint.host.as_str()),
-            Value::count(master.endpoint.port),
-            Value::bulk(run_id(master.node)),
-            Value::Map(Vec::new()),
-        ];
-        Value::Array(vec![Value::count(first), Value::count(last), Value::Array(node)])
+        let nodes = master.nodes.iter().map(|(node, endpoint)| {
+            Value::Array(vec![
+                Value::bulk(endpoint.host.as_str()),
+                Value::count(endpoint.port),
+                Value::bulk(run_id(*node)),
+                Value::Map(Vec::new()),
+            ])
+        });
+        Value::Array([first, last].map(Value::count).into_iter().chain(nodes).collect())
     };
     Value::Array(ranges.into_iter().map(describe).collect())
 }
@@ -124,48 +135,51 @@ fn shards(masters: &[Master<'_>], is_tls: bool) -> Value<'static> {
         let pairs = fields.into_iter().flat_map(|(name, value)| [Value::bulk(name), value]);
         Value::Map(pairs.collect())
     };
-    let describe = |master: &Master<'_>| {
-        let host = || Value::bulk(master.endpoint.host.as_str());
-        let node = map(vec![
-            ("id", Value::bulk(run_id(master.node))),
-            (
-                if is_tls { "tls-port" } else { "port" },
-                Value::count(master.endpoint.port),
-            ),
-            ("ip", host()),
-            ("endpoint", host()),
-            ("role", Value::bulk("master")),
+    let node = |(place, (node, endpoint)): (usize, &(u64, &Endpoint))| {
+        map(vec![
+            ("id", Value::bulk(run_id(*node))),
+            (if is_tls { "tls-port" } else { "port" }, Value::count(endpoint.port)),
+            ("ip", Value::bulk(endpoint.host.as_str())),
+            ("endpoint", Value::bulk(endpoint.host.as_str())),
+            ("role", Value::bulk(if place == 0 { "master" } else { "replica" })),
             ("replication-offset", Value::Integer(0)),
             ("health", Value::bulk("online")),
-        ]);
-        let slots = master.ranges.iter().flatten().copied().map(Value::count).collect();
-        map(vec![
-            ("slots", Value::Array(slots)),
-            ("nodes", Value::Array(vec![node])),
         ])
+    };
+    let describe = |master: &Master<'_>| {
+        let slots = master.ranges.iter().flatten().copied().map(Value::count).collect();
+        let nodes = master.nodes.iter().enumerate().map(node).collect();
+        map(vec![("slots", Value::Array(slots)), ("nodes", Value::Array(nodes))])
     };
     Value::Array(masters.iter().map(describe).collect())
 }
 
 fn nodes(masters: &[Master<'_>], own: u64) -> Value<'static> {
     let mut text = String::new();
-    for Master { node, endpoint, ranges } in masters {
-        let myself = if *node == own { "myself," } else { "" };
-        let _ = write!(text, "{} {endpoint}@0 {myself}master - 0 0 0 connected", run_id(*node));
-        for [first, last] in ranges {
-            let _ = write!(text, " {first}-{last}");
+    for Master { nodes, ranges } in masters {
+        for (place, (node, endpoint)) in nodes.iter().enumerate() {
+            let myself = if *node == own { "myself," } else { "" };
+            let _ = write!(text, "{} {endpoint}@0 {myself}", run_id(*node));
+            if place > 0 {
+                let _ = writeln!(text, "slave {} 0 0 0 connected", run_id(nodes[0].0));
+                continue;
+            }
+            text.push_str("master - 0 0 0 connected");
+            for [first, last] in ranges {
+                let _ = write!(text, " {first}-{last}");
+            }
+            text.push('\n');
         }
-        text.push('\n');
     }
     Value::Verbatim(text)
 }
 
 fn info(masters: &[Master<'_>], is_cut_off: bool) -> Value<'static> {
     let (state, working) = if is_cut_off { ("fail", 0) } else { ("ok", SLOTS) };
-    let size = masters.iter().filter(|master| !master.ranges.is_empty()).count();
+    let known: usize = masters.iter().map(|master| master.nodes.len()).sum();
     Value::Verbatim(format!(
         "cluster_state:{state}\r\ncluster_slots_assigned:{SLOTS}\r\ncluster_slots_ok:{working}\r\ncluster_slots_pfail:0\r\n\
-         cluster_slots_fail:{}\r\ncluster_known_nodes:{}\r\ncluster_size:{size}\r\n",
+         cluster_slots_fail:{}\r\ncluster_known_nodes:{known}\r\ncluster_size:{}\r\n",
         SLOTS - working,
         masters.len()
     ))

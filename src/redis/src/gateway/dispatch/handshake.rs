@@ -81,6 +81,7 @@ pub(super) fn reset(cx: &mut Dispatcher<'_>) -> Value<'static> {
     }
     (cx.client.database, cx.pipeline.protocol) = (0, Protocol::Resp2);
     cx.client.labels[NAME].clear();
+    cx.client.reads_anywhere = false;
     (cx.client.subscriptions, cx.client.is_sentinel) = (None, false);
     Value::status("RESET")
 }
