@@ -21,11 +21,18 @@ pub(super) fn of_reply(opcode: u8, status: u8, body: &[u8]) -> u8 {
 /// Whether an `Ok` reply to this operation may hold failures.
 #[inline]
 pub(super) const fn has_parts(opcode: u8) -> bool {
-    use Opcode::{Job, MultiDelete, MultiGet, MultiPut, Txn, TxnRead};
-    matches!(
-        Opcode::from_code(opcode),
-        Some(Txn | TxnRead | Job | MultiGet | MultiPut | MultiDelete)
-    )
+    // Every reply asks, and decoding the opcode costs more than a look-up.
+    const TABLE: [bool; 256] = {
+        use Opcode::{Job, MultiDelete, MultiGet, MultiPut, Txn, TxnRead};
+        let (mut table, mut code) = ([false; 256], 0);
+        while code < table.len() {
+            let opcode = Opcode::from_code(code as u8);
+            table[code] = matches!(opcode, Some(Txn | TxnRead | Job | MultiGet | MultiPut | MultiDelete));
+            code += 1;
+        }
+        table
+    };
+    TABLE[opcode as usize]
 }
 
 #[inline(never)]
