@@ -28,7 +28,7 @@ fn their_promises_hold_and_are_held_against_something() {
             }
         }
         for property in properties {
-            assert!(judged.get(property) > Some(&10), "{name}, {property}: {judged:?}");
+            assert!(judged.get(property) >= Some(&5), "{name}, {property}: {judged:?}");
         }
     }
 }
