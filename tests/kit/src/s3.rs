@@ -184,7 +184,27 @@ fn exchange(port: u16, head: &str, body: &[u8]) -> io::Result<Vec<u8>> {
     let mut server = TcpStream::connect(("127.0.0.1", port))?;
     server.set_read_timeout(Some(IO_TIMEOUT))?;
     server.write_all(&[head.as_bytes(), b"connection: close\r\n\r\n", body].concat())?;
-    let mut reply = Vec::new();
-    server.read_to_end(&mut reply)?;
+    // SeaweedFS often keeps the connection open after its reply.
+    let (mut reply, mut buffer) = (Vec::new(), vec![0; 64 << 10]);
+    while !is_whole(&reply, head.starts_with("HEAD ")) {
+        match server.read(&mut buffer)? {
+            0 => break,
+            len => reply.extend_from_slice(&buffer[..len]),
+        }
+    }
     Ok(reply)
+}
+
+fn is_whole(reply: &[u8], is_to_head: bool) -> bool {
+    let Some(end) = reply.windows(4).position(|bytes| bytes == b"\r\n\r\n") else {
+        return false;
+    };
+    let (head, body) = (String::from_utf8_lossy(&reply[..end]).to_lowercase(), &reply[end + 4..]);
+    if is_to_head || head.starts_with("http/1.1 204") || head.starts_with("http/1.1 304") {
+        return true;
+    }
+    let len = head
+        .lines()
+        .find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+    len.map_or_else(|| body.ends_with(b"\r\n0\r\n\r\n"), |len: usize| body.len() >= len)
 }
