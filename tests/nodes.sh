@@ -49,7 +49,7 @@ listen_for_redis() {
     local node hash
     hash=$(printf secret | sha256sum)
     for node in 1 2 3; do
-        printf '%s\n' '[redis]' "listen = \"$network.$node:7379\"" 'tls = false' 'request_timeout = "30s"' \
+        printf '%s\n' '[redis]' "listen = \"$network.$node:7379\"" 'tls = false' 'allow_plaintext = true' 'request_timeout = "30s"' \
             '[access]' "bootstrap_token_sha256 = \"${hash%% *}\"" >>"node-$node.toml"
     done
 }
