@@ -23,7 +23,9 @@ pub(super) fn outcomes(command: &Command, reply: &Resp, routes: &Routes, epoch: 
     match reply {
         Resp::Error(error) => {
             let code = error.split(' ').next().unwrap_or_default();
-            if command.failure == Failure::Never && !UNAVAILABLE.contains(&code) {
+            // The error of the command that has spoiled a block is judged by itself.
+            let is_spoiled = command.role == Role::Exec && error.ends_with("because of previous errors.");
+            if command.failure == Failure::Never && !UNAVAILABLE.contains(&code) && !is_spoiled {
                 unexpected();
             }
             return refused(code);
