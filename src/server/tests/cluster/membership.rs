@@ -86,7 +86,7 @@ fn nodes_come_and_go_and_no_acknowledged_write_is_lost() {
     assert_eq!(share(&status, 2), (0, 0), "{status}");
     let message = refused(&cluster, &["cluster", "decommission", "3"]);
     assert!(message.contains("replication"), "{message}");
-    says_it_was_removed(&Api::of(&cluster, 2));
+    says_it_was_removed(&cluster, 2);
     load.wait_for_more(100);
     let keys = load.finish();
     assert_all_there(&cluster.config(), &keys);
@@ -246,7 +246,8 @@ fn the_last_node_says_what_is_missing_and_the_cluster_is_recovered_from_it() {
     assert_eq!(cluster.status()["problems"], json!([]));
 }
 
-fn says_it_was_removed(api: &Api) {
+fn says_it_was_removed(cluster: &Cluster, id: usize) {
+    let api = Api::of(cluster, id);
     // Each request has a connection of its own, so they reach every core.
     for request in [
         "GET /v1/kv/k",
@@ -260,4 +261,13 @@ fn says_it_was_removed(api: &Api) {
             response.status == 503 && String::from_utf8_lossy(&response.body).contains("was removed from the cluster")
         });
     }
+    let client = redis::Client::open(format!("redis://:{}@{}", cluster.token(), cluster.redis(id))).unwrap();
+    let mut connection = client
+        .get_connection_with_timeout(std::time::Duration::from_mins(1))
+        .unwrap();
+    let refusal = redis::cmd("GET").arg("k").exec(&mut connection).unwrap_err();
+    assert!(
+        refusal.to_string().contains("was removed from the cluster"),
+        "{refusal}"
+    );
 }
