@@ -27,9 +27,16 @@ pub(crate) struct Assembler {
     piece: Bytes,
     /// Bytes of a discarded message that have yet to arrive.
     skipping: usize,
+    /// Bytes reserved for a message at once, if that is more than [`MAX_RESERVE`].
+    trusted_bytes: usize,
 }
 
 impl Assembler {
+    /// Has up to `bytes` reserved for a message as soon as its header has arrived, so that it is copied once.
+    pub(crate) const fn trust(&mut self, bytes: usize) {
+        self.trusted_bytes = bytes;
+    }
+
     /// Takes the next piece of the stream.
     pub(crate) fn feed(&mut self, mut piece: Bytes) {
         if self.skipping > 0 {
@@ -121,7 +128,9 @@ impl Assembler {
             if self.partial.capacity() < kept {
                 // Some times what is there, so that a message in many pieces is copied a few times at most, but no more than the
                 // message needs.
-                let ahead = (GROWTH * kept).max(MAX_RESERVE).min(len.max(MIN_RESERVE));
+                let ahead = (GROWTH * kept)
+                    .max(MAX_RESERVE.max(self.trusted_bytes))
+                    .min(len.max(MIN_RESERVE));
                 self.partial.reserve(ahead - self.partial.len());
             }
             self.partial.extend_from_slice(&self.piece[..lacking]);

@@ -15,6 +15,7 @@ mod assembler;
 pub mod backup;
 pub mod close_code;
 pub mod cluster;
+pub mod collection;
 pub mod diagnostics;
 mod error;
 pub mod forward;
@@ -59,7 +60,10 @@ pub use watch::{Notice, NoticeKind, Place, PlaceList, Watch};
 pub const MAJOR: u16 = 1;
 
 /// The protocol's minor version. A higher minor only adds opcodes, options that may be ignored, and status codes.
-pub const MINOR: u16 = 10;
+pub const MINOR: u16 = 11;
+
+/// The first minor version whose clients follow a split of a shard.
+pub const SPLITS_MINOR: u16 = 11;
 
 /// The ALPN identifier clients offer (RFC 7301). It carries the major version, so a mismatch is also seen by TLS.
 pub const ALPN_CLIENT: &[u8] = b"generation/1";

@@ -382,6 +382,20 @@ impl Map {
         Ok((map, Placement::decode(rest)))
     }
 
+    /// The shard that `shard` was split off, if its number is not below the founding count: the nearest one with lower slots that is older.
+    #[must_use]
+    pub fn parent_of(&self, shard: u16, founding: u16) -> Option<u16> {
+        let place = self
+            .ranges
+            .iter()
+            .position(|range| range.shard == shard && shard >= founding)?;
+        self.ranges[..place]
+            .iter()
+            .rev()
+            .map(|range| range.shard)
+            .find(|other| *other < shard)
+    }
+
     /// The node of an id.
     pub fn node(&self, id: u64) -> Option<&Node> {
         self.nodes.iter().find(|node| node.id == id)

@@ -78,6 +78,10 @@ opcodes! {
     TxnRead = 0x16, Read;
     /// Runs Redis scripts, blocks or commands at a shard's leader. Only nodes send it.
     Job = 0x17, Write;
+    /// Reads collections of one slot.
+    Query = 0x18, Read;
+    /// Writes a part of a collection.
+    Load = 0x19, Write;
     /// Reads several entries.
     MultiGet = 0x20, MultiRead;
     /// Writes several entries.

@@ -238,6 +238,13 @@ impl PeerDecoder {
         }
     }
 
+    /// The same for an authenticated sender: memory for a message as long as a fragment is reserved as soon as its header has arrived.
+    #[must_use]
+    pub const fn trusting(mut self) -> Self {
+        self.assembler.trust(HEADER_LEN + MAX_FRAGMENT_LEN);
+        self
+    }
+
     /// Takes the next piece of the stream.
     pub fn feed(&mut self, piece: Bytes) {
         if self.failed.is_none() {

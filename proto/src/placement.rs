@@ -19,6 +19,8 @@ const NO_SLOT: u16 = u16::MAX;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Placement {
     slots: [u16; DATABASES as usize],
+    /// 0 until a shard is split.
+    founding: u16,
 }
 
 impl Default for Placement {
@@ -32,7 +34,20 @@ impl Placement {
     pub fn new(slots: [Option<u16>; DATABASES as usize]) -> Self {
         Self {
             slots: slots.map(|slot| slot.filter(|slot| *slot < SLOTS).unwrap_or(NO_SLOT)),
+            founding: 0,
         }
+    }
+
+    /// The same in a cluster that was founded with so many shards, and has split some since.
+    #[must_use]
+    pub const fn split_from(self, founding: u16) -> Self {
+        Self { founding, ..self }
+    }
+
+    /// How many shards the cluster was founded with, if it has split some. Those with higher numbers were split off.
+    #[must_use]
+    pub const fn founding(&self) -> Option<u16> {
+        if self.founding == 0 { None } else { Some(self.founding) }
     }
 
     /// The slot of all keys of a database, if it is unsharded.
@@ -56,21 +71,25 @@ impl Placement {
             .map_or(database.min(!UNSHARDED), |_| database | UNSHARDED)
     }
 
-    /// Appends what follows a map, unless all databases are sharded: a `u16` slot for each, all ones if it is sharded.
+    /// Appends what follows a map, unless all databases are sharded and no shard was split: a `u16` slot for each, all ones if it is
+    /// sharded; then, after a split, the `u16` founding count.
     pub fn encode(&self, out: &mut BytesMut) {
         if *self != Self::default() {
             for slot in self.slots {
                 out.put_u16_le(slot);
             }
         }
+        if let Some(founding) = self.founding() {
+            out.put_u16_le(founding);
+        }
     }
 
     /// Reads what follows a map.
     pub(crate) fn decode(bytes: &[u8]) -> Self {
         let (slots, _) = bytes.as_chunks();
-        Self::new(std::array::from_fn(|number| {
-            slots.get(number).map(|slot| u16::from_le_bytes(*slot))
-        }))
+        let field = |place: usize| slots.get(place).map(|field| u16::from_le_bytes(*field));
+        let founding = field(DATABASES.into()).filter(|founding| usize::from(*founding) <= crate::limits::MAX_SHARDS);
+        Self::new(std::array::from_fn(field)).split_from(founding.unwrap_or(0))
     }
 }
 

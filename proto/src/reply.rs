@@ -418,7 +418,7 @@ pub struct Page {
 pub struct PageEntry<'a> {
     /// The key.
     pub key: &'a [u8],
-    /// The value; empty in a page of keys.
+    /// The value. In a page of keys it is empty for a string, and the code of its [kind](crate::collection::Kind) for a collection.
     pub value: &'a [u8],
     /// Version of the entry.
     pub version: u64,
@@ -481,6 +481,13 @@ impl Page {
             Some(entry)
         });
         Ok((page, entries))
+    }
+
+    /// The collections that a page of `Entries` has passed over. They follow its entries, each as in a page of keys.
+    pub fn collections(body: &[u8]) -> impl Iterator<Item = PageEntry<'_>> + use<'_> {
+        let mut rest = body;
+        let count = take::<PageHead>(&mut rest).map_or(0, |head| head.count.get() as usize);
+        std::iter::from_fn(move || PageEntry::decode(&mut rest)).skip(count)
     }
 
     /// The lengths of the values of a page of `Keys`, in the order of its entries. `None` if the node does not send them.

@@ -6,6 +6,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::backup::{Backup, BackupWire};
 use crate::cluster::Verb;
+use crate::collection::{Load, Query};
 use crate::diagnostics::Topic;
 pub use crate::error::RequestError;
 use crate::error::{check_key, check_value, in_range};
@@ -40,7 +41,7 @@ impl Opcode {
             | Self::MoveShard
             | Self::Backup => ANY,
             Self::Watch | Self::Access => ANY | bit(tag::DATABASE),
-            Self::Get | Self::TxnRead | Self::MultiGet | Self::Keys | Self::Entries | Self::Scan => READ,
+            Self::Get | Self::TxnRead | Self::Query | Self::MultiGet | Self::Keys | Self::Entries | Self::Scan => READ,
             Self::OpenSession => ANY | bit(tag::IDEMPOTENCY),
             Self::Count => ANY | bit(tag::CONSISTENCY),
             Self::Job => ANY | bit(tag::SESSION),
@@ -48,7 +49,7 @@ impl Opcode {
             Self::Delete => KEYED | bit(tag::IF_VERSION),
             Self::Touch => KEYED | bit(tag::TTL),
             Self::MultiPut => WRITE | bit(tag::IF_ABSENT),
-            Self::MultiDelete => WRITE,
+            Self::MultiDelete | Self::Load => WRITE,
             Self::Incr | Self::Txn | Self::DeletePrefix => KEYED,
         }
     }
@@ -119,6 +120,10 @@ pub enum Operation<'a> {
     TxnRead(Txn<'a>),
     /// Runs Redis scripts, blocks or commands at a shard's leader.
     Job(Job<'a>),
+    /// Reads collections of one slot.
+    Query(Query<'a>),
+    /// Writes a part of a collection.
+    Load(Load<'a>),
     /// One step of deleting a shard's keys with a prefix.
     DeletePrefix(DeletePrefix<'a>),
     /// Reads several entries; a result per key, in the order asked.
@@ -335,10 +340,12 @@ impl<'a> Request<'a> {
             decode_options(opcode, options)?
         };
         let operation = Operation::decode(opcode, body, limits)?;
-        if let Operation::Txn(txn) | Operation::TxnRead(txn) = &operation
-            && txn.spans_slots()
-            && !crate::placement::is_marked(frame)
-        {
+        let spans_slots = match &operation {
+            Operation::Txn(txn) | Operation::TxnRead(txn) => txn.spans_slots(),
+            Operation::Query(query) => query.spans_slots(),
+            _ => false,
+        };
+        if spans_slots && !crate::placement::is_marked(frame) {
             return Err(RequestError::CrossSlot);
         }
         if let Some(session) = &options.session {
@@ -427,6 +434,8 @@ impl<'a> Operation<'a> {
             Self::Txn(_) => Opcode::Txn,
             Self::TxnRead(_) => Opcode::TxnRead,
             Self::Job(_) => Opcode::Job,
+            Self::Query(_) => Opcode::Query,
+            Self::Load(_) => Opcode::Load,
             Self::DeletePrefix(_) => Opcode::DeletePrefix,
             Self::MultiGet(_) => Opcode::MultiGet,
             Self::MultiPut(_) => Opcode::MultiPut,
@@ -456,6 +465,8 @@ impl<'a> Operation<'a> {
             | Self::Incr { key, .. }
             | Self::Touch { key } => Scope::Key(key),
             Self::Txn(txn) | Self::TxnRead(txn) => Scope::Key(txn.key()),
+            Self::Query(query) => Scope::Key(query.key()),
+            Self::Load(load) => Scope::Key(load.key),
             Self::MultiGet(keys) => Scope::Multi(Multi::Get(keys)),
             Self::MultiPut(items) => Scope::Multi(Multi::Put(items)),
             Self::MultiDelete(keys) => Scope::Multi(Multi::Delete(keys)),
@@ -543,6 +554,8 @@ impl<'a> Operation<'a> {
             Opcode::Txn => Self::Txn(Txn::decode_spanning(std::mem::take(&mut rest), limits)?),
             Opcode::TxnRead => Self::TxnRead(read_only(Txn::decode_spanning(std::mem::take(&mut rest), limits)?)?),
             Opcode::Job => Self::Job(Job::decode(std::mem::take(&mut rest))?),
+            Opcode::Query => Self::Query(Query::decode(std::mem::take(&mut rest), limits)?),
+            Opcode::Load => Self::Load(Load::decode(std::mem::take(&mut rest), limits)?),
             Opcode::DeletePrefix => Self::DeletePrefix(DeletePrefix::decode(std::mem::take(&mut rest))?),
             Opcode::MultiGet => Self::MultiGet(KeyList::decode(opcode, &mut rest, limits)?),
             Opcode::MultiDelete => Self::MultiDelete(KeyList::decode(opcode, &mut rest, limits)?),
@@ -614,6 +627,8 @@ impl<'a> Operation<'a> {
             Self::MultiPut(list) => size_of::<U32>() + list.bytes.len(),
             Self::Txn(txn) | Self::TxnRead(txn) => txn.body().len(),
             Self::Job(job) => job.len(),
+            Self::Query(query) => query.len(),
+            Self::Load(load) => load.len(),
             Self::DeletePrefix(step) => step.len(),
             Self::Keys(scan) | Self::Entries(scan) | Self::Scan(scan) => size_of::<ScanHead>() + scan.prefix.len(),
             Self::Watch(watch) => watch.len(),
@@ -672,6 +687,8 @@ impl<'a> Operation<'a> {
             }
             Self::Txn(txn) | Self::TxnRead(txn) => out.extend_from_slice(txn.body()),
             Self::Job(job) => job.encode(out),
+            Self::Query(query) => query.encode(out),
+            Self::Load(load) => load.encode(out),
             Self::DeletePrefix(step) => step.encode(out),
             Self::Watch(watch) => watch.encode(out),
             Self::OpenSession(session) | Self::CloseSession(session) => {

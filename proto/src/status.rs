@@ -92,6 +92,8 @@ statuses! {
     PermissionDenied = 25, Rejected;
     /// The session is unknown or has expired; the request was not executed, now or before under this answer.
     SessionExpired = 26, Rejected;
+    /// The key holds a collection where a string is needed, or the other way round.
+    WrongType = 27, Rejected;
     /// The request was routed by key although its database is unsharded, or the other way round.
     Misrouted = 30, Rejected;
 

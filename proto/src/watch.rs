@@ -217,7 +217,8 @@ pub struct Notice<'a> {
     pub epoch: u32,
     /// Of a change: its version, higher than that of every notice of the shard before. Of the others: how far they reach.
     pub version: u64,
-    /// When the entry expires, in milliseconds since the Unix epoch; 0: never, or there is none any more.
+    /// When the entry expires, in milliseconds since the Unix epoch; 0: never, or there is none any more. In a `Mark` or a
+    /// `Compacted` of a shard that took part in a split: the slot after its last one, as of `version`.
     pub expires_at_ms: u64,
     /// The key; empty where it is about none.
     pub key: &'a [u8],
@@ -241,6 +242,9 @@ struct NoticeWire {
 impl<'a> Notice<'a> {
     /// Bytes a notice takes beside its key and value.
     pub const OVERHEAD: usize = size_of::<NoticeWire>();
+
+    /// The `expires_at_ms` of a `Delete` that says that the key has become a collection, which to a watcher is absent.
+    pub const BECAME_COLLECTION: u64 = 1;
 
     /// Appends the notice to a body.
     ///

@@ -41,10 +41,12 @@ pub enum Outcome {
     PinLimit = 8,
     /// The values returned, or those built, exceed [`crate::Limits::max_txn_len`]. Always aborts.
     TooLarge = 9,
+    /// The step needs a string, and the key holds a collection.
+    WrongType = 10,
 }
 
 impl Outcome {
-    const ALL: [Self; 10] = [
+    const ALL: [Self; 11] = [
         Self::Done,
         Self::NotFound,
         Self::ConditionFailed,
@@ -55,6 +57,7 @@ impl Outcome {
         Self::OutOfMemory,
         Self::PinLimit,
         Self::TooLarge,
+        Self::WrongType,
     ];
 
     /// Whether it aborts a transaction that does not [continue on errors](super::Program::continue_on_error).
@@ -70,6 +73,7 @@ impl Outcome {
             Self::ConditionFailed | Self::OutOfBounds => Status::ConditionFailed,
             Self::NotANumber => Status::NotANumber,
             Self::Overflow => Status::Overflow,
+            Self::WrongType => Status::WrongType,
             Self::ValueTooLarge | Self::TooLarge => Status::ValueTooLarge,
             Self::OutOfMemory | Self::PinLimit => Status::OutOfMemory,
         }
@@ -88,6 +92,7 @@ impl Outcome {
             Self::OutOfMemory => "the writes do not fit the shard's memory budget or the database's quota",
             Self::PinLimit => "pinned entries have used up their share of the shard's memory budget",
             Self::TooLarge => "the transaction returns or builds too many bytes: split it",
+            Self::WrongType => "the key holds a hash, list, set, sorted set or stream, and not a string",
         }
     }
 
@@ -119,7 +124,7 @@ pub struct StepResult<'a> {
     /// Whether the key is pinned after the step.
     pub pinned: bool,
     /// After an increment the counter, which is unchanged if it is out of bounds or would overflow. After a get, append or set-range
-    /// the value's length. Otherwise 0.
+    /// the value's length, or after a get of a collection the negative code of its [kind](crate::collection::Kind). Otherwise 0.
     pub number: i64,
     /// The value before the step, if it was asked for, the key was present, and values are not [omitted](TxnReply::values_omitted).
     pub value: Option<&'a [u8]>,

@@ -275,6 +275,8 @@ fn body(opcode: Opcode) -> Vec<u8> {
             program: b"",
             caller: b"",
         }),
+        Opcode::Query => crate::vectors::query(),
+        Opcode::Load => crate::vectors::load(),
         Opcode::DeletePrefix => Operation::DeletePrefix(generation_proto::prefix::DeletePrefix {
             shard: 0,
             dry_run: false,

@@ -8,6 +8,7 @@ use std::fmt::Write;
 use std::path::PathBuf;
 
 use bytes::{Bytes, BytesMut};
+use generation_proto::collection::{ItemPage, QueryReply};
 use generation_proto::leaders::ShardLeader;
 use generation_proto::map::Map;
 use generation_proto::peer::{Message, PeerDecoder, PeerHello, Ping, Quiesce};
@@ -93,7 +94,13 @@ fn body_of(reply: &Reply<'_>) -> String {
         Some(Opcode::Leaders) => format!("{:?}", ShardLeader::decode_all(body).collect::<Vec<_>>()),
         Some(Opcode::Watch) => format!("{:?}", Notice::decode_all(body).collect::<Vec<_>>()),
         Some(Opcode::Txn | Opcode::TxnRead) => format!("{:?}", generation_proto::txn::TxnReply::decode(body)),
-        Some(Opcode::Job) => format!("{:?} {:?}", generation_proto::job::JobReply::decode(body), body.first()),
+        Some(Opcode::Job | Opcode::Load) => {
+            format!("{:?} {:?}", generation_proto::job::JobReply::decode(body), body.first())
+        }
+        Some(Opcode::Query) => {
+            let page = QueryReply::decode(body).map(|reply| (reply.next, ItemPage::decode(reply.bytes)));
+            format!("{page:?}")
+        }
         Some(Opcode::DeletePrefix) => format!("{:?}", generation_proto::prefix::Deleted::decode(body)),
         Some(Opcode::Incr) => format!("{:?}", reply.counter()),
         Some(Opcode::MultiGet | Opcode::MultiPut | Opcode::MultiDelete) => {

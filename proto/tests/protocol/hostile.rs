@@ -147,7 +147,7 @@ fn a_decoder_in_error_keeps_nothing() {
     assert_eq!(decoder.buffered_len(), 0);
 }
 
-fn request(opcode: Opcode, options: &[u8], body: &[u8]) -> Result<(), RequestError> {
+pub(crate) fn request(opcode: Opcode, options: &[u8], body: &[u8]) -> Result<(), RequestError> {
     let limits = Limits {
         max_key_len: 8,
         max_value_len: 10,

@@ -1,5 +1,6 @@
 //! The wire format: its document, its golden bytes, its properties, and malformed input.
 
+mod collections;
 mod document;
 mod golden;
 mod hostile;

@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use bytes::{Bytes, BytesMut};
 use generation_proto::cluster::Verb;
+use generation_proto::collection::{Items, Kind, Load, Query};
 use generation_proto::limits::{MAX_PREFIX_STEP, MAX_SHARDS, SLOTS};
 use generation_proto::map::{Map, Node, NodeState, Replica, Shard, SlotRange};
 use generation_proto::options::{Condition, Consistency, Moved, ReplyOptions, RequestOptions, Session};
@@ -37,7 +38,7 @@ struct Owned {
 impl Owned {
     #[expect(clippy::too_many_lines, reason = "one arm for each opcode")]
     fn with<T>(&self, take: impl FnOnce(&Request<'_>) -> T) -> T {
-        let mut buffer = BytesMut::new();
+        let (mut buffer, mut bytes) = (BytesMut::new(), Vec::new());
         let (key, value) = (&self.key[..], &self.value[..]);
         let scan = Scan {
             shard: self.small.0 % MAX_SHARDS as u16,
@@ -92,6 +93,24 @@ impl Owned {
                 program: value,
                 caller: scan.prefix,
             }),
+            Opcode::Query => {
+                let mut query = Query::new([key, key], value, &mut bytes);
+                (query.resume.version, query.resume.skip) = (self.id, self.number.cast_unsigned());
+                Operation::Query(query)
+            }
+            Opcode::Load => {
+                for (name, value, _) in &self.items {
+                    Items::put(&mut bytes, name, value);
+                }
+                Operation::Load(Load {
+                    key,
+                    kind: Kind::ALL[usize::from(self.small.0) % Kind::ALL.len()],
+                    offset: self.id,
+                    expires_at_ms: self.number.cast_unsigned(),
+                    if_absent: self.small.1.is_multiple_of(2),
+                    items: Items::new(&bytes).unwrap(),
+                })
+            }
             Opcode::DeletePrefix => Operation::DeletePrefix(DeletePrefix {
                 shard: scan.shard,
                 dry_run: self.number < 0,
@@ -217,7 +236,7 @@ fn options(opcode: Opcode) -> impl Strategy<Value = RequestOptions> {
                 Condition::IfAbsent => matches!(opcode, Put | MultiPut),
                 Condition::IfVersion(_) => matches!(opcode, Put | Delete),
             };
-            let reads = matches!(opcode, Get | MultiGet | Keys | Entries | Opcode::Scan);
+            let reads = matches!(opcode, Get | MultiGet | Keys | Entries | Opcode::Scan | Opcode::Query);
             RequestOptions {
                 ttl_ms: ttl_ms.filter(|_| matches!(opcode, Put | Touch)),
                 condition: if may { condition } else { Condition::None },

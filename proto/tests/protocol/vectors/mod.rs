@@ -4,6 +4,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use bytes::BytesMut;
 use generation_proto::cluster::{NodeInfo, Progress, Survivor, Verb, encode_setting};
+use generation_proto::collection::{ItemPage, Items, Kind, Load, Query, Resume};
 use generation_proto::job::{Job, JobReply};
 use generation_proto::keyspace::{KeyCount, KeyCounts};
 use generation_proto::leaders::ShardLeader;
@@ -18,6 +19,31 @@ use generation_proto::txn::{
     Abort, Action, Compare, ExpireIf, Expiry, Outcome, Program, Relation, Step, StepResult, Test, TxnReply,
 };
 use generation_proto::watch::{Notice, NoticeKind, Place, PlaceList, Watch};
+
+/// The field `f` with the value `v`.
+fn items() -> Items<'static> {
+    Items::new(b"\x01\0\0\0\x01\0\0\0fv").unwrap()
+}
+
+pub(crate) fn query() -> Operation<'static> {
+    let mut query = Query::new([&b"key"[..]], const { &Query::items(100) }, Box::leak(Box::default()));
+    query.resume = Resume {
+        version: 0x2a_0001,
+        skip: 7,
+    };
+    Operation::Query(query)
+}
+
+pub(crate) fn load() -> Operation<'static> {
+    Operation::Load(Load {
+        key: b"key",
+        kind: Kind::Hash,
+        offset: 7,
+        expires_at_ms: 1_700_000_000_000,
+        if_absent: true,
+        items: items(),
+    })
+}
 
 /// A transaction with every kind of step, and one that only reads.
 fn transactions() -> [Operation<'static>; 2] {
@@ -215,6 +241,8 @@ pub(crate) fn each_request(mut visit: impl FnMut(&str, &Request<'_>)) {
         caller: b"caller",
     };
     request("job", plain, Operation::Job(job));
+    request("query", plain, query());
+    request("load", plain, load());
     request("move-shard", plain, Operation::MoveShard { shard: 5, core: 2 });
     let cluster = |verb, body| Operation::Cluster { verb, body };
     request("cluster-describe", plain, cluster(Verb::Describe, &[]));
@@ -551,6 +579,26 @@ pub(crate) fn each_reply(mut visit: impl FnMut(&str, &Reply<'_>)) {
     }
     .encode(&mut job);
     reply("job", Opcode::Job, no_version, plain, &job);
+    let (mut page, kind) = (8_u64.to_le_bytes().to_vec(), Kind::Hash);
+    ItemPage {
+        kind,
+        total: 9,
+        len: 9,
+        items: items(),
+    }
+    .encode(&mut page);
+    reply("query", Opcode::Query, no_version, plain, &page);
+    reply("load", Opcode::Load, no_version, plain, b"\0\0\x01\0\0\x04\0\0\0:1\r\n");
+    reply(
+        "wrong-type",
+        Opcode::Get,
+        ReplyMeta {
+            status: Status::WrongType.code(),
+            ..no_version
+        },
+        plain,
+        b"",
+    );
     reply("move-shard", Opcode::MoveShard, no_version, plain, b"");
     reply(
         "diagnostics",
