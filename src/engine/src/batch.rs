@@ -42,6 +42,7 @@
 //!   52 RaiseIndex     u64 index
 //!   57 SetDatabase    u8 database, its rule as drawn in `databases`; it makes the entry one of version 6
 //!
+//!    72 Split          as drawn in `crate::split`; it makes the entry one of version 6
 //! prefix     0  u8   64: the command that follows is in another database than 0. It makes the entry one of version 5.
 //!            1  u8   database, 1 to 15
 //! ```
@@ -70,6 +71,7 @@ use crate::databases::Rule;
 use crate::format;
 use crate::session::keys::Claim;
 use crate::session::{SESSION_WINDOW, SessionLimits, SessionWrite};
+use crate::split::Split;
 
 /// The format version of entries that the first release can read.
 pub const BATCH_VERSION: u8 = format::FIRST;
@@ -166,6 +168,8 @@ pub enum Operation<'a> {
     RaiseIndex(u64),
     /// Replaces the rule of the database with this number. Needs [`format::JOBS`].
     SetDatabase(u8, Rule),
+    /// A step of a split. Needs [`format::JOBS`].
+    Split(Split<'a>),
 }
 
 impl<'a> Operation<'a> {
@@ -215,6 +219,7 @@ impl<'a> Operation<'a> {
             | Self::Reconfigure(_)
             | Self::SetClockOffset(_)
             | Self::SetDatabase(..)
+            | Self::Split(_)
             | Self::RaiseIndex(_) => 0,
         }
     }
@@ -403,6 +408,11 @@ impl BatchWriter {
                 self.buffer.extend([code::SET_DATABASE, 0, *number]);
                 rule.encode(&mut self.buffer);
             }
+            Operation::Split(split) => {
+                self.version = self.version.max(format::JOBS);
+                self.buffer.extend([code::SPLIT, 0]);
+                split.encode(&mut self.buffer);
+            }
             Operation::RaiseIndex(index) => {
                 self.version = self.version.max(format::RESTORE);
                 self.buffer.extend([code::RAISE_INDEX, 0]);
@@ -541,6 +551,9 @@ fn check(operation: &Operation<'_>) -> Result<usize, PushError> {
     }
     if let Operation::SetDatabase(number @ DATABASES.., _) = operation {
         return Err(PushError::Database(*number));
+    }
+    if let Operation::Split(split) = operation {
+        return Ok(split.payload_len());
     }
     if let Operation::Atomic(atomic) = operation {
         check_session(atomic.session.as_ref())?;

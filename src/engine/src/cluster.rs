@@ -18,6 +18,7 @@
 //! Not here: storing records, asking for them, observing nodes, changing a group's members.
 
 pub mod databases;
+pub mod growth;
 mod leaders;
 mod load;
 pub mod memory;
@@ -28,6 +29,7 @@ pub mod preflight;
 pub mod records;
 mod rendezvous;
 mod shares;
+pub mod splits;
 mod step;
 pub mod survivor;
 mod view;

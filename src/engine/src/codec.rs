@@ -27,6 +27,7 @@ pub(crate) mod code {
     pub(crate) const SET_CLOCK_OFFSET: u8 = 51;
     pub(crate) const RAISE_INDEX: u8 = 52;
     pub(crate) const SET_DATABASE: u8 = 57;
+    pub(crate) const SPLIT: u8 = 72;
     pub(crate) const DATABASE: u8 = 64;
 }
 
@@ -50,6 +51,11 @@ impl<'a> Reader<'a> {
         let (taken, rest) = self.rest.split_at_checked(len)?;
         self.rest = rest;
         Some(taken)
+    }
+
+    /// Takes what `take` does.
+    pub(crate) fn with<T>(&mut self, take: impl FnOnce(&mut &'a [u8]) -> T) -> T {
+        take(&mut self.rest)
     }
 
     fn array<const N: usize>(&mut self) -> Option<[u8; N]> {

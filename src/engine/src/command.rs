@@ -120,6 +120,8 @@ pub enum Outcome {
     OutOfMemory,
     /// The key is empty or too long, or the value is too long. Nothing was changed.
     InvalidSize,
+    /// The entry is a collection. Nothing was changed.
+    WrongType,
 }
 
 /// An entry offered for removal. It becomes [`Command::Evict`] or [`Command::Expire`].

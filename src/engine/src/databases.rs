@@ -23,10 +23,8 @@
 
 use crate::codec::Reader;
 use crate::config::{DATABASES, Policy, SHARD_BYTES};
+use crate::slots::SLOTS;
 use crate::units::{parse_size, size_text};
-
-/// How many slots there are.
-const SLOTS: u16 = 16_384;
 
 const NO_SLOT: u16 = u16::MAX;
 

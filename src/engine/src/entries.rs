@@ -1,10 +1,13 @@
 //! The entries themselves: slots of the arena, and extents for what is too large for a slot.
 
+use std::collections::BTreeMap;
+
 use crate::arena::{Arena, Ref};
 use crate::classes;
+use crate::collection::{Scrap, Size, Tree};
 use crate::config::cost;
 use crate::cpu;
-use crate::entry::{self, Header, Slot};
+use crate::entry::{self, Form, Header, Slot};
 use crate::hash::KeyHasher;
 use crate::index;
 use crate::version::Version;
@@ -13,6 +16,7 @@ use crate::version::Version;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct View<'a> {
     pub(crate) value: &'a [u8],
+    pub(crate) is_collection: bool,
     pub(crate) version: Version,
     /// 0 = never.
     pub(crate) expires_at_ms: u64,
@@ -60,6 +64,10 @@ pub(crate) struct Entries {
     extents: Vec<Option<Box<[u8]>>>,
     vacant_extents: Vec<u32>,
     extent_bytes: u64,
+    /// By the number of the extent that describes it, and what they count for together.
+    trees: BTreeMap<u32, Tree>,
+    tree_bytes: u64,
+    pub(crate) scrap: Scrap,
 }
 
 impl Entries {
@@ -71,6 +79,9 @@ impl Entries {
             extents: Vec::new(),
             vacant_extents: Vec::new(),
             extent_bytes: 0,
+            trees: BTreeMap::new(),
+            tree_bytes: 0,
+            scrap: Scrap::default(),
         }
     }
 
@@ -95,6 +106,7 @@ impl Entries {
         };
         View {
             value,
+            is_collection: !entry::has_form(slot, Form::String),
             version: Version::from(header.version.get()),
             expires_at_ms: entry::expires_at_ms(slot),
             flags: header.flags(),
@@ -141,10 +153,48 @@ impl Entries {
     #[inline]
     pub(crate) fn cost_by(&self, header: &Header, entry: Ref) -> u64 {
         if header.in_extent() {
-            let (key, value) = self.extent(self.arena.slot(entry));
-            return cost(key.len(), value.len());
+            return self.extent_cost(self.arena.slot(entry));
         }
         cost(header.key_len(), header.value_len())
+    }
+
+    #[cold]
+    fn extent_cost(&self, slot: &Slot) -> u64 {
+        let (key, value) = self.extent(slot);
+        if entry::has_form(slot, Form::Tree) {
+            return Size::of_stored(value).cost(key.len());
+        }
+        cost(key.len(), value.len())
+    }
+
+    /// The tree of an entry that has one.
+    pub(crate) fn tree(&self, entry: Ref) -> Option<&Tree> {
+        self.trees.get(&self.tree_number(entry)?)
+    }
+
+    pub(crate) fn take_tree(&mut self, entry: Ref) -> Option<Tree> {
+        let tree = self.trees.remove(&self.tree_number(entry)?)?;
+        self.tree_bytes -= Size::of_tree(&tree).cost(0);
+        Some(tree)
+    }
+
+    /// Gives an entry the tree that its value describes.
+    pub(crate) fn attach(&mut self, entry: Ref, tree: Tree) {
+        self.discard_tree(entry);
+        self.tree_bytes += Size::of_tree(&tree).cost(0);
+        let number = self.tree_number(entry).expect("invariant: it describes a tree");
+        self.trees.insert(number, tree);
+    }
+
+    fn discard_tree(&mut self, entry: Ref) {
+        if let Some(tree) = self.take_tree(entry) {
+            self.scrap.add(tree);
+        }
+    }
+
+    fn tree_number(&self, entry: Ref) -> Option<u32> {
+        let slot = self.arena.slot(entry);
+        entry::has_form(slot, Form::Tree).then(|| entry::extent(slot).0)
     }
 
     /// Key and value of an entry that has an extent.
@@ -174,16 +224,16 @@ impl Entries {
     pub(crate) fn create(
         &mut self,
         (database, key): (u8, &[u8]),
-        value: &[u8],
+        (form, value): (Form, &[u8]),
         version: Version,
         expires_at_ms: u64,
         flags: u8,
     ) -> Ref {
-        let expires = expires_at_ms != 0;
-        let flags = flags & !(entry::EXPIRES | entry::DATABASE)
+        let (expires, tag) = (expires_at_ms != 0, database | form as u8);
+        let flags = flags & !(entry::EXPIRES | entry::TAGGED)
             | if expires { entry::EXPIRES } else { 0 }
-            | if database == 0 { 0 } else { entry::DATABASE };
-        let inline = entry::inline_bytes(key.len(), value.len(), flags);
+            | if tag == 0 { 0 } else { entry::TAGGED };
+        let inline = entry::inline_bytes(key.len(), value.len(), flags).filter(|_| form != Form::Tree);
         let class = classes::class_of(inline.unwrap_or(entry::extent_slot_bytes(flags)));
         let entry = self.arena.allocate(class);
         let extent = if inline.is_none() {
@@ -204,7 +254,7 @@ impl Entries {
             slot[start..start + key.len()].copy_from_slice(key);
             slot[start + key.len()..start + key.len() + value.len()].copy_from_slice(value);
         }
-        entry::set_database(slot, database);
+        entry::set_tag(slot, tag);
         if expires {
             entry::set_expires_at_ms(slot, expires_at_ms);
             self.arena.note_expiry(entry, coarse(expires_at_ms));
@@ -213,7 +263,19 @@ impl Entries {
     }
 
     /// Writes value, version and expiry over the old ones, if the slot is the right one for them; `false` if it is not.
-    pub(crate) fn overwrite(&mut self, entry: Ref, value: &[u8], version: Version, expires_at_ms: u64) -> bool {
+    pub(crate) fn overwrite(
+        &mut self,
+        entry: Ref,
+        (form, value): (Form, &[u8]),
+        version: Version,
+        expires_at_ms: u64,
+    ) -> bool {
+        if !entry::has_form(self.arena.slot(entry), form) {
+            return false;
+        }
+        if form == Form::Tree {
+            return self.redescribe(entry, value, version, expires_at_ms);
+        }
         let expires = expires_at_ms != 0;
         let class = self.arena.class(entry);
         let slot = self.arena.slot_mut(entry);
@@ -235,17 +297,25 @@ impl Entries {
         true
     }
 
+    /// Overwrites the description of a tree, whose length is always the same.
+    fn redescribe(&mut self, entry: Ref, value: &[u8], version: Version, expires_at_ms: u64) -> bool {
+        let (number, key_len) = entry::extent(self.arena.slot(entry));
+        let extent = self.extents[number as usize].as_deref_mut();
+        extent.expect("invariant: an entry's extent is held as long as the entry")[key_len..].copy_from_slice(value);
+        self.restamp(entry, version, expires_at_ms)
+    }
+
     /// Writes version and expiry, if the slot has room for them as it is; `false` if it has not.
     pub(crate) fn restamp(&mut self, entry: Ref, version: Version, expires_at_ms: u64) -> bool {
         let slot = self.arena.slot_mut(entry);
         let header = entry::header_mut(slot);
         let expires = expires_at_ms != 0;
         if header.in_extent() {
-            // The database and the number of the extent stand behind the expiry, and the slot has room for all.
+            // The tag and the number of the extent stand behind the expiry, and the slot has room for all.
             let (extent, key_len) = entry::extent(slot);
-            let database = entry::database(slot);
+            let tag = entry::tag(slot);
             entry::header_mut(slot).set(entry::EXPIRES, expires);
-            entry::set_database(slot, database);
+            entry::set_tag(slot, tag);
             entry::set_extent(slot, extent, key_len);
         } else if header.has(entry::EXPIRES) != expires {
             return false;
@@ -287,6 +357,7 @@ impl Entries {
 
     #[cold]
     fn drop_extent(&mut self, entry: Ref) {
+        self.discard_tree(entry);
         let (number, _) = entry::extent(self.arena.slot(entry));
         let extent = self.extents[number as usize].take();
         let extent = extent.expect("invariant: an entry's extent is held as long as the entry");
@@ -296,7 +367,7 @@ impl Entries {
 
     pub(crate) fn resident_bytes(&self) -> u64 {
         let table = self.extents.capacity() * size_of::<Option<Box<[u8]>>>() + self.vacant_extents.capacity() * 4;
-        self.arena.resident_bytes() + self.extent_bytes + table as u64
+        self.arena.resident_bytes() + self.extent_bytes + self.tree_bytes + table as u64
     }
 
     fn new_extent(&mut self, key: &[u8], value: &[u8]) -> u32 {

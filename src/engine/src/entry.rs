@@ -3,12 +3,12 @@
 //! ```text
 //!  0         8       12      16               20
 //!  +---------+-------+-------+----------------+-------------+---------------+-----+-------+
-//!  | version | newer | older | lengths, flags | [expiry: 6] | [database: 1] | key | value |
+//!  | version | newer | older | lengths, flags | [expiry: 6] | [tag: 1]      | key | value |
 //!  +---------+-------+-------+----------------+-------------+---------------+-----+-------+
 //!
 //!  lengths and flags: 11 bits key length, 13 bits value length, 8 flags
 //! ```
-//! Little-endian. Expiry and database are there if their flags say so. If the entry or its key is too large for a slot, its value length is
+//! Little-endian. Expiry and tag are there if their flags say so. The tag is the database, plus the [`Form`] of the value. If the entry or its key is too large for a slot, its value length is
 //! [`ELSEWHERE`], and where the key would be stand the 4-byte number of its extent, which has key and value, and 2 bytes of key
 //! length. A free slot has a key length of zero, which no entry has, and in its first two bytes the next free slot of its page.
 
@@ -17,8 +17,8 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::classes::{MAX_STRIDE, MIN_STRIDE};
 
-/// It is in a database other than 0.
-pub(crate) const DATABASE: u8 = 1;
+/// It has a tag: it is in a database other than 0, or a collection.
+pub(crate) const TAGGED: u8 = 1;
 /// It is never evicted. Only an entry with an expiry can be pinned.
 pub(crate) const PINNED: u8 = 1 << 1;
 /// Which snapshots have seen it: compared with the store's parity.
@@ -65,6 +65,25 @@ const _: () = assert!(
 /// A slot as it is looked at: long enough for the longest lengths that a header can hold, so that none of them needs a check. Its class says how
 /// much of it is its own.
 pub(crate) type Slot = [u8; HEADER_BYTES + EXPIRY_BYTES + 2 * ELSEWHERE as usize];
+
+/// The bits of a tag that are the database.
+const DATABASE_MASK: u8 = 0x0f;
+
+/// What a value is. The numbers are the upper half of a tag.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Form {
+    String = 0,
+    /// A collection's elements.
+    Packed = 0x10,
+    /// The description of a collection's tree. It is always in an extent, whose number names the tree.
+    Tree = 0x20,
+}
+
+impl Form {
+    pub(crate) const fn of_collection(has_tree: bool) -> Self {
+        if has_tree { Self::Tree } else { Self::Packed }
+    }
+}
 
 /// What every entry begins with.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Unaligned, KnownLayout, Immutable)]
@@ -172,7 +191,7 @@ impl Header {
 #[inline]
 const fn body_start(flags: u8) -> usize {
     let expiry = if flags & EXPIRES == 0 { 0 } else { EXPIRY_BYTES };
-    HEADER_BYTES + expiry + (flags & DATABASE) as usize
+    HEADER_BYTES + expiry + (flags & TAGGED) as usize
 }
 
 #[inline]
@@ -215,22 +234,32 @@ pub(crate) const fn extent_slot_bytes(flags: u8) -> usize {
     body_start(flags | EXPIRES) + EXTENT_BYTES
 }
 
-/// The database of an entry.
+/// The tag of an entry, 0 if it has none.
 #[inline]
-pub(crate) fn database(slot: &Slot) -> u8 {
+pub(crate) fn tag(slot: &Slot) -> u8 {
     let header = header(slot);
-    if header.has(DATABASE) {
+    if header.has(TAGGED) {
         slot[header.body_start() - 1]
     } else {
         0
     }
 }
 
-/// Writes the database behind a header that has its flags.
 #[inline]
-pub(crate) fn set_database(slot: &mut Slot, database: u8) {
-    if database != 0 {
-        slot[header(slot).body_start() - 1] = database;
+pub(crate) fn database(slot: &Slot) -> u8 {
+    tag(slot) & DATABASE_MASK
+}
+
+#[inline]
+pub(crate) fn has_form(slot: &Slot, form: Form) -> bool {
+    tag(slot) & !DATABASE_MASK == form as u8
+}
+
+/// Writes the tag behind a header that has its flags.
+#[inline]
+pub(crate) fn set_tag(slot: &mut Slot, tag: u8) {
+    if tag != 0 {
+        slot[header(slot).body_start() - 1] = tag;
     }
 }
 

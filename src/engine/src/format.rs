@@ -19,7 +19,7 @@ pub const ATOMIC: u8 = 5;
 
 /// Adds jobs that run at a shard's leader, their effects in the log, the peer message that shares Redis scripts, and the table of
 /// idempotency keys.
-/// Also the settings of databases.
+/// Also the settings of databases, collections, and splits of shards.
 pub const JOBS: u8 = 6;
 
 /// The newest format that this release supports.

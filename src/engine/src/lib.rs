@@ -49,13 +49,16 @@ pub mod batch;
 pub mod budget;
 pub mod cluster;
 mod codec;
+pub mod collection;
 pub mod databases;
 pub mod journal;
 pub mod machine;
 pub mod mutants;
 pub mod session;
 pub mod settings;
+pub mod slots;
 pub mod snapshot_file;
+pub mod split;
 
 pub use census::KeyCount;
 pub use command::{Command, Condition, Outcome, Victim};
@@ -63,9 +66,9 @@ pub use config::{DATABASES, MAX_KEY_BYTES, MAX_VALUE_BYTES, PINNED_SHARE, Policy
 pub use databases::Rule;
 pub use progress::Progress;
 pub use shard::{
-    ByDatabase, Change, ChangeKind, Cursor, EntryRef, Overlay, OverlayLimit, Restore, RestoreError, Shard,
+    ByDatabase, Change, ChangeKind, Cursor, EntryRef, Held, Opened, Overlay, OverlayLimit, Restore, RestoreError, Shard,
 };
-pub use snapshot::{SnapshotBusy, SnapshotEntry, SnapshotHead, Tolerated};
+pub use snapshot::{Part, SnapshotBusy, SnapshotEntry, SnapshotHead, Tolerated};
 pub use stats::{DatabaseStats, ShardStats};
 pub use version::Version;
 

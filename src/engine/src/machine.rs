@@ -26,6 +26,8 @@
 //! Not here: where entries come from, when to take a snapshot, the format of entries in one.
 
 mod keyed;
+mod lookahead;
+mod splitting;
 #[cfg(test)]
 mod tests;
 
@@ -64,6 +66,8 @@ pub enum Reply {
     Throttled,
     /// Not executed: the placement of its database is changing, or has changed.
     Closed,
+    /// Not executed: the shard is being split, or no longer has the slot.
+    Splitting,
     /// A write under an idempotency key was executed, now or when it came first.
     Receipt(Box<Receipt>),
     /// The idempotency key stands for another request.
@@ -183,6 +187,8 @@ pub struct Machine {
     index_offset: u64,
     /// The last entry in which a job was not applied whole. Its later jobs have built on that one. It matters only within the entry.
     void_index: u64,
+    /// The log index of the last entry applied, while the shard follows its parent.
+    follower_index: u64,
 }
 
 impl Machine {
@@ -195,6 +201,7 @@ impl Machine {
             clock_offset_ms: 0,
             index_offset: 0,
             void_index: 0,
+            follower_index: 0,
         }
     }
 
@@ -207,6 +214,7 @@ impl Machine {
             clock_offset_ms: 0,
             index_offset: 0,
             void_index: 0,
+            follower_index: 0,
         }
     }
 
@@ -225,6 +233,12 @@ impl Machine {
         Self { index_offset, ..self }
     }
 
+    /// The same state with a snapshot's [`Head::index`].
+    #[must_use]
+    pub fn with_log_index(self, follower_index: u64) -> Self {
+        Self { follower_index, ..self }
+    }
+
     /// By how much the shard's index is ahead of the log's.
     pub const fn index_offset(&self) -> u64 {
         self.index_offset
@@ -232,6 +246,9 @@ impl Machine {
 
     /// The log index of the last entry applied.
     pub fn log_index(&self) -> u64 {
+        if self.shard.ownership().following.is_some() {
+            return self.follower_index;
+        }
         self.shard.applied_index() - self.index_offset
     }
 
@@ -240,23 +257,44 @@ impl Machine {
     /// # Panics
     /// If `index` does not grow or is above [`crate::Version::MAX_INDEX`].
     pub fn apply(&mut self, index: u64, batch: &Batch<'_>, mut each: impl FnMut(usize, Reply)) {
+        if self.shard.ownership().is_frozen() {
+            return self.apply_frozen(index, batch, &mut each);
+        }
         self.shard.begin(index + self.index_offset, batch.time_ms());
         let mut operations = batch.operations().peekable();
         let mut ordinal = 0;
         loop {
             // Most operations are commands without a session, and what such a run touches can be fetched ahead.
             let is_open = !self.shard.is_closed(0);
-            let run = std::iter::from_fn(|| operations.next_if(|next| is_open && is_plain(next)).and_then(plain));
+            // The slots of a split shard, unless database 0 is unsharded, which its own path sees to.
+            let slots = self.shard.ownership().slots.filter(|_| !active(Mutant::RangeUnchecked));
+            let is_open = is_open && (slots.is_none() || !self.shard.rules()[0].database.is_unsharded);
+            let is_own = |next: &Operation<'_>| {
+                slots.is_none_or(|slots| {
+                    next.command()
+                        .and_then(Command::key)
+                        .is_none_or(|key| slots.contains(crate::slots::slot_of(key)))
+                })
+            };
+            let run = std::iter::from_fn(|| {
+                operations
+                    .next_if(|next| is_open && is_plain(next) && is_own(next))
+                    .and_then(plain)
+            });
             let mut applied = 0;
             self.shard.apply_batch(run, |number, outcome| {
                 applied = number + 1;
                 each(ordinal + number, Reply::Outcome(outcome));
             });
             ordinal += applied;
-            let Some(operation) = operations.next() else { return };
-            let reply = self.apply_operation(&operation);
-            each(ordinal, reply);
-            ordinal += 1;
+            if operations.peek().is_none() {
+                return;
+            }
+            let run = std::iter::from_fn(|| operations.next_if(|next| !is_open || !is_plain(next)));
+            self.prefetching(run, |this, operation| {
+                each(ordinal, this.apply_operation(operation));
+                ordinal += 1;
+            });
         }
     }
 
@@ -271,10 +309,15 @@ impl Machine {
         mut each: impl FnMut(usize, Reply),
         mut tell: impl FnMut(Change<'_>),
     ) {
-        self.shard.begin(index + self.index_offset, batch.time_ms());
-        for (ordinal, operation) in batch.operations().enumerate() {
-            each(ordinal, self.apply_operation_telling(&operation, &mut tell));
+        if self.shard.ownership().is_frozen() {
+            return self.apply_frozen(index, batch, &mut each);
         }
+        self.shard.begin(index + self.index_offset, batch.time_ms());
+        let mut ordinal = 0;
+        self.prefetching(batch.operations(), |this, operation| {
+            each(ordinal, this.apply_operation_telling(operation, &mut tell));
+            ordinal += 1;
+        });
     }
 
     /// Applies one operation of the entry that was begun with [`Shard::begin`], for whoever has no log to take entries from.
@@ -284,14 +327,19 @@ impl Machine {
 
     /// [`Machine::apply_operation`], and `tell` is called with what it has changed of an entry, if it has.
     pub fn apply_operation_telling(&mut self, operation: &Operation<'_>, tell: impl FnMut(Change<'_>)) -> Reply {
-        if let Operation::Atomic(atomic) = operation {
-            return self.apply_atomic(atomic, tell);
+        match operation {
+            Operation::Atomic(atomic) if !self.is_foreign(operation) => return self.apply_atomic(atomic, tell),
+            Operation::Split(split) => return self.apply_split(*split, tell),
+            _ => {}
         }
         self.operate(operation, |shard, command| shard.apply_telling(command, tell))
     }
 
     /// Does what an operation says; `apply` applies its command, if it has one that is to be executed.
     fn operate(&mut self, operation: &Operation<'_>, apply: impl FnOnce(&mut Shard, &Command<'_>) -> Outcome) -> Reply {
+        if self.is_foreign(operation) {
+            return Reply::Splitting;
+        }
         let now_ms = self.shard.shard_time_ms();
         let apply = |shard: &mut Shard, command| shard.in_database(operation.database(), |shard| apply(shard, command));
         match operation {
@@ -351,6 +399,7 @@ impl Machine {
                 self.shard.set_rule(*number, *rule);
                 Reply::Configured
             }
+            Operation::Split(split) => self.apply_split(*split, |_| ()),
             Operation::AllocateReplicaId => {
                 let id = self.next_replica_id;
                 self.next_replica_id += 1;
@@ -365,7 +414,9 @@ impl Machine {
     /// # Panics
     /// As [`Machine::apply`], for indexes above 0.
     pub fn skip(&mut self, index: u64) {
-        if index > 0 {
+        if self.shard.ownership().following.is_some() {
+            self.follower_index = index;
+        } else if index > 0 {
             self.shard.begin(index + self.index_offset, 0);
         }
     }
@@ -495,7 +546,11 @@ impl Machine {
         };
         let verdict = match session {
             None => run().map_or(Verdict::Busy, Verdict::Executed),
-            Some(write) => self.sessions.execute_atomic(now_ms, write, bare_len, run),
+            Some(write) => {
+                // What a job has taken out of a collection exists only in its reply.
+                let reply_len = effects.reply.filter(|_| effects.changes() > 0).map_or(0, <[u8]>::len);
+                self.sessions.execute_job(now_ms, write, (bare_len, reply_len), run)
+            }
         };
         if !is_whole && effects.first_key().is_some() {
             self.void_index = index;

@@ -202,6 +202,14 @@ mutants! {
     LeavingNeverLeads = "leaving-never-leads",
     /// Without a majority of equal files, an empty shard takes the limits in its leader's file.
     OwnFileImposed = "own-file-imposed",
+    /// A leader's backoff outlasts its follower's return.
+    BackoffKept = "backoff-kept",
+    /// A leader and the follower that asks it for a read index count as a majority, however many voters there are.
+    PairIsMajority = "pair-is-majority",
+    /// The core that a client uses calls the leader itself, wherever the shard is on this node.
+    AnyCoreForwards = "any-core-forwards",
+    /// A simulated client takes a write for in doubt although the node has said that it was not executed.
+    ShutdownUnheeded = "shutdown-unheeded",
     /// A node whose disk is full goes on leading.
     FullDiskLeads = "full-disk-leads",
     /// A node whose disk completes no write goes on leading.
@@ -228,6 +236,28 @@ mutants! {
     IsolatedWatchKept = "isolated-watch-kept",
     /// A simulated client never learns that a node cannot be reached.
     UnreachableAwaited = "unreachable-awaited",
+    /// An edit that only removes elements is not applied.
+    RemovalUnapplied = "removal-unapplied",
+    /// A job sees a collection without the edits of the jobs before it in its round.
+    EditsUnseen = "edits-unseen",
+    /// A leader does not notice that a collection has changed on which clients are blocked.
+    WakeLost = "wake-lost",
+    /// The child of a split serves once it has replayed a seal, whatever the parent decides.
+    ChildServesEarly = "child-serves-early",
+    /// The slots of a shard are checked when a write arrives, and not when it is applied.
+    RangeUnchecked = "range-unchecked",
+    /// A split is committed on the confirmation of a seal that has been lifted.
+    OldSealCommitted = "old-seal-committed",
+    /// A sealed shard applies the writes that were on their way.
+    SealIgnored = "seal-ignored",
+    /// The child of a split starts without the parent's sessions.
+    ChildSessionsDropped = "child-sessions-dropped",
+    /// A snapshot leaves out which slots a shard has.
+    RangeNotInSnapshot = "range-not-in-snapshot",
+    /// Watchers are told of pruned entries as deleted.
+    PruningTold = "pruning-told",
+    /// Pruning removes nothing.
+    LeftoversKept = "leftovers-kept",
 }
 
 /// Whether this build has the bugs.
@@ -265,6 +295,7 @@ pub fn spoils_snapshots() -> bool {
         || active(Mutant::TtlNotInSnapshot)
         || active(Mutant::VersionNotInSnapshot)
         || active(Mutant::IdNotInSnapshot)
+        || active(Mutant::RangeNotInSnapshot)
         || active(Mutant::ImageTorn)
 }
 

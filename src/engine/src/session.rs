@@ -12,6 +12,7 @@
 //!   without executing. Bytes are counted as [`SESSION_BYTES`] and [`REPLY_BYTES`], the same on every replica.
 //! - **The [`Answer`] of a transaction is kept too**, and counts its length. It is kept without its values if it is longer than
 //!   [`MAX_KEPT_ANSWER_BYTES`], or if the table or its [`ANSWER_BYTES`] are half used.
+//! - **The reply of a job that has written is kept whole**, or the job is refused without executing, unless it is longer than half the table.
 //! - **Time is shard time.** A session expires once it has been idle for `idle_ms`; activity is noted in steps of
 //!   [`ACTIVITY_STEP_MS`] (rounded up), so a session lives that much longer at most and never shorter. From that instant it is
 //!   dead to every operation, whether or not [`SessionTable::expire`] has removed it: so removal can be spread over log entries of
@@ -35,7 +36,7 @@
 //! 34  the replies, by ascending number:
 //!      0  u16  number - acknowledged, under 1,024
 //!      2  u8   outcome: 0 applied, 1 counter, 2 not found, 3 condition failed, 4 not a number, 5 overflow, 6 out of memory,
-//!              7 invalid size, 8 answer (from format 5 on)
+//!              7 invalid size, 8 answer (from format 5 on), 9 wrong type (from format 6 on)
 //!      3  u64  version, of applied, counter and condition failed; 0 otherwise
 //!     11  i64  value, of counter; length, of answer; 0 otherwise
 //!     19  the answer
@@ -73,6 +74,9 @@ pub const MAX_KEPT_ANSWER_BYTES: usize = 64 << 10;
 
 /// Most bytes of answers in one table, so that a session always fits a chunk of a snapshot.
 pub const ANSWER_BYTES: u64 = 8 << 20;
+
+/// The longest reply of a job that may use the last quarter of a table, in bytes.
+const SHORT_REPLY_BYTES: u64 = 4 << 10;
 
 /// Activity is noted in steps of this many milliseconds, rounded up.
 pub const ACTIVITY_STEP_MS: u64 = 1024;
@@ -136,6 +140,13 @@ enum Kept {
 }
 
 impl Kept {
+    fn answer(&self) -> Option<Answer> {
+        match self {
+            Self::Answer(answer) => Some(answer.clone()),
+            Self::Outcome(_) => None,
+        }
+    }
+
     /// What it takes beside [`REPLY_BYTES`].
     fn bytes(&self) -> &[u8] {
         match self {
@@ -320,10 +331,30 @@ impl SessionTable {
             let kept = if fits { answer.clone() } else { answer.without_values() };
             Some((answer, Kept::Answer(kept)))
         };
-        self.execute_once(now_ms, write, bare_len as u64, run, |kept| match kept {
-            Kept::Answer(answer) => Some(answer.clone()),
-            Kept::Outcome(_) => None,
-        })
+        self.execute_once(now_ms, write, bare_len as u64, run, Kept::answer)
+    }
+
+    /// [`SessionTable::execute_atomic`] for a job whose answer has `reply_len` bytes that must not be lost.
+    pub(crate) fn execute_job(
+        &mut self,
+        now_ms: u64,
+        write: &SessionWrite,
+        (bare_len, reply_len): (usize, usize),
+        run: impl FnOnce() -> Option<Answer>,
+    ) -> Verdict<Answer> {
+        let (reply_bytes, room) = (reply_len as u64, ANSWER_BYTES.min(self.limits.max_bytes));
+        if reply_bytes == 0 || reply_bytes > room / 2 {
+            return self.execute_atomic(now_ms, write, bare_len, run);
+        }
+        let reserve = if reply_bytes > SHORT_REPLY_BYTES { room / 4 } else { 0 };
+        let run = |_| run().map(|answer| (answer.clone(), Kept::Answer(answer)));
+        self.execute_once(
+            now_ms,
+            write,
+            bare_len as u64 + reply_bytes + reserve,
+            run,
+            Kept::answer,
+        )
     }
 
     /// `run` is given the bytes that an answer with values may take. `replay` fails if the number was used for another kind of write.
@@ -367,7 +398,12 @@ impl SessionTable {
             return Verdict::Acknowledged;
         }
         // The number is inside the table's window too: what is acknowledged only grows.
-        let at = match session.replies.binary_search_by_key(&write.seq, |(seq, _)| *seq) {
+        let found = if session.replies.back().is_none_or(|(last, _)| *last < write.seq) {
+            Err(session.replies.len())
+        } else {
+            session.replies.binary_search_by_key(&write.seq, |(seq, _)| *seq)
+        };
+        let at = match found {
             Ok(_) if active(Mutant::SessionReplayed) => {
                 return run(0).map_or(Verdict::Busy, |(result, _)| Verdict::Executed(result));
             }

@@ -1,30 +1,37 @@
 //! A shard: the meaning of commands over the [`Store`].
 
 mod changes;
+mod collections;
 mod keyspace;
+mod ownership;
 mod prefix;
 mod quota;
+mod restore;
 mod rules;
 mod txn;
 
+use self::collections::{FREED_PER_ENTRY, Readers};
 use self::rules::{Delta, Rules};
 use crate::arena::{NIL, Ref};
+use crate::collection::Size;
 use crate::command::{Command, Condition, Outcome, Victim};
 use crate::config::{self, DATABASES, MAX_COUNTER_LEN, MAX_KEY_BYTES, MAX_VALUE_BYTES, Policy, SLACK, ShardConfig};
 use crate::digest;
 use crate::entries::View;
+use crate::entry::Form;
 use crate::hash::KeyHasher;
-use crate::list::List;
 use crate::mutants::{Mutant, active};
 use crate::progress::Progress;
 use crate::snapshot::{SnapshotBusy, SnapshotEntry, SnapshotHead, Tolerated};
+use crate::split::Ownership;
 use crate::stats::{DatabaseStats, ShardStats};
-use crate::store::{BATCH, LEVELS, Levels, Lifetime, PROMOTE_AT, Store};
+use crate::store::{BATCH, Lifetime, PROMOTE_AT, Store};
 use crate::version::Version;
 
 pub use changes::{Change, ChangeKind};
 pub use quota::ByDatabase;
-pub use txn::{Overlay, OverlayLimit};
+pub use restore::{Restore, RestoreError};
+pub use txn::{Held, Opened, Overlay, OverlayLimit};
 
 /// Keys of a batch whose buckets are asked for together.
 const HASHED: usize = 64;
@@ -39,8 +46,10 @@ const MAX_EXPIRY_MS: u64 = (1 << 48) - 1;
 /// An entry as a reader sees it. It borrows from the shard: copy what you keep.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EntryRef<'a> {
-    /// The value.
+    /// The value. That of a collection is its stored form, which means nothing outside the engine.
     pub value: &'a [u8],
+    /// Whether it is a collection.
+    pub is_collection: bool,
     /// Where it was last written.
     pub version: Version,
     /// Unix milliseconds of shard time from which it is gone; 0 = never.
@@ -48,10 +57,25 @@ pub struct EntryRef<'a> {
 }
 
 impl<'a> EntryRef<'a> {
+    /// The [kind](crate::collection::Elements::kind) of a collection; 0 for a string.
+    pub const fn kind(&self) -> u8 {
+        if self.is_collection { self.value[0] } else { 0 }
+    }
+
+    /// The bytes of the value, or of all elements.
+    pub fn len_bytes(&self) -> u64 {
+        if self.is_collection {
+            Size::of_stored(self.value).bytes
+        } else {
+            self.value.len() as u64
+        }
+    }
+
     #[inline]
     fn new(view: &View<'a>) -> Self {
         Self {
             value: view.value,
+            is_collection: view.is_collection,
             version: view.version,
             expires_at_ms: view.expires_at_ms,
         }
@@ -103,6 +127,10 @@ pub struct Shard {
     counters: ShardStats,
     by_database: [DatabaseStats; DATABASES as usize],
     rules: Rules,
+    readers: Readers,
+    ownership: Ownership,
+    /// 0 exactly while it has the default.
+    ownership_digest: u128,
 }
 
 /// How often victims are looked for with what commands need exactly, before what they need at most is made room for.
@@ -140,6 +168,9 @@ impl Shard {
             counters: ShardStats::default(),
             by_database: Default::default(),
             rules: Rules::default(),
+            readers: Readers::default(),
+            ownership: Ownership::default(),
+            ownership_digest: 0,
         };
         shard.follow_rules();
         shard
@@ -173,6 +204,9 @@ impl Shard {
         };
         self.tolerated.bytes = self.tolerated.bytes.min(self.store.used_bytes());
         self.tolerated.records = self.tolerated.records.min(self.store.len());
+        if !self.store.scrap().is_empty() {
+            self.store.scrap().free(FREED_PER_ENTRY);
+        }
     }
 
     /// Applies the next command of the log entry.
@@ -280,6 +314,19 @@ impl Shard {
         assert!(commands.next().is_none(), "a hash for each command");
     }
 
+    /// Fetches what writes to these keys will touch, one level after another. At most [`BATCH`] of them.
+    pub(crate) fn prefetch_for_writes(&self, hashes: &[u64]) {
+        for fetch in [
+            Store::prefetch_bucket,
+            Store::prefetch_entry,
+            Store::prefetch_neighbours,
+        ] {
+            for &hash in hashes {
+                fetch(&self.store, hash);
+            }
+        }
+    }
+
     /// The hash of what a command is about.
     #[inline]
     pub fn command_hash(&self, command: &Command<'_>) -> u64 {
@@ -348,7 +395,7 @@ impl Shard {
     /// Frees all entries of a shard that a snapshot is about to replace. Index, time and state hash stay, so until it is replaced
     /// the shard must not be read, applied to or snapshotted.
     pub fn drop_entries(&mut self) {
-        self.store = Self::new(self.config).store;
+        (self.store, self.readers) = (Self::new(self.config).store, Readers::default());
     }
 
     /// Looks a key up and leaves no trace.
@@ -613,7 +660,11 @@ impl Shard {
                 }
                 last = Some(hash);
                 let (key, view) = (self.store.key(entry), self.store.view(entry));
-                if key.starts_with(prefix) && !self.expired(&view) && self.store.database_of(entry) == database {
+                if key.starts_with(prefix)
+                    && !self.expired(&view)
+                    && self.store.database_of(entry) == database
+                    && !self.is_leftover(database, key)
+                {
                     entries += 1;
                     bytes += key.len() + view.value.len();
                     visit(key, EntryRef::new(&view));
@@ -667,6 +718,7 @@ impl Shard {
             tolerated: self.tolerated,
             has_databases: self.key_counts()[0].keys < self.store.len(),
             rules: self.rules.each,
+            ownership: self.ownership,
         })
     }
 
@@ -685,24 +737,6 @@ impl Shard {
     /// [`Progress::Done`].
     pub fn snapshot_abandon(&mut self) {
         self.store.snapshot_abandon();
-    }
-
-    /// Begins a shard from a snapshot. `config` is the replicated configuration at that point of the log.
-    pub fn restore(config: ShardConfig, head: SnapshotHead) -> Restore {
-        let mut shard = Self::new(config);
-        shard.index = head.index;
-        // The head is of the end of a log entry: the next begins with its own `begin`.
-        shard.position = u32::from(u16::MAX) + 1;
-        shard.time_ms = head.time_ms;
-        shard.tolerated = head.tolerated;
-        shard.rules.each = head.rules;
-        shard.follow_rules();
-        shard.store.reserve(head.records);
-        Restore {
-            shard,
-            levels: [[List::EMPTY; LEVELS]; _],
-            head,
-        }
     }
 
     /// Changes the budget, on every replica at the same place in the log. Nothing is removed by this: [`Shard::propose_victims`]
@@ -785,7 +819,7 @@ impl Shard {
     /// An order-independent digest of all entries (database, key, value, version, expiry, pin), the databases' rules and shard time. Replicas that have applied the
     /// same log have the same; it is maintained with each write, so asking costs nothing.
     pub fn state_hash(&self) -> u128 {
-        digest::shard(self.digest.wrapping_add(self.rules.digest), self.time_ms)
+        self.content_hash().wrapping_add(self.ownership_digest)
     }
 
     /// Validates the whole state against its invariants. Takes time proportional to it.
@@ -820,7 +854,18 @@ impl Shard {
                     view.version <= Version::new(self.index, u16::MAX),
                     "an entry is newer than the log"
                 );
-                used += config::cost(key.len(), view.value.len());
+                used += self
+                    .store
+                    .elements(entry)
+                    .map_or(config::cost(key.len(), view.value.len()), |elements| {
+                        elements.check();
+                        assert_eq!(
+                            elements.to_owned().into_stored().0,
+                            view.value,
+                            "a tree is misdescribed"
+                        );
+                        elements.size().cost(key.len())
+                    });
                 records += 1;
                 sum = sum.wrapping_add(view_digest(hash, &view));
             }
@@ -877,7 +922,12 @@ impl Shard {
             Some(entry) => {
                 let view = self.store.view(entry);
                 let Some(old) = parse_counter(view.value) else {
-                    return Outcome::NotANumber;
+                    // No stored form begins with a digit.
+                    return if view.is_collection {
+                        Outcome::WrongType
+                    } else {
+                        Outcome::NotANumber
+                    };
                 };
                 (old, view.expires_at_ms)
             }
@@ -964,7 +1014,7 @@ impl Shard {
         let is_pinned = pin && expires_at_ms != 0;
         let cost = self.cost(key.len(), value.len());
         let old = found.map(|entry| self.store.view(entry));
-        let old_cost = old.map_or(0, |old| self.cost(key.len(), old.value.len()));
+        let old_cost = found.map_or(0, |entry| self.store.cost(entry));
         // What does not grow is never refused: it makes nothing worse, and a budget that was cut must not block updates.
         let bytes = self.store.used_bytes() - old_cost + cost;
         let over = bytes > self.ceiling(self.config.budget_bytes, self.tolerated.bytes);
@@ -1008,13 +1058,14 @@ impl Shard {
         self.digest = self
             .digest
             .wrapping_add(digest::entry(hash, value, version.get(), stamp));
+        let stored = (Form::String, value);
         match old {
             Some((entry, old_cost, old_digest)) => {
                 self.digest = self.digest.wrapping_sub(old_digest);
                 let costs = (old_cost, self.cost(key.len(), value.len()));
-                self.store.replace(hash, entry, value, version, lifetime, costs);
+                self.store.replace(hash, entry, stored, version, lifetime, costs);
             }
-            None => self.store.insert(hash, key, value, version, lifetime),
+            None => _ = self.store.insert(hash, key, stored, version, lifetime),
         }
     }
 
@@ -1092,89 +1143,6 @@ impl Shard {
         } else {
             counters.misses += 1;
             None
-        }
-    }
-}
-
-/// A shard that is being filled from a snapshot.
-#[derive(Debug)]
-pub struct Restore {
-    shard: Shard,
-    levels: Levels,
-    head: SnapshotHead,
-}
-
-/// A snapshot that does not add up. The shard it was to become is gone: fetch the snapshot again.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum RestoreError {
-    /// Keys or values of a length no entry can have, or a version later than the snapshot.
-    #[error("the snapshot contains an invalid entry")]
-    Entry,
-    /// Entries, their sizes or their digest are not what the head says.
-    #[error("the snapshot's entries do not match its header")]
-    Mismatch,
-}
-
-impl Restore {
-    /// As [`Shard::set_eager`], which also holds for the shard that this becomes.
-    pub fn set_eager(&mut self, eager: bool) {
-        self.shard.set_eager(eager);
-    }
-
-    /// Adds entries; their cache misses overlap. The order does not matter, but recency is best kept if coldest come first within a
-    /// degree. That each key comes once is not looked at here: [`Restore::finish`] finds it by the digest.
-    ///
-    /// # Errors
-    /// If an entry cannot be part of the snapshot.
-    pub fn push(&mut self, entries: &[SnapshotEntry<'_>]) -> Result<(), RestoreError> {
-        // Each bucket is asked for some entries ahead, and comes while those are added.
-        let mut hashes = [0; GROUP];
-        for at in 0..entries.len() + GROUP {
-            let hash = &mut hashes[at % GROUP];
-            if let Some(due) = at.checked_sub(GROUP) {
-                self.push_hashed(*hash, &entries[due])?;
-            }
-            if let Some(entry) = entries.get(at) {
-                *hash = self.shard.hash_in(entry.database, entry.key);
-                self.shard.store.prefetch_home(*hash);
-            }
-        }
-        Ok(())
-    }
-
-    fn push_hashed(&mut self, hash: u64, entry: &SnapshotEntry<'_>) -> Result<(), RestoreError> {
-        let shard = &mut self.shard;
-        let possible = valid_key(entry.key)
-            && entry.value.len() <= shard.config.max_value_bytes
-            && !entry.version.is_absent()
-            && entry.version.index() <= shard.index
-            && entry.expires_at_ms <= MAX_EXPIRY_MS
-            && entry.database < DATABASES
-            && (!entry.is_pinned || entry.expires_at_ms != 0);
-        if !possible {
-            return Err(RestoreError::Entry);
-        }
-        shard.store.restore(hash, entry, &mut self.levels);
-        let lifetime = digest::lifetime(entry.expires_at_ms, entry.is_pinned);
-        let digest = digest::entry(hash, entry.value, entry.version.get(), lifetime);
-        shard.digest = shard.digest.wrapping_add(digest);
-        Ok(())
-    }
-
-    /// The shard, once every entry was added.
-    ///
-    /// # Errors
-    /// If what was added is not what the head describes.
-    pub fn finish(mut self) -> Result<Shard, RestoreError> {
-        let (shard, head) = (&mut self.shard, &self.head);
-        shard.store.finish_restore(&self.levels);
-        let complete = shard.store.len() == head.records
-            && shard.store.used_bytes() == head.used_bytes
-            && shard.state_hash() == head.state_hash;
-        if complete {
-            Ok(self.shard)
-        } else {
-            Err(RestoreError::Mismatch)
         }
     }
 }

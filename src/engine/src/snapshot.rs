@@ -5,9 +5,12 @@
 //! pages in slices. Whoever is about to change, remove or move an entry that has not been taken copies it out first; the copies
 //! are part of the image and come with the next slice. So nothing is forked, nothing stops, and no memory is taken but for
 //! what changes between the beginning and the scanner's coming by.
+//!
+//! A large collection is not copied. The image shares its tree, and gives it in parts that follow one another.
 
 use std::collections::VecDeque;
 
+use crate::collection::{Collection, Elements, Scrap};
 use crate::mutants::{Mutant, active};
 use crate::version::Version;
 
@@ -30,6 +33,8 @@ pub struct SnapshotHead {
     pub has_databases: bool,
     /// The databases' rules.
     pub rules: [crate::Rule; crate::DATABASES as usize],
+    /// Which slots the shard has.
+    pub ownership: crate::split::Ownership,
 }
 
 /// Bytes and records above the budget that a cut of it left behind. A function of the log, and so part of a snapshot.
@@ -48,8 +53,10 @@ pub struct SnapshotEntry<'a> {
     pub database: u8,
     /// The key.
     pub key: &'a [u8],
-    /// The value.
+    /// The value, or a [run](crate::collection::element) of a collection's elements.
     pub value: &'a [u8],
+    /// Which part of a collection it is; `None` for a string.
+    pub part: Option<Part>,
     /// Where it was last written.
     pub version: Version,
     /// Unix milliseconds of shard time from which it is gone; 0 = never.
@@ -59,6 +66,27 @@ pub struct SnapshotEntry<'a> {
     /// How recently or often it was used, from 0 (cold) to [`SnapshotEntry::HOTTEST`], as this replica knows: a hint, not
     /// replicated state.
     pub recency: u8,
+}
+
+/// A part of a collection. All parts of one have the same key, version and expiry, and nothing comes between them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Part {
+    /// The collection's [kind](Elements::kind).
+    pub kind: u8,
+    /// No part comes before it.
+    pub is_first: bool,
+    /// None comes after it.
+    pub is_last: bool,
+}
+
+impl Part {
+    pub(crate) const fn whole(kind: u8) -> Self {
+        Self {
+            kind,
+            is_first: true,
+            is_last: true,
+        }
+    }
 }
 
 impl SnapshotEntry<'_> {
@@ -78,6 +106,9 @@ struct Image {
     /// Key and value.
     bytes: Box<[u8]>,
     key_len: usize,
+    part: Option<Part>,
+    /// A large collection, and the rank of its next part.
+    tree: Option<Box<(Collection, u64)>>,
     database: u8,
     version: Version,
     expires_at_ms: u64,
@@ -88,6 +119,10 @@ struct Image {
 /// Bytes of keys and values after which a slice ends: whoever writes them holds them, and a chunk of a file is not endless.
 pub(crate) const SLICE_BYTES: usize = 1 << 20;
 
+/// Bytes of a large collection that make a part, and that count as one entry of a slice.
+const PART_BYTES: usize = 128 << 10;
+const BYTES_PER_ENTRY: usize = 512;
+
 /// A snapshot under way.
 #[derive(Debug, Default)]
 pub(crate) struct Snapshot {
@@ -97,19 +132,32 @@ pub(crate) struct Snapshot {
     pub(crate) abandoned: bool,
     images: VecDeque<Image>,
     image_bytes: u64,
+    /// How many images have a tree, and [`Scrap::shared_bytes`] when the first of them came.
+    trees: usize,
+    shared_bytes: u64,
 }
 
 impl Snapshot {
     /// Copies out an entry that is about to change.
-    pub(crate) fn preserve(&mut self, entry: &SnapshotEntry<'_>) {
-        if self.abandoned || active(Mutant::ImageTorn) {
-            return;
+    pub(crate) fn preserve(&mut self, entry: &SnapshotEntry<'_>, tree: Option<Elements<'_>>, scrap: &Scrap) {
+        if !self.abandoned && !active(Mutant::ImageTorn) {
+            self.defer(entry, tree, scrap);
         }
+    }
+
+    /// Keeps an entry for a later slice.
+    pub(crate) fn defer(&mut self, entry: &SnapshotEntry<'_>, tree: Option<Elements<'_>>, scrap: &Scrap) {
+        if self.trees == 0 {
+            self.shared_bytes = scrap.shared_bytes;
+        }
+        self.trees += usize::from(tree.is_some());
         let bytes = [entry.key, entry.value].concat().into_boxed_slice();
         self.image_bytes += (bytes.len() + size_of::<Image>()) as u64;
         self.images.push_back(Image {
             bytes,
             key_len: entry.key.len(),
+            part: entry.part,
+            tree: tree.map(|tree| Box::new((tree.to_owned(), 0))),
             database: entry.database,
             version: entry.version,
             expires_at_ms: entry.expires_at_ms,
@@ -119,32 +167,58 @@ impl Snapshot {
     }
 
     /// Gives up the image.
-    pub(crate) fn abandon(&mut self) {
-        self.abandoned = true;
-        self.images = VecDeque::new();
-        self.image_bytes = 0;
+    pub(crate) fn abandon(&mut self, scrap: &mut Scrap) {
+        for tree in std::mem::take(&mut self.images)
+            .into_iter()
+            .filter_map(|image| image.tree)
+        {
+            tree.0.discard(scrap);
+        }
+        (self.abandoned, self.image_bytes, self.trees) = (true, 0, 0);
     }
 
     /// Visits up to `limit` of the copies, or [`SLICE_BYTES`]; returns how many, and how many bytes.
-    pub(crate) fn drain(&mut self, limit: usize, visit: &mut impl FnMut(SnapshotEntry<'_>)) -> (usize, usize) {
-        let (mut taken, mut bytes) = (0, 0);
+    pub(crate) fn drain(
+        &mut self,
+        limit: usize,
+        scrap: &mut Scrap,
+        visit: &mut impl FnMut(SnapshotEntry<'_>),
+    ) -> (usize, usize) {
+        let (mut taken, mut bytes, mut run) = (0, 0, Vec::new());
         while taken < limit
             && bytes < SLICE_BYTES
-            && let Some(image) = self.images.pop_front()
+            && let Some(mut image) = self.images.pop_front()
         {
-            taken += 1;
-            bytes += image.bytes.len();
-            self.image_bytes -= (image.bytes.len() + size_of::<Image>()) as u64;
-            let (key, value) = image.bytes.split_at(image.key_len);
+            let ((key, mut value), mut part) = (image.bytes.split_at(image.key_len), image.part);
+            if let (Some((tree, rank)), Some(part)) = (image.tree.as_deref_mut(), &mut part) {
+                part.is_first = *rank == 0;
+                *rank = tree.elements().copy_from(*rank, PART_BYTES, &mut run);
+                (part.is_last, value) = (*rank == tree.elements().size().count, &run);
+            }
+            taken += 1 + run.len() / BYTES_PER_ENTRY;
+            bytes += key.len() + value.len();
             visit(SnapshotEntry {
                 database: image.database,
                 key,
                 value,
+                part,
                 version: image.version,
                 expires_at_ms: image.expires_at_ms,
                 is_pinned: image.is_pinned,
                 recency: image.recency,
             });
+            run.clear();
+            if part.is_some_and(|part| !part.is_last) {
+                self.images.push_front(image);
+                continue;
+            }
+            self.image_bytes -= (image.bytes.len() + size_of::<Image>()) as u64;
+            if let Some(tree) = image.tree {
+                // These nodes are the store's to keep, so they do not count as left to a clone.
+                let shared_bytes = scrap.shared_bytes;
+                tree.0.discard(scrap);
+                (scrap.shared_bytes, self.trees) = (shared_bytes, self.trees - 1);
+            }
         }
         (taken, bytes)
     }
@@ -154,8 +228,8 @@ impl Snapshot {
         self.images.is_empty()
     }
 
-    /// Memory held by copies.
-    pub(crate) fn image_bytes(&self) -> u64 {
-        self.image_bytes
+    /// Memory held by copies, and by the nodes of trees that have changed.
+    pub(crate) fn image_bytes(&self, scrap: &Scrap) -> u64 {
+        self.image_bytes + u64::from(self.trees > 0) * (scrap.shared_bytes - self.shared_bytes)
     }
 }

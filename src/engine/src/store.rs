@@ -13,6 +13,7 @@
 //! its oldest; without a snapshot under way all entries have the store's parity.
 
 mod coldest;
+mod collections;
 mod own;
 mod recency;
 
@@ -21,16 +22,17 @@ pub(crate) use coldest::Coldest;
 use self::own::OwnLists;
 use crate::arena::{NEVER, NIL, Ref, Slots};
 use crate::census::Census;
-use crate::config::{DATABASES, Policy, cost};
+use crate::collection::Elements;
+use crate::config::{DATABASES, Policy};
 use crate::cpu;
 use crate::entries::{Entries, View, coarse};
-use crate::entry::{self, EXPIRES, Header, MAIN, OFFERED, PARITY, PINNED};
+use crate::entry::{self, EXPIRES, Form, Header, MAIN, OFFERED, PARITY, PINNED};
 use crate::ghost::Ghost;
 use crate::hash::KeyHasher;
 use crate::index::{Entries as _, Index};
 use crate::list::List;
 use crate::memo::HashMemo;
-use crate::snapshot::{SLICE_BYTES, Snapshot, SnapshotBusy, SnapshotEntry};
+use crate::snapshot::{Part, SLICE_BYTES, Snapshot, SnapshotBusy, SnapshotEntry};
 use crate::version::Version;
 
 /// Where an entry is listed: under LRU all are in the first; under S3-FIFO that is the small queue.
@@ -257,7 +259,8 @@ impl Store {
 
     /// Memory held by copies for the snapshot under way.
     pub(crate) fn image_bytes(&self) -> u64 {
-        self.snapshot.as_ref().map_or(0, Snapshot::image_bytes)
+        let held = |snapshot: &Snapshot| snapshot.image_bytes(&self.entries.scrap);
+        self.snapshot.as_ref().map_or(0, held)
     }
 
     #[inline]
@@ -423,7 +426,14 @@ impl Store {
         }
     }
 
-    pub(crate) fn insert(&mut self, hash: u64, key: &[u8], value: &[u8], version: Version, lifetime: Lifetime) {
+    pub(crate) fn insert(
+        &mut self,
+        hash: u64,
+        key: &[u8],
+        value: (Form, &[u8]),
+        version: Version,
+        lifetime: Lifetime,
+    ) -> Ref {
         let s3_fifo = self.policy == Policy::S3Fifo;
         let remembered = s3_fifo && self.ghost.take(hash);
         // Of what is remembered every second has to prove itself in the small queue again. If all went to the main queue, a loop that
@@ -445,14 +455,15 @@ impl Store {
             lifetime.expires_at_ms,
             self.parity | flags,
         );
-        let cost = cost(key.len(), value.len());
+        let cost = self.entries.cost(entry);
         self.census.add(self.database, self.entries.header(entry).flags(), cost);
         self.index.insert(hash, entry, &self.entries);
         if let Some(own) = self.own_list(entry).filter(|_| list != PINS) {
             self.entries.header_mut(entry).set_stamp(self.age.generation);
             self.push_newest(own, entry);
             self.count_in(entry);
-            return self.count_use();
+            self.count_use();
+            return entry;
         }
         self.push_newest(list, entry);
         self.bytes[list] += cost;
@@ -461,6 +472,7 @@ impl Store {
             self.count_use();
         }
         self.look_ahead();
+        entry
     }
 
     /// S3-FIFO: whether a new entry belongs into the main queue because the store is filling up and the small queue has its share.
@@ -490,12 +502,12 @@ impl Store {
 
     /// Adds an entry of a snapshot at the newest end of the list that its recency names. [`Store::finish_restore`] makes the lists
     /// what the policy wants.
-    pub(crate) fn restore(&mut self, hash: u64, from: &SnapshotEntry<'_>, levels: &mut Levels) {
+    pub(crate) fn restore(&mut self, hash: u64, from: &SnapshotEntry<'_>, form: Form, levels: &mut Levels) -> Ref {
         let level = from.recency.min(SnapshotEntry::HOTTEST);
         let flags = self.parity | if from.is_pinned { PINNED } else { 0 };
         let entry = self.entries.create(
             (from.database, from.key),
-            from.value,
+            (form, from.value),
             from.version,
             from.expires_at_ms,
             flags,
@@ -516,6 +528,7 @@ impl Store {
         };
         list.push_newest(&mut self.entries, entry);
         self.count_in(entry);
+        entry
     }
 
     /// Links what was restored: the higher the level, the newer.
@@ -537,14 +550,14 @@ impl Store {
         &mut self,
         hash: u64,
         entry: Ref,
-        value: &[u8],
+        value: (Form, &[u8]),
         version: Version,
         Lifetime {
             expires_at_ms,
             is_pinned,
         }: Lifetime,
         (old_cost, cost): (u64, u64),
-    ) {
+    ) -> Ref {
         self.preserve(entry);
         let flags = self.entries.header(entry).flags();
         // Without an expiry there is no pin either, and only the bytes of the census change.
@@ -571,6 +584,7 @@ impl Store {
             self.add_to_census(entry);
         }
         self.keep(entry);
+        entry
     }
 
     /// Replaces the expiry, and counts the entry as used. A pin lasts as long as there is an expiry.
@@ -584,7 +598,9 @@ impl Store {
         } else {
             let view = self.entries.view(entry);
             let (key, value) = (self.entries.key(entry).to_vec(), view.value.to_vec());
-            self.recreate(hash, entry, &key, &value, version, expires_at_ms)
+            // A tree's slot has room for an expiry.
+            let form = if view.is_collection { Form::Packed } else { Form::String };
+            self.recreate(hash, entry, &key, (form, &value), version, expires_at_ms)
         };
         self.set_pinned(entry, flags & PINNED != 0 && expires_at_ms != 0);
         self.add_to_census(entry);
@@ -896,7 +912,7 @@ impl Store {
     /// Gives up the snapshot under way, if there is one.
     pub(crate) fn snapshot_abandon(&mut self) {
         if let Some(snapshot) = &mut self.snapshot {
-            snapshot.abandon();
+            snapshot.abandon(&mut self.entries.scrap);
         }
     }
 
@@ -906,13 +922,11 @@ impl Store {
         let Some(mut snapshot) = self.snapshot.take() else {
             return true;
         };
-        let (mut work, mut bytes) = snapshot.drain(max_records.max(1), &mut visit);
-        'pages: while work < max_records.max(1) && bytes < SLICE_BYTES {
+        let (mut work, mut bytes) = snapshot.drain(max_records.max(1), &mut self.entries.scrap, &mut visit);
+        // Nothing may come between the parts of a collection.
+        'pages: while work < max_records.max(1) && bytes < SLICE_BYTES && snapshot.drained() {
             let Some(Slots { page, used, .. }) = self.entries.arena.page_from(snapshot.page) else {
-                if snapshot.drained() {
-                    return true;
-                }
-                break;
+                return true;
             };
             let slots = used.len();
             for entry in used {
@@ -920,10 +934,13 @@ impl Store {
                 if header.key_len() == 0 || header.flags() & PARITY == self.parity {
                     continue;
                 }
-                if !snapshot.abandoned {
-                    let image = self.image_of(entry);
-                    bytes += image.key.len() + image.value.len();
-                    visit(image);
+                match self.image_of(entry) {
+                    _ if snapshot.abandoned => {}
+                    (image, None) => {
+                        bytes += image.key.len() + image.value.len();
+                        visit(image);
+                    }
+                    (image, tree) => snapshot.defer(&image, tree, &self.entries.scrap),
                 }
                 self.entries.header_mut(entry).set(PARITY, self.parity != 0);
                 if bytes >= SLICE_BYTES {
@@ -947,25 +964,30 @@ impl Store {
         let flags = self.entries.header(entry).flags();
         if flags & PARITY != self.parity {
             if let Some(mut snapshot) = self.snapshot.take() {
-                snapshot.preserve(&self.image_of(entry));
+                let (image, tree) = self.image_of(entry);
+                snapshot.preserve(&image, tree, &self.entries.scrap);
                 self.snapshot = Some(snapshot);
             }
             self.entries.header_mut(entry).set(PARITY, self.parity != 0);
         }
     }
 
+    /// An entry for a snapshot. The elements of a tree come beside it, and not as its value.
     #[inline]
-    fn image_of(&self, entry: Ref) -> SnapshotEntry<'_> {
+    fn image_of(&self, entry: Ref) -> (SnapshotEntry<'_>, Option<Elements<'_>>) {
         let view = self.entries.view(entry);
-        SnapshotEntry {
+        let elements = view.is_collection.then(|| self.elements(entry)).flatten();
+        let image = SnapshotEntry {
             database: self.entries.database(entry),
             key: self.entries.key(entry),
-            value: view.value,
+            value: elements.map_or(view.value, |elements| elements.packed().unwrap_or_default()),
+            part: elements.map(|elements| Part::whole(elements.kind())),
             version: view.version,
             expires_at_ms: view.expires_at_ms,
             is_pinned: view.is_pinned(),
             recency: self.recency(view.flags, self.list_of(entry)),
-        }
+        };
+        (image, elements.filter(|elements| elements.packed().is_none()))
     }
 
     fn recency(&self, flags: u8, list: usize) -> u8 {
@@ -980,7 +1002,15 @@ impl Store {
     }
 
     /// Writes an entry anew, in another slot, in the old one's place in index and list.
-    fn recreate(&mut self, hash: u64, old: Ref, key: &[u8], value: &[u8], version: Version, expires_at_ms: u64) -> Ref {
+    fn recreate(
+        &mut self,
+        hash: u64,
+        old: Ref,
+        key: &[u8],
+        value: (Form, &[u8]),
+        version: Version,
+        expires_at_ms: u64,
+    ) -> Ref {
         let header = *self.entries.header(old);
         let key = (self.entries.database(old), key);
         let new = self.entries.create(key, value, version, expires_at_ms, header.flags());

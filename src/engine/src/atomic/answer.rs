@@ -41,6 +41,7 @@ pub(crate) enum StepOutcome {
     OutOfMemory = 7,
     PinLimit = 8,
     TooLarge = 9,
+    WrongType = 10,
 }
 
 /// A step's result beside its value.
@@ -106,8 +107,13 @@ impl Answer {
     }
 
     /// Whether it is a job's.
-    pub(crate) fn is_of_job(&self) -> bool {
+    pub fn is_of_job(&self) -> bool {
         self.0[8] == KIND_JOB
+    }
+
+    /// Whether it is that of a transaction which has aborted because it needed a string where there is a collection.
+    pub fn has_met_collection(&self) -> bool {
+        self.0[8] == KIND_TXN && self.0[PREFIX_LEN + 1] == StepOutcome::WrongType as u8
     }
 
     /// As a session table's image holds it.

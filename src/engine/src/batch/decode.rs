@@ -9,6 +9,7 @@ use crate::databases::Rule;
 use crate::format;
 use crate::session::keys::Claim;
 use crate::session::{KeyShare, SESSION_WINDOW, SessionLimits, SessionWrite};
+use crate::split::Split;
 
 /// What makes bytes no log entry. Offsets count from the start of the entry and name the operation at fault. Nothing has been
 /// applied.
@@ -269,6 +270,7 @@ fn unprefixed<'a>(reader: &mut Reader<'a>, total: usize) -> Result<Operation<'a>
         }
         code::SET_CLOCK_OFFSET => return Ok(Operation::SetClockOffset(fields.need(Reader::u64)?)),
         code::SET_DATABASE => return fields.set_database(),
+        code::SPLIT => return fields.split(),
         code::RAISE_INDEX => return fields.raised_index().map(Operation::RaiseIndex),
         _ => return Ok(Operation::AllocateReplicaId),
     };
@@ -297,6 +299,7 @@ fn allowed_flags(code: u8) -> Option<u8> {
         | code::SET_CLOCK_OFFSET
         | code::RAISE_INDEX
         | code::SET_DATABASE
+        | code::SPLIT
         | code::ALLOCATE_REPLICA_ID => Some(0),
         _ => None,
     }
@@ -352,6 +355,13 @@ impl<'a> Fields<'_, 'a> {
             (number @ ..DATABASES, Some(rule)) => Ok(Operation::SetDatabase(number, rule)),
             _ => Err(self.invalid("database rule")),
         }
+    }
+
+    #[cold]
+    fn split(&mut self) -> Result<Operation<'a>, BatchError> {
+        Split::decode(self.reader)
+            .map(Operation::Split)
+            .ok_or(self.invalid("split"))
     }
 
     fn raised_index(&mut self) -> Result<u64, BatchError> {

@@ -137,6 +137,8 @@ pub struct Ledger {
     accounts: BTreeMap<u16, Account>,
     /// By shard and node.
     reservations: BTreeMap<(u16, u64), Reservation>,
+    /// Room for the child of a split that the records do not show yet: the parent, the child's nodes, and until when.
+    planned_copy: Option<((u16, Vec<u64>), u64)>,
     rounds: u64,
 }
 
@@ -197,6 +199,9 @@ impl Ledger {
                 load = load.saturating_add(account.map_or(0, Account::ceiling));
             }
         }
+        if let Some((parent, _)) = topology.copy.as_ref().filter(|(_, nodes)| nodes.contains(&node)) {
+            load = load.saturating_add(self.accounts.get(parent).map_or(0, Account::ceiling));
+        }
         let fits = topology.nodes.get(&node).is_some_and(|capacity| load <= *capacity);
         let reservation = Reservation {
             until_ms: now_ms + RESERVED_MS,
@@ -207,9 +212,19 @@ impl Ledger {
         is_granted
     }
 
+    /// Whether `nodes` have room for a copy of `parent`. If not, the next rounds make room, for as long as this is asked again.
+    pub fn admit_copy(&mut self, topology: &Topology, parent: u16, nodes: &[u64], now_ms: u64) -> bool {
+        self.planned_copy = Some(((parent, nodes.to_vec()), now_ms + RESERVED_MS));
+        let graph = self.graph(topology);
+        let ceiling = |shard: usize| self.accounts.get(&(shard as u16)).map_or(u64::MAX, Account::ceiling);
+        let mut places = topology.nodes.keys().enumerate().filter(|(_, id)| nodes.contains(id));
+        places.all(|(node, _)| graph.load(node, ceiling) <= graph.capacities[node])
+    }
+
     /// Plans the next orders, and counts them as given.
     pub fn round(&mut self, topology: &Topology, now_ms: u64) -> Round {
         self.rounds += 1;
+        self.planned_copy.take_if(|(_, until_ms)| *until_ms <= now_ms);
         self.reservations.retain(|_, reservation| reservation.until_ms > now_ms);
         let graph = self.graph(topology);
         let accounts: Vec<Option<&Account>> = (0..)
@@ -256,6 +271,7 @@ impl Ledger {
     /// The placement, with the replicas that are leaving and those that room is kept for.
     fn graph(&self, topology: &Topology) -> Graph {
         let mut topology = topology.clone();
+        topology.copy = topology.copy.or_else(|| Some(self.planned_copy.clone()?.0));
         let members = self.accounts.iter().flat_map(|(shard, account)| {
             let members = account.report.members.iter();
             members.map(|node| (*shard, *node))
@@ -319,7 +335,13 @@ impl Plan<'_> {
             if account.ordered.is_some_and(|ordered| now_ms < ordered.at_ms + RETRY_MS) {
                 continue;
             }
-            let room = graph.least(shard, |node| if self.is_unsure[node] { 0 } else { free[node] });
+            let room = graph.least(shard, |node| {
+                if self.is_unsure[node] {
+                    0
+                } else {
+                    free[node] / graph.copies(shard, node)
+                }
+            });
             let mut budget_bytes = self.goals[shard].min(ceiling(shard).saturating_add(room));
             // A raise would be its first log entry, and a new cluster would no longer count as empty.
             let stays_empty = usage.is_unwritten && usage.needed_bytes() == 0;
@@ -338,7 +360,7 @@ impl Plan<'_> {
                 continue;
             }
             for &node in &graph.holders[shard] {
-                free[node] -= budget_bytes.saturating_sub(ceiling(shard));
+                free[node] -= budget_bytes.saturating_sub(ceiling(shard)) * graph.copies(shard, node);
             }
             let order = Order {
                 shard: account.report.shard,

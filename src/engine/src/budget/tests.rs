@@ -9,6 +9,7 @@ const MIB: u64 = 1 << 20;
 
 fn one_node(bytes: u64, shards: usize) -> Topology {
     Topology {
+        copy: None,
         nodes: [(1, bytes)].into(),
         shards: vec![vec![1]; shards],
     }
@@ -117,6 +118,7 @@ fn under_no_evict_writes_wait_for_the_last_tenth_of_a_node() {
 #[test]
 fn twice_the_nodes_give_twice_the_budget_and_a_small_node_limits_only_its_own_shards() {
     let mut topology = Topology {
+        copy: None,
         nodes: (1..=6).map(|node| (node, 8 * MIB)).collect(),
         shards: (0..8)
             .map(|shard| if shard < 4 { vec![1, 2, 3] } else { vec![4, 5, 6] })
@@ -205,6 +207,7 @@ fn a_shard_that_answers_first_does_not_evict_for_one_that_is_slow() {
 #[test]
 fn a_replica_is_admitted_only_after_room_was_made() {
     let topology = Topology {
+        copy: None,
         nodes: [(1, 4 * MIB), (2, 4 * MIB)].into(),
         shards: vec![vec![1], vec![2]],
     };
@@ -230,6 +233,7 @@ fn nothing_is_lent_beside_a_shard_that_has_never_reported() {
 #[test]
 fn a_new_coordinator_lends_nothing_on_a_node_that_a_silent_shard_may_be_leaving() {
     let topology = Topology {
+        copy: None,
         nodes: [(1, 16 * MIB), (2, 16 * MIB)].into(),
         shards: vec![vec![1], vec![2]],
     };
@@ -268,7 +272,7 @@ proptest! {
     ) {
         let count = capacities.len() as u64;
         let holders = |set: &u8| (0..5).filter(|bit| set >> bit & 1 == 1).map(|bit| bit % count).collect();
-        let topology = Topology { nodes: (0..).zip(capacities).collect(), shards: placement.iter().map(holders).collect() };
+        let topology = Topology { copy: None, nodes: (0..).zip(capacities).collect(), shards: placement.iter().map(holders).collect() };
         let graph = Graph::new(&topology);
         let mut shards: Vec<Slow> = (0..placement.len())
             .map(|shard| Slow { committed: graph.even_share(shard), ..Slow::default() })

@@ -7,7 +7,7 @@ use crate::databases::{self, Database, Databases, Setting};
 use crate::format;
 
 /// The key of the record.
-pub const KEY: &[u8] = b"databases";
+pub const KEY: &[u8] = super::view::DATABASES_KEY;
 
 /// The name under which a database's setting is configured.
 pub fn setting_name(number: u8, name: &str) -> String {
@@ -22,10 +22,7 @@ pub fn parse_name(name: &str) -> Option<(u8, &str)> {
 
 /// The recorded settings.
 pub fn of(cluster: &Cluster) -> Databases {
-    match cluster.raw_record(KEY) {
-        Some(([RECORD_VERSION, each @ ..], _)) => databases::decode_all(each).unwrap_or_default(),
-        _ => Databases::default(),
-    }
+    cluster.databases()
 }
 
 /// The step that gives a database these settings.
@@ -51,7 +48,12 @@ pub fn set(cluster: &Cluster, number: u8, (name, value): (&str, &str), unix_ms: 
     let current = current.ok_or_else(|| format!("there is no database {number}; they are 0 to 15"))?;
     let setting =
         Setting::parse(name, value).map_err(|expected| format!("invalid {name} {value:?}: expected {expected}"))?;
-    current.with(setting).check_quota(config.shards)?;
+    current.with(setting).check_quota(cluster.shard_count())?;
+    if matches!(setting, Setting::Unsharded(wanted) if wanted != current.is_unsharded)
+        && super::splits::Splits::of(cluster).pending(cluster).is_some()
+    {
+        return Err("a shard is being split: change the placement once that is done".to_owned());
+    }
     let next = databases::set(&all, number, setting, config.shards, unix_ms);
     Ok(next.map(|next| {
         step(

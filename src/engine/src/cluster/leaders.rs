@@ -12,10 +12,12 @@
 //! - Homes are what the shards' records say ([`Shard::home`], which the [`planner`](super::planner) writes), so that a node that joins, a replica
 //!   that moves or a shard that gets busy moves few leaders. Where a record says nothing founders take turns: with every node to hold
 //!   everything, the home of shard s is node s modulo their number, in the order of ids. In larger clusters rendezvous draws it.
+//! - The homes that the planner records are also even over each node's cores ([`spread`]), as far as targets and loads allow.
 //! - **Load decides within what is fair**: it chooses which shards a node leads, never how many more than another. Where some are dealt out,
 //!   the busy ones among them are spread; homes change for load by the planner's word alone ([`eased`]).
 
 mod assignment;
+mod cores;
 #[cfg(test)]
 mod tests;
 
@@ -61,12 +63,18 @@ pub(super) fn homes(cluster: &Cluster) -> Vec<Option<u64>> {
     homes_in(cluster).into_leaders()
 }
 
+/// The [`homes`], rotated so that the cores of a node lead about the same number of shards.
+pub(super) fn spread(cluster: &Cluster) -> Vec<Option<u64>> {
+    let mut homes = homes_in(cluster);
+    cores::even_out(&mut homes);
+    homes.into_leaders()
+}
+
 /// The homes after busy nodes among `free` were relieved, each of which takes part in one exchange at most. `measured` tells the
 /// operations a second that a shard at home on one of them serves now.
 pub(super) fn eased(cluster: &Cluster, mut free: BTreeSet<u64>, measured: impl Fn(u16) -> u64) -> Vec<Option<u64>> {
     let mut homes = homes_in(cluster);
-    let shards = cluster.config().map_or(0, |config| config.shards);
-    let measured: Vec<u64> = (0..shards).map(measured).collect();
+    let measured: Vec<u64> = (0..cluster.shard_count()).map(measured).collect();
     while let Some(relief) = homes.relief(&free, &|_| true, &measured) {
         homes.relieve(relief);
         free.retain(|node| ![relief.from, relief.to].contains(node));
@@ -81,8 +89,8 @@ fn homes_in(cluster: &Cluster) -> Assignment {
     };
     let nodes: Vec<u64> = cluster.nodes().map(|node| node.id).filter(stays).collect();
     let take_turns = nodes.len() <= usize::from(config.replication);
-    let mut homes = Assignment::new(cluster, usize::from(config.shards), stays);
-    for number in 0..config.shards {
+    let mut homes = Assignment::new(cluster, usize::from(cluster.shard_count()), stays);
+    for number in 0..cluster.shard_count() {
         let targets = homes.options(number);
         let turn = || {
             nodes

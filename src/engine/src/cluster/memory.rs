@@ -75,6 +75,9 @@ pub fn topology(cluster: &Cluster) -> Option<Topology> {
             .map(|(node, (budget, _))| (node, budget))
             .collect(),
         shards: cluster.shards().map(|shard| shard.targets.clone()).collect(),
+        copy: super::splits::Splits::of(cluster)
+            .unpublished(cluster)
+            .map(|pending| (pending.parent, pending.targets.clone())),
     };
     let is_complete = topology
         .shards

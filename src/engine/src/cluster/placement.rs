@@ -5,7 +5,9 @@
 //! 2. **Zones**: at most half of a shard's replicas, rounded down, in one zone, so that no zone takes a majority with it; where
 //!    zones are too few or too small for that, as few in one as they allow. Nodes without a zone count as one zone.
 //! 3. **Fair shares**: replicas in proportion to the nodes' memory budgets (to cores until those are recorded), as even as the rules above allow (see [`shares`](super::shares)).
-//! 4. Where all that leaves a choice, rendezvous hashing makes it.
+//! 4. **Cores**: a replica that moves anyway is one that leaves a crowded core for an empty one. A shard starts on the core of its number
+//!    modulo the node's cores.
+//! 5. Where all that leaves a choice, rendezvous hashing makes it.
 //!
 //! A layout is changed from what it is, by as few replicas as make it fair: a node that joins takes its share from the others, and
 //! nothing moves between those.
@@ -20,7 +22,7 @@ pub(super) use layout::{Layout, with, without};
 
 use std::collections::BTreeMap;
 
-use super::leaders::homes;
+use super::leaders::spread;
 use super::records::{Config, Controller, Node, Record, Shard, ascending, key_of};
 use super::view::{ApplyError, Cluster};
 
@@ -60,7 +62,7 @@ pub fn found(config: &Config, nodes: &[Node], epoch: u32) -> Result<Vec<Record>,
         let value = record.encode().map_err(|source| ApplyError::Record { key, source })?;
         cluster.apply(&key_of(key), &value, version)?;
     }
-    let homes = homes(&cluster);
+    let homes = spread(&cluster);
     for record in &mut records {
         if let Record::Shard(shard) = record {
             shard.home = homes[usize::from(shard.number)];

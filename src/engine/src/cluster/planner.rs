@@ -37,7 +37,7 @@ use std::fmt;
 use change::{Budget, Change, Group};
 use rules::Rules;
 
-use super::leaders::{eased, homes};
+use super::leaders::{eased, spread};
 use super::load::{next_level, rate_of};
 use super::memory;
 use super::observed::{GroupSeen, Observed};
@@ -274,7 +274,7 @@ impl Plan {
     fn shards<'a>(&mut self, rules: &mut Rules<'a>, mut budget: Budget) {
         let mut settled: Vec<(&'a Shard, u64, &'a GroupSeen)> = Vec::new();
         let mut under_way: Vec<(&'a Shard, u64, &'a GroupSeen)> = Vec::new();
-        for number in 0..rules.config.shards {
+        for number in 0..rules.cluster.shard_count() {
             let key = RecordKey::Shard(number);
             let Some(shard) = rules.cluster.shard(number) else {
                 self.stuck(key, Reason::NoRecord);
@@ -427,7 +427,7 @@ impl Plan {
 
     /// What records note down of settled shards: how busy they are and, with nothing else to do, where their homes are.
     fn notes(&mut self, rules: &Rules<'_>) {
-        let is_quiet = self.steps.is_empty() && self.progress.settled == usize::from(rules.config.shards);
+        let is_quiet = self.steps.is_empty() && self.progress.settled == usize::from(rules.cluster.shard_count());
         let stepped: BTreeSet<Vec<u8>> = self.steps.iter().map(|step| step.key.clone()).collect();
         for shard in rules.cluster.shards() {
             let key = RecordKey::Shard(shard.number);
@@ -461,13 +461,13 @@ fn level(shard: &Shard, report: &GroupSeen) -> u8 {
     report.load.map_or(shard.load, |rate| next_level(shard.load, rate))
 }
 
-/// Where homes should be next, of a cluster with nothing else to do: fair first. Once they are, busy nodes are relieved, each by one
+/// Where homes should be next, of a cluster with nothing else to do: fair first, over nodes and cores. Once they are, busy nodes are relieved, each by one
 /// exchange at a time: a node takes part in the next when whatever is at home there is led from there, nothing else is, and it is known
 /// again what all of that serves. One that is not fit, or whose replica lags too far to take over, therefore takes part in none, and no
 /// exchange follows another before it was seen what that has brought.
 fn next_homes(rules: &Rules<'_>) -> Vec<Option<u64>> {
     let (cluster, seen) = (rules.cluster, rules.seen);
-    let fair = homes(cluster);
+    let fair = spread(cluster);
     if !cluster.shards().map(|shard| shard.home).eq(fair.iter().copied()) {
         return fair;
     }

@@ -100,7 +100,7 @@ pub struct Config {
     pub name: String,
     /// Identity of the cluster, drawn once.
     pub id: u128,
-    /// Number of shards, fixed when the cluster is founded.
+    /// Number of shards that the cluster was founded with. Splits add to it: see [`super::Cluster::shard_count`].
     pub shards: u16,
     /// How many nodes are to hold each shard: one of [`REPLICATION_FACTORS`].
     pub replication: u8,
@@ -377,12 +377,14 @@ pub enum Cause {
     Recovered,
     /// The cluster was recovered from one survivor, whose replica the group restarts from.
     Restored,
+    /// It was split off another shard.
+    Split,
     /// Known to a later release.
     Other(u8),
 }
 
 impl Cause {
-    const NAMED: [Self; 9] = [
+    const NAMED: [Self; 10] = [
         Self::Founded,
         Self::FillUp,
         Self::Dead,
@@ -392,6 +394,7 @@ impl Cause {
         Self::Balance,
         Self::Recovered,
         Self::Restored,
+        Self::Split,
     ];
 
     /// The cause as people read it.
@@ -406,6 +409,7 @@ impl Cause {
             Self::Balance => "balance",
             Self::Recovered => "lost majority",
             Self::Restored => "cluster recovery",
+            Self::Split => "split",
             Self::Other(_) => "of a later release",
         }
     }
@@ -421,6 +425,7 @@ impl Cause {
             Self::Balance => 6,
             Self::Recovered => 7,
             Self::Restored => 8,
+            Self::Split => 9,
             Self::Other(code) => code,
         }
     }

@@ -8,8 +8,14 @@ pub use delta::DeltaError;
 
 use std::collections::BTreeMap;
 
-use super::records::{Config, Controller, KeyError, Node, Record, RecordError, RecordKey, Shard, key_of, parse_key};
+use super::records::{
+    Config, Controller, KeyError, Node, RECORD_VERSION, Record, RecordError, RecordKey, Shard, key_of, parse_key,
+};
+use crate::databases::{self, Databases};
 use crate::version::Version;
+
+/// The key of the record with the databases' settings.
+pub(super) const DATABASES_KEY: &[u8] = b"databases";
 
 /// The key of the access policy's record. Its value has no meaning here.
 pub const ACCESS_POLICY_KEY: &[u8] = b"access";
@@ -91,6 +97,14 @@ pub struct Cluster {
 }
 
 impl Cluster {
+    /// The settings of the databases.
+    pub(super) fn databases(&self) -> Databases {
+        match self.raw_record(DATABASES_KEY) {
+            Some(([RECORD_VERSION, each @ ..], _)) => databases::decode_all(each).unwrap_or_default(),
+            _ => Databases::default(),
+        }
+    }
+
     /// A copy that knows nothing yet.
     pub fn new() -> Self {
         Self::default()
@@ -217,6 +231,13 @@ impl Cluster {
     /// All shards by ascending number.
     pub fn shards(&self) -> impl Iterator<Item = &Shard> {
         self.shards.values()
+    }
+
+    /// How many shards there are: those that the cluster was founded with, and those that splits have added.
+    #[must_use]
+    pub fn shard_count(&self) -> u16 {
+        let recorded = self.shards.last_key_value().map_or(0, |(last, _)| last + 1);
+        self.config.as_ref().map_or(0, |config| config.shards.max(recorded))
     }
 
     /// A shard.

@@ -193,6 +193,7 @@ pub(super) fn outcome_fields(outcome: &Outcome) -> (u8, u64, i64) {
         Outcome::Overflow => (5, 0, 0),
         Outcome::OutOfMemory => (6, 0, 0),
         Outcome::InvalidSize => (7, 0, 0),
+        Outcome::WrongType => (9, 0, 0),
     }
 }
 
@@ -207,6 +208,7 @@ pub(super) fn outcome_of(code: u8, version: Version, value: i64) -> Option<Outco
         5 => Outcome::Overflow,
         6 => Outcome::OutOfMemory,
         7 => Outcome::InvalidSize,
+        9 => Outcome::WrongType,
         _ => return None,
     };
     (outcome_fields(&outcome) == (code, version.get(), value)).then_some(outcome)

@@ -11,7 +11,7 @@ use crate::version::Version;
 /// How an entry has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ChangeKind {
-    /// It was written, or its expiry was set.
+    /// It was written as a string, or the expiry of a string was set.
     Put,
     /// It was removed by [`Command::Delete`].
     Delete,
@@ -19,6 +19,10 @@ pub enum ChangeKind {
     Evict,
     /// It was removed because its time had come: by [`Command::Expire`], or by a command that met it.
     Expire,
+    /// It has become a collection. It was absent or a string.
+    Create,
+    /// It is a collection that was edited or replaced, or whose expiry was set.
+    Edit,
 }
 
 /// A change of an entry: a function of the log, the same on every replica.
@@ -30,7 +34,7 @@ pub struct Change<'a> {
     pub database: u8,
     /// The key.
     pub key: &'a [u8],
-    /// The value that the entry has now; empty when it is gone.
+    /// The value that the entry has now; empty when it is gone. Of a collection, only its kind.
     pub value: &'a [u8],
     /// The version of the command. No two changes have the same.
     pub version: Version,
@@ -72,6 +76,7 @@ impl Shard {
                 let untold = kind == ChangeKind::Evict && active(Mutant::EvictionsUntold);
                 if let (Some((database, key)), Outcome::Applied { version }) = (name, outcome)
                     && !untold
+                    && !self.is_leftover(database, &key)
                 {
                     tell(Change {
                         database,
@@ -88,11 +93,16 @@ impl Shard {
             Outcome::Applied { version } | Outcome::Counter { version, .. } => {
                 if let (ChangeKind::Put, Some(entry)) = (kind, self.store.find(hash, key)) {
                     let view = self.store.view(entry);
+                    let (kind, value) = if view.is_collection {
+                        (ChangeKind::Edit, &view.value[..1])
+                    } else {
+                        (kind, view.value)
+                    };
                     tell(Change {
                         kind,
                         database,
                         key,
-                        value: view.value,
+                        value,
                         version,
                         expires_at_ms: view.expires_at_ms,
                         continues: false,

@@ -56,7 +56,12 @@ impl Shard {
                 }
                 (examined, last) = (examined + 1, Some(hash));
                 let is_here = self.store.database_of(entry) == self.store.database;
-                if is_here && self.store.key(entry).starts_with(step.prefix) && !self.has_expired(entry) {
+                let key = self.store.key(entry);
+                if is_here
+                    && key.starts_with(step.prefix)
+                    && !self.is_leftover(self.store.database, key)
+                    && !self.has_expired(entry)
+                {
                     bytes += self.store.cost(entry);
                     matches.push((hash, self.store.view(entry).version));
                 }

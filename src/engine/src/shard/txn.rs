@@ -10,14 +10,16 @@ mod draft;
 mod overlay;
 mod room;
 
-use std::borrow::Cow;
+use std::collections::BTreeMap;
 
-use self::draft::{Bounds, Draft, Fault, Slot};
-pub use self::overlay::{Overlay, OverlayLimit};
+use self::draft::{Bounds, Draft, Fault, Slot, Value};
+pub use self::overlay::{Held, Opened, Overlay, OverlayLimit};
 use super::rules::{Delta, numbers};
 use super::{Change, ChangeKind, Shard, view_digest};
 use crate::atomic::answer::StepOutcome;
+use crate::atomic::effects::Origin;
 use crate::atomic::{Answer, Effects, Txn};
+use crate::collection::Collection;
 use crate::command::Victim;
 use crate::config::DATABASES;
 use crate::mutants::{Mutant, active};
@@ -125,10 +127,7 @@ impl Shard {
             let old = slot
                 .stored
                 .map(|entry| (self.store.cost(entry), self.store.is_pinned(entry)));
-            let new = slot.entry.as_ref().map(|entry| {
-                let len = slot.value(self).map_or(0, <[u8]>::len);
-                (self.cost(slot.key.len(), len), entry.pinned)
-            });
+            let new = slot.entry.as_ref().map(|entry| (slot.cost(self), entry.pinned));
             if self.is_governed() || [old, new].into_iter().flatten().any(|(_, pinned)| pinned) {
                 deltas[usize::from(slot.database)].add(old, new);
                 changed |= 1 << slot.database;
@@ -154,56 +153,85 @@ impl Shard {
     fn commit(&mut self, mut slots: Vec<Slot<'_>>, position: u32, mut tell: impl FnMut(Change<'_>)) -> Version {
         let last = slots.iter().map(|slot| slot.changed).max().unwrap_or_default();
         self.position = position;
+        let mut copies = self.copies(&slots);
         slots.retain(Slot::is_modified);
         slots.sort_unstable_by_key(|slot| slot.changed);
-        let mut untold = slots.len();
-        let outer = self.store.database;
-        for slot in slots {
+        let (count, outer) = (slots.len(), self.store.database);
+        for (place, slot) in slots.iter().enumerate() {
             self.store.database = slot.database;
-            let (hash, key, version) = (slot.hash, slot.key, slot.changed);
-            // References are stale after any write.
-            self.store.maintain();
-            let found = self.find_for_write(hash, key);
-            let (kind, expires_at_ms) = match &slot.entry {
-                Some(entry) => (ChangeKind::Put, entry.expires_at_ms),
-                None => (ChangeKind::Delete, 0),
+            let kind = self.commit_slot(slot, &mut copies);
+            let value = match slot.entry.as_ref().map(|entry| &entry.value) {
+                None => &[][..],
+                Some(Value::Stored) => self.peek(slot.key).map_or(&[][..], |entry| entry.value),
+                Some(Value::String(string, _)) => string,
+                Some(Value::Collection(contents)) => std::slice::from_ref(&contents.kind),
             };
-            let value = match (slot.entry, found) {
-                (None, None) => unreachable!("invariant: a draft removes only live entries"),
-                (None, Some(entry)) => {
-                    self.forget(hash, entry);
-                    self.store.remove(hash, entry);
-                    Some(Cow::Borrowed(&[][..]))
-                }
-                (Some(entry), _) => {
-                    match &entry.value {
-                        Some(value) => {
-                            let lifetime = Lifetime {
-                                expires_at_ms,
-                                is_pinned: entry.pinned,
-                            };
-                            let old =
-                                found.map(|old| (old, self.store.cost(old), view_digest(hash, &self.store.view(old))));
-                            self.store_entry(version, hash, old, key, value, lifetime);
-                        }
-                        None => _ = self.touch(version, hash, key, expires_at_ms),
-                    }
-                    entry.value
-                }
-            };
-            untold -= 1;
-            let stored = || self.peek(key).map_or(&[][..], |entry| entry.value);
             tell(Change {
                 kind,
                 database: slot.database,
-                key,
-                value: value.as_deref().unwrap_or_else(stored),
-                version,
-                expires_at_ms,
-                continues: untold > 0,
+                key: slot.key,
+                value,
+                version: slot.changed,
+                expires_at_ms: slot.entry.as_ref().map_or(0, |entry| entry.expires_at_ms),
+                continues: place + 1 < count,
             });
         }
         self.store.database = outer;
         last
+    }
+
+    /// The collections that keys take from others, before those change. Each is under the version of the write that takes it.
+    fn copies(&self, slots: &[Slot<'_>]) -> BTreeMap<Version, Collection> {
+        let mut copies = BTreeMap::new();
+        for slot in slots {
+            if let Some(Origin::Other(source)) = slot.contents().map(|contents| contents.origin) {
+                let elements = slots[source].stored.and_then(|entry| self.store.elements(entry));
+                copies.insert(
+                    slot.changed,
+                    elements.expect("invariant: the draft has found it").to_owned(),
+                );
+            }
+        }
+        copies
+    }
+
+    /// Gives a key of the selected database its final state.
+    fn commit_slot(&mut self, slot: &Slot<'_>, copies: &mut BTreeMap<Version, Collection>) -> ChangeKind {
+        let (hash, key, version) = (slot.hash, slot.key, slot.changed);
+        // References are stale after any write.
+        self.store.maintain();
+        let found = self.find_for_write(hash, key);
+        let Some(entry) = &slot.entry else {
+            let found = found.expect("invariant: a draft removes only live entries");
+            self.forget(hash, found);
+            self.store.remove(hash, found);
+            return ChangeKind::Delete;
+        };
+        let lifetime = Lifetime {
+            expires_at_ms: entry.expires_at_ms,
+            is_pinned: entry.pinned,
+        };
+        match &entry.value {
+            Value::Stored => _ = self.touch(version, hash, key, entry.expires_at_ms),
+            Value::String(string, _) => {
+                let old = found.map(|old| (old, self.store.cost(old), view_digest(hash, &self.store.view(old))));
+                self.store_entry(version, hash, old, key, string, lifetime);
+            }
+            Value::Collection(contents) => {
+                let was_collection = found.is_some_and(|old| self.store.view(old).is_collection);
+                let base = match contents.origin {
+                    Origin::Empty => Some(Collection::new(contents.kind)),
+                    Origin::Own => None,
+                    Origin::Other(_) => copies.remove(&version),
+                };
+                self.store_collection((hash, key, found), (base, contents.edits), version, lifetime);
+                return if was_collection {
+                    ChangeKind::Edit
+                } else {
+                    ChangeKind::Create
+                };
+            }
+        }
+        ChangeKind::Put
     }
 }

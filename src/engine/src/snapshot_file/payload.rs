@@ -11,21 +11,26 @@
 //!   40  u64   records above it
 //!   48  [u8 64, if any entry is in a database other than 0]
 //!       [u8 69 and the rule of each database (`shard::rules`), if any was ever set]
+//!       [u8 77, the ownership (`crate::split`) and u64 the shard's index, if it took part in a split]
 //!       the rest of the state, as `crate::machine` has it
 //!
 //! entries chunk: one after the other
 //!    0  u16   key length
-//!    2  u32   value length
+//!    2  u24   value length
+//!    5  u8    0 for a string. From format 6, for a part of a collection: its kind, plus 64 unless it is the first part and 128 unless
+//!             it is the last. The value is then a run of its elements (`crate::collection`)
 //!    6  u64   version
 //!   14  u64   expires_at_ms, 0 = never
 //!   22  u8    bits 0-2 recency, 0 (cold) to 7; bit 3 pinned; bits 4-7 database
 //!   23  key, value
 //! ```
 
+use crate::codec::Reader;
 use crate::codec::{u32_at, u64_at};
 use crate::machine::{Head, HeadError};
 use crate::mutants::{Mutant, active};
-use crate::{DATABASES, Rule, SnapshotEntry, SnapshotHead, Tolerated, Version};
+use crate::split::Ownership;
+use crate::{DATABASES, MAX_VALUE_BYTES, Part, Rule, SnapshotEntry, SnapshotHead, Tolerated, Version};
 
 /// What the state chunk begins with.
 const STATE_BYTES: usize = 48;
@@ -36,6 +41,13 @@ const HAS_DATABASES: u8 = 64;
 
 /// Precedes the databases' rules.
 const HAS_RULES: u8 = 69;
+
+/// The marks of a part beside its kind.
+const NOT_FIRST: u8 = 64;
+const NOT_LAST: u8 = 128;
+
+/// Precedes the ownership. A release without splits refuses the image, and so cannot take entries that wait to be pruned for current.
+const HAS_OWNERSHIP: u8 = 77;
 
 /// What an entry takes beside key and value.
 pub const ENTRY_BYTES: usize = 23;
@@ -51,6 +63,11 @@ pub fn encode_state(entries: &SnapshotHead, head: &Head, out: &mut Vec<u8>) {
     if entries.rules.iter().any(|rule| *rule != Rule::default()) {
         out.push(HAS_RULES);
         entries.rules.iter().for_each(|rule| rule.encode(out));
+    }
+    if entries.ownership != Ownership::default() && !active(Mutant::RangeNotInSnapshot) {
+        out.push(HAS_OWNERSHIP);
+        entries.ownership.encode(out);
+        out.extend(entries.index.to_le_bytes());
     }
     head.encode(out);
 }
@@ -69,9 +86,22 @@ pub fn decode_state(payload: &[u8]) -> Result<(SnapshotHead, Head), HeadError> {
                 .ok_or(HeadError::Malformed)?;
         }
     }
+    let mut split = None;
+    if let Some(rest) = head.strip_prefix(&[HAS_OWNERSHIP]) {
+        let mut reader = Reader::new(rest);
+        split = Some(
+            Ownership::decode(&mut reader)
+                .zip(reader.u64())
+                .ok_or(HeadError::Malformed)?,
+        );
+        head = &rest[rest.len() - reader.remaining()..];
+    }
     let head = Head::decode(head)?;
+    let index = head.index.checked_add(head.index_offset).ok_or(HeadError::Malformed)?;
+    let (ownership, index) = split.unwrap_or((Ownership::default(), index));
     let entries = SnapshotHead {
-        index: head.index.checked_add(head.index_offset).ok_or(HeadError::Malformed)?,
+        index,
+        ownership,
         time_ms: head.time_ms,
         records: u64_at(entries, 0),
         used_bytes: u64_at(entries, 8),
@@ -91,7 +121,8 @@ pub fn decode_state(payload: &[u8]) -> Result<(SnapshotHead, Head), HeadError> {
 pub fn encode_entry(entry: &SnapshotEntry<'_>, out: &mut Vec<u8>) {
     out.reserve(ENTRY_BYTES + entry.key.len() + entry.value.len());
     out.extend((entry.key.len() as u16).to_le_bytes());
-    out.extend((entry.value.len() as u32).to_le_bytes());
+    let marks = |part: Part| part.kind | (u8::from(!part.is_first) * NOT_FIRST) | (u8::from(!part.is_last) * NOT_LAST);
+    out.extend((entry.value.len() as u32 | u32::from(entry.part.map_or(0, marks)) << 24).to_le_bytes());
     out.extend(entry.version.get().to_le_bytes());
     let lasting = active(Mutant::TtlNotInSnapshot);
     out.extend(if lasting { 0 } else { entry.expires_at_ms }.to_le_bytes());
@@ -105,11 +136,16 @@ pub fn encode_entry(entry: &SnapshotEntry<'_>, out: &mut Vec<u8>) {
 pub fn decode_entry(bytes: &[u8]) -> Option<(SnapshotEntry<'_>, &[u8])> {
     let (head, rest) = bytes.split_at_checked(ENTRY_BYTES)?;
     let (key, rest) = rest.split_at_checked(u16::from_le_bytes([head[0], head[1]]).into())?;
-    let (value, rest) = rest.split_at_checked(u32_at(head, 2) as usize)?;
+    let (value, rest) = rest.split_at_checked(u32_at(head, 2) as usize & MAX_VALUE_BYTES)?;
     let entry = SnapshotEntry {
         database: head[22] >> 4,
         key,
         value,
+        part: (head[5] != 0).then_some(Part {
+            kind: head[5] & !(NOT_FIRST | NOT_LAST),
+            is_first: head[5] & NOT_FIRST == 0,
+            is_last: head[5] & NOT_LAST == 0,
+        }),
         version: Version::from(if active(Mutant::VersionNotInSnapshot) {
             1 << 16
         } else {

@@ -497,6 +497,7 @@ fn a_restored_shard_is_the_same_state() {
             database: 0,
             is_pinned: false,
             recency: 9,
+            part: None,
         };
         let mut restore = Shard::restore(config, head);
         assert_eq!(restore.push(&[entry(&key)]), Ok(()));

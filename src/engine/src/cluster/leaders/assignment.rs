@@ -76,6 +76,30 @@ impl Assignment {
         &self.options[usize::from(shard)]
     }
 
+    /// The numbers of all shards.
+    pub(super) fn shards(&self) -> std::ops::Range<u16> {
+        0..self.leader.len() as u16
+    }
+
+    pub(super) fn leader(&self, shard: u16) -> Option<u64> {
+        self.leader[usize::from(shard)]
+    }
+
+    /// Operations a second of a shard, by its level.
+    pub(super) fn load(&self, shard: u16) -> u64 {
+        self.loads[usize::from(shard)]
+    }
+
+    pub(super) fn led_by(&self, node: u64) -> impl Iterator<Item = u16> {
+        self.led[&node].iter().copied()
+    }
+
+    /// The nodes that may lead, with the number of their cores.
+    pub(super) fn cores(&self) -> impl Iterator<Item = (u64, usize)> {
+        let shares = self.shares.iter();
+        shares.map(|(node, share)| (*node, share.weight.max(1) as usize))
+    }
+
     pub(super) fn assign(&mut self, shard: u16, node: Option<u64>) {
         let before = std::mem::replace(&mut self.leader[usize::from(shard)], node);
         if let Some(before) = before {

@@ -25,18 +25,21 @@ pub(in crate::cluster) struct Layout<'a> {
     zone_limit: usize,
     targets: BTreeMap<u16, Vec<u64>>,
     shares: Shares,
+    /// By member: the replicas that start on each of its cores.
+    on_cores: BTreeMap<u64, Vec<i64>>,
 }
 
 impl<'a> Layout<'a> {
     /// A layout without shards.
     pub(in crate::cluster) fn new(members: impl IntoIterator<Item = &'a Node>, replication: usize) -> Self {
         let mut zones = BTreeMap::new();
-        let mut shares = Shares::new();
+        let (mut shares, mut on_cores) = (Shares::new(), BTreeMap::new());
         let mut sizes: BTreeMap<&str, usize> = BTreeMap::new();
         for node in members {
             let weight = u64::from(node.cores.max(1));
             zones.insert(node.id, node.zone.as_str());
             shares.insert(node.id, Share { count: 0, weight });
+            on_cores.insert(node.id, vec![0; usize::from(node.cores.max(1))]);
             *sizes.entry(&node.zone).or_default() += 1;
         }
         let wanted = replication.min(zones.len());
@@ -51,6 +54,7 @@ impl<'a> Layout<'a> {
             zone_limit,
             targets: BTreeMap::new(),
             shares,
+            on_cores,
         }
     }
 
@@ -73,15 +77,27 @@ impl<'a> Layout<'a> {
     /// Takes a shard as it is.
     pub(in crate::cluster) fn set(&mut self, shard: u16, targets: &[u64]) {
         for target in self.targets.insert(shard, targets.to_vec()).unwrap_or_default() {
-            if let Some(share) = self.shares.get_mut(&target) {
-                share.count -= 1;
-            }
+            self.add(target, shard, -1);
         }
         for target in targets {
-            if let Some(share) = self.shares.get_mut(target) {
-                share.count += 1;
-            }
+            self.add(*target, shard, 1);
         }
+    }
+
+    fn add(&mut self, node: u64, shard: u16, replicas: i64) {
+        if let Some((share, on_cores)) = self.shares.get_mut(&node).zip(self.on_cores.get_mut(&node)) {
+            share.count = share.count.saturating_add_signed(replicas);
+            let core = usize::from(shard) % on_cores.len();
+            on_cores[core] += replicas;
+        }
+    }
+
+    /// How many more replicas a shard's core on a member holds than its cores do on average, rounded up.
+    fn crowding(&self, node: u64, shard: u16) -> i64 {
+        self.on_cores.get(&node).map_or(0, |on_cores| {
+            let average = self.count(node) / on_cores.len() as u64;
+            on_cores[usize::from(shard) % on_cores.len()] - average.cast_signed()
+        })
     }
 
     /// The targets of a shard, ascending.
@@ -134,6 +150,7 @@ impl<'a> Layout<'a> {
             let hard = excess(**a).cmp(&excess(**b)).then(a_share.cmp_taking(**b_share));
             let soft = || self.neighbours(rest, **a).cmp(&self.neighbours(rest, **b));
             hard.then_with(soft)
+                .then_with(|| self.crowding(**a, shard).cmp(&self.crowding(**b, shard)))
                 .then_with(|| score(shard, **b).cmp(&score(shard, **a)))
         });
         ranked.map(|(id, _)| *id)
@@ -195,7 +212,7 @@ impl<'a> Layout<'a> {
         };
         let zones: BTreeMap<u64, usize> = self.zones.iter().map(|(id, zone)| (*id, zone_of(zone))).collect();
         let path = fairer(&self.shares, &takers, |from| {
-            let mut moves: BTreeMap<u64, Move> = BTreeMap::new();
+            let mut moves: BTreeMap<u64, (Move, (i64, u64))> = BTreeMap::new();
             let mut counts = vec![0; names.len()];
             for (shard, targets) in &self.targets {
                 if !targets.contains(&from) || !may_move(*shard) {
@@ -208,7 +225,7 @@ impl<'a> Layout<'a> {
                     }
                 }
                 let is_full = |id: u64| counts[zones[&id]] >= self.zone_limit;
-                let was_full = is_full(from);
+                let (was_full, crowding) = (is_full(from), self.crowding(from, *shard));
                 for to in takers.iter().copied() {
                     if targets.contains(&to) || (is_full(to) && !was_full) {
                         continue;
@@ -218,13 +235,14 @@ impl<'a> Layout<'a> {
                         from,
                         to,
                     };
-                    let best = moves.entry(to).or_insert(found);
-                    if score(*shard, to) > score(best.shard, to) {
-                        *best = found;
+                    let merit = (crowding - self.crowding(to, *shard), score(*shard, to));
+                    let best = moves.entry(to).or_insert((found, merit));
+                    if merit > best.1 {
+                        *best = (found, merit);
                     }
                 }
             }
-            moves.into_values().collect()
+            moves.into_values().map(|(found, _)| found).collect()
         })?;
         // A shard that is on the path twice may allow only one of the moves: then they are tried out.
         let mut tried = self.clone();

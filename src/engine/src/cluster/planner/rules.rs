@@ -6,6 +6,7 @@ use crate::cluster::memory;
 use crate::cluster::observed::{GroupSeen, Observed};
 use crate::cluster::placement::{Layout, with, without};
 use crate::cluster::records::{Cause, Config, Node, NodeState, RecordKey};
+use crate::cluster::splits::Splits;
 use crate::cluster::view::Cluster;
 
 /// What a group needs, the most urgent first.
@@ -80,7 +81,9 @@ impl<'a> Rules<'a> {
             Cause::Zones => "too many replicas were in one zone".to_owned(),
             Cause::Surplus => format!("{} replicas, target is {}", group.targets.len(), self.size),
             Cause::Balance => "rebalancing".to_owned(),
-            Cause::Founded | Cause::Recovered | Cause::Restored | Cause::Other(_) => change.cause.to_string(),
+            Cause::Founded | Cause::Recovered | Cause::Restored | Cause::Split | Cause::Other(_) => {
+                change.cause.to_string()
+            }
         };
         format!("{}: {what}: {why}", group.key)
     }
@@ -142,9 +145,14 @@ impl<'a> Rules<'a> {
             !targets.contains(&id) && report.is_some_and(|(_, seen)| is_absent(seen) && self.knows_record(key, seen))
         };
         let controller = self.cluster.controller();
-        let mut shards = 0..self.config.shards;
-        controller
-            .is_some_and(|controller| is_free(RecordKey::Controller, &controller.targets, Some(&self.seen.controller)))
+        let mut shards = 0..self.cluster.shard_count();
+        let splits = Splits::of(self.cluster);
+        splits
+            .unpublished(self.cluster)
+            .is_none_or(|pending| !pending.targets.contains(&id))
+            && controller.is_some_and(|controller| {
+                is_free(RecordKey::Controller, &controller.targets, Some(&self.seen.controller))
+            })
             && shards.all(|number| {
                 let shard = self.cluster.shard(number);
                 shard.is_some_and(|shard| {

@@ -21,7 +21,8 @@ const MAX_AUTOMATIC_RECOVERIES: u16 = u16::MAX / 2;
 /// may bring its majority back. If none is named, all lost shards are recreated and the others are skipped; the request is refused
 /// only if there are shards without a leader and none of them is lost.
 pub fn recover(cluster: &Cluster, seen: &Observed, shards: &[u16]) -> Result<Vec<Step>, Refusal> {
-    let count = config(cluster)?.shards;
+    config(cluster)?;
+    let count = cluster.shard_count();
     if let Some(&shard) = shards.iter().find(|shard| **shard >= count) {
         return Err(Refusal::UnknownShard { shard, count });
     }

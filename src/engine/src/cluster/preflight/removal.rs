@@ -69,7 +69,11 @@ pub fn removal(cluster: &Cluster, seen: &Observed, node: u64) -> Result<Removal,
         }
         shards.push(targets);
     }
-    let graph = Graph::new(&Topology { nodes, shards });
+    let graph = Graph::new(&Topology {
+        nodes,
+        shards,
+        copy: None,
+    });
     let total = |bytes: &[u64]| bytes.iter().fold(0_u64, |sum, bytes| sum.saturating_add(*bytes));
     let mut kept = vec![0; used.len()];
     graph.fill(&mut kept, |shard| fixed[shard]);

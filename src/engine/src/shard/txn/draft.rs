@@ -6,8 +6,9 @@ use std::collections::BTreeSet;
 use crate::arena::Ref;
 use crate::atomic::Txn;
 use crate::atomic::answer::{AnswerWriter, StepOutcome, StepResult, bare_len};
-use crate::atomic::effects::Effect;
+use crate::atomic::effects::{Effect, NewValue, Origin, Rework, Unchanged};
 use crate::atomic::program::{Action, ExpireIf, Expiry, Program, Step, Test};
+use crate::collection::Size;
 use crate::command::Victim;
 use crate::mutants::{Mutant, active};
 use crate::shard::{MAX_EXPIRY_MS, Shard, parse_counter};
@@ -15,9 +16,6 @@ use crate::version::Version;
 
 /// Slots that are searched one by one. More have an index.
 const FEW_SLOTS: usize = 32;
-
-/// As [`Entry::unchanged`]: all of the value.
-pub(super) const WHOLE: usize = usize::MAX;
 
 /// What a draft needs to know of the node that accepted its steps; the fields are those of [`Txn`].
 #[derive(Debug, Clone, Copy)]
@@ -48,7 +46,7 @@ impl From<&Txn<'_>> for Bounds {
 
 /// Unlogged writes between a draft and the store.
 pub(super) trait Below {
-    /// The state of a key, if it has been written.
+    /// The state of a key, if it has been written. [`Value::Stored`] stands for a stored collection too.
     #[expect(clippy::option_option, reason = "a written key may be absent")]
     fn entry(&self, database: u8, key: &[u8]) -> Option<Option<Entry<'_>>>;
 }
@@ -63,13 +61,46 @@ pub(super) struct Fault {
 /// An entry as the steps so far have left it.
 #[derive(Debug)]
 pub(super) struct Entry<'a> {
-    /// `None`: the stored one.
-    pub(super) value: Option<Cow<'a, [u8]>>,
-    /// How many leading bytes of the value are as they were before the transaction.
-    pub(super) unchanged: usize,
+    pub(super) value: Value<'a>,
     pub(super) version: Version,
     pub(super) expires_at_ms: u64,
     pub(super) pinned: bool,
+}
+
+#[derive(Debug)]
+pub(super) enum Value<'a> {
+    /// The string that the store holds.
+    Stored,
+    /// With how much of it is as it was before the transaction.
+    String(Cow<'a, [u8]>, Unchanged),
+    Collection(Box<Contents<'a>>),
+}
+
+impl<'a> Value<'a> {
+    fn new(string: impl Into<Cow<'a, [u8]>>) -> Self {
+        Self::String(string.into(), Unchanged::default())
+    }
+
+    /// The collection that a key had before the transaction.
+    pub(super) fn own(kind: u8, size: Size) -> Self {
+        let (origin, edits) = (Origin::Own, &[][..]);
+        Self::Collection(Box::new(Contents {
+            kind,
+            origin,
+            edits,
+            size,
+        }))
+    }
+}
+
+/// A collection, which a draft only refers to.
+#[derive(Debug)]
+pub(super) struct Contents<'a> {
+    pub(super) kind: u8,
+    /// Another key is named by its slot.
+    pub(super) origin: Origin<usize>,
+    pub(super) edits: &'a [u8],
+    pub(super) size: Size,
 }
 
 /// A key that the transaction has used.
@@ -88,15 +119,34 @@ pub(super) struct Slot<'a> {
     pub(super) changed: Version,
 }
 
-impl Slot<'_> {
+impl<'a> Slot<'a> {
     /// Whether the store must change. A key that was created and removed again leaves no trace.
     pub(super) fn is_modified(&self) -> bool {
         !self.changed.is_absent() && (self.was_live || self.entry.is_some())
     }
 
+    /// Its string, if it has one.
     pub(super) fn value<'s>(&'s self, shard: &'s Shard) -> Option<&'s [u8]> {
-        let stored = || self.stored.map(|entry| shard.store.view(entry).value);
-        self.entry.as_ref()?.value.as_deref().or_else(stored)
+        match &self.entry.as_ref()?.value {
+            Value::Stored => self.stored.map(|entry| shard.store.view(entry).value),
+            Value::String(string, _) => Some(string),
+            Value::Collection(_) => None,
+        }
+    }
+
+    pub(super) fn contents(&self) -> Option<&Contents<'a>> {
+        match &self.entry.as_ref()?.value {
+            Value::Collection(contents) => Some(contents),
+            Value::Stored | Value::String(..) => None,
+        }
+    }
+
+    /// What its entry counts against the budget, if it has one.
+    pub(super) fn cost(&self, shard: &Shard) -> u64 {
+        match self.contents() {
+            Some(contents) => contents.size.cost(self.key.len()),
+            None => shard.cost(self.key.len(), self.value(shard).map_or(0, <[u8]>::len)),
+        }
     }
 
     fn version(&self) -> Version {
@@ -174,30 +224,64 @@ impl<'s, 'a> Draft<'s, 'a> {
             return Ok(());
         };
         let value = match new.value {
-            None => self.slots[slot].entry.take().ok_or(StepOutcome::NotFound)?.value,
-            Some((kept, _)) if kept > self.len(slot) => return Err(StepOutcome::NotFound),
-            Some((kept, tail)) => {
-                self.check_len(kept + tail.len())?;
-                let old = self.slots[slot].value(self.shard).unwrap_or_default();
-                Some(if kept == 0 {
-                    tail.into()
-                } else {
-                    [&old[..kept], tail].concat().into()
-                })
+            NewValue::Same => self.take_entry(slot)?,
+            NewValue::String(Unchanged { front: 0, back: 0 }, whole) => {
+                self.check_len(whole.len())?;
+                Value::new(whole)
+            }
+            NewValue::String(Unchanged { front, back }, middle) => {
+                self.check_len(front + middle.len() + back)?;
+                let old = self.slots[slot]
+                    .value(self.shard)
+                    .filter(|old| old.len() >= front.max(back));
+                let old = old.ok_or(StepOutcome::NotFound)?;
+                Value::new([&old[..front], middle, &old[old.len() - back..]].concat())
+            }
+            NewValue::Collection(rework) => self.rework(slot, rework)?,
+        };
+        self.write(slot, value, (new.expires_at_ms.min(MAX_EXPIRY_MS), new.pinned));
+        Ok(())
+    }
+
+    fn rework(&mut self, slot: usize, rework: Rework<'a>) -> Result<Value<'a>, StepOutcome> {
+        let (origin, source) = match rework.origin {
+            Origin::Empty => (Origin::Empty, None),
+            Origin::Own => (Origin::Own, Some(slot)),
+            Origin::Other((database, key)) => {
+                self.database = database;
+                let source = self.slot(key);
+                (Origin::Other(source), Some(source))
             }
         };
-        self.write(slot, (value, 0), (new.expires_at_ms.min(MAX_EXPIRY_MS), new.pinned));
-        Ok(())
+        if let Some(source) = source.map(|source| &self.slots[source]) {
+            let stored = source.stored.filter(|_| source.was_live);
+            let elements = stored.and_then(|entry| self.shard.store.elements(entry));
+            elements
+                .filter(|elements| elements.kind() == rework.kind)
+                .ok_or(StepOutcome::NotFound)?;
+        }
+        Ok(Value::Collection(Box::new(Contents {
+            kind: rework.kind,
+            origin,
+            edits: rework.edits,
+            size: rework.size,
+        })))
     }
 
     /// Runs the transaction up to its end, or to the step that aborts it.
     pub(super) fn run(&mut self, program: Program<'a>) -> (AnswerWriter, Option<Fault>) {
         self.bare_len = bare_len(program.most_steps());
+        let mut is_misapplied = false;
         let succeeded = program.compares().all(|(key, test)| {
             let slot = self.slot(key);
+            is_misapplied |= matches!(test, Test::Value(..)) && self.slots[slot].contents().is_some();
             self.holds(slot, test) || active(Mutant::CompareIgnored)
         });
         let mut writer = AnswerWriter::new(succeeded, program.most_steps());
+        if is_misapplied {
+            let (step, reason) = (0, StepOutcome::WrongType);
+            return (writer, Some(Fault { step, reason }));
+        }
         for (number, step) in (0..).zip(program.steps(succeeded)) {
             let position = self.position;
             let reason = self.step(&step, &mut writer);
@@ -225,7 +309,9 @@ impl<'s, 'a> Draft<'s, 'a> {
         }
         writer.begin(self.slots[at].value(self.shard).filter(|_| step.returns_value));
         let mut number = 0;
-        let result = if self.holds(at, step.condition) || active(Mutant::StepConditionIgnored) {
+        let result = if self.slots[at].contents().is_some() && needs_string(step) {
+            Err(StepOutcome::WrongType)
+        } else if self.holds(at, step.condition) || active(Mutant::StepConditionIgnored) {
             self.act(&mut at, step.action, &mut number)
         } else {
             Err(StepOutcome::ConditionFailed)
@@ -254,17 +340,14 @@ impl<'s, 'a> Draft<'s, 'a> {
         match action {
             Action::Get => {
                 self.slots[slot].is_read = true;
-                *number = self.len_as_number(slot);
+                let kind = self.slots[slot].contents().map(|contents| -i64::from(contents.kind));
+                *number = kind.unwrap_or_else(|| self.len_as_number(slot));
                 present?;
             }
             Action::Put { value, expiry, pin } => {
                 self.check_len(value.len())?;
                 let pinned = pin || matches!(expiry, Expiry::Keep) && lifetime.1;
-                self.write(
-                    slot,
-                    (Some(value.into()), 0),
-                    (self.resolve(expiry, lifetime.0), pinned),
-                );
+                self.write(slot, Value::new(value), (self.resolve(expiry, lifetime.0), pinned));
             }
             Action::Delete => {
                 present?;
@@ -285,7 +368,7 @@ impl<'s, 'a> Draft<'s, 'a> {
                 let text = sum.to_string().into_bytes();
                 self.check_len(text.len())?;
                 let lifetime = present.map_or((self.resolve(expiry, 0), false), |()| lifetime);
-                self.write(slot, (Some(text.into()), 0), lifetime);
+                self.write(slot, Value::new(text), lifetime);
                 *number = sum;
             }
             Action::Expire { expiry, only } => {
@@ -294,8 +377,7 @@ impl<'s, 'a> Draft<'s, 'a> {
                 if !may_expire(only, lifetime.0, expires_at_ms) {
                     return Err(StepOutcome::ConditionFailed);
                 }
-                let entry = self.slots[slot].entry.take();
-                let value = entry.map_or((None, 0), |entry| (entry.value, entry.unchanged));
+                let value = self.take_entry(slot)?;
                 self.write(slot, value, (expires_at_ms, lifetime.1));
             }
             Action::Append { value } => {
@@ -315,9 +397,9 @@ impl<'s, 'a> Draft<'s, 'a> {
                     return Err(StepOutcome::ConditionFailed);
                 }
                 if target != slot {
-                    let value = self.take_value(slot, 0)?;
+                    let value = self.take_for(slot, target)?;
                     self.set(slot, None);
-                    self.write(target, (Some(value.into()), 0), lifetime);
+                    self.write(target, value, lifetime);
                     *at = target;
                 }
             }
@@ -330,12 +412,36 @@ impl<'s, 'a> Draft<'s, 'a> {
         let end = offset + part.len();
         self.check_len(end)?;
         let lifetime = self.slots[slot].lifetime();
-        let unchanged = self.slots[slot].entry.as_ref().map_or(0, |entry| entry.unchanged);
-        let unchanged = unchanged.min(offset).min(self.len(slot));
+        let (front, back) = (offset.min(self.len(slot)), self.len(slot).saturating_sub(end));
+        let unchanged = match self.slots[slot].entry.as_ref().map(|entry| &entry.value) {
+            Some(Value::String(_, earlier)) => earlier.and(Unchanged { front, back }),
+            _ => Unchanged { front, back },
+        };
         let mut value = self.take_value(slot, end)?;
         value[offset..end].copy_from_slice(part);
-        self.write(slot, (Some(value.into()), unchanged), lifetime);
+        self.write(slot, Value::String(value.into(), unchanged), lifetime);
         Ok(())
+    }
+
+    /// A key's value as it is, for a step that is going to write the key.
+    fn take_entry(&mut self, slot: usize) -> Result<Value<'a>, StepOutcome> {
+        Ok(self.slots[slot].entry.take().ok_or(StepOutcome::NotFound)?.value)
+    }
+
+    /// A key's value for another key. A collection is not copied.
+    fn take_for(&mut self, slot: usize, target: usize) -> Result<Value<'a>, StepOutcome> {
+        if self.slots[slot].contents().is_none() {
+            return self.take_value(slot, 0).map(Value::new);
+        }
+        let mut value = self.take_entry(slot)?;
+        if let Value::Collection(contents) = &mut value {
+            contents.origin = match contents.origin {
+                Origin::Own => Origin::Other(slot),
+                Origin::Other(source) if source == target => Origin::Own,
+                origin => origin,
+            };
+        }
+        Ok(value)
     }
 
     /// A key's value, padded to `min_len`, for a step that is going to write or remove the key.
@@ -343,7 +449,7 @@ impl<'s, 'a> Draft<'s, 'a> {
         let (old_len, len) = (self.len(slot), self.len(slot).max(min_len));
         let built = match &mut self.slots[slot].entry {
             Some(Entry {
-                value: Some(Cow::Owned(built)),
+                value: Value::String(Cow::Owned(built), _),
                 ..
             }) => Some(std::mem::take(built)),
             _ => None,
@@ -367,15 +473,9 @@ impl<'s, 'a> Draft<'s, 'a> {
     }
 
     /// An expiry that has passed removes the entry.
-    fn write(
-        &mut self,
-        slot: usize,
-        (value, unchanged): (Option<Cow<'a, [u8]>>, usize),
-        (expires_at_ms, pinned): (u64, bool),
-    ) {
+    fn write(&mut self, slot: usize, value: Value<'a>, (expires_at_ms, pinned): (u64, bool)) {
         let entry = Entry {
             value,
-            unchanged,
             version: self.next_version(),
             expires_at_ms,
             pinned: pinned && expires_at_ms != 0 && !active(Mutant::PinIgnored),
@@ -419,21 +519,31 @@ impl<'s, 'a> Draft<'s, 'a> {
                 return None;
             }
             Some(Entry {
-                value: None,
-                unchanged: WHOLE,
+                value: if view.is_collection {
+                    Value::own(view.value[0], Size::of_stored(view.value))
+                } else {
+                    Value::Stored
+                },
                 version,
                 expires_at_ms,
                 pinned: shard.store.is_pinned(entry),
             })
         });
+        let was_live = entry.is_some();
+        let entry = match (self.below.and_then(|below| below.entry(database, key)), entry) {
+            (Some(Some(retimed)), Some(Entry { value, .. })) if matches!(retimed.value, Value::Stored) => {
+                Some(Entry { value, ..retimed })
+            }
+            (written, entry) => written.unwrap_or(entry),
+        };
         self.slots.push(Slot {
             database,
             key,
             hash,
             stored,
-            was_live: entry.is_some(),
+            was_live,
             is_read: false,
-            entry: self.below.and_then(|below| below.entry(database, key)).unwrap_or(entry),
+            entry,
             changed: Version::ABSENT,
         });
         self.slots.len() - 1
@@ -477,6 +587,16 @@ impl<'s, 'a> Draft<'s, 'a> {
     fn len_as_number(&self, slot: usize) -> i64 {
         (self.len(slot) as u64).cast_signed()
     }
+}
+
+/// Whether a step makes sense only for a string.
+fn needs_string(step: &Step<'_>) -> bool {
+    step.returns_value
+        || matches!(step.condition, Test::Value(..))
+        || matches!(
+            step.action,
+            Action::Incr { .. } | Action::Append { .. } | Action::SetRange { .. }
+        )
 }
 
 fn may_expire(only: ExpireIf, current_ms: u64, new_ms: u64) -> bool {

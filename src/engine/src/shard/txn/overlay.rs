@@ -2,13 +2,22 @@
 //!
 //! Every step runs through the same [`Draft`] as a logged transaction does, so a command does the same to an entry on both paths. The
 //! overlay owns its data, and lasts over several turns. It is good only while the shard stays at the index that it was made at.
+//!
+//! A collection that is edited is a clone of the stored one, which shares its nodes. The clone passes from unit to unit, so a unit that
+//! has edited one and is discarded ends the round.
+
+mod keys;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use super::draft::{Below, Draft, Entry, Fault, WHOLE};
-use crate::atomic::effects::{Effect, NewEntry};
+pub use self::keys::{Held, Opened};
+use super::draft::{self, Below, Draft, Entry, Fault, Slot};
+use crate::DATABASES;
+use crate::atomic::effects::{Effect, NewEntry, NewValue, Origin, Rework, Unchanged};
 use crate::atomic::{Answer, EffectsWriter, MAX_EFFECTS, Txn};
+use crate::collection::{Collection, Elements, Scrap};
+use crate::command::Victim;
 use crate::config::cost;
 use crate::mutants::{Mutant, active};
 use crate::shard::rules::numbers;
@@ -38,15 +47,25 @@ pub enum OverlayLimit {
     /// Too many bytes were read and built.
     #[error("it read and built more than {} MiB of values", UNIT_COPY_BYTES >> 20)]
     Copied,
+    /// An element is too long.
+    #[error("an element may have {} MiB", crate::collection::element::MAX_ELEMENT_BYTES >> 20)]
+    Element,
+    /// It would take memory that is kept for [those who take jobs](Overlay::admit_to_reserve).
+    #[error("its database is at its quota")]
+    Reserve,
 }
+
+/// The share of a quota that a unit which grows a collection leaves free, and the most bytes of it.
+const RESERVE_SHARE: u64 = 32;
+const RESERVE_BYTES: u64 = 1 << 20;
 
 /// A database and a key.
 type Name = (u8, Box<[u8]>);
 
 #[derive(Debug)]
 struct Written {
-    /// `None`: deleted. A value of `None` is that of the layer below, and `unchanged` refers to that too.
-    entry: Option<Entry<'static>>,
+    /// `None`: deleted.
+    entry: Option<Alive>,
     /// What the entry below costs; `None` if it is absent.
     old_cost: Option<u64>,
     /// Its eviction is on the way, so it makes no room by being replaced.
@@ -55,13 +74,90 @@ struct Written {
     order: u64,
 }
 
+#[derive(Debug)]
+struct Alive {
+    value: Value,
+    expires_at_ms: u64,
+    pinned: bool,
+}
+
+#[derive(Debug)]
+enum Value {
+    /// That of the layer below.
+    Same,
+    /// With how much of it is as in the layer below.
+    String(Vec<u8>, Unchanged),
+    Collection(Box<Edited>),
+}
+
+/// A collection, and how the current unit has made it.
+#[derive(Debug, Clone)]
+struct Edited {
+    collection: Collection,
+    origin: Origin<Name>,
+    edits: Vec<u8>,
+}
+
 impl Written {
-    fn value(&self) -> Option<&[u8]> {
-        self.entry.as_ref()?.value.as_deref()
+    /// Its own value.
+    fn value(&self) -> Option<&Value> {
+        let value = self.entry.as_ref().map(|entry| &entry.value);
+        value.filter(|value| !matches!(value, Value::Same))
     }
 
+    /// The most that it takes in the log beside its key.
     fn len_bytes(&self) -> usize {
-        self.value().map_or(0, <[u8]>::len)
+        match self.value() {
+            Some(Value::String(string, _)) => string.len(),
+            Some(Value::Collection(edited)) => edited.edits.len(),
+            Some(Value::Same) | None => 0,
+        }
+    }
+
+    /// What its entry costs; `None` if it is deleted.
+    fn cost(&self, key: &[u8], below: impl FnOnce() -> Option<u64>) -> Option<u64> {
+        match &self.entry.as_ref()?.value {
+            Value::Same => below(),
+            Value::String(string, _) => Some(cost(key.len(), string.len())),
+            Value::Collection(edited) => Some(edited.collection.elements().size().cost(key.len())),
+        }
+    }
+
+    /// What it adds to the shard, in bytes and entries.
+    fn growth(&self, key: &[u8]) -> (i64, i64) {
+        let size = |cost: Option<u64>| cost.map_or((0, 0), |cost| (cost.cast_signed(), 1));
+        let new = size(self.cost(key, || self.old_cost));
+        let old = size(self.old_cost.filter(|_| !self.is_offered));
+        (new.0 - old.0, new.1 - old.1)
+    }
+
+    fn effect<'a>(&'a self, (database, key): &'a Name) -> Effect<'a> {
+        let entry = self.entry.as_ref().map(|entry| NewEntry {
+            value: match &entry.value {
+                Value::Same => NewValue::Same,
+                Value::String(string, unchanged) => {
+                    NewValue::String(*unchanged, &string[unchanged.front..string.len() - unchanged.back])
+                }
+                Value::Collection(edited) => NewValue::Collection(Rework {
+                    kind: edited.collection.elements().kind(),
+                    origin: match &edited.origin {
+                        Origin::Empty => Origin::Empty,
+                        Origin::Own => Origin::Own,
+                        Origin::Other((database, key)) => Origin::Other((*database, key)),
+                    },
+                    size: edited.collection.elements().size(),
+                    added_cost: self.growth(key).0.max(0).cast_unsigned(),
+                    edits: &edited.edits,
+                }),
+            },
+            expires_at_ms: entry.expires_at_ms,
+            pinned: entry.pinned,
+        });
+        Effect {
+            database: *database,
+            key,
+            entry,
+        }
     }
 }
 
@@ -77,7 +173,13 @@ pub struct Overlay {
     /// Bytes that the current unit holds, and has copied.
     unit_bytes: usize,
     unit_copied: usize,
+    may_use_reserve: bool,
     totals: Totals,
+    /// An entry that was opened, and has expired by the clock but not by shard time.
+    due: Option<Victim>,
+    /// Space for the elements of an edit, and for the nodes that it detaches.
+    run: Vec<u8>,
+    scrap: Scrap,
 }
 
 /// Sums over the earlier units.
@@ -87,8 +189,12 @@ struct Totals {
     logged_bytes: usize,
     copied_bytes: usize,
     growth: (u64, u64),
+    /// What they have added to each database, less what they have freed.
+    net_bytes: [i64; DATABASES as usize],
     /// The databases that they wrote to, a bit for each.
     written: u16,
+    /// The current unit has taken a collection from them. If it is discarded, that stays lost.
+    lacks_collection: bool,
 }
 
 impl Overlay {
@@ -102,7 +208,11 @@ impl Overlay {
             writes: 0,
             unit_bytes: 0,
             unit_copied: 0,
+            may_use_reserve: false,
             totals: Totals::default(),
+            due: None,
+            run: Vec::new(),
+            scrap: Scrap::default(),
         }
     }
 
@@ -126,42 +236,46 @@ impl Overlay {
         if let Some(Fault { step, reason }) = fault {
             return Ok(writer.abort(step, reason));
         }
-        slots.retain(|slot| !slot.changed.is_absent());
-        slots.sort_unstable_by_key(|slot| slot.changed);
-        let changes = slots.into_iter().map(|slot| {
-            let name = (database, Box::<[u8]>::from(slot.key));
-            let stored = slot.stored.filter(|_| slot.was_live);
-            let below = self.kept.get(&name);
-            let stored_cost = || stored.map(|entry| shard.store.cost(entry));
-            let old_cost = match below.map(|below| (below.entry.is_some(), below.value())) {
-                Some((false, _)) => None,
-                Some((true, Some(value))) => Some(cost(slot.key.len(), value.len())),
-                Some((true, None)) | None => stored_cost(),
-            };
-            let entry = slot.entry.map(|entry| Entry {
-                value: entry
-                    .value
-                    .filter(|_| entry.unchanged != WHOLE)
-                    .map(|value| Cow::Owned(value.into_owned())),
-                ..entry
-            });
-            let is_offered = below.is_none() && stored.is_some_and(|entry| shard.store.is_offered(entry));
-            (name, entry, old_cost, is_offered)
-        });
-        for (name, entry, old_cost, is_offered) in changes.collect::<Vec<_>>() {
-            self.writes += 1;
-            let written = Written {
-                entry,
-                old_cost,
-                is_offered,
-                order: self.writes,
-            };
-            self.unit_copied += written.len_bytes();
-            self.write(name, written);
+        let mut changes = Vec::new();
+        for place in 0..slots.len() {
+            if !slots[place].changed.is_absent() {
+                let (version, entry) = (slots[place].changed, slots[place].entry.take());
+                let entry = entry.map(|entry| self.own_entry(shard, &slots, entry));
+                let opened = Opened::of_slot(&slots[place]);
+                changes.push((version, opened, entry));
+            }
+        }
+        changes.sort_unstable_by_key(|(version, ..)| *version);
+        for (_, opened, entry) in changes {
+            self.write(shard, &opened, entry);
         }
         self.unit_copied += copied;
+        self.check(txn.max_len as usize)?;
+        Ok(writer.finish(Version::ABSENT))
+    }
+
+    /// A draft's entry, with what it borrows and refers to.
+    fn own_entry(&self, shard: &Shard, slots: &[Slot<'_>], entry: Entry<'_>) -> Alive {
+        let value = match entry.value {
+            draft::Value::String(string, unchanged) if unchanged != Unchanged::WHOLE => {
+                Value::String(string.into_owned(), unchanged)
+            }
+            draft::Value::Collection(contents) => match contents.origin {
+                Origin::Other(source) => self.duplicate(shard, &Opened::of_slot(&slots[source])),
+                Origin::Empty | Origin::Own => Value::Same,
+            },
+            draft::Value::Stored | draft::Value::String(..) => Value::Same,
+        };
+        Alive {
+            value,
+            expires_at_ms: entry.expires_at_ms,
+            pinned: entry.pinned,
+        }
+    }
+
+    /// Whether the current unit is within its limits, if it may log `most_bytes`.
+    pub fn check(&self, most_bytes: usize) -> Result<(), OverlayLimit> {
         // What is written and replaced again need not fit the log, but it takes memory.
-        let most_bytes = txn.max_len as usize;
         if self.unit.len() > MAX_EFFECTS {
             Err(OverlayLimit::Keys)
         } else if self.unit_bytes > 2 * most_bytes {
@@ -169,13 +283,19 @@ impl Overlay {
         } else if self.unit_copied > UNIT_COPY_BYTES {
             Err(OverlayLimit::Copied)
         } else {
-            Ok(writer.finish(Version::ABSENT))
+            Ok(())
         }
     }
 
-    /// Visits the keys of a database that the current unit sees, and returns how many entries that took looking at. `None`: more than
+    /// Visits the keys of a database that the current unit sees, each with its [kind](crate::EntryRef::kind), and returns how many entries that took looking at. `None`: more than
     /// `max_work`, or the database has no list of its own. Nothing has been visited then.
-    pub fn keys(&self, shard: &Shard, database: u8, max_work: usize, mut visit: impl FnMut(&[u8])) -> Option<usize> {
+    pub fn keys(
+        &self,
+        shard: &Shard,
+        database: u8,
+        max_work: usize,
+        mut visit: impl FnMut(&[u8], u8),
+    ) -> Option<usize> {
         let work = (shard.database_stats(database).records + shard.pinned().1) as usize;
         for entry in shard.store.entries_of(database).filter(|_| work <= max_work)? {
             let (key, expires_at_ms) = (shard.store.key(entry), shard.store.expires_at_ms(entry));
@@ -183,10 +303,11 @@ impl Overlay {
                 && self.is_live(expires_at_ms)
                 && self.entry(database, key).is_none()
             {
-                visit(key);
+                visit(key, shard.store.elements(entry).map_or(0, Elements::kind));
             }
         }
-        self.written_keys(database).for_each(visit);
+        self.written_keys(shard, database)
+            .for_each(|(key, kind)| visit(key, kind));
         Some(work + self.unit.len() + self.kept.len())
     }
 
@@ -197,7 +318,7 @@ impl Overlay {
         shard: &mut Shard,
         (database, cursor): (u8, Cursor),
         (limit, max_work): (usize, usize),
-        mut visit: impl FnMut(&[u8]),
+        mut visit: impl FnMut(&[u8], u8),
     ) -> Option<Cursor> {
         let next = shard.in_database(database, |shard| {
             shard.scan_coarsely(
@@ -207,16 +328,18 @@ impl Overlay {
                 (limit, usize::MAX, max_work),
                 |key, entry| {
                     if self.is_live(entry.expires_at_ms) && self.entry(database, key).is_none() {
-                        visit(key);
+                        visit(key, entry.kind());
                     }
                 },
             )
         });
-        let is_passed = |key: &&[u8]| {
+        let is_passed = |(key, _): &(&[u8], u8)| {
             let position = Cursor::from(shard.hash_in(database, key));
             position >= cursor && next.is_none_or(|next| position < next)
         };
-        self.written_keys(database).filter(is_passed).for_each(visit);
+        self.written_keys(shard, database)
+            .filter(is_passed)
+            .for_each(|(key, kind)| visit(key, kind));
         next
     }
 
@@ -224,8 +347,8 @@ impl Overlay {
         expires_at_ms == 0 || expires_at_ms > self.now_ms
     }
 
-    /// The live keys of a database that units have written.
-    fn written_keys(&self, database: u8) -> impl Iterator<Item = &[u8]> {
+    /// The live keys of a database that units have written, with their kinds.
+    fn written_keys<'a>(&'a self, shard: &'a Shard, database: u8) -> impl Iterator<Item = (&'a [u8], u8)> {
         let kept = self.kept.iter().filter(|(name, _)| !self.unit.contains_key(name));
         let is_live = |written: &Written| {
             written
@@ -236,7 +359,40 @@ impl Overlay {
         let live = kept
             .chain(&self.unit)
             .filter(move |(name, written)| name.0 == database && is_live(written));
-        live.map(|(name, _)| &name.1[..])
+        live.map(
+            move |((_, key), _)| match self.held(shard, &Opened::new(shard, database, key)) {
+                Held::Collection(elements) => (&key[..], elements.kind()),
+                Held::Absent | Held::String(_) => (&key[..], 0),
+            },
+        )
+    }
+
+    /// Lets the current unit fill a quota that evicts nothing. Taking a job can need memory, so a full queue could not be drained if
+    /// those who add to collections left none.
+    pub const fn admit_to_reserve(&mut self) {
+        self.may_use_reserve = true;
+    }
+
+    /// Refuses a unit that grows a collection into the reserve of its database's quota.
+    pub fn check_reserve(&self, shard: &Shard) -> Result<(), OverlayLimit> {
+        if self.may_use_reserve || !shard.is_governed() {
+            return Ok(());
+        }
+        let is_edited = |written: &Written| matches!(written.value(), Some(Value::Collection(_)));
+        let edited = self.unit.iter().filter(|(_, written)| is_edited(written));
+        let databases = edited.fold(0, |databases, (name, _)| databases | 1 << name.0);
+        let is_crowded = |database: u8| {
+            let quota = shard.quota(database);
+            let own = self.unit.iter().filter(|(name, _)| name.0 == database);
+            let added: i64 = own.map(|((_, key), written)| written.growth(key).0).sum();
+            let used = shard.database_stats(database).used_bytes;
+            let used = used.saturating_add_signed(self.totals.net_bytes[usize::from(database)] + added);
+            quota > 0 && added > 0 && used > quota - RESERVE_BYTES.min(quota / RESERVE_SHARE)
+        };
+        if numbers(databases & !shard.rules.bounded).any(is_crowded) {
+            return Err(OverlayLimit::Reserve);
+        }
+        Ok(())
     }
 
     /// Ends the current unit, and adds its net effect of at most `max_bytes` to `out`. Later units see it.
@@ -248,20 +404,9 @@ impl Overlay {
         ordered.sort_unstable_by_key(|(_, written)| written.order);
         let growth = ordered
             .iter()
-            .map(|((_, key), written)| growth(key, written))
+            .map(|((_, key), written)| written.growth(key))
             .fold((0, 0), |sum, growth| (sum.0 + growth.0, sum.1 + growth.1));
-        let effects = ordered.iter().map(|((database, key), written)| Effect {
-            database: *database,
-            key,
-            entry: written.entry.as_ref().map(|entry| NewEntry {
-                value: entry
-                    .value
-                    .as_deref()
-                    .map(|value| (entry.unchanged, &value[entry.unchanged..])),
-                expires_at_ms: entry.expires_at_ms,
-                pinned: entry.pinned,
-            }),
-        });
+        let effects = ordered.iter().map(|(name, written)| written.effect(name));
         let before = out.len_bytes();
         if !out.push(effects, growth, max_bytes) {
             return Err(OverlayLimit::Written(max_bytes));
@@ -271,12 +416,15 @@ impl Overlay {
         totals.logged_bytes += out.len_bytes() - before;
         totals.growth.0 += growth.0.max(0).cast_unsigned();
         totals.growth.1 += growth.1.max(0).cast_unsigned();
-        for (name, mut written) in std::mem::take(&mut self.unit) {
+        totals.lacks_collection &= self.unit.is_empty();
+        while let Some((name, mut written)) = self.unit.pop_first() {
             self.totals.written |= 1 << name.0;
+            self.totals.net_bytes[usize::from(name.0)] += written.growth(&name.1).0;
             if let Some(below) = self.kept.get_mut(&name) {
                 inherit_value(&mut written, below);
             }
-            if !active(Mutant::OverlayForgets) {
+            let is_edited = matches!(written.value(), Some(Value::Collection(_)));
+            if !(active(Mutant::OverlayForgets) || (is_edited && active(Mutant::EditsUnseen))) {
                 self.kept.insert(name, written);
             }
         }
@@ -287,6 +435,7 @@ impl Overlay {
     /// Ends the current unit without its writes.
     pub fn discard(&mut self) {
         self.unit.clear();
+        self.may_use_reserve = false;
         self.totals.copied_bytes += self.unit_copied;
         (self.unit_bytes, self.unit_copied) = (0, 0);
     }
@@ -300,6 +449,8 @@ impl Overlay {
             copied_bytes,
             growth: (bytes, records),
             written,
+            lacks_collection,
+            ..
         } = self.totals;
         let config = shard.config();
         let lacks_room = if shard.evicts() {
@@ -313,17 +464,41 @@ impl Overlay {
             quota => bytes > 0 && shard.database_stats(number).used_bytes + bytes > quota,
         };
         let lacks_room = lacks_room || (shard.is_governed() && numbers(written).any(lacks_quota));
-        lacks_room || changes >= FULL_CHANGES || logged_bytes >= FULL_BYTES || copied_bytes >= FULL_COPY_BYTES
+        lacks_room
+            || lacks_collection
+            || changes >= FULL_CHANGES
+            || logged_bytes >= FULL_BYTES
+            || copied_bytes >= FULL_COPY_BYTES
     }
 
-    fn write(&mut self, name: Name, mut written: Written) {
-        if let Some(earlier) = self.unit.get_mut(&name) {
+    /// Gives a key another entry, or none.
+    fn write(&mut self, shard: &Shard, key: &Opened, entry: Option<Alive>) {
+        let (name, below) = (&key.name, self.kept.get(&key.name));
+        let stored_cost = || key.stored.map(|entry| shard.store.cost(entry));
+        self.writes += 1;
+        let mut written = Written {
+            entry,
+            old_cost: below.map_or_else(stored_cost, |below| below.cost(&name.1, stored_cost)),
+            is_offered: below.is_none() && key.stored.is_some_and(|entry| shard.store.is_offered(entry)),
+            order: self.writes,
+        };
+        self.unit_copied += written.len_bytes();
+        if let Some(earlier) = self.unit.get_mut(name) {
             self.unit_bytes -= name.1.len() + earlier.len_bytes();
             (written.old_cost, written.is_offered) = (earlier.old_cost, earlier.is_offered);
             inherit_value(&mut written, earlier);
         }
         self.unit_bytes += name.1.len() + written.len_bytes();
-        self.unit.insert(name, written);
+        self.unit.insert(name.clone(), written);
+    }
+
+    /// A key's entry in the highest layer that has written it, with the value of the highest that has one.
+    #[expect(clippy::option_option, reason = "a written key may be absent")]
+    fn written(&self, name: &Name) -> Option<Option<(&Alive, &Value)>> {
+        let upper = self.unit.get(name);
+        let top = upper.or_else(|| self.kept.get(name))?;
+        let value = top.value().or_else(|| self.kept.get(name)?.value());
+        Some(top.entry.as_ref().map(|entry| (entry, value.unwrap_or(&Value::Same))))
     }
 }
 
@@ -332,12 +507,15 @@ impl Below for Overlay {
         if self.unit.is_empty() && self.kept.is_empty() {
             return None;
         }
-        let name = (database, key.into());
-        let layers = [self.unit.get(&name), self.kept.get(&name)];
-        let top = layers.into_iter().flatten().next()?;
-        Some(top.entry.as_ref().map(|entry| Entry {
-            value: layers.into_iter().flatten().find_map(Written::value).map(Cow::Borrowed),
-            unchanged: WHOLE,
+        Some(self.written(&(database, key.into()))?.map(|(entry, value)| Entry {
+            value: match value {
+                Value::Same => draft::Value::Stored,
+                Value::String(string, _) => draft::Value::String(Cow::Borrowed(string), Unchanged::WHOLE),
+                Value::Collection(edited) => {
+                    let elements = edited.collection.elements();
+                    draft::Value::own(elements.kind(), elements.size())
+                }
+            },
             // It differs from every version that a client can have seen.
             version: Version::new(self.index + 1, 0),
             expires_at_ms: entry.expires_at_ms,
@@ -348,19 +526,12 @@ impl Below for Overlay {
 
 /// Makes `later` stand for both writes.
 fn inherit_value(later: &mut Written, earlier: &mut Written) {
-    if let (Some(later), Some(earlier)) = (&mut later.entry, &mut earlier.entry) {
-        later.value = later.value.take().or_else(|| earlier.value.take());
-        later.unchanged = later.unchanged.min(earlier.unchanged);
-    }
-}
-
-/// What a write adds to the shard, in bytes and entries.
-fn growth(key: &[u8], written: &Written) -> (i64, i64) {
-    let size = |cost: Option<u64>| cost.map_or((0, 0), |cost| (cost.cast_signed(), 1));
-    let new_cost = match written.value() {
-        Some(value) => Some(cost(key.len(), value.len())),
-        None => written.old_cost.filter(|_| written.entry.is_some()),
+    let (Some(later), Some(earlier)) = (&mut later.entry, &mut earlier.entry) else {
+        return;
     };
-    let (new, old) = (size(new_cost), size(written.old_cost.filter(|_| !written.is_offered)));
-    (new.0 - old.0, new.1 - old.1)
+    match (&mut later.value, &mut earlier.value) {
+        (later @ Value::Same, earlier) => std::mem::swap(later, earlier),
+        (Value::String(_, later), Value::String(_, earlier)) => *later = later.and(*earlier),
+        _ => {}
+    }
 }

@@ -3,7 +3,7 @@
 //! What a transaction adds depends on writes that are not applied yet, so it is estimated from above: every step of the larger list
 //! counts as executed.
 
-use crate::atomic::effects::Effect;
+use crate::atomic::effects::{Effect, NewValue};
 use crate::atomic::program::{Action, Step};
 use crate::atomic::{Atomic, Request, Txn};
 use crate::command::Victim;
@@ -52,7 +52,8 @@ impl Shard {
             match &atomic.request {
                 Request::Txn(txn) => used.extend(txn.program.keys().map(|key| self.hash_in(atomic.database, key))),
                 Request::Effects(effects) => {
-                    used.extend(effects.all().map(|effect| self.hash_in(effect.database, effect.key)));
+                    let names = effects.all().flat_map(|effect| effect.names());
+                    used.extend(names.map(|(database, key)| self.hash_in(database, key)));
                 }
                 Request::DeletePrefix(_) => {}
             }
@@ -106,9 +107,15 @@ impl Shard {
             }
             Request::Effects(effects) => {
                 let own = || effects.all().filter(|effect| effect.database == self.store.database);
-                named.extend(own().map(|effect| self.hash(effect.key)));
-                let needs =
-                    |effect: Effect<'_>| new_cost(&effect).saturating_sub(self.kept_cost(effect.key).unwrap_or(0));
+                let keys = effects.all().flat_map(|effect| effect.names());
+                named.extend(
+                    keys.filter(|name| name.0 == self.store.database)
+                        .map(|name| self.hash(name.1)),
+                );
+                let needs = |effect: Effect<'_>| match effect.rework() {
+                    Some(rework) => rework.added_cost,
+                    None => added_cost(&effect).saturating_sub(self.kept_cost(effect.key).unwrap_or(0)),
+                };
                 own().map(needs).sum()
             }
             Request::Txn(_) | Request::DeletePrefix(_) => 0,
@@ -156,7 +163,7 @@ impl Atomic<'_> {
     pub(in crate::shard) fn add_max_cost(&self, growth: &mut ByDatabase) {
         if let Request::Effects(effects) = &self.request {
             let all = effects.all();
-            all.for_each(|effect| growth[usize::from(effect.database)] += new_cost(&effect));
+            all.for_each(|effect| growth[usize::from(effect.database)] += added_cost(&effect));
         } else {
             growth[usize::from(self.database)] += self.max_cost();
         }
@@ -193,12 +200,15 @@ impl Atomic<'_> {
     }
 }
 
-/// The cost of the entry that an effect leaves, if it writes a value.
-fn new_cost(effect: &Effect<'_>) -> u64 {
-    let value = effect.entry.and_then(|entry| entry.value);
-    value.map_or(0, |(unchanged, rest)| {
-        crate::cost(effect.key.len(), unchanged + rest.len())
-    })
+/// The most that an effect adds: a string's cost, or what a collection's has grown by.
+fn added_cost(effect: &Effect<'_>) -> u64 {
+    match effect.entry.map(|entry| entry.value) {
+        None | Some(NewValue::Same) => 0,
+        Some(NewValue::String(unchanged, middle)) => {
+            crate::cost(effect.key.len(), unchanged.front + middle.len() + unchanged.back)
+        }
+        Some(NewValue::Collection(rework)) => rework.added_cost,
+    }
 }
 
 fn step_growth(txn: &Txn<'_>, step: &Step<'_>, cost_of: impl Fn(&[u8]) -> Option<u64>) -> Growth {

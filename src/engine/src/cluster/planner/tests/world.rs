@@ -199,7 +199,7 @@ impl World {
             };
             (*id, seen)
         });
-        let shards = (0..self.config().shards).map(|number| (number, self.group(RecordKey::Shard(number))));
+        let shards = (0..self.cluster.shard_count()).map(|number| (number, self.group(RecordKey::Shard(number))));
         let shards: BTreeMap<u16, GroupSeen> = shards.collect();
         let leaderless = shards.iter().filter(|(_, group)| group.leader.is_none());
         Observed {
@@ -383,7 +383,7 @@ impl World {
     pub(in crate::cluster) fn check_settled(&self) {
         let plan = plan(&self.cluster, &self.observe());
         assert_eq!((&plan.steps, &plan.stuck), (&Vec::new(), &Vec::new()));
-        assert_eq!(plan.progress.settled, usize::from(self.config().shards));
+        assert_eq!(plan.progress.settled, usize::from(self.cluster.shard_count()));
         let staying: Vec<u64> = self
             .cluster
             .nodes()

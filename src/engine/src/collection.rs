@@ -1,0 +1,331 @@
+//! The value of an entry that holds many elements: a list, a set, a hash, a sorted set or a stream.
+//!
+//! To the engine each is a sequence of [elements](element) with one operation, which replaces a range of ranks. A list is in the order of
+//! its positions. The other kinds are in the order of their elements' names, and whoever edits them keeps that order. What names and
+//! values mean is the protocol's (`generation_proto::collection`), and what commands do to them is decided at the leader.
+//!
+//! # Stored form
+//! A collection of up to [`PACKED_ELEMENTS`] elements and [`PACKED_BYTES`] is *packed* into its entry's value. A larger one is a tree,
+//! which its entry's value describes. The form, the cost and the digest follow from the elements alone.
+//! ```text
+//! packed  u8 kind, u8 number of elements, the elements
+//! tree    u8 kind, u8 255, u64 number of elements, u64 their bytes, u64 their digest
+//! ```
+//!
+//! # Edits
+//! What the log carries of a change, one after the other:
+//! ```text
+//! edit    varint first rank, varint number of elements removed, varint length of the elements added, those elements
+//! ```
+
+pub mod element;
+#[cfg(test)]
+mod tests;
+mod tree;
+
+use std::ops::Range;
+
+use self::element::{Element, put_varint, take_varint};
+use self::tree::Order;
+pub(crate) use self::tree::{Scrap, Tree};
+use crate::codec::u64_at;
+use crate::mutants::{Mutant, active};
+
+/// The most elements of a packed collection, and their bytes.
+pub const PACKED_ELEMENTS: u64 = 128;
+/// See [`PACKED_ELEMENTS`].
+pub const PACKED_BYTES: u64 = 4 << 10;
+
+/// The kind that is ordered by position.
+pub const LIST: u8 = 1;
+
+/// The highest kind. They are numbered from 1.
+pub const LAST_KIND: u8 = 5;
+
+const HEAD_LEN: usize = 2;
+const TREE: u8 = u8::MAX;
+
+/// What a tree costs beside the bytes of its elements: for each of them, as a share of those bytes, and once.
+const TREE_ELEMENT_BYTES: u64 = 6;
+const TREE_SHARE: u64 = 10;
+const TREE_BYTES: u64 = 192;
+
+/// The extent of a collection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Size {
+    /// Its elements.
+    pub count: u64,
+    /// Their bytes, with their lengths.
+    pub bytes: u64,
+}
+
+impl Size {
+    /// That of a stored form.
+    pub(crate) fn of_stored(value: &[u8]) -> Self {
+        let (count, bytes) = match value[1] {
+            TREE => (u64_at(value, HEAD_LEN), u64_at(value, HEAD_LEN + 8)),
+            count => (count.into(), (value.len() - HEAD_LEN) as u64),
+        };
+        Self { count, bytes }
+    }
+
+    pub(crate) const fn of_tree(tree: &Tree) -> Self {
+        let (count, bytes) = (tree.sum.count, tree.sum.bytes);
+        Self { count, bytes }
+    }
+
+    /// Whether a collection of this size is packed.
+    pub const fn is_packed(self) -> bool {
+        self.count <= PACKED_ELEMENTS && self.bytes <= PACKED_BYTES
+    }
+
+    /// What a collection of this size counts against the budget, under a key of this length.
+    pub fn cost(self, key_len: usize) -> u64 {
+        let plain = crate::config::cost(key_len, HEAD_LEN + self.bytes as usize);
+        if self.is_packed() {
+            return plain;
+        }
+        plain + self.count * TREE_ELEMENT_BYTES + self.bytes / TREE_SHARE + TREE_BYTES
+    }
+}
+
+#[derive(Debug, Clone)]
+enum Body {
+    /// The stored form.
+    Packed(Vec<u8>),
+    Tree(Tree),
+}
+
+/// A collection outside the store. A clone of a large one shares its memory.
+#[derive(Debug, Clone)]
+pub(crate) struct Collection {
+    kind: u8,
+    body: Body,
+}
+
+impl Collection {
+    /// One without elements.
+    pub(crate) fn new(kind: u8) -> Self {
+        Self::of_stored(&[kind, 0], None)
+    }
+
+    /// That of an entry, with the tree that its value describes.
+    pub(crate) fn of_stored(value: &[u8], tree: Option<Tree>) -> Self {
+        let packed = || {
+            let mut packed = Vec::with_capacity(value.len() + 64);
+            packed.extend_from_slice(value);
+            Body::Packed(packed)
+        };
+        Self {
+            kind: value[0],
+            body: tree.map_or_else(packed, Body::Tree),
+        }
+    }
+
+    /// The value of its entry, and its tree.
+    pub(crate) fn into_stored(self) -> (Vec<u8>, Option<Tree>) {
+        match self.body {
+            Body::Packed(value) => (value, None),
+            Body::Tree(tree) => {
+                let words = [tree.sum.count, tree.sum.bytes, tree.sum.digest].map(u64::to_le_bytes);
+                ([&[self.kind, TREE], words.as_flattened()].concat(), Some(tree))
+            }
+        }
+    }
+
+    pub(crate) fn elements(&self) -> Elements<'_> {
+        match &self.body {
+            Body::Packed(value) => Elements::of_stored(value, None),
+            Body::Tree(tree) => Elements {
+                kind: self.kind,
+                body: Lent::Tree(tree),
+            },
+        }
+    }
+
+    /// Applies edits that [`are_edits`] has accepted. Ranks beyond the end mean the end.
+    pub(crate) fn edit(&mut self, mut edits: &[u8], scrap: &mut Scrap) {
+        while let Some((ranks, added)) = take_edit(&mut edits) {
+            let is_skipped = added.is_empty() && active(Mutant::RemovalUnapplied);
+            self.splice(if is_skipped { 0..0 } else { ranks }, added, scrap);
+        }
+    }
+
+    /// Adds a run of elements at the end.
+    pub(crate) fn append(&mut self, run: &[u8], scrap: &mut Scrap) {
+        self.splice(u64::MAX..u64::MAX, run, scrap);
+    }
+
+    /// Frees it in the course of later work.
+    pub(crate) fn discard(self, scrap: &mut Scrap) {
+        if let Body::Tree(tree) = self.body {
+            scrap.add(tree);
+        }
+    }
+
+    fn splice(&mut self, ranks: Range<u64>, added: &[u8], scrap: &mut Scrap) {
+        let (count, order) = (self.elements().size().count, order_of(self.kind));
+        let ranks = ranks.start.min(count)..ranks.end.min(count);
+        match &mut self.body {
+            Body::Packed(value) => {
+                let span = element::span(&value[HEAD_LEN..], count, &ranks);
+                let size = Size {
+                    count: count - (ranks.end - ranks.start) + element::each(added).count() as u64,
+                    bytes: (value.len() - HEAD_LEN - span.len() + added.len()) as u64,
+                };
+                value.splice(HEAD_LEN + span.start..HEAD_LEN + span.end, added.iter().copied());
+                value[1] = size.count as u8;
+                if !size.is_packed() {
+                    self.body = Body::Tree(Tree::new(&value[HEAD_LEN..], order));
+                }
+            }
+            Body::Tree(tree) => {
+                tree.splice(ranks, added, order, scrap);
+                let size = self.elements().size();
+                if size.is_packed() {
+                    let mut value = vec![self.kind, size.count as u8];
+                    self.elements().copy_from(0, usize::MAX, &mut value);
+                    self.body = Body::Packed(value);
+                }
+            }
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Lent<'a> {
+    /// The number of elements, and their run.
+    Packed(u8, &'a [u8]),
+    Tree(&'a Tree),
+}
+
+/// A collection as a reader sees it.
+#[derive(Debug, Clone, Copy)]
+pub struct Elements<'a> {
+    kind: u8,
+    body: Lent<'a>,
+}
+
+impl<'a> Elements<'a> {
+    /// Those of an entry, with the tree that its value describes.
+    pub(crate) fn of_stored(value: &'a [u8], tree: Option<&'a Tree>) -> Self {
+        Self {
+            kind: value[0],
+            body: tree.map_or(Lent::Packed(value[1], &value[HEAD_LEN..]), Lent::Tree),
+        }
+    }
+
+    /// From 1 to [`LAST_KIND`].
+    pub const fn kind(self) -> u8 {
+        self.kind
+    }
+
+    /// How many there are, and their bytes.
+    pub const fn size(self) -> Size {
+        match self.body {
+            Lent::Packed(count, run) => Size {
+                count: count as u64,
+                bytes: run.len() as u64,
+            },
+            Lent::Tree(tree) => Size::of_tree(tree),
+        }
+    }
+
+    /// In any kind but a list: how many elements are before `name`, and its value.
+    pub fn search(self, name: &[u8]) -> (u64, Option<&'a [u8]>) {
+        match self.body {
+            Lent::Packed(_, run) => element::search(run, name),
+            Lent::Tree(tree) => tree.search(name),
+        }
+    }
+
+    /// Visits the elements of these ranks until `visit` returns `false`.
+    pub fn visit(self, ranks: Range<u64>, is_backwards: bool, visit: &mut dyn FnMut(&'a [u8], &'a [u8]) -> bool) {
+        let ranks = ranks.start..ranks.end.min(self.size().count);
+        let mut of_run = |run, ranks| element::visit(run, ranks, is_backwards, visit);
+        match self.body {
+            _ if ranks.is_empty() => {}
+            Lent::Packed(_, run) => _ = of_run(run, ranks),
+            Lent::Tree(tree) => _ = tree.visit(&ranks, is_backwards, &mut of_run),
+        }
+    }
+
+    /// The run of all elements, if they are packed.
+    pub(crate) const fn packed(self) -> Option<&'a [u8]> {
+        match self.body {
+            Lent::Packed(_, run) => Some(run),
+            Lent::Tree(_) => None,
+        }
+    }
+
+    /// Appends about `bytes` of the elements from `rank` on, which is 0 or what an earlier call has returned. Returns the rank after them.
+    pub(crate) fn copy_from(self, mut rank: u64, bytes: usize, out: &mut Vec<u8>) -> u64 {
+        let (ranks, enough) = (rank..self.size().count, out.len().saturating_add(bytes));
+        let mut copy = |run: &[u8], ranks: Range<u64>| {
+            out.extend_from_slice(run);
+            rank += ranks.end;
+            out.len() < enough
+        };
+        match self.body {
+            Lent::Packed(_, run) => copy(run, ranks),
+            Lent::Tree(tree) => tree.visit(&ranks, false, &mut copy),
+        };
+        rank
+    }
+
+    pub(crate) fn to_owned(self) -> Collection {
+        let body = match self.body {
+            Lent::Packed(count, run) => Body::Packed([&[self.kind, count], run].concat()),
+            Lent::Tree(tree) => Body::Tree(tree.clone()),
+        };
+        Collection { kind: self.kind, body }
+    }
+
+    /// Panics on a broken invariant.
+    pub(crate) fn check(self) {
+        match self.body {
+            Lent::Packed(count, run) => assert_eq!(element::count(run), Some(count.into()), "miscounted elements"),
+            Lent::Tree(tree) => _ = tree.check(order_of(self.kind)),
+        }
+        assert_eq!(
+            self.packed().is_some(),
+            self.size().is_packed(),
+            "a collection has the wrong form"
+        );
+    }
+}
+
+const fn order_of(kind: u8) -> Order {
+    if kind == LIST { Order::Position } else { Order::Name }
+}
+
+/// Appends the edit that replaces the elements of these ranks. `run` is scratch space.
+pub(crate) fn put_edit(edits: &mut Vec<u8>, ranks: &Range<u64>, added: &[Element<'_>], run: &mut Vec<u8>) {
+    run.clear();
+    for added in added {
+        element::put(run, *added);
+    }
+    edits.reserve(run.len() + 16);
+    for number in [ranks.start, ranks.end - ranks.start, run.len() as u64] {
+        put_varint(edits, number);
+    }
+    edits.extend_from_slice(run);
+}
+
+/// Whether these bytes are edits from end to end.
+pub(crate) fn are_edits(mut edits: &[u8]) -> bool {
+    while !edits.is_empty() {
+        if take_edit(&mut edits)
+            .and_then(|(_, added)| element::count(added))
+            .is_none()
+        {
+            return false;
+        }
+    }
+    true
+}
+
+fn take_edit<'a>(edits: &mut &'a [u8]) -> Option<(Range<u64>, &'a [u8])> {
+    let (start, removed, len) = (take_varint(edits)?, take_varint(edits)?, take_varint(edits)?);
+    Some((start..start + removed, edits.split_off(..usize::try_from(len).ok()?)?))
+}

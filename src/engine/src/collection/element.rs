@@ -1,0 +1,137 @@
+//! The bytes of elements. A *run* is elements one after the other: a packed collection, a leaf, and a part of a snapshot are runs.
+//!
+//! ```text
+//! element  varint name length, varint value length, name, value
+//! varint   seven bits a byte, lowest first; the highest bit says that another follows
+//! ```
+
+use std::ops::Range;
+
+/// The most bytes of one element, name and value together. With others beside it, it still fits an entry of a snapshot.
+pub const MAX_ELEMENT_BYTES: usize = 15 << 20;
+
+/// A name and a value. Either may be empty.
+pub type Element<'a> = (&'a [u8], &'a [u8]);
+
+/// Appends an element to a run.
+pub fn put(run: &mut Vec<u8>, (name, value): Element<'_>) {
+    run.reserve(name.len() + value.len() + 8);
+    put_varint(run, name.len() as u64);
+    put_varint(run, value.len() as u64);
+    run.extend_from_slice(name);
+    run.extend_from_slice(value);
+}
+
+/// The elements of a run, up to the first that cannot be read.
+pub fn each(mut run: &[u8]) -> impl Iterator<Item = Element<'_>> {
+    std::iter::from_fn(move || take(&mut run))
+}
+
+/// The number of elements of a run. `None` if it is not one.
+pub fn count(mut run: &[u8]) -> Option<u64> {
+    let mut count = 0;
+    while !run.is_empty() {
+        take(&mut run).filter(|(name, value)| name.len() + value.len() <= MAX_ELEMENT_BYTES)?;
+        count += 1;
+    }
+    Some(count)
+}
+
+#[inline]
+pub(super) fn take<'a>(run: &mut &'a [u8]) -> Option<Element<'a>> {
+    let (name_len, value_len) = (take_varint(run)?, take_varint(run)?);
+    let name = run.split_off(..usize::try_from(name_len).ok()?)?;
+    Some((name, run.split_off(..usize::try_from(value_len).ok()?)?))
+}
+
+/// The encoded elements of a run.
+pub(super) fn encoded(mut run: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let whole = run;
+        take(&mut run)?;
+        Some(&whole[..whole.len() - run.len()])
+    })
+}
+
+/// Where the elements of these ranks are in a run of `count`.
+pub(super) fn span(run: &[u8], count: u64, ranks: &Range<u64>) -> Range<usize> {
+    let skip = |from: usize, rank: u64, elements: u64| {
+        if rank >= count {
+            return run.len();
+        }
+        from + encoded(&run[from..])
+            .take(elements as usize)
+            .map(<[u8]>::len)
+            .sum::<usize>()
+    };
+    let start = skip(0, ranks.start, ranks.start);
+    start..skip(start, ranks.end, ranks.end - ranks.start)
+}
+
+/// In a run that is ordered by name: how many elements are before `name`, and its value.
+#[inline]
+pub(super) fn search<'a>(run: &'a [u8], name: &[u8]) -> (u64, Option<&'a [u8]>) {
+    let (wanted, mut rank) = (prefix::<4>(name), 0);
+    for (own, value) in each(run) {
+        // Most names differ within their first bytes, which compare without a call.
+        match prefix::<4>(own).cmp(&wanted).then_with(|| own.cmp(name)) {
+            std::cmp::Ordering::Less => rank += 1,
+            std::cmp::Ordering::Equal => return (rank, Some(value)),
+            std::cmp::Ordering::Greater => break,
+        }
+    }
+    (rank, None)
+}
+
+/// The first `N` bytes of a name, padded with zeros, as a number. Where two differ, they are in the order of their names.
+#[inline]
+pub(super) fn prefix<const N: usize>(name: &[u8]) -> u128 {
+    let mut bytes = [0; 16];
+    match name.first_chunk::<N>() {
+        Some(first) => bytes[16 - N..].copy_from_slice(first),
+        None => bytes[16 - N..][..name.len()].copy_from_slice(name),
+    }
+    u128::from_be_bytes(bytes)
+}
+
+/// Visits some elements of a run until `visit` returns `false`. Returns whether it never did.
+pub(super) fn visit<'a>(
+    run: &'a [u8],
+    ranks: Range<u64>,
+    is_backwards: bool,
+    visit: &mut dyn FnMut(&'a [u8], &'a [u8]) -> bool,
+) -> bool {
+    let mut chosen = each(run).take(ranks.end as usize).skip(ranks.start as usize);
+    if is_backwards && ranks.end - ranks.start > 1 {
+        let chosen: Vec<_> = chosen.collect();
+        return chosen.into_iter().rev().all(|(name, value)| visit(name, value));
+    }
+    chosen.all(|(name, value)| visit(name, value))
+}
+
+#[inline]
+pub(crate) fn put_varint(out: &mut Vec<u8>, mut number: u64) {
+    while number >= 0x80 {
+        out.push(number as u8 | 0x80);
+        number >>= 7;
+    }
+    out.push(number as u8);
+}
+
+#[inline]
+pub(crate) fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
+    let first = *bytes.split_off_first()?;
+    if first < 0x80 {
+        return Some(first.into());
+    }
+    let mut number = u64::from(first & 0x7f);
+    for shift in (7..56).step_by(7) {
+        let byte = *bytes.split_off_first()?;
+        number |= u64::from(byte & 0x7f) << shift;
+        if byte < 0x80 {
+            // A number has one encoding, so equal elements have equal bytes.
+            return (byte != 0).then_some(number);
+        }
+    }
+    None
+}

@@ -1,0 +1,184 @@
+//! Applies the operations of a split ([`crate::split`]), and refuses those that a split rules out.
+//!
+//! While a child follows, its shard has the parent's index and the parent's offset, and only [`Machine::log_index`] is its own.
+
+use super::{Machine, Reply};
+use crate::atomic::Request;
+use crate::batch::{Batch, Operation};
+use crate::mutants::{Mutant, active};
+use crate::session::SessionTable;
+use crate::slots::Slots;
+use crate::split::{Attempt, Ownership, Pruning, Seal, Split};
+use crate::{Change, ChangeKind, Version};
+
+#[cfg(test)]
+mod tests;
+
+impl Machine {
+    /// Turns a copy of a parent's state into that of its child, which is to have `slots`.
+    pub fn follow(&mut self, attempt: Attempt, slots: Slots) {
+        self.follower_index = 0;
+        self.shard.set_ownership(Ownership {
+            following: Some((attempt, slots)),
+            ..*self.shard.ownership()
+        });
+    }
+
+    /// The index in the parent's log that a child has replayed, while it follows.
+    #[must_use]
+    pub fn replayed_index(&self) -> Option<u64> {
+        let following = self.shard.ownership().following;
+        following.map(|_| self.shard.applied_index() - self.index_offset)
+    }
+
+    /// Gives a state that a group restarts from the slots that the cluster's records name, whatever split it was in.
+    pub fn adopt_slots(&mut self, slots: Slots) {
+        self.shard.set_ownership(Ownership {
+            slots: Some(slots),
+            pruning: Pruning::At(0),
+            ..Ownership::default()
+        });
+    }
+
+    /// Makes it draw replica ids from this one on, as the first state of another group.
+    pub const fn renumber(&mut self, next_replica_id: u64) {
+        self.next_replica_id = next_replica_id;
+        // The new group's log starts above the shard's index, unless the shard follows another's.
+        if self.shard.ownership().following.is_none() {
+            self.index_offset = 0;
+        }
+    }
+
+    /// [`Machine::apply_telling`] in a shard that is sealed or follows.
+    #[cold]
+    pub(super) fn apply_frozen(&mut self, index: u64, batch: &Batch<'_>, each: &mut dyn FnMut(usize, Reply)) {
+        self.skip(index);
+        let follows = self.shard.ownership().following.is_some();
+        for (ordinal, operation) in batch.operations().enumerate() {
+            let reply = match operation {
+                Operation::AllocateReplicaId => self.apply_operation(&operation),
+                Operation::Split(split) if follows => self.apply_as_child(split),
+                Operation::Split(split) => self.apply_split(split, |_| ()),
+                _ if active(Mutant::SealIgnored) && !follows => self.apply_operation(&operation),
+                _ => Reply::Splitting,
+            };
+            each(ordinal, reply);
+        }
+    }
+
+    /// Whether an operation is about slots that the shard does not have, or may miss them unnoticed.
+    #[inline]
+    pub(super) fn is_foreign(&self, operation: &Operation<'_>) -> bool {
+        if !self.shard.was_split() || active(Mutant::RangeUnchecked) {
+            return false;
+        }
+        let owns = |database, key: Option<&[u8]>| key.is_none_or(|key| self.shard.owns(database, key));
+        match operation {
+            Operation::Command { command, database, .. } => !owns(*database, command.key()),
+            Operation::Atomic(atomic) if matches!(atomic.request, Request::DeletePrefix(_)) => {
+                self.shard.ownership().pruning == Pruning::Due
+            }
+            // The effects of a job hold only on the state that it has read, whose slots it was checked against.
+            Operation::Atomic(atomic) => !owns(atomic.database, atomic.first_key()),
+            _ => false,
+        }
+    }
+
+    /// Applies an operation in a shard that does not follow. Its effect shows in the ownership.
+    #[cold]
+    pub(super) fn apply_split(&mut self, split: Split<'_>, mut tell: impl FnMut(Change<'_>)) -> Reply {
+        let mut next = *self.shard.ownership();
+        let sealed = next.seal;
+        let is_sealed_for = |attempt| sealed.is_some_and(|seal| seal.attempt <= attempt);
+        match split {
+            Split::Seal(attempt) if next.is_settled() && attempt > next.decided => {
+                next.seal = Some(Seal {
+                    attempt,
+                    index: self.shard.applied_index(),
+                    digest: self.shard.content_hash().wrapping_add(self.sessions.digest()),
+                });
+            }
+            Split::Unseal(attempt) if is_sealed_for(attempt) => next.seal = None,
+            Split::Cancel(attempt) => {
+                next.decided = next.decided.max(attempt);
+                next.seal.take_if(|seal| seal.attempt <= attempt);
+            }
+            Split::Commit(seal, kept)
+                if sealed == Some(seal) || (active(Mutant::OldSealCommitted) && seal.attempt > next.decided) =>
+            {
+                (next.slots, next.seal, next.pruning) = (Some(kept), None, Pruning::Due);
+                (next.decided, next.committed) = (seal.attempt, seal.attempt);
+            }
+            Split::Prune => {
+                let version = Version::new(self.shard.applied_index(), 0);
+                self.shard.prune(|database, key| {
+                    if active(Mutant::PruningTold) {
+                        tell(Change {
+                            kind: ChangeKind::Delete,
+                            database,
+                            key,
+                            value: &[],
+                            version,
+                            expires_at_ms: 0,
+                            continues: false,
+                        });
+                    }
+                });
+                return Reply::Configured;
+            }
+            _ => return Reply::Splitting,
+        }
+        if sealed.is_some() && next.seal.is_none() {
+            // The victims that were proposed meanwhile have been refused.
+            self.shard.forget_proposals();
+        }
+        self.shard.set_ownership(next);
+        Reply::Configured
+    }
+
+    fn apply_as_child(&mut self, split: Split<'_>) -> Reply {
+        let before = *self.shard.ownership();
+        match (split, before.following) {
+            (Split::Replay { index, entry }, Some(_)) if self.replayed_index() == index.checked_sub(1) => {
+                let batch = Batch::parse(entry);
+                if batch.is_err() && !entry.is_empty() {
+                    return Reply::Splitting;
+                }
+                // For this entry it is the parent, but for its own replica ids.
+                let next_replica_id = self.next_replica_id;
+                self.shard.set_ownership(Ownership {
+                    following: None,
+                    ..before
+                });
+                match batch {
+                    Ok(batch) => self.apply(index, &batch, |_, _| ()),
+                    Err(_) => self.skip(index),
+                }
+                self.next_replica_id = next_replica_id;
+                self.shard.set_ownership(Ownership {
+                    following: before.following,
+                    ..*self.shard.ownership()
+                });
+            }
+            (Split::Activate(attempt), Some((followed, slots))) if attempt == followed => {
+                let born = self.follower_index.max(self.shard.applied_index() + 1);
+                self.shard.begin(born, 0);
+                self.index_offset = born - self.follower_index;
+                self.shard.forget_proposals();
+                if active(Mutant::ChildSessionsDropped) {
+                    self.sessions = SessionTable::new(self.sessions.limits());
+                }
+                self.shard.set_ownership(Ownership {
+                    slots: Some(slots),
+                    decided: attempt,
+                    committed: attempt,
+                    born,
+                    pruning: Pruning::Due,
+                    ..Ownership::default()
+                });
+            }
+            _ => return Reply::Splitting,
+        }
+        Reply::Configured
+    }
+}

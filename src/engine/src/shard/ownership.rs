@@ -1,0 +1,103 @@
+//! Which keys a shard has after a split, and the removal of the others.
+//!
+//! A step of pruning ends after a number of entries or of bytes, in hash order, so all replicas remove the same entries.
+
+use super::Shard;
+use crate::digest;
+use crate::mutants::{Mutant, active};
+use crate::slots::slot_of;
+use crate::split::{Ownership, Pruning};
+
+/// Entries that a step examines, and bytes that it removes.
+const STEP_ENTRIES: usize = 2_048;
+const STEP_BYTES: u64 = 1 << 20;
+
+impl Shard {
+    /// Which slots it has.
+    #[must_use]
+    pub const fn ownership(&self) -> &Ownership {
+        &self.ownership
+    }
+
+    /// Whether it serves a key, as far as splits decide that.
+    #[inline]
+    #[must_use]
+    pub fn owns(&self, database: u8, key: &[u8]) -> bool {
+        !self.was_split() || self.ownership.has(self.slot_of(database, key))
+    }
+
+    /// Whether it has ever taken part in a split.
+    #[inline]
+    #[must_use]
+    pub const fn was_split(&self) -> bool {
+        self.ownership_digest != 0
+    }
+
+    pub(crate) fn set_ownership(&mut self, ownership: Ownership) {
+        let mut bytes = Vec::new();
+        ownership.encode(&mut bytes);
+        self.ownership = ownership;
+        self.ownership_digest = if ownership == Ownership::default() {
+            0
+        } else {
+            digest::entry(1, &bytes, 0, 0) | 1
+        };
+    }
+
+    /// The state hash without the ownership.
+    pub(crate) fn content_hash(&self) -> u128 {
+        digest::shard(self.digest.wrapping_add(self.rules.digest), self.time_ms)
+    }
+
+    /// Whether an entry of this key only waits to be pruned.
+    #[inline]
+    pub(crate) fn is_leftover(&self, database: u8, key: &[u8]) -> bool {
+        self.ownership.pruning != Pruning::Done && !self.owns(database, key)
+    }
+
+    /// Applies one step of pruning. `removed` is called with each database and key.
+    pub(crate) fn prune(&mut self, mut removed: impl FnMut(u8, &[u8])) {
+        let mut at = match self.ownership.pruning {
+            Pruning::Done => return,
+            Pruning::Due => 0,
+            Pruning::At(cursor) => cursor,
+        };
+        let (mut found, mut examined, mut bytes, mut last) = (Vec::new(), 0, 0, None);
+        let pruning = 'step: loop {
+            let (group, end) = self.store.group_from(at);
+            for (hash, entry) in group {
+                // A cursor cannot point between entries of equal hash.
+                if (examined >= STEP_ENTRIES || bytes >= STEP_BYTES) && last != Some(hash) {
+                    break 'step Pruning::At(hash);
+                }
+                (examined, last) = (examined + 1, Some(hash));
+                let (database, key) = (self.store.database_of(entry), self.store.key(entry));
+                if !self.owns(database, key) {
+                    bytes += self.store.cost(entry);
+                    found.push((hash, self.store.view(entry).version));
+                    removed(database, key);
+                }
+            }
+            match end.checked_add(1) {
+                Some(next) => at = next,
+                None => break Pruning::Done,
+            }
+        };
+        for (hash, version) in found.into_iter().filter(|_| !active(Mutant::LeftoversKept)) {
+            self.store.maintain();
+            let entry = self.store.find_version(hash, version);
+            let entry = entry.expect("invariant: it was found just now");
+            self.forget(hash, entry);
+            self.store.remove(hash, entry);
+        }
+        self.set_ownership(Ownership {
+            pruning,
+            ..self.ownership
+        });
+    }
+
+    fn slot_of(&self, database: u8, key: &[u8]) -> u16 {
+        let home = self.rules.each[usize::from(database)].database.home();
+        home.unwrap_or_else(|| slot_of(key))
+    }
+}

@@ -1,0 +1,151 @@
+//! Fills a shard from a snapshot.
+
+use super::{GROUP, MAX_EXPIRY_MS, Shard, valid_key};
+use crate::arena::Ref;
+use crate::collection::{Collection, LAST_KIND, element};
+use crate::config::{DATABASES, ShardConfig};
+use crate::digest;
+use crate::entry::Form;
+use crate::list::List;
+use crate::mutants::{Mutant, active};
+use crate::snapshot::{Part, SnapshotEntry, SnapshotHead};
+use crate::store::{LEVELS, Levels};
+
+/// A shard that is being filled from a snapshot.
+#[derive(Debug)]
+pub struct Restore {
+    shard: Shard,
+    levels: Levels,
+    head: SnapshotHead,
+    /// The collection whose parts are coming.
+    partial: Option<Collection>,
+}
+
+/// A snapshot that does not add up. The shard it was to become is gone: fetch the snapshot again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum RestoreError {
+    /// Keys or values of a length no entry can have, a version later than the snapshot, or a part of a collection out of its place.
+    #[error("the snapshot contains an invalid entry")]
+    Entry,
+    /// Entries, their sizes or their digest are not what the head says.
+    #[error("the snapshot's entries do not match its header")]
+    Mismatch,
+}
+
+impl Shard {
+    /// Begins a shard from a snapshot. `config` is the replicated configuration at that point of the log.
+    pub fn restore(config: ShardConfig, head: SnapshotHead) -> Restore {
+        let mut shard = Self::new(config);
+        shard.index = head.index;
+        // The head is of the end of a log entry: the next begins with its own `begin`.
+        shard.position = u32::from(u16::MAX) + 1;
+        shard.time_ms = head.time_ms;
+        shard.tolerated = head.tolerated;
+        shard.rules.each = head.rules;
+        shard.set_ownership(head.ownership);
+        shard.follow_rules();
+        shard.store.reserve(head.records);
+        Restore {
+            shard,
+            levels: [[List::EMPTY; LEVELS]; _],
+            head,
+            partial: None,
+        }
+    }
+}
+
+impl Restore {
+    /// As [`Shard::set_eager`], which also holds for the shard that this becomes.
+    pub fn set_eager(&mut self, eager: bool) {
+        self.shard.set_eager(eager);
+    }
+
+    /// Adds entries; their cache misses overlap. Apart from the parts of a collection, the order does not matter, but recency is best kept if coldest come first within a
+    /// degree. That each key comes once is not looked at here: [`Restore::finish`] finds it by the digest.
+    ///
+    /// # Errors
+    /// If an entry cannot be part of the snapshot.
+    pub fn push(&mut self, entries: &[SnapshotEntry<'_>]) -> Result<(), RestoreError> {
+        // Each bucket is asked for some entries ahead, and comes while those are added.
+        let mut hashes = [0; GROUP];
+        for at in 0..entries.len() + GROUP {
+            let hash = &mut hashes[at % GROUP];
+            if let Some(due) = at.checked_sub(GROUP) {
+                self.push_hashed(*hash, &entries[due])?;
+            }
+            if let Some(entry) = entries.get(at) {
+                *hash = self.shard.hash_in(entry.database, entry.key);
+                self.shard.store.prefetch_home(*hash);
+            }
+        }
+        Ok(())
+    }
+
+    fn push_hashed(&mut self, hash: u64, entry: &SnapshotEntry<'_>) -> Result<(), RestoreError> {
+        let shard = &mut self.shard;
+        let possible = valid_key(entry.key)
+            && (entry.value.len() <= shard.config.max_value_bytes || entry.part.is_some())
+            && self.partial.is_some() == entry.part.is_some_and(|part| !part.is_first)
+            && !entry.version.is_absent()
+            && entry.version.index() <= shard.index
+            && entry.expires_at_ms <= MAX_EXPIRY_MS
+            && entry.database < DATABASES
+            && (!entry.is_pinned || entry.expires_at_ms != 0);
+        if !possible {
+            return Err(RestoreError::Entry);
+        }
+        match entry.part {
+            None => _ = self.add(hash, entry, Form::String),
+            Some(part) => self.push_part(hash, entry, part)?,
+        }
+        Ok(())
+    }
+
+    fn push_part(&mut self, hash: u64, entry: &SnapshotEntry<'_>, part: Part) -> Result<(), RestoreError> {
+        if !(1..=LAST_KIND).contains(&part.kind) || element::count(entry.value).is_none() {
+            return Err(RestoreError::Entry);
+        }
+        let mut collection = self.partial.take().unwrap_or_else(|| Collection::new(part.kind));
+        collection.append(entry.value, self.shard.store.scrap());
+        if part.is_last {
+            let (value, tree) = collection.into_stored();
+            let whole = SnapshotEntry {
+                value: &value,
+                ..*entry
+            };
+            let added = self.add(hash, &whole, Form::of_collection(tree.is_some()));
+            self.shard.store.attach(added, tree);
+        } else {
+            self.partial = Some(collection);
+        }
+        Ok(())
+    }
+
+    /// Adds an entry whose value is in its stored form.
+    #[inline]
+    fn add(&mut self, hash: u64, entry: &SnapshotEntry<'_>, form: Form) -> Ref {
+        let shard = &mut self.shard;
+        let lifetime = digest::lifetime(entry.expires_at_ms, entry.is_pinned);
+        let digest = digest::entry(hash, entry.value, entry.version.get(), lifetime);
+        shard.digest = shard.digest.wrapping_add(digest);
+        shard.store.restore(hash, entry, form, &mut self.levels)
+    }
+
+    /// The shard, once every entry was added.
+    ///
+    /// # Errors
+    /// If what was added is not what the head describes.
+    pub fn finish(mut self) -> Result<Shard, RestoreError> {
+        let (shard, head) = (&mut self.shard, &self.head);
+        shard.store.finish_restore(&self.levels);
+        let complete = self.partial.is_none()
+            && shard.store.len() == head.records
+            && shard.store.used_bytes() == head.used_bytes
+            && (shard.state_hash() == head.state_hash || active(Mutant::RangeNotInSnapshot));
+        if complete {
+            Ok(self.shard)
+        } else {
+            Err(RestoreError::Mismatch)
+        }
+    }
+}

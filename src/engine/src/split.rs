@@ -1,0 +1,246 @@
+//! A shard's part in a split, as replicated state, and the log operations that change it.
+//!
+//! ```text
+//! parent   serves ── Seal ──▶ sealed ── Commit ──▶ has the lower half ── Prune … ──▶ holds only that
+//!            ▲                  │
+//!            └─ Unseal, Cancel ─┘
+//! child    a copy of the parent ── Replay … ──▶ sealed too ── Activate ──▶ has the upper half ── Prune … ──▶ holds only that
+//! ```
+//!
+//! # Invariants
+//! - The parent's log alone decides an attempt. Once it is committed or cancelled, that never changes.
+//! - Nothing changes in a sealed shard, not even its time. `Commit` names the `Seal` that the child has replayed, and the child's digest
+//!   at that point. So the child takes over exactly what the parent gives up.
+//! - A child serves no slot until `Activate`, which its leader logs only after it has learnt of the `Commit`.
+//! - A write to a slot that the shard does not have is refused before its session is looked at, so its retry is decided by the owner.
+//! - Entries of other slots are invisible from the moment of the change, and pruning them is no event.
+//!
+//! # Encoding
+//! Little-endian. *Slots* are u16 first, u16 end; both 0 for none.
+//! ```text
+//! operation  u8 kind, u16 attempt, then by kind:
+//!   1 Seal, 2 Unseal, 3 Cancel, 6 Activate, 7 Prune    nothing
+//!   4 Commit     u64 index of the seal, u128 digest, slots that stay
+//!   5 Replay     u64 index in the parent's log, u32 length, the entry (empty if it has no operations)
+//! ownership  slots, u16 decided, u16 committed, u64 born, u8 pruning (0 done, 1 due, 2 under way), u64 cursor,
+//!            u16 attempt of the seal (0: none), u64 its index, u128 its digest, u16 attempt that is followed (0: none), slots to be had
+//! ```
+//!
+//! Not here: choosing a split (`cluster::splits`), and carrying entries from one log to the other.
+
+use crate::codec::Reader;
+use crate::slots::{SLOTS, Slots};
+
+/// The number of an attempt at a split. It grows over all splits of a cluster, from 1.
+pub type Attempt = u16;
+
+/// A log operation of a split. It is alone in its entry, except that replays may follow each other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Split<'a> {
+    /// The parent stops changing.
+    Seal(Attempt),
+    /// It goes on, and may be sealed again.
+    Unseal(Attempt),
+    /// It goes on, and the attempt is over unless it was committed.
+    Cancel(Attempt),
+    /// It keeps only these slots, if it is still under this seal.
+    Commit(Seal, Slots),
+    /// The child applies an entry of the parent's log, if that is the next one.
+    Replay {
+        /// The entry's index.
+        index: u64,
+        /// Its bytes; empty if it has no operations.
+        entry: &'a [u8],
+    },
+    /// The child begins to serve.
+    Activate(Attempt),
+    /// Removes some entries of other slots. The first one also says that the cluster's map shows the split.
+    Prune,
+}
+
+/// The state in which a parent was sealed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Seal {
+    /// The attempt.
+    pub attempt: Attempt,
+    /// The shard's index.
+    pub index: u64,
+    /// The digest of its entries, rules, time and sessions.
+    pub digest: u128,
+}
+
+/// How far the entries of other slots are removed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Pruning {
+    /// There are none.
+    #[default]
+    Done,
+    /// The cluster's map may not show the split yet. A listing or a deletion by prefix would miss the other half unnoticed.
+    Due,
+    /// Those before this hash are gone.
+    At(u64),
+}
+
+/// Which slots a shard has. The default is that of a shard which never took part in a split, and trusts the routing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Ownership {
+    /// Its slots, since its first split.
+    pub slots: Option<Slots>,
+    /// The highest attempt that it has committed or cancelled.
+    pub decided: Attempt,
+    /// The last attempt by which it gave or got slots.
+    pub committed: Attempt,
+    /// The shard's index when it began to serve as a child; 0 otherwise.
+    pub born: u64,
+    /// What is left to remove.
+    pub pruning: Pruning,
+    /// Set while it is sealed.
+    pub seal: Option<Seal>,
+    /// In a child that does not serve yet: the attempt, and the slots that it is to have. The other fields mirror the parent's.
+    pub following: Option<(Attempt, Slots)>,
+}
+
+impl Ownership {
+    /// Whether it serves a slot.
+    #[must_use]
+    pub fn has(&self, slot: u16) -> bool {
+        self.following.is_none() && self.slots.is_none_or(|slots| slots.contains(slot))
+    }
+
+    /// Whether it applies nothing but the operations of a split.
+    #[must_use]
+    pub const fn is_frozen(&self) -> bool {
+        self.seal.is_some() || self.following.is_some()
+    }
+
+    /// Whether no split is under way in it.
+    #[must_use]
+    pub fn is_settled(&self) -> bool {
+        !self.is_frozen() && self.pruning == Pruning::Done
+    }
+
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        put_slots(out, self.slots);
+        out.extend(self.decided.to_le_bytes());
+        out.extend(self.committed.to_le_bytes());
+        out.extend(self.born.to_le_bytes());
+        let (stage, cursor) = match self.pruning {
+            Pruning::Done => (0, 0),
+            Pruning::Due => (1, 0),
+            Pruning::At(cursor) => (2, cursor),
+        };
+        out.push(stage);
+        out.extend(cursor.to_le_bytes());
+        self.seal.unwrap_or(Seal::NONE).encode(out);
+        out.extend(self.following.map_or(0, |(attempt, _)| attempt).to_le_bytes());
+        put_slots(out, self.following.map(|(_, slots)| slots));
+    }
+
+    pub(crate) fn decode(reader: &mut Reader<'_>) -> Option<Self> {
+        Some(Self {
+            slots: slots(reader.u16()?, reader.u16()?),
+            decided: reader.u16()?,
+            committed: reader.u16()?,
+            born: reader.u64()?,
+            pruning: match (reader.u8()?, reader.u64()?) {
+                (0, 0) => Pruning::Done,
+                (1, 0) => Pruning::Due,
+                (2, cursor) => Pruning::At(cursor),
+                _ => return None,
+            },
+            seal: Some(Seal::decode(reader)?).filter(|seal| seal.attempt != 0),
+            following: Some(reader.u16()?).zip(slots(reader.u16()?, reader.u16()?)),
+        })
+    }
+}
+
+impl Seal {
+    const NONE: Self = Self {
+        attempt: 0,
+        index: 0,
+        digest: 0,
+    };
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.extend(self.attempt.to_le_bytes());
+        out.extend(self.index.to_le_bytes());
+        out.extend(self.digest.to_le_bytes());
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Option<Self> {
+        Some(Self {
+            attempt: reader.u16()?,
+            index: reader.u64()?,
+            digest: reader.u128()?,
+        })
+    }
+}
+
+impl<'a> Split<'a> {
+    /// What it takes in a log entry beyond the fixed part of any operation.
+    pub(crate) const fn payload_len(&self) -> usize {
+        if let Self::Replay { entry, .. } = self {
+            entry.len()
+        } else {
+            0
+        }
+    }
+
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        let mut head = |kind: u8, attempt: Attempt| {
+            out.push(kind);
+            out.extend(attempt.to_le_bytes());
+        };
+        match *self {
+            Self::Seal(attempt) => head(1, attempt),
+            Self::Unseal(attempt) => head(2, attempt),
+            Self::Cancel(attempt) => head(3, attempt),
+            Self::Commit(seal, kept) => {
+                out.push(4);
+                seal.encode(out);
+                put_slots(out, Some(kept));
+            }
+            Self::Replay { index, entry } => {
+                head(5, 0);
+                out.extend(index.to_le_bytes());
+                out.extend((entry.len() as u32).to_le_bytes());
+                out.extend_from_slice(entry);
+            }
+            Self::Activate(attempt) => head(6, attempt),
+            Self::Prune => head(7, 0),
+        }
+    }
+
+    pub(crate) fn decode(reader: &mut Reader<'a>) -> Option<Self> {
+        let kind = reader.u8()?;
+        if kind == 4 {
+            return Some(Self::Commit(
+                Seal::decode(reader)?,
+                slots(reader.u16()?, reader.u16()?)?,
+            ));
+        }
+        Some(match (kind, reader.u16()?) {
+            (1, attempt) => Self::Seal(attempt),
+            (2, attempt) => Self::Unseal(attempt),
+            (3, attempt) => Self::Cancel(attempt),
+            (5, 0) => {
+                let (index, len) = (reader.u64()?, reader.u32()?);
+                let entry = reader.take(len as usize)?;
+                Self::Replay { index, entry }
+            }
+            (6, attempt) => Self::Activate(attempt),
+            (7, 0) => Self::Prune,
+            _ => return None,
+        })
+    }
+}
+
+fn put_slots(out: &mut Vec<u8>, slots: Option<Slots>) {
+    let (first, end) = slots.map_or((0, 0), |slots| (slots.first, slots.end));
+    out.extend(first.to_le_bytes());
+    out.extend(end.to_le_bytes());
+}
+
+fn slots(first: u16, end: u16) -> Option<Slots> {
+    (first < end && end <= SLOTS).then_some(Slots { first, end })
+}
