@@ -6,13 +6,13 @@ use std::time::{Duration, SystemTime};
 
 use quinn_proto::congestion::CubicConfig;
 use quinn_proto::{
-    EndpointConfig, IdleTimeout, MtuDiscoveryConfig, ServerConfig, TimeSource, TransportConfig, ValidationTokenConfig,
-    VarInt,
+    AckFrequencyConfig, EndpointConfig, IdleTimeout, MtuDiscoveryConfig, ServerConfig, TimeSource, TransportConfig,
+    ValidationTokenConfig, VarInt,
 };
 use rand::rngs::StdRng;
 
 use crate::cid::CoreCids;
-use crate::congestion::LimitedCubicFactory;
+use crate::congestion::{LimitedCubicFactory, UNACKNOWLEDGED_PACKETS};
 use crate::tls::ServerCrypto;
 
 /// Smallest UDP payload every path carries (RFC 9000, section 14).
@@ -214,6 +214,9 @@ pub(crate) fn transport(limits: &Limits, mtu_discovery: bool, profile: Profile) 
     let mut congestion = CubicConfig::default();
     congestion.initial_window(INITIAL_WINDOW_PACKETS * u64::from(mtu));
     if profile.wide {
+        let mut frequency = AckFrequencyConfig::default();
+        frequency.ack_eliciting_threshold(UNACKNOWLEDGED_PACKETS.into());
+        transport.ack_frequency_config(Some(frequency));
         transport.stream_receive_window(WIDE_STREAM_WINDOW_BYTES.into());
         transport.congestion_controller_factory(Arc::new(LimitedCubicFactory(Arc::new(congestion))));
     } else {

@@ -7,7 +7,7 @@
 //! - **In a long queue** nothing is lost until the queue holds seconds of data, and heartbeats wait in it too. So a window above
 //!   [`FREE_WINDOW_BYTES`] does not grow while the round trip exceeds its recent minimum by [`MAX_QUEUE_DELAY`].
 //!
-//! The reaction to loss is CUBIC's own.
+//! The reaction to loss is CUBIC's own, but the window always holds enough packets for the receiver to acknowledge them at once.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -15,6 +15,13 @@ use std::time::{Duration, Instant};
 
 use quinn_proto::RttEstimator;
 use quinn_proto::congestion::{Controller, ControllerFactory, Cubic, CubicConfig};
+
+/// Packets that the other side may leave unacknowledged (`ACK_FREQUENCY`). Its next message acknowledges them anyway, and a packet with
+/// nothing but an acknowledgement costs a send and a wake-up.
+pub(crate) const UNACKNOWLEDGED_PACKETS: u32 = 3;
+
+/// The least window, in packets. With fewer a sender would wait for the receiver's timer in every round trip.
+const MIN_WINDOW_PACKETS: u64 = UNACKNOWLEDGED_PACKETS as u64 + 2;
 
 /// Most packets by which the window grows in one round trip.
 const MAX_GROWTH_PACKETS: u64 = 512;
@@ -90,7 +97,7 @@ impl Controller for LimitedCubic {
     }
 
     fn window(&self) -> u64 {
-        self.cubic.window()
+        self.cubic.window().max(MIN_WINDOW_PACKETS * u64::from(self.mtu))
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {

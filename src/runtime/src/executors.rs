@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::future::Future;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::mpsc;
 use std::time::Duration;
@@ -85,6 +86,29 @@ impl<E: Fn(CoreId)> Drop for Ended<E> {
     }
 }
 
+type Boxed<T> = Pin<Box<dyn Future<Output = T>>>;
+/// A core's environment, and what runs on it.
+type Opened<T> = (GlommioEnv, Boxed<T>);
+
+/// Opens a core, and returns what runs there. Both futures are boxed: the stack frame that opening needs is over 100 KiB, and would
+/// otherwise be probed page by page at every poll of the running core.
+fn open_core<T, F, G, E>(
+    parts: CoreParts,
+    open: impl FnOnce(GlommioEnv) -> F + 'static,
+) -> Boxed<Result<Opened<T>, StartFailure<E>>>
+where
+    F: Future<Output = Result<G, E>> + 'static,
+    G: Future<Output = T> + 'static,
+{
+    std::hint::black_box(Box::pin(async move {
+        let core = parts.core;
+        let env = GlommioEnv::new(parts).map_err(|error| ExecutorError::Start { core, error })?;
+        let opened = env.drive(open(env.clone())).await;
+        let running: Boxed<T> = Box::pin(opened.map_err(|error| StartFailure::Open { core, error })?);
+        Ok((env, running))
+    }))
+}
+
 impl<T: Send + 'static> Executors<T> {
     /// As [`Executors::open`], with nothing to open.
     pub fn start<F, M, N>(
@@ -159,18 +183,11 @@ impl<T: Send + 'static> Executors<T> {
                 .preempt_timer(PREEMPT)
                 .spawn(move || async move {
                     let _ended = ended;
-                    let env = match GlommioEnv::new(parts) {
-                        Ok(env) => env,
-                        Err(error) => {
-                            // The starter waits for exactly one report of each core.
-                            let _ = ready_tell.send((core, Err(start(core, error))));
-                            return None;
-                        }
-                    };
-                    let running = match env.drive(open(env.clone())).await {
-                        Ok(running) => running,
-                        Err(error) => {
-                            let _ = ready_tell.send((core, Err(StartFailure::Open { core, error })));
+                    // The starter waits for exactly one report of each core.
+                    let (env, running) = match open_core(parts, open).await {
+                        Ok(opened) => opened,
+                        Err(failure) => {
+                            let _ = ready_tell.send((core, Err(failure)));
                             return None;
                         }
                     };

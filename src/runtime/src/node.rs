@@ -510,6 +510,17 @@ struct Start {
     cores: u16,
 }
 
+fn other_nodes(config: &Config, node: u64) -> Vec<PeerNode> {
+    let others = config.cluster.nodes.iter().filter(|member| member.id != node);
+    let others = others.map(|member| PeerNode {
+        id: member.id,
+        addr: (member.addr.socket_addr()).unwrap_or((Ipv4Addr::UNSPECIFIED, member.addr.port()).into()),
+        cores: member.cores,
+        directory: None,
+    });
+    others.collect()
+}
+
 fn core_config(
     config: &Config,
     certificates: &Arc<Certificates>,
@@ -537,14 +548,6 @@ fn core_config(
         // The real port, where any was asked for.
         advertised.set_port(address.port());
     }
-    let others = config.cluster.nodes.iter().filter(|member| member.id != node);
-    let others = others.map(|member| PeerNode {
-        id: member.id,
-        addr: (member.addr.socket_addr()).unwrap_or((Ipv4Addr::UNSPECIFIED, member.addr.port()).into()),
-        cores: member.cores,
-        directory: None,
-    });
-    let others = others.collect();
     let quic_limits = generation_quic::Limits::default();
     Ok(CoreConfig {
         cluster: cluster.clone(),
@@ -607,7 +610,7 @@ fn core_config(
         authorize: authorize(cluster),
         access: access(config, certificates)?,
         peers: PeersConfig {
-            nodes: others,
+            nodes: other_nodes(config, node),
             crypto: Some(ClientCrypto::new(Arc::new(dialling)).map_err(|error| crypto(&error))?),
             directory: start.directory,
             // 0 would say that it is not known.
@@ -621,6 +624,7 @@ fn core_config(
         backup_schedule: None,
         bridge: None,
         forward_native: false,
+        splits: generation_node::SplitSignals::default(),
     })
 }
 

@@ -94,6 +94,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
             "cluster_listen",
             "cluster_advertise",
             "cross_slot",
+            "notify_keyspace_events",
             "max_connections",
             "max_request",
             "max_output",

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytesize::ByteSize;
-use generation_node::RedisConfig;
+use generation_node::{RedisConfig, RedisKeyspaceEvents};
 use serde::Deserialize;
 
 use super::{Address, ConfigError, duration, listener, wrong};
@@ -37,6 +37,8 @@ pub struct Redis {
     pub key: Option<PathBuf>,
     /// Whether multi-key commands and blocks may span slots, without atomicity.
     pub cross_slot: bool,
+    /// The keyspace notifications that subscribers get, in Redis's flags.
+    pub notify_keyspace_events: String,
     /// Open connections.
     pub max_connections: usize,
     /// The longest command or `MULTI` block.
@@ -65,6 +67,7 @@ impl Default for Redis {
             certificate: None,
             key: None,
             cross_slot: defaults.cross_slot,
+            notify_keyspace_events: String::new(),
             max_connections: defaults.max_connections,
             max_request: ByteSize::b(defaults.max_request_bytes as u64),
             max_output: ByteSize::b(defaults.max_output_bytes as u64),
@@ -86,6 +89,7 @@ impl Redis {
             io_timeout: self.io_timeout,
             is_tls: self.tls,
             master_names: self.master_names.clone(),
+            keyspace_events: self.notify_keyspace_events.parse().unwrap_or_default(),
             ..RedisConfig::default()
         }
     }
@@ -107,6 +111,9 @@ impl Redis {
         }
         self.validate_discovery()?;
         listener::check_pair("redis.certificate", [self.certificate.as_deref(), self.key.as_deref()])?;
+        if let Err(reason) = self.notify_keyspace_events.parse::<RedisKeyspaceEvents>() {
+            return wrong("redis.notify_keyspace_events", reason);
+        }
         if !(1..=1_000_000).contains(&self.max_connections) {
             return wrong("redis.max_connections", "must be 1 to 1000000");
         }
@@ -185,6 +192,8 @@ mod tests {
             ("advertise = 'a:1'\ncluster_advertise = 'a:1'", "must differ"),
             ("advertise = 'redis://a:1'", "HOST:PORT"),
             ("master_names = ['my master']", "redis.master_names"),
+            ("notify_keyspace_events = 'Egx'", "ok"),
+            ("notify_keyspace_events = 'all'", "'a' is not one of the flags"),
             ("max_request = 1", "redis.max_request"),
             ("io_timeout = \"0s\"", "redis.io_timeout"),
             ("cross_slots = false", "did you mean `cross_slot`"),

@@ -14,12 +14,15 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use generation_node::env::disk::{BLOCK_BYTES, Blocks, Disk, File, Open};
-use rustix::fs::{OFlags, fcntl_setfl, fstat, statvfs};
+use rustix::fs::{OFlags, fcntl_setfl, fstat, fstatfs, statvfs};
 
 use super::ring::{Ring, is_open_once};
 
 /// Longest write in one piece, in bytes.
 const PIECE_BYTES: usize = 4 << 20;
+
+/// Longest write to a file in memory that the core makes itself, in bytes.
+const INLINE_BYTES: usize = 256 << 10;
 
 /// Bytes of a removed file that are given back in one piece.
 const RELEASE_BYTES: u64 = 1 << 20;
@@ -150,6 +153,7 @@ impl Disk for RingDisk {
         let _ = fcntl_setfl(&file, OFlags::DIRECT);
         Ok(RingFile {
             ring: self.ring.clone(),
+            is_in_memory: fstatfs(&file).is_ok_and(|stat| stat.f_type == libc::TMPFS_MAGIC),
             file: Some(Rc::new(file)),
         })
     }
@@ -189,6 +193,8 @@ impl Disk for RingDisk {
 /// A file that is read and written past the page cache, where that can be.
 pub struct RingFile {
     ring: Ring,
+    /// It is on tmpfs, where a write is a copy and waits for nothing. The ring would pass each one to a kernel thread.
+    is_in_memory: bool,
     /// `None` only while this is dropped.
     file: Option<Rc<OwnedFd>>,
 }
@@ -356,7 +362,12 @@ impl RingFile {
 
     /// Writes at least one whole block of `buffer`. Returns how many bytes, and the buffer.
     async fn write_piece(&self, offset: u64, buffer: Blocks, is_durable: bool) -> io::Result<(usize, Blocks)> {
-        let (count, buffer) = self.ring.write(self.file(), buffer, offset, is_durable).await?;
+        let (count, buffer) = if self.is_in_memory && buffer.len() <= INLINE_BYTES {
+            let count = rustix::io::retry_on_intr(|| rustix::io::pwrite(self.file(), &buffer, offset))?;
+            (count, buffer)
+        } else {
+            self.ring.write(self.file(), buffer, offset, is_durable).await?
+        };
         // What goes on from the middle of a block cannot bypass the page cache.
         if count == 0 || !count.is_multiple_of(BLOCK_BYTES) {
             return Err(ErrorKind::WriteZero.into());

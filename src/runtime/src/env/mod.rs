@@ -7,6 +7,9 @@
 //! spins if that pays ([`spin`]), then blocks the thread in one `ppoll` on the socket, the core's bell and the ring's descriptor, with
 //! the first timer as its time-out. Nothing can become runnable that this would hold up.
 //!
+//! A park that ends for another reason than a datagram, just after the socket was seen empty, spares the next turn its receive call. One
+//! observation spares one call, so a core that never sleeps still reads its socket in every other turn.
+//!
 //! # A defect of glommio, avoided here
 //! Its `run_task_queues` reports "nothing ran" when the preemption timer fires before the first queue has run, and the executor
 //! then sleeps, although a task is runnable, until anything else completes. So that timer never fires ([`crate::executors`]), and
@@ -58,6 +61,8 @@ pub const MESH_CAPACITY: usize = 1024;
 const ROUNDS: usize = 8;
 /// How soon the kernel is offered again what it did not take.
 const OFFER_AGAIN: Duration = Duration::from_millis(1);
+/// For how long a socket that was seen empty is taken to be so.
+const EMPTY_FOR: Duration = Duration::from_micros(500);
 /// When the answer to a port probe is looked for, counted from the probe.
 const PROBE_CHECKS_MS: [u64; 4] = [1, 5, 25, 90];
 
@@ -142,8 +147,19 @@ struct Core {
     woken: Cell<bool>,
     /// Arrivals since the last park.
     arrivals: Cell<usize>,
+    socket_state: Cell<SocketState>,
     spin: RefCell<Spin>,
     collector: purge::Collector,
+}
+
+/// What a core knows of its socket's receive queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum SocketState {
+    Unknown,
+    /// This turn's receive call has emptied it.
+    Drained,
+    /// The next turn need not ask.
+    Empty,
 }
 
 impl GlommioEnv {
@@ -166,6 +182,7 @@ impl GlommioEnv {
                 stop_seen: Cell::new(false),
                 woken: Cell::new(false),
                 arrivals: Cell::new(0),
+                socket_state: Cell::new(SocketState::Unknown),
                 collector: purge::Collector::default(),
                 spin: RefCell::new(Spin::default()),
             }),
@@ -284,12 +301,22 @@ impl Env for GlommioEnv {
         let core = &*self.core;
         if core.under_way.get() > 0 {
             core.advance();
-            pass().await;
+            if core.runnable.any() {
+                pass().await;
+            }
         }
     }
 
     fn receive(&self, limit: usize, datagrams: &mut Vec<Datagram>) -> usize {
-        self.core.arrived(self.core.socket.receive(limit, datagrams))
+        let core = &*self.core;
+        if core.socket_state.replace(SocketState::Unknown) == SocketState::Empty && !core.socket.has_ready() {
+            return 0;
+        }
+        let count = core.socket.receive(limit, datagrams);
+        if count < limit {
+            core.socket_state.set(SocketState::Drained);
+        }
+        core.arrived(count)
     }
 
     fn transmit(&self, transmit: &Transmit, payload: &[u8]) -> bool {
@@ -326,13 +353,15 @@ impl Env for GlommioEnv {
         let core = &*self.core;
         let arrivals = core.arrivals.take();
         let before = Instant::now();
+        let is_drained = core.socket_state.replace(SocketState::Unknown) == SocketState::Drained;
+        let mut empty_at = is_drained.then_some(before);
         for _ in 0..ROUNDS {
             let behind = core.advance();
             if core.woken.take() || core.has_work() {
                 core.take_notice();
                 // Work without end must not keep the core's tasks from theirs.
                 self.yield_now().await;
-                return;
+                break;
             }
             if core.runnable.any() {
                 pass().await;
@@ -340,7 +369,7 @@ impl Env for GlommioEnv {
             }
             let now = Instant::now();
             if deadline.is_some_and(|deadline| deadline <= now) {
-                return;
+                break;
             }
             if core.under_way.get() == 0 && core.spin(before, deadline) {
                 core.take_notice();
@@ -353,17 +382,22 @@ impl Env for GlommioEnv {
             if core.has_work() {
                 bell.after_sleep(false);
                 core.take_notice();
-                return;
+                break;
             }
             let offer = behind.then(|| now + OFFER_AGAIN);
             let until = [deadline, core.timers.first(), offer].into_iter().flatten().min();
-            let (arrived, rung) = core.sleep(until);
-            bell.after_sleep(rung);
-            if arrived {
+            let ready = core.sleep(until);
+            bell.after_sleep(ready.bell);
+            let now = Instant::now();
+            empty_at = (!ready.socket).then_some(now);
+            if ready.socket || ready.bell || ready.tcp {
                 core.take_notice();
-                core.spin.borrow_mut().record(before.elapsed(), arrivals);
-                return;
+                core.spin.borrow_mut().record(now - before, arrivals);
+                break;
             }
+        }
+        if empty_at.is_some_and(|at| at.elapsed() < EMPTY_FOR) {
+            core.socket_state.set(SocketState::Empty);
         }
     }
 
@@ -448,8 +482,8 @@ impl Core {
     }
 
     /// Blocks the thread until the socket is readable (or writable, if that is waited for), the bell rings, an operation of the ring
-    /// completes or the deadline comes. Says whether it was one of the first two or a TCP event, and whether it was the bell.
-    fn sleep(&self, deadline: Option<Instant>) -> (bool, bool) {
+    /// completes, a TCP event arrives or the deadline comes.
+    fn sleep(&self, deadline: Option<Instant>) -> Ready {
         let bell = &self.shared.bells[usize::from(self.id)];
         let mut interest = PollFlags::IN;
         if self.socket.send_blocked() {
@@ -464,11 +498,22 @@ impl Core {
             // Without a listener this one is left out below.
             PollFd::from_borrowed_fd(tcp.unwrap_or_else(|| bell.descriptor()), PollFlags::IN),
         ];
-        // An error (a signal came) is an early return.
+        // An error (a signal came) is an early return. The kernel has found no descriptor ready then.
         let _ = poll(&mut descriptors[..3 + usize::from(tcp.is_some())], timeout.as_ref());
         let ready = |index: usize| !descriptors[index].revents().is_empty();
-        (ready(0) || ready(1) || ready(3), ready(1))
+        Ready {
+            socket: ready(0),
+            bell: ready(1),
+            tcp: ready(3),
+        }
     }
+}
+
+/// The descriptors that ended a sleep.
+struct Ready {
+    socket: bool,
+    bell: bool,
+    tcp: bool,
 }
 
 /// Lets the other tasks of the core that can run do so once.

@@ -149,7 +149,7 @@ struct Inbox {
     /// is kept for long (out-of-order data) keeps its own bytes alive and not a whole buffer.
     buffers: Vec<Vec<u8>>,
     ready: VecDeque<Datagram>,
-    /// Whether the last call came back full.
+    /// Whether the last call came back full. If not, it has left the socket empty.
     full: bool,
 }
 
@@ -204,15 +204,13 @@ impl CoreSocket {
     /// Appends datagrams that have arrived, at most `limit`; returns how many.
     pub fn receive(&self, limit: usize, datagrams: &mut Vec<Datagram>) -> usize {
         let mut inbox = self.inbox.borrow_mut();
-        let before = datagrams.len();
-        loop {
-            let wanted = limit - (datagrams.len() - before);
-            let take = wanted.min(inbox.ready.len());
-            datagrams.extend(inbox.ready.drain(..take));
-            if datagrams.len() - before == limit || !self.fill(&mut inbox) {
-                return datagrams.len() - before;
-            }
+        let mut may_have_more = true;
+        while inbox.ready.len() < limit && may_have_more {
+            may_have_more = self.fill(&mut inbox) && inbox.full;
         }
+        let count = limit.min(inbox.ready.len());
+        datagrams.extend(inbox.ready.drain(..count));
+        count
     }
 
     /// Receives one batch into memory. Returns whether anything came.
