@@ -2,6 +2,7 @@
 //!
 //! It reaches nodes only as a client, and needs one live node, not a majority.
 
+pub mod capacity;
 pub mod diagnostics;
 mod memory;
 pub mod monitor;

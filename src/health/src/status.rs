@@ -7,6 +7,7 @@ use generation_client::{Client, Error};
 use generation_proto::map::{Map, Node};
 use serde_json::{Value, json};
 
+use crate::capacity;
 use crate::memory::Memory;
 use crate::survey::{Group, Health, NOT_INITIALISED, Survey};
 use crate::{Schedules, warnings};
@@ -147,6 +148,7 @@ impl Status {
             "epoch": self.map.epoch,
             "nodes": nodes,
             "shards": shards,
+            "capacity": capacity::of(&self.survey).as_ref().map(capacity::json),
             "broken_links": self.broken_links(),
             "problems": self.problems(),
             "backup": self.backups.json(),
@@ -252,6 +254,7 @@ impl Status {
         for (id, view) in views.iter().enumerate() {
             let _ = writeln!(text, "{id:>5}  {}", view.line());
         }
+        text.extend(capacity::of(&self.survey).as_ref().map(capacity::text));
         for problem in self.problems() {
             let _ = writeln!(text, "PROBLEM: {problem}");
         }

@@ -7,3 +7,4 @@ pub(crate) mod databases;
 pub(crate) mod fitness;
 pub(crate) mod leadership;
 pub(crate) mod quiescer;
+pub(crate) mod splitter;

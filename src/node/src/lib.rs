@@ -37,7 +37,10 @@ pub use generation_engine::session::keys::RECORD_BYTES as KEY_RECORD_BYTES;
 pub use generation_engine::{MAX_VALUE_BYTES, Policy, ShardConfig};
 pub use generation_engine::{databases, format, settings};
 pub use generation_proto::close_code;
-pub use generation_redis::{Config as RedisConfig, Endpoint as RedisEndpoint, Endpoints as RedisEndpoints};
+pub use generation_redis::{
+    Config as RedisConfig, Endpoint as RedisEndpoint, Endpoints as RedisEndpoints,
+    KeyspaceEvents as RedisKeyspaceEvents,
+};
 pub use raft::shards::Ambiguous;
 pub use reactor::{Core, StartError, open, run, run_with_peers};
 pub use shard::redistribution::REMOVED_CORE_PREFIX;
@@ -49,4 +52,5 @@ pub use types::fitness::{DiskFault, DiskState, Fitness};
 pub use types::identity::{Authorize, Credentials, Identity, Role};
 pub use types::memory::MemoryBound;
 pub use types::mesh::{Agreed, Led};
+pub use types::splits::SplitSignals;
 pub use types::{access, bridge, failpoints as points, gossip, host, mesh, stats, view};

@@ -168,15 +168,15 @@ impl<E: Env> Core<E> {
 
     /// Has the core serve Redis clients too. `config` is the one that it was opened with.
     pub fn serve_redis(&mut self, listener: RedisListener, config: &CoreConfig) {
-        self.listener.get_or_init(|| listener.config.clone());
-        let frontend = RedisFrontend::new(listener, &self.env, config, self.peers.clone());
+        let (_, arrivals) = self.listener.get_or_init(|| (listener.config.clone(), Rc::default()));
+        let frontend = RedisFrontend::new(listener, &self.env, config, self.peers.clone(), Rc::clone(arrivals));
         self.redis = Some(Box::new(frontend));
     }
 
     /// Serves until the node has been asked to stop and has stopped: in-flight requests answered, connections closed.
-    pub async fn run(self) {
+    pub fn run(self) -> impl Future<Output = ()> {
         // openraft finds the environment through the ambient.
-        within(Rc::clone(&self.ambient), self.turns()).await;
+        within(Rc::clone(&self.ambient), Box::new(self).turns())
     }
 
     fn new(
@@ -232,7 +232,7 @@ impl<E: Env> Core<E> {
         core
     }
 
-    async fn turns(mut self) {
+    async fn turns(mut self: Box<Self>) {
         let (mut turns, mut yielded) = (0, self.env.now());
         while !self.is_done() {
             let more = self.turn();
@@ -328,6 +328,11 @@ impl<E: Env> Core<E> {
                 }
                 Some(MeshMessage::Peer(liveness)) => self.peers.liveness(now, &mut self.socket.driver, liveness),
                 Some(MeshMessage::Drained) => self.drained_cores += 1,
+                Some(MeshMessage::Broadcast(mail)) => {
+                    if let Some(redis) = &mut self.redis {
+                        redis.receive(&mut self.service, core, mail);
+                    }
+                }
                 Some(message) => {
                     if let Some(control) = &self.control {
                         agreed = control.receive(&mut self.service, core, message).or(agreed);
@@ -420,7 +425,7 @@ impl<E: Env> Core<E> {
         self.service.set_clock_step(self.clock.held_ms());
         self.service.tick_watches(now);
         if let Some(redis) = &mut self.redis {
-            redis.tick(&self.service, now);
+            redis.tick(&mut self.service, now);
         }
     }
 

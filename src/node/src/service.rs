@@ -25,6 +25,7 @@ mod allowance;
 mod announcer;
 mod atomic;
 mod batcher;
+mod blocking;
 mod budgets;
 mod channels;
 mod clients;
@@ -35,7 +36,9 @@ mod expiry;
 mod forward;
 mod inbox;
 mod jobs;
+mod keyspace;
 mod map;
+mod messages;
 mod observe;
 mod openings;
 mod outcome;
@@ -44,6 +47,7 @@ mod principal;
 mod refusals;
 mod replies;
 mod router;
+mod splits;
 mod tally;
 mod throttle;
 mod waiting;
@@ -61,12 +65,15 @@ use generation_engine::settings::Key;
 use generation_proto::placement::Routing;
 use generation_proto::{Limits, Operation, Request, Status};
 use generation_redis::job::Runner;
+use generation_redis::{Wait, Wake};
 
 use self::access::Access;
 pub(crate) use self::accounts::Account;
 use self::admin::Admin;
 use self::admission::Admission;
 use self::batcher::Batcher;
+use self::blocking::Blocking;
+pub(crate) use self::blocking::KIND as BLOCKING_KIND;
 use self::budgets::Budgets;
 pub(crate) use self::channels::{Channel, Channels};
 use self::clients::Clients;
@@ -113,12 +120,27 @@ macro_rules! executor {
             limits: $service.limits,
             node_limits: &$service.node_limits,
             databases: &$service.databases,
+            map: &$service.map,
             replies: &mut $service.replies,
             stats: &mut $service.counters.stats,
             observer: &mut $service.observer,
             scratch: &mut $service.scratch,
             work: 0,
             time: ShardTime::default(),
+        }
+    };
+}
+
+/// Borrows what the work on blocked clients needs.
+macro_rules! blocking_context {
+    ($service:ident, $moment:expr) => {
+        &mut blocking::Context {
+            moment: $moment,
+            limits: $service.limits,
+            shards: &mut $service.shards,
+            replies: &mut $service.replies,
+            router: &$service.router,
+            map: &$service.map,
         }
     };
 }
@@ -138,6 +160,7 @@ pub(crate) struct Service<D: Disk> {
     batcher: Batcher<'static>,
     budgets: Budgets,
     jobs: Jobs,
+    blocking: Blocking,
     shards: LocalShards<D>,
     replies: Replies,
     /// `None` on a node without Raft groups.
@@ -150,6 +173,8 @@ pub(crate) struct Service<D: Disk> {
     observer: Observer,
     scratch: Scratch,
     ready: Vec<u16>,
+    /// The split that is not published, until this core knows of its commit.
+    awaited_split: Option<generation_engine::cluster::splits::Pending>,
 }
 
 /// For front ends.
@@ -273,10 +298,21 @@ impl<D: Disk> Service<D> {
         }
     }
 
+    /// The slots of the shards that requests are routed to.
+    pub(crate) fn ranges(&self) -> &[generation_proto::map::SlotRange] {
+        &self.router.partition().ranges
+    }
+
     /// Where the databases are, and how they are read.
     #[inline]
     pub(crate) fn routing(&self) -> &Routing {
         self.router.routing()
+    }
+
+    /// Takes what the Redis listener says of its blocked clients, and returns those that are to go on.
+    #[inline]
+    pub(crate) fn exchange_blocked(&mut self, waits: &mut Vec<Wait>) -> Vec<(u64, Wake)> {
+        self.blocking.exchange(waits)
     }
 
     pub(crate) fn stats(&mut self) -> &mut NodeStats {
@@ -311,10 +347,11 @@ impl<D: Disk> Service<D> {
         let has_replicas = context
             .as_ref()
             .is_some_and(|context| !context.shards.resident().is_empty());
-        let router = Router::new(config.shards, core, cores, assignment);
+
         let (mut clients, mut replies) = (Clients::new(config), Replies::new(cores, config));
+        let mailbox = groups.as_ref().map(|(_, mailbox)| Rc::clone(mailbox));
         let forwarder = groups.map(|(context, mailbox)| {
-            let client = clients.connect(Frontend::Forwarder, Principal::forwarder(), config.addr);
+            let client = clients.connect(Frontend::Forwarder, Principal::unchecked("forwarder"), config.addr);
             let channel = replies
                 .channels_mut()
                 .open(client, Frontend::Forwarder, clients.account(client));
@@ -329,9 +366,11 @@ impl<D: Disk> Service<D> {
                 true,
             )),
         };
+        let router = Router::new(databases.partition(), core, cores, assignment);
         let mut service = Self {
             budgets: Budgets::new(config, core, peers.clone(), shared),
             jobs: Jobs::new(runner),
+            blocking: Blocking::new((config.node, core), peers.clone(), mailbox),
             limits: config.limits,
             node_limits: config.node_limits.clone(),
             eviction_policy: match config.shard.policy {
@@ -359,7 +398,9 @@ impl<D: Disk> Service<D> {
             observer: Observer::new(core, &config.node_limits),
             scratch: Scratch::default(),
             ready: Vec::new(),
+            awaited_split: None,
         };
+        service.resize_tables();
         service.shards.set_standalone_rules(&service.databases);
         service.follow_databases(None);
         service
@@ -370,7 +411,10 @@ impl<D: Disk> Service<D> {
         self.replies.set_time(moment.clock.wall_ms);
         self.access.set_time(moment.now, moment.clock.wall_ms);
         if self.router.refresh() {
-            self.shards.reassign(|shard| self.router.is_local(shard));
+            self.resize_tables();
+        }
+        if self.awaited_split.is_some() {
+            self.follow_commit();
         }
         self.forward(moment.now, Forwarder::has_work, Forwarder::advance);
         self.inbox.begin(self.node_limits.requests_per_turn);
@@ -385,8 +429,15 @@ impl<D: Disk> Service<D> {
             self.enforce_limits(moment);
         }
         self.execute(moment);
+        if !self.inbox.requests().is_empty() && self.inbox.has_room() {
+            // What the forwarder executes on this node belongs to this turn, whose messages to other nodes it shares.
+            self.execute(moment);
+        }
         if !self.jobs.is_idle() {
             self.advance_jobs(moment);
+        }
+        if self.blocking.is_active() {
+            self.blocking.advance(blocking_context!(self, moment));
         }
         self.observer
             .collect(&moment, self.replies.channels_mut(), &self.clients);
@@ -528,6 +579,7 @@ impl<D: Disk> Service<D> {
             || self.clients.has_closing()
             || self.budgets.has_backlog()
             || self.jobs.has_work()
+            || self.blocking.has_backlog()
             || forwarder.is_some_and(|forwarder| forwarder.has_work(&self.replies))
     }
 
@@ -541,6 +593,7 @@ impl<D: Disk> Service<D> {
             MeshMessage::Replies(replies) => self.replies.answered(core, replies),
             MeshMessage::Shards(views) => views.into_iter().for_each(|view| self.map.update(view)),
             MeshMessage::Budget(mail) => self.budgets.receive(mail),
+            MeshMessage::Blocking(node, message) => self.blocking.receive(node, message),
             MeshMessage::Spent(name, spent) => self.clients.accounts.of(&name).allowance.spent_elsewhere(spent, now),
             MeshMessage::Hints(hints) => self.set_hints(&hints),
             MeshMessage::Watch(request) => {
@@ -548,6 +601,7 @@ impl<D: Disk> Service<D> {
                     && let Operation::Watch(watch) = decoded.operation
                 {
                     // A shard that has moved on meanwhile is reported as gone.
+                    self.grow(request.shards.iter().max().map_or(0, |last| last + 1));
                     let is_local = |shard| request.shards.contains(&shard);
                     let number = request.number;
                     let sink = (Sink::Core { core, number }, self.clients.accounts.of(&request.identity));
@@ -639,7 +693,8 @@ impl<D: Disk> Service<D> {
         for &shard in &active {
             let member = self.shards.member_mut(shard);
             if member.with(|_| ()).is_some() {
-                member.time(reading);
+                let now_ms = member.time(reading).now_ms;
+                member.with(|shard| shard.reclaim(now_ms));
                 if let Some(group) = member.group_mut() {
                     group.measure(now);
                     group.send_samples(now, active.len());
@@ -652,6 +707,9 @@ impl<D: Disk> Service<D> {
         self.sweeper.begin(&mut self.shards, &active, self.inbox.submitted());
         self.publish_shards();
         self.follow_databases(Some(now));
+        let (clock, stopping) = (*reading, false);
+        self.blocking
+            .tick(blocking_context!(self, Moment { now, clock, stopping }));
         self.forward(now, |_, _| true, Forwarder::tick);
     }
 
@@ -692,6 +750,7 @@ impl<D: Disk> Service<D> {
         let controller = self.shards.context().and_then(|context| context.controller.as_ref());
         self.map.set_view(view, controller.map(|controller| controller.addr()));
         self.replies.set_map_epoch(view.epoch);
+        self.follow_splits(view);
         if let Some(cluster) = &view.cluster {
             self.databases.replace(&record::of(cluster), 0);
             self.follow_databases(None);
@@ -748,6 +807,7 @@ impl<D: Disk> Service<D> {
             self.shards.next_deadline(),
             self.throttle.next_deadline(),
             self.jobs.next_deadline(),
+            self.blocking.next_deadline(),
         ];
         deadlines.into_iter().flatten().min()
     }

@@ -10,6 +10,7 @@ use super::Level;
 use super::observation::Observation;
 use super::series::Interval;
 use super::topology::{NodeState, Shard, ShardState, Topology};
+use crate::capacity;
 use crate::survey::{self, Health, Member};
 
 /// How long refused writes are reported after the last one.
@@ -92,6 +93,10 @@ pub(super) fn of(now: &Observation, topology: &Topology, refusals: &Refusals) ->
     if !now.stuck.is_empty() {
         let remedy = "`generation cluster status` shows its whole plan";
         findings.push(Finding::new(Level::Notice, "the controller is waiting", remedy).with_details(now.stuck.clone()));
+    }
+    if let Some(advice) = capacity::of(&now.survey).as_ref().and_then(capacity::advice) {
+        let (summary, remedy) = advice.split_once(": ").unwrap_or((&advice, ""));
+        findings.push(Finding::new(Level::Notice, summary, remedy));
     }
     if refusals.memory.is_some() {
         let remedy = "delete entries, raise the memory budget, or choose a policy that evicts";

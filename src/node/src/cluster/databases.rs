@@ -10,15 +10,16 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use generation_engine::databases::{self, Database, Databases, Setting, Vote};
 use generation_engine::{DATABASES, Rule, Shard, format};
 use generation_proto::placement::{Placement, Routing};
-use generation_proto::{Map, SlotTable};
 
 use crate::types::databases::{Answered, DatabasesConfig, Standing};
 use crate::types::mesh::Agreed;
+use crate::types::splits::Partition;
 
 /// How long a change of placement waits for the shards' votes. Those that have voted refuse the database's requests meanwhile.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -52,7 +53,7 @@ impl Ballots {
 #[derive(Debug)]
 pub(crate) struct KnownDatabases {
     shards: u16,
-    table: SlotTable,
+    partition: RefCell<Rc<Partition>>,
     pub(crate) file: Databases,
     current: RefCell<Databases>,
     /// With a fixed node list: what shard 0 is to log next.
@@ -74,10 +75,9 @@ fn mask(databases: &Databases, holds: impl Fn(&Database) -> bool) -> u16 {
 impl KnownDatabases {
     /// A standalone node has the settings of its file from the start.
     pub(crate) fn new(config: &DatabasesConfig, (node, shards): (u64, u16), is_standalone: bool) -> Self {
-        let table = SlotTable::new(&Map::even_ranges(shards), shards.into());
         let known = Self {
             shards,
-            table: table.expect("invariant: even ranges cover every slot"),
+            partition: RefCell::new(Rc::new(Partition::new(shards, &[]))),
             file: config.file,
             current: RefCell::default(),
             next: Cell::new(None),
@@ -109,6 +109,32 @@ impl KnownDatabases {
         *self.current.borrow()
     }
 
+    pub(crate) fn partition(&self) -> Rc<Partition> {
+        Rc::clone(&self.partition.borrow())
+    }
+
+    /// Routes by other slots, after a split.
+    pub(crate) fn set_partition(&self, partition: Partition) {
+        self.partition.replace(Rc::new(partition));
+        let routing = self.routing.get();
+        self.routing.set(Routing {
+            placement: self.after_splits(routing.placement),
+            ..routing
+        });
+    }
+
+    fn after_splits(&self, placement: Placement) -> Placement {
+        placement.split_from(if self.partition.borrow().parents.is_empty() {
+            0
+        } else {
+            self.shards
+        })
+    }
+
+    fn shard_of_slot(&self, slot: u16) -> u16 {
+        self.partition.borrow().table.shard_of_slot(slot)
+    }
+
     #[inline]
     pub(crate) fn routing(&self) -> Routing {
         self.routing.get()
@@ -126,7 +152,7 @@ impl KnownDatabases {
         self.set.set(mask(databases, |database| database.revision > 0));
         self.placed.set(mask(databases, |database| database.slot.is_some()));
         self.routing.set(Routing {
-            placement: Placement::new(databases.map(|database| database.home())),
+            placement: self.after_splits(Placement::new(databases.map(|database| database.home()))),
             changing: pending | mask(databases, |database| database.is_changing),
             session_reads: mask(databases, |database| database.has_session_reads),
             ..self.routing.get()
@@ -185,13 +211,27 @@ impl KnownDatabases {
                 .exceeded_quota()
                 .map(|place| (place, shard.rules()[usize::from(place)].database))
         };
-        let (place, database) = (0..).zip(*current).chain(next).find(is_newer).or_else(exceeded)?;
+        // A split shard has the part of a quota that goes with its slots, once it holds only their entries.
+        let ownership = shard.ownership();
+        let parts = |rule: &Rule| match ownership.slots {
+            Some(slots) if ownership.is_settled() => slots.parts(),
+            _ => rule.shards.max(self.shards),
+        };
+        let resized = || {
+            let mut rules = (0..).zip(shard.rules());
+            let found = rules.find(|(_, rule)| rule.database.quota_bytes > 0 && rule.shards != parts(rule));
+            found.map(|(place, rule)| (place, rule.database))
+        };
+        let (place, database) = (0..)
+            .zip(*current)
+            .chain(next)
+            .find(is_newer)
+            .or_else(resized)
+            .or_else(exceeded)?;
         let rule = Rule {
             database,
-            shards: self.shards,
-            is_closed: database
-                .home()
-                .is_some_and(|slot| self.table.shard_of_slot(slot) != number),
+            shards: parts(&shard.rules()[usize::from(place)]),
+            is_closed: database.home().is_some_and(|slot| self.shard_of_slot(slot) != number),
         };
         Some((place, rule))
     }
@@ -200,15 +240,16 @@ impl KnownDatabases {
     pub(crate) fn is_placed(&self, (number, shard): (u16, &Shard), database: u8, key: &[u8]) -> bool {
         let placement = self.routing.get().placement;
         shard.rules()[usize::from(database)].database.home() == placement.home(database)
-            && self.table.shard_of_slot(placement.slot_of(database, key)) == number
+            && self.shard_of_slot(placement.slot_of(database, key)) == number
             && !shard.is_closed(database)
     }
 
-    /// [`KnownDatabases::is_placed`], which holds by routing for a database that was never to be unsharded.
+    /// [`KnownDatabases::is_placed`], which holds by routing for a database that was never to be unsharded, and [`Shard::owns`].
     #[inline]
     pub(crate) fn admits(&self, (number, shard): (u16, &Shard), database: u8, key: &[u8]) -> bool {
-        (self.placed() | shard.placed_databases()) >> database & 1 == 0
-            || self.is_placed((number, shard), database, key)
+        shard.owns(database, key)
+            && ((self.placed() | shard.placed_databases()) >> database & 1 == 0
+                || self.is_placed((number, shard), database, key))
     }
 }
 

@@ -93,6 +93,8 @@ pub(crate) struct Leadership {
     fit: RefCell<Fit>,
     /// The liveness change count and view version of the last evaluation.
     looked: Cell<Option<(u64, u64)>>,
+    /// The cluster's format, on which the preferred leaders depend.
+    format: Cell<u8>,
     tried: RefCell<BTreeMap<u16, Tried>>,
     probes: RefCell<BTreeMap<u16, Probe>>,
     /// For each shard led here, the term and when it began.
@@ -143,6 +145,7 @@ impl Leadership {
                 leaders: OnceCell::new(),
             }),
             looked: Cell::new(None),
+            format: Cell::new(0),
             tried: RefCell::default(),
             probes: RefCell::default(),
             led: RefCell::default(),
@@ -181,6 +184,13 @@ impl Leadership {
     pub(crate) fn set_fitness(&self, fitness: Fitness) {
         self.fitness.replace(fitness);
         self.looked.set(None);
+    }
+
+    /// Follows the cluster's format.
+    pub(crate) fn set_format(&self, format: u8) {
+        if self.format.replace(format) != format {
+            self.fit.borrow_mut().leaders.take();
+        }
     }
 
     /// Whether this node may campaign, as a flag shared with the quiescer.
@@ -244,7 +254,7 @@ impl Leadership {
             if fit.nodes == found
                 && let Some(known) = fit.leaders.get()
             {
-                let newer = view.leaders(&found);
+                let newer = view.leaders_in(self.format.get(), &found);
                 if *known == newer {
                     // Only the load or placement of shards has changed.
                     fit.version = view.version;
@@ -287,7 +297,9 @@ impl Leadership {
             *since = (term, now);
         }
         let fit = self.fit.borrow();
-        let leaders = fit.leaders.get_or_init(|| self.views.get().leaders(&fit.nodes));
+        let leaders = fit
+            .leaders
+            .get_or_init(|| self.views.get().leaders_in(self.format.get(), &fit.nodes));
         let home = *leaders.get(usize::from(shard))?;
         if self.yields() {
             return self.successor(shard, replica, now, home);

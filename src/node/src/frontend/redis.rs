@@ -1,7 +1,9 @@
 //! The Redis front end: TCP sockets on one side of a [`Gateway`], and the service's channels on the other. Each authenticated connection
 //! is one client with one channel, whose output is always taken at once.
 
+pub(crate) mod broadcast;
 pub(crate) mod directory;
+mod feeds;
 pub(crate) mod sharing;
 mod socket;
 
@@ -14,20 +16,23 @@ use std::time::{Duration, Instant};
 
 use generation_engine::format;
 use generation_proto::shares::{Holder, Shares};
-use generation_redis::{CROWDED, Config, ConnectionId, Gateway, Host, Leaders, Node, Sharing, State};
+use generation_redis::{CROWDED, Config, ConnectionId, Feed, Gateway, Host, Leaders, Node, Sharing, State};
 use rustls::{ServerConfig, ServerConnection};
 
+use self::broadcast::{Arrivals, Broadcasts};
 use self::directory::Directory;
+use self::feeds::Feeds;
 use self::sharing::Exchanges;
 use self::socket::Socket;
-use crate::env::Env;
 use crate::env::disk::Disk;
 use crate::env::tcp::{Event, SocketId, Tcp};
+use crate::env::{CoreId, Env};
 use crate::raft::network::Transport as _;
 use crate::service::{ClientId, Frontend, Intake, Moment, Service};
 use crate::shard::group::GroupContext;
 use crate::types::config::{CoreConfig, Durability};
 use crate::types::identity::Credentials;
+use crate::types::mesh::BroadcastMail;
 use crate::types::origin::ChannelRef;
 
 /// For how long the verdict on being cut off is reused.
@@ -36,8 +41,8 @@ const VERDICT_TIME: Duration = Duration::from_millis(100);
 /// The index of the Redis Cluster port among a core's listeners.
 const CLUSTER_PORT: usize = 1;
 
-/// The listener's settings, from which the core answers other nodes once it serves Redis clients.
-pub(crate) type SharedListener = Rc<OnceCell<Config>>;
+/// The listener's settings, from which the core answers other nodes once it serves Redis clients, and where it leaves their broadcasts.
+pub(crate) type SharedListener = Rc<OnceCell<(Config, Rc<Arrivals>)>>;
 
 /// What one core needs to serve Redis clients.
 pub struct RedisListener {
@@ -74,6 +79,7 @@ struct Peers {
 struct Cluster {
     exchanges: Exchanges,
     directory: Directory,
+    feeds: Feeds,
     /// The start of this turn.
     now: Instant,
     /// Whether the node is cut off, and until when that holds.
@@ -87,6 +93,7 @@ pub(crate) struct RedisFrontend {
     gateway: Gateway,
     peers: Peers,
     cluster: Cluster,
+    broadcasts: Broadcasts,
     /// Channels with deferred requests.
     stalled: Vec<ChannelRef>,
     touched: Vec<ChannelRef>,
@@ -101,6 +108,7 @@ impl RedisFrontend {
         env: &E,
         config: &CoreConfig,
         nodes: crate::peers::Peers,
+        arrivals: Rc<Arrivals>,
     ) -> Self {
         let replication = config.replication.as_ref();
         let node = Node {
@@ -127,8 +135,11 @@ impl RedisFrontend {
             routing: generation_proto::placement::Routing::default(),
         };
         let seats = Shares::new(listener.config.max_connections.div_ceil(env.cores().into()));
+        let (board, cores) = (listener.config.board.clone(), (env.core(), env.cores()));
+        let broadcasts = Broadcasts::new(nodes.clone(), arrivals, board, cores, node.seed as u64);
         let env = env.clone();
         Self {
+            broadcasts,
             gateway: Gateway::new(listener.config, node, Rc::new(move || env.now()), moment),
             tcp: listener.tcp,
             tls: listener.tls,
@@ -142,6 +153,7 @@ impl RedisFrontend {
             },
             cluster: Cluster {
                 directory: Directory::new(nodes.clone()),
+                feeds: Feeds::default(),
                 exchanges: Exchanges::new(nodes),
                 now: moment.now,
                 verdict: None,
@@ -169,6 +181,7 @@ impl RedisFrontend {
                 Some(_) => Leaders::Unknown,
             },
         });
+        self.gateway.set_ranges(service.ranges());
         self.cluster.now = now;
         for (connection, answers) in self.cluster.exchanges.take_ended() {
             self.gateway
@@ -177,12 +190,19 @@ impl RedisFrontend {
         if moment.stopping && !std::mem::replace(&mut self.is_stopping, true) {
             self.tcp.stop_accepting();
         }
+        if self.broadcasts.has_work() {
+            self.exchange(service);
+        }
         self.poll(service);
         self.gateway.advance(&mut NodeHost {
             service,
             peers: &mut self.peers,
             cluster: &mut self.cluster,
         });
+        while let Some(broadcast) = self.gateway.next_broadcast() {
+            self.broadcasts.start(broadcast, &mut self.gateway, service, now);
+            self.exchange(service);
+        }
         self.dismiss_crowded();
         self.stalled
             .retain(|&channel| matches!(service.intake(channel), Intake::Retrying));
@@ -190,9 +210,18 @@ impl RedisFrontend {
         self.count(service);
     }
 
+    /// Handles a message of another core's front end.
+    pub(crate) fn receive<D: Disk>(&mut self, service: &mut Service<D>, from: CoreId, mail: BroadcastMail) {
+        self.broadcasts.receive(from, mail, &mut self.gateway, service);
+    }
+
     /// Whether there is more to do at once.
     pub(crate) fn has_work(&mut self) -> bool {
-        self.gateway.has_work() || !self.stalled.is_empty() || self.gateway.requests().len() > self.paused
+        self.gateway.has_work()
+            || self.broadcasts.has_work()
+            || !self.gateway.waits().is_empty()
+            || !self.stalled.is_empty()
+            || self.gateway.requests().len() > self.paused
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
@@ -203,19 +232,31 @@ impl RedisFrontend {
     pub(crate) fn write<D: Disk>(&mut self, service: &mut Service<D>) {
         let channels = service.channels();
         channels.take_touched(Frontend::Redis, &mut self.touched);
+        let mut failed = Vec::new();
         for &channel in &self.touched {
             let output = channels.get(channel).map_or(&[][..], |channel| channel.output());
             let len = output.len();
-            self.gateway.replies(output);
+            match self.cluster.feeds.database_of(channel) {
+                None => self.gateway.replies(output),
+                Some(database) if self.cluster.feeds.announce(database, output, &mut self.gateway) => {}
+                Some(database) => failed.push(database),
+            }
             channels.consume(channel, len);
             if channels.written(channel) {
                 self.stalled.push(channel);
             }
         }
+        for database in failed {
+            self.cluster.feeds.fail(database, &mut self.gateway, service);
+        }
         for closing in service.take_closing(Frontend::Redis) {
+            self.cluster.feeds.close(closing.client, &mut self.gateway, service);
             if let Some(&connection) = self.peers.by_client.get(&closing.client) {
                 self.gateway.halt(connection);
             }
+        }
+        for (waiter, wake) in service.exchange_blocked(self.gateway.waits()) {
+            self.gateway.wake(waiter, wake);
         }
         self.update_sockets(service);
         // Most sends complete at once. Taking their events here saves a turn.
@@ -227,15 +268,36 @@ impl RedisFrontend {
     }
 
     /// The periodic work.
-    pub(crate) fn tick<D: Disk>(&mut self, service: &Service<D>, now: Instant) {
+    pub(crate) fn tick<D: Disk>(&mut self, service: &mut Service<D>, now: Instant) {
+        self.cluster.feeds.tick(&mut self.gateway, service, now);
         let groups = service.groups().map(Rc::as_ref);
         if self.gateway.wants_topology()
             && let Some(topology) = self.cluster.directory.topology(service.map(), groups, now)
         {
             self.gateway.set_topology(topology);
         }
+        if let Some(groups) = groups {
+            self.broadcasts.tick(&mut self.gateway, groups);
+            // The majority goes on publishing.
+            if self.gateway.counters().subscribers > 0 && lacks_majorities(groups) {
+                self.gateway.messages_missed();
+            }
+        }
         self.gateway.tick();
         self.tcp.resume();
+    }
+
+    /// Answers other nodes' broadcasts, and gives the gateway the answers to its own.
+    fn exchange<D: Disk>(&mut self, service: &mut Service<D>) {
+        self.broadcasts.poll(&mut self.gateway, service);
+        while let Some((id, answers)) = self.broadcasts.next_ended() {
+            let mut host = NodeHost {
+                service,
+                peers: &mut self.peers,
+                cluster: &mut self.cluster,
+            };
+            self.gateway.broadcast_ended(id, &answers, &mut host);
+        }
     }
 
     fn poll<D: Disk>(&mut self, service: &mut Service<D>) {
@@ -366,12 +428,19 @@ impl RedisFrontend {
     fn count<D: Disk>(&self, service: &mut Service<D>) {
         let (counters, stats) = (self.gateway.counters(), service.stats());
         stats.redis_connections = counters.connections;
+        stats.redis_blocked_clients = counters.blocked;
         stats.redis_connections_accepted = counters.accepted;
         stats.redis_connections_refused = counters.refused + self.peers.refused;
         stats.redis_connections_malformed = counters.malformed;
         stats.redis_connections_timed_out = counters.timed_out;
         stats.redis_connections_overloading = counters.overloading;
         stats.redis_connections_in_doubt = counters.in_doubt;
+        stats.redis_connections_missed = counters.missed;
+        stats.redis_subscribers = counters.subscribers;
+        stats.redis_channels = counters.channels;
+        stats.redis_patterns = counters.patterns;
+        stats.redis_published = counters.published;
+        stats.redis_delivered = counters.delivered;
         stats.redis_commands = counters.commands;
         stats.redis_unsupported = counters.unsupported;
         stats.redis_retries = counters.retries;
@@ -384,6 +453,13 @@ impl RedisFrontend {
 }
 
 impl Peers {
+    fn client(&self, connection: ConnectionId) -> ClientId {
+        let (client, _) = self.connections[connection]
+            .client
+            .expect("invariant: it has authenticated");
+        client
+    }
+
     /// Counts a connection for the identity of `client`, if that has room. Otherwise the connection is to be closed.
     fn seat<D: Disk>(&mut self, service: &Service<D>, connection: ConnectionId, client: ClientId) -> bool {
         let identity = Holder::Identity(Arc::clone(&service.account(client).name));
@@ -460,6 +536,46 @@ impl<D: Disk> Host for NodeHost<'_, D> {
         let Cluster { exchanges, now, .. } = self.cluster;
         let groups = self.service.groups();
         groups.is_some_and(|groups| exchanges.start(groups, connection, sharing, *now))
+    }
+
+    fn may_watch(&self, connection: ConnectionId, start: &[u8]) -> u16 {
+        self.service.may_watch(self.peers.client(connection), start)
+    }
+
+    fn watch(&mut self, connection: ConnectionId, databases: u16, start: &[u8]) -> u16 {
+        self.service
+            .begin_watching(self.peers.client(connection), databases, start)
+    }
+
+    fn admit_message(&mut self, connection: ConnectionId, channel: (u8, &[u8]), len: usize) -> Result<bool, String> {
+        self.service
+            .admit_message(self.peers.client(connection), channel, len, self.cluster.now)
+    }
+
+    fn refuse(&mut self, connection: ConnectionId, operation: &str, action: &str) -> String {
+        self.service
+            .refuse_action(self.peers.client(connection), operation, action)
+    }
+
+    fn audit(&mut self, connection: ConnectionId, operation: &str) {
+        self.service.audit_action(self.peers.client(connection), operation);
+    }
+
+    fn feed(&mut self, database: u8) -> Feed {
+        self.cluster.feeds.want(database, self.service, self.cluster.now)
+    }
+
+    fn majority(&self) -> usize {
+        let Some(groups) = self.service.groups() else { return 1 };
+        // While a replica moves, one of the two lists has a node that does not vote.
+        let shards = self.service.map().shards.iter();
+        let voters = groups.views.with(|view| {
+            let voters = shards
+                .zip(&view.targets)
+                .map(|(shard, targets)| shard.replicas.len().min(targets.len()));
+            voters.min()
+        });
+        voters.unwrap_or(1) / 2 + 1
     }
 }
 

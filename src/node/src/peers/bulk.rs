@@ -14,6 +14,7 @@ use generation_proto::peer::{
     Class, HEADER_LEN, MAX_FRAGMENT_LEN, MAX_PAYLOAD_LEN, Message, PeerDecoder, RECEIPT_INTERVAL, control,
 };
 
+use super::Payload;
 use super::lane::Output;
 
 /// Bounds of the window. Between them it is twice the congestion window, which follows the bandwidth-delay product.
@@ -38,7 +39,7 @@ struct Queued {
     header: [u8; HEADER_LEN],
     /// The call that it is the request of.
     call: Option<u64>,
-    payload: Bytes,
+    payload: Payload,
     /// Bytes of the payload that have entered the lane.
     sent: usize,
 }
@@ -88,7 +89,7 @@ impl Backlog {
         (is_in_lane || self.turns.iter().any(|(of, _)| *of == shard)).then_some(delivered)
     }
 
-    pub(super) fn push(&mut self, class: Class, kind: u8, shard: u16, id: u64, payload: Bytes) {
+    pub(super) fn push(&mut self, class: Class, kind: u8, shard: u16, id: u64, payload: Payload) {
         let message = Queued {
             header: Message::header(class, kind, shard, id, payload.len()),
             call: (class == Class::Request).then_some(id),
@@ -135,7 +136,7 @@ impl Backlog {
         let message = queue.front_mut().expect("invariant: no queue is empty");
         let end = if self.received.is_none() || message.len() <= MAX_FRAGMENT_LEN {
             message.sent = message.payload.len();
-            output.push(&message.header, message.payload.clone())
+            output.push(&message.header, message.payload.slice(0..message.sent))
         } else {
             let header: &[u8] = if message.sent == 0 { &message.header } else { &[] };
             let from = message.sent;

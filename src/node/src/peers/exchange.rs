@@ -59,7 +59,7 @@ use self::timers::Timers;
 use super::calls::{Calls, Placed};
 use super::lane::{BULK, PROMPT};
 use super::link::Pending;
-use super::{Liveness, PeerError, PeerId, Routed};
+use super::{Liveness, Payload, PeerError, PeerId, Routed};
 use crate::env::CoreId;
 use crate::types::config::{CoreConfig, Timing};
 use crate::types::mesh::PeerLiveness;
@@ -166,7 +166,7 @@ impl Exchange {
         to: PeerId,
         shard: u16,
         kind: u8,
-        payload: Bytes,
+        payload: Payload,
         deadline: Instant,
         now: Instant,
     ) -> Result<u64, PeerError> {
@@ -209,7 +209,7 @@ impl Exchange {
             kind,
             shard,
             id: 0,
-            payload,
+            payload: payload.into(),
             may_linger,
         };
         self.submit(link, message, now)

@@ -4,16 +4,14 @@ use bytes::{Bytes, BytesMut};
 use generation_proto::peer::{MAX_PROMPT_LEN, PeerDecoder};
 use generation_quic::{ConnectionKey, Driver, StreamError, StreamId};
 
+use super::Payload;
+
 /// The lane of short messages.
 pub(super) const PROMPT: usize = 0;
 /// The lane of long ones.
 pub(super) const BULK: usize = 1;
 /// Lanes of a connection.
 pub(super) const LANES: usize = 2;
-
-/// Payloads shorter than this are copied together, so that the messages of a turn are one piece to the transport. Longer ones
-/// are handed over as they are.
-const COPIED_BELOW: usize = 1024;
 
 /// Longest payload on the first lane where the second interleaves its messages. Every shard may have one in front of a heartbeat.
 const SHORT_LEN: usize = 4 << 10;
@@ -37,15 +35,18 @@ pub(super) struct Output {
 }
 
 impl Output {
-    /// Appends a message. Gives the bytes ever appended, this message included.
-    pub(super) fn push(&mut self, header: &[u8], payload: Bytes) -> u64 {
+    /// Appends a message. Gives the bytes ever appended, this message included. Short pieces are copied together, so that the messages of
+    /// a turn are one piece to the transport.
+    pub(super) fn push(&mut self, header: &[u8], payload: impl Iterator<Item = Bytes>) -> u64 {
         self.append(header);
-        if payload.len() < COPIED_BELOW {
-            self.append(&payload);
-        } else {
-            self.appended += payload.len() as u64;
-            self.seal();
-            self.pieces.push(payload);
+        for piece in payload {
+            if piece.len() < Payload::LONG_BYTES {
+                self.append(&piece);
+            } else {
+                self.appended += piece.len() as u64;
+                self.seal();
+                self.pieces.push(piece);
+            }
         }
         self.appended
     }
@@ -108,7 +109,7 @@ impl Lane {
         Self {
             stream,
             output: Output::default(),
-            decoder: PeerDecoder::new(message_bytes),
+            decoder: PeerDecoder::new(message_bytes).trusting(),
             queued: false,
             greeted: false,
         }

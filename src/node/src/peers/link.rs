@@ -2,12 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use generation_proto::peer::Class;
 use generation_quic::ConnectionKey;
 
 use super::lane::{self, LANES};
-use super::{PeerError, PeerId};
+use super::{Payload, PeerError, PeerId};
 use crate::types::peers::PeerLimits;
 
 /// A message that waits for the connection being made.
@@ -17,7 +16,7 @@ pub(super) struct Pending {
     pub(super) kind: u8,
     pub(super) shard: u16,
     pub(super) id: u64,
-    pub(super) payload: Bytes,
+    pub(super) payload: Payload,
     /// It may wait briefly for other traffic to the peer.
     pub(super) may_linger: bool,
 }

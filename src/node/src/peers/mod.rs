@@ -53,6 +53,7 @@ mod detector;
 mod exchange;
 mod lane;
 mod link;
+mod payload;
 pub mod quiesce;
 pub(crate) mod stats;
 pub(crate) mod tunnel;
@@ -72,6 +73,7 @@ use generation_quic::{ConnectionKey, Driver, Event};
 
 pub use crate::types::ids::PeerId;
 pub use crate::types::peers::{PeerLimits, PeerNode, PeersConfig};
+pub use payload::Payload;
 pub use stats::PeerStats;
 
 use crate::env::{CoreId, Env};
@@ -310,6 +312,11 @@ impl Peers {
     /// up to 4 KiB stay in order; longer ones may overtake each other, and be overtaken. Dropping the future gives the answer up, and of a
     /// long request also the part that has not been sent.
     pub fn call(&self, to: PeerId, shard: u16, kind: u8, payload: Bytes, deadline: Instant) -> Call {
+        self.call_in_pieces(to, shard, kind, payload.into(), deadline)
+    }
+
+    /// As [`Peers::call`], for a payload in pieces.
+    pub(crate) fn call_in_pieces(&self, to: PeerId, shard: u16, kind: u8, payload: Payload, deadline: Instant) -> Call {
         let now = (self.shared.clock)();
         let mut exchange = self.shared.exchange.borrow_mut();
         let state = match exchange.call(to, shard, kind, payload, deadline, now) {
@@ -491,13 +498,12 @@ impl Peers {
 
     /// Reads what has arrived, bounded, and has it handled. `true`: there is more.
     pub(crate) fn receive(&self, now: Instant, now_ms: u64, driver: &mut Driver) -> bool {
-        let (more, mut deliveries) = self.with(|exchange| {
+        let (more, deliveries) = self.with(|exchange| {
             let more = exchange.receive(now, now_ms, driver);
-            (more, std::mem::take(&mut exchange.deliveries))
+            let has_any = !exchange.deliveries.is_empty();
+            (more, has_any.then(|| std::mem::take(&mut exchange.deliveries)))
         });
-        if deliveries.is_empty() {
-            return more;
-        }
+        let Some(mut deliveries) = deliveries else { return more };
         let handler = self.shared.handler.borrow().clone();
         for delivery in deliveries.drain(..) {
             match (delivery, &handler) {

@@ -26,6 +26,11 @@ pub(super) struct Follower {
     /// The end of its last append that succeeded, and since when the next one is in flight.
     matched: Cell<Option<LogId>>,
     sending_since: Cell<Option<CoreInstant>>,
+    /// It has answered since its last append failed.
+    has_answered: Cell<bool>,
+    /// The highest commit index that its stream has passed on, and the highest that reads at it wait for.
+    told_commit: Cell<u64>,
+    awaited_commit: Cell<u64>,
     is_paused: Cell<bool>,
     /// Ends its stream's current wait.
     hurry: Cell<Option<OneshotSender<()>>>,
@@ -43,9 +48,36 @@ impl Drop for Paused<'_> {
 impl Follower {
     /// It has accepted a message of the leader of `vote` that was sent at `sent`.
     pub(super) fn acknowledge(&self, vote: Vote, sent: CoreInstant) {
+        self.note_answered();
         let known = self.acknowledged.get();
         if known.is_none_or(|known| known < (vote, sent)) {
             self.acknowledged.set(Some((vote, sent)));
+        }
+    }
+
+    pub(super) fn note_answered(&self) {
+        self.has_answered.set(true);
+    }
+
+    /// Whether it has answered since its last append failed, and since this was last asked.
+    pub(super) fn take_answered(&self) -> bool {
+        self.has_answered.take()
+    }
+
+    /// Its stream has passed on that its log is committed up to `index`.
+    pub(super) fn note_told(&self, index: u64) {
+        self.told_commit.update(|told| told.max(index));
+    }
+
+    /// Whether reads at it wait for entries or a commit that it has not been sent.
+    pub(super) fn has_waiting_reads(&self) -> bool {
+        self.told_commit.get() < self.awaited_commit.get()
+    }
+
+    fn end_wait(&self) {
+        if let Some(hurry) = self.hurry.take() {
+            // Its wait may be over.
+            let _ = hurry.send(());
         }
     }
 
@@ -76,6 +108,7 @@ impl Follower {
     pub(super) fn append_ended(&self, succeeded: bool, matched: Option<LogId>) {
         self.sending_since.set(None);
         self.matched.set(matched);
+        self.has_answered.set(succeeded);
         self.failures
             .update(|failures| if succeeded { 0 } else { failures.saturating_add(1) });
     }
@@ -109,6 +142,9 @@ impl Followers {
             released: Cell::new(None),
             matched: Cell::new(None),
             sending_since: Cell::new(None),
+            has_answered: Cell::new(false),
+            told_commit: Cell::new(0),
+            awaited_commit: Cell::new(0),
             is_paused: Cell::new(false),
             hurry: Cell::new(None),
         };
@@ -170,16 +206,21 @@ impl Followers {
     /// Sends every follower its entries and commit notifications without delay, from now until `until`.
     pub(super) fn hurry(&self, until: CoreInstant) {
         self.hurried_until.set(self.hurried_until.get().max(Some(until)));
-        for follower in self.all.borrow().values() {
-            if let Some(hurry) = follower.hurry.take() {
-                // Its wait may be over.
-                let _ = hurry.send(());
+        self.all.borrow().values().for_each(|follower| follower.end_wait());
+    }
+
+    /// Sends one follower its entries and commit notifications without delay, until it has been told that `index` is committed.
+    pub(super) fn hurry_up_to(&self, id: ReplicaId, index: u64) {
+        if let Some(follower) = self.all.borrow().get(&id) {
+            follower.awaited_commit.update(|awaited| awaited.max(index));
+            if follower.has_waiting_reads() {
+                follower.end_wait();
             }
         }
     }
 
-    pub(super) fn is_hurried(&self, now: CoreInstant) -> bool {
-        self.hurried_until.get().is_some_and(|until| now < until)
+    pub(super) fn is_hurried(&self, follower: &Follower, now: CoreInstant) -> bool {
+        follower.has_waiting_reads() || self.hurried_until.get().is_some_and(|until| now < until)
     }
 
     /// Sets what says when a purge must not wait for followers. Only the first call counts.

@@ -256,7 +256,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
     }
 
     /// Whether this node has had a replica of a shard since it was recovered so many times, where the journal does not say.
-    fn is_marked(&self, shard: u16, recoveries: u16) -> bool {
+    pub(crate) fn is_marked(&self, shard: u16, recoveries: u16) -> bool {
         let marks = self.0.marks.borrow();
         marks.range((shard, recoveries)..=(shard, u16::MAX)).next().is_some()
     }
@@ -354,7 +354,9 @@ impl<D: Disk, T: Transport> Shards<D, T> {
             shard: machine.shard,
             error,
         };
-        if self.resume_needed_voter(placed, machine).await? {
+        if self.start_child(placement, machine).await.map_err(failed)?
+            || self.resume_needed_voter(placed, machine).await?
+        {
             return Ok(());
         }
         let first = machine.next_replica_id - 1;

@@ -453,6 +453,7 @@ impl<D: Disk> StateMachine<D> {
         let index = entry.log_id.index;
         let began = wants_replies.then(|| self.0.ambient.now());
         let mut replies = Vec::new();
+        let follows = state.machine.replayed_index().is_some();
         match &entry.payload {
             Payload::Normal(commands) => {
                 let batch = Batch::parse(&commands.0).map_err(|error| {
@@ -483,8 +484,11 @@ impl<D: Disk> StateMachine<D> {
                 state.machine.skip(index);
             }
         }
-        if let Some(history) = &mut state.history {
-            history.applied();
+        match &mut state.history {
+            // The changes that a child replays are the parent's to tell.
+            Some(history) if follows => history.replaced(state.machine.shard().applied_index()),
+            Some(history) => history.applied(),
+            None => {}
         }
         state.entries += 1;
         if state.building {

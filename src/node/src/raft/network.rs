@@ -19,14 +19,15 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::{Stream, stream};
+use generation_engine::mutants::{Mutant, active};
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
-use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
+use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use openraft::{AnyError, OptionalSend};
+use openraft::{AnyError, Config, OptionalSend};
 use openraft_rt::{AsyncRuntime as _, Instant as _, Select2};
 
 use self::appending::Appending;
@@ -39,7 +40,7 @@ use super::snapshot::{Outgoing, Pace, SnapshotFile};
 use super::types::{LeaderId, Place, ReplicaId, Types, Vote};
 use super::wire::{self, Chunks, ChunksReply, Wire, kind};
 use crate::env::disk::Disk;
-use crate::peers::LinkState;
+use crate::peers::{LinkState, Payload};
 use crate::types::failpoints;
 
 /// Bounds of [`flight_bytes`]. A single entry or snapshot chunk may be longer.
@@ -94,8 +95,25 @@ pub trait Transport: Clone + 'static {
         deadline: Instant,
     ) -> impl Future<Output = Result<Bytes, CallError>>;
 
+    /// As [`Transport::call`], for a payload in pieces.
+    fn call_in_pieces(
+        &self,
+        node: u64,
+        shard: u16,
+        kind: u8,
+        payload: Payload,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<Bytes, CallError>> {
+        self.call(node, shard, kind, payload.into_bytes(), deadline)
+    }
+
     /// Tells the replicas of `shard` on `node` something that may be lost, and that may wait for what is said to that node next.
     fn tell(&self, node: u64, shard: u16, kind: u8, payload: Bytes);
+
+    /// As [`Transport::tell`], without waiting for other traffic.
+    fn tell_at_once(&self, node: u64, shard: u16, kind: u8, payload: Bytes) {
+        self.tell(node, shard, kind, payload);
+    }
 
     /// Whether a node was heard of lately. A hint: it may be wrong either way.
     fn is_alive(&self, node: u64) -> bool;
@@ -235,9 +253,12 @@ impl<T: Transport> Route<T> {
     /// Tells the replica of a commit.
     fn tell_commit(&self, rpc: &AppendEntriesRequest<Types>) {
         self.note(rpc);
-        let message = wire::request(self.to, rpc);
-        self.transport
-            .tell(self.follower.place.node, self.shard, kind::COMMIT, message);
+        let (node, message) = (self.follower.place.node, wire::request(self.to, rpc));
+        if self.follower.has_waiting_reads() {
+            self.transport.tell_at_once(node, self.shard, kind::COMMIT, message);
+        } else {
+            self.transport.tell(node, self.shard, kind::COMMIT, message);
+        }
     }
 
     /// Sends an append or a heartbeat, and records the follower's acknowledgement.
@@ -248,7 +269,12 @@ impl<T: Transport> Route<T> {
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
         self.note(rpc);
         let sent = CoreInstant::now();
-        let call = self.ask(RPCTypes::AppendEntries, kind::APPEND, rpc, patience);
+        let call = self.ask(
+            RPCTypes::AppendEntries,
+            kind::APPEND,
+            wire::append(self.to, rpc),
+            patience,
+        );
         let response = self.integrity.watch(self.shard, self.to, rpc, call).await?;
         if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
             self.follower.acknowledge(rpc.vote, sent);
@@ -264,21 +290,21 @@ impl<T: Transport> Route<T> {
         message: &Q,
         option: &RPCOption,
     ) -> Result<A, RPCError<Types>> {
-        uncancelled(self.ask(action, kind, message, option.hard_ttl() * ELECTION_CALL_TIMEOUTS)).await
+        let request = wire::request(self.to, message).into();
+        uncancelled(self.ask(action, kind, request, option.hard_ttl() * ELECTION_CALL_TIMEOUTS)).await
     }
 
-    async fn ask<Q: Wire, A: Wire>(
+    async fn ask<A: Wire>(
         &self,
         action: RPCTypes,
         kind: u8,
-        message: &Q,
+        request: Payload,
         patience: Duration,
     ) -> Result<A, RPCError<Types>> {
         let deadline = CoreInstant::now() + patience;
-        let request = wire::request(self.to, message);
         let call = self
             .transport
-            .call(self.follower.place.node, self.shard, kind, request, deadline.get());
+            .call_in_pieces(self.follower.place.node, self.shard, kind, request, deadline.get());
         match call.await {
             Ok(bytes) => match wire::read_reply(bytes) {
                 Ok(Some(reply)) => Ok(reply),
@@ -332,10 +358,11 @@ impl<T: Transport, D: Disk> Target<T, D> {
     /// Sends a part of a snapshot.
     async fn send_chunks(&self, chunks: &Chunks) -> Result<ChunksReply, RPCError<Types>> {
         let (route, action) = (&self.route, RPCTypes::InstallSnapshot);
+        let request = wire::request(route.to, chunks).into();
         if !route.transport.reports_loss() {
-            return route.ask(action, kind::SNAPSHOT, chunks, SNAPSHOT_PATIENCE).await;
+            return route.ask(action, kind::SNAPSHOT, request, SNAPSHOT_PATIENCE).await;
         }
-        let call = route.ask(action, kind::SNAPSHOT, chunks, MAX_DURATION);
+        let call = route.ask(action, kind::SNAPSHOT, request, MAX_DURATION);
         route.while_progressing(action, call, |_| Ok(())).await
     }
 
@@ -374,6 +401,7 @@ impl<T: Transport, D: Disk> Target<T, D> {
                 ChunksReply::Installed(theirs) => {
                     if let Some(index) = snapshot.index().filter(|_| theirs == vote) {
                         self.route.integrity.note_acknowledged(vote, self.route.to, index);
+                        self.route.follower.note_answered();
                     }
                     return Ok(SnapshotResponse::new(theirs));
                 }
@@ -412,6 +440,17 @@ impl<T: Transport, D: Disk> RaftNetworkV2<Types> for Target<T, D> {
         let state = Some(Appending::new(self, input, option));
         let results: AppendResults<'s> = Box::pin(stream::unfold(state, async |state| state?.next().await));
         Box::pin(std::future::ready(Ok(results)))
+    }
+
+    /// openraft ends a backoff only when an append succeeds. A follower that has caught up by a snapshot would get its next entry up to a
+    /// second late, however long it has been answering.
+    fn backoff(&self) -> Option<Backoff> {
+        let follower = Rc::clone(&self.route.follower);
+        let delays = Config::default().build_backoff().map(move |delay| {
+            let is_back = follower.take_answered() && !active(Mutant::BackoffKept);
+            if is_back { Duration::ZERO } else { delay }
+        });
+        Some(Backoff::new(delays))
     }
 
     async fn vote(

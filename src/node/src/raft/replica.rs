@@ -48,6 +48,7 @@ pub use self::proposals::Outcome;
 use self::read_batch::ReadBatch;
 use self::reads::Confirmed;
 pub use self::reads::ReadError;
+pub(crate) use self::reads::ReadQuorum;
 use self::snapshot_receiver::SnapshotReceiver;
 pub use self::snapshots::SnapshotError;
 use self::sole_voter::SoleVoter;

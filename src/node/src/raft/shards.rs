@@ -15,6 +15,7 @@ mod compaction;
 mod memory;
 mod recency;
 mod schedule;
+mod splitting;
 pub(crate) mod throttle;
 
 use std::cell::{Cell, RefCell};
@@ -165,6 +166,7 @@ pub(super) struct Inner<D: Disk, T> {
     pub(super) changes: RefCell<BTreeSet<u16>>,
     /// States that have come from another core, for the replicas that are about to be started.
     pub(super) carried: RefCell<BTreeMap<u16, Carried>>,
+    pub(super) splitting: RefCell<splitting::Splitting>,
     /// Which nodes should lead, as far as that is known.
     fit: RefCell<Option<IsFit>>,
     /// Replicas that were discarded since the start because they had diverged or were rolled back.
@@ -256,6 +258,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
             admissions: RefCell::default(),
             changes: RefCell::default(),
             carried: RefCell::default(),
+            splitting: RefCell::default(),
             fit: RefCell::default(),
             snapshot_bytes: config.snapshot_bytes,
             cores,

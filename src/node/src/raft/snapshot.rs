@@ -38,7 +38,7 @@ use super::membership;
 use super::types::{LogId, SnapshotMeta, StoredMembership, from_journal, to_journal};
 use crate::env::disk::{Disk, File, Open};
 
-pub(crate) use load::load;
+pub(crate) use load::{Loader, load};
 pub(crate) use pace::{Pace, Pacing};
 pub(crate) use receive::{Expected, Incoming, remove_interrupted};
 pub(crate) use send::Outgoing;

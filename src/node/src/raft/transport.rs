@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::network::{CallError, Transport};
 use super::replica::Replica;
-use crate::peers::{LinkState, PeerError, PeerId, Peers};
+use crate::peers::{LinkState, Payload, PeerError, PeerId, Peers};
 use crate::types::view::Views;
 
 /// Calls from one core to the other nodes.
@@ -35,16 +35,27 @@ impl PeerTransport {
 }
 
 impl Transport for PeerTransport {
-    async fn call(
+    fn call(
         &self,
         node: u64,
         shard: u16,
         kind: u8,
         payload: Bytes,
         deadline: Instant,
+    ) -> impl Future<Output = Result<Bytes, CallError>> {
+        self.call_in_pieces(node, shard, kind, payload.into(), deadline)
+    }
+
+    async fn call_in_pieces(
+        &self,
+        node: u64,
+        shard: u16,
+        kind: u8,
+        payload: Payload,
+        deadline: Instant,
     ) -> Result<Bytes, CallError> {
         let to = self.at(node, shard).ok_or(CallError::Unreachable(node))?;
-        let answer = self.peers.call(to, shard, kind, payload, deadline).await;
+        let answer = self.peers.call_in_pieces(to, shard, kind, payload, deadline).await;
         answer.map_err(|error| match error {
             PeerError::Unknown | PeerError::Unreachable | PeerError::Stopped => CallError::Unreachable(node),
             PeerError::Timeout { .. } => CallError::Timeout,
@@ -58,6 +69,13 @@ impl Transport for PeerTransport {
         if let Some(to) = self.at(node, shard) {
             // It may be lost.
             let _ = self.peers.send_along(to, shard, kind, payload);
+        }
+    }
+
+    fn tell_at_once(&self, node: u64, shard: u16, kind: u8, payload: Bytes) {
+        if let Some(to) = self.at(node, shard) {
+            // It may be lost.
+            let _ = self.peers.send(to, shard, kind, payload);
         }
     }
 

@@ -43,6 +43,7 @@ use openraft::raft::{
 
 use super::membership;
 use super::types::{Commands, Entry, LeaderId, LogId, Payload, Place, ReplicaId, Types, Vote};
+use crate::peers::Payload as Pieces;
 
 /// What a request is about.
 pub(crate) mod kind {
@@ -146,12 +147,54 @@ pub(crate) trait Wire: Sized {
 /// Room for a message without its entries or chunks, and for the fixed part of an entry.
 const HEAD_BYTES: usize = 96;
 
+/// The kind of an entry with commands.
+const COMMANDS: u8 = 1;
+
 /// Encodes a request to a replica.
 pub(crate) fn request(to: ReplicaId, message: &impl Wire) -> Bytes {
     let mut out = BytesMut::with_capacity(message.capacity());
     out.put_u64_le(to);
     message.encode(&mut out);
     out.freeze()
+}
+
+/// Encodes an append to a replica. Long commands are not copied.
+pub(crate) fn append(to: ReplicaId, request: &AppendEntriesRequest<Types>) -> Pieces {
+    let long = |entry: &Entry| match &entry.payload {
+        Payload::Normal(Commands(bytes)) if bytes.len() >= Pieces::LONG_BYTES => Some(bytes.clone()),
+        Payload::Normal(_) | Payload::Blank | Payload::Membership(_) => None,
+    };
+    let long_bytes: usize = request.entries.iter().filter_map(long).map(|bytes| bytes.len()).sum();
+    let (mut out, mut pieces) = (
+        BytesMut::with_capacity(request.capacity() - long_bytes),
+        Pieces::default(),
+    );
+    out.put_u64_le(to);
+    put_append_head(request, &mut out);
+    for entry in &request.entries {
+        if let Some(commands) = long(entry) {
+            put_entry_head(COMMANDS, entry, commands.len(), &mut out);
+            pieces.push(out.split().freeze());
+            pieces.push(commands);
+        } else {
+            entry.encode(&mut out);
+        }
+    }
+    pieces.push(out.freeze());
+    pieces
+}
+
+fn put_append_head(request: &AppendEntriesRequest<Types>, out: &mut BytesMut) {
+    request.vote.encode(out);
+    request.prev_log_id.encode(out);
+    request.leader_commit.encode(out);
+    out.put_u32_le(request.entries.len() as u32);
+}
+
+fn put_entry_head(kind: u8, entry: &Entry, len: usize, out: &mut BytesMut) {
+    out.put_u8(kind);
+    entry.log_id.encode(out);
+    out.put_u32_le(len as u32);
 }
 
 /// Encodes a message to a node, whichever replica is there.
@@ -278,16 +321,14 @@ impl Wire for Entry {
         let members;
         let (kind, payload): (u8, &[u8]) = match &self.payload {
             Payload::Blank => (0, &[]),
-            Payload::Normal(Commands(bytes)) => (1, bytes),
+            Payload::Normal(Commands(bytes)) => (COMMANDS, bytes),
             Payload::Membership(membership) => {
                 members = membership::encode(membership);
                 (2, &members)
             }
         };
         out.reserve(29 + payload.len());
-        out.put_u8(kind);
-        self.log_id.encode(out);
-        out.put_u32_le(payload.len() as u32);
+        put_entry_head(kind, self, payload.len(), out);
         out.put_slice(payload);
     }
 
@@ -298,7 +339,7 @@ impl Wire for Entry {
         let bytes = take_bytes(input, len)?;
         let payload = match kind {
             0 if bytes.is_empty() => Payload::Blank,
-            1 => Payload::Normal(Commands(bytes)),
+            COMMANDS => Payload::Normal(Commands(bytes)),
             2 => Payload::Membership(membership::decode(&bytes)?),
             _ => return None,
         };
@@ -405,10 +446,7 @@ impl Wire for AppendEntriesRequest<Types> {
     }
 
     fn encode(&self, out: &mut BytesMut) {
-        self.vote.encode(out);
-        self.prev_log_id.encode(out);
-        self.leader_commit.encode(out);
-        out.put_u32_le(self.entries.len() as u32);
+        put_append_head(self, out);
         for entry in &self.entries {
             entry.encode(out);
         }
@@ -617,6 +655,26 @@ mod tests {
         }
         let reply: Option<T> = read_reply(reply(Some(message))).unwrap();
         assert_eq!(format!("{:?}", reply.unwrap()), format!("{message:?}"));
+    }
+
+    #[test]
+    fn an_append_in_pieces_has_the_same_bytes_and_shares_its_long_commands() {
+        let long = Bytes::from(vec![7; Pieces::LONG_BYTES]);
+        let commands = [long.clone(), long.slice(1..), long.clone(), long.clone(), Bytes::new()];
+        let entries = (1..).zip(commands).map(|(index, commands)| Entry {
+            log_id: log_id(index),
+            payload: Payload::Normal(Commands(commands)),
+        });
+        let message = AppendEntriesRequest {
+            vote: Vote::new_committed(5, 1),
+            prev_log_id: Some(log_id(0)),
+            entries: entries.collect(),
+            leader_commit: Some(log_id(0)),
+        };
+        let pieces = append(9, &message);
+        assert_eq!(pieces.clone().into_bytes(), request(9, &message));
+        let is_shared = |piece: &Bytes| piece.as_ptr() == long.as_ptr();
+        assert_eq!(pieces.into_pieces().filter(is_shared).count(), 3);
     }
 
     #[test]

@@ -128,6 +128,7 @@ impl<E: Env> Control<E> {
                 context.views.learn(node, shard, core);
             }
             MeshMessage::Relocation(relocation) => context.relocator.receive(from, relocation),
+            MeshMessage::Split(ticket, shard, payload) => context.splitter.receive(from, ticket, shard, payload),
             // `Held` belongs to start-up. The reactor and the service take the rest.
             _ => {}
         }
@@ -160,6 +161,9 @@ impl<E: Env> Control<E> {
         }
         if !self.env.stopping() {
             self.balance_cores(service, now);
+        }
+        if !stopping {
+            self.context.splitter.tick();
         }
         self.context.quiescer.tick(now);
     }
@@ -197,6 +201,7 @@ impl<E: Env> Control<E> {
 
     fn tick_leaderships(&self, service: &mut Service<E::Disk>, now: Instant) {
         let leadership = &self.context.leadership;
+        leadership.set_format(self.context.agreement.get().format);
         leadership.look(now, self.peers.liveness_version(), |node| self.peers.is_alive(node));
         service.tick_leaderships(now);
         self.yielding.hand_over_controller(now);
@@ -211,6 +216,7 @@ impl<E: Env> Control<E> {
             self.peers.set_nodes(&views.get().others(self.config.node));
             self.peers.set_gone(views.get().gone());
             self.show_view(service);
+            self.context.splitter.tick();
         }
     }
 

@@ -11,9 +11,10 @@ use crate::cluster::budgets;
 use crate::cluster::controller::{self, Controller};
 use crate::cluster::fitness;
 use crate::cluster::quiescer::{self, Quiescer};
+use crate::cluster::splitter::{self, Splitter};
 use crate::env::Env;
 use crate::env::disk::Disk as _;
-use crate::frontend::redis::{SharedListener, directory, sharing};
+use crate::frontend::redis::{SharedListener, broadcast, directory, sharing};
 use crate::peers::{Answer, Handler, Liveness, PeerId, Peers, Request};
 use crate::raft::history::{self, Histories, backfill};
 use crate::raft::joining::sole_voter::STANDING;
@@ -21,7 +22,7 @@ use crate::raft::replica::Replica;
 use crate::raft::shards::Shards;
 use crate::raft::transport::PeerTransport;
 use crate::raft::{audit, wire};
-use crate::service::{FORWARD_KIND, Mailbox};
+use crate::service::{BLOCKING_KIND, FORWARD_KIND, Mailbox};
 use crate::shard::assignment::{self, Assignment};
 use crate::shard::confirmer;
 use crate::shard::relocator::Relocator;
@@ -43,6 +44,7 @@ pub(super) struct PeerHandler<E: Env> {
     pub(super) controller: Option<Rc<Controller<E::Disk>>>,
     pub(super) histories: Rc<Histories>,
     pub(super) relocator: Rc<Relocator<E::Disk>>,
+    pub(super) splitter: Rc<Splitter<E::Disk>>,
     pub(super) agreement: Rc<Agreement>,
     pub(super) assessor: SharedAssessor,
     pub(super) mailbox: Rc<Mailbox>,
@@ -150,18 +152,30 @@ impl<E: Env> Handler for PeerHandler<E> {
             let bitmap = confirmer::answer(&self.shards, &request.payload);
             return request.reply(bitmap);
         }
+        if request.kind == confirmer::FOLLOWER_KIND {
+            let now = self.env.now();
+            let wake = |shard| self.quiescer.active(shard, now);
+            let indexes = confirmer::answer_follower(&self.shards, &request.payload, wake);
+            return request.reply(indexes);
+        }
         let (from, shard, kind) = (request.from, request.shard, request.kind);
         let (payload, answer) = request.into_answer();
         if (shard, kind) == (CONTROLLER, agreement::KIND) {
             return answer.reply(self.agreement.answer(from.node, &payload));
         }
         if (shard, kind) == (CONTROLLER, sharing::KIND) {
-            let scripts = self.listener.get().map(|config| config.scripts.answer(&payload));
+            let scripts = self.listener.get().map(|(config, _)| config.scripts.answer(&payload));
             return answer.reply(scripts.unwrap_or_default().into());
         }
         if (shard, kind) == (CONTROLLER, directory::KIND) {
-            let endpoints = self.listener.get().map(|config| config.endpoints.encode());
+            let endpoints = self.listener.get().map(|(config, _)| config.endpoints.encode());
             return answer.reply(endpoints.unwrap_or_default().into());
+        }
+        if (shard, kind) == (CONTROLLER, broadcast::KIND) {
+            return match self.listener.get() {
+                Some((_, arrivals)) => arrivals.request(from, payload, answer),
+                None => answer.reply(Bytes::new()),
+            };
         }
         if kind == wire::kind::PRE_VOTE && self.quiescer.is_recovering(self.env.now()) {
             // Dropping the answer grants nothing, and the candidate asks again.
@@ -169,6 +183,14 @@ impl<E: Env> Handler for PeerHandler<E> {
         }
         if shard == CONTROLLER {
             return self.request_to_controller(from.node, kind, payload, answer);
+        }
+        // It may be about the whole node, and a core without the shard says so.
+        if kind == splitter::message::KIND {
+            self.is_here(from, shard);
+            let splitter = Rc::clone(&self.splitter);
+            return self
+                .shards
+                .spawn(async move { answer.reply(splitter.answer(shard, payload).await) });
         }
         if !self.is_here(from, shard) {
             // Dropping the answer refuses the request.
@@ -201,6 +223,9 @@ impl<E: Env> Handler for PeerHandler<E> {
     fn message(&self, from: PeerId, shard: u16, kind: u8, payload: Bytes) {
         if (shard, kind) == (CONTROLLER, budgets::KIND) {
             return self.agreement.budgets.receive(from.node, payload);
+        }
+        if (shard, kind) == (CONTROLLER, BLOCKING_KIND) {
+            return self.mailbox.blocking.borrow_mut().push(payload);
         }
         if let (CONTROLLER, fitness::KIND, Some(assessor)) = (shard, kind, &self.assessor) {
             return assessor.borrow_mut().receive(from.node, &payload, self.env.now());
@@ -242,6 +267,9 @@ impl<E: Env> Handler for PeerHandler<E> {
         }
         if let Some(assessor) = &self.assessor {
             assessor.borrow_mut().liveness(node, change, self.env.now());
+        }
+        if let Some((_, arrivals)) = self.listener.get() {
+            arrivals.liveness(node, change);
         }
         self.quiescer.liveness(node, change, self.env.now());
         if let Some(controller) = &self.controller {

@@ -17,6 +17,7 @@ use crate::cluster::controller::{Controller, Opening, persisted};
 use crate::cluster::fitness::Assessor;
 use crate::cluster::leadership::Leadership;
 use crate::cluster::quiescer::Quiescer;
+use crate::cluster::splitter::{self, Splitter};
 use crate::env::disk::Disk;
 use crate::env::rooted::Rooted;
 use crate::env::{CoreId, Env};
@@ -150,7 +151,8 @@ pub(super) async fn open_groups<E: Env>(
         durability: replication.durability,
         timing: replication.timing,
     });
-    let (assignment, has_replicas) = assign(env, &shards, config.shards, early).await?;
+    let count = config.shards.max(views.with(|view| view.targets.len() as u16));
+    let (assignment, has_replicas) = assign(env, &shards, count, early).await?;
     read_back(&shards, &placement, config, replication, (env, &assignment)).await?;
     let (mesh, waker) = (env.clone(), env.clone());
     let made_with = (config.clone(), replication.clone());
@@ -160,7 +162,7 @@ pub(super) async fn open_groups<E: Env>(
         assignment: assignment.clone(),
         shards: shards.clone(),
         transport: transport.clone(),
-        placement,
+        placement: Rc::clone(&placement),
         machine: Box::new(move |shard| machine_config(&made_with.0, &made_with.1, shard)),
         send: Box::new(move |to, message| mesh.mesh_send(to, message)),
         wake: Box::new(move || waker.wake()),
@@ -176,6 +178,27 @@ pub(super) async fn open_groups<E: Env>(
         replication.timing.election_max,
         leadership.may_lead(),
     );
+    let waker = env.clone();
+    let histories = Histories::new(config.node_limits.watch_history_bytes, move || waker.wake());
+    let waker = env.clone();
+    let ready = ReadySet::new(move || waker.wake());
+    let (mesh, owners, marked_ready) = (env.clone(), assignment.clone(), Rc::clone(&ready));
+    let made_with = (config.clone(), replication.clone());
+    let parts = splitter::Parts {
+        cores: (core, cores),
+        directory: config.peers.directory,
+        shards: shards.clone(),
+        transport: transport.clone(),
+        placement,
+        quiescer: Rc::clone(&quiescer),
+        histories: Rc::clone(&histories),
+        signals: config.splits.clone(),
+        machine: Box::new(move |shard| machine_config(&made_with.0, &made_with.1, shard)),
+        core_of: Box::new(move |shard| owners.core(shard)),
+        send: Box::new(move |to, message| mesh.mesh_send(to, message).is_ok()),
+        wake: Box::new(move |shard| marked_ready.mark(shard)),
+    };
+    let splitter = Splitter::new(parts, assignment.count());
     let controller = match &replication.membership {
         Membership::Managed { zone } if core == 0 => {
             let waker = env.clone();
@@ -191,6 +214,7 @@ pub(super) async fn open_groups<E: Env>(
                 peers: peers.clone(),
                 transport: transport.clone(),
                 views: views.clone(),
+                splitter: Rc::clone(&splitter),
                 cluster,
                 has_replicas,
                 may_lead: leadership.may_lead(),
@@ -202,8 +226,7 @@ pub(super) async fn open_groups<E: Env>(
         }
         _ => None,
     };
-    let waker = env.clone();
-    let histories = Histories::new(config.node_limits.watch_history_bytes, move || waker.wake());
+
     let (mailbox, listener) = (Rc::new(Mailbox::default()), SharedListener::default());
     let assessor = (core == 0).then(|| Assessor::new(config, replication.timing, peers.clone(), env.now()));
     let assessor = assessor.map(|assessor| Rc::new(RefCell::new(assessor)));
@@ -216,13 +239,13 @@ pub(super) async fn open_groups<E: Env>(
         assignment: assignment.clone(),
         views: views.clone(),
         relocator: Rc::clone(&relocator),
+        splitter: Rc::clone(&splitter),
         histories: Rc::clone(&histories),
         shards: shards.clone(),
         quiescer: Rc::clone(&quiescer),
         controller: controller.clone(),
         agreement: Rc::clone(&agreement),
     }));
-    let waker = env.clone();
     let confirmer = Confirmer::new(peers.clone(), transport.clone(), shards.clone());
     let context = GroupContext {
         confirmer: Rc::new(RefCell::new(confirmer)),
@@ -233,7 +256,7 @@ pub(super) async fn open_groups<E: Env>(
         transport,
         quiescer,
         leadership,
-        ready: ReadySet::new(move || waker.wake()),
+        ready,
         linger: Linger::default(),
         timeout: replication.timing.election_max * 2,
         lease_reads: replication.timing.lease_reads,
@@ -243,6 +266,7 @@ pub(super) async fn open_groups<E: Env>(
         histories,
         assignment,
         relocator,
+        splitter,
         agreement,
     };
     Ok(Groups {
@@ -290,7 +314,7 @@ async fn read_back<E: Env>(
         // A leader may still count on what replicas here have promised before the restart, of which the disk knows nothing.
         Runtime::sleep(replication.timing.election_max).await;
     }
-    let own = (0..config.shards).filter(|&shard| assignment.core(shard) == env.core());
+    let own = (0..assignment.count()).filter(|&shard| assignment.core(shard) == env.core());
     // Smallest first: the logs that wait in memory then never take more than the states that have yet to be loaded leave free.
     // A snapshot that cannot be read is reported by its replica.
     let sizes = snapshot::sizes(&env.disk()).await.unwrap_or_default();

@@ -26,6 +26,7 @@ use self::audit::Audit;
 pub(super) use self::caller::Caller;
 pub(super) use self::requests::Decision;
 use self::review::Reverification;
+pub(super) use self::rules::publishing;
 use super::principal::{Principal, Proof};
 use crate::types::access::AccessConfig;
 use crate::types::config::{CoreConfig, Membership};
@@ -136,10 +137,25 @@ impl Access {
 
     /// Records that a job has used a key outside its caller's grants.
     pub(super) fn refused_job(&mut self, caller: &Caller, reason: &str, stats: &mut NodeStats) {
+        self.refused_action((&caller.name, caller.remote), "Job", reason, stats);
+    }
+
+    /// Counts and audits a refusal that is not admission's.
+    pub(super) fn refused_action(
+        &mut self,
+        who: (&str, SocketAddr),
+        operation: &str,
+        reason: &str,
+        stats: &mut NodeStats,
+    ) {
         stats.requests_rejected += 1;
         stats.requests_denied += 1;
-        self.audit
-            .refusal(self.now, (&caller.name, caller.remote), "Job", reason, stats);
+        self.audit.refusal(self.now, who, operation, reason, stats);
+    }
+
+    /// Audits an administrative command that is no request.
+    pub(super) fn audit_action(&mut self, who: (&str, SocketAddr), operation: &str, stats: &mut NodeStats) {
+        self.audit.change(self.now, who, operation, "", stats);
     }
 
     /// Takes the members and the policy from the controller's records. The clients must be [reviewed](Self::review) next.

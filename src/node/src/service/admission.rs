@@ -228,7 +228,7 @@ impl Admission {
         reply.encode(&mut body);
         if hello.major == MAJOR {
             tracing::debug!(client = hello.name, minor = hello.minor, "hello");
-            cx.clients.greet(client);
+            cx.clients.greet(client, hello.minor);
             return cx.replies.ok(origin, &body);
         }
         cx.stats.requests_rejected += 1;

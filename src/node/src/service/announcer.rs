@@ -36,18 +36,6 @@ pub(super) struct Announcer {
 
 impl Announcer {
     pub(super) fn new(shards: &[Shard]) -> Self {
-        let nobody = |shard| Known {
-            leader: ShardLeader {
-                shard: shard as u16,
-                leader: Moved {
-                    epoch: 0,
-                    term: 0,
-                    leader: 0,
-                    core: 0,
-                },
-            },
-            since: 0,
-        };
         let mut announcer = Self {
             known: (0..shards.len()).map(nobody).collect(),
             changes: 0,
@@ -62,9 +50,8 @@ impl Announcer {
 
     /// Records a shard as the map shows it.
     pub(super) fn note(&mut self, number: u16, shard: &Shard) {
-        let Some(known) = self.known.get_mut(usize::from(number)) else {
-            return;
-        };
+        self.known.extend((self.known.len()..=number.into()).map(nobody));
+        let known = &mut self.known[usize::from(number)];
         let replica = shard.replicas.iter().find(|replica| replica.node == shard.leader);
         let leader = Moved {
             epoch: shard.epoch,
@@ -116,5 +103,20 @@ impl Announcer {
             replies += 1;
         });
         replies
+    }
+}
+
+const fn nobody(shard: usize) -> Known {
+    Known {
+        leader: ShardLeader {
+            shard: shard as u16,
+            leader: Moved {
+                epoch: 0,
+                term: 0,
+                leader: 0,
+                core: 0,
+            },
+        },
+        since: 0,
     }
 }

@@ -1,12 +1,11 @@
 //! Sorts a turn's operations into one batch per shard. Batches borrow keys and values from the turn's requests.
 
-use bytes::Bytes;
 use generation_engine::batch::Operation;
 use generation_engine::{Command, Condition};
 use generation_proto::request::Scan;
 
 use crate::env::disk::Disk;
-use crate::shard::group::{PageKind, Read};
+use crate::shard::group::{PageKind, Read, What};
 use crate::shard::local::{LocalShards, Member};
 use crate::types::origin::Origin;
 
@@ -35,8 +34,8 @@ pub(super) struct Batch<'t> {
     pub(super) operations: Vec<(Origin, Operation<'t>)>,
     /// Scans and counts.
     pub(super) pages: Vec<(Reader, PageKind, Scan<'t>)>,
-    /// The bodies of read-only transactions.
-    pub(super) txns: Vec<(Reader, Bytes)>,
+    /// Read-only transactions and queries.
+    pub(super) txns: Vec<(Reader, What)>,
     /// Reads of a replicated shard that have a deadline or a weaker consistency.
     pub(super) relaxed: Vec<Read>,
     is_listed: bool,
@@ -102,6 +101,10 @@ impl<'t> Batcher<'t> {
         }
     }
 
+    pub(super) fn grow(&mut self, shards: usize) {
+        self.batches.resize_with(shards, Batch::default);
+    }
+
     #[inline]
     pub(super) fn add_lookup<D: Disk>(&mut self, shard: u16, member: &Member<D>, key: &'t [u8], reader: Reader) {
         let hash = match member {
@@ -132,8 +135,8 @@ impl<'t> Batcher<'t> {
         self.batch(scan.shard).pages.push((reader, kind, scan));
     }
 
-    pub(super) fn add_txn(&mut self, shard: u16, reader: Reader, body: Bytes) {
-        self.batch(shard).txns.push((reader, body));
+    pub(super) fn add_txn(&mut self, shard: u16, reader: Reader, what: What) {
+        self.batch(shard).txns.push((reader, what));
     }
 
     pub(super) fn add_relaxed(&mut self, shard: u16, read: Read) {

@@ -12,6 +12,7 @@ use super::openings::Openings;
 use super::principal::Principal;
 use crate::types::config::CoreConfig;
 use crate::types::ids::CoreId;
+use crate::types::splits::{OldClient, SplitSignals};
 use crate::types::stats;
 
 /// The front end that owns a client and its channels.
@@ -50,6 +51,8 @@ pub(crate) struct Client {
     pub(crate) is_greeted: bool,
     /// Its requests are forwarded instead of answered `Moved`.
     pub(crate) forwards: bool,
+    /// Set if it does not follow splits.
+    old: Option<OldClient>,
 }
 
 /// An order to a front end: close this client once its last reply is out.
@@ -78,6 +81,7 @@ pub(crate) struct Clients {
     /// Whether there are other nodes to forward to, and whether native clients' requests go there too.
     is_replicated: bool,
     forward_native: bool,
+    splits: SplitSignals,
     closing: [Vec<Closing>; Frontend::COUNT],
     pub(super) accounts: Accounts,
     pub(super) openings: Openings,
@@ -90,6 +94,7 @@ impl Clients {
             serial: 0,
             is_replicated: config.replication.is_some(),
             forward_native: config.forward_native,
+            splits: config.splits.clone(),
             closing: Default::default(),
             accounts: Accounts::default(),
             openings: Openings::new(&config.node_limits.sessions()),
@@ -113,6 +118,7 @@ impl Clients {
             remote,
             is_greeted: frontend != Frontend::Quic,
             forwards: forwards && self.is_replicated,
+            old: None,
         }) as u32;
         ClientId { index, serial }
     }
@@ -169,9 +175,11 @@ impl Clients {
     }
 
     /// Notes that a client has sent `Hello`.
-    pub(crate) fn greet(&mut self, id: ClientId) {
+    pub(crate) fn greet(&mut self, id: ClientId, minor: u16) {
         if self.get(id).is_some() {
-            self.slab[id.index as usize].is_greeted = true;
+            let client = &mut self.slab[id.index as usize];
+            client.is_greeted = true;
+            client.old = (minor < generation_proto::SPLITS_MINOR).then(|| self.splits.count_old_client());
         }
     }
 

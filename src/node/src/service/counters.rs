@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use generation_engine::cluster::growth::advice::Capacity;
 use generation_engine::format;
 use generation_engine::session::SessionTable;
 
@@ -128,6 +129,21 @@ impl Counters {
         if core == 0 {
             self.encode_process(out);
             stats::encode_of_node("memory_budget_bytes", node_budget, out);
+            let cluster = context
+                .as_ref()
+                .and_then(|context| context.views.with(|view| view.cluster.clone()));
+            if let Some(capacity) = cluster.and_then(|cluster| Capacity::of(&cluster)) {
+                let (shards, bytes) = capacity.advised.unwrap_or_default();
+                for (name, value) in [
+                    ("capacity.budget_bytes", capacity.budget_bytes),
+                    ("capacity.usable_bytes", capacity.usable_bytes),
+                    ("capacity.ideal_bytes", capacity.ideal_bytes),
+                    ("capacity.advised_shards", shards.into()),
+                    ("capacity.advised_bytes", bytes),
+                ] {
+                    stats::encode_of_node(name, value, out);
+                }
+            }
             stats::encode_of_node("directory_id", self.directory_id, out);
             stats::encode_of_node("clock_step_ms", self.clock_step_ms, out);
             if let Some(context) = &context {

@@ -21,9 +21,10 @@ use generation_proto::backup::Backup;
 use generation_proto::diagnostics::Topic;
 use generation_proto::limits::SESSION_WINDOW;
 use generation_proto::request::{Scan, Scope, ShardSession, put_parts};
+use generation_proto::trace::TraceContext;
 use generation_proto::{
-    Condition as WireCondition, Consistency, Limits, Opcode, Operation, Request, RequestOptions, Session, Side, Status,
-    Watch,
+    Condition as WireCondition, Consistency, Frame, Limits, Opcode, Operation, Request, RequestOptions, Session, Side,
+    Status, Watch,
 };
 
 use super::access::Access;
@@ -40,7 +41,7 @@ use super::jobs::Jobs;
 use super::map::ShardMap;
 use super::observe::{Observer, TRACED_PARTS};
 use super::parts::Parts;
-use super::replies::Replies;
+use super::replies::{Hop, Replies};
 use super::router::Router;
 use super::watches::{Sink, Watches};
 use crate::cluster::controller::Question;
@@ -148,12 +149,13 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
                 *admitted = Admission::admit_plain(self.clients, self.replies, channel, self.moment.stopping);
             }
             if !admitted.as_ref().is_some_and(|plain| {
-                plain.allows(key, value.is_some()) && (!plain.needs_leader || self.map.leads(shard))
+                plain.allows(key, value.is_some())
+                    && (!(plain.needs_leader || self.router.is_split_off(shard)) || self.map.leads(shard))
             }) {
                 return false;
             }
         }
-        if !self.router.is_local(shard) {
+        if !self.router.is_local(shard) || matches!(incoming.source, Source::Mesh { may_leave: true, .. }) {
             return false;
         }
         let (member, origin) = (self.shards.member(shard), incoming.origin());
@@ -205,7 +207,9 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
                 };
                 self.admission.admit(cx, channel, origin, &request)
             }
-            Source::Mesh { .. } => Verdict::Execute,
+            Source::Mesh { may_leave: false, .. } => Verdict::Execute,
+            Source::Mesh { .. } if matches!(request.operation, Operation::Job(_)) => Verdict::ForwardUnlessLeading,
+            Source::Mesh { .. } => Verdict::Forward,
         };
         let is_admitted = !matches!(verdict, Verdict::Defer | Verdict::Done);
         if is_admitted && request.options.idempotency.is_some() && !self.accepts_key(origin, &request) {
@@ -222,8 +226,16 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         if let (Operation::Job(job), Verdict::Execute | Verdict::ForwardUnlessLeading) = (request.operation, verdict) {
             return self.job(&admitted, job, verdict == Verdict::ForwardUnlessLeading);
         }
+        if is_admitted
+            && matches!(request.operation, Operation::Query(_) | Operation::Load(_))
+            && !self.runs_jobs(origin)
+        {
+            return;
+        }
         let verdict = match verdict {
-            Verdict::Execute if self.asks_to_forward(incoming) => Verdict::ForwardUnlessLeading,
+            Verdict::Execute if self.asks_to_forward(incoming) || self.is_for_child(&admitted) => {
+                Verdict::ForwardUnlessLeading
+            }
             verdict => verdict,
         };
         if !matches!(verdict, Verdict::Defer | Verdict::Done) && !self.is_routed(&admitted) {
@@ -278,13 +290,15 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
                 let expires_at_ms = self.expires_at(shard, options.ttl_ms);
                 self.write(shard, origin, Command::Touch { key, expires_at_ms }, options);
             }
-            Operation::MultiGet(_) | Operation::MultiPut(_) | Operation::MultiDelete(_) => self.multi(admitted),
+            Operation::MultiGet(_) | Operation::MultiPut(_) | Operation::MultiDelete(_) => self.multi(admitted, false),
             Operation::Txn(txn) => {
                 let time = self.shards.member_mut(shard).time(&self.moment.clock);
                 let txn = atomic::txn(txn.body(), &self.limits, time);
                 self.write_atomic(admitted, shard, AtomicRequest::Txn(txn));
             }
-            Operation::TxnRead(txn) => self.read_txn(admitted, shard, txn.body()),
+            Operation::TxnRead(_) => self.read_keys(admitted, shard, What::Txn),
+            Operation::Query(_) => self.read_keys(admitted, shard, What::Query),
+            Operation::Load(load) => self.load(admitted, shard, &load),
             Operation::DeletePrefix(step) => {
                 self.write_atomic(
                     admitted,
@@ -310,7 +324,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
             Operation::Leaders => self.leaders(admitted),
             Operation::Stats => self.stats(admitted),
             Operation::Cluster { .. } | Operation::Access { .. } if self.router.core() != 0 => {
-                self.send_to_core(admitted, 0);
+                self.send_to_core(admitted, Hop::to(0));
             }
             Operation::Diagnostics(topic) => self.diagnostics(admitted, topic),
             Operation::Cluster { verb, body } => {
@@ -372,7 +386,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
             return false;
         }
         if !self.router.is_local(shard) {
-            self.send_to_core(admitted, self.router.core_of(shard));
+            self.send_to_core(admitted, Hop::to(self.router.core_of(shard)));
         }
         self.router.is_local(shard)
     }
@@ -382,11 +396,11 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
             .may_forward(core, admitted.origin, admitted.incoming.frame.payload.len())
     }
 
-    fn send_to_core(&mut self, admitted: &Admitted<'_>, core: CoreId) {
+    fn send_to_core(&mut self, admitted: &Admitted<'_>, hop: Hop) {
         match admitted.incoming.source {
-            Source::Channel(channel) if self.may_send_to(core, admitted) => {
+            Source::Channel(channel) if self.may_send_to(hop.core, admitted) => {
                 self.replies
-                    .forward(core, channel, &admitted.incoming.frame, admitted.deadline);
+                    .forward(hop, channel, &admitted.incoming.frame, admitted.deadline);
             }
             Source::Channel(_) => self.replies.busy(admitted.origin),
             Source::Mesh { .. } => self.replies.moving(admitted.origin),
@@ -396,8 +410,8 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
     /// Gives a request to the forwarder, if a shard's replicas execute it.
     fn forward(&mut self, admitted: &Admitted<'t>) {
         let operation = &admitted.request.operation;
-        if let Some(parts) = Parts::of(&admitted.request) {
-            return self.forward_parts(admitted, &parts);
+        if let Scope::Multi(_) = operation.scope() {
+            return self.multi(admitted, true);
         }
         let Some(shard) = self
             .shard_of(&admitted.request)
@@ -407,43 +421,35 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         };
         let is_atomic = needs_atomic_format(operation.opcode());
         if self.exists(shard, admitted.origin) && (!is_atomic || self.has_atomics(admitted.origin)) {
-            let request = Forward {
-                origin: admitted.origin,
-                shard,
-                frame: admitted.incoming.frame.clone(),
-                deadline: admitted.deadline,
-            };
-            self.submit(request, None);
+            self.forward_to_leader(admitted, shard);
         }
     }
 
-    /// Forwards each key of a multi-key request by itself. Writes to the same key keep their order.
-    fn forward_parts(&mut self, admitted: &Admitted<'t>, parts: &Parts<'t>) {
-        let Origin::Channel { channel, id, opcode } = admitted.origin else {
-            return;
+    /// Has the shard's core forward a request. One that another core has sent leaves from here, even if the shard has moved since.
+    fn forward_to_leader(&mut self, admitted: &Admitted<'_>, shard: u16) {
+        let is_of_client = matches!(admitted.incoming.source, Source::Channel(_));
+        if is_of_client && !self.router.is_local(shard) && !active(Mutant::AnyCoreForwards) {
+            let core = self.router.core_of(shard);
+            return self.send_to_core(admitted, Hop { core, may_leave: true });
+        }
+        let request = Forward {
+            origin: admitted.origin,
+            shard,
+            frame: admitted.incoming.frame.clone(),
+            deadline: admitted.deadline,
         };
-        let gather = self.replies.gather(channel, id, opcode, parts.len());
-        let mut latest: BTreeMap<&[u8], usize> = BTreeMap::new();
-        let trace = self.observer.trace_of(&admitted.incoming.frame);
-        parts.for_each(|position, key, part| {
-            let (mut encoded, mut part, database) = (BytesMut::new(), *part, part.options.database);
-            part.options.database = self.router.routing().placement.option(database);
-            match trace {
-                Some(trace) if position < TRACED_PARTS => trace.encode(&part, &mut encoded),
-                _ => part.encode(&mut encoded),
-            }
-            let request = Forward {
-                origin: Origin::Gather { gather, position },
-                shard: self.router.shard_of(database, key),
-                frame: reframe(Side::Server, encoded),
-                deadline: admitted.deadline,
-            };
-            if let Some(ticket) = self.submit(request, latest.get(key).copied())
-                && part.operation.opcode().is_write()
-            {
-                latest.insert(key, ticket);
-            }
-        });
+        self.submit(request, None);
+    }
+
+    /// One key of a multi-key request, as a request of its own.
+    fn frame_of(&self, part: &Request<'_>, trace: Option<TraceContext>) -> Frame {
+        let (mut encoded, mut part) = (BytesMut::new(), *part);
+        part.options.database = self.router.routing().placement.option(part.options.database);
+        match trace {
+            Some(trace) => trace.encode(&part, &mut encoded),
+            None => part.encode(&mut encoded),
+        }
+        reframe(Side::Server, encoded)
     }
 
     fn submit(&mut self, request: Forward, after: Option<usize>) -> Option<usize> {
@@ -452,8 +458,9 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         forwarder.submit(self.replies, self.moment.now, request, after)
     }
 
-    /// Executes the keys of a multi-key request that this core owns, and sends the others to their cores.
-    fn multi(&mut self, admitted: &Admitted<'t>) {
+    /// Executes the keys of a multi-key request that this core owns, and sends the others to their cores. If it `may_leave`, each key is
+    /// forwarded by itself instead, and writes to the same key keep their order.
+    fn multi(&mut self, admitted: &Admitted<'t>, may_leave: bool) {
         let Some(parts) = Parts::of(&admitted.request) else {
             return;
         };
@@ -465,21 +472,35 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         let (is_late, is_misplaced) = (self.moment.is_past(deadline), self.is_misplaced(admitted));
         let trace = self.observer.trace_of(&incoming.frame);
         let mut elsewhere: BTreeMap<CoreId, Vec<u32>> = BTreeMap::new();
+        let mut latest: BTreeMap<&[u8], usize> = BTreeMap::new();
         parts.for_each(|position, key, part| {
             let origin = match (gather, incoming.source) {
                 (Some(gather), _) => Origin::Gather { gather, position },
-                (None, Source::Mesh { core, ticket }) if incoming.positions.binary_search(&position).is_ok() => {
+                (None, Source::Mesh { core, ticket, .. }) if incoming.positions.binary_search(&position).is_ok() => {
                     Origin::MeshGather { core, ticket, position }
                 }
                 (None, _) => return,
             };
             let shard = self.router.shard_of(part.options.database, key);
+            let trace = trace.filter(|_| position < TRACED_PARTS);
             if is_late {
                 self.replies.late(origin);
             } else if is_misplaced {
                 self.replies.misplaced(origin);
+            } else if may_leave && (self.router.is_local(shard) || gather.is_none()) {
+                let request = Forward {
+                    origin,
+                    shard,
+                    frame: self.frame_of(part, trace),
+                    deadline,
+                };
+                if let Some(ticket) = self.submit(request, latest.get(key).copied())
+                    && part.operation.opcode().is_write()
+                {
+                    latest.insert(key, ticket);
+                }
             } else if self.router.is_local(shard) {
-                if let Some(trace) = trace.filter(|_| position < TRACED_PARTS) {
+                if let Some(trace) = trace {
                     self.observer
                         .follow(origin, trace, incoming.frame.opcode, self.moment.now);
                 }
@@ -494,7 +515,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         for (core, positions) in elsewhere {
             if self.may_send_to(core, admitted) {
                 self.replies
-                    .forward_parts(core, gather, positions, &incoming.frame, deadline);
+                    .forward_parts(Hop { core, may_leave }, gather, positions, &incoming.frame, deadline);
             } else {
                 for position in positions {
                     self.replies.busy(Origin::Gather { gather, position });
@@ -560,10 +581,12 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         }
     }
 
-    fn read_txn(&mut self, admitted: &Admitted<'t>, shard: u16, body: &'t [u8]) {
-        let body = admitted.incoming.frame.payload.slice_ref(body);
-        if let Some(reader) = self.reader(admitted, shard, admitted.origin, |_| What::Txn(body.clone())) {
-            self.batcher.add_txn(shard, reader, body);
+    /// Queues a read that is executed from its body.
+    fn read_keys(&mut self, admitted: &Admitted<'t>, shard: u16, what: fn(Bytes) -> What) {
+        let frame = &admitted.incoming.frame;
+        let what = || what(frame.payload.slice(usize::from(frame.options_len)..));
+        if let Some(reader) = self.reader(admitted, shard, admitted.origin, |_| what()) {
+            self.batcher.add_txn(shard, reader, what());
         }
     }
 
@@ -780,7 +803,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         let (this, cores, frame) = (self.router.core(), self.router.cores(), &admitted.incoming.frame);
         let position = u32::from(this);
         let origin = match admitted.incoming.source {
-            Source::Mesh { core, ticket } => Origin::MeshGather { core, ticket, position },
+            Source::Mesh { core, ticket, .. } => Origin::MeshGather { core, ticket, position },
             Source::Channel(channel) => {
                 let others = (0..cores).filter(|&core| core != this);
                 if !others.clone().all(|core| self.may_send_to(core, admitted)) {
@@ -790,7 +813,8 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
                     .replies
                     .gather(channel, frame.request_id, frame.opcode, cores.into());
                 for core in others {
-                    self.replies.forward_parts(core, gather, vec![core.into()], frame, None);
+                    self.replies
+                        .forward_parts(Hop::to(core), gather, vec![core.into()], frame, None);
                 }
                 Origin::Gather { gather, position }
             }
@@ -815,7 +839,10 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
     /// Whether a shard exists. If not, the request has been rejected.
     fn exists(&mut self, shard: u16, origin: Origin) -> bool {
         let shards = self.router.shards();
-        if usize::from(shard) >= shards {
+        if usize::from(shard) >= shards && self.may_be_new(shard) {
+            self.replies
+                .not_executed(shard, origin, crate::shard::group::Refused::Splitting);
+        } else if usize::from(shard) >= shards {
             let message = format!("there is no shard {shard}; shards are 0 to {}", shards - 1);
             self.reject(origin, Status::InvalidArgument, &message);
         }

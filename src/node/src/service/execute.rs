@@ -4,6 +4,7 @@
 //! were all concurrent, so any order is linearizable.
 
 mod lookups;
+mod queries;
 mod reads;
 mod screen;
 mod timings;
@@ -33,13 +34,17 @@ use crate::types::origin::Origin;
 use crate::types::stats::NodeStats;
 use crate::types::time::ShardTime;
 
+/// The reason for refusing an operation that has met a collection.
+const NOT_A_STRING: &str = generation_proto::txn::Outcome::WrongType.message();
+
 /// Buffers that are reused from turn to turn.
 #[derive(Debug, Default)]
 pub(super) struct Scratch {
     page: BytesMut,
+    query: Vec<u8>,
     /// Lookups that met an entry past its time: place in the batch, and version.
     expired: Vec<(usize, Version)>,
-    /// A turn, and the bytes that read-only transactions have returned in it.
+    /// A turn, and the bytes that read-only transactions and queries have returned in it.
     txn_bytes: Option<(Instant, usize)>,
     /// The places of the requests that found no room for their replies.
     pub(super) deferred: Vec<u32>,
@@ -52,6 +57,7 @@ pub(super) struct Executor<'s> {
     pub(super) limits: Limits,
     pub(super) node_limits: &'s NodeLimits,
     pub(super) databases: &'s Rc<KnownDatabases>,
+    pub(super) map: &'s super::map::ShardMap,
     pub(super) replies: &'s mut Replies,
     pub(super) stats: &'s mut NodeStats,
     pub(super) observer: &'s mut Observer,
@@ -124,9 +130,9 @@ impl Executor<'_> {
                 self.read_expired(shard, standalone, batch);
             }
         }
-        for (reader, body) in batch.txns.drain(..) {
+        for (reader, what) in batch.txns.drain(..) {
             let newest = (false, Freshness::Newest);
-            while let Some(due) = self.read_txn(shard, standalone.shard_mut(), newest, &reader, &body) {
+            while let Some(due) = self.read_keys(shard, standalone.shard_mut(), newest, &reader, &what) {
                 if standalone.is_held() {
                     self.replies.behind_job(reader.origin);
                     break;

@@ -4,6 +4,9 @@
 //! peer call. The calls of a turn leave in one write per peer link. The receiving node executes a call on its forwarder's channel and never
 //! passes it on.
 //!
+//! A request is forwarded by the core that has its shard on this node, so a core calls only the leaders of its own shards, and all of a turn's
+//! writes to a shard travel together.
+//!
 //! # Invariants
 //! - Every ticket is answered once. A write is attempted again only after an answer that it was not executed; if its call may have arrived
 //!   and has no answer, it is in doubt.
@@ -11,27 +14,25 @@
 //! - Forwarded traffic takes a bounded share of a peer link, so that replication keeps its room.
 //!
 //! # Peer message
-//! Kind [`KIND`], from [`format::SERVICE`] on. Numbers are little-endian.
-//! ```text
-//! request:  u32 milliseconds left (0: no deadline), u8 opcode, u16 length of the options, the frame's payload
-//! reply:    u16 length of the options, the reply frame's payload
-//! ```
-//! Several of them can travel as a [`bundle`].
+//! Kind [`KIND`], from [`format::SERVICE`] on: one request as in [`wire`], or several as a [`bundle`].
 
 mod bundle;
+mod calls;
+mod wire;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use generation_engine::format;
 use generation_engine::mutants::{Mutant, active};
 use generation_proto::{Decoder, Frame, Opcode, OpcodeKind, Reply, Side, Status, reply};
 use slab::Slab;
 
 use self::bundle::Bundle;
+use self::calls::Calls;
 use super::accounts::{Claim, Load};
 use super::clients::Frontend;
 use super::inbox::{Inbox, Intake};
@@ -47,12 +48,13 @@ use crate::types::stats::NodeStats;
 /// The peer message kind of a forwarded request.
 pub(crate) const KIND: u8 = 90;
 
-/// Tickets of a core, and the bytes of their requests. More are answered `Busy`.
+/// Tickets of a core, and the bytes of their requests. More are answered `Busy`. Those of other cores' clients count there instead.
 const MAX_TICKETS: usize = 1 << 17;
 const MAX_TICKET_BYTES: usize = 256 << 20;
 
-/// Calls to one node that are in flight, and the bytes at which no more are added. Other tickets wait.
+/// Calls to one node that are in flight, the requests in them, and the bytes at which no more are added. Other tickets wait.
 const CALLS_PER_NODE: usize = 1_024;
+const REQUESTS_PER_NODE: usize = 16_384;
 const CALL_BYTES_PER_NODE: usize = 4 << 20;
 
 /// Bytes queued on a peer link at which the replies to its reads become `Busy`.
@@ -81,7 +83,7 @@ pub(super) const fn is_forwardable(opcode: Opcode) -> bool {
 /// Whether an operation is forwarded only once the cluster uses [`format::ATOMIC`], because an older leader could not execute it.
 pub(super) const fn needs_atomic_format(opcode: Opcode) -> bool {
     match opcode {
-        Opcode::Txn | Opcode::TxnRead | Opcode::DeletePrefix | Opcode::Job => true,
+        Opcode::Txn | Opcode::TxnRead | Opcode::DeletePrefix | Opcode::Job | Opcode::Query | Opcode::Load => true,
         Opcode::Hello
         | Opcode::Ping
         | Opcode::Map
@@ -141,19 +143,50 @@ struct Ticket {
     queued: Instant,
     /// Identifies the current attempt.
     serial: u32,
-    /// The nodes attempted so far, the current one last.
-    nodes: Vec<u64>,
+    nodes: Attempted,
     /// A peer call is in flight.
     is_calling: bool,
+    /// It is the first ticket of that call, and stands for it in the link's count.
+    is_first: bool,
     /// The ticket that starts when this one ends.
     successor: Option<usize>,
     /// Its part of its identity's share.
     claim: Option<Claim>,
+    /// The count of shards on the node that sent it, if it said.
+    known_shards: Option<u16>,
 }
 
 impl Ticket {
     fn is_write(&self) -> bool {
         Opcode::from_code(self.frame.opcode).is_some_and(Opcode::is_write)
+    }
+
+    /// Whether it counts towards this core's limits.
+    const fn is_counted(&self) -> bool {
+        !matches!(self.recipient, Recipient::Client(origin) if is_of_other_core(origin))
+    }
+}
+
+const fn is_of_other_core(origin: Origin) -> bool {
+    matches!(origin, Origin::Mesh { .. } | Origin::MeshGather { .. })
+}
+
+/// The nodes that a ticket was attempted on, the current one last.
+#[derive(Debug, Default)]
+struct Attempted([u64; MAX_ATTEMPTS], u8);
+
+impl Attempted {
+    fn push(&mut self, node: u64) {
+        self.0[usize::from(self.1)] = node;
+        self.1 += 1;
+    }
+}
+
+impl std::ops::Deref for Attempted {
+    type Target = [u64];
+
+    fn deref(&self) -> &[u64] {
+        &self.0[..self.1.into()]
     }
 }
 
@@ -161,18 +194,24 @@ impl Ticket {
 #[derive(Debug, Default)]
 struct Link {
     calls: usize,
+    requests: usize,
     bytes: usize,
     waiting: VecDeque<usize>,
 }
 
-/// The ticket, serial and result of a call that has ended.
-type CallResult = (usize, u32, Result<Bytes, PeerError>);
+/// The tickets of one call, and their bytes in a bundle.
+struct Departure {
+    node: u64,
+    keys: Vec<usize>,
+    bytes: usize,
+}
 
-/// What arrives between turns.
+/// What other nodes have sent in this turn.
 #[derive(Debug, Default)]
 pub(crate) struct Mailbox {
     requests: RefCell<Vec<Request>>,
-    results: RefCell<Vec<CallResult>>,
+    /// Other nodes' messages about blocked clients.
+    pub(crate) blocking: RefCell<Vec<Bytes>>,
 }
 
 impl Mailbox {
@@ -200,8 +239,11 @@ pub(super) struct Forwarder<D: Disk> {
     mailbox: Rc<Mailbox>,
     tickets: Slab<Ticket>,
     bundles: Slab<Bundle>,
-    ticket_bytes: usize,
+    /// The tickets that count towards this core's limits.
+    used: Load,
     serial: u32,
+    /// With their serials and tickets.
+    calls: Calls<(u32, Vec<usize>)>,
     /// Tickets whose first attempt is due.
     fresh: VecDeque<usize>,
     links: BTreeMap<u64, Link>,
@@ -219,8 +261,9 @@ impl<D: Disk> Forwarder<D> {
             mailbox,
             tickets: Slab::new(),
             bundles: Slab::new(),
-            ticket_bytes: 0,
+            used: Load { requests: 0, bytes: 0 },
             serial: 0,
+            calls: Calls::new(),
             fresh: VecDeque::new(),
             links: BTreeMap::new(),
             is_retrying: false,
@@ -236,12 +279,12 @@ impl<D: Disk> Forwarder<D> {
         request: Forward,
         after: Option<usize>,
     ) -> Option<usize> {
-        let load = |requests, bytes| Load { requests, bytes };
-        let (limit, used) = (
-            load(MAX_TICKETS, MAX_TICKET_BYTES),
-            load(self.tickets.len(), self.ticket_bytes),
-        );
-        let is_light = used.is_light(limit);
+        let limit = Load {
+            requests: MAX_TICKETS,
+            bytes: MAX_TICKET_BYTES,
+        };
+        let used = self.used;
+        let is_light = used.is_light(limit) || is_of_other_core(request.origin);
         let account = (!is_light).then(|| replies.account_of(request.origin)).flatten();
         let claim = account.and_then(|account| account.forwarded.claim(limit, used, request.frame.payload.len()));
         if !is_light && claim.is_none() {
@@ -269,28 +312,34 @@ impl<D: Disk> Forwarder<D> {
             || !self.fresh.is_empty()
             || replies.channels().has_touched(Frontend::Forwarder)
             || !self.mailbox.requests.borrow().is_empty()
-            || !self.mailbox.results.borrow().is_empty()
+            || self.calls.is_due()
     }
 
     /// Handles the attempts that have ended, and starts those that can start.
     pub(super) fn advance(&mut self, cx: &mut Context<'_>) {
         self.collect_local(cx);
-        for (key, serial, result) in self.mailbox.results.take() {
-            if self.tickets.get(key).is_some_and(|ticket| ticket.serial == serial) {
-                self.call_ended(cx, key, result);
-            }
-        }
         for request in self.mailbox.requests.take() {
             self.accept(cx, request);
         }
-        while let Some(key) = self.fresh.pop_front() {
-            self.attempt(cx, key, 0);
+        // A call can fail as soon as it is made.
+        loop {
+            while let Some(((serial, keys), result)) = self.calls.pop() {
+                self.distribute(cx, serial, &keys, &result);
+            }
+            while let Some(key) = self.fresh.pop_front() {
+                self.attempt(cx, key, 0);
+            }
+            self.start_calls(cx);
+            if !self.calls.is_due() {
+                return;
+            }
         }
-        self.start_calls(cx);
     }
 
     /// Gives up the calls to nodes that are down, and the tickets that have waited too long.
     pub(super) fn tick(&mut self, cx: &mut Context<'_>) {
+        self.links
+            .retain(|_, link| link.requests > 0 || !link.waiting.is_empty());
         if self.links.is_empty() {
             return;
         }
@@ -311,8 +360,7 @@ impl<D: Disk> Forwarder<D> {
         deadline: Option<Instant>,
         now: Instant,
     ) -> usize {
-        self.ticket_bytes += frame.payload.len();
-        self.tickets.insert(Ticket {
+        let ticket = Ticket {
             recipient,
             shard,
             frame,
@@ -320,21 +368,28 @@ impl<D: Disk> Forwarder<D> {
             since: now,
             queued: now,
             serial: 0,
-            nodes: Vec::new(),
+            nodes: Attempted::default(),
             is_calling: false,
+            is_first: false,
             successor: None,
             claim: None,
-        })
+            known_shards: None,
+        };
+        if ticket.is_counted() {
+            self.used.requests += 1;
+            self.used.bytes += ticket.frame.payload.len();
+        }
+        self.tickets.insert(ticket)
     }
 
     /// Executes another node's request here. Dropping a malformed one refuses it.
     fn accept(&mut self, cx: &mut Context<'_>, request: Request) {
         let (from, shard) = (request.from, request.shard);
         let (payload, answer) = request.into_answer();
-        if let Some(request) = decode_request(payload.clone()) {
+        if let Some(request) = wire::read_request(payload.clone()) {
             return self.execute_for_peer(cx, Recipient::Peer(from, answer), shard, request);
         }
-        let decode = |part| decode_request(part).filter(|(_, frame)| bundle::accepts(frame));
+        let decode = |part| wire::read_request(part).filter(|(_, frame, _)| bundle::Limits::NEWEST.accepts(frame));
         let writes =
             bundle::split(&payload).and_then(|parts| parts.into_iter().map(decode).collect::<Option<Vec<_>>>());
         if let Some(writes) = writes.filter(|writes| !writes.is_empty()) {
@@ -350,11 +405,12 @@ impl<D: Disk> Forwarder<D> {
         cx: &mut Context<'_>,
         recipient: Recipient,
         shard: u16,
-        (left_ms, frame): (u32, Frame),
+        (left_ms, frame, known_shards): (u32, Frame, Option<u16>),
     ) {
         cx.stats.requests_of_other_nodes += 1;
         let deadline = (left_ms > 0).then(|| cx.now + Duration::from_millis(left_ms.into()));
         let key = self.insert(recipient, shard, frame, deadline, cx.now);
+        self.tickets[key].known_shards = known_shards;
         self.execute_here(cx, key);
     }
 
@@ -424,101 +480,104 @@ impl<D: Disk> Forwarder<D> {
     }
 
     fn start_calls(&mut self, cx: &mut Context<'_>) {
-        let mut due = Vec::new();
-        self.links.retain(|&node, link| {
+        let (mut departures, mut expired) = (Vec::<Departure>::new(), Vec::new());
+        let limits = bundle::Limits::of(self.context.agreement.get().format);
+        for (&node, link) in &mut self.links {
+            // By shard: the place of the bundle that takes more writes.
+            let mut open = BTreeMap::new();
             while let Some(&key) = link.waiting.front() {
                 let ticket = &self.tickets[key];
-                let is_expired =
-                    ticket.queued + QUEUE_TIMEOUT <= cx.now || ticket.deadline.is_some_and(|at| at <= cx.now);
-                if !is_expired && (link.calls >= CALLS_PER_NODE || link.bytes >= CALL_BYTES_PER_NODE) {
+                if ticket.queued + QUEUE_TIMEOUT <= cx.now || ticket.deadline.is_some_and(|at| at <= cx.now) {
+                    expired.extend(link.waiting.pop_front());
+                    continue;
+                }
+                let limits = limits.filter(|limits| limits.accepts(&ticket.frame));
+                let joined = limits.and_then(|limits| {
+                    let place: usize = *open.get(&ticket.shard)?;
+                    limits.has_room(departures[place].bytes, &ticket.frame).then_some(place)
+                });
+                let is_full = link.requests >= REQUESTS_PER_NODE || link.bytes >= CALL_BYTES_PER_NODE;
+                if is_full || (joined.is_none() && link.calls >= CALLS_PER_NODE) {
                     break;
                 }
-                if !is_expired {
+                let place = joined.unwrap_or_else(|| {
                     link.calls += 1;
-                    link.bytes += ticket.frame.payload.len();
-                }
-                link.waiting.pop_front();
-                due.push((key, node, is_expired));
+                    open.extend(limits.map(|_| (ticket.shard, departures.len())));
+                    let keys = Vec::new();
+                    departures.push(Departure { node, keys, bytes: 0 });
+                    departures.len() - 1
+                });
+                link.requests += 1;
+                link.bytes += ticket.frame.payload.len();
+                departures[place].keys.extend(link.waiting.pop_front());
+                departures[place].bytes += bundle::len(&ticket.frame);
             }
-            link.calls > 0
-        });
-        let may_bundle = due.len() > 1 && self.context.agreement.get().format >= format::ATOMIC;
-        let mut bundled: BTreeMap<(u64, u16), Vec<usize>> = BTreeMap::new();
-        for (key, node, is_expired) in due {
-            let ticket = &self.tickets[key];
-            if !is_expired && may_bundle && bundle::accepts(&ticket.frame) {
-                bundled.entry((node, ticket.shard)).or_default().push(key);
-            } else if !is_expired {
-                self.call(cx, &[key], node);
-            } else if self.tickets[key].deadline.is_some_and(|at| at <= cx.now) {
+        }
+        for departure in departures {
+            self.call(cx, departure);
+        }
+        for key in expired {
+            if self.tickets[key].deadline.is_some_and(|at| at <= cx.now) {
                 self.end(cx, key, |replies, _, origin| replies.late(origin));
             } else {
                 self.end(cx, key, congested);
             }
         }
-        for ((node, _), keys) in bundled {
-            let mut rest = &keys[..];
-            while !rest.is_empty() {
-                let (some, others) = rest.split_at(bundle::fitting(rest.iter().map(|&key| &self.tickets[key].frame)));
-                self.call(cx, some, node);
-                rest = others;
-            }
-        }
     }
 
     /// Sends one ticket, or several of one shard as a bundle.
-    fn call(&mut self, cx: &mut Context<'_>, keys: &[usize], node: u64) {
+    fn call(&mut self, cx: &mut Context<'_>, Departure { node, keys, bytes }: Departure) {
         self.serial = self.serial.wrapping_add(1).max(1);
         let (serial, shard) = (self.serial, self.tickets[keys[0]].shard);
-        let (mut requests, mut deadline) = (Vec::with_capacity(keys.len()), None);
-        for &key in keys {
+        let mut deadline = None;
+        for &key in &keys {
             let ticket = &mut self.tickets[key];
-            (ticket.serial, ticket.is_calling) = (serial, true);
-            requests.push(encode_request(&ticket.frame, ticket.deadline.map(|at| at - cx.now)));
+            (ticket.serial, ticket.is_calling, ticket.is_first) = (serial, true, key == keys[0]);
             deadline = deadline.max(ticket.deadline);
         }
         cx.stats.requests_to_other_nodes += keys.len() as u64;
-        let payload = if keys.len() == 1 {
-            requests.remove(0)
+        let request = |key: &usize| {
+            let ticket = &self.tickets[*key];
+            (&ticket.frame, ticket.deadline.map(|at| at - cx.now))
+        };
+        let payload = if let [key] = &keys[..] {
+            let (frame, left) = request(key);
+            let is_counted = is_about_whole_shard(frame.opcode) && self.context.agreement.get().format >= format::JOBS;
+            wire::request(frame, left, is_counted.then(|| cx.map.published() as u16))
         } else {
-            bundle::join(&requests)
+            bundle::join(keys.iter().map(request), bytes).into()
         };
         let timeout = cx.now + CALL_TIMEOUT + CALL_TIME_PER_BYTE * payload.len() as u32;
         let timeout = deadline.map_or(timeout, |deadline| deadline.max(timeout));
         let core = self.context.views.core(node, shard).unwrap_or(0);
-        let call = self.peers.call(PeerId { node, core }, shard, KIND, payload, timeout);
-        let (mailbox, ready, keys) = (Rc::clone(&self.mailbox), Rc::clone(&self.context.ready), keys.to_vec());
-        self.context.shards.spawn(async move {
-            let replies = call.await.map(|reply| {
-                if keys.len() == 1 {
-                    vec![reply]
-                } else {
-                    bundle::split(&reply).unwrap_or_default()
-                }
-            });
+        let call = self
+            .peers
+            .call_in_pieces(PeerId { node, core }, shard, KIND, payload, timeout);
+        self.calls.push((serial, keys), call);
+    }
+
+    /// Gives each ticket of a call its part of the result, unless it was given up.
+    fn distribute(&mut self, cx: &mut Context<'_>, serial: u32, keys: &[usize], result: &Result<Bytes, PeerError>) {
+        let bundled = result.as_ref().ok().filter(|_| keys.len() > 1);
+        let mut parts = bundled.map(|reply| bundle::split(reply).unwrap_or_default().into_iter());
+        for &key in keys {
             // A missing reply is as unreadable as an empty one.
-            let reply = |position: usize| {
-                replies
-                    .as_ref()
-                    .map(|replies| replies.get(position).cloned().unwrap_or_default())
-            };
-            let results = keys
-                .iter()
-                .enumerate()
-                .map(|(position, &key)| (key, serial, reply(position).map_err(|error| *error)));
-            mailbox.results.borrow_mut().extend(results);
-            ready.wake();
-        });
+            let part = parts.as_mut().map(|parts| parts.next().unwrap_or_default());
+            if self.tickets.get(key).is_some_and(|ticket| ticket.serial == serial) {
+                self.call_ended(cx, key, part.map_or_else(|| result.clone(), Ok));
+            }
+        }
     }
 
     fn call_ended(&mut self, cx: &mut Context<'_>, key: usize, result: Result<Bytes, PeerError>) {
         let ticket = &mut self.tickets[key];
         (ticket.serial, ticket.is_calling) = (0, false);
         if let Some(link) = ticket.nodes.last().and_then(|node| self.links.get_mut(node)) {
-            link.calls -= 1;
+            link.calls -= usize::from(ticket.is_first);
+            link.requests -= 1;
             link.bytes -= ticket.frame.payload.len();
         }
-        match result.map(|payload| decode_reply(ticket.frame.opcode, payload)) {
+        match result.map(|payload| wire::read_reply(ticket.frame.opcode, payload)) {
             Ok(Some(frame)) => self.replied(cx, key, &frame),
             Ok(None) => self.unanswered(cx, key),
             Err(PeerError::Busy) => self.end(cx, key, congested),
@@ -547,26 +606,30 @@ impl<D: Disk> Forwarder<D> {
         let is_write = ticket.is_write();
         if let Recipient::Bundle(bundle, position) = ticket.recipient {
             self.remove(key);
-            return self.answer_part(bundle, position, encode_reply(frame));
+            return self.answer_part(bundle, position, Some(frame.clone()));
         }
         if let Recipient::Peer(from, _) = ticket.recipient {
             let link = self.peers.link_state(from, ticket.shard).unwrap_or_default();
             let is_congested = !is_write && link.queued_bytes >= REPLY_BYTES_PER_LINK;
+            let is_outdated = ticket
+                .known_shards
+                .is_some_and(|known| usize::from(known) < cx.map.published());
             if let Recipient::Peer(_, answer) = self.remove(key).recipient {
-                answer.reply(if is_congested {
-                    encode_busy(frame)
+                answer.reply(if is_outdated {
+                    encode_busy(frame, "this node has not learnt of a split yet")
+                } else if is_congested {
+                    encode_busy(frame, CONGESTED)
                 } else {
-                    encode_reply(frame)
+                    wire::reply(frame)
                 });
             }
             return;
         }
-        if ticket.nodes.last() != Some(&self.context.node) {
-            self.context
-                .agreement
-                .databases
-                .answered
-                .note(ticket.shard, reply.meta.index);
+        // After a split, the shard that has answered may be another than the ticket's.
+        if ticket.nodes.last() != Some(&self.context.node) && reply.meta.index > 0 {
+            let shard = reply.meta.shard.min(generation_proto::limits::MAX_SHARDS as u16 - 1);
+            self.context.agreement.databases.answered.note(shard, reply.meta.index);
+            self.context.splitter.note_served(shard);
         }
         match reply.meta.status() {
             Some(Status::Moved) => self.attempt(cx, key, reply.options.moved.map_or(0, |moved| moved.leader)),
@@ -579,7 +642,7 @@ impl<D: Disk> Forwarder<D> {
     fn end(&mut self, cx: &mut Context<'_>, key: usize, reply: impl FnOnce(&mut Replies, u16, Origin)) {
         let ticket = self.remove(key);
         if let Recipient::Bundle(bundle, position) = ticket.recipient {
-            self.answer_part(bundle, position, Bytes::new());
+            self.answer_part(bundle, position, None);
         }
         if let Recipient::Client(origin) = ticket.recipient {
             reply(cx.replies, ticket.shard, origin);
@@ -590,7 +653,7 @@ impl<D: Disk> Forwarder<D> {
         }
     }
 
-    fn answer_part(&mut self, bundle: usize, position: usize, reply: Bytes) {
+    fn answer_part(&mut self, bundle: usize, position: usize, reply: Option<Frame>) {
         if self.bundles[bundle].add(position, reply) {
             self.bundles.remove(bundle).reply();
         }
@@ -598,7 +661,10 @@ impl<D: Disk> Forwarder<D> {
 
     fn remove(&mut self, key: usize) -> Ticket {
         let ticket = self.tickets.remove(key);
-        self.ticket_bytes -= ticket.frame.payload.len();
+        if ticket.is_counted() {
+            self.used.requests -= 1;
+            self.used.bytes -= ticket.frame.payload.len();
+        }
         self.fresh.extend(ticket.successor);
         ticket
     }
@@ -610,38 +676,17 @@ fn congested(replies: &mut Replies, shard: u16, origin: Origin) {
     replies.fail(shard, origin, Status::Busy, CONGESTED);
 }
 
-fn encode_request(frame: &Frame, left: Option<Duration>) -> Bytes {
-    let mut out = BytesMut::with_capacity(7 + frame.payload.len());
-    out.put_u32_le(left.map_or(0, |left| u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1)));
-    out.put_u8(frame.opcode);
-    out.put_u16_le(frame.options_len);
-    out.put_slice(&frame.payload);
-    out.freeze()
+fn is_about_whole_shard(opcode: u8) -> bool {
+    matches!(
+        Opcode::from_code(opcode),
+        Some(Opcode::Keys | Opcode::Entries | Opcode::Scan | Opcode::Count | Opcode::DeletePrefix)
+    )
 }
 
-fn decode_request(mut payload: Bytes) -> Option<(u32, Frame)> {
-    let (left_ms, opcode) = (payload.try_get_u32_le().ok()?, payload.try_get_u8().ok()?);
-    Opcode::from_code(opcode).filter(|opcode| is_forwardable(*opcode))?;
-    Some((left_ms, decode_reply(opcode, payload)?))
-}
-
-fn encode_reply(frame: &Frame) -> Bytes {
-    [&frame.options_len.to_le_bytes()[..], &frame.payload].concat().into()
-}
-
-fn encode_busy(frame: &Frame) -> Bytes {
+fn encode_busy(frame: &Frame, message: &str) -> Bytes {
     let mut out = BytesMut::new();
-    reply::refusal(frame.opcode, 0, Status::Busy, CONGESTED).encode(&mut out);
-    encode_reply(&reframe(Side::Client, out))
-}
-
-fn decode_reply(opcode: u8, mut payload: Bytes) -> Option<Frame> {
-    Some(Frame {
-        opcode,
-        options_len: payload.try_get_u16_le().ok()?,
-        request_id: 0,
-        payload,
-    })
+    reply::refusal(frame.opcode, 0, Status::Busy, message).encode(&mut out);
+    wire::reply(&reframe(Side::Client, out))
 }
 
 /// The frame that `encoded` holds, as `side` reads it.
@@ -650,39 +695,4 @@ pub(super) fn reframe(side: Side, encoded: BytesMut) -> Frame {
     decoder.feed(encoded.freeze());
     let frame = decoder.next_frame().ok().flatten();
     frame.expect("invariant: an encoded frame decodes")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn frame(opcode: Opcode) -> Frame {
-        Frame {
-            opcode: opcode.code(),
-            options_len: 2,
-            request_id: 0,
-            payload: Bytes::from_static(b"ookey"),
-        }
-    }
-
-    #[test]
-    fn a_deadline_under_a_millisecond_stays_a_deadline() {
-        for (left, left_ms) in [
-            (None, 0),
-            (Some(Duration::from_micros(10)), 1),
-            (Some(Duration::from_secs(2)), 2_000),
-        ] {
-            let decoded = decode_request(encode_request(&frame(Opcode::Get), left));
-            assert_eq!(decoded, Some((left_ms, frame(Opcode::Get))));
-        }
-    }
-
-    #[test]
-    fn a_peer_cannot_send_administrative_or_truncated_requests() {
-        for opcode in [Opcode::Cluster, Opcode::Backup, Opcode::Watch, Opcode::Leaders] {
-            assert_eq!(decode_request(encode_request(&frame(opcode), None)), None);
-        }
-        let whole = encode_request(&frame(Opcode::Put), None);
-        assert!((0..7).all(|len| decode_request(whole.slice(..len)).is_none()));
-    }
 }

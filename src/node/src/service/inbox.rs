@@ -40,7 +40,12 @@ impl Moment {
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Source {
     Channel(ChannelRef),
-    Mesh { core: CoreId, ticket: u32 },
+    /// See [`ForwardedRequest`].
+    Mesh {
+        core: CoreId,
+        ticket: u32,
+        may_leave: bool,
+    },
 }
 
 /// A request that is not decoded yet.
@@ -81,7 +86,7 @@ impl Incoming {
         let (id, opcode) = (self.frame.request_id, self.frame.opcode);
         match self.source {
             Source::Channel(channel) => Origin::Channel { channel, id, opcode },
-            Source::Mesh { core, ticket } => Origin::Mesh {
+            Source::Mesh { core, ticket, .. } => Origin::Mesh {
                 core,
                 ticket,
                 id,
@@ -164,6 +169,7 @@ impl Inbox {
             source: Source::Mesh {
                 core,
                 ticket: request.ticket,
+                may_leave: request.may_leave,
             },
             arrival: now,
             deadline: request.deadline,

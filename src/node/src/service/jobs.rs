@@ -361,6 +361,17 @@ impl Jobs {
                 let Some(job) = has_room.then(|| self.pop(queue)).flatten() else {
                     return true;
                 };
+                // It has waited while the shard was split.
+                if state
+                    .as_deref()
+                    .zip(job.slot)
+                    .is_some_and(|(state, slot)| !state.ownership().has(slot))
+                {
+                    executor
+                        .replies
+                        .not_executed(round.shard(), job.origin, Refused::Splitting);
+                    continue;
+                }
                 round.start(job, &mut self.runner);
             }
             if !round.advance(&mut self.runner, state.as_deref_mut(), access, executor.stats) {

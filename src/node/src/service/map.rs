@@ -11,6 +11,7 @@ use crate::types::config::CoreConfig;
 use crate::types::databases::Standing;
 use crate::types::ids::{CoreId, home};
 use crate::types::mesh::{Led, ShardView};
+use crate::types::splits::Partition;
 use crate::types::view::View;
 
 /// See the module.
@@ -76,6 +77,27 @@ impl ShardMap {
         (!self.is_managed).then_some(&self.standings)
     }
 
+    /// How many shards clients know of.
+    pub(super) fn published(&self) -> usize {
+        self.map.ranges.len()
+    }
+
+    /// Makes room for at least so many shards.
+    pub(super) fn grow(&mut self, shards: usize) {
+        if shards > self.led.len() {
+            self.led.resize(shards, None);
+            self.standings.resize(shards, Standing::default());
+            self.map.shards.resize(shards, Shard::default());
+            self.invalidate();
+        }
+    }
+
+    /// The slot after the last one of a published shard.
+    pub(super) fn published_end(&self, shard: u16) -> Option<u16> {
+        let range = self.map.ranges.iter().find(|range| range.shard == shard)?;
+        Some(range.last + 1)
+    }
+
     pub(super) fn announcer(&mut self) -> &mut Announcer {
         &mut self.announcer
     }
@@ -84,6 +106,8 @@ impl ShardMap {
     /// has the client ask the others.
     pub(super) fn for_client(&self, is_expelled: bool) -> Map {
         let mut map = self.map.clone();
+        // A child is not shown before it is published.
+        map.shards.truncate(self.published());
         let is_removed = self.is_managed && (is_expelled || map.node(self.node).is_none());
         if let Err(place) = map.nodes.binary_search_by_key(&self.node, |node| node.id)
             && let Some(own) = self.own.clone().filter(|_| is_expelled)
@@ -116,7 +140,7 @@ impl ShardMap {
             numbers.dedup();
             numbers
         } else {
-            (0..self.map.shards.len() as u16).collect()
+            (0..router.capacity() as u16).collect()
         };
         for number in numbers.into_iter().filter(|&number| router.is_local(number)) {
             let Some(group) = shards.member_mut(number).group_mut() else {
@@ -151,6 +175,7 @@ impl ShardMap {
             standing,
         }: ShardView,
     ) {
+        self.grow(usize::from(number) + 1);
         self.standings[usize::from(number)] = standing;
         self.announcer.note(number, &shard);
         self.map.shards[usize::from(number)] = shard;
@@ -185,6 +210,14 @@ impl ShardMap {
             self.map.nodes = nodes.collect();
         }
         self.map.epoch = view.epoch;
+        if let Some(config) = view
+            .cluster
+            .as_ref()
+            .and_then(|cluster| cluster.config())
+            .filter(|_| view.splits.attempts > 0)
+        {
+            self.map.ranges = Partition::new(config.shards, &view.splits.parents).ranges;
+        }
         self.invalidate();
     }
 

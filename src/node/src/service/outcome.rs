@@ -23,11 +23,14 @@ pub(super) fn of_reply(opcode: u8, status: u8, body: &[u8]) -> u8 {
 pub(super) const fn has_parts(opcode: u8) -> bool {
     // Every reply asks, and decoding the opcode costs more than a look-up.
     const TABLE: [bool; 256] = {
-        use Opcode::{Job, MultiDelete, MultiGet, MultiPut, Txn, TxnRead};
+        use Opcode::{Job, Load, MultiDelete, MultiGet, MultiPut, Txn, TxnRead};
         let (mut table, mut code) = ([false; 256], 0);
         while code < table.len() {
             let opcode = Opcode::from_code(code as u8);
-            table[code] = matches!(opcode, Some(Txn | TxnRead | Job | MultiGet | MultiPut | MultiDelete));
+            table[code] = matches!(
+                opcode,
+                Some(Txn | TxnRead | Job | Load | MultiGet | MultiPut | MultiDelete)
+            );
             code += 1;
         }
         table
@@ -39,10 +42,12 @@ pub(super) const fn has_parts(opcode: u8) -> bool {
 fn of_body(opcode: u8, body: &[u8]) -> u8 {
     match Opcode::from_code(opcode) {
         Some(Opcode::Txn | Opcode::TxnRead) => worst(TxnReply::statuses(body).map(Status::code)),
-        Some(Opcode::Job) => JobReply::decode(body).map_or(Status::Internal.code(), |reply| match reply.refusal {
-            Some(refusal) => refusal.status().code(),
-            None => worst(generation_redis::job::statuses(reply.results.unwrap_or_default()).map(Status::code)),
-        }),
+        Some(Opcode::Job | Opcode::Load) => {
+            JobReply::decode(body).map_or(Status::Internal.code(), |reply| match reply.refusal {
+                Some(refusal) => refusal.status().code(),
+                None => worst(generation_redis::job::statuses(reply.results.unwrap_or_default()).map(Status::code)),
+            })
+        }
         _ => worst(MultiResult::decode_all(body).map_while(|result| Some(result.ok()?.status))),
     }
 }

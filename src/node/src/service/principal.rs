@@ -57,7 +57,7 @@ pub(super) enum Proof {
     Token(TokenHash),
     /// The node's own process.
     Local,
-    /// The forwarder, whose requests were authorized on another channel.
+    /// The forwarder or the notifier, whose requests were authorized on another channel.
     Forwarder,
 }
 
@@ -73,11 +73,11 @@ impl Principal {
         }
     }
 
-    /// The forwarder's.
-    pub(super) fn forwarder() -> Self {
+    /// That of a part of the node whose clients were authorized elsewhere.
+    pub(super) fn unchecked(name: &str) -> Self {
         let everything = generation_access::Grant::new([Permission::Admin], []);
         let grants = Grants::new(&[everything.expect("invariant: it has no prefix")]);
-        Self::new("forwarder".to_owned(), Proof::Forwarder, Rc::new(grants))
+        Self::new(name.to_owned(), Proof::Forwarder, Rc::new(grants))
     }
 
     /// Such as `client/web`.

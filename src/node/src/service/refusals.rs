@@ -24,6 +24,8 @@ const LOAN_RETRY: Duration = Duration::from_millis(20);
 /// How long a client waits for sessions or idempotency keys to expire.
 const CROWDED_RETRY: Duration = Duration::from_secs(10);
 
+const SPLITTING: &str = "the shard is being split";
+
 pub(super) const MISPLACED: &str = "the placement of the database is changing";
 
 impl Replies {
@@ -49,6 +51,7 @@ impl Replies {
             Refused::Transferring => {
                 return self.retry_after(shard, origin, TRANSFER_RETRY, "the shard is changing its leader");
             }
+            Refused::Splitting => return self.retry_after(shard, origin, TRANSFER_RETRY, SPLITTING),
             Refused::Throttled(wait) => {
                 let message = "writes fill the journal faster than snapshots free it: retry, or give the journal more disk space (`journal.size`)";
                 return self.retry_after(shard, origin, wait, message);

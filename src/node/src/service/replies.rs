@@ -38,6 +38,20 @@ struct Gather {
     places: Vec<(u32, u32)>,
 }
 
+/// The core that a request is sent to, and whether that forwards it to another node if the shard is led there.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Hop {
+    pub(super) core: CoreId,
+    pub(super) may_leave: bool,
+}
+
+impl Hop {
+    /// To a core that executes it or refuses it.
+    pub(super) const fn to(core: CoreId) -> Self {
+        Self { core, may_leave: false }
+    }
+}
+
 /// A forwarded request, until it is answered.
 #[derive(Debug)]
 enum Ticket {
@@ -185,6 +199,9 @@ impl Replies {
                 {
                     Reply { id, opcode, ..*reply }.encode(out);
                 }
+            }
+            Origin::Mesh { .. } | Origin::MeshGather { .. } if !is_write => {
+                self.reply_read(origin, &reply.meta, &reply.options, reply.body);
             }
             _ => self.reply(origin, &reply.meta, &reply.options, reply.body),
         }
@@ -465,19 +482,19 @@ impl Replies {
     }
 
     /// Forwards a request with one key, or one about a shard.
-    pub(super) fn forward(&mut self, core: CoreId, channel: ChannelRef, frame: &Frame, deadline: Option<Instant>) {
+    pub(super) fn forward(&mut self, hop: Hop, channel: ChannelRef, frame: &Frame, deadline: Option<Instant>) {
         let ticket = Ticket::Whole {
             channel,
             id: frame.request_id,
             opcode: frame.opcode,
         };
-        self.send(core, ticket, Box::default(), frame, deadline);
+        self.send(hop, ticket, Box::default(), frame, deadline);
     }
 
     /// Forwards the keys at `positions` of a request whose results are gathered here.
     pub(super) fn forward_parts(
         &mut self,
-        core: CoreId,
+        hop: Hop,
         gather: u32,
         positions: Vec<u32>,
         frame: &Frame,
@@ -488,10 +505,11 @@ impl Replies {
             positions: positions.clone(),
             left: positions.len() as u32,
         };
-        self.send(core, ticket, positions.into(), frame, deadline);
+        self.send(hop, ticket, positions.into(), frame, deadline);
     }
 
-    fn send(&mut self, core: CoreId, ticket: Ticket, positions: Box<[u32]>, frame: &Frame, deadline: Option<Instant>) {
+    fn send(&mut self, hop: Hop, ticket: Ticket, positions: Box<[u32]>, frame: &Frame, deadline: Option<Instant>) {
+        let Hop { core, may_leave } = hop;
         // The parts of a multi-key request share its frame.
         let sharers = if positions.is_empty() { 1 } else { self.links.len() - 1 };
         let (bytes, (limit, used)) = (frame.payload.len() / sharers.max(1), self.load(core));
@@ -512,6 +530,7 @@ impl Replies {
         link.requests.push(ForwardedRequest {
             ticket,
             deadline,
+            may_leave,
             positions,
             frame: frame.clone(),
         });

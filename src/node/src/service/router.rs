@@ -1,18 +1,23 @@
 //! From a key to its shard, and from a shard to its core on this node.
 
+use std::rc::Rc;
+
 use generation_proto::SlotTable;
-use generation_proto::map::Map;
+
 use generation_proto::placement::Routing;
 
 use crate::shard::assignment::Assignment;
 use crate::types::ids::CoreId;
+use crate::types::splits::Partition;
 
 /// A copy of the assignment that stays fixed for a turn.
 #[derive(Debug)]
 pub(super) struct Router {
     core: CoreId,
     cores: CoreId,
+    /// That of `partition`, without a further indirection.
     table: SlotTable,
+    partition: Rc<Partition>,
     routing: Routing,
     /// Database 0 is sharded, and stays so.
     is_plain: bool,
@@ -25,12 +30,12 @@ pub(super) struct Router {
 }
 
 impl Router {
-    pub(super) fn new(shards: u16, core: CoreId, cores: CoreId, assignment: Assignment) -> Self {
-        let table = SlotTable::new(&Map::even_ranges(shards), shards.into());
+    pub(super) fn new(partition: Rc<Partition>, core: CoreId, cores: CoreId, assignment: Assignment) -> Self {
         Self {
             core,
             cores,
-            table: table.expect("invariant: even ranges cover every slot"),
+            table: partition.table.clone(),
+            partition,
             routing: Routing::default(),
             is_plain: true,
             placed: 0,
@@ -58,7 +63,28 @@ impl Router {
 
     /// Whether a key is elsewhere than in this shard, in a database whose placement a client may be wrong about.
     pub(super) fn has_left(&self, database: u8, key: &[u8], shard: u16) -> bool {
-        self.placed >> database & 1 == 1 && self.shard_of(database, key) != shard
+        self.placed >> database & 1 == 1
+            && !self
+                .partition
+                .has_or_had(shard, self.routing.placement.slot_of(database, key))
+    }
+
+    pub(super) fn partition(&self) -> &Partition {
+        &self.partition
+    }
+
+    pub(super) fn set_partition(&mut self, partition: Rc<Partition>) {
+        (self.table, self.partition) = (partition.table.clone(), partition);
+    }
+
+    /// Whether a shard came from a split, so that a client may take its keys for the parent's.
+    pub(super) fn is_split_off(&self, shard: u16) -> bool {
+        shard >= self.partition.founding
+    }
+
+    /// How many shards the core's tables hold. That can be more than requests are routed to.
+    pub(super) fn capacity(&self) -> usize {
+        self.owners.len()
     }
 
     #[inline]
@@ -100,6 +126,6 @@ impl Router {
     }
 
     pub(super) fn shards(&self) -> usize {
-        self.owners.len()
+        self.partition.ranges.len()
     }
 }

@@ -143,6 +143,7 @@ impl Watcher {
 
     fn wants(&self, change: &Remembered) -> bool {
         change.database == self.database
+            && change.kind != ChangeKind::Edit
             && match &self.wanted {
                 Wanted::Key(key) => change.key() == &key[..],
                 Wanted::Prefix(prefix) => change.key().starts_with(prefix),
@@ -151,7 +152,11 @@ impl Watcher {
     }
 
     fn value<'c>(&self, change: &'c Remembered) -> &'c [u8] {
-        if self.values { change.value() } else { &[] }
+        if self.values && change.kind == ChangeKind::Put {
+            change.value()
+        } else {
+            &[]
+        }
     }
 
     fn notice_len(&self, change: &Remembered) -> usize {
@@ -253,6 +258,10 @@ impl Watches {
             notices: 0,
             compacted: 0,
         }
+    }
+
+    pub(super) fn grow(&mut self, shards: usize) {
+        self.shards.resize_with(shards, Watched::default);
     }
 
     pub(super) fn copy_counters(&self, stats: &mut NodeStats) {
@@ -511,6 +520,7 @@ impl Watches {
                 watcher,
                 follower,
                 shard,
+                end_slot: 0,
                 body: &mut body,
                 scan_left: &mut scan_left,
                 is_held: (!may_be_long).then_some(&mut is_held),
@@ -526,7 +536,7 @@ impl Watches {
                     is_done = delivery.append(history, reached);
                 });
             if !is_here || matches!(delivery.watcher.wanted, Wanted::Moved) {
-                delivery.notice(NoticeKind::Gone, 0);
+                delivery.notice(NoticeKind::Gone, 0, 0);
                 followers.remove(&number);
             } else if !is_done {
                 break;
@@ -650,6 +660,8 @@ struct Delivery<'t> {
     watcher: &'t Watcher,
     follower: &'t mut Follower,
     shard: u16,
+    /// See [`Reached::end_slot`]. It goes into the marks that reach the applied index.
+    end_slot: u16,
     body: &'t mut BytesMut,
     scan_left: &'t mut usize,
     /// `None` if a long notice may be sent. Otherwise it is set when one is next.
@@ -666,6 +678,11 @@ impl Delivery<'_> {
             // No version of the other epoch is known here.
             self.follower.sent = self.follower.sent.map(|_| 0);
         }
+        if reached.born > 0 {
+            // What is older is in the parent's history.
+            self.follower.sent = self.follower.sent.map(|sent| sent.max(end_of(reached.born)));
+        }
+        self.end_slot = reached.end_slot;
         let Some(sent) = self.follower.sent else {
             self.mark(NoticeKind::Mark, end);
             return true;
@@ -710,7 +727,7 @@ impl Delivery<'_> {
                     **is_held = true;
                     // A watch that has just resumed would otherwise hear nothing until its turn, and give up.
                     if !has_sent && std::mem::take(&mut self.follower.is_due) {
-                        self.notice(NoticeKind::Mark, sent);
+                        self.notice(NoticeKind::Mark, sent, 0);
                     }
                     return false;
                 }
@@ -718,14 +735,19 @@ impl Delivery<'_> {
                 Notice {
                     kind: match change.kind {
                         ChangeKind::Put => NoticeKind::Put,
-                        ChangeKind::Delete => NoticeKind::Delete,
+                        // To a watcher a collection is absent.
+                        ChangeKind::Delete | ChangeKind::Create | ChangeKind::Edit => NoticeKind::Delete,
                         ChangeKind::Evict => NoticeKind::Evict,
                         ChangeKind::Expire => NoticeKind::Expire,
                     },
                     shard: self.shard,
                     epoch: reached.epoch,
                     version: change.version,
-                    expires_at_ms: reached.time.to_wall(change.expires_at_ms),
+                    expires_at_ms: match change.kind {
+                        ChangeKind::Put => reached.time.to_wall(change.expires_at_ms),
+                        ChangeKind::Create => Notice::BECAME_COLLECTION,
+                        _ => 0,
+                    },
                     key: change.key(),
                     value: self.watcher.value(change),
                 }
@@ -744,20 +766,20 @@ impl Delivery<'_> {
 
     /// Appends a notice that the watcher has reached `version`.
     fn mark(&mut self, kind: NoticeKind, version: u64) {
-        self.notice(kind, version);
+        self.notice(kind, version, self.end_slot);
         self.follower.sent = Some(version);
         self.follower.marked = version;
         self.follower.is_due = false;
     }
 
-    fn notice(&mut self, kind: NoticeKind, version: u64) {
+    fn notice(&mut self, kind: NoticeKind, version: u64, end_slot: u16) {
         *self.notices += 1;
         Notice {
             kind,
             shard: self.shard,
             epoch: self.follower.epoch,
             version,
-            expires_at_ms: 0,
+            expires_at_ms: end_slot.into(),
             key: &[],
             value: &[],
         }
@@ -815,6 +837,7 @@ mod tests {
                 watcher: &watcher,
                 follower: &mut follower,
                 shard: 0,
+                end_slot: 0,
                 body: &mut body,
                 scan_left: &mut 100,
                 is_held: None,
@@ -827,6 +850,8 @@ mod tests {
                     epoch: 1,
                     index: 1_000,
                     time: ShardTime::default(),
+                    born: 0,
+                    end_slot: 0,
                 },
             );
             assert_eq!((is_done, follower.sent.unwrap() >> 16), (step == 10, step * 100));
@@ -884,6 +909,7 @@ mod tests {
                     watcher: &watcher,
                     follower: &mut follower,
                     shard: 0,
+                    end_slot: 0,
                     body: &mut body,
                     scan_left: &mut scan_left,
                     is_held: None,
@@ -896,6 +922,8 @@ mod tests {
                         epoch: 1,
                         index: 7,
                         time: ShardTime::default(),
+                        born: 0,
+                        end_slot: 0,
                     },
                 );
                 let puts = Notice::decode_all(&body)

@@ -38,7 +38,9 @@ pub(crate) struct Assignment(Rc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    cores: Box<[Cell<CoreId>]>,
+    /// By shard. Splits add to it.
+    cores: RefCell<Vec<CoreId>>,
+    core_count: CoreId,
     /// The shards that have been away from home since the start, and that other nodes may therefore look for on the wrong core.
     moved: RefCell<BTreeSet<u16>>,
     changes: Cell<u64>,
@@ -54,12 +56,13 @@ impl Assignment {
         let moved = (0..).zip(&owners).filter(|(shard, core)| home(*shard, cores) != **core);
         Self(Rc::new(Inner {
             moved: RefCell::new(moved.map(|(shard, _)| shard).collect()),
-            cores: owners.into_iter().map(Cell::new).collect(),
+            cores: RefCell::new(owners),
+            core_count: cores,
             changes: Cell::new(0),
         }))
     }
 
-    /// Derives the assignment from each core's holdings.
+    /// Derives the assignment from each core's holdings, which may include shards beyond this count.
     pub(crate) fn of(shards: u16, held: &[Held]) -> Result<Self, Ambiguous> {
         let core = |shard| {
             let has = |of: fn(&Held) -> &BTreeSet<u16>| {
@@ -78,20 +81,35 @@ impl Assignment {
             };
             Ok(found.unwrap_or(home(shard, held.len() as CoreId)))
         };
+        let held_shards = held.iter().flat_map(|held| held.replicas.iter().chain(&held.copies));
+        let shards = held_shards.fold(shards, |count, shard| count.max(shard.saturating_add(1)));
         let owners: Result<Vec<CoreId>, Ambiguous> = (0..shards).map(core).collect();
         Ok(Self::new(owners?, held.len() as CoreId))
     }
 
     /// The core that has a shard.
     pub(crate) fn core(&self, shard: u16) -> CoreId {
-        self.0.cores.get(usize::from(shard)).map_or(0, Cell::get)
+        let known = self.0.cores.borrow().get(usize::from(shard)).copied();
+        known.unwrap_or_else(|| home(shard, self.0.core_count))
+    }
+
+    /// How many shards it has.
+    pub(crate) fn count(&self) -> u16 {
+        self.0.cores.borrow().len() as u16
+    }
+
+    /// Adds shards, each at home, until there are so many.
+    pub(crate) fn grow(&self, count: u16) {
+        for shard in self.count()..count {
+            self.0.cores.borrow_mut().push(home(shard, self.0.core_count));
+            self.0.changes.set(self.0.changes.get() + 1);
+        }
     }
 
     /// Records that a shard has moved.
     pub(crate) fn set(&self, shard: u16, core: CoreId) {
-        if let Some(place) = self.0.cores.get(usize::from(shard))
-            && place.replace(core) != core
-        {
+        self.grow(shard + 1);
+        if std::mem::replace(&mut self.0.cores.borrow_mut()[usize::from(shard)], core) != core {
             self.0.changes.set(self.0.changes.get() + 1);
             self.0.moved.borrow_mut().insert(shard);
         }
@@ -114,7 +132,7 @@ impl Assignment {
 
     /// The core of each shard.
     pub(crate) fn cores(&self) -> Vec<CoreId> {
-        self.0.cores.iter().map(Cell::get).collect()
+        self.0.cores.borrow().clone()
     }
 }
 
@@ -199,7 +217,6 @@ mod tests {
         let assignment = Assignment::at_home(4, 2);
         let same = assignment.clone();
         assignment.set(1, 1);
-        assignment.set(9, 1);
         assert_eq!(same.changes(), 0);
         assignment.set(1, 0);
         assert_eq!((same.core(1), same.changes()), (0, 1));

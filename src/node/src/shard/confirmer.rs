@@ -1,18 +1,20 @@
-//! Confirms the reads of all shards of a core together: one request per turn and peer core, answered by a bitmap, without tasks.
+//! Confirms the reads of all shards of a core together: one request per turn and peer core, without tasks.
 //!
-//! This is the fast path of `ReadIndex`. It asks only as many followers as a majority needs. If one of them says no or is late, the round
-//! falls back to [`Replica::linearize`], which asks all. That path also serves followers, new leaders, leases and joint configurations.
+//! This is the fast path of `ReadIndex`. A leader asks only as many followers as a majority needs. A follower that is a majority with its
+//! leader asks that for the read index. If the answer is no or is late, the round falls back to [`Replica::linearize`], which asks all. That
+//! path also serves other followers, new leaders, leases and joint configurations.
 //!
 //! # Invariants
-//! - A round's request is sent after its reads have arrived, and names the shard, the replica and the leader's vote. A follower confirms only
+//! - A round's request is sent after its reads have arrived, and names the shard, the follower and the leader's vote. The receiver confirms only
 //!   that vote: that its node is alive proves nothing.
 //! - Majorities are counted per shard.
 //!
-//! # Peer message
-//! Kind [`KIND`], from format 4 on. Numbers are little-endian.
+//! # Peer messages
+//! Kind [`KIND`] from format 4 on, and [`FOLLOWER_KIND`] from format 6 on. Numbers are little-endian.
 //! ```text
-//! request:  for each round: u16 shard, u64 replica that is asked, u64 term, u64 leader's replica
-//! reply:    one bit for each round, from the lowest bit of the first byte: 1 if the replica follows that leader
+//! request:              for each round: u16 shard, u64 follower's replica, u64 term, u64 leader's replica
+//! reply to a leader:    one bit for each round, from the lowest bit of the first byte: 1 if the replica follows that leader
+//! reply to a follower:  for each round: u64 read index, or 0 if there is none
 //! ```
 
 use std::cell::{Cell, RefCell};
@@ -23,19 +25,21 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use generation_engine::format;
 use generation_engine::mutants::{Mutant, active};
 
 use crate::env::disk::Disk;
 use crate::peers::{Call, PeerId, Peers};
-use crate::raft::replica::ReadError;
+use crate::raft::replica::{ReadError, ReadQuorum};
 use crate::raft::runtime::current;
 use crate::raft::shards::Shards;
 use crate::raft::transport::{PeerReplica as Replica, PeerTransport};
-use crate::raft::types::{LogId, Vote};
+use crate::raft::types::{LeaderId, LogId, ReplicaId, Vote};
 use crate::shard::timing::Timeline;
 
-/// The peer message kind.
+/// The peer message kinds of a leader's request, and of a follower's.
 pub(crate) const KIND: u8 = 91;
+pub(crate) const FOLLOWER_KIND: u8 = 122;
 
 const ROUND_BYTES: usize = 26;
 
@@ -79,7 +83,9 @@ impl<D: Disk> Reads<D> {
 struct Round<D: Disk> {
     /// `None` once the round has ended.
     reads: Cell<Option<Reads<D>>>,
-    read_index: LogId,
+    leader: LeaderId,
+    /// The leader's read index. A follower's round learns it from the reply.
+    read_index: u64,
     /// Confirmations that a majority still needs.
     missing: Cell<usize>,
 }
@@ -87,8 +93,22 @@ struct Round<D: Disk> {
 /// The rounds that one peer core is asked about.
 struct Batch<D: Disk> {
     to: PeerId,
+    kind: u8,
     rounds: Vec<Rc<Round<D>>>,
     hedge_at: Instant,
+}
+
+impl<D: Disk> Batch<D> {
+    /// The read index of a round, if the reply confirms it.
+    fn read_index(&self, position: usize, reply: &[u8]) -> Option<u64> {
+        if self.kind == KIND {
+            let follows = reply.get(position / 8)? >> (position % 8) & 1 == 1;
+            follows.then_some(self.rounds[position].read_index)
+        } else {
+            let index = reply.get(8 * position..)?.try_get_u64_le().ok();
+            index.filter(|index| *index > 0)
+        }
+    }
 }
 
 /// See the module.
@@ -113,49 +133,91 @@ impl<D: Disk> Confirmer<D> {
         }
     }
 
-    /// Starts a round. `may_batch` says that every node understands [`KIND`].
-    pub(super) fn start(&mut self, reads: Reads<D>, may_batch: bool) {
-        let Some(quorum) = reads.replica.read_quorum().filter(|_| may_batch) else {
-            return self.linearize(reads);
-        };
+    /// Starts a round, with the messages of the cluster's `format`.
+    pub(super) fn start(&mut self, reads: Reads<D>, format: u8) {
+        if let Some(quorum) = reads.replica.read_quorum().filter(|_| format >= format::SERVICE) {
+            self.ask_followers(reads, &quorum);
+        } else if let Some((leader, node)) = reads.replica.leader_to_pair_with().filter(|_| format >= format::JOBS)
+            && let Some((to, rtt)) = self.reach(node, reads.shard)
+        {
+            let (shard, follower, hedge_at) = (reads.shard, reads.replica.config().id, hedge_at(reads.started, rtt));
+            let round = Rc::new(Round {
+                reads: Cell::new(Some(reads)),
+                leader,
+                read_index: 0,
+                missing: Cell::new(1),
+            });
+            self.add((to, FOLLOWER_KIND), hedge_at, (shard, follower), round);
+        } else {
+            self.linearize(reads, None);
+        }
+    }
+
+    fn ask_followers(&mut self, reads: Reads<D>, quorum: &ReadQuorum) {
         let (shard, now) = (reads.shard, reads.started);
         let reachable = quorum.followers.iter().filter_map(|&(replica, node)| {
-            let to = self.transport.at(node, shard).filter(|_| self.peers.is_alive(node))?;
-            let rtt = self.peers.link_state(to, shard)?.min_rtt;
+            let (to, rtt) = self.reach(node, shard)?;
             let avoided = self.avoided_until.get(&node).copied().filter(|until| *until > now);
             // Followers that are about equally near tie, so that all shards choose the same.
             Some(((avoided, rtt.as_millis(), to), replica, rtt))
         });
         let mut reachable: Vec<_> = reachable.collect();
         if reachable.len() < quorum.needed {
-            return self.linearize(reads);
+            return self.linearize(reads, None);
         }
         reachable.sort_unstable();
         let round = Rc::new(Round {
             reads: Cell::new(Some(reads)),
-            read_index: quorum.read_index,
+            leader: quorum.read_index.leader_id,
+            read_index: quorum.read_index.index,
             missing: Cell::new(quorum.needed),
         });
-        for &((.., to), replica, rtt) in &reachable[..quorum.needed] {
-            let has_room = |(batch, _): &(Batch<D>, _)| batch.to == to && batch.rounds.len() < ROUNDS_PER_REQUEST;
-            let place = self.unsent.iter().position(has_room).unwrap_or_else(|| {
-                let (rounds, hedge_at) = (Vec::new(), now + HEDGE_DELAY + 2 * rtt);
-                self.unsent.push((Batch { to, rounds, hedge_at }, BytesMut::new()));
-                self.unsent.len() - 1
-            });
-            let (batch, request) = &mut self.unsent[place];
-            batch.rounds.push(Rc::clone(&round));
-            request.put_u16_le(shard);
-            request.put_u64_le(replica);
-            request.put_u64_le(quorum.read_index.leader_id.term);
-            request.put_u64_le(quorum.read_index.leader_id.node_id);
+        for &((.., to), follower, rtt) in &reachable[..quorum.needed] {
+            self.add((to, KIND), hedge_at(now, rtt), (shard, follower), Rc::clone(&round));
         }
+    }
+
+    /// The core of a live node that has a shard, and the round trip to it, if it is connected.
+    fn reach(&self, node: u64, shard: u16) -> Option<(PeerId, Duration)> {
+        let to = self.transport.at(node, shard).filter(|_| self.peers.is_alive(node))?;
+        Some((to, self.peers.link_state(to, shard)?.min_rtt))
+    }
+
+    /// Adds a round to this turn's request to a core.
+    fn add(
+        &mut self,
+        (to, kind): (PeerId, u8),
+        hedge_at: Instant,
+        (shard, follower): (u16, ReplicaId),
+        round: Rc<Round<D>>,
+    ) {
+        let has_room = |(batch, _): &(Batch<D>, _)| {
+            (batch.to, batch.kind) == (to, kind) && batch.rounds.len() < ROUNDS_PER_REQUEST
+        };
+        let place = self.unsent.iter().position(has_room).unwrap_or_else(|| {
+            let batch = Batch {
+                to,
+                kind,
+                rounds: Vec::new(),
+                hedge_at,
+            };
+            self.unsent.push((batch, BytesMut::with_capacity(ROUND_BYTES)));
+            self.unsent.len() - 1
+        });
+        let (batch, request) = &mut self.unsent[place];
+        request.put_u16_le(shard);
+        request.put_u64_le(follower);
+        request.put_u64_le(round.leader.term);
+        request.put_u64_le(round.leader.node_id);
+        batch.rounds.push(round);
     }
 
     /// Sends the rounds of this turn.
     pub(crate) fn flush(&mut self) {
         for (batch, request) in self.unsent.drain(..) {
-            let call = self.peers.call(batch.to, 0, KIND, request.freeze(), batch.hedge_at);
+            let call = self
+                .peers
+                .call(batch.to, 0, batch.kind, request.freeze(), batch.hedge_at);
             self.sent.push((batch, call));
         }
     }
@@ -165,8 +227,8 @@ impl<D: Disk> Confirmer<D> {
         let mut place = 0;
         while let Some((batch, call)) = self.sent.get_mut(place) {
             // Replies arrive in the reactor's turn, before this.
-            let bitmap = match Pin::new(call).poll(&mut Context::from_waker(Waker::noop())) {
-                Poll::Ready(Ok(bitmap)) => bitmap,
+            let reply = match Pin::new(call).poll(&mut Context::from_waker(Waker::noop())) {
+                Poll::Ready(Ok(reply)) => reply,
                 Poll::Pending if now < batch.hedge_at => {
                     place += 1;
                     continue;
@@ -178,9 +240,8 @@ impl<D: Disk> Confirmer<D> {
                 }
             };
             let (batch, _) = self.sent.swap_remove(place);
-            for (bit, round) in batch.rounds.iter().enumerate() {
-                let follows = bitmap.get(bit / 8).is_some_and(|byte| byte >> (bit % 8) & 1 == 1);
-                if let Some(shard) = self.count(round, follows, now) {
+            for (position, round) in batch.rounds.iter().enumerate() {
+                if let Some(shard) = self.count(round, batch.read_index(position, &reply), now) {
                     confirmed(shard);
                 }
             }
@@ -192,32 +253,35 @@ impl<D: Disk> Confirmer<D> {
         self.sent.iter().map(|(batch, _)| batch.hedge_at).min()
     }
 
-    /// Counts one follower's answer. Returns the shard if that confirms its reads.
-    fn count(&self, round: &Round<D>, follows: bool, now: Instant) -> Option<u16> {
-        if follows && round.missing.replace(round.missing.get() - 1) > 1 {
+    /// Counts one answer, which is the read index unless it is a refusal. Returns the shard if its reads may be served.
+    fn count(&self, round: &Round<D>, read_index: Option<u64>, now: Instant) -> Option<u16> {
+        if read_index.is_some() && round.missing.replace(round.missing.get() - 1) > 1 {
             return None;
         }
         let reads = round.reads.take()?;
-        let applied = reads.replica.machine().applied();
-        if !follows || reads.replica.has_ended() || applied < Some(round.read_index) {
-            self.linearize(reads);
-            return None;
+        let confirmed = read_index.filter(|_| !reads.replica.has_ended());
+        match confirmed.map(|index| LogId::new(round.leader, index)) {
+            Some(confirmed) if reads.replica.machine().applied() >= Some(confirmed) => {
+                reads.end(Ok(confirmed), now, now);
+                Some(reads.shard)
+            }
+            confirmed => {
+                self.linearize(reads, confirmed.map(|confirmed| (confirmed, now)));
+                None
+            }
         }
-        reads.end(Ok(round.read_index), now, now);
-        Some(reads.shard)
     }
 
-    fn linearize(&self, reads: Reads<D>) {
+    /// Ends a round in a task. `confirmed` is its read index, if that is known and has only to be applied, with the time of the answer.
+    fn linearize(&self, reads: Reads<D>, confirmed: Option<(LogId, Instant)>) {
         self.shards.spawn(async move {
-            let unconfirmed = reads
-                .replica
-                .machine()
-                .applied()
-                .filter(|_| active(Mutant::ReadUnconfirmed));
-            let mut decided = None;
-            let result = match unconfirmed {
-                Some(applied) => Ok(applied),
-                None => reads.replica.linearize_noting(|| decided = Some(current().now())).await,
+            let replica = &reads.replica;
+            let unconfirmed = replica.machine().applied().filter(|_| active(Mutant::ReadUnconfirmed));
+            let mut decided = confirmed.map(|(_, at)| at);
+            let result = match (confirmed, unconfirmed) {
+                (Some((read_index, _)), _) => replica.catch_up(read_index).await,
+                (None, Some(applied)) => Ok(applied),
+                (None, None) => replica.linearize_noting(|| decided = Some(current().now())).await,
             };
             let now = current().now();
             reads.end(result, decided.unwrap_or(now), now);
@@ -226,16 +290,47 @@ impl<D: Disk> Confirmer<D> {
     }
 }
 
+fn hedge_at(now: Instant, rtt: Duration) -> Instant {
+    now + HEDGE_DELAY + 2 * rtt
+}
+
+/// The shard, the follower and the leader's vote of each round of a request.
+fn rounds(request: &[u8]) -> impl ExactSizeIterator<Item = (u16, ReplicaId, Vote)> {
+    request.chunks_exact(ROUND_BYTES).map(|mut round| {
+        let (shard, follower) = (round.get_u16_le(), round.get_u64_le());
+        (
+            shard,
+            follower,
+            Vote::new_committed(round.get_u64_le(), round.get_u64_le()),
+        )
+    })
+}
+
 /// Answers a leader's request.
 pub(crate) fn answer<D: Disk>(shards: &Shards<D, PeerTransport>, request: &[u8]) -> Bytes {
-    let rounds = request.chunks_exact(ROUND_BYTES);
+    let rounds = rounds(request);
     let mut bitmap = vec![0; rounds.len().div_ceil(8)];
-    for (bit, mut round) in rounds.enumerate() {
-        let (shard, id) = (round.get_u16_le(), round.get_u64_le());
-        let vote = Vote::new_committed(round.get_u64_le(), round.get_u64_le());
+    for (bit, (shard, id, vote)) in rounds.enumerate() {
         let replica = shards.replica(shard).filter(|replica| replica.config().id == id);
         let follows = replica.is_some_and(|replica| replica.follows(vote)) || active(Mutant::PingConfirms);
         bitmap[bit / 8] |= u8::from(follows) << (bit % 8);
     }
     bitmap.into()
+}
+
+/// Answers a follower's request. `answered` gets each shard that has a read index for it.
+pub(crate) fn answer_follower<D: Disk>(
+    shards: &Shards<D, PeerTransport>,
+    request: &[u8],
+    mut answered: impl FnMut(u16),
+) -> Bytes {
+    let rounds = rounds(request);
+    let mut indexes = Vec::with_capacity(8 * rounds.len());
+    for (shard, follower, vote) in rounds {
+        let index = shards
+            .replica(shard)
+            .and_then(|leader| leader.read_index_for(follower, vote));
+        indexes.put_u64_le(index.inspect(|_| answered(shard)).unwrap_or(0));
+    }
+    indexes.into()
 }

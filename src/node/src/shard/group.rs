@@ -221,6 +221,9 @@ impl<D: Disk> Group<D> {
         if !replica.leads() {
             return Err(self.not_leading(now, &replica));
         }
+        if replica.ownership().following.is_some() {
+            return Err(Refused::Splitting);
+        }
         if replica.voters() < self.context.views.with(|view| view.least_voters(self.shard))
             && !active(Mutant::FewVoters)
         {
@@ -321,6 +324,11 @@ impl<D: Disk> Group<D> {
 
     fn update_hold(&mut self) {
         let is_throttled = self.gate.next_check().is_some();
-        self.proposer.hold(self.transfer.holds_proposals() || is_throttled);
+        // A sealed shard would refuse them.
+        let is_sealed = self.context.views.with(|view| view.splits.attempts > 0)
+            && self.replica().is_some_and(|replica| replica.ownership().seal.is_some())
+            && !active(Mutant::SealIgnored);
+        self.proposer
+            .hold(self.transfer.holds_proposals() || is_throttled || is_sealed);
     }
 }

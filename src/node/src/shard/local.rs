@@ -26,6 +26,10 @@ pub(crate) struct Reached {
     pub(crate) epoch: u32,
     pub(crate) index: u64,
     pub(crate) time: ShardTime,
+    /// The shard's index when it began as the child of a split; 0 if it did not.
+    pub(crate) born: u64,
+    /// The slot after its last one if it took part in a split; 0 otherwise.
+    pub(crate) end_slot: u16,
 }
 
 /// A shard as this core knows it.
@@ -192,13 +196,37 @@ impl<D: Disk> LocalShards<D> {
             Member::Elsewhere => return false,
             Member::Standalone(standalone) => {
                 let (epoch, time) = (self.epoch, standalone.last_time());
-                standalone.with_history(|history, index| work(history, Reached { epoch, index, time }));
+                standalone.with_history(|history, index| {
+                    work(
+                        history,
+                        Reached {
+                            epoch,
+                            index,
+                            time,
+                            born: 0,
+                            end_slot: 0,
+                        },
+                    );
+                });
             }
             Member::Group(group) => match group.replica().filter(|replica| !replica.has_ended()) {
                 Some(replica) => {
                     let epoch = replica.config().machine.epoch;
                     let (machine, time) = (replica.machine(), group.clock.last());
-                    machine.with_history(|history, index| work(history, Reached { epoch, index, time }));
+                    let ownership = replica.ownership();
+                    let (born, end_slot) = (ownership.born, ownership.slots.map_or(0, |slots| slots.end));
+                    machine.with_history(|history, index| {
+                        work(
+                            history,
+                            Reached {
+                                epoch,
+                                index,
+                                time,
+                                born,
+                                end_slot,
+                            },
+                        );
+                    });
                 }
                 None => return false,
             },
@@ -207,8 +235,9 @@ impl<D: Disk> LocalShards<D> {
     }
 
     /// Takes over the shards that have moved to this core. Those that have left stay until their requests are answered.
-    pub(crate) fn reassign(&mut self, is_local: impl Fn(u16) -> bool) {
+    pub(crate) fn reassign(&mut self, count: usize, is_local: impl Fn(u16) -> bool) {
         let Some(context) = &self.context else { return };
+        self.members.resize_with(count, || Member::Elsewhere);
         for (shard, member) in (0..).zip(&mut self.members) {
             match member {
                 Member::Elsewhere if is_local(shard) => *member = Member::Group(Box::new(Group::new(shard, context))),
@@ -238,6 +267,8 @@ impl<D: Disk> LocalShards<D> {
             return (0..self.members.len() as u16).collect();
         };
         let mut active = context.shards.here();
+        // The tables take on a new shard with the next turn.
+        active.retain(|shard| usize::from(*shard) < self.members.len());
         active.extend(&self.occupied);
         active.sort_unstable();
         active.dedup();

@@ -164,6 +164,7 @@ impl Planner {
                 | Operation::Reconfigure(_)
                 | Operation::SetClockOffset(_)
                 | Operation::SetDatabase(..)
+                | Operation::Split(_)
                 | Operation::RaiseIndex(_) => (0, 0),
             };
             if shard.is_governed() && !shard.has_room(growth.0, growth.1) && pending != (0, 0) {

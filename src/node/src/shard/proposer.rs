@@ -452,7 +452,7 @@ impl<K> Proposer<K> {
         max_work: usize,
         wake: &Rc<dyn Fn()>,
     ) {
-        if !replica.leads() {
+        if !replica.leads() || replica.ownership().is_frozen() {
             return;
         }
         self.entry_bytes = replica.entry_bytes();
@@ -795,6 +795,7 @@ impl<K> Proposer<K> {
                         | Operation::AllocateReplicaId
                         | Operation::SetClockOffset(_)
                         | Operation::SetDatabase(..)
+                        | Operation::Split(_)
                         | Operation::RaiseIndex(_) => (0, 0),
                     };
                     pending = sum(pending, growth);

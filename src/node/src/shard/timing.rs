@@ -82,6 +82,7 @@ pub(super) fn describe(operation: &Operation<'_>) -> Option<(Opcode, Key)> {
         | Operation::Reconfigure(_)
         | Operation::SetClockOffset(_)
         | Operation::SetDatabase(..)
+        | Operation::Split(_)
         | Operation::RaiseIndex(_) => return None,
     };
     Some((opcode, Key::new(key)))

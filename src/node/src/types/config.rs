@@ -261,7 +261,7 @@ pub struct CoreConfig {
     pub node: u64,
     /// Where clients reach the node.
     pub addr: SocketAddr,
-    /// How many shards there are.
+    /// How many shards the cluster was founded with.
     pub shards: u16,
     /// Epoch of the map and of its shards, which increases whenever the shards start empty. Without replication that is at every start.
     /// With it, the epoch is the same on all nodes for the cluster's lifetime.
@@ -273,6 +273,8 @@ pub struct CoreConfig {
     pub shard: ShardConfig,
     /// The databases' settings.
     pub databases: DatabasesConfig,
+    /// What the cores tell each other about splits.
+    pub splits: super::splits::SplitSignals,
     /// Longest key and value accepted.
     pub limits: Limits,
     /// Queue limits and timeouts.

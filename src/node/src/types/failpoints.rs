@@ -91,6 +91,20 @@ points! {
     REPLICA_GIVEN = "move.given",
     /// The copy has become the replica, which has not started yet.
     COPY_KEPT = "move.kept",
+    /// The founder of a child has copied the parent, and has written nothing.
+    SPLIT_COPIED = "split.copied",
+    /// A parent is sealed, and its child does not know.
+    SPLIT_SEALED = "split.sealed",
+    /// A child has replayed the seal, and has not confirmed it.
+    SPLIT_REPLAYED = "split.replayed",
+    /// A parent has committed its split, and its child does not know.
+    SPLIT_COMMITTED = "split.committed",
+    /// A child has begun to serve.
+    SPLIT_ACTIVATED = "split.activated",
+    /// The controller has published a split.
+    SPLIT_PUBLISHED = "split.published",
+    /// A step of pruning was applied.
+    SPLIT_PRUNED = "split.pruned",
 }
 
 #[cfg(test)]

@@ -69,12 +69,39 @@ pub enum MeshMessage {
     Relocation(Relocation),
     /// A message about shard budgets.
     Budget(BudgetMail),
+    /// A message about blocked clients, and the node that it is for.
+    Blocking(u64, Bytes),
+    /// A request about a split to this shard, or with `None` the reply to one, under the asking core's ticket.
+    Split(u64, Option<u16>, Bytes),
     /// For core 0: the state of the sender's disk.
     Disk(DiskState),
     /// From core 0: which nodes are fit to lead.
     Fitness(Box<Fitness>),
     /// From core 0: whether the peers say that this node was removed from the cluster.
     Removed(bool),
+    /// Between the Redis front ends.
+    Broadcast(BroadcastMail),
+}
+
+/// A Redis gateway's request to the gateway of another core, or the answer.
+#[derive(Debug)]
+pub enum BroadcastMail {
+    /// It is answered exactly once.
+    Request {
+        /// Identifies it to its sender.
+        round: u64,
+        /// Published messages were missed before it.
+        has_gap: bool,
+        /// Its bytes.
+        request: Bytes,
+    },
+    /// The answer.
+    Answer {
+        /// That of the request.
+        round: u64,
+        /// Its bytes.
+        answer: Vec<u8>,
+    },
 }
 
 /// An encoded message between the budget coordinator and a shard's leader.
@@ -158,6 +185,8 @@ pub struct ForwardedRequest {
     pub ticket: u32,
     /// It must not be executed after this.
     pub deadline: Option<Instant>,
+    /// The receiver is to forward it to the shard's leader, on whichever node that is.
+    pub may_leave: bool,
     /// For a multi-key request: the positions of the keys that the receiver is to answer, ascending.
     pub positions: Box<[u32]>,
     /// The request.

@@ -148,6 +148,8 @@ NodeStats {
     streams_paused,
     /// Gauge: Redis connections.
     redis_connections,
+    /// Gauge: Redis clients that wait in a blocking command.
+    redis_blocked_clients,
     /// Redis connections accepted.
     redis_connections_accepted,
     /// Redis connections refused because of their number.
@@ -160,6 +162,18 @@ NodeStats {
     redis_connections_overloading,
     /// Redis connections closed because a write's outcome is unknown.
     redis_connections_in_doubt,
+    /// Redis subscribers closed because they may have missed a message.
+    redis_connections_missed,
+    /// Gauge: Redis connections with subscriptions.
+    redis_subscribers,
+    /// Gauge: channels that they subscribe to.
+    redis_channels,
+    /// Gauge: patterns that they subscribe to.
+    redis_patterns,
+    /// Messages that Redis clients have published.
+    redis_published,
+    /// Messages given to Redis subscribers.
+    redis_delivered,
     /// Redis connections closed for a TLS error.
     redis_tls_failures,
     /// Redis commands read.

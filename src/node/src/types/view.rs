@@ -12,7 +12,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use generation_engine::cluster::records::{Cause, NodeState, RecordKey, Recovery};
+use generation_engine::cluster::splits::{Pending, Splits};
 use generation_engine::cluster::{Cluster, leaders};
+use generation_engine::format;
+use generation_engine::slots::Slots;
+use generation_engine::split::Attempt;
 
 use crate::types::config::CoreConfig;
 use crate::types::ids::CoreId;
@@ -69,6 +73,21 @@ pub struct View {
     pub renewed: BTreeSet<u64>,
     /// The shards that were recreated empty and accept no write yet, so that the controller can replace a founder that fails.
     pub forming: BTreeSet<u16>,
+    /// The splits. [`View::targets`] includes a child that is not published.
+    pub splits: SplitView,
+}
+
+/// The splits of a cluster. The default is that of one which has never tried any.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SplitView {
+    /// The number of the last attempt.
+    pub attempts: Attempt,
+    /// The parents of the published splits.
+    pub parents: Vec<u16>,
+    /// The slots of each published shard.
+    pub ranges: Vec<Slots>,
+    /// The split whose child is being made, or has not been published yet.
+    pub unpublished: Option<Pending>,
 }
 
 impl View {
@@ -110,6 +129,7 @@ impl View {
             moved: BTreeSet::new(),
             renewed: BTreeSet::new(),
             forming: BTreeSet::new(),
+            splits: SplitView::default(),
         }
     }
 
@@ -151,6 +171,20 @@ impl View {
             if shard.is_forming() {
                 view.forming.insert(shard.number);
             }
+        }
+        let splits = Splits::of(cluster);
+        if splits.attempts > 0 {
+            view.splits = SplitView {
+                attempts: splits.attempts,
+                parents: splits.published(cluster).to_vec(),
+                ranges: splits.ranges(cluster),
+                unpublished: splits.unpublished(cluster).cloned(),
+            };
+        }
+        if let Some(pending) = &view.splits.unpublished {
+            view.targets.push(pending.targets.clone());
+            // Its group starts from a copy of the parent, and never empty.
+            view.moved.insert(pending.child);
         }
         if let Some(controller) = cluster.controller() {
             view.controller.clone_from(&controller.targets);
@@ -199,6 +233,15 @@ impl View {
 
     /// How often a shard was recreated after losing its majority permanently.
     pub fn recoveries(&self, shard: u16) -> u16 {
+        let splits = &self.splits;
+        if splits.attempts > 0 && shard != CONTROLLER && usize::from(shard) >= splits.ranges.len() {
+            // Whatever is left of earlier attempts at this shard is given up.
+            let is_pending = splits
+                .unpublished
+                .as_ref()
+                .is_some_and(|pending| pending.child == shard);
+            return splits.attempts + u16::from(!is_pending);
+        }
         self.recovery(shard).map_or(0, |recovery| recovery.times)
     }
 
@@ -249,14 +292,21 @@ impl View {
 
     /// For each shard, the preferred leader among the `fit` nodes.
     pub fn leaders(&self, fit: &BTreeSet<u64>) -> Vec<Option<u64>> {
+        self.leaders_in(format::NEWEST, fit)
+    }
+
+    /// [`View::leaders`] by the rule of a cluster's format, which all its nodes follow.
+    pub(crate) fn leaders_in(&self, format: u8, fit: &BTreeSet<u64>) -> Vec<Option<u64>> {
         if let Some(cluster) = &self.cluster {
             return leaders(cluster, fit);
         }
         let mut led: BTreeMap<u64, usize> = fit.iter().map(|node| (*node, 0)).collect();
-        let mut leaders: Vec<Option<u64>> = self
-            .targets
-            .iter()
-            .map(|targets| targets.first().copied().filter(|founder| fit.contains(founder)))
+        let round = self.round_over_cores().filter(|_| format >= format::JOBS);
+        let mut leaders: Vec<Option<u64>> = (self.targets.iter().enumerate())
+            .map(|(shard, targets)| {
+                let shift = round.map_or(0, |(shards, shifts)| shard / shards % shifts);
+                targets.get(shift).copied().filter(|home| fit.contains(home))
+            })
             .collect();
         for leader in leaders.iter().flatten() {
             *led.entry(*leader).or_default() += 1;
@@ -272,6 +322,17 @@ impl View {
             }
         }
         leaders
+    }
+
+    /// With a fixed list of equal nodes, founders and home cores both rotate, and repeat together after so many shards. If the two numbers
+    /// have a common divisor, that leaves cores out, so the leaders of each such round are shifted by one more node. Returns the length of a
+    /// round, and the number of shifts that reach every core.
+    fn round_over_cores(&self) -> Option<(usize, usize)> {
+        let (nodes, cores) = (self.members.len(), self.members.values().next()?.cores);
+        let is_uniform = self.members.values().all(|member| member.cores == cores);
+        let cores = usize::from(cores.max(1));
+        let divisor = (1..=nodes).rfind(|divisor| nodes % divisor == 0 && cores % divisor == 0)?;
+        is_uniform.then_some((nodes * cores / divisor, divisor))
     }
 }
 
@@ -392,6 +453,33 @@ mod tests {
             }
         }
         assert_eq!(view(3, 1).leaders(&BTreeSet::new()), [None]);
+    }
+
+    #[test]
+    fn every_core_of_a_fixed_list_leads_one_shard_from_format_6_on() {
+        for (nodes, cores) in [(3_u64, 3_u16), (3, 4), (3, 12), (4, 6), (5, 1)] {
+            let mut view = view(nodes, nodes as u16 * cores);
+            let member = Member {
+                addr: ([10, 0, 0, 1], 1).into(),
+                cores,
+                zone: String::new(),
+                directory: None,
+                may_lead: true,
+            };
+            view.members = (1..=nodes).map(|id| (id, member.clone())).collect();
+            let (fit, shards) = ((1..=nodes).collect(), 0..view.targets.len() as u16);
+            let places = view
+                .leaders(&fit)
+                .into_iter()
+                .zip(shards.clone().map(|shard| home(shard, cores)));
+            assert_eq!(
+                places.collect::<BTreeSet<_>>().len(),
+                shards.len(),
+                "{nodes} of {cores}"
+            );
+            let founders: Vec<_> = shards.map(|shard| view.founder(shard)).collect();
+            assert_eq!(view.leaders_in(format::ATOMIC, &fit), founders);
+        }
     }
 
     #[test]

@@ -356,6 +356,9 @@ impl<D: Disk> Controller<D> {
     /// Executes a request as the leader. `Moved`: this node no longer leads. `ConditionFailed`: a record that it would change is newer
     /// than `known`, and the message is the newest version.
     async fn decide(&self, question: Question, body: &[u8], known: u64) -> Answer {
+        if matches!(question, Question::Cluster(Verb::Configure)) {
+            self.check_split_request(body).await?;
+        }
         let mut is_partial = false;
         let answer = self.decide_until_written(question, body, known, &mut is_partial).await;
         answer.map_err(|failure| doubted(failure, is_partial))

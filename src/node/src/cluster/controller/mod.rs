@@ -17,7 +17,7 @@
 //! | `records`, `persisted`, `pulling` | this node's copy of the records, its file, and fetching newer ones |
 //! | `writing` | changing records through the log |
 //! | `report`, `reporting`, `gossiping`, `silence` | what nodes know of each other |
-//! | `planning`, `stalls`, `memory`, `settings` | the leader's own decisions |
+//! | `planning`, `stalls`, `memory`, `settings`, `splits` | the leader's own decisions |
 //! | `admin`, `access`, `sizing`, `addresses` | requests of administrators and nodes |
 //! | `recovery`, `rollback` | repairs outside the log |
 //!
@@ -41,6 +41,7 @@ mod rollback;
 mod settings;
 mod silence;
 mod sizing;
+mod splits;
 mod stalls;
 mod writing;
 
@@ -73,6 +74,7 @@ use self::silence::Silence;
 use self::sizing::Resizer;
 use crate::cluster::agreement::Agreement;
 use crate::cluster::quiescer::Quiescer;
+use crate::cluster::splitter::Splitter;
 use crate::env::CoreId;
 use crate::env::disk::Disk;
 use crate::env::rooted::Rooted;
@@ -176,6 +178,7 @@ pub(crate) struct Controller<D: Disk> {
     names: Names,
     resizer: Resizer,
     rollback: Rollback,
+    splitting: splits::Splitting<D>,
 }
 
 impl<D: Disk> std::fmt::Debug for Controller<D> {
@@ -200,6 +203,7 @@ pub(crate) struct Opening<'a, D: Disk> {
     pub(crate) peers: Peers,
     pub(crate) transport: PeerTransport,
     pub(crate) views: Views,
+    pub(crate) splitter: Rc<Splitter<D>>,
     /// The persisted records.
     pub(crate) cluster: Cluster,
     /// Some core has a replica of a shard.
@@ -224,6 +228,7 @@ impl<D: Disk> Controller<D> {
             peers,
             transport,
             views,
+            splitter,
             cluster,
             has_replicas,
             may_lead,
@@ -272,6 +277,7 @@ impl<D: Disk> Controller<D> {
             reports: PeerReports::default(),
             gossiping: Gossiping::new(config.gossip.clone()),
             rollback: Rollback::default(),
+            splitting: splits::Splitting::new(splitter, now),
             names: Names::new(config.peers.addresses.clone()),
             resizer: Resizer::new(config.restarter.clone(), has_replicas),
             silence: Silence::default(),
@@ -403,8 +409,10 @@ impl<D: Disk> Controller<D> {
         self.transfer_if_not_member().await;
         if self.leads() {
             self.plan(now).await;
+            self.advance_splits();
         } else {
             self.planner.reset();
+            self.splitting.reset();
         }
         self.update_own_record(now);
     }

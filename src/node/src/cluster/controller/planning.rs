@@ -287,6 +287,9 @@ impl<D: Disk> Controller<D> {
                 if let Some(steps) = self.set_database(name, value) {
                     return Ok((steps?, Bytes::new()));
                 }
+                if let Some(changes) = self.set_splits(&seen, name, value) {
+                    return changes.map_err(refused);
+                }
                 self.check_capacity(name, value)?;
                 preflight::set_config(&cluster, name, value)
             }
@@ -302,7 +305,10 @@ impl<D: Disk> Controller<D> {
                 let awaited = passing
                     .iter()
                     .map(|stuck| format!("{}: waiting for a node's report", stuck.about));
-                let steps = under_way.chain(next).chain(awaited);
+                let steps = under_way
+                    .chain(next)
+                    .chain(awaited)
+                    .chain(self.split_progress(&cluster));
                 let progress = Progress {
                     leader: self.own.info.node,
                     steps: steps.chain(Self::unrecorded(&cluster, &seen)).collect(),

@@ -96,6 +96,7 @@ impl<D: Disk> Controller<D> {
         }
         let seen = self.observe(CoreInstant::now().get());
         survivor::check(&cluster, &seen, node).map_err(|error| refuse(&error))?;
+        self.publish_for_recovery(&mut cluster);
         let recovered = survivor::recover(&cluster, node, known_index);
         recovered.map(Some).map_err(|error| refuse(&error))
     }

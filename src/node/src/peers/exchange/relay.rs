@@ -293,7 +293,7 @@ impl Exchange {
                 kind: control::RELAY,
                 shard: 0,
                 id: 0,
-                payload,
+                payload: payload.into(),
                 may_linger: false,
             };
             // QUIC repairs the loss of a datagram, and a probe is repeated.

@@ -11,7 +11,7 @@ use super::Exchange;
 use crate::peers::calls::Placed;
 use crate::peers::lane::{self, BULK, PROMPT};
 use crate::peers::link::Pending;
-use crate::peers::{PeerError, bulk};
+use crate::peers::{Payload, PeerError, bulk};
 
 impl Exchange {
     /// Queues a message on a connection, or on its link until a connection is open.
@@ -111,9 +111,9 @@ impl Exchange {
         kind: u8,
         shard: u16,
         id: u64,
-        payload: Bytes,
+        payload: impl Into<Payload>,
     ) -> Option<Placed> {
-        let placed = self.append(key, class, kind, shard, id, payload)?;
+        let placed = self.append(key, class, kind, shard, id, payload.into())?;
         let index = self.connections.index_of(key)?;
         self.connections.mark_dirty(index);
         Some(placed)
@@ -127,7 +127,7 @@ impl Exchange {
         kind: u8,
         shard: u16,
         id: u64,
-        payload: Bytes,
+        payload: Payload,
     ) -> Option<Placed> {
         let index = self.connections.index_of(key)?;
         let unread = self.config.limits.unread_bytes;
@@ -143,7 +143,7 @@ impl Exchange {
             u64::MAX
         } else {
             let output = &mut connection.lanes[lane].as_mut()?.output;
-            output.push(&Message::header(class, kind, shard, id, len), payload)
+            output.push(&Message::header(class, kind, shard, id, len), payload.into_pieces())
         };
         connection.flooded |= connection.waiting(lane) > unread;
         connection.last_used = self.now;

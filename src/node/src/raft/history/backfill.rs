@@ -24,11 +24,13 @@ pub(crate) const KIND: u8 = 67;
 /// Bytes of a page after which no change is added.
 const PAGE_BYTES: usize = 1 << 20;
 
-const KINDS: [ChangeKind; 4] = [
+const KINDS: [ChangeKind; 6] = [
     ChangeKind::Put,
     ChangeKind::Delete,
     ChangeKind::Evict,
     ChangeKind::Expire,
+    ChangeKind::Create,
+    ChangeKind::Edit,
 ];
 
 const MISSING: u8 = 0;

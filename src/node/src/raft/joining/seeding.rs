@@ -22,10 +22,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::stream;
+use generation_engine::Version;
 use generation_engine::batch::Batch;
-use generation_engine::machine::{Head, Machine};
-use generation_engine::session::SessionTable;
-use generation_engine::{Shard, Version};
+use generation_engine::machine::Machine;
+use generation_engine::slots::Slots;
 use openraft::storage::{RaftLogReader as _, RaftLogStorage as _, RaftSnapshotBuilder as _, RaftStateMachine as _};
 use openraft_rt::AsyncRuntime as _;
 
@@ -42,11 +42,31 @@ use crate::raft::types::{Entry, LeaderId, LogId, Membership, Payload, Place, Rep
 /// How long to wait before a step that the disk has failed is tried again.
 const RETRY: Duration = Duration::from_secs(1);
 
+/// The log index of a child's seed. Its versions follow the parent's by an offset.
+const CHILD_INDEX: u64 = 1 << 10;
+
 impl<D: Disk, T: Transport> Shards<D, T> {
     /// Restarts a shard's group empty. `known_index` is the highest index of the lost group that this node has seen.
     pub(super) async fn recreate(&self, placement: &Placement, config: &MachineConfig, known_index: u64) {
         let index = recovery_index(placement, known_index).await;
-        self.seed(placement, config, empty(config), index).await;
+        let mut state = empty(config);
+        adopt_slots(&mut state, placement, config);
+        self.seed(placement, config, state, index).await;
+    }
+
+    /// Starts the group of a split's child from the copy of its parent, if one is offered. Returns whether it was.
+    pub(super) async fn start_child(&self, placement: &Placement, config: &MachineConfig) -> io::Result<bool> {
+        let (shard, id) = (config.shard as u16, first_id(config));
+        let seed = self.0.splitting.borrow_mut().seeds.remove(&shard);
+        let Some((_, state)) =
+            seed.filter(|(attempt, _)| *attempt == recoveries_of(id) && !self.is_marked(shard, *attempt))
+        else {
+            return Ok(false);
+        };
+        // The group is formed once: whatever happens from here on, a second copy needs another attempt.
+        self.mark(shard, id).await?;
+        self.seed(placement, config, state, CHILD_INDEX).await;
+        Ok(true)
     }
 
     /// Restarts a shard's group from `old`, this node's replica in the lost one.
@@ -75,6 +95,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
             .max(old.last_index() + state.index_offset());
         let index = recovery_index(placement, known_index).await;
         let records = state.shard().stats().records;
+        adopt_slots(&mut state, placement, config);
         self.seed(placement, config, state, index).await;
         tracing::warn!(
             shard,
@@ -153,7 +174,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         let (shard, id) = (config.shard, first_id(config));
         // The lost group did exist. With its mark, a seed that a crash leaves without a replica is not taken for restored data.
         self.retry(shard, async || self.mark(shard as u16, 1).await).await;
-        renumber(&mut state, config);
+        state.renumber(config.next_replica_id);
         let Some(staging) = self.retry(shard, async || self.open_staging(config).await).await else {
             return;
         };
@@ -229,21 +250,20 @@ async fn recovery_index(placement: &Placement, known_index: u64) -> u64 {
     }
 }
 
-/// Makes `state` draw replica ids from the new group's range.
-fn renumber(state: &mut Machine, config: &MachineConfig) {
-    // The pattern is exhaustive, so that a new part of the state cannot be left out here.
-    let Head {
-        index: _,
-        time_ms: _,
-        next_replica_id: _,
-        configuration,
-        clock_offset_ms,
-        // The seed's log index is above the shard's.
-        index_offset: _,
-    } = state.head();
-    let shard = std::mem::replace(state.shard_mut(), Shard::new(config.shard_config));
-    let sessions = std::mem::replace(state.sessions_mut(), SessionTable::new(configuration.sessions));
-    *state = Machine::from_parts(shard, sessions, config.next_replica_id).with_clock_offset(clock_offset_ms);
+/// Gives the state that a lost group restarts from the slots that the records name, if shards were ever split.
+fn adopt_slots(state: &mut Machine, placement: &Placement, config: &MachineConfig) {
+    let recorded = placement
+        .views
+        .with(|view| view.splits.ranges.get(config.shard as usize).copied());
+    // A survivor's records may know nothing of a split that its replica has applied.
+    let founded = || {
+        placement
+            .views
+            .with(|view| Slots::even(config.shard as u16, view.targets.len() as u16))
+    };
+    if let Some(slots) = recorded.or_else(|| state.shard().was_split().then(founded)) {
+        state.adopt_slots(slots);
+    }
 }
 
 /// Applies the new group's membership at `index`, writes the snapshot, and returns the state. The snapshot builder retries by itself.
@@ -255,8 +275,9 @@ async fn write_seed<D: Disk>(mut staging: StateMachine<D>, id: ReplicaId, place:
     };
     let applied = staging.apply(stream::iter([Ok((entry, None))])).await;
     applied.expect("invariant: a membership entry has nothing to parse");
-    // The shard is unavailable until this is done.
-    staging.hurry_when(Rc::new(|| true));
+    // The shard is unavailable until this is done, unless it is a child, whose parent serves meanwhile.
+    let hurries = staging.with(|machine| machine.replayed_index().is_none());
+    staging.hurry_when(Rc::new(move || hurries));
     let mut builder = staging.get_snapshot_builder().await;
     let built = Box::pin(builder.build_snapshot()).await;
     built.expect("invariant: the builder fails only after its state machine has ended");

@@ -89,7 +89,7 @@ impl<'s, T: Transport, D, S: Stream<Item = Request> + Unpin> Appending<'s, T, D,
     /// Gives the request after a commit notification, and sends the notification unless that request comes in time.
     async fn after_commit(&mut self, commit: &Request) -> Option<Request> {
         let route = &self.target.route;
-        if !route.followers.is_hurried(CoreInstant::now()) {
+        if !route.followers.is_hurried(&route.follower, CoreInstant::now()) {
             let next = pin!(self.input.next());
             let held = Runtime::timeout(COMMIT_HOLD, select(next, route.follower.hurried())).await;
             if let Ok(Either::Left((Some(next), _))) = held {
@@ -97,6 +97,7 @@ impl<'s, T: Transport, D, S: Stream<Item = Request> + Unpin> Appending<'s, T, D,
             }
         }
         route.tell_commit(commit);
+        route.follower.note_told(committed_by(commit));
         self.input.next().await
     }
 
@@ -114,6 +115,7 @@ impl<'s, T: Transport, D, S: Stream<Item = Request> + Unpin> Appending<'s, T, D,
         };
         let started = CoreInstant::now();
         route.follower.append_started(started);
+        route.follower.note_told(committed_by(&rpc));
         let sending = append(route, &rpc, &self.option);
         let (Either::Left((response, _)) | Either::Right((response, _))) = select(pin!(sending), pin!(reading)).await;
         let is_accepted = matches!(response, Ok(AppendEntriesResponse::Success));
@@ -198,6 +200,12 @@ impl<S: Stream<Item = Request> + Unpin> Input<S> {
 /// Where the follower's log ends when it has accepted the request.
 fn last_of(rpc: &Request) -> Option<LogId> {
     rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id)
+}
+
+/// Up to which index the follower may apply when it has accepted the request.
+fn committed_by(rpc: &Request) -> u64 {
+    let index = |log_id: Option<LogId>| log_id.map_or(0, |log_id| log_id.index);
+    index(rpc.leader_commit).min(index(last_of(rpc)))
 }
 
 fn bytes_of(rpc: &Request) -> usize {

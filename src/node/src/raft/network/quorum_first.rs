@@ -5,7 +5,7 @@
 //! # Invariants
 //! - A follower pauses only while a majority without it has its entries already, and is not pausing. So the slower follower pauses, and the
 //!   roles swap when the other falls behind.
-//! - A pause ends after [`MAX_PAUSE`], when a follower of that majority is late, or when followers [are hurried](Followers::hurry).
+//! - A pause ends after [`MAX_PAUSE`], when a follower of that majority is late, or when it [is hurried](Followers::is_hurried).
 //! - Nothing pauses on a slow path, or after an append that was large already.
 
 use std::time::Duration;
@@ -39,7 +39,11 @@ pub(super) async fn pause(followers: &Followers, follower: &Follower, last: Sent
     let late = (2 * last.took).max(MIN_LATE);
     let is_large = last.entries >= LARGE_ENTRIES || last.bytes >= LARGE_BYTES;
     let mut now = CoreInstant::now();
-    if is_large || last.took >= MAX_PAUSE || followers.is_hurried(now) || !followers.is_spare(follower, now, late) {
+    if is_large
+        || last.took >= MAX_PAUSE
+        || followers.is_hurried(follower, now)
+        || !followers.is_spare(follower, now, late)
+    {
         return;
     }
     let (end, _paused) = (now + MAX_PAUSE, follower.pause());

@@ -7,6 +7,8 @@
 //! - The read index is the highest that any client may have seen: the leader's applied index, or a commit index sent to a follower.
 //! - A leader skips the round only if the operator has enabled [`Timing::lease_reads`](super::Timing::lease_reads).
 //! - A follower gets the read index from the leader, and waits until it has applied it.
+//! - Where that follower and the leader are a majority, its request is the round: it carries the vote that the follower had after the read
+//!   arrived, and the leader still has that vote when it answers. No later leader was elected before the read without one of the two.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,10 +27,10 @@ use super::status::Leader;
 use crate::env::disk::Disk;
 use crate::raft::network::Transport;
 use crate::raft::runtime::{CoreInstant, OneshotReceiver, Runtime, current, yield_now};
-use crate::raft::types::{LogId, ReplicaId, StoredMembership, Vote};
+use crate::raft::types::{LeaderId, LogId, ReplicaId, StoredMembership, Vote};
 use crate::raft::wire::{self, ReadIndexReply, kind};
 
-/// For how long followers are sent entries without delay after one of them has asked for a read index or is to become leader.
+/// For how long followers are sent entries without delay after one of them has asked for a round or is to become leader.
 pub(super) const HURRY_FOR: Duration = Duration::from_millis(100);
 
 /// The pause between attempts to renew a lease.
@@ -75,6 +77,11 @@ impl<D: Disk, T: Transport> Replica<D, T> {
         }
         let confirmed = self.confirmation().await.map_err(|_| ReadError::Stopped)??;
         on_confirmed();
+        self.catch_up(confirmed).await
+    }
+
+    /// Waits until a read index is applied, and returns it.
+    pub(crate) async fn catch_up(&self, confirmed: LogId) -> Confirmed {
         if !active(Mutant::ReadUnapplied) {
             let reached = self.0.machine.reached(confirmed.index);
             match Runtime::timeout(self.read_timeout(), reached).await {
@@ -102,12 +109,9 @@ impl<D: Disk, T: Transport> Replica<D, T> {
     /// The quorum for a batched confirmation. `None` where only [`Replica::linearize`] works: on a follower, a new leader, a sole voter,
     /// with lease reads, and in a joint configuration.
     pub(crate) fn read_quorum(&self) -> Option<ReadQuorum> {
-        let is_planted = [Mutant::LeaseRead, Mutant::ReadUnconfirmed, Mutant::ReadSharesLate]
-            .into_iter()
-            .any(active);
         let (vote, index) = self
             .leader_state()
-            .filter(|_| !self.0.config.timing.lease_reads && !is_planted)?;
+            .filter(|_| !self.0.config.timing.lease_reads && !has_planted_bug())?;
         let metrics = self.0.metrics.borrow_watched();
         let membership = &metrics.membership_config;
         let [voters] = &membership.get_joint_config()[..] else {
@@ -122,6 +126,36 @@ impl<D: Disk, T: Transport> Replica<D, T> {
                 .collect(),
             needed: voters.len() / 2,
         })
+    }
+
+    /// The leader that this follower forms a majority with: its id, which is this replica's present vote, and its node.
+    pub(crate) fn leader_to_pair_with(&self) -> Option<(LeaderId, u64)> {
+        let (leader, vote) = (self.leader()?, self.0.log.vote()?);
+        let is_followed = vote == Vote::new_committed(leader.term, leader.replica);
+        (is_followed && self.is_majority_with(leader.replica) && !has_planted_bug())
+            .then_some((vote.leader_id, leader.place.node))
+    }
+
+    /// The read index for a `follower` that had `vote` when it asked. `None` unless that is this leader's, and the two are a majority.
+    pub(crate) fn read_index_for(&self, follower: ReplicaId, vote: Vote) -> Option<u64> {
+        let (own, index) = self.leader_state()?;
+        (own == vote && self.is_sound() && self.is_majority_with(follower)).then(|| {
+            self.0.followers.hurry_up_to(follower, index);
+            index
+        })
+    }
+
+    /// Whether this replica and another are a majority of the voters. Never in a joint configuration.
+    fn is_majority_with(&self, other: ReplicaId) -> bool {
+        let metrics = self.0.metrics.borrow_watched();
+        let [voters] = &metrics.membership_config.get_joint_config()[..] else {
+            return false;
+        };
+        let own = self.0.config.id;
+        own != other
+            && voters.contains(&own)
+            && voters.contains(&other)
+            && (voters.len() <= 3 || active(Mutant::PairIsMajority))
     }
 
     /// Sends the followers their entries and commit notifications without delay for a while, because a client waits at one of them.
@@ -343,4 +377,11 @@ impl<D: Disk, T: Transport> Replica<D, T> {
             Ok(Some(ReadIndexReply::NotLeader(_)) | None) | Err(_) => Err(ReadError::NotLeader(None)),
         }
     }
+}
+
+/// Whether a bug is planted in [`Replica::linearize`], which a batched confirmation would hide.
+fn has_planted_bug() -> bool {
+    [Mutant::LeaseRead, Mutant::ReadUnconfirmed, Mutant::ReadSharesLate]
+        .into_iter()
+        .any(active)
 }

@@ -234,6 +234,7 @@ fn is_due<D: Disk, T: Transport>(shards: &Shards<D, T>, shard: u16, replica: &Re
     let machine = replica.machine();
     let grown = shards.journal().grown_bytes(shard.into());
     grown > shards.0.snapshot_bytes.max(machine.sizes().data_bytes)
+        && shards.0.splitting.borrow().followed != Some(shard)
         && machine.applied().map(|applied| applied.index) > machine.snapshot_index()
 }
 

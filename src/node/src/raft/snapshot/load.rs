@@ -54,6 +54,39 @@ pub(crate) async fn load<D: Disk>(
         pace.rest().await;
     }
     let summary = decoder.summary().expect("invariant: the loop ends with the footer");
+    let machine = assemble(config, parts, summary.state_hash)?;
+    Ok(Loaded {
+        machine,
+        meta: meta(&summary.header, config.cluster, config.shard)?,
+    })
+}
+
+/// Builds a state from a snapshot that arrives in pieces, and is not stored.
+#[derive(Default)]
+pub(crate) struct Loader {
+    decoder: Option<Decoder>,
+    parts: Option<Parts>,
+}
+
+impl Loader {
+    /// Takes whole chunks. Returns the state once they have included the footer.
+    pub(crate) async fn take(&mut self, config: &MachineConfig, mut piece: &[u8]) -> io::Result<Option<Box<Machine>>> {
+        let (decoder, mut pace) = (self.decoder.get_or_insert_with(Decoder::new), Pace::new(&|| false));
+        while !piece.is_empty() {
+            let len = chunk_len(piece).map_err(|fault| damaged(&fault.to_string()))?;
+            let chunk = piece.split_off(..len).ok_or_else(|| damaged("a chunk is truncated"))?;
+            let (kind, payload) = decoder.chunk(chunk).map_err(|fault| damaged(&fault.to_string()))?;
+            take(config, &mut self.parts, kind, payload, false)?;
+            pace.rest().await;
+        }
+        let assembled = decoder
+            .summary()
+            .map(|summary| assemble(config, self.parts.take(), summary.state_hash));
+        Ok(assembled.transpose()?.map(Box::new))
+    }
+}
+
+fn assemble(config: &MachineConfig, parts: Option<Parts>, state_hash: u128) -> io::Result<Machine> {
     let Parts {
         head,
         sessions,
@@ -67,14 +100,12 @@ pub(crate) async fn load<D: Disk>(
     };
     let machine = Machine::from_parts(shard, sessions, next_replica_id)
         .with_clock_offset(head.clock_offset_ms)
-        .with_index_offset(head.index_offset);
-    if machine.state_hash() != summary.state_hash && !spoils_snapshots() {
+        .with_index_offset(head.index_offset)
+        .with_log_index(head.index);
+    if machine.state_hash() != state_hash && !spoils_snapshots() {
         return Err(damaged("its state does not match its footer"));
     }
-    Ok(Loaded {
-        machine,
-        meta: meta(&summary.header, config.cluster, config.shard)?,
-    })
+    Ok(machine)
 }
 
 fn take(

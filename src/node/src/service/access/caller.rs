@@ -13,6 +13,7 @@ use bytes::{Buf as _, BufMut as _, Bytes};
 use generation_access::Permission;
 use generation_proto::keyspace::databases_in;
 use generation_proto::txn::Txn;
+use generation_redis::job::Access;
 
 use super::{Principal, rules};
 
@@ -71,6 +72,17 @@ impl Caller {
         rules::check_txn(database, txn, allows).map_err(|lack| lack.message(&self.name))
     }
 
+    /// Checks a command's use of a key likewise.
+    pub(in crate::service) fn check_key(&self, database: u8, key: &[u8], access: Access) -> Result<(), String> {
+        let needed = [
+            (access != Access::Read).then_some(Permission::Write),
+            (access != Access::Write).then_some(Permission::Read),
+        ];
+        let needed = needed.into_iter().flatten().map(|permission| (permission, key));
+        let allows = |permission, key: &[u8]| self.allows(database, permission, key);
+        rules::check_keys(database, needed, allows).map_err(|lack| lack.message(&self.name))
+    }
+
     /// Checks a listing of the keys with a prefix likewise.
     pub(in crate::service) fn check_listing(&self, database: u8, prefix: &[u8]) -> Result<(), String> {
         let reason = || {
@@ -80,6 +92,14 @@ impl Caller {
             )
         };
         self.allows(database, Permission::Read, prefix)
+            .then_some(())
+            .ok_or_else(reason)
+    }
+
+    /// Checks a message likewise.
+    pub(in crate::service) fn check_publish(&self, database: u8, channel: &[u8]) -> Result<(), String> {
+        let reason = || format!("{} may not {}", self.name, rules::publishing(database, channel));
+        self.allows(database, Permission::Write, channel)
             .then_some(())
             .ok_or_else(reason)
     }

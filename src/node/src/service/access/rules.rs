@@ -52,6 +52,8 @@ pub(super) fn check<'a>(principal: &Principal, database: u8, operation: &Operati
         Operation::Txn(txn) | Operation::TxnRead(txn) => {
             check_txn(database, txn, |permission, key| grants.allows(permission, key))
         }
+        Operation::Query(query) => query.keys().try_for_each(|key| on_key(Read, key)),
+        Operation::Load(load) => on_key(Write, load.key),
         // The leader checks each key that it uses.
         Operation::Job(job) => job.slot.map_or(Ok(()), |_| any(Read).or_else(|_| any(Write))),
         Operation::DeletePrefix(step) => need(grants, Write, Scope::Prefix(step.prefix)),
@@ -104,7 +106,15 @@ pub(super) fn check_txn(
     let compared = txn.compares().map(|compare| (Permission::Read, compare.key));
     let written = txn.written_keys().map(|key| (Permission::Write, key));
     let read = txn.steps().filter(Step::reads).map(|step| (Permission::Read, step.key));
-    let mut needed = compared.chain(written).chain(read);
+    check_keys(database, compared.chain(written).chain(read), allows)
+}
+
+/// Checks a permission for each of some keys.
+pub(super) fn check_keys<'a>(
+    database: u8,
+    mut needed: impl Iterator<Item = (Permission, &'a [u8])>,
+    allows: impl Fn(Permission, &[u8]) -> bool,
+) -> Result<(), Lack<'a>> {
     needed
         .find(|(permission, key)| !allows(*permission, key))
         .map_or(Ok(()), |(permission, key)| {
@@ -162,6 +172,8 @@ pub(super) fn audited(operation: &Operation<'_>) -> Option<String> {
         | Operation::Txn(_)
         | Operation::TxnRead(_)
         | Operation::Job(_)
+        | Operation::Query(_)
+        | Operation::Load(_)
         | Operation::DeletePrefix(_)
         | Operation::MultiGet(_)
         | Operation::MultiPut(_)
@@ -187,6 +199,16 @@ pub(super) fn name(operation: &Operation<'_>) -> String {
     }
 }
 
+/// What a client without the permission to write a channel may not do.
+pub(in crate::service) fn publishing(database: u8, channel: &[u8]) -> String {
+    format!("write the channel {} in database {database}", show(channel))
+}
+
+fn show(bytes: &[u8]) -> String {
+    let more = if bytes.len() > SHOWN_BYTES { "..." } else { "" };
+    format!("\"{}{more}\"", bytes[..bytes.len().min(SHOWN_BYTES)].escape_ascii())
+}
+
 #[inline]
 fn need<'a>(grants: &Grants, permission: Permission, scope: Scope<'a>) -> Result<(), Lack<'a>> {
     let is_allowed = match scope {
@@ -208,10 +230,6 @@ impl Lack<'_> {
     /// The message for `identity`. It repeats only what the request itself holds.
     pub(super) fn message(&self, identity: &str) -> String {
         let permission = self.permission;
-        let show = |bytes: &[u8]| {
-            let more = if bytes.len() > SHOWN_BYTES { "..." } else { "" };
-            format!("\"{}{more}\"", bytes[..bytes.len().min(SHOWN_BYTES)].escape_ascii())
-        };
         let place = match self.database {
             0 => String::new(),
             database => format!(" in database {database}"),

@@ -230,6 +230,7 @@ impl Office {
             }
         };
         Some(Topology {
+            copy: None,
             nodes: nodes.iter().map(|node| (*node, bytes)).collect(),
             shards: vec![nodes; shards],
         })

@@ -2,16 +2,18 @@
 
 use bytes::Bytes;
 use generation_engine::format;
+use generation_proto::collection::Load;
 use generation_proto::job::Job;
 use generation_proto::{Frame, Status};
+use generation_redis::job::program_of_load;
 
 use super::{Admitted, Dispatcher};
 use crate::env::disk::Disk;
 use crate::service::access::Caller;
 use crate::service::clients::Frontend;
-use crate::service::forward::Forward;
 use crate::service::inbox::{Incoming, Source};
 use crate::service::jobs::Queued;
+use crate::types::origin::Origin;
 
 impl<D: Disk> Dispatcher<'_, '_, D> {
     /// Queues a job here, or sends it on. Unless it `may_forward`, it stays on this node.
@@ -20,11 +22,8 @@ impl<D: Disk> Dispatcher<'_, '_, D> {
         let own = self.caller(admitted.incoming.source, job.databases);
         let shard = job.slot.map(|slot| self.router.shard_of_slot(slot));
         if let Some(shard) = shard {
-            let context = self.shards.context();
-            if context.is_some_and(|context| context.agreement.get().format < format::JOBS) {
-                // A new cluster is in this state too, until its nodes have heard from each other.
-                let message = "scripts run at their shard's leader once every node runs this release";
-                return self.replies.refuse(origin, Status::Busy, message);
+            if !self.runs_jobs(origin) {
+                return;
             }
             let is_here = self.router.is_local(shard) && (!may_forward || self.map.leads(shard));
             if self.router.routing().changing & job.databases != 0 && job.databases != u16::MAX {
@@ -67,6 +66,38 @@ impl<D: Disk> Dispatcher<'_, '_, D> {
         }
     }
 
+    /// Queues the job that writes a part of a collection. Admission has checked its key.
+    pub(super) fn load(&mut self, admitted: &Admitted<'_>, shard: u16, load: &Load<'_>) {
+        let (origin, options) = (admitted.origin, &admitted.request.options);
+        let session = options.session.map(|session| self.numbered(origin, session, options));
+        if session != Some(None) {
+            let account = self.replies.account_of(origin).cloned();
+            let queued = Queued {
+                origin,
+                slot: Some(self.router.routing().placement.slot_of(options.database, load.key)),
+                databases: 1 << options.database,
+                program: program_of_load(options.database, load),
+                account: account.unwrap_or_else(|| self.clients.accounts.of("")),
+                caller: None,
+                session: session.flatten(),
+                arrival: self.moment.now,
+            };
+            self.jobs.submit(Some(shard), queued, self.replies);
+        }
+    }
+
+    /// Whether every node runs jobs and knows collections. If not, the request has been refused.
+    pub(super) fn runs_jobs(&mut self, origin: Origin) -> bool {
+        let context = self.shards.context();
+        let is_upgraded = context.is_none_or(|context| context.agreement.get().format >= format::JOBS);
+        if !is_upgraded {
+            // A new cluster is in this state too, until its nodes have heard from each other.
+            let message = "collections, and scripts at their shard's leader, start once every node runs this release";
+            self.replies.refuse(origin, Status::Busy, message);
+        }
+        is_upgraded
+    }
+
     /// What is appended to the job of a Redis client of this core.
     fn caller(&self, source: Source, databases: u16) -> Option<Bytes> {
         let Source::Channel(channel) = source else {
@@ -80,21 +111,16 @@ impl<D: Disk> Dispatcher<'_, '_, D> {
 
     /// Whether this core runs the job. If not, `frame` has been sent on or refused.
     fn claim_job(&mut self, admitted: &Admitted<'_>, shard: u16, frame: Frame, may_forward: bool) -> bool {
-        if may_forward && !self.map.leads(shard) {
-            let request = Forward {
-                origin: admitted.origin,
-                shard,
-                frame,
-                deadline: admitted.deadline,
-            };
-            self.submit(request, None);
-            return false;
-        }
         let incoming = &Incoming {
             frame,
             positions: Box::default(),
             ..*admitted.incoming
         };
-        self.claim(&Admitted { incoming, ..*admitted }, shard)
+        let admitted = &Admitted { incoming, ..*admitted };
+        if may_forward && !self.map.leads(shard) {
+            self.forward_to_leader(admitted, shard);
+            return false;
+        }
+        self.claim(admitted, shard)
     }
 }

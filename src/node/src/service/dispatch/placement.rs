@@ -9,6 +9,8 @@ use super::{Admitted, Dispatcher};
 use crate::env::disk::Disk;
 use crate::service::clients::Frontend;
 use crate::service::inbox::Source;
+use crate::service::parts::Parts;
+use crate::types::view::View;
 
 impl<D: Disk> Dispatcher<'_, '_, D> {
     /// Whether a request for keys may go on. If not, it has been refused.
@@ -38,6 +40,38 @@ impl<D: Disk> Dispatcher<'_, '_, D> {
             self.reject(admitted.origin, Status::Misrouted, &message);
         }
         is_routed
+    }
+
+    /// Whether a native client asks for keys of a shard that was split off and that another node leads.
+    ///
+    /// Such a request is forwarded: the client may have sent it to the parent, and would take a redirect for news of that shard.
+    pub(super) fn is_for_child(&self, admitted: &Admitted<'_>) -> bool {
+        let (Source::Channel(channel), false) = (admitted.incoming.source, self.router.partition().parents.is_empty())
+        else {
+            return false;
+        };
+        let is_elsewhere = |key: &[u8]| {
+            let shard = self.router.shard_of(admitted.request.options.database, key);
+            self.router.is_split_off(shard) && !self.map.leads(shard)
+        };
+        let mut is_for_child = matches!(admitted.request.operation.scope(), Scope::Key(key) if is_elsewhere(key));
+        if let Some(parts) = Parts::of(&admitted.request) {
+            parts.for_each(|_, key, _| is_for_child = is_for_child || is_elsewhere(key));
+        }
+        is_for_child
+            && self
+                .replies
+                .channels()
+                .get(channel)
+                .is_some_and(|channel| channel.frontend() == Frontend::Quic)
+    }
+
+    /// Whether a shard that this core does not route to may be one that a split is adding.
+    pub(super) fn may_be_new(&self, shard: u16) -> bool {
+        let may_be_new = |view: &View| view.splits.attempts > 0 && usize::from(shard) <= view.targets.len();
+        self.shards
+            .context()
+            .is_some_and(|context| context.views.with(may_be_new))
     }
 
     /// Whether its database is placed otherwise than the request says, or is about to be.

@@ -1,5 +1,6 @@
 //! Reads a shard's state, and encodes the replies straight from it.
 
+use bytes::BytesMut;
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::{Cursor, EntryRef, Shard, Version};
 use generation_proto::keyspace::{KeyCount, KeyCounts, databases_in};
@@ -8,7 +9,7 @@ use generation_proto::reply::{Page, PageEntry, ReplyTemplate};
 use generation_proto::request::Scan;
 use generation_proto::{Consistency, ReplyOptions, Status};
 
-use super::Executor;
+use super::{Executor, NOT_A_STRING};
 use crate::service::batcher::{Batch, Reader};
 use crate::shard::group::PageKind;
 use crate::shard::standalone::Standalone;
@@ -69,6 +70,9 @@ impl Executor<'_> {
             };
             if expires_at_ms != 0 && expires_at_ms <= time.now_ms && !active(Mutant::ExpiredServed) {
                 return late.push((place, version));
+            }
+            if entry.is_some_and(|entry| entry.is_collection) {
+                return replies.fail(shard, reader.origin, Status::WrongType, NOT_A_STRING);
             }
             let done = match reader.origin {
                 Origin::Channel { channel, id, opcode } if reader.consistency == 0 && expires_at_ms == 0 => {
@@ -138,6 +142,9 @@ impl Executor<'_> {
         kind: PageKind,
         scan: &Scan<'_>,
     ) -> bool {
+        if !self.may_list((scan.shard, state), reader.origin) {
+            return false;
+        }
         let (count, late) = if let PageKind::Count(databases) = kind {
             self.encode_counts(state, databases);
             (1, false)
@@ -193,7 +200,8 @@ impl Executor<'_> {
         page.resize(Page::LEN, 0);
         let time = self.time;
         let (mut count, mut late) = (0, false);
-        let (mut resume, mut sizes) = (None, Vec::new());
+        // What follows the entries: the lengths of their values, or the collections that a page of entries passes over.
+        let (mut resume, mut trailer) = (None, BytesMut::new());
         let next = state.scan_coarsely(
             coarse_bits,
             Cursor::from(scan.cursor << coarse_bits),
@@ -204,7 +212,12 @@ impl Executor<'_> {
                     late = true;
                     return;
                 }
-                let value = if kind == PageKind::Entries { entry.value } else { &[] };
+                let code = [entry.kind()];
+                let value = match kind {
+                    _ if entry.is_collection => &code,
+                    PageKind::Entries => entry.value,
+                    _ => &[],
+                };
                 let found = PageEntry {
                     key,
                     value,
@@ -212,20 +225,22 @@ impl Executor<'_> {
                     expires_at_ms: time.to_wall(entry.expires_at_ms),
                 };
                 // At least one entry, which may have been written under a higher value limit.
-                let is_full =
-                    count > 0 && page.len() + sizes.len() + PageEntry::OVERHEAD + key.len() + value.len() > most;
+                let is_full = (count > 0 || !trailer.is_empty())
+                    && page.len() + trailer.len() + PageEntry::OVERHEAD + key.len() + value.len() > most;
                 if resume.is_some() || is_full {
                     resume.get_or_insert_with(|| Cursor::from(state.hash(key)));
+                } else if entry.is_collection && kind == PageKind::Entries {
+                    found.encode(&mut trailer);
                 } else {
                     found.encode(page);
                     if kind == PageKind::Keys {
-                        sizes.extend((entry.value.len() as u32).to_le_bytes());
+                        trailer.extend(u32::try_from(entry.len_bytes()).unwrap_or(u32::MAX).to_le_bytes());
                     }
                     count += 1;
                 }
             },
         );
-        page.extend_from_slice(&sizes);
+        page.extend_from_slice(&trailer);
         let next = resume.or(next);
         let head = Page {
             next: next.map_or(0, Cursor::get) >> coarse_bits,

@@ -73,9 +73,9 @@ impl Executor<'_> {
                 });
             }
         }
-        batch.relaxed.extend(batch.txns.drain(..).map(|(reader, body)| Read {
+        batch.relaxed.extend(batch.txns.drain(..).map(|(reader, what)| Read {
             origin: reader.origin,
-            what: What::Txn(body),
+            what,
             database: reader.database,
             consistency: Consistency::Linearizable,
             deadline: None,
@@ -209,8 +209,8 @@ impl Executor<'_> {
                         keys.push(key);
                         readers.push(reader);
                     }
-                    What::Txn(body) => {
-                        let due = self.read_txn(shard, state, (decides_alone(read), freshness), &reader, body);
+                    what @ (What::Txn(_) | What::Query(_)) => {
+                        let due = self.read_keys(shard, state, (decides_alone(read), freshness), &reader, what);
                         expired.extend(due.map(|due| (reader.place, (due.hash, due.version))));
                     }
                     What::Page {

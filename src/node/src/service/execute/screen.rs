@@ -5,18 +5,25 @@
 //! cannot open it again before that: its leader logs a placement only once its own node has it, and a new leader first applies its log.
 
 use generation_engine::Shard;
+use generation_engine::atomic::{Atomic, Request};
 use generation_engine::batch::Operation;
+use generation_engine::slots::Slots;
 
 use super::Executor;
 use crate::env::disk::Disk;
 use crate::service::batcher::{Batch, Reader};
+use crate::service::replies::Replies;
+use crate::shard::group::Refused;
 use crate::shard::local::Member;
+use crate::types::origin::Origin;
 
 impl Executor<'_> {
     /// Refuses the writes of a batch that may not go to this shard, and the lookups that would be served at once.
     #[inline]
     pub(super) fn screen<D: Disk>(&mut self, shard: u16, member: &mut Member<D>, batch: &mut Batch<'_>) {
-        if self.databases.placed() != 0 || member.with(|state| state.placed_databases() != 0) == Some(true) {
+        if self.databases.placed() != 0
+            || member.with(|state| state.placed_databases() != 0 || state.was_split()) == Some(true)
+        {
             self.screen_each(shard, member, batch);
         }
     }
@@ -27,6 +34,7 @@ impl Executor<'_> {
             let alone = group.replica().is_some_and(|replica| replica.alone().is_some());
             (group.has_unapplied_term(), alone)
         });
+        let is_shown = member.with(|state| self.is_shown(shard, state)) != Some(false);
         let (databases, replies) = (self.databases, &mut *self.replies);
         member.with(|state| {
             let is_admitted = |(database, key): (u8, &[u8])| {
@@ -38,9 +46,18 @@ impl Executor<'_> {
                 batch.merge_writes();
             }
             batch.operations.retain(|(origin, operation)| {
-                let is_kept = first_key(operation).is_none_or(is_admitted);
+                let is_deletion = || {
+                    matches!(
+                        operation.atomic(),
+                        Some(Atomic {
+                            request: Request::DeletePrefix(_),
+                            ..
+                        })
+                    )
+                };
+                let is_kept = first_key(operation).is_none_or(is_admitted) && (is_shown || !is_deletion());
                 if !is_kept {
-                    replies.misplaced(*origin);
+                    refuse(replies, (shard, state), *origin);
                 }
                 is_kept
             });
@@ -48,10 +65,26 @@ impl Executor<'_> {
                 if !databases.admits((shard, state), batch.readers[place].database, batch.keys[place]) {
                     batch.keys.remove(place);
                     batch.hashes.remove(place);
-                    replies.misplaced(batch.readers.remove(place).origin);
+                    refuse(replies, (shard, state), batch.readers.remove(place).origin);
                 }
             }
         });
+    }
+
+    /// Whether a state may be listed or counted: its slots are those of this node's map, so that the reply's epoch shows any split that has
+    /// taken some away. If not, the request has been refused.
+    pub(super) fn may_list(&mut self, (shard, state): (u16, &Shard), origin: Origin) -> bool {
+        let is_shown = self.is_shown(shard, state);
+        if !is_shown {
+            self.replies.not_executed(shard, origin, Refused::Splitting);
+        }
+        is_shown
+    }
+
+    fn is_shown(&self, shard: u16, state: &Shard) -> bool {
+        let ownership = state.ownership();
+        let is_in_map = |slots: Slots| self.map.published_end(shard).is_some_and(|end| end <= slots.end);
+        ownership.following.is_none() && ownership.slots.is_none_or(is_in_map)
     }
 
     /// Whether a key may be read from this state. If not, the read has been refused.
@@ -59,9 +92,18 @@ impl Executor<'_> {
     pub(super) fn may_read(&mut self, (shard, state): (u16, &Shard), reader: &Reader, key: &[u8]) -> bool {
         let is_admitted = self.databases.admits((shard, state), reader.database, key);
         if !is_admitted {
-            self.replies.misplaced(reader.origin);
+            refuse(self.replies, (shard, state), reader.origin);
         }
         is_admitted
+    }
+}
+
+/// Refuses a key that does not belong to a shard. After a split the wait is short.
+fn refuse(replies: &mut Replies, (shard, state): (u16, &Shard), origin: Origin) {
+    if state.ownership().is_settled() {
+        replies.misplaced(origin);
+    } else {
+        replies.not_executed(shard, origin, Refused::Splitting);
     }
 }
 

@@ -58,6 +58,10 @@ impl Executor<'_> {
                 let key = Program::parse(body).and_then(|program| program.keys().next());
                 (Opcode::TxnRead, key.unwrap_or_default())
             }
+            What::Query(body) => {
+                let key = generation_proto::collection::Query::decode(body, &self.limits).map(|query| query.key());
+                (Opcode::Query, key.unwrap_or_default())
+            }
             What::Page { kind, prefix, .. } => match kind {
                 PageKind::Keys => (Opcode::Keys, &prefix[..]),
                 PageKind::Entries => (Opcode::Entries, &prefix[..]),

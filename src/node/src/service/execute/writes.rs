@@ -8,8 +8,8 @@ use generation_engine::session::keys::Receipt;
 use generation_engine::{Command, Outcome};
 use generation_proto::{ReplyOptions, Status};
 
-use super::Executor;
 use super::lookups::Freshness;
+use super::{Executor, NOT_A_STRING};
 use crate::env::disk::Disk;
 use crate::raft::replica::SnapshotError;
 use crate::service::batcher::Batch;
@@ -147,6 +147,7 @@ impl Executor<'_> {
             Reply::KeysFull => return self.replies.keys_full(shard, origin),
             Reply::Outdated => return self.replies.outdated(origin),
             Reply::Closed => return self.replies.misplaced(origin),
+            Reply::Splitting => return self.replies.not_executed(shard, origin, Refused::Splitting),
             Reply::Throttled => {
                 let message = "too many transactions on long values at once";
                 return self.replies.refuse(origin, Status::Busy, message);
@@ -214,6 +215,9 @@ fn is_bulk(batch: &Batch<'_>) -> bool {
 fn reply_receipt(replies: &mut Replies, shard: u16, origin: Origin, receipt: &Receipt) {
     match receipt {
         Receipt::Outcome { index, outcome } => write_reply(replies, shard, *index, origin, *outcome),
+        Receipt::Answer { answer, .. } if answer.has_met_collection() => {
+            replies.fail(shard, origin, Status::WrongType, NOT_A_STRING);
+        }
         Receipt::Answer { index, time_ms, answer } => {
             let mut meta = replies.meta(Status::Ok);
             (meta.shard, meta.index, meta.version) = (shard, *index, answer.version().get());
@@ -249,6 +253,7 @@ fn write_reply(replies: &mut Replies, shard: u16, index: u64, origin: Origin, ou
             Status::ConditionFailed
         }
         Outcome::NotANumber => Status::NotANumber,
+        Outcome::WrongType => return replies.fail(shard, origin, Status::WrongType, NOT_A_STRING),
         Outcome::Overflow => Status::Overflow,
         Outcome::OutOfMemory => Status::OutOfMemory,
         // The protocol's limits are checked when a request is decoded and are not above the engine's.

@@ -1,50 +1,79 @@
 //! Short writes that go to one shard in one turn share a peer call. They would share a log entry anyway, so none waits longer.
 //!
-//! From [`generation_engine::format::ATOMIC`] on. Numbers are little-endian.
+//! From [`format::ATOMIC`] on. Numbers are little-endian.
 //! ```text
 //! request:  5 zero bytes (a request with opcode 0), then for each write a u32 length and its request
 //! reply:    5 zero bytes, then for each write a u32 length and its reply; an empty one leaves it in doubt
 //! ```
 
+use std::time::Duration;
+
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use generation_engine::format;
 use generation_proto::{Frame, Opcode};
 
+use super::wire::{self, REPLY_HEAD_BYTES, REQUEST_HEAD_BYTES};
 use crate::peers::Answer;
 
 const MARK: [u8; 5] = [0; 5];
 
-/// A bundle stays among the short messages of a peer link.
-const MAX_BYTES: usize = (4 << 10) - MARK.len();
+/// What a write takes in a bundle beside its payload.
+const OVERHEAD: usize = 4 + REQUEST_HEAD_BYTES;
 
-/// The longest write that joins one, and what it takes there beside its payload.
-const MAX_WRITE_BYTES: usize = 1 << 10;
-const OVERHEAD: usize = 11;
-
-/// Whether a request and its reply are short enough.
-pub(super) fn accepts(frame: &Frame) -> bool {
-    let opcode = Opcode::from_code(frame.opcode);
-    frame.payload.len() <= MAX_WRITE_BYTES
-        && matches!(
-            opcode,
-            Some(Opcode::Put | Opcode::Delete | Opcode::Incr | Opcode::Touch)
-        )
+/// What the nodes of a cluster accept.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Limits {
+    bundle_bytes: usize,
+    write_bytes: usize,
 }
 
-/// How many of these requests, from the first, fit one bundle.
-pub(super) fn fitting<'a>(frames: impl Iterator<Item = &'a Frame>) -> usize {
-    let totals = frames.scan(0, |total, frame| {
-        *total += OVERHEAD + frame.payload.len();
-        Some(*total)
-    });
-    totals.take_while(|total| *total <= MAX_BYTES).count()
+impl Limits {
+    /// This node's. A bundle is at most half a fragment of the peer link, so it is not reassembled twice.
+    pub(super) const NEWEST: Self = Self {
+        bundle_bytes: 64 << 10,
+        write_bytes: 4 << 10,
+    };
+
+    /// `None`: this format has no bundles.
+    pub(super) const fn of(format: u8) -> Option<Self> {
+        match format {
+            format::JOBS.. => Some(Self::NEWEST),
+            format::ATOMIC => Some(Self {
+                bundle_bytes: 4 << 10,
+                write_bytes: 1 << 10,
+            }),
+            _ => None,
+        }
+    }
+
+    /// Whether a request and its reply are short enough.
+    pub(super) fn accepts(self, frame: &Frame) -> bool {
+        let opcode = Opcode::from_code(frame.opcode);
+        frame.payload.len() <= self.write_bytes
+            && matches!(
+                opcode,
+                Some(Opcode::Put | Opcode::Delete | Opcode::Incr | Opcode::Touch)
+            )
+    }
+
+    /// Whether a request fits behind others whose [`len`] sums to `bytes`.
+    pub(super) fn has_room(self, bytes: usize, frame: &Frame) -> bool {
+        MARK.len() + bytes + len(frame) <= self.bundle_bytes
+    }
 }
 
-pub(super) fn join(parts: &[Bytes]) -> Bytes {
-    let mut out = BytesMut::with_capacity(MARK.len() + parts.iter().map(|part| 4 + part.len()).sum::<usize>());
+/// The bytes that a request takes in a bundle.
+pub(super) fn len(frame: &Frame) -> usize {
+    OVERHEAD + frame.payload.len()
+}
+
+/// A bundle of requests, each with its time left. Their [`len`] sums to `bytes`.
+pub(super) fn join<'a>(requests: impl Iterator<Item = (&'a Frame, Option<Duration>)>, bytes: usize) -> Bytes {
+    let mut out = BytesMut::with_capacity(MARK.len() + bytes);
     out.put_slice(&MARK);
-    for part in parts {
-        out.put_u32_le(part.len() as u32);
-        out.put_slice(part);
+    for (frame, left) in requests {
+        out.put_u32_le((REQUEST_HEAD_BYTES + frame.payload.len()) as u32);
+        wire::put_request(frame, left, &mut out);
     }
     out.freeze()
 }
@@ -55,7 +84,7 @@ pub(super) fn split(message: &Bytes) -> Option<Vec<Bytes>> {
     let mut parts = Vec::new();
     while !rest.is_empty() {
         let len = rest.try_get_u32_le().ok()? as usize;
-        if len > rest.len() || parts.len() > MAX_BYTES / OVERHEAD {
+        if len > rest.len() || parts.len() > Limits::NEWEST.bundle_bytes / OVERHEAD {
             return None;
         }
         parts.push(rest.split_to(len));
@@ -67,7 +96,7 @@ pub(super) fn split(message: &Bytes) -> Option<Vec<Bytes>> {
 #[derive(Debug)]
 pub(super) struct Bundle {
     answer: Answer,
-    replies: Vec<Bytes>,
+    replies: Vec<Option<Frame>>,
     missing: usize,
 }
 
@@ -75,20 +104,30 @@ impl Bundle {
     pub(super) fn new(answer: Answer, writes: usize) -> Self {
         Self {
             answer,
-            replies: vec![Bytes::new(); writes],
+            replies: vec![None; writes],
             missing: writes,
         }
     }
 
-    /// Takes the reply to one write. Returns whether it was the last.
-    pub(super) fn add(&mut self, position: usize, reply: Bytes) -> bool {
+    /// Takes the reply to one write; none leaves it in doubt. Returns whether it was the last.
+    pub(super) fn add(&mut self, position: usize, reply: Option<Frame>) -> bool {
         self.replies[position] = reply;
         self.missing -= 1;
         self.missing == 0
     }
 
     pub(super) fn reply(self) {
-        self.answer.reply(join(&self.replies));
+        let len = |reply: &Option<Frame>| reply.as_ref().map_or(0, |frame| REPLY_HEAD_BYTES + frame.payload.len());
+        let bytes: usize = self.replies.iter().map(|reply| 4 + len(reply)).sum();
+        let mut out = BytesMut::with_capacity(MARK.len() + bytes);
+        out.put_slice(&MARK);
+        for reply in &self.replies {
+            out.put_u32_le(len(reply) as u32);
+            if let Some(frame) = reply {
+                wire::put_reply(frame, &mut out);
+            }
+        }
+        self.answer.reply(out.freeze());
     }
 }
 
@@ -96,11 +135,29 @@ impl Bundle {
 mod tests {
     use super::*;
 
+    fn put(len: usize) -> Frame {
+        Frame {
+            opcode: Opcode::Put.code(),
+            options_len: 0,
+            request_id: 0,
+            payload: vec![7; len].into(),
+        }
+    }
+
     #[test]
     fn a_bundle_that_is_cut_inside_a_part_is_refused() {
-        let parts = [Bytes::from_static(b"abc"), Bytes::new()];
-        let whole = join(&parts);
-        assert_eq!(split(&whole).unwrap(), parts);
-        assert!((6..12).chain(13..16).all(|len| split(&whole.slice(..len)).is_none()));
+        let frames = [put(3), put(0)];
+        let whole = join(frames.iter().map(|frame| (frame, None)), 25);
+        let parts = split(&whole).unwrap().into_iter();
+        assert!(parts.map(|part| wire::read_request(part).unwrap().1).eq(frames));
+        assert!((6..19).chain(20..30).all(|len| split(&whole.slice(..len)).is_none()));
+    }
+
+    #[test]
+    fn nodes_of_format_5_are_sent_no_more_than_they_accept() {
+        let (old, new) = (Limits::of(format::ATOMIC).unwrap(), Limits::of(format::JOBS).unwrap());
+        assert!(Limits::of(format::SERVICE).is_none());
+        assert!(old.accepts(&put(1_024)) && !old.accepts(&put(1_025)) && new.accepts(&put(1_025)));
+        assert!(old.has_room(4_000, &put(80)) && !old.has_room(4_000, &put(81)) && new.has_room(4_000, &put(81)));
     }
 }

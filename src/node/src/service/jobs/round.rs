@@ -10,13 +10,14 @@ use generation_engine::session::SessionWrite;
 use generation_engine::{Cursor, Overlay, Shard};
 use generation_proto::Limits;
 use generation_proto::txn::Txn;
-use generation_redis::job::{Draft, Listing, Run, Runner, stopped};
+use generation_redis::job::{Access as KeyAccess, Draft, Keyspace, Listing, Run, Runner, stopped};
 
 use super::Queued;
 use crate::cluster::databases::KnownDatabases;
 use crate::service::access::{Access, Caller};
 use crate::service::atomic;
 use crate::service::execute::Executor;
+use crate::service::keyspace::Keys;
 use crate::service::refusals::MISPLACED;
 use crate::types::origin::Origin;
 use crate::types::stats::NodeStats;
@@ -27,7 +28,7 @@ const MAX_JOBS: usize = 1_024;
 const MAX_RESULT_BYTES: usize = 1 << 20;
 
 /// The longest results that are logged for a job that wrote, and for one that did not. The latter can run again if they are lost.
-const KEPT_RESULT_BYTES: usize = 1 << 20;
+const KEPT_RESULT_BYTES: usize = 4 << 20;
 const KEPT_READ_BYTES: usize = 256;
 
 /// Entries that a command of a job may look at to list all keys, and to list a page of them. It cannot pause meanwhile.
@@ -118,6 +119,10 @@ impl Round {
     /// Whether its shard still has the leader and the state that it began with.
     pub(super) fn is_at(&self, tenure: Option<(u32, u64)>, index: Option<u64>) -> bool {
         tenure == self.tenure && index == Some(self.base().0)
+    }
+
+    pub(super) const fn shard(&self) -> u16 {
+        self.shard
     }
 
     pub(super) fn is_paused(&self) -> bool {
@@ -245,12 +250,34 @@ impl Draft for JobDraft<'_> {
         Ok(self.answer.insert(answer.map_err(|limit| stopped(&limit))?).body())
     }
 
-    fn list(&mut self, listing: Listing<'_>, visit: &mut dyn FnMut(&[u8])) -> Result<(u32, usize), String> {
+    fn with_keys(
+        &mut self,
+        keys: &[(u8, &[u8], KeyAccess)],
+        run: &mut dyn FnMut(&mut dyn Keyspace),
+    ) -> Result<(), String> {
+        let mut opened = Vec::with_capacity(keys.len());
+        for &(database, key, access) in keys {
+            let (overlay, shard) = self.admit((database, key), |caller| caller.check_key(database, key, access))?;
+            opened.push(overlay.open(shard, database, key, access == KeyAccess::Read));
+        }
+        if let Some((overlay, shard)) = &mut self.shard {
+            run(&mut Keys {
+                overlay,
+                shard,
+                opened: &opened,
+                limits: self.limits,
+                time: self.time,
+            });
+        }
+        Ok(())
+    }
+
+    fn list(&mut self, listing: Listing<'_>, visit: &mut dyn FnMut(&[u8], u8)) -> Result<(u32, usize), String> {
         let Listing { database, prefix, page } = listing;
         let (overlay, shard) = self.admit((database, prefix), |caller| caller.check_listing(database, prefix))?;
-        let visit = |key: &[u8]| {
+        let visit = |key: &[u8], kind| {
             if key.starts_with(prefix) {
-                visit(key);
+                visit(key, kind);
             }
         };
         let Some((cursor, limit)) = page else {
@@ -279,10 +306,26 @@ impl Draft for JobDraft<'_> {
         Ok(self.job.databases >> database & 1 == 1)
     }
 
+    fn check_publish(&mut self, database: u8, channel: &[u8]) -> Result<(), String> {
+        let Some(caller) = &self.job.caller else { return Ok(()) };
+        caller.check_publish(database, channel).map_err(|reason| {
+            self.access.refused_job(caller, &reason, self.stats);
+            format!("NOPERM {reason}")
+        })
+    }
+
+    fn admit_to_reserve(&mut self) {
+        if let Some((overlay, _)) = &mut self.shard {
+            overlay.admit_to_reserve();
+        }
+    }
+
     fn keep(&mut self) -> Result<(), String> {
-        let Some((overlay, _)) = &mut self.shard else {
+        let Some((overlay, shard)) = &mut self.shard else {
             return Ok(());
         };
+        let has_room = overlay.check_reserve(shard);
+        has_room.map_err(|limit| format!("OOM command not allowed: {limit}."))?;
         let kept = overlay.keep(self.effects, self.limits.max_txn_len());
         kept.map_err(|limit| stopped(&limit))
     }

@@ -35,7 +35,7 @@ struct Candidate {
 impl Candidate {
     fn stored_bytes<D: Disk>(&self, shards: &mut LocalShards<D>) -> Option<usize> {
         let member = shards.member_mut(self.shard);
-        member.with(|shard| shard.peek(&self.key).map(|entry| entry.value.len()))?
+        member.with(|shard| shard.peek(&self.key).map(|entry| entry.len_bytes() as usize))?
     }
 }
 
@@ -135,7 +135,7 @@ impl LargeKeys {
                 let cursor = cursor.unwrap_or(Cursor::from(0));
                 self.cursor = shard.scan(cursor, &[], usize::MAX, usize::MAX, SCANNED, |key, entry| {
                     self.ahead += 1;
-                    self.offer(number, key, entry.value.len(), now);
+                    self.offer(number, key, entry.len_bytes() as usize, now);
                 });
             }
         });

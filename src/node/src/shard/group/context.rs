@@ -10,6 +10,7 @@ use crate::cluster::agreement::Agreement;
 use crate::cluster::controller::Controller;
 use crate::cluster::leadership::Leadership;
 use crate::cluster::quiescer::Quiescer;
+use crate::cluster::splitter::Splitter;
 use crate::env::disk::Disk;
 use crate::raft::history::Histories;
 use crate::raft::shards::Shards;
@@ -47,6 +48,7 @@ pub(crate) struct GroupContext<D: Disk> {
     /// The core of each shard.
     pub(crate) assignment: Assignment,
     pub(crate) relocator: Rc<Relocator<D>>,
+    pub(crate) splitter: Rc<Splitter<D>>,
 }
 
 impl<D: Disk> GroupContext<D> {

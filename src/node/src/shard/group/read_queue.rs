@@ -40,6 +40,8 @@ pub(crate) enum What {
     Entry(Bytes),
     /// The body of a read-only transaction.
     Txn(Bytes),
+    /// The body of a query.
+    Query(Bytes),
     Page {
         kind: PageKind,
         limit: u32,

@@ -67,6 +67,11 @@ impl<D: Disk> Group<D> {
             Consistency::Session { shard, epoch, index } => {
                 let own = replica.config().machine.epoch;
                 // A token of another shard does not constrain this one.
+                // Unless this one was split off: the client's map is old then, and it cannot say what it has seen here.
+                if (shard != self.shard || (epoch < own && index > 0)) && replica.ownership().born > 0 {
+                    read.consistency = Consistency::Linearizable;
+                    return self.queue(now, &replica, read);
+                }
                 let is_applied = (epoch, index) <= (own, replica.machine().shard_index());
                 if shard != self.shard || is_applied || active(Mutant::TokenIgnored) {
                     return Readiness::Now(read, 0);
@@ -142,8 +147,8 @@ impl<D: Disk> Group<D> {
             confirmed: self.reads.start_round(current().since_boot()),
             wake: self.wake(),
         };
-        let may_batch = self.context.agreement.get().format >= generation_engine::format::SERVICE;
-        self.context.confirmer.borrow_mut().start(reads, may_batch);
+        let format = self.context.agreement.get().format;
+        self.context.confirmer.borrow_mut().start(reads, format);
     }
 
     /// The outcome of the `ReadIndex` batch, once it has completed.

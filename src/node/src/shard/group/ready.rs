@@ -24,7 +24,7 @@ impl ReadySet {
     }
 
     /// Marks a shard, and wakes the reactor.
-    pub(super) fn mark(&self, shard: u16) {
+    pub(crate) fn mark(&self, shard: u16) {
         self.insert(shard);
         (self.wake)();
     }

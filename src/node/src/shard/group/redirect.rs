@@ -21,6 +21,8 @@ pub(crate) enum Refused {
     /// Leadership is being transferred, which takes a few round trips.
     Transferring,
     NoQuorum,
+    /// The shard is the child of a split, and about to serve.
+    Splitting,
     Busy,
     /// Writers have outrun the snapshots. The client should wait at least this long.
     Throttled(Duration),

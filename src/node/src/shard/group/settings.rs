@@ -87,6 +87,16 @@ impl<D: Disk> Group<D> {
         if self.context.agreement.shares_budgets() {
             wanted.budget_bytes = self.next_budget(replica);
             first.budget_bytes = wanted.budget_bytes;
+            // Until a split is published, its child is counted with this shard's budget, and would not follow a cut after the commit.
+            let is_parent = self.context.views.with(|view| {
+                view.splits
+                    .unpublished
+                    .as_ref()
+                    .is_some_and(|split| split.parent == self.shard)
+            });
+            if is_parent {
+                wanted.budget_bytes = wanted.budget_bytes.max(head.configuration.budget_bytes);
+            }
         }
         let applied = head.configuration;
         let evicts = applied.policy != Policy::NoEvict;

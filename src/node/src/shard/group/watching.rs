@@ -30,7 +30,9 @@ impl<D: Disk> Group<D> {
 
     /// Whether the shard may change without this replica's knowledge, so that its silence would mislead a watcher.
     pub(crate) fn is_uninformed(&self) -> bool {
-        let is_uninformed = |replica| self.is_cut_off(&replica) || !replica.is_sound();
+        let is_uninformed = |replica: Replica<D>| {
+            self.is_cut_off(&replica) || !replica.is_sound() || replica.ownership().following.is_some()
+        };
         self.replica().is_some_and(is_uninformed) && !active(Mutant::IsolatedWatchKept)
     }
 

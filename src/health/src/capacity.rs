@@ -1,0 +1,62 @@
+//! What a cluster can hold with its shards, for people and machines.
+
+use bytesize::ByteSize;
+use generation_engine::cluster::growth::advice::Capacity;
+use serde_json::{Value, json};
+
+use crate::survey::Survey;
+
+/// The capacity as the first node that knows it reports it. Only the nodes of a cluster with a controller do.
+pub(crate) fn of(survey: &Survey) -> Option<Capacity> {
+    survey.nodes().find_map(|node| {
+        let get = |name: &str| survey.get(node, &format!("node.capacity.{name}"));
+        let advised = (u16::try_from(get("advised_shards")?).ok()?, get("advised_bytes")?);
+        Some(Capacity {
+            budget_bytes: get("budget_bytes")?,
+            usable_bytes: get("usable_bytes")?,
+            ideal_bytes: get("ideal_bytes")?,
+            advised: Some(advised).filter(|(shards, _)| *shards > 0),
+        })
+    })
+}
+
+/// The field `capacity` of a status.
+#[must_use]
+pub fn json(capacity: &Capacity) -> Value {
+    json!({
+        "budget_bytes": capacity.budget_bytes,
+        "usable_bytes": capacity.usable_bytes,
+        "ideal_bytes": capacity.ideal_bytes,
+        "advised_shards": capacity.advised.map(|(shards, _)| shards),
+        "advice": advice(capacity),
+    })
+}
+
+/// Its lines in a status.
+#[must_use]
+pub fn text(capacity: &Capacity) -> String {
+    let [usable, ideal, budgets] = [capacity.usable_bytes, capacity.ideal_bytes, capacity.budget_bytes].map(iec);
+    let advice = advice(capacity)
+        .map(|advice| format!("note: {advice}\n"))
+        .unwrap_or_default();
+    format!(
+        "capacity: {usable} of entries, of {ideal} that the nodes' {budgets} could hold with their replicas\n{advice}"
+    )
+}
+
+/// What to do, if the shards leave memory or cores unused.
+#[must_use]
+pub fn advice(capacity: &Capacity) -> Option<String> {
+    let (shards, bytes) = capacity.advised?;
+    let command = format!("`generation cluster split --to {shards}`");
+    Some(if bytes > capacity.usable_bytes + capacity.usable_bytes / 50 {
+        let [now, then] = [capacity.usable_bytes, bytes].map(iec);
+        format!("there are too few shards to use all nodes: {command} raises the capacity from {now} to {then}")
+    } else {
+        format!("there are too few shards for every core to lead one: {command} adds them")
+    })
+}
+
+fn iec(bytes: u64) -> String {
+    ByteSize::b(bytes).display().iec().to_string()
+}

@@ -1,0 +1,369 @@
+//! The controller's part in splits: it begins the wanted ones one at a time, and publishes or drops each as its parent has decided.
+//!
+//! It remembers nothing that a successor needs. Not here: the choice of a split (`generation_engine::cluster::splits`).
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use generation_engine::cluster::growth::advice::{self, Capacity};
+use generation_engine::cluster::growth::{self, Request, Wanted};
+use generation_engine::cluster::planner::plan;
+use generation_engine::cluster::records::NodeState;
+use generation_engine::cluster::splits::{MAX_FAILURES, Pending, Splits};
+use generation_engine::cluster::{Cluster, Observed, Step, databases, memory};
+use generation_proto::Status;
+use generation_proto::cluster::decode_setting;
+use openraft_rt::{Instant as _, Mutex as _};
+
+use super::Controller;
+use super::admin::refused;
+use super::stalls::Stalls;
+use crate::cluster::splitter::Splitter;
+use crate::cluster::splitter::message::{Ask, Reply};
+use crate::env::disk::Disk;
+use crate::raft::runtime::CoreInstant;
+use crate::types::failpoints;
+
+/// How long a node of the child may be down before the attempt is cancelled.
+const DOWN_MS: u64 = 5_000;
+
+/// How long an attempt may take, and how much longer for each MiB.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_mins(5);
+const TIME_PER_MIB: Duration = Duration::from_secs(1);
+
+/// How long the next split may be impossible before the wanted ones are given up.
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The interval at which an automatic split is considered.
+const AUTO_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What the leader is waiting for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+enum Wait {
+    #[default]
+    Attempt,
+    Plan,
+    Auto,
+}
+
+/// What the leader remembers of splits.
+pub(super) struct Splitting<D: Disk> {
+    splitter: Rc<Splitter<D>>,
+    is_busy: Cell<bool>,
+    /// Each with the version or the attempt that it is about.
+    waits: Stalls<Wait, u64>,
+    considered_at: Cell<Instant>,
+    progress: RefCell<String>,
+}
+
+impl<D: Disk> Splitting<D> {
+    pub(super) fn new(splitter: Rc<Splitter<D>>, now: Instant) -> Self {
+        Self {
+            splitter,
+            is_busy: Cell::new(false),
+            waits: Stalls::default(),
+            considered_at: Cell::new(now),
+            progress: RefCell::default(),
+        }
+    }
+
+    /// Forgets the waits. Call it while this node does not lead.
+    pub(super) fn reset(&self) {
+        self.waits.clear();
+    }
+}
+
+impl<D: Disk> Controller<D> {
+    /// Takes the next step in the background, if there is one.
+    pub(super) fn advance_splits(self: &Rc<Self>) {
+        let (splits, pending, count) = {
+            let cluster = self.records.get();
+            let splits = Splits::of(&cluster);
+            let pending = splits.pending(&cluster).cloned();
+            (splits, pending, cluster.shard_count())
+        };
+        let is_wanted = splits.goal > count;
+        if !(pending.is_some() || is_wanted || splits.auto_after_ms.is_some()) || self.splitting.is_busy.replace(true) {
+            return;
+        }
+        let this = Rc::clone(self);
+        self.shards.spawn(async move {
+            match pending {
+                Some(pending) if pending.child < count => this.finish_split(&pending).await,
+                Some(pending) => this.await_split(&pending).await,
+                None if is_wanted => this.begin_split().await,
+                None => this.consider_split(&splits).await,
+            }
+            this.splitting.is_busy.set(false);
+        });
+    }
+
+    /// A line on the split that is under way or wanted, for an administrator.
+    pub(super) fn split_progress(&self, cluster: &Cluster) -> Option<String> {
+        let (splits, progress) = (Splits::of(cluster), self.splitting.progress.borrow());
+        let stage = if progress.is_empty() { "starting" } else { &progress };
+        match splits.pending(cluster) {
+            Some(Pending { parent, child, .. }) => {
+                Some(format!("shard/{parent}: splitting off shard {child}: {stage}"))
+            }
+            None => {
+                (splits.goal > cluster.shard_count()).then(|| format!("splitting to {} shards: {stage}", splits.goal))
+            }
+        }
+    }
+
+    /// The steps and the reply for a change of a setting, if it is about splits.
+    pub(super) fn set_splits(
+        &self,
+        seen: &Observed,
+        name: &str,
+        value: &str,
+    ) -> Option<Result<(Vec<Step>, Bytes), String>> {
+        let cluster = self.records.get();
+        if name.replace('-', "_") == growth::AUTO_SETTING {
+            return Some(growth::set_auto(&cluster, value).map(|step| (vec![step], Bytes::new())));
+        }
+        (name == growth::REQUEST_SETTING).then(|| {
+            let request = Request::parse(value).ok_or("shards are split with `generation cluster split`")?;
+            let (step, text) = growth::request(&cluster, seen, request)?;
+            Ok((Vec::from_iter(step), text.into()))
+        })
+    }
+
+    /// Refuses a request for a split while clients of earlier releases are connected, unless it is forced.
+    pub(super) async fn check_split_request(&self, body: &[u8]) -> Result<(), (Status, String)> {
+        let request = decode_setting(body).filter(|(name, _)| *name == growth::REQUEST_SETTING);
+        let request = request.and_then(|(_, value)| Request::parse(value));
+        if request.is_none_or(|request| request.is_forced || request.wanted == Wanted::Cancel) {
+            return Ok(());
+        }
+        match &self.nodes_with_old_clients().await[..] {
+            [] => Ok(()),
+            nodes => Err(refused(format!(
+                "clients of an earlier release are connected to nodes {nodes:?}, and their watches, scans and prefix deletions would \
+                 miss the new shard: upgrade them, or pass --force and restart them afterwards"
+            ))),
+        }
+    }
+
+    async fn nodes_with_old_clients(&self) -> Vec<u64> {
+        if self.agreement.get().format < generation_engine::format::JOBS {
+            return Vec::new();
+        }
+        let ask = async |node: u64| {
+            let reply = self.splitting.splitter.ask(node, 0, 0, &Ask::OldClients).await;
+            matches!(reply, Some(Reply::Number(1..))).then_some(node)
+        };
+        let nodes: Vec<u64> = self.views.with(|view| view.members.keys().copied().collect());
+        join_all(nodes.into_iter().map(ask))
+            .await
+            .into_iter()
+            .flatten()
+            .collect()
+    }
+
+    /// Writes the step that `decide` makes of the current records, if any. Returns whether one was written.
+    async fn change_splits(&self, decide: impl FnOnce(&Cluster, Splits) -> Option<Step>) -> bool {
+        // A recovery of the parent must not come between the decision and the write.
+        let _deciding = self.deciding.lock().await;
+        let Some(replica) = self.replica() else { return false };
+        self.quiescer.asked(super::CONTROLLER, CoreInstant::now().get());
+        if replica.linearize().await.is_err() {
+            return false;
+        }
+        self.load_applied_records();
+        let step = decide(&self.records.get(), Splits::of(&self.records.get()));
+        let Some(step) = step else { return false };
+        tracing::info!(step = step.text, "controller is updating a record");
+        let is_written = self.write_records(vec![step]).await == Ok(1);
+        self.persist_records().await;
+        self.splitting.progress.take();
+        is_written
+    }
+
+    /// Records the next split, once its nodes have room for the copy.
+    async fn begin_split(&self) {
+        self.change_splits(|cluster, splits| {
+            let now = CoreInstant::now().get();
+            if splits.goal <= cluster.shard_count() || splits.pending(cluster).is_some() {
+                return None;
+            }
+            let proposal = growth::propose(cluster, &self.observe(now), splits.named).and_then(|proposal| {
+                if databases::of(cluster).iter().any(|database| database.is_changing) {
+                    return Err("the placement of a database is changing".to_owned());
+                }
+                let Pending { parent, targets, .. } = &proposal.pending;
+                let mut open = self.agreement.budgets.open.borrow_mut();
+                let is_admitted = open
+                    .as_mut()
+                    .zip(memory::topology(cluster))
+                    .is_some_and(|(open, topology)| {
+                        let now_ms = open.now_ms(now);
+                        open.has_news = true;
+                        open.ledger.admit_copy(&topology, *parent, targets, now_ms)
+                    });
+                let lacking = format!("waiting for nodes {targets:?} to set memory aside for a copy of shard {parent}");
+                is_admitted.then_some(proposal).ok_or(lacking)
+            });
+            let reason = match proposal {
+                Ok(proposal) => return Some(proposal.step(cluster)),
+                Err(reason) => reason,
+            };
+            let version = splits.step(cluster, String::new()).expected_version;
+            let is_hopeless = self.splitting.waits.observe(Wait::Plan, version, now) >= BLOCKED_TIMEOUT;
+            let step = is_hopeless.then(|| splits.give_up(cluster, &reason));
+            self.splitting.progress.replace(reason);
+            step
+        })
+        .await;
+    }
+
+    /// Asks the parent what has become of an attempt, or has it cancel one that cannot succeed.
+    async fn await_split(&self, pending: &Pending) {
+        let ask = self.obstacle(pending).map_or(Ask::Status, Ask::Cancel);
+        let is_current = |cluster: &Cluster, splits: &Splits| {
+            splits
+                .unpublished(cluster)
+                .is_some_and(|current| current.attempt == pending.attempt)
+        };
+        let reply = self
+            .splitting
+            .splitter
+            .ask_leader(pending.parent, pending.attempt, &ask)
+            .await;
+        match reply.map(|(_, reply)| reply) {
+            Some(Reply::Committed) => {
+                let publish =
+                    |cluster: &Cluster, splits| pending.publish(cluster).filter(|_| is_current(cluster, &splits));
+                if self.change_splits(publish).await {
+                    D::point(failpoints::SPLIT_PUBLISHED);
+                }
+            }
+            Some(Reply::Cancelled(reason)) => {
+                let drop = |cluster: &Cluster, splits| {
+                    is_current(cluster, &splits).then(|| splits.end(cluster, Some(&reason)))?
+                };
+                self.change_splits(drop).await;
+            }
+            Some(Reply::Open(progress)) => drop(self.splitting.progress.replace(progress)),
+            _ => drop(self.splitting.progress.replace("the shard has no leader".to_owned())),
+        }
+    }
+
+    /// Why an attempt is to be cancelled, if it is.
+    fn obstacle(&self, pending: &Pending) -> Option<String> {
+        let now = CoreInstant::now().get();
+        let (cluster, seen) = (self.records.get(), self.observe(now));
+        let is_lost = |node: &&u64| {
+            let is_down = seen
+                .nodes
+                .get(node)
+                .is_none_or(|seen| seen.has_failed || (!seen.alive && seen.dead_for_ms >= DOWN_MS));
+            is_down || cluster.node(**node).is_none_or(|node| !node.state.keeps_replicas())
+        };
+        let mib = seen
+            .shards
+            .get(&pending.parent)
+            .map_or(0, |parent| (parent.bytes >> 20) as u32);
+        let lasted = self.splitting.waits.observe(Wait::Attempt, pending.attempt.into(), now);
+        if pending.is_abandoned {
+            Some("it was cancelled".to_owned())
+        } else if let Some(node) = pending.targets.iter().find(is_lost) {
+            Some(format!("node {node} is down or leaving"))
+        } else {
+            (lasted >= ATTEMPT_TIMEOUT + TIME_PER_MIB * mib)
+                .then(|| format!("it took too long: {}", self.splitting.progress.borrow()))
+        }
+    }
+
+    /// Ends a published split once both shards serve and are pruned.
+    async fn finish_split(&self, pending: &Pending) {
+        for shard in [pending.parent, pending.child] {
+            let reply = self
+                .splitting
+                .splitter
+                .ask_leader(shard, pending.attempt, &Ask::IsSettled)
+                .await;
+            if !matches!(reply, Some((_, Reply::Number(1)))) {
+                self.splitting
+                    .progress
+                    .replace(format!("shard {shard} is removing the other half's entries"));
+                return;
+            }
+        }
+        self.change_splits(|cluster, splits| {
+            let is_current = splits
+                .pending(cluster)
+                .is_some_and(|current| current.attempt == pending.attempt);
+            is_current.then(|| splits.end(cluster, None))?
+        })
+        .await;
+    }
+
+    /// Asks for the splits that have been worth it for long enough, in a cluster that is whole and has nothing else to do.
+    async fn consider_split(&self, splits: &Splits) {
+        let (now, splitting) = (CoreInstant::now().get(), &self.splitting);
+        if now < splitting.considered_at.get() + AUTO_INTERVAL || splits.failures >= MAX_FAILURES {
+            return;
+        }
+        splitting.considered_at.set(now);
+        let seen = self.observe(now);
+        let wanted = {
+            let cluster = self.records.get();
+            let count = cluster.shard_count();
+            let advised = Capacity::of(&cluster).and_then(|capacity| capacity.advised);
+            let large = || advice::oversized(&cluster, &seen, advice::LARGE_SHARD_BYTES);
+            let wanted = advised.map(|(goal, _)| Wanted::Count(goal));
+            let is_well =
+                |state: NodeState, id| state == NodeState::Gone || (state == NodeState::Up && seen.is_whole(id));
+            let is_whole = cluster.nodes().all(|node| is_well(node.state, node.id));
+            wanted
+                .or_else(|| large().map(|shard| Wanted::Shard { shard, count }))
+                .filter(|_| is_whole)
+        };
+        let Some(wanted) = wanted else {
+            return splitting.waits.resolve(&Wait::Auto);
+        };
+        // A node that joins starts the wait again.
+        let about = self.views.with(|view| view.members.len() as u64) << 16 | u64::from(splits.attempts);
+        let is_due =
+            Some(splitting.waits.observe(Wait::Auto, about, now)) >= splits.auto_after_ms.map(Duration::from_millis);
+        if !is_due
+            || !plan(&self.records.get(), &seen).progress.moving.is_empty()
+            || !self.nodes_with_old_clients().await.is_empty()
+        {
+            return;
+        }
+        let request = Request {
+            wanted,
+            is_dry_run: false,
+            is_forced: false,
+        };
+        self.change_splits(|cluster, splits| {
+            splits
+                .auto_after_ms
+                .and(growth::request(cluster, &seen, request).ok()?.0)
+        })
+        .await;
+        splitting.waits.resolve(&Wait::Auto);
+    }
+
+    /// The records that a recovery of the cluster starts from: with the split under way, if this node knows of its commit and has the child.
+    pub(super) fn publish_for_recovery(&self, cluster: &mut Cluster) {
+        let splits = Splits::of(cluster);
+        let has_child = |pending: &&Pending| {
+            pending.targets.contains(&self.own.info.node) && self.splitting.splitter.is_committed(pending)
+        };
+        if let Some(step) = splits
+            .unpublished(cluster)
+            .filter(has_child)
+            .and_then(|pending| pending.publish(cluster))
+        {
+            // It was encoded just now, so it can be read.
+            let _ = cluster.apply(&step.key, &step.value, cluster.version() + 1);
+        }
+    }
+}

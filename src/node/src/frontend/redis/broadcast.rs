@@ -1,0 +1,348 @@
+//! Carries a gateway's [`Broadcast`] to the other cores and nodes, and gathers their answers.
+//!
+//! ```text
+//! core ─┬─▶ mesh ─▶ the node's other cores
+//!       └─▶ one core of each other node ─▶ mesh ─▶ its other cores
+//! ```
+//!
+//! # Invariant
+//! A node that may have missed messages closes its subscribers before it delivers later ones of the same sender. It does so when the sender
+//! says that it has, and when it loses any node, since that one may have had messages to send.
+//!
+//! # Peer message
+//! A request of kind [`KIND`] under the controller's shard number, from [`format::JOBS`] on. Numbers are little-endian. A node without a
+//! listener answers with nothing.
+//! ```text
+//! u8 1 if messages were missed, u64 random number of the sending core's run, u64 number of the batch (0: no messages), the request
+//! ```
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use bytes::{Buf as _, Bytes};
+use generation_engine::format;
+use generation_redis::{Board, Broadcast, Gateway, Scope};
+
+use crate::env::CoreId;
+use crate::env::disk::Disk;
+use crate::peers::{Answer, Liveness, PeerId, Peers};
+use crate::service::Service;
+use crate::shard::group::GroupContext;
+use crate::types::mesh::{BroadcastMail, MeshMessage};
+use crate::types::view::CONTROLLER;
+
+/// The peer message kind.
+pub(crate) const KIND: u8 = 98;
+
+/// How long the answer of a node that is up is awaited.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What has arrived from other nodes, for the core's next turn.
+#[derive(Default)]
+pub(crate) struct Arrivals(RefCell<Vec<Arrival>>);
+
+enum Arrival {
+    Request(PeerId, Bytes, Answer),
+    /// A round, a node, and its answer if there is one.
+    Answer(u64, u64, Option<Bytes>),
+    Liveness(u64, Liveness),
+}
+
+impl Arrivals {
+    pub(crate) fn request(&self, from: PeerId, payload: Bytes, answer: Answer) {
+        self.0.borrow_mut().push(Arrival::Request(from, payload, answer));
+    }
+
+    pub(crate) fn liveness(&self, node: u64, change: Liveness) {
+        self.0.borrow_mut().push(Arrival::Liveness(node, change));
+    }
+}
+
+/// Who gets the answers of a round.
+enum Asker {
+    Gateway { id: u64, is_delivery: bool },
+    Peer(Answer),
+}
+
+/// A request whose answers are being gathered.
+struct Round {
+    asker: Asker,
+    answers: Vec<u8>,
+    /// Those that have not answered.
+    cores: usize,
+    nodes: Vec<u64>,
+}
+
+/// The broadcasts of one core.
+pub(super) struct Broadcasts {
+    peers: Peers,
+    arrivals: Rc<Arrivals>,
+    board: Board,
+    core: CoreId,
+    cores: CoreId,
+    run: u64,
+    rounds: BTreeMap<u64, Round>,
+    last_round: u64,
+    /// The nodes that have not been told that they missed messages of this core.
+    behind: BTreeSet<u64>,
+    /// The nodes for whose loss the subscribers have been closed.
+    lost: BTreeSet<u64>,
+    /// By sender: its run, and its last batch. One that has timed out can arrive after its successor.
+    batches: BTreeMap<PeerId, (u64, u64)>,
+    ended: Vec<(u64, Vec<u8>)>,
+}
+
+impl Broadcasts {
+    pub(super) fn new(
+        peers: Peers,
+        arrivals: Rc<Arrivals>,
+        board: Board,
+        (core, cores): (CoreId, CoreId),
+        run: u64,
+    ) -> Self {
+        Self {
+            peers,
+            arrivals,
+            board,
+            core,
+            cores,
+            run,
+            rounds: BTreeMap::new(),
+            last_round: 0,
+            behind: BTreeSet::new(),
+            lost: BTreeSet::new(),
+            batches: BTreeMap::new(),
+            ended: Vec::new(),
+        }
+    }
+
+    /// Whether something has arrived.
+    #[inline]
+    pub(super) fn has_work(&self) -> bool {
+        !self.ended.is_empty() || !self.arrivals.0.borrow().is_empty()
+    }
+
+    /// The next broadcast of this core that has ended, with its answers.
+    pub(super) fn next_ended(&mut self) -> Option<(u64, Vec<u8>)> {
+        self.ended.pop()
+    }
+
+    pub(super) fn start<D: Disk>(
+        &mut self,
+        broadcast: Broadcast,
+        gateway: &mut Gateway,
+        service: &mut Service<D>,
+        now: Instant,
+    ) {
+        let Broadcast { id, scope, request } = broadcast;
+        let is_delivery = matches!(scope, Scope::Delivery { .. });
+        let number = self.open(Asker::Gateway { id, is_delivery }, scope, &request, gateway, service);
+        if let (Some(context), Scope::Subscribers | Scope::Delivery { .. }) = (service.groups(), scope) {
+            self.call_nodes(context, (number, scope), &request, now);
+        }
+        self.settle(number);
+    }
+
+    /// Handles what other nodes have sent.
+    pub(super) fn poll<D: Disk>(&mut self, gateway: &mut Gateway, service: &mut Service<D>) {
+        for arrival in self.arrivals.0.take() {
+            match arrival {
+                Arrival::Request(from, payload, answer) => self.serve(from, payload, answer, gateway, service),
+                Arrival::Answer(number, node, answer) => self.answered(number, node, answer.as_deref()),
+                Arrival::Liveness(node, Liveness::Up) => _ = self.lost.remove(&node),
+                Arrival::Liveness(node, change) => {
+                    if self.lost.insert(node) {
+                        gateway.messages_missed();
+                    }
+                    if change == Liveness::Restarted {
+                        self.lost.remove(&node);
+                    }
+                    for number in self.rounds.keys().copied().collect::<Vec<_>>() {
+                        self.answered(number, node, None);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Handles a message of another core.
+    pub(super) fn receive<D: Disk>(
+        &mut self,
+        from: CoreId,
+        mail: BroadcastMail,
+        gateway: &mut Gateway,
+        service: &mut Service<D>,
+    ) {
+        match mail {
+            BroadcastMail::Request {
+                round,
+                has_gap,
+                request,
+            } => {
+                let mut answer = Vec::new();
+                execute(gateway, has_gap, &request, &mut answer);
+                service.post(from, MeshMessage::Broadcast(BroadcastMail::Answer { round, answer }));
+            }
+            BroadcastMail::Answer { round: number, answer } => {
+                if let Some(round) = self.rounds.get_mut(&number) {
+                    round.cores -= 1;
+                    round.answers.extend(answer);
+                }
+                self.settle(number);
+            }
+        }
+    }
+
+    /// Has the nodes that are behind told so, once they can be reached.
+    pub(super) fn tick<D: Disk>(&mut self, gateway: &mut Gateway, context: &GroupContext<D>) {
+        context.views.with(|view| {
+            self.behind.retain(|node| view.members.contains_key(node));
+            self.batches.retain(|from, _| view.members.contains_key(&from.node));
+        });
+        if self.behind.iter().any(|node| self.peers.is_alive(*node)) {
+            gateway.flush_messages();
+        }
+    }
+
+    /// Starts a round on this node, and returns its number.
+    fn open<D: Disk>(
+        &mut self,
+        asker: Asker,
+        scope: Scope,
+        request: &Bytes,
+        gateway: &mut Gateway,
+        service: &mut Service<D>,
+    ) -> u64 {
+        self.last_round += 1;
+        let has_gap = scope == Scope::Delivery { has_gap: true };
+        let mut round = Round {
+            asker,
+            answers: Vec::new(),
+            cores: 0,
+            nodes: Vec::new(),
+        };
+        let is_asked =
+            |core: &CoreId| *core != self.core && (scope == Scope::Node || self.board.has_subscribers(*core));
+        for core in (0..self.cores).filter(is_asked) {
+            let mail = BroadcastMail::Request {
+                round: self.last_round,
+                has_gap,
+                request: request.clone(),
+            };
+            service.post(core, MeshMessage::Broadcast(mail));
+            round.cores += 1;
+        }
+        execute(gateway, has_gap, request, &mut round.answers);
+        self.rounds.insert(self.last_round, round);
+        self.last_round
+    }
+
+    fn call_nodes<D: Disk>(
+        &mut self,
+        context: &GroupContext<D>,
+        (number, scope): (u64, Scope),
+        request: &[u8],
+        now: Instant,
+    ) {
+        let (batch, has_gap) = match scope {
+            Scope::Delivery { has_gap } => (number, has_gap),
+            _ => (0, false),
+        };
+        let may_call = context.agreement.get().format >= format::JOBS;
+        let mut payloads: [Option<Bytes>; 2] = Default::default();
+        let view = context.views.get();
+        for (&node, member) in view.members.iter().filter(|(node, _)| **node != context.node) {
+            if !(may_call && self.peers.is_alive(node)) {
+                self.behind.extend((batch != 0).then_some(node));
+                continue;
+            }
+            let has_missed = u8::from(batch != 0 && (self.behind.remove(&node) || has_gap));
+            let encode = || {
+                [
+                    &[has_missed][..],
+                    &self.run.to_le_bytes(),
+                    &batch.to_le_bytes(),
+                    request,
+                ]
+                .concat()
+            };
+            let payload = payloads[usize::from(has_missed)].get_or_insert_with(|| encode().into());
+            let core = self.core % member.cores;
+            let call = self
+                .peers
+                .call(PeerId { node, core }, CONTROLLER, KIND, payload.clone(), now + TIMEOUT);
+            let (arrivals, ready) = (Rc::clone(&self.arrivals), Rc::clone(&context.ready));
+            context.shards.spawn(async move {
+                let answer = Arrival::Answer(number, node, call.await.ok());
+                arrivals.0.borrow_mut().push(answer);
+                ready.wake();
+            });
+            if let Some(round) = self.rounds.get_mut(&number) {
+                round.nodes.push(node);
+            }
+        }
+    }
+
+    fn serve<D: Disk>(
+        &mut self,
+        from: PeerId,
+        mut payload: Bytes,
+        answer: Answer,
+        gateway: &mut Gateway,
+        service: &mut Service<D>,
+    ) {
+        // Dropping the answer refuses the request.
+        let (Ok(has_missed), Ok(run), Ok(batch)) =
+            (payload.try_get_u8(), payload.try_get_u64_le(), payload.try_get_u64_le())
+        else {
+            return;
+        };
+        if batch != 0 {
+            let last = self.batches.entry(from).or_insert((run, 0));
+            if last.0 == run && last.1 >= batch {
+                return;
+            }
+            *last = (run, batch);
+        }
+        let scope = Scope::Delivery {
+            has_gap: has_missed == 1,
+        };
+        let number = self.open(Asker::Peer(answer), scope, &payload, gateway, service);
+        self.settle(number);
+    }
+
+    fn answered(&mut self, number: u64, node: u64, answer: Option<&[u8]>) {
+        let Some(round) = self.rounds.get_mut(&number).filter(|round| round.nodes.contains(&node)) else {
+            return;
+        };
+        round.nodes.retain(|other| *other != node);
+        match (answer, &round.asker) {
+            (Some(answer), _) => round.answers.extend_from_slice(answer),
+            (None, Asker::Gateway { is_delivery: true, .. }) => _ = self.behind.insert(node),
+            (None, _) => {}
+        }
+        self.settle(number);
+    }
+
+    /// Ends a round that has all its answers.
+    fn settle(&mut self, number: u64) {
+        let is_whole = |round: &Round| round.cores == 0 && round.nodes.is_empty();
+        if self.rounds.get(&number).is_some_and(is_whole)
+            && let Some(round) = self.rounds.remove(&number)
+        {
+            match round.asker {
+                Asker::Gateway { id, .. } => self.ended.push((id, round.answers)),
+                Asker::Peer(answer) => answer.reply(round.answers.into()),
+            }
+        }
+    }
+}
+
+fn execute(gateway: &mut Gateway, has_gap: bool, request: &[u8], answer: &mut Vec<u8>) {
+    if has_gap {
+        gateway.messages_missed();
+    }
+    gateway.answer(request, answer);
+}

@@ -1,0 +1,377 @@
+//! Wakes the Redis clients that block on keys, through whichever node they are connected to.
+//!
+//! ```text
+//! a pop finds nothing ─▶ its core tells the shard's leader ─▶ the key changes ─▶ the leader wakes the longest waiter ─▶ it pops again
+//! ```
+//!
+//! # Invariants
+//! - Nothing here decides who gets an element. A message that is lost, late or repeated costs time or an attempt, and no more.
+//! - A leader's waiters are soft state. Their cores repeat them every [`REPEAT`], and at once to a new leader. Each says for how long it
+//!   has waited, so their order needs no common clock and survives a failover.
+//!
+//! # Peer message
+//! Kind [`KIND`], from format 6 on, between the cores that the shard has on both nodes. Numbers are little-endian.
+//! ```text
+//! message  u8 0 waits, 1 wake-ups; u16 shard; u64 node and u16 core of the waiters; then one after the other
+//! wait     u64 waiter, u64 microseconds waited, u16 number of lines (0: it waits no more), each after its u32 length
+//! line     u8 database, u16 key length, key, condition
+//! wake-up  u64 waiter, u8 1 if the leader has no room for it
+//! ```
+
+mod board;
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use generation_proto::Limits;
+use generation_redis::{Wait, Wake};
+
+use self::board::{Board, Waiter};
+use super::forward::Mailbox;
+use super::inbox::Moment;
+use super::map::ShardMap;
+use super::replies::Replies;
+use super::router::Router;
+use crate::env::disk::Disk;
+use crate::peers::{PeerId, Peers};
+use crate::shard::local::LocalShards;
+use crate::types::mesh::MeshMessage;
+use crate::types::view::CONTROLLER;
+
+/// The peer message kind.
+pub(crate) const KIND: u8 = 94;
+
+const REPEAT: Duration = Duration::from_secs(1);
+
+/// Bytes after which a message takes no more.
+const MESSAGE_BYTES: usize = 64 << 10;
+
+const WAITS: u8 = 0;
+const WAKES: u8 = 1;
+
+/// What a turn's work on blocked clients borrows.
+pub(super) struct Context<'a, D: Disk> {
+    pub(super) moment: Moment,
+    pub(super) limits: Limits,
+    pub(super) shards: &'a mut LocalShards<D>,
+    pub(super) replies: &'a mut Replies,
+    pub(super) router: &'a Router,
+    pub(super) map: &'a ShardMap,
+}
+
+/// What a message begins with.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Head {
+    verb: u8,
+    shard: u16,
+    /// The node and the core of its waiters.
+    home: (u64, u16),
+}
+
+impl Head {
+    fn take(message: &mut Bytes) -> Option<Self> {
+        Some(Self {
+            verb: message.try_get_u8().ok()?,
+            shard: message.try_get_u16_le().ok()?,
+            home: (message.try_get_u64_le().ok()?, message.try_get_u16_le().ok()?),
+        })
+    }
+}
+
+/// The messages of this turn.
+#[derive(Default)]
+struct Outbox(BTreeMap<Head, Vec<BytesMut>>);
+
+impl Outbox {
+    /// A message with room for one more item.
+    fn open(&mut self, head: Head) -> &mut BytesMut {
+        let messages = self.0.entry(head).or_default();
+        if messages.last().is_none_or(|last| last.len() >= MESSAGE_BYTES) {
+            let mut message = BytesMut::new();
+            message.put_u8(head.verb);
+            message.put_u16_le(head.shard);
+            message.put_u64_le(head.home.0);
+            message.put_u16_le(head.home.1);
+            messages.push(message);
+        }
+        messages.last_mut().expect("invariant: there is one")
+    }
+
+    fn wake(&mut self, shard: u16, waiter: Waiter, wake: Wake) {
+        let (verb, home) = (WAKES, waiter.home);
+        let message = self.open(Head { verb, shard, home });
+        message.put_u64_le(waiter.number);
+        message.put_u8((wake == Wake::Crowded).into());
+    }
+}
+
+/// A blocked client of this core.
+struct Client {
+    since: Instant,
+    /// Its lines, each with the slot of its key.
+    lines: Vec<(u16, Bytes)>,
+    /// It has been woken, and has not waited again.
+    is_attempting: bool,
+}
+
+/// See the module.
+pub(super) struct Blocking {
+    home: (u64, u16),
+    peers: Peers,
+    mailbox: Option<Rc<Mailbox>>,
+    /// This core's clients, what the listener has said of them since the last turn, and who is to go on.
+    clients: BTreeMap<u64, Client>,
+    waits: Vec<Wait>,
+    woken: Vec<(u64, Wake)>,
+    /// The leader that each shard's waits went to, and when all are due again.
+    leaders: BTreeMap<u16, u64>,
+    next_repeat: Option<Instant>,
+    /// Messages of other cores, each with the node that it is for.
+    mail: Vec<(u64, Bytes)>,
+    outbox: Outbox,
+    /// The waiters of this core's shards.
+    boards: BTreeMap<u16, Board>,
+}
+
+impl Blocking {
+    pub(super) fn new(home: (u64, u16), peers: Peers, mailbox: Option<Rc<Mailbox>>) -> Self {
+        Self {
+            home,
+            peers,
+            mailbox,
+            clients: BTreeMap::new(),
+            waits: Vec::new(),
+            woken: Vec::new(),
+            leaders: BTreeMap::new(),
+            next_repeat: None,
+            mail: Vec::new(),
+            outbox: Outbox::default(),
+            boards: BTreeMap::new(),
+        }
+    }
+
+    /// Takes what the listener says of its clients, and hands back those that are to go on.
+    #[inline]
+    pub(super) fn exchange(&mut self, waits: &mut Vec<Wait>) -> Vec<(u64, Wake)> {
+        self.waits.append(waits);
+        std::mem::take(&mut self.woken)
+    }
+
+    pub(super) fn receive(&mut self, node: u64, message: Bytes) {
+        self.mail.push((node, message));
+    }
+
+    /// Whether another turn must follow at once.
+    #[inline]
+    pub(super) fn has_backlog(&self) -> bool {
+        !self.waits.is_empty() || !self.woken.is_empty() || !self.outbox.0.is_empty()
+    }
+
+    /// Whether [`Blocking::advance`] may have something to do.
+    #[inline]
+    pub(super) fn is_active(&self) -> bool {
+        self.has_backlog()
+            || !self.boards.is_empty()
+            || !self.mail.is_empty()
+            || self
+                .mailbox
+                .as_ref()
+                .is_some_and(|mailbox| !mailbox.blocking.borrow().is_empty())
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        self.boards.values().filter_map(Board::next_deadline).min()
+    }
+
+    /// Sends and handles the messages that are due, and wakes the waiters whose turn it is.
+    pub(super) fn advance<D: Disk>(&mut self, cx: &mut Context<'_, D>) {
+        for wait in std::mem::take(&mut self.waits) {
+            self.note(&wait, cx);
+        }
+        for message in self
+            .mailbox
+            .as_ref()
+            .map(|mailbox| mailbox.blocking.take())
+            .unwrap_or_default()
+        {
+            self.route(self.home.0, message, cx);
+        }
+        for (node, message) in std::mem::take(&mut self.mail) {
+            self.deliver(node, message, cx);
+        }
+        self.flush(cx);
+        self.boards.retain(|&shard, board| {
+            let is_alive = |node| node == self.home.0 || self.peers.is_alive(node);
+            let wake = &mut |waiter| self.outbox.wake(shard, waiter, Wake::Ready);
+            board.advance(cx.shards.member_mut(shard), (&cx.moment, cx.limits), &is_alive, wake)
+        });
+        self.flush(cx);
+    }
+
+    /// Repeats this core's waits where that is due, and forgets other cores' that were not.
+    pub(super) fn tick<D: Disk>(&mut self, cx: &mut Context<'_, D>) {
+        let now = cx.moment.now;
+        self.boards.values_mut().for_each(|board| board.expire(now));
+        let has_new_leader = self
+            .leaders
+            .iter()
+            .any(|(shard, leader)| self.leader(*shard, cx) != *leader);
+        if has_new_leader || self.next_repeat.is_none_or(|at| at <= now) {
+            self.next_repeat = Some(now + REPEAT);
+            self.leaders.clear();
+            for (number, client) in self.clients.iter().filter(|(_, client)| !client.is_attempting) {
+                tell(&mut self.outbox, (self.home, *number), client, false, cx);
+            }
+        }
+    }
+
+    fn note<D: Disk>(&mut self, wait: &Wait, cx: &Context<'_, D>) {
+        let waiter = (self.home, wait.waiter);
+        if wait.keys.is_empty() {
+            if let Some(client) = self.clients.remove(&wait.waiter) {
+                tell(&mut self.outbox, waiter, &client, true, cx);
+            }
+            return;
+        }
+        let lines = wait.keys.iter().map(|waited| {
+            let len = (waited.key.len() as u16).to_le_bytes();
+            (
+                waited.slot,
+                [&[wait.database][..], &len, &waited.key, &waited.condition]
+                    .concat()
+                    .into(),
+            )
+        });
+        let client = self.clients.entry(wait.waiter).or_insert_with(|| Client {
+            since: cx.moment.now,
+            lines: lines.collect(),
+            is_attempting: false,
+        });
+        client.is_attempting = false;
+        tell(&mut self.outbox, waiter, client, false, cx);
+    }
+
+    fn leader<D: Disk>(&self, shard: u16, cx: &Context<'_, D>) -> u64 {
+        cx.shards.context().map_or(self.home.0, |_| cx.map.shard(shard).leader)
+    }
+
+    fn flush<D: Disk>(&mut self, cx: &mut Context<'_, D>) {
+        for (head, messages) in std::mem::take(&mut self.outbox.0) {
+            let mut node = head.home.0;
+            if head.verb == WAITS {
+                node = self.leader(head.shard, cx);
+                self.leaders.entry(head.shard).or_insert(node);
+            }
+            let is_known = node != 0 || node == self.home.0;
+            for message in messages.into_iter().filter(|_| is_known) {
+                self.route(node, message.freeze(), cx);
+            }
+        }
+    }
+
+    /// Passes a message for a node to the core of this node that handles it, or sends it on.
+    fn route<D: Disk>(&mut self, node: u64, message: Bytes, cx: &mut Context<'_, D>) {
+        let Some(head) = Head::take(&mut message.clone()).filter(|head| usize::from(head.shard) < cx.router.shards())
+        else {
+            return;
+        };
+        let is_for_waiters = head.verb == WAKES && node == self.home.0;
+        match if is_for_waiters {
+            head.home.1
+        } else {
+            cx.router.core_of(head.shard)
+        } {
+            core if core == self.home.1 => self.deliver(node, message, cx),
+            core if core < cx.router.cores() => cx.replies.post(core, MeshMessage::Blocking(node, message)),
+            _ => {}
+        }
+    }
+
+    fn deliver<D: Disk>(&mut self, node: u64, message: Bytes, cx: &Context<'_, D>) {
+        let mut items = message.clone();
+        let Some(head) = Head::take(&mut items).filter(|head| usize::from(head.shard) < cx.router.shards()) else {
+            return;
+        };
+        if node != self.home.0 {
+            let core = cx
+                .shards
+                .context()
+                .and_then(|context| context.views.core(node, head.shard));
+            let to = PeerId {
+                node,
+                core: core.unwrap_or(0),
+            };
+            // What is lost is repeated.
+            let _ = self.peers.send(to, CONTROLLER, KIND, message);
+        } else if head.verb == WAKES {
+            while self.take_wake(&mut items).is_some() {}
+        } else {
+            while self.take_wait(head, &mut items, cx.moment.now).is_some() {}
+        }
+    }
+
+    fn take_wake(&mut self, items: &mut Bytes) -> Option<()> {
+        let (number, is_crowded) = (items.try_get_u64_le().ok()?, items.try_get_u8().ok()? == 1);
+        if let Some(client) = self.clients.get_mut(&number) {
+            client.is_attempting = true;
+            self.woken
+                .push((number, if is_crowded { Wake::Crowded } else { Wake::Ready }));
+        }
+        Some(())
+    }
+
+    fn take_wait(&mut self, head: Head, items: &mut Bytes, now: Instant) -> Option<()> {
+        let waiter = Waiter {
+            home: head.home,
+            number: items.try_get_u64_le().ok()?,
+        };
+        let since = now
+            .checked_sub(Duration::from_micros(items.try_get_u64_le().ok()?))
+            .unwrap_or(now);
+        let lines = (0..items.try_get_u16_le().ok()?).map(|_| {
+            let len = items.try_get_u32_le().ok()? as usize;
+            (len <= items.len()).then(|| items.split_to(len))
+        });
+        let (lines, board) = (
+            lines.collect::<Option<Vec<_>>>()?,
+            self.boards.entry(head.shard).or_default(),
+        );
+        if !board.set(waiter, (since, now), &lines) {
+            self.outbox.wake(head.shard, waiter, Wake::Crowded);
+        }
+        Some(())
+    }
+}
+
+/// Queues a client's wait for each of its shards, or that it `has_left`.
+fn tell<D: Disk>(
+    outbox: &mut Outbox,
+    (home, number): ((u64, u16), u64),
+    client: &Client,
+    has_left: bool,
+    cx: &Context<'_, D>,
+) {
+    let mut shards: BTreeMap<u16, Vec<&Bytes>> = BTreeMap::new();
+    for (slot, line) in &client.lines {
+        shards
+            .entry(cx.router.shard_of_slot(*slot))
+            .or_default()
+            .extend((!has_left).then_some(line));
+    }
+    for (shard, lines) in shards {
+        let message = outbox.open(Head {
+            verb: WAITS,
+            shard,
+            home,
+        });
+        message.put_u64_le(number);
+        message.put_u64_le(cx.moment.now.saturating_duration_since(client.since).as_micros() as u64);
+        message.put_u16_le(lines.len() as u16);
+        for line in lines {
+            message.put_u32_le(line.len() as u32);
+            message.put_slice(line);
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! Access control and rate limits for what a Redis client does without a request: publishing, subscribing, and closing connections.
+
+use std::time::Instant;
+
+use generation_access::Permission;
+use generation_proto::keyspace::databases_in;
+
+use super::Service;
+use super::clients::{ClientId, Frontend};
+use super::principal::Principal;
+use crate::env::disk::Disk;
+use crate::types::mesh::Spent;
+
+impl<D: Disk> Service<D> {
+    /// Adds the client that follows changes for keyspace notifications. Their subscribers are authorized one by one.
+    pub(crate) fn connect_notifier(&mut self) -> ClientId {
+        let remote = (std::net::Ipv4Addr::UNSPECIFIED, 0).into();
+        self.clients
+            .connect(Frontend::Redis, Principal::unchecked("notifier"), remote)
+    }
+
+    /// The databases in which a client may watch every key or channel that begins with `start`, a bit for each.
+    pub(crate) fn may_watch(&self, client: ClientId, start: &[u8]) -> u16 {
+        let Some(client) = self.clients.get(client) else {
+            return 0;
+        };
+        let grants = &client.principal.grants;
+        let allowed =
+            databases_in(u16::MAX).filter(|database| grants.in_database(*database).allows(Permission::Watch, start));
+        allowed.fold(0, |all, database| all | 1 << database)
+    }
+
+    /// The same among `databases`. The client is closed when it loses any of them.
+    pub(crate) fn begin_watching(&mut self, client: ClientId, databases: u16, start: &[u8]) -> u16 {
+        let allowed = self.may_watch(client, start) & databases;
+        if let Some(principal) = self.clients.get_mut(client).map(|client| &mut client.principal) {
+            for database in databases_in(allowed) {
+                principal.watched.add(database, start, &principal.grants);
+            }
+        }
+        allowed
+    }
+
+    /// Whether a client's limits let it publish `len` bytes now, which are then counted. The error is the reason for refusing it.
+    pub(crate) fn admit_message(
+        &mut self,
+        client: ClientId,
+        (database, channel): (u8, &[u8]),
+        len: usize,
+        now: Instant,
+    ) -> Result<bool, String> {
+        let may_write = |principal: &Principal| {
+            principal
+                .grants
+                .in_database(database)
+                .allows(Permission::Write, channel)
+        };
+        let Some(found) = self.clients.get(client).filter(|found| may_write(&found.principal)) else {
+            return Err(self.refuse_action(client, "Publish", &super::access::publishing(database, channel)));
+        };
+        let allowance = &found.account.allowance;
+        if allowance.is_limited() {
+            if !allowance.wait(now).is_zero() {
+                self.counters.stats.requests_delayed += 1;
+                return Ok(false);
+            }
+            let bytes = len as u64;
+            allowance.spend(Spent { operations: 1, bytes });
+        }
+        Ok(true)
+    }
+
+    /// Audits that a client may not do something, and returns the reason.
+    pub(crate) fn refuse_action(&mut self, client: ClientId, operation: &str, action: &str) -> String {
+        let Some(client) = self.clients.get(client) else {
+            return "the connection is closed".to_owned();
+        };
+        let reason = format!("{} may not {action}", client.principal.name);
+        let who = (client.principal.name(), client.remote);
+        self.access
+            .refused_action(who, operation, &reason, &mut self.counters.stats);
+        reason
+    }
+
+    /// Audits an administrator's command.
+    pub(crate) fn audit_action(&mut self, client: ClientId, operation: &str) {
+        if let Some(client) = self.clients.get(client) {
+            let who = (client.principal.name(), client.remote);
+            self.access.audit_action(who, operation, &mut self.counters.stats);
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! What a node knows of splits: which shard has which slots, and what its cores tell each other without waiting for records.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
+
+use generation_engine::cluster::splits;
+use generation_engine::split::Attempt;
+use generation_proto::map::{SlotRange, SlotTable};
+
+/// Shared by the cores of a node. Clones are the same.
+#[derive(Debug, Clone, Default)]
+pub struct SplitSignals(Arc<(AtomicU16, AtomicU64)>);
+
+impl SplitSignals {
+    /// Records that a parent has committed this attempt. That is final, so the node routes by it before the records show it.
+    pub(crate) fn note_committed(&self, attempt: Attempt) {
+        self.0.0.fetch_max(attempt, Ordering::SeqCst);
+    }
+
+    pub(crate) fn is_committed(&self, attempt: Attempt) -> bool {
+        self.0.0.load(Ordering::SeqCst) == attempt
+    }
+
+    /// Counts a connection of a client that does not follow splits, for as long as the result lives.
+    pub(crate) fn count_old_client(&self) -> OldClient {
+        self.0.1.fetch_add(1, Ordering::Relaxed);
+        OldClient(self.clone())
+    }
+
+    pub(crate) fn old_clients(&self) -> u64 {
+        self.0.1.load(Ordering::Relaxed)
+    }
+}
+
+/// See [`SplitSignals::count_old_client`].
+#[derive(Debug)]
+pub(crate) struct OldClient(SplitSignals);
+
+impl Drop for OldClient {
+    fn drop(&mut self) {
+        self.0.0.1.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// The slots of the shards that requests are routed to.
+#[derive(Debug, Clone)]
+pub(crate) struct Partition {
+    /// The count that the cluster was founded with.
+    pub(crate) founding: u16,
+    /// The parent of each further shard.
+    pub(crate) parents: Vec<u16>,
+    /// By ascending slot.
+    pub(crate) ranges: Vec<SlotRange>,
+    pub(crate) table: SlotTable,
+}
+
+impl Partition {
+    pub(crate) fn new(founding: u16, parents: &[u16]) -> Self {
+        let slots =
+            splits::ranges(founding, parents).expect("invariant: the record of splits was checked when it was read");
+        let range = |(shard, slots): (u16, generation_engine::slots::Slots)| SlotRange {
+            first: slots.first,
+            last: slots.end - 1,
+            shard,
+        };
+        let mut ranges: Vec<SlotRange> = (0..).zip(slots).map(range).collect();
+        ranges.sort_unstable_by_key(|range| range.first);
+        let table = SlotTable::new(&ranges, ranges.len());
+        Self {
+            founding,
+            parents: parents.to_vec(),
+            table: table.expect("invariant: halves cover every slot"),
+            ranges,
+        }
+    }
+
+    /// Whether `shard` has a slot, or had it before a split.
+    pub(crate) fn has_or_had(&self, shard: u16, slot: u16) -> bool {
+        let parent = |child: &u16| {
+            self.parents
+                .get(usize::from(child.checked_sub(self.founding)?))
+                .copied()
+        };
+        std::iter::successors(Some(self.table.shard_of_slot(slot)), parent).any(|owner| owner == shard)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use generation_proto::Map;
+
+    use super::*;
+
+    #[test]
+    fn the_engine_and_the_protocol_agree_on_slots() {
+        let tagged = ["{a}b", "x{a}", "{}a", "{{a}}", "a{b", "a}{b}", "{a}{b}"].map(str::to_owned);
+        for key in (0..5_000).map(|number| format!("key-{number}")).chain(tagged) {
+            let key = key.as_bytes();
+            assert_eq!(
+                generation_engine::slots::slot_of(key),
+                generation_proto::slot::slot_of(key)
+            );
+        }
+        for shards in [1, 3, 7, 256, 4_096] {
+            assert_eq!(Partition::new(shards, &[]).ranges, Map::even_ranges(shards));
+        }
+    }
+
+    #[test]
+    fn clients_work_out_each_parent_from_the_map() {
+        let parents = [0, 0, 3, 2, 5, 0];
+        let partition = Partition::new(3, &parents);
+        let map = Map {
+            ranges: partition.ranges.clone(),
+            ..Map::default()
+        };
+        let found: Vec<_> = (0..9).map(|shard| map.parent_of(shard, 3)).collect();
+        assert_eq!(found, [&[None; 3][..], &parents.map(Some)].concat());
+        let slot = map.ranges.iter().find(|range| range.shard == 7).unwrap().first;
+        let owners: Vec<u16> = (0..9).filter(|shard| partition.has_or_had(*shard, slot)).collect();
+        assert_eq!(owners, [0, 3, 5, 7]);
+    }
+}
