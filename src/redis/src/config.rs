@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::board::Board;
+use crate::notifications::KeyspaceEvents;
 use crate::script::{CACHE_BYTES, MEMORY_BYTES, ScriptCache};
 use crate::topology::Endpoints;
 
@@ -32,6 +34,10 @@ pub struct Config {
     pub process_id: u32,
     /// The node's scripts.
     pub scripts: ScriptCache,
+    /// The keyspace notifications that subscribers get.
+    pub keyspace_events: KeyspaceEvents,
+    /// What its cores share beside the scripts.
+    pub board: Board,
 }
 
 impl Default for Config {
@@ -49,6 +55,8 @@ impl Default for Config {
             master_names: vec!["mymaster".to_owned()],
             process_id: 0,
             scripts: ScriptCache::default(),
+            keyspace_events: KeyspaceEvents::default(),
+            board: Board::default(),
         }
     }
 }

@@ -6,8 +6,12 @@
 //! - A write executes at most once. One whose outcome stays unknown ends its connection without a reply.
 //! - A connection is released only when no request is in flight on its behalf.
 
+mod backlog;
+mod blocked;
+mod broadcasts;
 mod calls;
 mod chain;
+mod clients;
 mod connection;
 mod discovery;
 mod dispatch;
@@ -16,10 +20,16 @@ mod frames;
 mod gather;
 mod info;
 mod legacy;
+mod outbox;
+mod parts;
 mod pipeline;
+mod queries;
+mod registry;
 mod render;
 mod sessions;
+mod settings;
 mod shared;
+mod slowlog;
 mod split;
 mod tasks;
 
@@ -32,12 +42,15 @@ use generation_proto::placement::Routing;
 use generation_proto::{Frame, Limits, Reply};
 use slab::Slab;
 
+pub use self::blocked::Wake;
 pub use self::calls::ConnectionId;
 use self::calls::Owner;
 use self::connection::Connection;
 use self::legacy::Rounds;
+pub use self::outbox::{Broadcast, Scope};
+use self::registry::Topic;
 use self::shared::Shared;
-pub use self::shared::{CROWDED, Counters, Host, Leaders};
+pub use self::shared::{CROWDED, Counters, Feed, Host, Leaders, Wait, WaitedKey};
 use crate::config::{Config, Node};
 use crate::job::Runner;
 use crate::script::{Clock, ScriptOwner};
@@ -45,6 +58,11 @@ use crate::topology::Topology;
 
 /// Commands that one turn starts.
 const COMMANDS_PER_TURN: usize = 4_096;
+
+/// What all subscribers together are offered of their backlogs at once, and the bounds of what one is, in bytes.
+const STAGED_BYTES: usize = 32 << 20;
+const LEAST_STAGED_BYTES: usize = 4 << 10;
+const MOST_STAGED_BYTES: usize = 1 << 20;
 
 /// The time and the settings of a turn.
 #[derive(Debug, Clone, Copy)]
@@ -109,6 +127,7 @@ impl Gateway {
         self.shared.calls.set_session_window(moment.session_window);
         self.shared.leaders = moment.leaders;
         (self.shared.context.routing, self.shared.frames.routing) = (moment.routing, moment.routing);
+        self.shared.session_reads = moment.routing.session_reads;
         self.shared.begin(moment.now);
     }
 
@@ -138,6 +157,15 @@ impl Gateway {
     /// Whether a client has asked where the nodes are. From then on the gateway needs a [topology](Self::set_topology) before each tick.
     pub const fn wants_topology(&self) -> bool {
         self.shared.discovery.is_wanted()
+    }
+
+    /// Says which shard has which slots. Call it in every turn: a split adds a range.
+    #[inline]
+    pub fn set_ranges(&mut self, ranges: &[generation_proto::map::SlotRange]) {
+        if ranges.len() != usize::from(self.shared.node.shards) {
+            self.shared.node.shards = ranges.len() as u16;
+            self.shared.calls.set_ranges(ranges);
+        }
     }
 
     /// Replaces what clients are told about the nodes.
@@ -172,7 +200,9 @@ impl Gateway {
 
     /// Offers a connection's output to `send`, which takes all of it or nothing. What it takes counts until it is [sent](Self::sent).
     pub fn take_output(&mut self, id: ConnectionId, send: impl FnOnce(&mut Vec<u8>)) {
-        self.shared.counters.sent_bytes += self.connections[id].take_output(self.shared.now, send) as u64;
+        let subscribers = self.shared.registry.subscribers();
+        let limit = || (STAGED_BYTES / (subscribers.len() + 1)).clamp(LEAST_STAGED_BYTES, MOST_STAGED_BYTES);
+        self.shared.counters.sent_bytes += self.connections[id].take_output(self.shared.now, limit, send) as u64;
     }
 
     /// Notes progress of a connection's output, of which `left` bytes are not sent yet.
@@ -183,7 +213,16 @@ impl Gateway {
 
     /// Starts the commands, retries and scripts that are due, up to a turn's work.
     pub fn advance(&mut self, host: &mut dyn Host) {
+        if self.shared.session_reads != 0 {
+            // After the input was read, so that no command overtakes the message that it reacts to.
+            let databases = self.shared.session_reads & !self.shared.config.board.suspended_session_reads();
+            self.shared.context.routing.session_reads = databases;
+            self.shared.frames.routing.session_reads = databases;
+        }
         self.shared.calls.retry_due(self.shared.now);
+        while let Some(id) = blocked::take_due(&mut self.shared.timers, self.shared.now) {
+            self.touch(id);
+        }
         let mut commands = 0;
         for _ in 0..self.runnable.len() {
             let has_room = commands < COMMANDS_PER_TURN && self.shared.calls.requests().len() < COMMANDS_PER_TURN;
@@ -206,6 +245,24 @@ impl Gateway {
         self.shared.calls.requests()
     }
 
+    /// The clients that have begun or ceased to wait, in that order, for the leaders of their keys. The caller removes them.
+    pub fn waits(&mut self) -> &mut Vec<Wait> {
+        &mut self.shared.waits
+    }
+
+    /// Lets a blocked client go on, if it still waits.
+    pub fn wake(&mut self, waiter: u64, wake: Wake) {
+        let id = blocked::connection_of(waiter);
+        if let Some(blocked) = self
+            .connections
+            .get_mut(id)
+            .and_then(|found| found.client.blocked.as_mut())
+        {
+            blocked.wake(waiter, wake);
+            self.touch(id);
+        }
+    }
+
     /// Handles the output of a channel.
     ///
     /// # Panics
@@ -213,12 +270,12 @@ impl Gateway {
     pub fn replies(&mut self, mut output: &[u8]) {
         while !output.is_empty() {
             let reply = Reply::decode_first(&mut output).expect("invariant: the service writes whole replies");
-            let is_abandoned = |id: ConnectionId| self.connections[id].is_ended();
+            let is_abandoned = |id: ConnectionId| self.connections[id].is_abandoned();
             let Some((call, ending)) = self.shared.calls.replied(&reply, self.shared.now, is_abandoned) else {
                 continue;
             };
             let id = call.connection;
-            self.connections[id].pending -= 1;
+            self.connections[id].pending -= usize::from(!self.shared.calls.acknowledge(&call, self.shared.now));
             if let Owner::Round(slot) = call.owner {
                 for id in self
                     .rounds
@@ -275,12 +332,19 @@ impl Gateway {
 
     /// Forgets a connection that is [`State::Closed`].
     pub fn release(&mut self, id: ConnectionId) {
-        self.buffered -= self.connections.remove(id).accounted;
+        let connection = self.connections.remove(id);
+        self.buffered -= connection.accounted;
+        if connection.client.subscription_bytes > 0 {
+            self.shared.registry.forget(id);
+            self.shared.show_subscribers();
+        }
     }
 
     /// Enforces the timeouts. To be called about ten times a second.
     pub fn tick(&mut self) {
         self.rounds.tick(self.shared.now);
+        self.shared.report_usage();
+        self.shared.config.board.resume_session_reads(self.shared.now);
         let changed = self
             .connections
             .iter_mut()
@@ -292,7 +356,10 @@ impl Gateway {
 
     /// Whether [`Gateway::advance`] has something to do at once.
     pub fn has_work(&self) -> bool {
-        !self.runnable.is_empty() || !self.shared.legacy_jobs.is_empty() || self.rounds.has_work()
+        !self.runnable.is_empty()
+            || !self.shared.legacy_jobs.is_empty()
+            || self.rounds.has_work()
+            || self.shared.outbox.has_work()
     }
 
     /// When [`Gateway::advance`] will have something to do.
@@ -302,6 +369,7 @@ impl Gateway {
             .next_retry()
             .into_iter()
             .chain(self.rounds.next_deadline())
+            .chain(self.shared.timers.first().map(|(deadline, _)| *deadline))
             .min()
     }
 
@@ -309,6 +377,9 @@ impl Gateway {
     pub fn counters(&self) -> Counters {
         Counters {
             connections: self.connections.len() as u64,
+            subscribers: self.shared.registry.subscribers().len() as u64,
+            channels: self.shared.registry.audiences(Topic::Channel).len() as u64,
+            patterns: self.shared.registry.audiences(Topic::Pattern).len() as u64,
             retries: self.shared.calls.retries(),
             ..self.shared.counters
         }

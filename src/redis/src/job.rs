@@ -8,14 +8,23 @@
 pub(crate) mod calls;
 mod keyspace;
 pub(crate) mod program;
+mod publish;
+pub(crate) mod query;
 mod run;
 
 use generation_proto::Status;
 use generation_proto::txn::{Txn, TxnReply};
 
 use self::program::UnitResult;
-pub use self::program::commands_in;
+pub use self::program::{commands_in, program_of_load};
+pub use self::query::{Answered, answer};
 pub use self::run::{Finished, Run, Runner};
+pub use crate::collections::waiting::{holds, is_shared};
+pub use crate::collections::{Access, Element, Held, Keyspace, Setting};
+
+/// The error for a command that a leader of an earlier release cannot run.
+pub(crate) const NEEDS_UPGRADE: &str =
+    "ERR this command needs every node to run this release: finish the upgrade first";
 
 /// A request for the keys of an unsharded database.
 #[derive(Debug, Clone, Copy)]
@@ -35,14 +44,32 @@ pub trait Draft {
     /// Runs a transaction as a part of the current unit, and returns the body of its reply.
     fn execute(&mut self, database: u8, txn: Txn<'_>) -> Result<&[u8], String>;
 
-    /// Visits keys as the current unit sees them. Returns the next cursor, 0 at the end, and how many entries it has looked at.
-    fn list(&mut self, listing: Listing<'_>, visit: &mut dyn FnMut(&[u8])) -> Result<(u32, usize), String>;
+    /// Calls `run` with some keys as the current unit sees them, each given with its database and with what the caller must be allowed.
+    /// Its edits are a part of that unit.
+    fn with_keys(
+        &mut self,
+        _keys: &[(u8, &[u8], Access)],
+        _run: &mut dyn FnMut(&mut dyn Keyspace),
+    ) -> Result<(), String> {
+        Err(NEEDS_UPGRADE.to_owned())
+    }
+
+    /// Visits keys as the current unit sees them, each with the code of its kind or 0. Returns the next cursor, 0 at the end, and how many entries it has looked at.
+    fn list(&mut self, listing: Listing<'_>, visit: &mut dyn FnMut(&[u8], u8)) -> Result<(u32, usize), String>;
 
     /// Whether the job's caller may run a transaction, in whichever slot.
     fn permits(&self, database: u8, txn: Txn<'_>) -> bool;
 
     /// Whether the job has come with its caller's grants for a database. An error is the reply to the script that has selected it.
     fn covers(&self, database: u8) -> Result<bool, String>;
+
+    /// Checks that the job's caller may publish on a channel.
+    fn check_publish(&mut self, _database: u8, _channel: &[u8]) -> Result<(), String> {
+        Err(stopped(&"it may publish once every node runs this release"))
+    }
+
+    /// Lets the current unit use the end of a quota, which others leave free so that a full queue can be drained.
+    fn admit_to_reserve(&mut self) {}
 
     /// Ends the current unit. Later ones see its writes.
     fn keep(&mut self) -> Result<(), String>;
@@ -64,7 +91,7 @@ pub fn statuses(mut results: &[u8]) -> impl Iterator<Item = Status> {
     std::iter::from_fn(move || UnitResult::take(&mut results)).flat_map(|result| {
         let (body, status) = match result {
             UnitResult::Transaction(body) => (body, None),
-            UnitResult::Reply(reply) => (&[][..], Some(status_of(reply))),
+            UnitResult::Reply(reply) | UnitResult::Published { reply, .. } => (&[][..], Some(status_of(reply))),
             UnitResult::NeedsFullJob | UnitResult::NeedsSlot(_) => (&[][..], None),
         };
         TxnReply::statuses(body).chain(status)

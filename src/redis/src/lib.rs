@@ -1,4 +1,4 @@
-//! The Redis protocol and its string commands, without I/O. A core gives its [`Gateway`] the bytes of its clients, executes the native
+//! The Redis protocol and its commands, without I/O. A core gives its [`Gateway`] the bytes of its clients, executes the native
 //! requests that come out, and hands back their replies.
 //!
 //! ```text
@@ -7,8 +7,8 @@
 //! at a shard's leader:  job ─▶ script ─▶ plan ─▶ the node's draft
 //! ```
 //!
-//! Most commands are one native request, and a `MULTI` block is one transaction. Scripts and larger blocks are [jobs](job),
-//! which the shard's leader runs. No entry is kept or merged here. Nothing here decides access: every request passes the service's admission under its client's identity.
+//! Most commands are one native request, and a `MULTI` block is one transaction. Scripts, larger blocks and writes of collections are
+//! [jobs](job), which the shard's leader runs, and reads of collections are queries. No entry is kept or merged here. Nothing here decides access: every request passes the service's admission under its client's identity.
 
 #![forbid(unsafe_code)]
 #![expect(
@@ -16,20 +16,29 @@
     reason = "`shard` and `shared`, or `expire` and `expiry`, are distinct terms"
 )]
 
+mod board;
+mod collections;
 mod command;
 mod config;
 mod gateway;
 pub mod job;
+mod message;
+mod notifications;
 mod number;
 mod parser;
 mod plan;
 mod scan;
 mod script;
 mod topology;
+mod usage;
 mod value;
+mod word;
 
+pub use board::Board;
 pub use config::{Config, Node};
-pub use gateway::{CROWDED, ConnectionId, Counters, Gateway, Host, Leaders, Moment, State};
+pub use gateway::{Broadcast, CROWDED, ConnectionId, Counters, Feed, Gateway, Host, Leaders, Moment, Scope, State};
+pub use gateway::{Wait, WaitedKey, Wake};
+pub use notifications::KeyspaceEvents;
 pub use parser::{Args, ParseLimits, Parser, ProtocolError};
 pub use script::{Clock, ScriptCache, Sharing};
 pub use topology::{Endpoint, Endpoints, Topology};

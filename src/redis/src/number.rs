@@ -70,6 +70,10 @@ impl Decimal {
         (number.order_of_magnitude().abs() <= MAX_EXPONENT).then_some(Self(Some(number)))
     }
 
+    pub(crate) const fn is_finite(&self) -> bool {
+        self.0.is_some()
+    }
+
     /// How many digits it has without an exponent, roughly.
     pub(crate) fn digits(&self) -> usize {
         let digits = |number: &BigDecimal| number.digits() + number.fractional_digit_count().unsigned_abs();
@@ -88,14 +92,32 @@ pub(crate) fn add_decimals(left: &Decimal, right: &Decimal) -> Option<String> {
     Some(text.trim_end_matches('0').trim_end_matches('.').to_owned())
 }
 
-/// The shortest text that reads back as the same number, with an exponent for very large and very small ones.
+/// The shortest digits that read back as the same number, with an exponent where Redis writes one.
 pub(crate) fn format_f64(number: f64) -> String {
-    match number.abs() {
-        size if size.is_nan() => "nan".to_owned(),
-        size if size.is_finite() && size >= 1e19 => format!("{number:e}").replace('e', "e+"),
-        size if size > 0.0 && size < 1e-6 => format!("{number:e}"),
-        _ => number.to_string(),
+    if number.fract() == 0.0 && number.abs() <= (1_u64 << 62) as f64 {
+        return (number as i64).to_string();
     }
+    let scientific = format!("{number:e}");
+    let Some((mantissa, exponent)) = scientific.split_once('e') else {
+        return scientific.to_lowercase();
+    };
+    let exponent: i64 = exponent.parse().expect("invariant: Rust has written it");
+    // The power of ten of the last digit.
+    let last = mantissa
+        .bytes()
+        .filter(u8::is_ascii_digit)
+        .fold(exponent + 1, |power, _| power - 1);
+    if (-6..=7).contains(&last) || (last < 0 && exponent.abs() < 4) {
+        return number.to_string();
+    }
+    format!("{mantissa}e{exponent:+}")
+}
+
+/// Reads a score or a timeout. Infinities are numbers, and what overflows to one is not.
+pub(crate) fn parse_f64(text: &[u8]) -> Option<f64> {
+    let text = str::from_utf8(text).ok()?;
+    let number: f64 = text.parse().ok()?;
+    (number.is_finite() || text.contains(['i', 'I'])).then_some(number)
 }
 
 #[cfg(test)]

@@ -110,6 +110,14 @@ pub(crate) struct OwnedArgs {
     spans: Vec<Span>,
 }
 
+impl<'a> FromIterator<&'a [u8]> for OwnedArgs {
+    fn from_iter<I: IntoIterator<Item = &'a [u8]>>(arguments: I) -> Self {
+        let mut owned = Self::default();
+        arguments.into_iter().for_each(|argument| owned.push(argument));
+        owned
+    }
+}
+
 impl OwnedArgs {
     pub(crate) fn push(&mut self, argument: &[u8]) {
         let start = self.bytes.len() as u32;

@@ -3,8 +3,10 @@
 use std::borrow::Cow;
 
 use generation_proto::Limits;
+use generation_proto::collection::Kind;
 use generation_proto::txn::{Action, ExpireIf, Expiry, Outcome, Relation, Step, StepResult, Test};
 
+use crate::collections::{Handler, Setting};
 use crate::command::{Command, Word, integer};
 use crate::number::Decimal;
 use crate::parser::Args;
@@ -20,6 +22,8 @@ pub(crate) enum Plan<'a> {
     IfAllAbsent(Vec<Step<'a>>),
     /// `INCRBYFLOAT`, for which there is no step.
     AddFloat(&'a [u8], Box<Decimal>),
+    /// It runs as a function on its keys, which have been checked.
+    Call(Handler),
     Reply(Value<'a>),
 }
 
@@ -30,11 +34,15 @@ pub(crate) enum Shape {
     Ok,
     /// The value before the step.
     Value,
+    /// Likewise for `MGET`, to which a collection is nil: that of one of its keys, and those of all.
+    ValueOrNil,
     Values,
     /// The number of steps that were done.
     Count,
-    /// The counter or the length.
+    /// The counter.
     Number,
+    /// The length of a string.
+    Length,
     Range(i64, i64),
     Type,
     Ttl {
@@ -54,6 +62,16 @@ pub(crate) struct Context {
 }
 
 impl Context {
+    /// What a command's function needs. `seed` decides its random choices.
+    pub(crate) const fn setting(self, database: u8, seed: u64) -> Setting {
+        Setting {
+            database,
+            unix_ms: self.unix_ms,
+            limits: self.limits,
+            seed,
+        }
+    }
+
     #[inline]
     pub(crate) fn key(self, key: &[u8]) -> Result<&[u8], Error> {
         match key.len() {
@@ -149,7 +167,13 @@ impl<'a> Plan<'a> {
                 let delta = Box::new(Decimal::parse(args.at(2)).ok_or(Error::NOT_A_FLOAT)?);
                 Ok(Self::AddFloat(cx.key(args.at(1))?, delta))
             }
-            _ => single(command, args, cx).map(|(step, shape)| Self::One(step, shape)),
+            _ => match command.spec().handler {
+                None => single(command, args, cx).map(|(step, shape)| Self::One(step, shape)),
+                Some(handler) => command
+                    .keys(args)
+                    .try_for_each(|key| cx.key(key).map(drop))
+                    .map(|()| Self::Call(handler)),
+            },
         }
     }
 
@@ -158,7 +182,7 @@ impl<'a> Plan<'a> {
         match self {
             Self::One(step, shape) => Some((std::slice::from_ref(step), *shape)),
             Self::Many(steps, shape) => Some((steps, *shape)),
-            Self::IfAllAbsent(_) | Self::AddFloat(..) | Self::Reply(_) => None,
+            Self::IfAllAbsent(_) | Self::AddFloat(..) | Self::Call(_) | Self::Reply(_) => None,
         }
     }
 }
@@ -209,7 +233,7 @@ fn single(command: Command, args: Args<'_>, cx: Context) -> Result<(Step<'_>, Sh
     };
     let rename = |if_absent| cx.key(args.at(2)).map(|to| step(Action::Rename { to, if_absent }));
     Ok(match command {
-        Command::Strlen => (step(Action::Get), Shape::Number),
+        Command::Strlen => (step(Action::Get), Shape::Length),
         Command::Type => (step(Action::Get), Shape::Type),
         Command::GetRange | Command::Substr => {
             (Step::get(key), Shape::Range(integer(args.at(2))?, integer(args.at(3))?))
@@ -262,7 +286,7 @@ fn single(command: Command, args: Args<'_>, cx: Context) -> Result<(Step<'_>, Sh
             }),
             Shape::Number,
         ),
-        Command::SetRange => (step(set_range(args, cx)?), Shape::Number),
+        Command::SetRange => (step(set_range(args, cx)?), Shape::Length),
         Command::Expire => expire(EX)?,
         Command::Pexpire => expire(PX)?,
         Command::ExpireAt => expire(EXAT)?,
@@ -362,7 +386,11 @@ impl Shape {
     /// The reply for the results of a command's steps, of which there is at least one. `unix_ms` is when they were made.
     #[inline]
     pub(crate) fn render<'r>(self, results: &[StepResult<'r>], unix_ms: u64) -> Value<'r> {
-        if let Some(failed) = results.iter().find(|result| result.outcome.is_error()) {
+        let is_nil = |outcome| outcome == Outcome::WrongType && matches!(self, Self::ValueOrNil | Self::Values);
+        if let Some(failed) = results
+            .iter()
+            .find(|result| result.outcome.is_error() && !is_nil(result.outcome))
+        {
             return error_of(failed.outcome).into();
         }
         let value = |result: &StepResult<'r>| {
@@ -373,17 +401,21 @@ impl Shape {
         let is_done = |result: &&StepResult<'r>| result.outcome == Outcome::Done;
         let first = &results[0];
         match (self, first.outcome) {
-            (Self::Value, _) => value(first),
+            (Self::Value | Self::ValueOrNil, _) => value(first),
             (Self::Ok | Self::Renamed, Outcome::Done) => Value::OK,
             (Self::Ok, _) => Value::Nil,
             (Self::Values, _) => Value::Array(results.iter().map(value).collect()),
             (Self::Renamed, _) | (Self::RenamedIfAbsent, Outcome::NotFound) => Error::NO_SUCH_KEY.into(),
             (Self::Count | Self::RenamedIfAbsent, _) => Value::count(results.iter().filter(is_done).count()),
-            (Self::Number, _) => Value::Integer(first.number),
+            (Self::Length, _) if first.number < 0 => Error::WRONG_TYPE.into(),
+            (Self::Number | Self::Length, _) => Value::Integer(first.number),
             (Self::Range(start, end), _) => {
                 Value::Bulk(Cow::Borrowed(range(first.value.unwrap_or_default(), start, end)))
             }
-            (Self::Type, Outcome::Done) => Value::status("string"),
+            (Self::Type, Outcome::Done) => {
+                let kind = u8::try_from(-first.number).ok().and_then(Kind::from_code);
+                Value::status(kind.map_or("string", Kind::name))
+            }
             (Self::Type, _) => Value::status("none"),
             (Self::Ttl { .. }, Outcome::Done) if first.expires_at_ms == 0 => Value::Integer(-1),
             (Self::Ttl { unit_ms, is_absolute }, Outcome::Done) => {
@@ -399,6 +431,7 @@ impl Shape {
 
 pub(crate) fn error_of(outcome: Outcome) -> Error {
     match outcome {
+        Outcome::WrongType => Error::WRONG_TYPE,
         Outcome::NotANumber => Error::NOT_AN_INTEGER,
         Outcome::Overflow | Outcome::OutOfBounds => Error::OVERFLOW,
         Outcome::OutOfMemory | Outcome::PinLimit => {

@@ -1,10 +1,11 @@
 //! The arguments of `SCAN` and of the flush commands.
 
+use generation_proto::collection::Kind;
 use generation_proto::glob::Glob;
 
-use crate::command::{Word, integer};
 use crate::parser::Args;
 use crate::value::{Error, shown};
+use crate::word::{Word, integer};
 
 /// Steps of matching for one page of keys.
 pub(crate) const GLOB_STEPS: usize = 8 << 20;
@@ -16,8 +17,8 @@ pub(crate) struct ScanArgs {
     pub(crate) cursor: u64,
     pub(crate) glob: Glob,
     pub(crate) count: usize,
-    /// Whether the type that was asked for is `string`.
-    pub(crate) wants_strings: bool,
+    /// The code of the kind that was asked for, which is 0 for strings.
+    pub(crate) kind: Option<u8>,
 }
 
 impl ScanArgs {
@@ -27,7 +28,7 @@ impl ScanArgs {
             cursor: 0,
             glob,
             count: 10,
-            wants_strings: true,
+            kind: None,
         }
     }
 
@@ -44,12 +45,12 @@ impl ScanArgs {
                     let count = usize::try_from(integer(value)?).ok().filter(|count| *count > 0);
                     scan.count = count.ok_or(Error::SYNTAX)?;
                 }
-                "type" => match Word::new(value).as_str() {
-                    name @ ("string" | "list" | "set" | "zset" | "hash" | "stream") => {
-                        scan.wants_strings = name == "string";
-                    }
-                    _ => return Err(format!("ERR unknown type name '{}'", shown(value)).into()),
-                },
+                "type" => {
+                    let name = Word::new(value);
+                    let kind = Kind::from_name(name.as_str()).map(|kind| kind as u8);
+                    let kind = kind.or((name.as_str() == "string").then_some(0));
+                    scan.kind = Some(kind.ok_or_else(|| format!("ERR unknown type name '{}'", shown(value)))?);
+                }
                 _ => return Err(Error::SYNTAX),
             }
         }

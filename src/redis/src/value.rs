@@ -20,6 +20,16 @@ pub(crate) enum Protocol {
     Resp3 = 3,
 }
 
+impl Protocol {
+    pub(crate) const fn from_code(code: u8) -> Option<Self> {
+        match code {
+            2 => Some(Self::Resp2),
+            3 => Some(Self::Resp3),
+            _ => None,
+        }
+    }
+}
+
 /// The text of an error reply. Its first word is the code that clients match.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Error(pub(crate) Cow<'static, str>);
@@ -29,10 +39,15 @@ impl Error {
     pub(crate) const NOT_AN_INTEGER: Self = Self::new("ERR value is not an integer or out of range");
     pub(crate) const NOT_A_FLOAT: Self = Self::new("ERR value is not a valid float");
     pub(crate) const OVERFLOW: Self = Self::new("ERR increment or decrement would overflow");
+    pub(crate) const WRONG_TYPE: Self = Self::new("WRONGTYPE Operation against a key holding the wrong kind of value");
     pub(crate) const NO_SUCH_KEY: Self = Self::new("ERR no such key");
     pub(crate) const CROSS_SLOT: Self = Self::new(
         "CROSSSLOT Keys in request don't hash to the same slot. Give them a common {tag}, as in {user1}:a and {user1}:b, \
          or keep them in one database and run `generation database set N --unsharded`",
+    );
+
+    pub(crate) const OTHER_PLACEMENT: Self = Self::new(
+        "CROSSSLOT The key is in another slot in that database: use sharded databases, and keys with a common {tag}",
     );
 
     pub(crate) const fn new(text: &'static str) -> Self {
@@ -120,6 +135,10 @@ pub(crate) enum Value<'a> {
     Set(Vec<Value<'a>>),
     /// Keys and values in turn.
     Map(Vec<Value<'a>>),
+    /// Pairs in turn. RESP3 has an array for each, and RESP2 one for all.
+    Pairs(Vec<Value<'a>>),
+    /// Keys and values in turn. RESP3 has a map, and RESP2 an array for each pair.
+    Keyed(Vec<Value<'a>>),
     /// A message to a subscriber.
     Push(Vec<Value<'a>>),
     /// A script's reply, already in its client's protocol.
@@ -155,6 +174,8 @@ impl Value<'_> {
             Self::Array(values) => Value::Array(all(values)),
             Self::Set(values) => Value::Set(all(values)),
             Self::Map(values) => Value::Map(all(values)),
+            Self::Pairs(values) => Value::Pairs(all(values)),
+            Self::Keyed(values) => Value::Keyed(all(values)),
             Self::Push(values) => Value::Push(all(values)),
             Self::Encoded(bytes) => Value::Encoded(bytes),
         }
@@ -178,9 +199,21 @@ impl Value<'_> {
         };
         match (self, protocol) {
             (Self::Set(values), Protocol::Resp3) => aggregate(b'~', values.len(), values),
-            (Self::Map(values), Protocol::Resp3) => aggregate(b'%', values.len() / 2, values),
+            (Self::Pairs(values), Protocol::Resp3) | (Self::Keyed(values), Protocol::Resp2) => {
+                put_length(out, b'*', values.len() / 2);
+                for pair in values.chunks(2) {
+                    put_length(out, b'*', 2);
+                    for value in pair {
+                        value.encode(protocol, out);
+                    }
+                }
+            }
+            (Self::Map(values) | Self::Keyed(values), Protocol::Resp3) => aggregate(b'%', values.len() / 2, values),
             (Self::Push(values), Protocol::Resp3) => aggregate(b'>', values.len(), values),
-            (Self::Array(values) | Self::Set(values) | Self::Map(values) | Self::Push(values), _) => {
+            (
+                Self::Array(values) | Self::Set(values) | Self::Map(values) | Self::Pairs(values) | Self::Push(values),
+                _,
+            ) => {
                 aggregate(b'*', values.len(), values);
             }
             (Self::Nil | Self::NilArray, Protocol::Resp3) => out.extend_from_slice(b"_\r\n"),

@@ -7,15 +7,17 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::time::{Duration, Instant};
 
+use generation_proto::job::Job;
 use generation_proto::map::SlotRange;
 use generation_proto::retry::Attempt;
-use generation_proto::{Frame, Map, Opcode, Operation, Reply, RequestOptions, ShardSession, Status};
+use generation_proto::{Frame, Map, Opcode, Operation, Reply, Request, RequestOptions, ShardSession, Status};
 use slab::Slab;
 
 use super::frames::Frames;
 use super::sessions::{Sessions, Ticket};
 use crate::config::Node;
-use crate::value::Error;
+use crate::job::program::ProgramWriter;
+use crate::value::{Error, Protocol};
 
 /// The first and the longest pause between attempts.
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
@@ -40,6 +42,8 @@ pub(super) enum Owner {
     Task(u16),
     /// The round of this slot.
     Round(u16),
+    /// Nobody: it only lets a shard forget the replies that its session has kept.
+    Nobody,
 }
 
 /// Where a call goes.
@@ -73,6 +77,8 @@ pub(super) struct Call {
     deadline: Instant,
     /// The shard, if it needs a session there.
     shard: Option<u16>,
+    /// The slot that the shard follows from.
+    slot: Option<u16>,
     ticket: Option<Ticket>,
     attempts: u8,
     is_in_doubt: bool,
@@ -118,6 +124,13 @@ impl Calls {
         self.ranges[self.ranges.partition_point(|range| range.last < slot)].shard
     }
 
+    pub(super) fn set_ranges(&mut self, ranges: &[SlotRange]) {
+        ranges.clone_into(&mut self.ranges);
+        if let Some(sessions) = &mut self.sessions {
+            sessions.grow(ranges.len());
+        }
+    }
+
     pub(super) fn ranges(&self) -> &[SlotRange] {
         &self.ranges
     }
@@ -146,6 +159,11 @@ impl Calls {
             frame,
             deadline,
             shard: shard.flatten(),
+            slot: if let Target::Slot(slot) = target {
+                Some(slot)
+            } else {
+                None
+            },
             ticket: None,
             attempts: 0,
             is_in_doubt: false,
@@ -163,7 +181,8 @@ impl Calls {
         is_abandoned: impl FnOnce(ConnectionId) -> bool,
     ) -> Option<(Call, Ending)> {
         let key = reply.id as usize;
-        let is_executed = Attempt::of_status(reply.meta.status) == Attempt::Executed;
+        let is_executed =
+            Attempt::of_status(reply.meta.status) == Attempt::Executed || reply.meta.status == Status::WrongType.code();
         let ending = if is_executed && reply.opcode == self.slab[key].frame.opcode {
             Ending::Executed
         } else {
@@ -174,8 +193,48 @@ impl Calls {
         let call = self.slab.remove(key);
         if let (Some(sessions), Some((shard, ticket))) = (&mut self.sessions, call.shard.zip(call.ticket)) {
             sessions.release(shard, ticket);
+            if reply.opcode == Opcode::Job.code() {
+                sessions.note_kept(shard, ticket, reply.body.len());
+            }
         }
         Some((call, ending))
+    }
+
+    /// Follows a job that has ended with an empty one, if its session has fallen idle with long replies. The shard would keep those until the
+    /// session's next write, and refuse others for lack of room. Returns whether it has started such a call, on the same connection.
+    #[inline]
+    pub(super) fn acknowledge(&mut self, ended: &Call, now: Instant) -> bool {
+        ended.frame.opcode == Opcode::Job.code() && self.start_empty_job(ended, now).is_some()
+    }
+
+    fn start_empty_job(&mut self, ended: &Call, now: Instant) -> Option<()> {
+        let ticket = self
+            .sessions
+            .as_mut()?
+            .acquire_if_burdened(ended.shard?, ended.ticket?)?;
+        let slot = match Request::decode(&ended.frame, &generation_proto::Limits::default())
+            .map(|request| request.operation)
+        {
+            Ok(Operation::Job(job)) => job.slot,
+            _ => unreachable!("invariant: it was encoded here"),
+        };
+        let job = Job {
+            slot,
+            databases: 0,
+            program: &ProgramWriter::default().finish(Protocol::Resp2),
+            caller: &[],
+        };
+        let key = self.slab.insert(Call {
+            owner: Owner::Nobody,
+            frame: self.frames.request(Operation::Job(job), RequestOptions::default()),
+            deadline: now + LONG_WAIT,
+            ticket: Some(ticket),
+            attempts: 0,
+            is_in_doubt: false,
+            ..*ended
+        });
+        self.attempt(key, now);
+        Some(())
     }
 
     pub(super) fn retry_due(&mut self, now: Instant) {
@@ -231,6 +290,18 @@ impl Calls {
                 sessions.opened(shard, ticket);
                 self.attempt(key, now);
                 return None;
+            }
+            // The slot was split off, and the child has only the sessions that were open then.
+            (Status::SessionExpired, Some((sessions, (shard, ticket))))
+                if call.slot.is_some() && reply.meta.shard != shard =>
+            {
+                if !call.is_in_doubt {
+                    sessions.release(shard, ticket);
+                    call.ticket = None;
+                    let owner = |slot| self.ranges[self.ranges.partition_point(|range| range.last < slot)].shard;
+                    call.shard = call.slot.map(owner);
+                }
+                !call.is_in_doubt
             }
             (Status::SessionExpired, Some((sessions, (shard, ticket)))) => {
                 sessions.expired(shard, ticket);

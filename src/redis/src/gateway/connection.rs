@@ -1,14 +1,20 @@
 //! One connection: its input and flow control, and the start and the end of its pipeline's entries.
 
+mod describe;
+mod messages;
+mod waits;
+
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use generation_proto::txn::TxnReply;
 use generation_proto::{Frame, Reply};
 
+use super::backlog::Backlog;
 use super::calls::{Call, ConnectionId, Ending, Owner, Target};
 use super::chain::{self, Fate};
 use super::dispatch::{Client, Dispatcher, MAX_ARGUMENTS, Progress};
+use super::parts::Parts;
 use super::pipeline::{Class, KEPT_BYTES, MAX_DEPTH, NO_SLOT, Pipeline, State};
 use super::render::{Render, transaction};
 use super::shared::{Host, LegacyJob, Shared};
@@ -57,6 +63,8 @@ enum Phase {
 pub(super) struct Connection {
     pub(super) client: Client,
     pipeline: Pipeline,
+    /// Messages that come before the pipeline's output. It is never empty.
+    backlog: Option<Box<Backlog>>,
     parser: Parser,
     input: Vec<u8>,
     /// Bytes of `input` that have been executed.
@@ -84,6 +92,7 @@ impl Connection {
         Self {
             client: Client::new(id, number, remote, now),
             pipeline: Pipeline::new(),
+            backlog: None,
             parser: Parser::default(),
             input: Vec::new(),
             parsed: 0,
@@ -111,7 +120,7 @@ impl Connection {
     pub(super) fn end_input(&mut self, is_broken: bool) {
         self.phase = self.phase.max(Phase::Draining);
         if is_broken {
-            (self.is_broken, self.sending) = (true, 0);
+            (self.is_broken, self.sending, self.backlog) = (true, 0, None);
         }
     }
 
@@ -126,8 +135,18 @@ impl Connection {
         self.end_input(true);
     }
 
-    /// Returns how many bytes `send` took.
-    pub(super) fn take_output(&mut self, now: Instant, send: impl FnOnce(&mut Vec<u8>)) -> usize {
+    /// Returns how many bytes `send` took. It is offered at most `limit` bytes of a backlog.
+    pub(super) fn take_output(
+        &mut self,
+        now: Instant,
+        limit: impl FnOnce() -> usize,
+        send: impl FnOnce(&mut Vec<u8>),
+    ) -> usize {
+        if let Some(backlog) = self.backlog.as_mut().filter(|_| self.sending == 0) {
+            (self.sending, self.sent_at) = (backlog.take(limit(), send), now);
+            self.backlog.take_if(|backlog| backlog.len() == 0);
+            return self.sending;
+        }
         let len = self.pipeline.output.len();
         if len == 0 || self.sending > 0 {
             return 0;
@@ -144,6 +163,11 @@ impl Connection {
 
     pub(super) fn is_ended(&self) -> bool {
         self.phase == Phase::Ended
+    }
+
+    /// Whether its requests are not to be sent again. A pop that outlasts a failover would take an element for a client that has gone.
+    pub(super) fn is_abandoned(&self) -> bool {
+        self.is_ended() || (self.phase == Phase::Draining && self.client.blocked.is_some())
     }
 
     /// Whether its socket can be closed.
@@ -163,6 +187,7 @@ impl Connection {
             + self.pipeline.reply_bytes()
             + self.sending
             + self.client.size()
+            + self.backlog.as_ref().map_or(0, |backlog| backlog.size())
     }
 
     /// Whether it may have a command to start.
@@ -227,6 +252,8 @@ impl Connection {
             (self.parsed, self.is_starved) = (0, true);
         }
         shared.counters.commands += count as u64;
+        self.pending += usize::from(std::mem::take(&mut self.client.has_asked));
+        self.release_messages(shared);
         self.start_from(first, shared);
         if let Some(task) = &mut self.client.task {
             let calls = task.begin(shared);
@@ -239,6 +266,9 @@ impl Connection {
     /// Moves the replies that are due to the output, and starts what waited for that.
     pub(super) fn settle(&mut self, shared: &mut Shared) {
         self.advance_gather(shared);
+        if self.client.blocked.is_some() {
+            self.advance_blocked(shared);
+        }
         if self.is_broken {
             self.pipeline.output = Vec::new();
         }
@@ -246,8 +276,23 @@ impl Connection {
         let first = self.pipeline.seqs().start;
         match self.pipeline.get(first).map(|entry| &entry.state) {
             Some(State::Lost) => self.end(),
+            Some(State::Parts(_)) if self.is_broken => self.end(),
+            Some(State::Parts(_)) => self.advance_parts(first, shared),
             Some(State::Held(_)) if self.unsent() <= shared.config.max_output_bytes => self.start(first, shared),
             _ => {}
+        }
+        if self.is_ended() {
+            self.unblock(shared);
+        }
+        self.release_messages(shared);
+        if let Some((command, end, since)) = self.client.timed
+            && end <= first
+            && !self.client.is_busy()
+        {
+            shared
+                .usage
+                .time(command, (shared.clock)().saturating_duration_since(since));
+            self.client.timed = None;
         }
     }
 
@@ -266,19 +311,8 @@ impl Connection {
             self.input.shrink_to_fit();
             self.pipeline.shrink();
         }
-        let has_events = self.client.subscriptions.is_some() && self.send_events(shared);
+        let has_events = self.client.masters.is_some() && self.send_events(shared);
         std::mem::take(&mut self.client.is_throttled) || has_events
-    }
-
-    /// Gives a subscriber that has read everything the events that it lacks. Returns whether there were any.
-    fn send_events(&mut self, shared: &Shared) -> bool {
-        let is_ready = self.phase == Phase::Open && self.is_idle() && !self.client.is_busy() && self.unsent() == 0;
-        let subscriptions = self.client.subscriptions.as_mut().filter(|_| is_ready);
-        let messages = subscriptions.map_or_else(Vec::new, |subscriptions| subscriptions.catch_up(shared));
-        for message in &messages {
-            self.pipeline.push_reply(message);
-        }
-        !messages.is_empty()
     }
 
     /// Whether an entry still waits for its reply.
@@ -302,6 +336,7 @@ impl Connection {
                     self.advance_task(advance, shared);
                 }
             }
+            Owner::Nobody => {}
             Owner::Round(_) => unreachable!("invariant: the gateway hands those to the rounds"),
         }
     }
@@ -355,7 +390,7 @@ impl Connection {
     }
 
     fn unsent(&self) -> usize {
-        self.pipeline.output.len() + self.sending
+        self.pipeline.output.len() + self.sending + self.backlog_len()
     }
 
     /// Closes the connection after the replies that are in its output.
@@ -432,6 +467,9 @@ impl Connection {
             if !has_room || is_stale || self.pipeline.blocker(entry).is_some() {
                 return self.repeat(seq, frame, has_room, shared);
             }
+            if matches!(entry.render, Render::Query) && ending == Ending::Executed && Parts::has_more(reply) {
+                return self.begin_parts(seq, frame, reply, shared);
+            }
         }
         if ending == Ending::Executed
             && let Some(split) = Split::after(reply, &frame, shared)
@@ -478,6 +516,10 @@ impl Connection {
     }
 
     fn chain_ended(&mut self, first: u64, count: usize, reply: &Reply<'_>, ending: &Ending, shared: &mut Shared) {
+        // What may be committed may have published.
+        if *ending == Ending::InDoubt || (self.is_ended() && !self.salvage_messages(first, count, reply, ending)) {
+            shared.outbox.flush(true);
+        }
         let (mut seq, mut unsent) = (first, None);
         for fate in chain::fates(reply).take(count) {
             let Some(State::Chained(held)) = self.pipeline.begin(seq) else {
@@ -492,8 +534,18 @@ impl Connection {
                 (Ending::Executed, Fate::Result(UnitResult::Transaction(body))) => {
                     entry.render.body(body, reply.meta.server_time_ms)
                 }
+                (Ending::Executed, Fate::Result(UnitResult::Published { reply, messages })) => {
+                    if let State::HeldJob(unit) = *held {
+                        shared.counters.scripts += unit.scripts.len() as u64;
+                    }
+                    self.hold_messages(this, reply, messages);
+                    continue;
+                }
                 (Ending::Executed, Fate::Refused(error)) => Some(error.into()),
-                (Ending::Executed, Fate::Forgotten) => None,
+                (Ending::Executed, Fate::Forgotten) => {
+                    shared.outbox.flush(true);
+                    None
+                }
                 (Ending::Executed, _) if entry.resends == MAX_RESENDS => Some(NOT_RUN.into()),
                 (Ending::Executed, fate) => {
                     if let Fate::Result(UnitResult::NeedsSlot(slot)) = fate {
@@ -528,8 +580,10 @@ impl Connection {
     }
 
     fn part_ended(&mut self, seq: u64, reply: &Reply<'_>, ending: Ending, shared: &mut Shared) {
-        let Some(State::Split(mut split)) = self.pipeline.begin(seq) else {
-            return;
+        let mut split = match self.pipeline.begin(seq) {
+            Some(State::Split(split)) => split,
+            Some(State::Parts(parts)) => return self.take_part((seq, parts), reply, ending, shared),
+            _ => return,
         };
         let txn = TxnReply::decode(reply.body).ok().filter(|txn| !txn.values_omitted);
         let added = match (ending, txn) {

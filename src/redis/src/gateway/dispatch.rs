@@ -6,9 +6,12 @@
 mod block;
 mod cluster;
 mod handshake;
+mod pubsub;
 mod scripts;
 mod sentinel;
+mod tools;
 
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Instant;
@@ -19,25 +22,26 @@ use generation_proto::txn::{Compare, Test};
 
 use self::block::Block;
 use self::scripts::AfterSharing;
+use super::blocked::Blocked;
 use super::calls::{ConnectionId, is_write};
-use super::events::Subscriptions;
+use super::events::Masters;
 use super::gather::Gather;
 use super::info;
+use super::outbox::Publication;
 use super::pipeline::{Class, Entry, NO_SLOT, Pipeline, State};
+use super::queries;
 use super::render::Render;
 use super::shared::{Host, Shared};
 use super::tasks::Task;
 use crate::command::{Command, Kind, Word, selected};
 use crate::job::program::{Unit, Watch};
+use crate::job::query::without_keys;
 use crate::parser::Args;
 use crate::plan::Plan;
 use crate::value::{Error, Value};
 
 /// Arguments of one command, and of all commands of a block.
 pub(super) const MAX_ARGUMENTS: usize = 1 << 18;
-
-/// The longest script call, or block that runs as a job.
-const MAX_JOB_BYTES: usize = 32 << 20;
 
 const CHANGING: Error = Error::new("TRYAGAIN The command was not executed: the placement of its database is changing");
 
@@ -58,7 +62,20 @@ pub(super) struct Client {
     reads_anywhere: bool,
     /// It has authenticated under the user name `sentinel`.
     is_sentinel: bool,
-    pub(super) subscriptions: Option<Box<Subscriptions>>,
+    /// The memory of its subscriptions; 0 if it has none.
+    pub(super) subscription_bytes: usize,
+    /// `Some` if it subscribes to a Sentinel's events.
+    pub(super) masters: Option<Box<Masters>>,
+    /// Its messages that wait for earlier commands, in order, and the first entry that is not known to be out of their way.
+    pub(super) publications: VecDeque<Publication>,
+    pub(super) released: u64,
+    /// The end of the entries that are messages for it. They wait there behind a reply that goes out in parts.
+    pub(super) parked_end: u64,
+    /// Its last command has asked other cores, which its connection has yet to count.
+    pub(super) has_asked: bool,
+    pub(super) last_command: Option<Command>,
+    /// The command that is being timed, the end of its entries, and its start.
+    pub(super) timed: Option<(Command, u64, Instant)>,
     pub(super) identity: Option<Rc<str>>,
     pub(super) anonymous_since: Instant,
     pub(super) database: u8,
@@ -70,6 +87,7 @@ pub(super) struct Client {
     pub(super) watched_database: u8,
     pub(super) gather: Option<Box<Gather>>,
     pub(super) task: Option<Box<Task>>,
+    pub(super) blocked: Option<Box<Blocked>>,
     /// It waits for other nodes' script caches. That outlasts the connection.
     pub(super) sharing: Option<Box<AfterSharing>>,
     /// Other nodes have been asked for the scripts of its next command.
@@ -95,7 +113,14 @@ impl Client {
             is_cluster: false,
             reads_anywhere: false,
             is_sentinel: false,
-            subscriptions: None,
+            subscription_bytes: 0,
+            masters: None,
+            publications: VecDeque::new(),
+            released: 0,
+            parked_end: 0,
+            has_asked: false,
+            last_command: None,
+            timed: None,
             identity: None,
             anonymous_since: now,
             database: 0,
@@ -105,6 +130,7 @@ impl Client {
             watched_database: 0,
             gather: None,
             task: None,
+            blocked: None,
             sharing: None,
             has_fetched: false,
             selecting: None,
@@ -117,7 +143,7 @@ impl Client {
     /// Whether a barrier is running.
     #[inline]
     pub(super) fn is_busy(&self) -> bool {
-        self.gather.is_some() || self.task.is_some() || self.sharing.is_some()
+        self.gather.is_some() || self.task.is_some() || self.blocked.is_some() || self.sharing.is_some()
     }
 
     /// The memory that it holds, in bytes.
@@ -125,7 +151,9 @@ impl Client {
         self.block.as_ref().map_or(0, Block::size)
             + self.gather.as_ref().map_or(0, |gather| gather.size())
             + self.task.as_ref().map_or(0, |task| task.size())
+            + self.blocked.as_ref().map_or(0, |blocked| blocked.size())
             + self.watches.iter().map(|(key, _)| key.len()).sum::<usize>()
+            + self.subscription_bytes
     }
 
     /// Drops its block, its watches and its barrier.
@@ -179,13 +207,28 @@ impl Dispatcher<'_> {
             return Progress::Taken;
         }
         let progress = match Command::of(args) {
-            Ok(command) => self.command(command, args),
+            Ok(command) => {
+                let progress = self.command(command, args);
+                if !matches!(progress, Ok(Progress::Postponed)) {
+                    self.count(command);
+                }
+                progress
+            }
             Err(error) => self.invalid(error, args),
         };
         let progress = progress.unwrap_or_else(|error| self.reply(&error.into()));
         self.client.awaits_idle |= progress == Progress::Postponed;
         self.client.has_fetched &= progress == Progress::Postponed;
         progress
+    }
+
+    #[inline]
+    fn count(&mut self, command: Command) {
+        self.shared.usage.count(command);
+        self.client.last_command = Some(command);
+        if self.client.timed.is_none() && command.spec().blocking.is_none() {
+            self.client.timed = Some((command, self.pipeline.seqs().end, self.shared.now));
+        }
     }
 
     pub(super) fn reply(&mut self, value: &Value<'_>) -> Progress {
@@ -213,21 +256,12 @@ impl Dispatcher<'_> {
 
     /// Adds a job to the pipeline. One without a slot is a barrier, because it may turn out to use a key.
     pub(super) fn job(&mut self, unit: Unit, slot: u16) -> Result<Progress, Error> {
-        if unit.len_bytes() > MAX_JOB_BYTES {
-            return Err(
-                format!("ERR the arguments of a script or an atomic block may have {MAX_JOB_BYTES} bytes").into(),
-            );
-        }
+        let entry = Entry::of_job(unit, (slot, self.client.database))?;
         if slot == NO_SLOT && !self.is_idle {
             return Ok(Progress::Postponed);
         }
         self.client.awaits_idle |= slot == NO_SLOT;
-        self.pipeline.push(Entry::new(
-            State::HeldJob(Box::new(unit)),
-            Class::Write,
-            Render::Succeeded,
-            (slot, self.client.database),
-        ));
+        self.pipeline.push(entry);
         Ok(Progress::Taken)
     }
 
@@ -263,7 +297,7 @@ impl Dispatcher<'_> {
         {
             return Err(Error::new("NOAUTH Authentication required."));
         }
-        if self.client.subscriptions.is_some()
+        if self.client.subscription_bytes > 0
             && let Some(value) = self.while_subscribed(command, args)
         {
             return Ok(self.reply(&value));
@@ -397,10 +431,43 @@ impl Dispatcher<'_> {
                 unit.add_command(args);
                 self.job(unit, slot_of(self, key))
             }
+            Plan::Call(_) => self.call(command, args),
             // A load balancer checks its nodes with it.
             Plan::Reply(_) if command == Command::Ping && self.host.is_cut_off() => Err(CUT_OFF),
             Plan::Reply(value) => Ok(self.reply(&value)),
         }
+    }
+
+    /// Starts a command that runs as a function on its keys. One that blocks is a barrier.
+    fn call(&mut self, command: Command, args: Args<'_>) -> Result<Progress, Error> {
+        let (database, context) = (self.client.database, self.shared.context);
+        let mut slots = command
+            .uses(args, database)
+            .map(|(database, key, _)| context.routing.placement.slot_of(database, key));
+        let Some(slot) = slots.next() else {
+            return Ok(self.reply(&without_keys(command, args, context.setting(database, 0))));
+        };
+        if let Some(blocking) = command.spec().blocking
+            && let Some(timeout) = blocking.timeout(args)
+        {
+            if !self.is_idle {
+                return Ok(Progress::Postponed);
+            }
+            let owner = (self.client.id, database);
+            self.client.blocked = Some(Blocked::new((command, blocking), args, owner, timeout, self.shared)?);
+            return Ok(Progress::Taken);
+        }
+        if slots.any(|other| other != slot) {
+            let has_one_database = command.uses(args, database).all(|(own, ..)| own == database);
+            return Err(if has_one_database {
+                Error::CROSS_SLOT
+            } else {
+                Error::OTHER_PLACEMENT
+            });
+        }
+        let entry = queries::entry((command, args), (slot, database), self.pipeline.protocol, self.shared)?;
+        self.pipeline.push(entry);
+        Ok(Progress::Taken)
     }
 
     fn server(&mut self, command: Command, args: Args<'_>) -> Result<Progress, Error> {
@@ -425,7 +492,11 @@ impl Dispatcher<'_> {
                 return Ok(Progress::Quit);
             }
             Command::Script => return self.script_command(args),
-            Command::Client => handshake::client(self, args)?,
+            Command::Publish | Command::Spublish => return self.publish(command, args),
+            Command::Latency => tools::latency(args)?,
+            Command::Client if !matches!(Word::new(args.at(1)).as_str(), "list" | "kill") => {
+                handshake::client(self, args)?
+            }
             Command::Describe => info::commands(args)?,
             Command::Role => sentinel::role(self.client.is_sentinel, self.shared),
             Command::Sentinel => return self.sentinel(args),
@@ -433,13 +504,15 @@ impl Dispatcher<'_> {
                 return self.cluster(command, args);
             }
             _ if !self.is_idle => return Ok(Progress::Postponed),
-            Command::Subscribe | Command::Psubscribe => return self.subscribe(command, args),
-            Command::Unsubscribe | Command::Punsubscribe => return self.unsubscribe(command, args),
+            _ if command.subscribes() => return self.change_subscriptions(command, args),
+            Command::Pubsub => return self.pubsub(args),
+            Command::Client => return self.other_clients(args),
+            Command::Wait | Command::WaitAof => self.wait(command, args)?,
             Command::DbSize | Command::Keys if self.client.is_cluster && self.awaits_topology() => {
                 return Ok(Progress::Postponed);
             }
-            Command::Hello => handshake::hello(self, args)?,
-            Command::Auth => handshake::auth(self, args)?,
+            Command::Hello => return handshake::hello(self, args).map(|value| self.reply_as_new_identity(&value)),
+            Command::Auth => return handshake::auth(self, args).map(|value| self.reply_as_new_identity(&value)),
             Command::Reset => handshake::reset(self),
             _ => {
                 let (database, policy) = (self.client.database, self.host.eviction_policy(self.client.database));

@@ -1,6 +1,7 @@
 //! Encodes native requests. Their payloads share chunks of memory, so that most need no allocation.
 
 use bytes::{Buf as _, BufMut as _, BytesMut};
+use generation_proto::collection::{Query, Resume};
 use generation_proto::frame::HEADER_LEN;
 use generation_proto::options::request_tag;
 use generation_proto::placement::Routing;
@@ -57,7 +58,10 @@ impl Frames {
             database: self.routing.placement.option(database),
             ..RequestOptions::default()
         };
-        if matches!(operation, Operation::Get { .. } | Operation::TxnRead(_)) {
+        if matches!(
+            operation,
+            Operation::Get { .. } | Operation::TxnRead(_) | Operation::Query(_)
+        ) {
             options.consistency = self.routing.consistency(database);
         }
         options
@@ -104,6 +108,22 @@ impl Frames {
             Ok(operation) => Ok(self.request(operation, self.options(database, &operation))),
             Err(error) => Err(format!("ERR too much for one atomic step: {error}, see {PAGE}").into()),
         }
+    }
+
+    pub(super) fn query(&mut self, database: u8, query: Query<'_>) -> Frame {
+        let operation = Operation::Query(query);
+        self.request(operation, self.options(database, &operation))
+    }
+
+    /// A copy of a query, for a later part. A body begins with its [`Resume`].
+    pub(super) fn resumed(&mut self, frame: &Frame, resume: Resume) -> Frame {
+        let (options, body) = frame.payload.split_at(frame.options_len.into());
+        self.make_room();
+        self.chunk.put_slice(options);
+        self.chunk.put_u64_le(resume.version);
+        self.chunk.put_u64_le(resume.skip);
+        self.chunk.put_slice(&body[size_of::<Resume>()..]);
+        self.finish(frame.opcode, frame.options_len)
     }
 
     /// A copy of a write, in a session.

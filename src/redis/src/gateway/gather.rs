@@ -59,7 +59,11 @@ impl Gather {
             gather
                 .commands
                 .push_back((is_combined.then_some(shape), steps.len(), writes));
-            let shape = if shape == Shape::Values { Shape::Value } else { shape };
+            let shape = if shape == Shape::Values {
+                Shape::ValueOrNil
+            } else {
+                shape
+            };
             for step in steps {
                 let frame = frames.steps(database, &[*step], &cx.limits);
                 gather.part_bytes += frame.as_ref().map_or(0, |frame| frame.payload.len());

@@ -1,12 +1,12 @@
-//! The replies to `INFO`, `CONFIG GET` and `COMMAND`. A figure that Generation does not have is left out.
+//! The replies to `INFO` and `COMMAND`. A figure that Generation does not have is left out.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use generation_proto::glob::Glob;
-use generation_proto::keyspace::{DATABASES, KeyCounts};
+use generation_proto::keyspace::KeyCounts;
 use generation_proto::reply::Stat;
 
+use super::discovery::run_id;
 use super::shared::Shared;
 use crate::command::{Command, Keys, Kind, Word};
 use crate::parser::{Args, OwnedArgs};
@@ -16,13 +16,15 @@ use crate::value::{Error, Value};
 pub(super) const REDIS_VERSION: &str = "7.2.4";
 
 /// The sections of `INFO`.
-const SECTIONS: [&str; 8] = [
+const SECTIONS: [&str; 10] = [
     "Server",
     "Clients",
     "Memory",
     "Persistence",
     "Stats",
     "Replication",
+    "CPU",
+    "Commandstats",
     "Cluster",
     "Keyspace",
 ];
@@ -34,7 +36,7 @@ pub(super) struct Figures {
     /// That of the selected database.
     eviction_policy: String,
     /// They are for a client of the Redis Cluster port.
-    is_cluster: bool,
+    pub(super) is_cluster: bool,
 }
 
 impl Figures {
@@ -59,7 +61,7 @@ impl Figures {
         }
     }
 
-    fn get(&self, name: &str) -> u64 {
+    pub(super) fn get(&self, name: &str) -> u64 {
         self.counters.get(name).copied().unwrap_or(0)
     }
 }
@@ -72,8 +74,12 @@ pub(super) const fn mode(is_cluster: bool) -> &'static str {
 /// The sections that the arguments of `INFO` choose.
 pub(super) fn sections(args: Args<'_>) -> Vec<&'static str> {
     let is_chosen = |section: &&str| {
-        let names = |name| matches!(Word::new(name).as_str(), "all" | "default" | "everything");
-        args.len() == 1
+        let is_default = *section != "Commandstats";
+        let names = |name| match Word::new(name).as_str() {
+            "all" | "everything" => true,
+            name => name == "default" && is_default,
+        };
+        (args.len() == 1 && is_default)
             || args
                 .from(1)
                 .any(|name| names(name) || name.eq_ignore_ascii_case(section.as_bytes()))
@@ -93,6 +99,11 @@ pub(super) fn info(
         let _ = write!(text, "{}# {section}\r\n", if text.is_empty() { "" } else { "\r\n" });
         for (name, value) in fields(section, figures, shared) {
             let _ = write!(text, "{name}:{value}\r\n");
+        }
+        if *section == "Commandstats" {
+            for (name, value) in shared.config.board.usage().fields() {
+                let _ = write!(text, "{name}:{value}\r\n");
+            }
         }
         let counts = counts
             .filter(|_| *section == "Keyspace")
@@ -119,6 +130,8 @@ fn fields(section: &str, figures: &Figures, shared: &Shared) -> Vec<(&'static st
             ("server_name", "generation".to_owned()),
             ("generation_version", shared.node.software.clone()),
             ("generation_node", shared.node.id.to_string()),
+            ("os", "Linux".to_owned()),
+            ("run_id", run_id(shared.node.id)),
             ("arch_bits", usize::BITS.to_string()),
             ("process_id", shared.config.process_id.to_string()),
             ("tcp_port", shared.config.port.to_string()),
@@ -129,11 +142,14 @@ fn fields(section: &str, figures: &Figures, shared: &Shared) -> Vec<(&'static st
         "Clients" => vec![
             ("connected_clients", figure("redis_connections")),
             ("maxclients", shared.config.max_connections.to_string()),
-            ("blocked_clients", "0".to_owned()),
+            ("pubsub_clients", figure("redis_subscribers")),
+            ("blocked_clients", figure("redis_blocked_clients")),
         ],
         "Memory" => vec![
             ("used_memory", figure("shard.used_bytes")),
             ("used_memory_human", human(figures.get("shard.used_bytes"))),
+            ("used_memory_rss", figure("memory.resident_bytes")),
+            ("used_memory_rss_human", human(figures.get("memory.resident_bytes"))),
             ("maxmemory", figure("memory_budget_bytes")),
             ("maxmemory_human", human(figures.get("memory_budget_bytes"))),
             ("maxmemory_policy", eviction_policy(figures)),
@@ -152,14 +168,21 @@ fn fields(section: &str, figures: &Figures, shared: &Shared) -> Vec<(&'static st
             ("evicted_keys", figure("shard.evictions")),
             ("keyspace_hits", figure("shard.hits")),
             ("keyspace_misses", figure("shard.misses")),
+            ("pubsub_channels", figure("redis_channels")),
+            ("pubsub_patterns", figure("redis_patterns")),
         ],
+        // The process's time is not known by mode.
+        "CPU" => vec![(
+            "used_cpu_user",
+            format!("{}.{:03}", figures.get("cpu_ms") / 1_000, figures.get("cpu_ms") % 1_000),
+        )],
         "Replication" => vec![("role", "master".to_owned()), ("connected_slaves", "0".to_owned())],
         "Cluster" => vec![("cluster_enabled", u8::from(figures.is_cluster).to_string())],
         _ => Vec::new(),
     }
 }
 
-fn eviction_policy(figures: &Figures) -> String {
+pub(super) fn eviction_policy(figures: &Figures) -> String {
     match figures.eviction_policy.as_str() {
         "no-evict" => "noeviction".to_owned(),
         policy => format!("allkeys-{policy}"),
@@ -175,40 +198,6 @@ fn human(bytes: u64) -> String {
             char::from(b" KMGTPE"[power as usize])
         ),
     }
-}
-
-pub(super) fn config(patterns: &[Glob], figures: &Figures, shared: &Shared) -> Value<'static> {
-    let settings = [
-        (
-            "appendonly",
-            if shared.node.is_durable { "yes" } else { "no" }.to_owned(),
-        ),
-        ("client-query-buffer-limit", shared.config.max_request_bytes.to_string()),
-        (
-            "cluster-enabled",
-            if figures.is_cluster { "yes" } else { "no" }.to_owned(),
-        ),
-        ("databases", DATABASES.to_string()),
-        ("maxclients", shared.config.max_connections.to_string()),
-        ("maxmemory", figures.get("memory_budget_bytes").to_string()),
-        ("maxmemory-policy", eviction_policy(figures)),
-        ("notify-keyspace-events", String::new()),
-        ("port", shared.config.port.to_string()),
-        ("proto-max-bulk-len", shared.context.limits.max_value_len.to_string()),
-        ("save", String::new()),
-        ("timeout", "0".to_owned()),
-    ];
-    let is_asked = |name: &str| {
-        patterns
-            .iter()
-            .any(|glob| glob.matches(name.as_bytes(), &mut 10_000) == Ok(true))
-    };
-    let asked = settings.into_iter().filter(|(name, _)| is_asked(name));
-    Value::Map(
-        asked
-            .flat_map(|(name, value)| [Value::bulk(name), Value::bulk(value)])
-            .collect(),
-    )
 }
 
 /// `COMMAND` and its subcommands.
@@ -246,8 +235,11 @@ pub(super) fn commands(args: Args<'_>) -> Result<Value<'static>, Error> {
 fn describe(command: Command) -> Value<'static> {
     let spec = command.spec();
     let (first, last, step) = match spec.keys {
-        Keys::None | Keys::Counted => (0, 0, 0),
-        Keys::First => (1, 1, 1),
+        Keys::None | Keys::Counted | Keys::CountedFirst | Keys::Streams => (0, 0, 0),
+        Keys::First | Keys::FirstAndCounted => (1, 1, 1),
+        Keys::Second => (2, 2, 1),
+        Keys::FromSecond => (2, -1, 1),
+        Keys::AllButLast => (1, -2, 1),
         Keys::Two => (1, 2, 1),
         Keys::All => (1, -1, 1),
         Keys::Pairs => (1, -1, 2),
@@ -255,12 +247,19 @@ fn describe(command: Command) -> Value<'static> {
     let (flags, categories): (&[_], &[_]) = match spec.kind {
         Kind::Read => (&["readonly"], &["@read"]),
         Kind::Write => (&["write"], &["@write"]),
-        Kind::Script => (&["noscript", "movablekeys"], &["@scripting"]),
+        Kind::Script => (&["noscript"], &["@scripting"]),
         Kind::Constant => (&["fast"], &["@fast"]),
+        Kind::Server if command.publishes() || command.subscribes() => (&["pubsub"], &["@pubsub"]),
         Kind::Server => (&["noscript"], &[]),
     };
     let set = |words: &[&'static str]| Value::Set(words.iter().copied().map(Value::status).collect());
-    let mut fields = vec![Value::bulk(spec.name), Value::Integer(spec.arity.into()), set(flags)];
+    let is_movable = matches!(
+        spec.keys,
+        Keys::Counted | Keys::CountedFirst | Keys::FirstAndCounted | Keys::Streams
+    );
+    let more = [spec.blocking.map(|_| "blocking"), is_movable.then_some("movablekeys")];
+    let flags: Vec<_> = flags.iter().copied().chain(more.into_iter().flatten()).collect();
+    let mut fields = vec![Value::bulk(spec.name), Value::Integer(spec.arity.into()), set(&flags)];
     fields.extend([first, last, step].map(Value::Integer));
     // Tips, key specifications and subcommands are not described.
     fields.extend([set(categories), set(&[]), set(&[]), set(&[])]);

@@ -11,17 +11,21 @@ use std::ops::Range;
 
 use generation_proto::Frame;
 
+use super::parts::Parts;
 use super::render::Render;
 use super::split::Split;
 use crate::job::program::Unit;
 use crate::plan::Shape;
-use crate::value::{Protocol, Value};
+use crate::value::{Error, Protocol, Value};
 
 /// Entries of one pipeline.
 pub(super) const MAX_DEPTH: usize = 1_024;
 
 /// The slot of entries without keys.
 pub(super) const NO_SLOT: u16 = u16::MAX;
+
+/// The longest command, script call or block that runs as a job.
+const MAX_JOB_BYTES: usize = 32 << 20;
 
 /// Lists by which an entry finds its predecessor. Slots share them.
 const BUCKETS: usize = 128;
@@ -45,6 +49,7 @@ pub(super) enum State {
     /// In a chain, with the state that it returns to if the chain does not run it.
     Chained(Box<State>),
     Split(Box<Split>),
+    Parts(Box<Parts>),
     /// Its reply, among the parked ones.
     Done(Range<usize>),
     /// It gets no reply, so the connection ends here.
@@ -99,6 +104,18 @@ impl Entry {
         }
     }
 
+    pub(super) fn of_job(unit: Unit, place: (u16, u8)) -> Result<Self, Error> {
+        if unit.len_bytes() > MAX_JOB_BYTES {
+            return Err(format!("ERR the arguments of a script, an atomic block or a command on a collection may have {MAX_JOB_BYTES} bytes").into());
+        }
+        Ok(Self::new(
+            State::HeldJob(Box::new(unit)),
+            Class::Write,
+            Render::Succeeded,
+            place,
+        ))
+    }
+
     /// The memory of its request, in bytes.
     pub(super) fn size(&self) -> usize {
         self.size as usize
@@ -150,7 +167,11 @@ impl Pipeline {
     }
 
     pub(super) fn reply_bytes(&self) -> usize {
-        self.parked_live + self.output.len()
+        let gathered = match self.entries.front().map(|entry| &entry.state) {
+            Some(State::Parts(parts)) => parts.bytes,
+            _ => 0,
+        };
+        self.parked_live + self.output.len() + gathered
     }
 
     #[inline]

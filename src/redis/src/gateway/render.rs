@@ -1,5 +1,6 @@
 //! Turns the reply to a command's request into the command's reply.
 
+use generation_proto::collection::QueryReply;
 use generation_proto::txn::{Outcome, StepResult, TxnReply};
 use generation_proto::{Opcode, Reply, Status};
 
@@ -22,6 +23,8 @@ pub(super) enum Render {
     Block(Box<[Piece]>),
     /// `WATCH` of these keys.
     Watch(Box<[Vec<u8>]>),
+    /// The replica has encoded it.
+    Query,
 }
 
 /// Why a transaction has no results.
@@ -44,6 +47,11 @@ impl Render {
         {
             return Some(shape.render(&[plain_result(reply)], unix_ms));
         }
+        if let Self::Query = self {
+            return QueryReply::decode(reply.body)
+                .ok()
+                .map(|part| Value::Encoded(part.bytes.to_vec()));
+        }
         self.of_transaction(transaction(reply), unix_ms)
     }
 
@@ -57,7 +65,7 @@ impl Render {
         match self {
             Self::Command(shape) => shape.render(&txn.results, unix_ms),
             Self::Succeeded => Value::Integer(txn.succeeded.into()),
-            Self::Watch(_) => Value::OK,
+            Self::Watch(_) | Self::Query => Value::OK,
             Self::Block(_) if !txn.succeeded => Value::NilArray,
             Self::Block(pieces) => render_block(pieces, &txn.results, unix_ms),
         }
@@ -107,6 +115,7 @@ fn plain_result<'r>(reply: &Reply<'r>) -> StepResult<'r> {
         Some(Status::Ok) => Outcome::Done,
         Some(Status::NotFound) => Outcome::NotFound,
         Some(Status::NotANumber) => Outcome::NotANumber,
+        Some(Status::WrongType) => Outcome::WrongType,
         Some(Status::Overflow) => Outcome::Overflow,
         Some(Status::OutOfMemory) => Outcome::OutOfMemory,
         _ => Outcome::ConditionFailed,

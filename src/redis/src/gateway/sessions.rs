@@ -7,6 +7,9 @@ use generation_proto::Session;
 /// Sessions of one core in one shard. Another is opened when the windows of all are full.
 const SESSIONS_PER_SHARD: usize = 64;
 
+/// Bytes of replies that an idle session may leave with its shard.
+const IDLE_KEPT_BYTES: usize = 16 << 10;
+
 /// A write's number in a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Ticket {
@@ -22,6 +25,20 @@ struct Window {
     first_unacked: u64,
     /// From `first_unacked` on: whether each write has ended.
     ended: VecDeque<bool>,
+    /// Bytes of the replies to jobs since the last write was numbered, which the shard still keeps.
+    kept_bytes: usize,
+}
+
+impl Window {
+    fn acquire(&mut self) -> Ticket {
+        let seq = self.first_unacked + self.ended.len() as u64;
+        self.ended.push_back(false);
+        self.kept_bytes = 0;
+        Ticket {
+            serial: self.serial,
+            seq,
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -44,6 +61,11 @@ impl Sessions {
         }
     }
 
+    /// Makes room for at least so many shards.
+    pub(super) fn grow(&mut self, shards: usize) {
+        self.windows.resize_with(shards.max(self.windows.len()), Vec::new);
+    }
+
     /// Numbers a write, unless all windows are full.
     pub(super) fn acquire(&mut self, shard: u16) -> Option<Ticket> {
         let windows = &mut self.windows[usize::from(shard)];
@@ -55,18 +77,26 @@ impl Sessions {
                 is_open: false,
                 first_unacked: 1,
                 ended: VecDeque::new(),
+                kept_bytes: 0,
             });
         } else if place.is_none() {
             return None;
         }
         let place = place.unwrap_or(windows.len() - 1);
-        let window = &mut windows[place];
-        let seq = window.first_unacked + window.ended.len() as u64;
-        window.ended.push_back(false);
-        Some(Ticket {
-            serial: window.serial,
-            seq,
-        })
+        Some(windows[place].acquire())
+    }
+
+    /// Notes the length of a reply that the shard keeps.
+    pub(super) fn note_kept(&mut self, shard: u16, ticket: Ticket, len: usize) {
+        if let Some(window) = self.window(shard, ticket) {
+            window.kept_bytes += len;
+        }
+    }
+
+    /// Numbers a write in the session of `ticket`, if that is idle and its shard keeps much for it.
+    pub(super) fn acquire_if_burdened(&mut self, shard: u16, ticket: Ticket) -> Option<Ticket> {
+        let window = self.window(shard, ticket)?;
+        (window.ended.is_empty() && window.kept_bytes > IDLE_KEPT_BYTES).then(|| window.acquire())
     }
 
     /// A write's session option, and whether the session is open. `None` if it has expired.

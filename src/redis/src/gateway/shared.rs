@@ -1,15 +1,21 @@
 //! What all connections of a core work with.
 
+use std::collections::BTreeSet;
+use std::rc::Rc;
 use std::time::Instant;
 
+use super::backlog::Held;
 use super::calls::{Calls, ConnectionId};
 use super::discovery::Discovery;
 use super::frames::Frames;
+use super::outbox::Outbox;
+use super::registry::Registry;
 use crate::config::{Config, Node};
 use crate::job::program::Unit;
 use crate::plan::Context;
 use crate::script::{Clock, Interpreter, Sharing};
 use crate::topology::Endpoint;
+use crate::usage::Usage;
 use crate::value::Protocol;
 
 /// The work on scripts after which a turn starts no more of it, in Lua instructions.
@@ -38,6 +44,50 @@ pub trait Host {
     /// Sends a message to other nodes' script caches, and returns whether there were any. If so, their answers must be given to
     /// [`Gateway::shared`](super::Gateway::shared), in bounded time.
     fn share(&mut self, id: ConnectionId, sharing: &Sharing) -> bool;
+
+    /// The databases in which a connection may watch every key or channel that begins with `start`, a bit for each.
+    fn may_watch(&self, _id: ConnectionId, _start: &[u8]) -> u16 {
+        0
+    }
+
+    /// The same among `databases`. The connection is to be closed when it loses any of them.
+    fn watch(&mut self, _id: ConnectionId, _databases: u16, _start: &[u8]) -> u16 {
+        0
+    }
+
+    /// Whether a connection's limits let it publish `len` bytes on a database's channel now. The error is the reason for refusing it.
+    fn admit_message(&mut self, id: ConnectionId, _channel: (u8, &[u8]), _len: usize) -> Result<bool, String> {
+        Err(self.refuse(id, "Publish", "publish"))
+    }
+
+    /// Audits that a connection may not do something, and returns the reason.
+    fn refuse(&mut self, _id: ConnectionId, _operation: &str, action: &str) -> String {
+        format!("the client may not {action}")
+    }
+
+    /// Audits an administrator's command.
+    fn audit(&mut self, _id: ConnectionId, _operation: &str) {}
+
+    /// Has a database's changes given to [`Gateway::notify`](super::Gateway::notify), for as long as they have subscribers.
+    fn feed(&mut self, _database: u8) -> Feed {
+        Feed::Unavailable
+    }
+
+    /// How many replicas have an acknowledged write, at least.
+    fn majority(&self) -> usize {
+        1
+    }
+}
+
+/// Whether a database's changes are followed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Feed {
+    /// They are.
+    Ready,
+    /// It is to be asked again.
+    Starting,
+    /// This node cannot follow them.
+    Unavailable,
 }
 
 /// What every node of the cluster can do when it leads a shard.
@@ -62,11 +112,35 @@ pub(super) struct LegacyJob {
     pub(super) deadline: Instant,
 }
 
+/// What a blocked client waits for.
+#[derive(Debug)]
+pub struct Wait {
+    /// Names this wait on its core.
+    pub waiter: u64,
+    /// The database of its keys.
+    pub database: u8,
+    /// None: it waits no more.
+    pub keys: Vec<WaitedKey>,
+}
+
+/// One key of a [`Wait`].
+#[derive(Debug)]
+pub struct WaitedKey {
+    /// The key's slot.
+    pub slot: u16,
+    /// The key.
+    pub key: Vec<u8>,
+    /// For [`crate::job::holds`].
+    pub condition: Vec<u8>,
+}
+
 /// The counters of one core since its start.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counters {
     /// Gauge: open connections.
     pub connections: u64,
+    /// Gauge: clients that wait in a blocking command.
+    pub blocked: u64,
     /// Connections accepted.
     pub accepted: u64,
     /// Connections refused because of their number.
@@ -95,6 +169,18 @@ pub struct Counters {
     pub received_bytes: u64,
     /// Bytes of replies.
     pub sent_bytes: u64,
+    /// Gauge: connections with subscriptions.
+    pub subscribers: u64,
+    /// Gauge: channels that they subscribe to.
+    pub channels: u64,
+    /// Gauge: patterns that they subscribe to.
+    pub patterns: u64,
+    /// Messages that its clients have published.
+    pub published: u64,
+    /// Messages given to its subscribers.
+    pub delivered: u64,
+    /// Subscribers closed because they may have missed a message.
+    pub missed: u64,
 }
 
 pub(super) struct Shared {
@@ -110,9 +196,21 @@ pub(super) struct Shared {
     pub(super) discovery: Discovery,
     pub(super) leaders: Leaders,
     pub(super) legacy_jobs: Vec<LegacyJob>,
+    /// The blocking commands so far, what the node has yet to learn of them, and when they time out.
+    pub(super) waiters: u64,
+    pub(super) waits: Vec<Wait>,
+    pub(super) timers: BTreeSet<(Instant, ConnectionId)>,
     /// Compiles new scripts.
     pub(super) interpreter: Interpreter,
     pub(super) counters: Counters,
+    /// Since the last report to the board.
+    pub(super) usage: Usage,
+    pub(super) clock: Clock,
+    pub(super) registry: Registry,
+    pub(super) outbox: Outbox,
+    pub(super) held: Held,
+    /// The databases that have session reads, suspended or not, a bit for each.
+    pub(super) session_reads: u16,
     /// The interpreter's count at the start of this turn, and the turn's other work on jobs.
     instructions: usize,
     pub(super) work: usize,
@@ -134,7 +232,16 @@ impl Shared {
             discovery: Discovery::new(node.id, config.endpoints.clone()),
             leaders: Leaders::Unknown,
             legacy_jobs: Vec::new(),
-            interpreter: Interpreter::new(clock),
+            waiters: 0,
+            waits: Vec::new(),
+            timers: BTreeSet::new(),
+            interpreter: Interpreter::new(Rc::clone(&clock)),
+            usage: Usage::default(),
+            clock,
+            registry: Registry::default(),
+            outbox: Outbox::default(),
+            held: Held::default(),
+            session_reads: 0,
             counters: Counters::default(),
             instructions: 0,
             work: 0,
@@ -150,6 +257,16 @@ impl Shared {
 
     pub(super) fn renew_budget(&mut self) {
         (self.instructions, self.work) = (self.interpreter.instructions(), 0);
+    }
+
+    /// Tells the other cores whether this one has subscribers.
+    pub(super) fn show_subscribers(&self) {
+        let has_subscribers = !self.registry.subscribers().is_empty();
+        self.config.board.set_subscribed(self.node.core, has_subscribers);
+    }
+
+    pub(super) fn report_usage(&mut self) {
+        self.usage.report(&mut self.config.board.usage());
     }
 
     /// The shard of an unsharded database.

@@ -1,9 +1,11 @@
 //! Executes the data commands of a unit on its [`Draft`]. They become the same steps as when they are sent by themselves.
 
 use bytes::BytesMut;
+use generation_proto::collection::Load;
 use generation_proto::txn::{Action, Expiry, Outcome, Program, Step, StepResult, Txn, TxnReply};
 
 use super::{Draft, stopped};
+use crate::collections::{self, Access, Call, load};
 use crate::command::{Command, Kind, selected, unknown};
 use crate::number::{Decimal, add_decimals};
 use crate::parser::Args;
@@ -46,8 +48,12 @@ pub(super) struct Calls<'a> {
     pub(super) context: Context,
     pub(super) slot: Option<u16>,
     pub(super) database: u8,
+    /// Decides the random choices of the next command.
+    pub(super) seed: u64,
     /// What the commands have cost, in Lua instructions.
     pub(super) work: usize,
+    /// What the current unit has published.
+    pub(super) messages: Vec<u8>,
 }
 
 impl Calls<'_> {
@@ -68,7 +74,62 @@ impl Calls<'_> {
                 self.many(&steps, Shape::Ok).map(|_| Value::Integer(1))
             }
             Ok(Plan::AddFloat(key, delta)) => self.add_float(key, &delta),
+            Ok(Plan::Call(handler)) => {
+                let keys: Vec<_> = command.uses(args, self.database).collect();
+                for &(database, key, _) in keys.iter().filter(|(database, ..)| *database != self.database) {
+                    if self.slot != Some(self.context.routing.placement.slot_of(database, key)) {
+                        return Ok(Error::OTHER_PLACEMENT.into());
+                    }
+                    if !self.draft.covers(database)? {
+                        return Err(Halt::NeedsFullJob);
+                    }
+                }
+                let reply = self.call(&keys, args, &handler);
+                if command.takes_jobs() {
+                    self.draft.admit_to_reserve();
+                }
+                reply
+            }
         }
+    }
+
+    /// Writes a part of a collection.
+    pub(super) fn load(&mut self, body: &[u8]) -> Result<Value<'static>, Halt> {
+        let part = Load::decode(body, &self.context.limits).map_err(|_| Halt::malformed())?;
+        let keys = [(self.database, part.key, Access::Write)];
+        let reply = self.call(&keys, Args::new(&[], &[]), &|call| load::load(call, &part));
+        // What fitted a quota is restored into it.
+        self.draft.admit_to_reserve();
+        reply
+    }
+
+    /// Runs a function on some keys. An error after its first edit ends the unit.
+    fn call(
+        &mut self,
+        keys: &[(u8, &[u8], Access)],
+        args: Args<'_>,
+        handler: &dyn Fn(&mut Call<'_>) -> collections::Outcome,
+    ) -> Result<Value<'static>, Halt> {
+        let (setting, mut result) = (self.context.setting(self.database, self.draw_seed()), Ok(Value::Nil));
+        let mut run = |keys: &mut dyn collections::Keyspace| {
+            let mut call = Call::new(keys, args, setting);
+            result = match handler(&mut call).and_then(|reply| reply.into_value(&call)) {
+                Err(error) if call.has_edited => Err(Halt::Failed(error)),
+                result => Ok(result.unwrap_or_else(Value::Error)),
+            };
+            self.work += STEP_WORK + call.work.get();
+        };
+        if keys.is_empty() {
+            run(&mut collections::NoKeys);
+        } else {
+            self.draft.with_keys(keys, &mut run)?;
+        }
+        result
+    }
+
+    pub(super) const fn draw_seed(&mut self) -> u64 {
+        self.seed = self.seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        self.seed
     }
 
     /// A key's version; 0 if it is absent.
@@ -108,6 +169,14 @@ impl Calls<'_> {
         let plan = matches!(kind, Kind::Read | Kind::Write).then(|| Plan::new(command, args, self.context));
         let steps: Vec<_> = match plan.as_ref().and_then(|plan| plan.as_ref().ok()?.steps()) {
             Some((steps, _)) => steps.to_vec(),
+            None if command.spec().handler.is_some() => {
+                let step = |(_, key, access)| match access {
+                    Access::Read => Step::get(key),
+                    Access::Write => Step::put(key, &[]),
+                    Access::Update => Step::put(key, &[]).returning_value(),
+                };
+                command.uses(args, self.database).map(step).collect()
+            }
             None if kind == Kind::Write => command
                 .keys(args)
                 .map(|key| Step::put(key, &[]).returning_value())
@@ -168,7 +237,7 @@ impl Calls<'_> {
 
     fn many(&mut self, steps: &[Step<'_>], shape: Shape) -> Result<Value<'static>, Halt> {
         if shape == Shape::Values {
-            let values = steps.iter().map(|step| self.rendered(*step, Shape::Value));
+            let values = steps.iter().map(|step| self.rendered(*step, Shape::ValueOrNil));
             return values.collect::<Result<_, _>>().map(Value::Array);
         }
         let results = steps
@@ -179,9 +248,13 @@ impl Calls<'_> {
     }
 
     fn add_float(&mut self, key: &[u8], delta: &Decimal) -> Result<Value<'static>, Halt> {
-        let current = self.step(Step::get(key), |result| Decimal::parse(result.value.unwrap_or(b"0")))?;
-        let Some(current) = current else {
-            return Ok(Error::NOT_A_FLOAT.into());
+        let current = self.step(Step::get(key), |result| match result.outcome {
+            Outcome::WrongType => Err(Error::WRONG_TYPE),
+            _ => Decimal::parse(result.value.unwrap_or(b"0")).ok_or(Error::NOT_A_FLOAT),
+        })?;
+        let current = match current {
+            Ok(current) => current,
+            Err(error) => return Ok(error.into()),
         };
         let Some(sum) = add_decimals(&current, delta) else {
             return Ok(Error::new("ERR increment would produce NaN or Infinity").into());
@@ -231,6 +304,7 @@ impl Commands for ScriptCalls<'_, '_> {
         };
         let result = match command {
             Command::Select => self.calls.select(args),
+            _ if command.publishes() => self.calls.publish(command, args, None),
             _ if command.is_keyspace() => self.calls.keyspace(command, args),
             _ => self.calls.command(command, args),
         };
@@ -250,6 +324,9 @@ impl Commands for ScriptCalls<'_, '_> {
         if !command.takes(args.len()) {
             return Err(Error::new("ERR Wrong number of args for redis.acl_check_cmd()"));
         }
+        if command.publishes() {
+            return Ok(self.calls.draft.check_publish(self.calls.database, args.at(1)).is_ok());
+        }
         Ok(self.calls.permits(command, args))
     }
 }
@@ -264,10 +341,12 @@ impl ScriptCalls<'_, '_> {
             return Err(Error::new("ERR Wrong number of args calling command from script"));
         }
         match command.spec().kind {
-            _ if self.is_read_only && (command == Command::FlushDb || command.spec().kind == Kind::Write) => {
+            _ if self.is_read_only
+                && (command == Command::FlushDb || command.publishes() || command.spec().kind == Kind::Write) =>
+            {
                 Err(Error::new("ERR Write commands are not allowed from read-only scripts."))
             }
-            Kind::Server if command == Command::Select || command.is_keyspace() => Ok(command),
+            Kind::Server if command == Command::Select || command.is_keyspace() || command.publishes() => Ok(command),
             Kind::Script | Kind::Server => Err(format!(
                 "ERR This command is not allowed from script: '{}', see {PAGE}",
                 command.spec().name

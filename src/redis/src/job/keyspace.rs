@@ -1,4 +1,4 @@
-//! `KEYS`, `SCAN`, `DBSIZE` and `FLUSHDB` in a script or a block. They need an unsharded database, all of whose keys the job sees.
+//! `KEYS`, `SCAN`, `DBSIZE`, `RANDOMKEY` and `FLUSHDB` in a script or a block. They need an unsharded database, all of whose keys the job sees.
 
 use generation_proto::glob::Glob;
 use generation_proto::txn::{Action, Step};
@@ -19,7 +19,10 @@ const PAGE_KEYS: usize = 1_024;
 impl Command {
     /// Whether it is about all keys of the selected database.
     pub(crate) const fn is_keyspace(self) -> bool {
-        matches!(self, Self::Keys | Self::Scan | Self::DbSize | Self::FlushDb)
+        matches!(
+            self,
+            Self::Keys | Self::Scan | Self::DbSize | Self::FlushDb | Self::RandomKey
+        )
     }
 }
 
@@ -35,6 +38,9 @@ impl Calls<'_> {
             return Ok(Error::from(error).into());
         }
         self.check_slot(name.as_bytes())?;
+        if command == Command::RandomKey {
+            return self.random_key();
+        }
         let matching = |pattern| Ok(ScanArgs::of_pattern(Glob::new(pattern)?));
         let scan = match command {
             Command::Scan => ScanArgs::new(args),
@@ -54,9 +60,9 @@ impl Calls<'_> {
         let most_bytes = self.context.limits.max_txn_len();
         let (next, work) = self
             .draft
-            .list(listing, &mut |key| match scan.glob.matches(key, &mut steps) {
+            .list(listing, &mut |key, kind| match scan.glob.matches(key, &mut steps) {
                 Ok(true) if command == Command::DbSize => count += 1,
-                Ok(true) if scan.wants_strings => {
+                Ok(true) if scan.kind.is_none_or(|wanted| wanted == kind) => {
                     bytes += key.len();
                     keys.extend((bytes <= most_bytes).then(|| key.to_vec()));
                 }
@@ -82,5 +88,28 @@ impl Calls<'_> {
             Command::Scan => Value::Array(vec![Value::bulk(next.to_string()), keys]),
             _ => keys,
         })
+    }
+
+    /// The first key from a random position on, or if there is none nearby, any.
+    fn random_key(&mut self) -> Result<Value<'static>, Halt> {
+        let (cursor, mut found) = (
+            (self.draw_seed().wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as u32,
+            None,
+        );
+        for page in [Some((cursor, 1)), Some((0, 1)), None] {
+            let listing = Listing {
+                database: self.database,
+                prefix: &[],
+                page,
+            };
+            let (_, work) = self
+                .draft
+                .list(listing, &mut |key, _| _ = found.get_or_insert_with(|| Value::bulk(key)))?;
+            self.work += ENTRY_WORK * work;
+            if found.is_some() {
+                break;
+            }
+        }
+        Ok(found.unwrap_or(Value::Nil))
     }
 }

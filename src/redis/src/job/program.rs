@@ -8,16 +8,22 @@
 //!          0 transaction  its body, as in the native protocol
 //!          1 command      one item
 //!          2 block        u8 database of the watches, string of watches (key as a string, u64 version), items
+//!          3 load         its body, as in the native protocol
 //! item     u8 0, u32 count and the arguments as strings: a command; a script is named by its SHA-1
 //!          u8 1, u8 database: SELECT
 //!          u8 2, string: a reply that is known beforehand
-//! results  for each unit u8 kind and a string: 0 a transaction's reply, 1 a Redis reply. After them, if the next unit could not run:
+//! results  for each unit u8 kind and a string: 0 a transaction's reply, 1 a Redis reply, 4 one as a string and then the unit's
+//!          [messages](crate::message). After them, if the next unit could not run:
 //!          2 (empty) it needs a full job, or 3 (u16 slot) it uses a key although the job has no slot
 //! ```
 //! Sessions keep results, so their format is also a stored one.
 
 use std::sync::Arc;
 
+use bytes::{BufMut as _, Bytes, BytesMut};
+use generation_proto::collection::Load;
+
+use crate::collections::keys::target_database;
 use crate::command::Command;
 use crate::parser::{Args, Span};
 use crate::script::Script;
@@ -32,6 +38,7 @@ const DIGEST_LEN: usize = 40;
 const TRANSACTION: u8 = 0;
 const COMMAND: u8 = 1;
 const BLOCK: u8 = 2;
+const LOAD: u8 = 3;
 
 const ITEM_COMMAND: u8 = 0;
 const ITEM_SELECT: u8 = 1;
@@ -69,7 +76,8 @@ impl Unit {
     }
 
     pub(crate) fn add_command(&mut self, args: Args<'_>) {
-        self.add_arguments(args.len(), args.iter());
+        put_command(&mut self.bytes, args.len(), args.iter());
+        self.databases |= target_database(args).map_or(0, |database| 1 << database);
     }
 
     /// Adds `EVAL` or one of its variants.
@@ -79,7 +87,7 @@ impl Unit {
             _ => Command::EvalSha,
         };
         let head = [name.spec().name.as_bytes(), script.digest.as_bytes()];
-        self.add_arguments(args.len(), head.into_iter().chain(args.from(2)));
+        put_command(&mut self.bytes, args.len(), head.into_iter().chain(args.from(2)));
         self.scripts.push(script);
     }
 
@@ -112,12 +120,24 @@ impl Unit {
             databases: 1 << database,
         }
     }
+}
 
-    fn add_arguments<'a>(&mut self, count: usize, arguments: impl Iterator<Item = &'a [u8]>) {
-        self.bytes.push(ITEM_COMMAND);
-        self.bytes.extend((count as u32).to_le_bytes());
-        arguments.for_each(|argument| put_string(&mut self.bytes, argument));
-    }
+/// Appends the item of a command with so many arguments.
+pub(super) fn put_command<'a>(out: &mut Vec<u8>, count: usize, arguments: impl Iterator<Item = &'a [u8]>) {
+    out.push(ITEM_COMMAND);
+    out.extend((count as u32).to_le_bytes());
+    arguments.for_each(|argument| put_string(out, argument));
+}
+
+/// The program that writes a part of a collection.
+pub fn program_of_load(database: u8, load: &Load<'_>) -> Bytes {
+    const UNIT_AT: usize = 9;
+    let mut out = BytesMut::zeroed(UNIT_AT);
+    out[0] = Protocol::Resp2 as u8;
+    out.put_slice(&[LOAD, database]);
+    load.encode(&mut out);
+    end_string(&mut out, UNIT_AT);
+    out.freeze()
 }
 
 /// Builds a program.
@@ -182,11 +202,7 @@ pub(super) struct Program<'a> {
 
 impl<'a> Program<'a> {
     pub(super) fn parse(mut rest: &'a [u8]) -> Option<Self> {
-        let protocol = match rest.split_off_first()? {
-            2 => Protocol::Resp2,
-            3 => Protocol::Resp3,
-            _ => return None,
-        };
+        let protocol = Protocol::from_code(*rest.split_off_first()?)?;
         let sources = take_string(&mut rest)?;
         Some(Self {
             protocol,
@@ -239,6 +255,7 @@ pub(crate) enum Kind<'a> {
     Transaction,
     Command,
     Block(Watches<'a>),
+    Load,
 }
 
 #[derive(Debug)]
@@ -253,6 +270,7 @@ impl<'a> Parsed<'a> {
         let kind = match kind {
             TRANSACTION => Kind::Transaction,
             COMMAND => Kind::Command,
+            LOAD => Kind::Load,
             BLOCK => Kind::Block(Watches {
                 database: take_database(&mut rest)?,
                 rest: take_string(&mut rest)?,
@@ -308,6 +326,8 @@ pub(crate) enum UnitResult<'a> {
     Transaction(&'a [u8]),
     /// A Redis reply.
     Reply(&'a [u8]),
+    /// A Redis reply, and messages for the gateway to publish.
+    Published { reply: &'a [u8], messages: &'a [u8] },
     /// It did not run, because the leader does not know one of its scripts, or a script selects a database that the job does not name.
     NeedsFullJob,
     /// It did not run, because it uses a key of this slot and the job has none.
@@ -320,6 +340,13 @@ impl<'a> UnitResult<'a> {
         let (kind, bytes) = match self {
             Self::Transaction(body) => (0, body),
             Self::Reply(reply) => (1, reply),
+            Self::Published { reply, messages } => {
+                out.push(4);
+                let start = begin_string(out);
+                put_string(out, reply);
+                out.extend_from_slice(messages);
+                return end_string(out, start);
+            }
             Self::NeedsFullJob => (2, &[][..]),
             Self::NeedsSlot(number) => {
                 slot = number.to_le_bytes();
@@ -332,18 +359,22 @@ impl<'a> UnitResult<'a> {
 
     /// Takes the first of some results.
     pub(crate) fn take(rest: &mut &'a [u8]) -> Option<Self> {
-        let (kind, bytes) = (*rest.split_off_first()?, take_string(rest)?);
+        let (kind, mut bytes) = (*rest.split_off_first()?, take_string(rest)?);
         Some(match kind {
             0 => Self::Transaction(bytes),
             1 => Self::Reply(bytes),
             2 => Self::NeedsFullJob,
             3 => Self::NeedsSlot(u16::from_le_bytes(bytes.try_into().ok()?)),
+            4 => Self::Published {
+                reply: take_string(&mut bytes)?,
+                messages: bytes,
+            },
             _ => return None,
         })
     }
 }
 
-pub(super) fn take_string<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+pub(crate) fn take_string<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let len = take_u32(rest)?;
     rest.split_off(..len as usize)
 }
@@ -357,7 +388,7 @@ fn take_database(rest: &mut &[u8]) -> Option<u8> {
     (database < generation_proto::keyspace::DATABASES).then_some(database)
 }
 
-fn put_string(out: &mut Vec<u8>, bytes: &[u8]) {
+pub(crate) fn put_string(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend((bytes.len() as u32).to_le_bytes());
     out.extend_from_slice(bytes);
 }

@@ -62,6 +62,7 @@ pub struct Run {
     interpreter: Option<Interpreter>,
     finished: Finished,
     work: usize,
+    messages: Vec<u8>,
     _lane: Rc<()>,
 }
 
@@ -151,6 +152,7 @@ impl Runner {
             interpreter: None,
             finished: Finished::default(),
             work: 0,
+            messages: Vec::new(),
             _lane: Rc::clone(&self.lanes),
         }
     }
@@ -168,7 +170,9 @@ impl Runner {
                 context: run.context,
                 slot: run.slot,
                 database: 0,
+                seed: self.draw_seed() as u64,
                 work: 0,
+                messages: std::mem::take(&mut run.messages),
             },
             runner: self,
             run,
@@ -177,6 +181,7 @@ impl Runner {
         };
         let has_ended = slice.units();
         let work = slice.calls.work;
+        run.messages = slice.calls.messages;
         (run.work, self.work) = (run.work + work, self.work.wrapping_add(work));
         if buffer.capacity() <= FULL_RESULT_BYTES {
             self.buffer = buffer;
@@ -222,6 +227,7 @@ impl Slice<'_> {
                 Err(halt) => halt,
             };
             self.calls.draft.discard();
+            self.calls.messages.clear();
             let result = match halt {
                 Halt::NeedsFullJob => UnitResult::NeedsFullJob,
                 Halt::NeedsSlot(slot) => UnitResult::NeedsSlot(slot),
@@ -259,6 +265,10 @@ impl Slice<'_> {
             Kind::Transaction => {
                 let body = self.calls.transaction(parsed.rest)?.to_vec();
                 return self.end(UnitResult::Transaction(&body), body.len());
+            }
+            Kind::Load => {
+                let value = self.calls.load(parsed.rest)?;
+                return self.answer(&value);
             }
             Kind::Block(watches) => {
                 if !self.is_unchanged(watches)? {
@@ -305,7 +315,7 @@ impl Slice<'_> {
                 }
                 None => self.item(&mut unit)?,
             };
-            if unit.replies.len() > most_bytes {
+            if unit.replies.len() + self.calls.messages.len() > most_bytes {
                 return Err(stopped(&format_args!("its reply exceeded {most_bytes} bytes")).into());
             }
             if !has_ended {
@@ -318,7 +328,12 @@ impl Slice<'_> {
             put_length(&mut head, b'*', unit.count);
             unit.replies.splice(..0, head);
         }
-        self.end(UnitResult::Reply(&unit.replies), unit.replies.len())
+        let (reply, messages) = (&unit.replies[..], &std::mem::take(&mut self.calls.messages)[..]);
+        let result = match messages {
+            [] => UnitResult::Reply(reply),
+            _ => UnitResult::Published { reply, messages },
+        };
+        self.end(result, reply.len() + messages.len())
     }
 
     /// Starts a unit's next item. Returns whether that has ended.
@@ -336,6 +351,9 @@ impl Slice<'_> {
                 match command.spec().kind {
                     command::Kind::Script => self.script(command, args)?,
                     command::Kind::Server if command.is_keyspace() => Some(self.calls.keyspace(command, args)?),
+                    command::Kind::Server if command.publishes() => {
+                        Some(self.calls.publish(command, args, Some(unit.replies.len() as u32))?)
+                    }
                     command::Kind::Server => return Err(Halt::malformed()),
                     command::Kind::Read | command::Kind::Write | command::Kind::Constant => {
                         Some(self.calls.command(command, args)?)

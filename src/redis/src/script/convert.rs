@@ -2,6 +2,7 @@
 
 use generation_lua::{Index, Stack, Type};
 
+use crate::number::format_f64;
 use crate::parser::OwnedArgs;
 use crate::value::{Error, Protocol, Value};
 
@@ -30,7 +31,7 @@ pub(super) fn to_command(stack: &Stack<'_>, command: &mut OwnedArgs) -> Result<(
     };
     for index in 1..=stack.top() {
         match stack.kind(index) {
-            Type::Number => push(format_number(stack.number(index).unwrap_or_default()).as_bytes()),
+            Type::Number => push(format_f64(stack.number(index).unwrap_or_default()).as_bytes()),
             Type::String => drop(stack.with_string(index, &mut push)),
             _ => return Err(Error::new("ERR Command arguments must be strings or integers")),
         }
@@ -45,9 +46,14 @@ pub(super) fn push_reply(stack: &Stack<'_>, reply: &Value<'_>, protocol: Protoco
         (Value::Nil | Value::NilArray | Value::Encoded(_), Protocol::Resp3) => return stack.push_nil(),
         (Value::Integer(number), _) => return stack.push_number(*number as f64),
         (Value::Bulk(bytes), _) => return stack.push_string(bytes),
-        (Value::Double(number), Protocol::Resp2) => return stack.push_string(format_number(*number)),
+        (Value::Double(number), Protocol::Resp2) => return stack.push_string(format_f64(*number)),
         (Value::Verbatim(text), Protocol::Resp2) => return stack.push_string(text),
-        (Value::Array(items) | Value::Push(items), _) | (Value::Set(items) | Value::Map(items), Protocol::Resp2) => {
+        (Value::Pairs(items), Protocol::Resp3) | (Value::Keyed(items), Protocol::Resp2) => {
+            let pairs = items.chunks(2).map(|pair| Value::Array(pair.to_vec()));
+            return push_reply(stack, &Value::Array(pairs.collect()), protocol);
+        }
+        (Value::Array(items) | Value::Push(items), _)
+        | (Value::Set(items) | Value::Map(items) | Value::Pairs(items), Protocol::Resp2) => {
             stack.push_table(items.len());
             for (position, item) in (1..).zip(items) {
                 push_reply(stack, item, protocol);
@@ -83,7 +89,7 @@ pub(super) fn push_reply(stack: &Stack<'_>, reply: &Value<'_>, protocol: Protoco
             }
             "set"
         }
-        (Value::Map(items), Protocol::Resp3) => {
+        (Value::Map(items) | Value::Keyed(items), Protocol::Resp3) => {
             stack.push_table(0);
             for [key, value] in items.as_chunks().0 {
                 push_reply(stack, key, protocol);
@@ -119,25 +125,4 @@ pub(super) fn line_bytes(stack: &Stack<'_>, index: Index) -> Vec<u8> {
 /// As [`line_bytes`], with what is not UTF-8 replaced.
 pub(super) fn line(stack: &Stack<'_>, index: Index) -> String {
     String::from_utf8_lossy(&line_bytes(stack, index)).into_owned()
-}
-
-/// The shortest digits that read back as the same number, with an exponent where Redis writes one.
-pub(super) fn format_number(number: f64) -> String {
-    if number.fract() == 0.0 && number.abs() <= (1_u64 << 62) as f64 {
-        return (number as i64).to_string();
-    }
-    let scientific = format!("{number:e}");
-    let Some((mantissa, exponent)) = scientific.split_once('e') else {
-        return scientific.to_lowercase();
-    };
-    let exponent: i64 = exponent.parse().expect("invariant: Rust has written it");
-    // The power of ten of the last digit.
-    let last = mantissa
-        .bytes()
-        .filter(u8::is_ascii_digit)
-        .fold(exponent + 1, |power, _| power - 1);
-    if (-6..=7).contains(&last) || (last < 0 && exponent.abs() < 4) {
-        return number.to_string();
-    }
-    format!("{mantissa}e{exponent:+}")
 }

@@ -2,7 +2,8 @@
 
 use generation_lua::{Buffer, Stack, Type};
 
-use super::convert::{MAX_BYTES, format_number, line, line_bytes};
+use super::convert::{MAX_BYTES, line, line_bytes};
+use crate::number::format_f64;
 use crate::value::{Error, Protocol, Value, put_length};
 
 /// How deep the tables of a result may nest.
@@ -81,7 +82,7 @@ impl Encoder<'_> {
         } else if has("ok", Type::String) {
             self.put_line(b'+', &line_bytes(stack, -1));
         } else if has("double", Type::Number) {
-            self.put_scalar(b',', format_number(stack.number(-1).unwrap_or_default()).as_bytes());
+            self.put_scalar(b',', format_f64(stack.number(-1).unwrap_or_default()).as_bytes());
         } else if has("big_number", Type::String) {
             self.put_scalar(b'(', &line_bytes(stack, -1));
         } else if has("verbatim_string", Type::Table)

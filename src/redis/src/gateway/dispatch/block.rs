@@ -33,7 +33,7 @@ enum Part<'a> {
     /// With its database.
     Command(&'a Stored, u8, Plan<'a>),
     Script(&'a Stored, Arc<Script>),
-    /// A command about all keys of its database.
+    /// A command about all keys of its database, or one that publishes.
     Keyspace(&'a Stored),
     Select(u8),
     Reply(Value<'static>),
@@ -95,6 +95,10 @@ impl Block {
         self.bytes
     }
 
+    pub(super) const fn len(&self) -> usize {
+        self.commands.len()
+    }
+
     pub(super) fn spoil(&mut self) {
         *self = Self {
             is_spoiled: true,
@@ -113,7 +117,8 @@ impl Block {
             command,
             Command::Unwatch | Command::Select | Command::Client | Command::Describe | Command::Script
         );
-        if command.spec().kind == Kind::Server && !is_local && !(is_unsharded && command.is_keyspace()) {
+        let is_allowed = is_local || command.publishes();
+        if command.spec().kind == Kind::Server && !is_allowed && !(is_unsharded && command.is_keyspace()) {
             self.spoil();
             let cure = if command.is_keyspace() {
                 " of a sharded database: see `generation database set N --unsharded`"
@@ -227,7 +232,7 @@ impl Dispatcher<'_> {
             Command::Describe => info::commands(args).map(Part::Reply),
             Command::Script => self.local_script_command(args).map(Part::Reply),
             Command::Unwatch => Ok(Part::Reply(Value::OK)),
-            _ if command.is_keyspace() => Ok(Part::Keyspace(stored)),
+            _ if command.is_keyspace() || command.publishes() => Ok(Part::Keyspace(stored)),
             _ if command.spec().kind == Kind::Script => {
                 self.script(command, args).map(|script| Part::Script(stored, script))
             }

@@ -28,7 +28,7 @@ struct Master<'a> {
 impl Dispatcher<'_> {
     /// `CLUSTER`, and the commands that only cluster clients send.
     pub(super) fn cluster(&mut self, command: Command, args: Args<'_>) -> Result<Progress, Error> {
-        if !self.client.is_cluster {
+        if !self.client.is_cluster && matches!(command, Command::Cluster | Command::Asking) {
             self.shared.counters.unsupported += 1;
             return Err(format!(
                 "ERR This instance has cluster support disabled. Any node serves any key on this port, and cluster clients use \
@@ -69,7 +69,10 @@ impl Dispatcher<'_> {
         if !self.shared.discovery.is_known() || !self.client.watches.is_empty() {
             return None;
         }
-        if self.client.reads_anywhere && command.spec().kind == Kind::Read {
+        if (self.client.reads_anywhere && command.spec().kind == Kind::Read)
+            || command.publishes()
+            || command.subscribes()
+        {
             return None;
         }
         let slot = only_slot(command.keys(args).map(slot_of)).filter(|slot| *slot < SLOTS)?;

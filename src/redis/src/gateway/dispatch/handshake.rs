@@ -1,5 +1,7 @@
 //! `HELLO`, `AUTH`, `RESET` and `CLIENT`.
 
+use std::time::Duration;
+
 use super::Dispatcher;
 use crate::command::Word;
 use crate::gateway::CROWDED;
@@ -82,7 +84,8 @@ pub(super) fn reset(cx: &mut Dispatcher<'_>) -> Value<'static> {
     (cx.client.database, cx.pipeline.protocol) = (0, Protocol::Resp2);
     cx.client.labels[NAME].clear();
     cx.client.reads_anywhere = false;
-    (cx.client.subscriptions, cx.client.is_sentinel) = (None, false);
+    cx.client.is_sentinel = false;
+    cx.forget_subscriptions();
     Value::status("RESET")
 }
 
@@ -98,21 +101,12 @@ pub(super) fn client(cx: &mut Dispatcher<'_>, args: Args<'_>) -> Result<Value<'s
             "lib-ver" => client.labels[LIBRARY_VERSION] = label("lib-ver", args.at(3))?,
             _ => return Err(format!("ERR Unrecognized option '{}'", shown(args.at(2))).into()),
         },
-        // Other clients may belong to other identities, so they are not listed.
+        // `LIST` comes here only from a block, which cannot wait for the other cores.
         ("info" | "list", 2) => {
-            let [name, library, version] = &client.labels;
-            return Ok(Value::Verbatim(format!(
-                "id={} addr={} name={name} age={} idle=0 flags=N db={} sub=0 psub=0 multi=-1 watch={} user={} resp={} \
-                 lib-name={library} lib-ver={version}\n",
-                client.number,
-                client.remote,
-                cx.shared.now.saturating_duration_since(client.since).as_secs(),
-                client.database,
-                client.watches.len(),
-                client.identity.as_deref().unwrap_or_default(),
-                cx.pipeline.protocol as u8,
-            )));
+            let line = client.describe(cx.pipeline.protocol, Duration::ZERO, [0; 2], cx.shared);
+            return Ok(Value::Verbatim(line));
         }
+        ("kill", _) => return Err(Error::new("ERR CLIENT KILL is not allowed inside a transaction")),
         (name @ ("id" | "getname" | "setname" | "setinfo" | "info" | "list"), _) => {
             return Err(Error::arity(&format!("client|{name}")));
         }

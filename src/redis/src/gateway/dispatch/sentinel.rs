@@ -1,4 +1,4 @@
-//! `SENTINEL`, `ROLE`, and subscriptions to a Sentinel's events.
+//! `SENTINEL` and `ROLE`.
 //!
 //! Every node is a master without replicas, since it serves every key. So a client that keeps its connection after a leader has moved
 //! only pays for the forwarding.
@@ -6,17 +6,20 @@
 use generation_proto::keyspace::DATABASES;
 
 use super::{CUT_OFF, Dispatcher, Progress};
-use crate::command::{Command, Word, unknown};
+use crate::command::Word;
 use crate::gateway::discovery::run_id;
-use crate::gateway::events::{Subscriptions, Topic};
 use crate::gateway::shared::Shared;
 use crate::parser::Args;
 use crate::topology::Endpoint;
-use crate::value::{Error, Protocol, Value};
+use crate::value::{Error, Value};
 
 impl Dispatcher<'_> {
     pub(super) fn sentinel(&mut self, args: Args<'_>) -> Result<Progress, Error> {
         if self.host.is_cut_off() {
+            // Sentinel's own way to send a client on. Ruby's client takes no error for that.
+            if Word::new(args.at(1)).as_str() == "get-master-addr-by-name" {
+                return Ok(self.reply(&Value::NilArray));
+            }
             return Err(CUT_OFF);
         }
         if self.awaits_topology() {
@@ -53,62 +56,6 @@ impl Dispatcher<'_> {
             _ => return Err(Error::subcommand(args.at(1))),
         };
         Ok(self.reply(&value))
-    }
-
-    pub(super) fn subscribe(&mut self, command: Command, args: Args<'_>) -> Result<Progress, Error> {
-        if !args.from(1).all(Subscriptions::is_of_sentinel) {
-            self.shared.counters.unsupported += 1;
-            return Err(unknown(args));
-        }
-        let held = self.client.subscriptions.as_ref().map_or(0, |held| held.len());
-        let longest = args.from(1).map(<[u8]>::len).max().unwrap_or(0);
-        Subscriptions::check_room(held, args.len() - 1, longest)?;
-        if self.awaits_topology() {
-            return Ok(Progress::Postponed);
-        }
-        let new = || Box::new(Subscriptions::new(self.shared));
-        let subscriptions = self.client.subscriptions.get_or_insert_with(new);
-        for name in args.from(1) {
-            subscriptions.add(topic(command), name);
-            let confirmation = confirmation(command, Value::bulk(name), subscriptions.len());
-            self.pipeline.push_reply(&confirmation);
-        }
-        Ok(Progress::Taken)
-    }
-
-    pub(super) fn unsubscribe(&mut self, command: Command, args: Args<'_>) -> Result<Progress, Error> {
-        Subscriptions::check_room(0, args.len() - 1, 0)?;
-        let held = self.client.subscriptions.take();
-        let mut subscriptions = held.unwrap_or_else(|| Box::new(Subscriptions::new(self.shared)));
-        let names = match args.len() {
-            1 => subscriptions.names(topic(command)),
-            _ => args.from(1).map(<[u8]>::to_vec).collect(),
-        };
-        if names.is_empty() {
-            self.reply(&confirmation(command, Value::Nil, subscriptions.len()));
-        }
-        for name in names {
-            subscriptions.remove(topic(command), &name);
-            self.reply(&confirmation(command, Value::bulk(name), subscriptions.len()));
-        }
-        self.client.subscriptions = Some(subscriptions).filter(|left| left.len() > 0);
-        Ok(Progress::Taken)
-    }
-
-    /// The reply of a subscriber's command, where it differs: in RESP2 a message cannot be told from other replies.
-    #[cold]
-    pub(super) fn while_subscribed(&self, command: Command, args: Args<'_>) -> Option<Value<'static>> {
-        use Command::{Psubscribe, Punsubscribe, Quit, Reset, Subscribe, Unsubscribe};
-        Some(match command {
-            _ if self.pipeline.protocol == Protocol::Resp3 => return None,
-            Subscribe | Psubscribe | Unsubscribe | Punsubscribe | Quit | Reset => return None,
-            Command::Ping => Value::Array(vec![Value::bulk("pong"), Value::bulk(args.get(1).unwrap_or_default())]),
-            _ => Error::from(format!(
-                "ERR Can't execute '{}': only (P)SUBSCRIBE / (P)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context",
-                command.spec().name
-            ))
-            .into(),
-        })
     }
 }
 
@@ -154,15 +101,4 @@ fn describe(name: &[u8], (node, endpoint): (u64, &Endpoint), flags: &str) -> Vec
     let rest = ["ip", &endpoint.host, "port", &port, "runid", &id, "flags", flags];
     let name = [Value::bulk("name"), Value::bulk(name)];
     name.into_iter().chain(rest.map(Value::bulk)).collect()
-}
-
-const fn topic(command: Command) -> Topic {
-    match command {
-        Command::Psubscribe | Command::Punsubscribe => Topic::Pattern,
-        _ => Topic::Channel,
-    }
-}
-
-fn confirmation(command: Command, name: Value<'static>, count: usize) -> Value<'static> {
-    Value::Push(vec![Value::bulk(command.spec().name), name, Value::count(count)])
 }

@@ -77,7 +77,7 @@ impl Draft for View {
         Ok(&self.reply)
     }
 
-    fn list(&mut self, _: crate::job::Listing<'_>, _: &mut dyn FnMut(&[u8])) -> Result<(u32, usize), String> {
+    fn list(&mut self, _: crate::job::Listing<'_>, _: &mut dyn FnMut(&[u8], u8)) -> Result<(u32, usize), String> {
         Err("ERR a script may list keys once every node runs this release: finish the upgrade first".to_owned())
     }
 

@@ -1,0 +1,455 @@
+//! The commands of hashes, sets, sorted sets, lists and streams, and the others that need more of an entry than a transaction's steps give.
+//!
+//! Each is a function on a [`Keyspace`], which shows it the keys that the [table](crate::command) names. A read runs at any replica that may
+//! serve it, and a write at the leader, where the node logs its edits. [`generation_proto::collection`] draws the elements.
+//!
+//! # Invariants
+//! - A command fails before its first edit. If it fails later, at a limit, its whole unit is discarded.
+//! - Its work is O(log n) for each argument and for each element of its reply, or it is *linear* and bounded by the limits here.
+
+pub(crate) mod bits;
+pub(crate) mod hash;
+pub(crate) mod keys;
+pub(crate) mod list;
+pub(crate) mod load;
+mod members;
+pub(crate) mod set;
+pub(crate) mod span;
+pub(crate) mod stream;
+pub(crate) mod waiting;
+pub(crate) mod zset;
+
+use std::cell::Cell;
+use std::ops::Range;
+use std::time::Duration;
+
+use generation_proto::Limits;
+use generation_proto::collection::Kind;
+
+use crate::number::{parse_f64, parse_i64};
+use crate::parser::Args;
+use crate::value::{Error, PAGE, Value};
+use crate::word::{Word, integer};
+
+/// Elements that one command may build, remove one by one, or return from a script or a block.
+pub(crate) const MAX_HANDLED: u64 = 1 << 17;
+
+/// Elements that one command may compare in search of some.
+pub(crate) const MAX_SCANNED: u64 = 1 << 21;
+
+/// What a search, an edit, an element that is visited and one that is copied count as, in Lua instructions.
+const SEARCH_WORK: usize = 60;
+const EDIT_WORK: usize = 120;
+const VISIT_WORK: usize = 2;
+const COPY_WORK: usize = 20;
+const BYTES_PER_WORK: usize = 16;
+
+/// What an element takes in a reply beside its bytes, about.
+const REPLY_OVERHEAD: usize = 16;
+
+/// A name and a value.
+pub type Element<'a> = (&'a [u8], &'a [u8]);
+
+/// What a key holds.
+#[derive(Debug, Clone, Copy)]
+pub enum Held<'a> {
+    /// Nothing.
+    Absent,
+    /// A string.
+    String(&'a [u8]),
+    /// A collection with so many stored elements.
+    Collection(Kind, u64),
+}
+
+/// What a command needs of a key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Access {
+    /// To read it.
+    Read,
+    /// To write it. Its reply shows no element.
+    Write,
+    /// Both.
+    Update,
+}
+
+/// The keys of one command, by their positions among its keys. A position that it does not have is absent.
+///
+/// An error is the text of a Redis error reply.
+pub trait Keyspace {
+    /// What a key holds.
+    fn held(&self, key: usize) -> Held<'_>;
+
+    /// What a key counts against its shard's budget, and whether it is stored in one piece.
+    fn footprint(&self, key: usize) -> (u64, bool);
+
+    /// In a collection that is ordered by name: how many elements are before `name`, and its value.
+    fn search(&self, key: usize, name: &[u8]) -> (u64, Option<&[u8]>);
+
+    /// Visits the elements of these ranks until `visit` returns `false`.
+    fn visit<'s>(
+        &'s self,
+        key: usize,
+        ranks: Range<u64>,
+        is_backwards: bool,
+        visit: &mut dyn FnMut(&'s [u8], &'s [u8]) -> bool,
+    );
+
+    /// Replaces the elements of these ranks, in a key that is absent or of this kind. It is deleted with its last element.
+    fn splice(&mut self, key: usize, kind: Kind, ranks: Range<u64>, added: &[Element<'_>]) -> Result<(), String>;
+
+    /// Writes into a string from an offset on, or without one replaces whatever the key holds.
+    fn write(&mut self, key: usize, offset: Option<u32>, bytes: &[u8]) -> Result<(), String>;
+
+    /// Sets a key's expiry, in milliseconds since the Unix epoch.
+    fn expire(&mut self, key: usize, at_ms: u64) -> Result<(), String>;
+
+    /// Deletes a key.
+    fn remove(&mut self, key: usize) -> Result<(), String>;
+
+    /// Gives a key the value and the expiry of another. A move also deletes that.
+    fn copy(&mut self, from: usize, to: usize, is_move: bool) -> Result<(), String>;
+}
+
+/// A command's function.
+pub(crate) type Handler = fn(&mut Call<'_>) -> Outcome;
+
+pub(crate) type Outcome = Result<Reply, Error>;
+
+#[derive(Debug)]
+pub(crate) enum Reply {
+    Value(Value<'static>),
+    /// Elements of the first key, of which there may be too many for one piece.
+    Span(Span),
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct Span {
+    ranks: Range<u64>,
+    is_backwards: bool,
+    shape: Shape,
+}
+
+/// What a reply shows of each element.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Shape {
+    Values,
+    Names,
+    Members,
+    Fields,
+    Ranked { with_scores: bool },
+    Entries,
+}
+
+/// What a command knows beside its keys and its arguments.
+#[derive(Debug, Clone, Copy)]
+pub struct Setting {
+    /// The selected database.
+    pub database: u8,
+    /// The wall clock, in milliseconds since the Unix epoch.
+    pub unix_ms: u64,
+    /// The longest key and value.
+    pub limits: Limits,
+    /// Decides which elements are drawn. It need not be secret.
+    pub seed: u64,
+}
+
+/// One command while it runs.
+pub(crate) struct Call<'a> {
+    keys: &'a mut dyn Keyspace,
+    args: Args<'a>,
+    setting: Setting,
+    /// In Lua instructions.
+    pub(crate) work: Cell<usize>,
+    pub(crate) has_edited: bool,
+}
+
+impl<'a> Call<'a> {
+    pub(crate) fn new(keys: &'a mut dyn Keyspace, args: Args<'a>, setting: Setting) -> Self {
+        Self {
+            keys,
+            args,
+            setting,
+            work: Cell::new(0),
+            has_edited: false,
+        }
+    }
+
+    /// The stored elements of a key that must be of this kind, or absent.
+    fn count(&self, key: usize, kind: Kind) -> Result<u64, Error> {
+        match self.keys.held(key) {
+            Held::Absent => Ok(0),
+            Held::Collection(own, count) if own == kind => Ok(count),
+            Held::Collection(..) | Held::String(_) => Err(Error::WRONG_TYPE),
+        }
+    }
+
+    fn search(&self, key: usize, name: &[u8]) -> (u64, Option<&[u8]>) {
+        self.spend(SEARCH_WORK + name.len() / BYTES_PER_WORK);
+        self.keys.search(key, name)
+    }
+
+    /// The ranks of the elements whose names begin so.
+    fn prefixed(&self, key: usize, prefix: &[u8]) -> Range<u64> {
+        let mut after = prefix.to_vec();
+        while after.pop_if(|last| *last == u8::MAX).is_some() {}
+        *after.last_mut().expect("invariant: a prefix begins with a low byte") += 1;
+        self.search(key, prefix).0..self.search(key, &after).0
+    }
+
+    fn visit<'s>(
+        &'s self,
+        key: usize,
+        ranks: Range<u64>,
+        is_backwards: bool,
+        mut visit: impl FnMut(&'s [u8], &'s [u8]) -> bool,
+    ) {
+        let mut work = SEARCH_WORK;
+        self.keys.visit(key, ranks, is_backwards, &mut |name, value| {
+            work += VISIT_WORK;
+            visit(name, value)
+        });
+        self.spend(work);
+    }
+
+    /// The element of a rank; empty if there is none.
+    fn element(&self, key: usize, rank: u64) -> Element<'_> {
+        let mut found = Element::default();
+        self.visit(key, rank..rank + 1, false, |name, value| {
+            found = (name, value);
+            false
+        });
+        found
+    }
+
+    /// The elements of some ranks, if they are few enough to be handled one by one.
+    fn elements(&self, key: usize, ranks: Range<u64>, is_backwards: bool) -> Result<Vec<Element<'_>>, Error> {
+        let mut found = Vec::with_capacity(handled(ranks.end.saturating_sub(ranks.start))?);
+        self.visit(key, ranks, is_backwards, |name, value| {
+            found.push((name, value));
+            true
+        });
+        self.admit(found.iter().map(|(name, value)| name.len() + value.len()))?;
+        Ok(found)
+    }
+
+    /// Counts strings of these lengths that are about to be copied, unless they are too long for a reply.
+    fn admit(&self, lens: impl ExactSizeIterator<Item = usize>) -> Result<(), Error> {
+        let (count, limit) = (lens.len(), self.setting.limits.max_txn_len());
+        let bytes = lens.sum::<usize>();
+        self.spend(count * COPY_WORK + bytes.min(limit) / BYTES_PER_WORK);
+        if bytes + count * REPLY_OVERHEAD > limit {
+            return Err(format!(
+                "ERR the command would handle more than {limit} bytes of elements and has changed nothing: take fewer at a time, see {PAGE}"
+            )
+            .into());
+        }
+        Ok(())
+    }
+
+    /// Checks the length of what the client wants stored as one element.
+    fn check_len(&self, len: usize) -> Result<(), Error> {
+        let limit = self.setting.limits.max_value_len;
+        (len <= limit).then_some(()).ok_or_else(|| Error::too_long(limit))
+    }
+
+    fn splice(&mut self, key: usize, kind: Kind, ranks: Range<u64>, added: &[Element<'_>]) -> Result<(), Error> {
+        if ranks.is_empty() && added.is_empty() {
+            return Ok(());
+        }
+        let bytes: usize = added.iter().map(|(name, value)| name.len() + value.len()).sum();
+        self.spend(added.len() * COPY_WORK + bytes / BYTES_PER_WORK);
+        self.edit(|keys| keys.splice(key, kind, ranks, added))
+    }
+
+    /// Adds or replaces the element of a name. Returns whether it is new.
+    fn put(&mut self, key: usize, kind: Kind, (name, value): Element<'_>) -> Result<bool, Error> {
+        let (rank, old) = self.search(key, name);
+        let is_new = old.is_none();
+        self.splice(key, kind, rank..rank + u64::from(!is_new), &[(name, value)])?;
+        Ok(is_new)
+    }
+
+    /// Removes the element of a name. Returns whether there was one.
+    fn delete(&mut self, key: usize, kind: Kind, name: &[u8]) -> Result<bool, Error> {
+        let (rank, old) = self.search(key, name);
+        let is_there = old.is_some();
+        self.splice(key, kind, rank..rank + u64::from(is_there), &[])?;
+        Ok(is_there)
+    }
+
+    /// Replaces whatever a key holds by a collection of these elements.
+    fn store(&mut self, key: usize, kind: Kind, elements: &[(Vec<u8>, Vec<u8>)]) -> Result<(), Error> {
+        let elements: Vec<Element<'_>> = elements.iter().map(|(name, value)| (&name[..], &value[..])).collect();
+        self.edit(|keys| keys.remove(key))?;
+        self.splice(key, kind, 0..0, &elements)
+    }
+
+    fn edit(&mut self, edit: impl FnOnce(&mut dyn Keyspace) -> Result<(), String>) -> Result<(), Error> {
+        self.has_edited = true;
+        self.spend(EDIT_WORK);
+        edit(self.keys).map_err(Error::from)
+    }
+
+    fn spend(&self, work: usize) {
+        self.work.set(self.work.get() + work);
+    }
+
+    /// A number below `bound`, by `SplitMix64` (Steele, Lea and Flood, OOPSLA 2014).
+    fn draw(&mut self, bound: u64) -> u64 {
+        self.setting.seed = self.setting.seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut bits = self.setting.seed;
+        bits = (bits ^ bits >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        bits = (bits ^ bits >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+        ((u128::from(bits ^ bits >> 31) * u128::from(bound)) >> 64) as u64
+    }
+
+    /// An argument in lower case; empty if there is none.
+    fn word(&self, index: usize) -> Word {
+        Word::new(self.args.get(index).unwrap_or_default())
+    }
+
+    fn arity(&self) -> Error {
+        Error::arity(self.word(0).as_str())
+    }
+
+    /// The arguments of `LMPOP`, `ZMPOP` and their blocking forms, whose two ends are called so. Returns the number of keys, whether the
+    /// second end is meant, and the count.
+    fn multi_pop(&self, ends: [&str; 2]) -> Result<(usize, bool, u64), Error> {
+        let at = if self.word(0).as_str().starts_with('b') { 2 } else { 1 };
+        let keys = at_least(1, self.args.at(at), "ERR numkeys should be greater than 0")? as usize;
+        let end = self.word((at + 1).saturating_add(keys));
+        let end = ends
+            .iter()
+            .position(|name| *name == end.as_str())
+            .ok_or(Error::SYNTAX)?;
+        let (mut count, mut rest) = (None, self.args.from(at + keys + 2));
+        while let Some(option) = rest.next() {
+            let value = rest
+                .next()
+                .filter(|_| count.is_none() && Word::new(option).as_str() == "count");
+            count = Some(at_least(
+                1,
+                value.ok_or(Error::SYNTAX)?,
+                "ERR count should be greater than 0",
+            )?);
+        }
+        if at == 2 {
+            timeout(self.args.at(1))?;
+        }
+        Ok((keys, end == 1, count.unwrap_or(1)))
+    }
+}
+
+#[expect(clippy::unnecessary_wraps, reason = "it ends a handler")]
+fn reply(value: Value<'static>) -> Outcome {
+    Ok(Reply::Value(value))
+}
+
+fn count(count: impl TryInto<i64>) -> Outcome {
+    reply(Value::count(count))
+}
+
+#[expect(clippy::unnecessary_wraps, reason = "it ends a handler")]
+fn ranged(ranks: Range<u64>, is_backwards: bool, shape: Shape) -> Outcome {
+    Ok(Reply::Span(Span {
+        ranks: ranks.start..ranks.end.max(ranks.start),
+        is_backwards,
+        shape,
+    }))
+}
+
+/// Checks the number of elements of a linear command.
+fn handled(count: u64) -> Result<usize, Error> {
+    if count > MAX_HANDLED {
+        return Err(too_many(MAX_HANDLED));
+    }
+    Ok(count as usize)
+}
+
+fn too_many(limit: u64) -> Error {
+    format!("ERR the command would handle more than {limit} elements and has changed nothing: take fewer at a time, see {PAGE}").into()
+}
+
+/// An integer of at least `least`, or this error.
+fn at_least(least: u64, argument: &[u8], error: &'static str) -> Result<u64, Error> {
+    let number = parse_i64(argument).and_then(|number| u64::try_from(number).ok());
+    number.filter(|number| *number >= least).ok_or(Error::new(error))
+}
+
+/// The count of a pop.
+fn positive(argument: &[u8]) -> Result<u64, Error> {
+    at_least(0, argument, "ERR value is out of range, must be positive")
+}
+
+/// Two inclusive indexes, which count from the end if they are negative.
+fn indexes(args: Args<'_>, at: usize) -> Result<(i64, i64), Error> {
+    Ok((integer(args.at(at))?, integer(args.at(at + 1))?))
+}
+
+/// The ranks that such indexes name among `len` elements.
+fn ranks((start, end): (i64, i64), len: u64) -> Range<u64> {
+    let place = |index: i64| i128::from(index) + if index < 0 { i128::from(len) } else { 0 };
+    let clamp = |rank: i128| u64::try_from(rank.max(0)).unwrap_or(0).min(len);
+    let start = clamp(place(start));
+    start..clamp(place(end) + 1).max(start)
+}
+
+/// The first or the last `count` ranks of `len`.
+fn end_of(len: u64, count: u64, is_last: bool) -> Range<u64> {
+    if is_last {
+        len.saturating_sub(count)..len
+    } else {
+        0..count.min(len)
+    }
+}
+
+/// How long a blocking pop waits, from its seconds; `None`: without end.
+fn timeout(argument: &[u8]) -> Result<Option<Duration>, Error> {
+    let ms = parse_f64(argument).ok_or(Error::new("ERR timeout is not a float or out of range"))? * 1_000.0;
+    match ms.ceil() {
+        ms if ms < 0.0 => Err(Error::new("ERR timeout is negative")),
+        ms if ms >= i64::MAX as f64 => Err(Error::new("ERR timeout is out of range")),
+        ms => Ok(Duration::try_from_secs_f64(ms / 1_000.0)
+            .ok()
+            .filter(|time| !time.is_zero())),
+    }
+}
+
+/// A keyspace without keys, for a command whose arguments name none. It can only find its error.
+pub(crate) struct NoKeys;
+
+impl Keyspace for NoKeys {
+    fn held(&self, _: usize) -> Held<'_> {
+        Held::Absent
+    }
+
+    fn footprint(&self, _: usize) -> (u64, bool) {
+        (0, true)
+    }
+
+    fn search(&self, _: usize, _: &[u8]) -> (u64, Option<&[u8]>) {
+        (0, None)
+    }
+
+    fn visit<'s>(&'s self, _: usize, _: Range<u64>, _: bool, _: &mut dyn FnMut(&'s [u8], &'s [u8]) -> bool) {}
+
+    fn splice(&mut self, key: usize, _: Kind, _: Range<u64>, _: &[Element<'_>]) -> Result<(), String> {
+        self.remove(key)
+    }
+
+    fn write(&mut self, key: usize, _: Option<u32>, _: &[u8]) -> Result<(), String> {
+        self.remove(key)
+    }
+
+    fn expire(&mut self, key: usize, _: u64) -> Result<(), String> {
+        self.remove(key)
+    }
+
+    fn remove(&mut self, _: usize) -> Result<(), String> {
+        Err(Error::SYNTAX.0.into())
+    }
+
+    fn copy(&mut self, from: usize, _: usize, _: bool) -> Result<(), String> {
+        self.remove(from)
+    }
+}

@@ -1,0 +1,103 @@
+//! Writes a part of a collection that a native client has sent, as a restore and an import do. Items go through the same code as the
+//! commands' elements, so the indexes are right whatever is sent.
+
+use generation_proto::collection::stream::{Record, State};
+use generation_proto::collection::{Kind, Load};
+
+use super::stream::group::GroupOf;
+use super::stream::{self, Head};
+use super::{Call, Element, Held, Outcome, count, hash, set, zset};
+use crate::value::Error;
+
+const OUT_OF_TURN: Error = Error::new("ERR the key does not hold the earlier parts of this collection: start it again");
+
+/// Replies 1, or 0 if the key is present and was to be absent.
+pub(crate) fn load(call: &mut Call<'_>, load: &Load<'_>) -> Outcome {
+    let (is_first, held) = (load.offset == 0, call.keys.held(0));
+    if is_first && load.if_absent && !matches!(held, Held::Absent) {
+        return count(0);
+    }
+    let is_over = (1..=call.setting.unix_ms).contains(&load.expires_at_ms);
+    let len = match held {
+        _ if is_first || is_over => 0,
+        Held::Collection(kind, len) if kind == load.kind => len,
+        _ => return Err(OUT_OF_TURN),
+    };
+    if len == 0 {
+        call.edit(|keys| keys.remove(0))?;
+    }
+    if is_over {
+        return count(1);
+    }
+    let items: Vec<Element<'_>> = load.items.iter().collect();
+    match load.kind {
+        Kind::List if len == load.offset.saturating_add(items.len() as u64) => {}
+        Kind::List if len != load.offset => return Err(OUT_OF_TURN),
+        Kind::List => {
+            items.iter().try_for_each(|(_, value)| call.check_len(value.len()))?;
+            let values: Vec<Element<'_>> = items.iter().map(|(_, value)| (&[][..], *value)).collect();
+            call.splice(0, Kind::List, len..len, &values)?;
+        }
+        kind => items.into_iter().try_for_each(|item| add(call, kind, item))?,
+    }
+    if load.expires_at_ms != 0 {
+        call.edit(|keys| keys.expire(0, load.expires_at_ms))?;
+    }
+    count(1)
+}
+
+fn add(call: &mut Call<'_>, kind: Kind, (name, value): Element<'_>) -> Result<(), Error> {
+    match kind {
+        Kind::Hash => hash::put(call, name, value).map(drop),
+        Kind::Set => set::put(call, 0, name).map(drop),
+        Kind::SortedSet => {
+            let score = value
+                .try_into()
+                .ok()
+                .map(f64::from_le_bytes)
+                .filter(|score| !score.is_nan());
+            let score = score.ok_or(Error::new("ERR a score is not a number"))?;
+            call.check_len(name.len())?;
+            zset::put(call, name, |_| Ok(Some(score))).map(drop)
+        }
+        _ => add_record(
+            call,
+            &Record::decode(name, value).ok_or(Error::new("ERR an item is not a record of a stream"))?,
+        ),
+    }
+}
+
+fn add_record(call: &mut Call<'_>, record: &Record<'_>) -> Result<(), Error> {
+    let found = Head::of(call, 0)?;
+    let mut head = found.unwrap_or_default();
+    match *record {
+        Record::Entry(id, fields) => {
+            call.check_len(fields.iter().map(<[u8]>::len).sum())?;
+            head.len += u64::from(stream::put(call, 0, record)?);
+            head.state.last_id = head.state.last_id.max(id);
+        }
+        Record::State(state) => {
+            let last_id = state.last_id.max(head.top_id(call, 0));
+            head.state = State { last_id, ..state };
+        }
+        Record::Group(..) => _ = stream::put(call, 0, record)?,
+        Record::Consumer(name, ..) | Record::Pending(name, ..) => {
+            let group = GroupOf { key: 0, name };
+            group
+                .progress(call)?
+                .ok_or(Error::new("ERR a consumer or a pending entry comes before its group"))?;
+            let Record::Pending(_, id, pending) = *record else {
+                return stream::put(call, 0, record).map(drop);
+            };
+            if group.consumer(call, pending.consumer).is_none() {
+                group.see(call, pending.consumer, false)?;
+            }
+            group.assign(call, id, pending)?;
+        }
+    }
+    head.state.entries_added = head.state.entries_added.max(head.len);
+    if found.is_none_or(|found| found.state != head.state) {
+        stream::put(call, 0, &Record::State(head.state))?;
+    }
+    Ok(())
+}

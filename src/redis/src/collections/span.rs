@@ -1,0 +1,127 @@
+//! Replies that are a range of a collection. A job takes one whole. A query writes it in parts, each short enough for one turn.
+
+use std::borrow::Cow;
+
+use generation_proto::collection::stream::BY_CONSUMER;
+use generation_proto::collection::{ItemPage, Items, Kind};
+
+use super::members::member_of;
+use super::stream::{Head, entry};
+use super::zset::ranked;
+use super::{Call, Element, Held, REPLY_OVERHEAD, Reply, Shape, Span};
+use crate::value::{Error, Protocol, Value, put_length};
+
+/// Bytes after which a part takes no further element.
+const PART_BYTES: usize = 256 << 10;
+
+impl Shape {
+    fn show(self, (name, value): Element<'_>) -> (Value<'_>, Option<Value<'_>>) {
+        let bulk = |bytes| Value::Bulk(Cow::Borrowed(bytes));
+        match self {
+            Self::Values => (bulk(value), None),
+            Self::Names | Self::Members => (bulk(member_of(name)), None),
+            Self::Fields => (bulk(member_of(name)), Some(bulk(value))),
+            Self::Ranked { with_scores } => {
+                let (member, score) = ranked(name);
+                (bulk(member), with_scores.then_some(Value::Double(score)))
+            }
+            Self::Entries => (entry(name, value), None),
+        }
+    }
+}
+
+impl Reply {
+    /// The whole reply.
+    pub(crate) fn into_value(self, call: &Call<'_>) -> Result<Value<'static>, Error> {
+        let span = match self {
+            Self::Value(value) => return Ok(value),
+            Self::Span(span) => span,
+        };
+        let elements = call.elements(0, span.ranks, span.is_backwards)?.into_iter();
+        let shown = elements
+            .map(|element| span.shape.show(element))
+            .flat_map(|(first, second)| [Some(first), second]);
+        let values = shown.flatten().map(Value::into_owned).collect();
+        Ok(match span.shape {
+            Shape::Members => Value::Set(values),
+            Shape::Fields => Value::Map(values),
+            Shape::Ranked { with_scores: true } => Value::Pairs(values),
+            _ => Value::Array(values),
+        })
+    }
+}
+
+impl Span {
+    /// Appends the part that follows `skip` elements. Returns what the next part must skip, if there is one.
+    pub(crate) fn write(&self, call: &Call<'_>, skip: u64, protocol: Protocol, out: &mut Vec<u8>) -> Option<u64> {
+        let (len, is_resp3) = (self.ranks.end - self.ranks.start, protocol == Protocol::Resp3);
+        let is_paired = self.shape == Shape::Ranked { with_scores: true };
+        match self.shape {
+            _ if skip > 0 => {}
+            Shape::Members if is_resp3 => put_length(out, b'~', len as usize),
+            Shape::Fields if is_resp3 => put_length(out, b'%', len as usize),
+            shape if !is_resp3 && (is_paired || shape == Shape::Fields) => put_length(out, b'*', 2 * len as usize),
+            _ => put_length(out, b'*', len as usize),
+        }
+        let mut done = skip.min(len);
+        let (start, end) = if self.is_backwards { (0, done) } else { (done, 0) };
+        let mut is_first = true;
+        call.visit(
+            0,
+            self.ranks.start + start..self.ranks.end - end,
+            self.is_backwards,
+            |name, value| {
+                if !std::mem::take(&mut is_first) && out.len() + name.len() + value.len() + REPLY_OVERHEAD > PART_BYTES
+                {
+                    return false;
+                }
+                let (first, second) = self.shape.show((name, value));
+                if is_paired && is_resp3 {
+                    put_length(out, b'*', 2);
+                }
+                first.encode(protocol, out);
+                if let Some(second) = second {
+                    second.encode(protocol, out);
+                }
+                done += 1;
+                true
+            },
+        );
+        (done < len).then_some(done)
+    }
+}
+
+/// Appends a page of up to `limit` items of the first key, which is a collection. Returns what the next page must skip, if there is one.
+pub(crate) fn write_items(call: &Call<'_>, (skip, limit): (u64, u32), out: &mut Vec<u8>) -> Option<u64> {
+    let Held::Collection(kind, count) = call.keys.held(0) else {
+        return None;
+    };
+    let (total, len) = match kind {
+        Kind::SortedSet => (count / 2, count / 2),
+        Kind::Stream => (call.search(0, &[BY_CONSUMER]).0, Head::of(call, 0).ok()??.len),
+        _ => (count, count),
+    };
+    let items = Items::default();
+    ItemPage {
+        kind,
+        total,
+        len,
+        items,
+    }
+    .encode(out);
+    let mut done = skip;
+    call.visit(
+        0,
+        skip..total.min(skip.saturating_add(limit.max(1).into())),
+        false,
+        |name, value| {
+            let has_room = done == skip || out.len() + name.len() + value.len() <= PART_BYTES;
+            if has_room && let Some((name, value)) = kind.item(name, value) {
+                Items::put(out, name, &value);
+            }
+            done += u64::from(has_room);
+            has_room
+        },
+    );
+    (done < total).then_some(done)
+}

@@ -1,0 +1,299 @@
+//! A command that blocks: it is attempted, and if it finds nothing its client waits to be woken, and attempts it again.
+//!
+//! Each attempt is an ordinary command that does not block, so it is executed exactly once. Between attempts nothing is in flight, which
+//! is why a client that has gone away takes nothing. Keys in several slots are attempted slot by slot, in their order.
+//!
+//! Not here: the order in which clients are woken. The shards' leaders keep that, and a [`Wait`] tells them.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use super::calls::ConnectionId;
+use super::pipeline::{Entry, Pipeline};
+use super::queries;
+use super::shared::{Shared, Wait, WaitedKey};
+use crate::collections::stream::read::Reading;
+use crate::collections::waiting::Blocking;
+use crate::command::Command;
+use crate::parser::{Args, OwnedArgs};
+use crate::value::{Error, PAGE, Value};
+
+/// Keys of one command that blocks, and their bytes.
+const MAX_KEYS: usize = 1_024;
+const MAX_KEY_BYTES: usize = 256 << 10;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// It asks for the last id of the stream at this argument, for which it was given `$`.
+    Resolving(usize),
+    Attempting(usize),
+    Waiting,
+}
+
+/// Why a client is to go on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Wake {
+    /// One of its conditions holds.
+    Ready,
+    /// A leader has no room for it.
+    Crowded,
+}
+
+#[derive(Debug)]
+pub(super) struct Blocked {
+    /// Its connection in the lower half, and a serial number.
+    waiter: u64,
+    command: Command,
+    blocking: Blocking,
+    database: u8,
+    deadline: Option<Instant>,
+    /// The command for each run of keys of one slot.
+    attempts: Vec<(u16, OwnedArgs)>,
+    phase: Phase,
+    /// The request of its phase is in the pipeline.
+    is_asking: bool,
+    wake: Option<Wake>,
+    has_waited: bool,
+}
+
+/// The connection of a waiter.
+pub(super) const fn connection_of(waiter: u64) -> ConnectionId {
+    waiter as u32 as usize
+}
+
+impl Blocked {
+    /// The caller has checked the keys, of which there is at least one.
+    pub(super) fn new(
+        (command, blocking): (Command, Blocking),
+        args: Args<'_>,
+        (connection, database): (ConnectionId, u8),
+        timeout: Option<Duration>,
+        shared: &mut Shared,
+    ) -> Result<Box<Self>, Error> {
+        let keys: Vec<_> = command.keys(args).collect();
+        if keys.len() > MAX_KEYS || keys.iter().map(|key| key.len()).sum::<usize>() > MAX_KEY_BYTES {
+            return Err(format!(
+                "ERR a client may block on {MAX_KEYS} keys of {MAX_KEY_BYTES} bytes together, see {PAGE}"
+            )
+            .into());
+        }
+        let slot = |key: &[u8]| shared.context.routing.placement.slot_of(database, key);
+        let runs: Vec<_> = keys.chunk_by(|key, next| slot(key) == slot(next)).collect();
+        let attempts = runs.iter().map(|run| {
+            let count = run.len().to_string();
+            let (before, after) = match blocking {
+                _ if runs.len() > 1 && !shared.config.cross_slot => return Err(Error::CROSS_SLOT),
+                Blocking::Pop(_) => (vec![args.at(0)], 1 + keys.len()),
+                Blocking::PopMany(_) => (vec![args.at(0), args.at(1), count.as_bytes()], 3 + keys.len()),
+                Blocking::Move | Blocking::Streams if runs.len() > 1 => return Err(Error::CROSS_SLOT),
+                Blocking::Move | Blocking::Streams => return Ok((slot(run[0]), args.iter().collect())),
+            };
+            Ok((
+                slot(run[0]),
+                before
+                    .into_iter()
+                    .chain(run.iter().copied())
+                    .chain(args.from(after))
+                    .collect(),
+            ))
+        });
+        let attempts = attempts.collect::<Result<_, _>>()?;
+        shared.waiters += 1;
+        let mut blocked = Box::new(Self {
+            waiter: shared.waiters << 32 | connection as u64,
+            command,
+            blocking,
+            database,
+            deadline: timeout.and_then(|timeout| shared.now.checked_add(timeout)),
+            attempts,
+            phase: Phase::Waiting,
+            is_asking: false,
+            wake: None,
+            has_waited: false,
+        });
+        blocked.phase = blocked.first_phase();
+        Ok(blocked)
+    }
+
+    /// The memory that it holds, in bytes.
+    pub(super) fn size(&self) -> usize {
+        self.attempts.iter().map(|(_, args)| args.size()).sum()
+    }
+
+    pub(super) fn wake(&mut self, waiter: u64, wake: Wake) {
+        if waiter == self.waiter {
+            self.wake = Some(wake);
+        }
+    }
+
+    /// Whether nothing is in flight for it.
+    pub(super) fn is_waiting(&self) -> bool {
+        self.phase == Phase::Waiting
+    }
+
+    /// Takes the reply that the pipeline has, and adds the next request. Returns whether the command's reply is in its output.
+    /// A client that `is_gone` is not woken.
+    pub(super) fn advance(&mut self, pipeline: &mut Pipeline, is_gone: bool, shared: &mut Shared) -> bool {
+        let reply = loop {
+            match self.phase {
+                Phase::Waiting if is_gone => return false,
+                Phase::Waiting => match self.wake.take() {
+                    Some(Wake::Ready) => self.phase = Phase::Attempting(0),
+                    Some(Wake::Crowded) => {
+                        break Error::new("ERR too many clients are blocked on keys of this shard").into();
+                    }
+                    None if self.is_late(shared) => break Value::NilArray,
+                    None => return false,
+                },
+                _ if self.is_asking => {
+                    let mut reply = None;
+                    pipeline.flush(|_, bytes| reply = Some(bytes.to_vec()));
+                    let Some(reply) = reply else { return false };
+                    self.is_asking = false;
+                    if let Some(reply) = self.take(reply, is_gone, shared) {
+                        break Value::Encoded(reply);
+                    }
+                }
+                _ => match self.request(pipeline, shared) {
+                    Ok(entry) => {
+                        self.is_asking = true;
+                        pipeline.push(entry);
+                    }
+                    Err(error) => break error.into(),
+                },
+            }
+        };
+        reply.encode(pipeline.protocol, &mut pipeline.output);
+        true
+    }
+
+    /// Tells the leaders that it waits no more.
+    pub(super) fn leave(&self, shared: &mut Shared) {
+        if self.has_waited {
+            shared.counters.blocked -= 1;
+            shared.waits.push(self.wait(Vec::new()));
+            self.timer().map(|timer| shared.timers.remove(&timer));
+        }
+    }
+
+    fn first_phase(&self) -> Phase {
+        let args = self.attempts[0].1.args();
+        let reading = (self.blocking == Blocking::Streams)
+            .then(|| Reading::new(args).ok())
+            .flatten();
+        let mut keys = reading
+            .iter()
+            .filter(|reading| reading.reader.is_none())
+            .flat_map(|reading| {
+                reading
+                    .keys
+                    .clone()
+                    .filter(|key| args.at(key + reading.keys.len()) == b"$")
+            });
+        keys.next().map_or(Phase::Attempting(0), Phase::Resolving)
+    }
+
+    fn request(&self, pipeline: &Pipeline, shared: &mut Shared) -> Result<Entry, Error> {
+        let (slot, args) = &self.attempts[if let Phase::Attempting(place) = self.phase {
+            place
+        } else {
+            0
+        }];
+        let Phase::Resolving(key) = self.phase else {
+            return queries::entry(
+                (self.command, args.args()),
+                (*slot, self.database),
+                pipeline.protocol,
+                shared,
+            );
+        };
+        let last: OwnedArgs = [b"xrevrange", args.args().at(key), b"+", b"-", b"count", b"1"]
+            .into_iter()
+            .collect();
+        queries::entry(
+            (Command::XrevRange, last.args()),
+            (*slot, self.database),
+            pipeline.protocol,
+            shared,
+        )
+    }
+
+    /// Goes on after a request. Returns its reply if that is the command's.
+    fn take(&mut self, reply: Vec<u8>, is_gone: bool, shared: &mut Shared) -> Option<Vec<u8>> {
+        match self.phase {
+            Phase::Resolving(key) if reply.starts_with(b"*") => {
+                // Whatever is added later has a higher id than the last entry that is there.
+                let id = reply
+                    .split(|byte| *byte == b'\n')
+                    .nth(3)
+                    .map_or(&b"0"[..], <[u8]>::trim_ascii_end);
+                let args = self.attempts[0].1.args();
+                let at = key + self.command.keys(args).count();
+                self.attempts[0].1 = args
+                    .iter()
+                    .enumerate()
+                    .map(|(place, own)| if place == at { id } else { own })
+                    .collect();
+                self.phase = self.first_phase();
+            }
+            Phase::Attempting(place) if matches!(&reply[..], b"*-1\r\n" | b"$-1\r\n" | b"_\r\n") => {
+                let is_last = place + 1 == self.attempts.len() || (is_gone && self.has_waited);
+                self.phase = if is_last {
+                    Phase::Waiting
+                } else {
+                    Phase::Attempting(place + 1)
+                };
+                if self.is_late(shared) {
+                    self.wake = None;
+                } else if is_last {
+                    self.begin_waiting(shared);
+                }
+            }
+            _ => return Some(reply),
+        }
+        None
+    }
+
+    fn begin_waiting(&mut self, shared: &mut Shared) {
+        let keys = self.attempts.iter().flat_map(|(slot, args)| {
+            let conditions = self
+                .command
+                .keys(args.args())
+                .zip(self.blocking.conditions(args.args()));
+            conditions.map(|(key, condition)| WaitedKey {
+                slot: *slot,
+                key: key.to_vec(),
+                condition,
+            })
+        });
+        shared.waits.push(self.wait(keys.collect()));
+        // A leader looks at the keys again when it gets this, so an earlier wake-up is not needed.
+        self.wake = None;
+        if !std::mem::replace(&mut self.has_waited, true) {
+            shared.counters.blocked += 1;
+            shared.timers.extend(self.timer());
+        }
+    }
+
+    const fn wait(&self, keys: Vec<WaitedKey>) -> Wait {
+        Wait {
+            waiter: self.waiter,
+            database: self.database,
+            keys,
+        }
+    }
+
+    fn timer(&self) -> Option<(Instant, ConnectionId)> {
+        Some((self.deadline?, connection_of(self.waiter)))
+    }
+
+    fn is_late(&self, shared: &Shared) -> bool {
+        self.deadline.is_some_and(|deadline| deadline <= shared.now)
+    }
+}
+
+/// Takes a connection whose wait has timed out.
+pub(super) fn take_due(timers: &mut BTreeSet<(Instant, ConnectionId)>, now: Instant) -> Option<ConnectionId> {
+    timers.first().filter(|(deadline, _)| *deadline <= now)?;
+    timers.pop_first().map(|(_, connection)| connection)
+}

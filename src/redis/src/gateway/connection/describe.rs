@@ -1,0 +1,25 @@
+//! A connection as `CLIENT LIST` and `CLIENT KILL` see it.
+
+use std::time::Instant;
+
+use super::Connection;
+use crate::gateway::clients::Facts;
+use crate::gateway::shared::Shared;
+
+impl Connection {
+    pub(in crate::gateway) fn facts(&self, now: Instant) -> Facts<'_> {
+        Facts {
+            number: self.client.number,
+            address: self.client.remote.to_string(),
+            identity: self.client.identity.as_deref().unwrap_or_default(),
+            is_subscriber: self.client.subscription_bytes > 0,
+            age_s: now.saturating_duration_since(self.client.since).as_secs(),
+        }
+    }
+
+    pub(in crate::gateway) fn describe(&self, shared: &Shared) -> String {
+        let idle = shared.now.saturating_duration_since(self.received_at);
+        let buffers = [self.input.len() - self.parsed, self.unsent()];
+        self.client.describe(self.pipeline.protocol, idle, buffers, shared)
+    }
+}

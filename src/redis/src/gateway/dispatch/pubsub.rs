@@ -1,0 +1,282 @@
+//! Subscribing, publishing and `PUBSUB`.
+//!
+//! A channel is authorized like a key of the publisher's database. So a subscription gets the messages of those databases in which its
+//! client may watch every channel that it can match.
+
+use generation_proto::glob::Glob;
+use generation_proto::keyspace::databases_in;
+
+use super::{CUT_OFF, Dispatcher, Progress};
+use crate::command::{Command, Word};
+use crate::gateway::events::Masters;
+use crate::gateway::outbox::{LOOK_UP, MATCH, Publication, Question, Scope, Waiting};
+use crate::gateway::pipeline::{Class, Entry, NO_SLOT, State};
+use crate::gateway::registry::{Reach, Topic};
+use crate::gateway::render::Render;
+use crate::gateway::shared::{Feed, Leaders};
+use crate::job::program::put_string;
+use crate::message::{Message, check_channel, is_sentinel_channel, is_sentinel_pattern};
+use crate::notifications;
+use crate::parser::Args;
+use crate::value::{Error, PAGE, Protocol, Value, shown};
+
+/// Channels of one `PUBSUB NUMSUB`.
+const MAX_LOOKED_UP: usize = 4_096;
+
+const UPGRADING: Error =
+    Error::new("TRYAGAIN The command was not executed: messages are published once every node runs this release");
+
+impl Dispatcher<'_> {
+    pub(super) fn publish(&mut self, command: Command, args: Args<'_>) -> Result<Progress, Error> {
+        let (id, database) = (self.client.id, self.client.database);
+        let message = Message::new(command, args, database, self.shared.context.limits.max_value_len)?;
+        if self.shared.leaders != Leaders::RunJobs {
+            return Err(UPGRADING);
+        }
+        if self.host.is_cut_off() {
+            return Err(CUT_OFF);
+        }
+        let len = message.channel.len() + message.payload.len();
+        let admitted = self.host.admit_message(id, (database, message.channel), len);
+        if !admitted.map_err(|reason| format!("NOPERM {reason}"))? {
+            self.client.is_throttled = true;
+            return Ok(Progress::Postponed);
+        }
+        let mut messages = Vec::with_capacity(len + 16);
+        message.encode(&mut messages);
+        let seq = self.open_entry(len);
+        self.client.publications.push_back(Publication {
+            connection: id,
+            seq,
+            messages,
+            count: 1,
+            reply: None,
+        });
+        Ok(Progress::Taken)
+    }
+
+    /// A command that [subscribes](Command::subscribes), when all earlier ones are answered.
+    pub(super) fn change_subscriptions(&mut self, command: Command, args: Args<'_>) -> Result<Progress, Error> {
+        let topic = match command {
+            Command::Psubscribe | Command::Punsubscribe => Topic::Pattern,
+            Command::Ssubscribe | Command::Sunsubscribe => Topic::ShardChannel,
+            _ => Topic::Channel,
+        };
+        let progress = match command {
+            Command::Subscribe | Command::Psubscribe | Command::Ssubscribe => self.subscribe(command, topic, args),
+            _ => Ok(self.unsubscribe(command, topic, args)),
+        };
+        self.note_subscriptions();
+        progress
+    }
+
+    /// Ends all subscriptions, without confirmations.
+    pub(super) fn forget_subscriptions(&mut self) {
+        self.shared.registry.forget(self.client.id);
+        self.note_subscriptions();
+    }
+
+    /// Answers a command that may have changed the identity. A subscriber that has lost a permission by it is closed.
+    pub(super) fn reply_as_new_identity(&mut self, value: &Value<'_>) -> Progress {
+        self.reply(value);
+        let Some(own) = self.shared.registry.subscribers().get(&self.client.id) else {
+            return Progress::Taken;
+        };
+        let of_topic = |topic| {
+            let names = own.names(topic).iter();
+            names.map(move |(name, reach)| (topic, name.clone(), *reach))
+        };
+        let held: Vec<_> = Topic::ALL.into_iter().flat_map(of_topic).collect();
+        let is_allowed = held.into_iter().all(|(topic, name, before)| {
+            let reach = self.reach(topic, &name);
+            reach.is_ok_and(|reach| reach.union(before) == reach)
+        });
+        if is_allowed { Progress::Taken } else { Progress::Quit }
+    }
+
+    /// The reply of a subscriber's command, where it differs: in RESP2 a message cannot be told from other replies.
+    #[cold]
+    pub(super) fn while_subscribed(&self, command: Command, args: Args<'_>) -> Option<Value<'static>> {
+        Some(match command {
+            _ if self.pipeline.protocol == Protocol::Resp3 || command.subscribes() => return None,
+            Command::Quit | Command::Reset => return None,
+            Command::Ping => Value::Array(vec![Value::bulk("pong"), Value::bulk(args.get(1).unwrap_or_default())]),
+            _ => Error::from(format!(
+                "ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context",
+                command.spec().name
+            ))
+            .into(),
+        })
+    }
+
+    pub(super) fn pubsub(&mut self, args: Args<'_>) -> Result<Progress, Error> {
+        let name = Word::new(args.at(1));
+        let topic = match name.as_str() {
+            "numpat" => Topic::Pattern,
+            "shardchannels" | "shardnumsub" => Topic::ShardChannel,
+            _ => Topic::Channel,
+        };
+        let matching = |pattern: &[u8]| Glob::new(pattern).map(|_| [&[MATCH, topic as u8], pattern].concat());
+        let (request, question) = match (name.as_str(), args.len() - 2) {
+            ("channels" | "shardchannels", ..=1) => (matching(args.get(2).unwrap_or(b"*"))?, Question::Channels),
+            ("numpat", 0) => (matching(b"*")?, Question::CountPatterns),
+            ("numsub" | "shardnumsub", ..=MAX_LOOKED_UP) => {
+                let mut names = args.from(2).map(check_channel).collect::<Result<Vec<_>, _>>()?;
+                names.sort_unstable();
+                names.dedup();
+                let mut request = vec![LOOK_UP, topic as u8];
+                for name in names {
+                    put_string(&mut request, name);
+                }
+                (
+                    request,
+                    Question::CountSubscribers(args.from(2).map(<[u8]>::to_vec).collect()),
+                )
+            }
+            (name @ ("channels" | "shardchannels" | "numpat" | "numsub" | "shardnumsub"), _) => {
+                return Err(Error::arity(&format!("pubsub|{name}")));
+            }
+            _ => return Err(Error::subcommand(args.at(1))),
+        };
+        // Redis Cluster clients add up the replies of all masters.
+        let scope = if self.client.is_cluster {
+            Scope::NodeSubscribers
+        } else {
+            Scope::Subscribers
+        };
+        Ok(self.ask(scope, request, question))
+    }
+
+    /// Asks other cores, as a barrier.
+    pub(super) fn ask(&mut self, scope: Scope, request: Vec<u8>, question: Question) -> Progress {
+        let waiting = Waiting::Entry(self.client.id, self.open_entry(request.len()), question);
+        self.shared.outbox.ask(scope, request, waiting);
+        (self.client.awaits_idle, self.client.has_asked) = (true, true);
+        Progress::Taken
+    }
+
+    /// Adds an entry that the end of a broadcast answers, and returns its number.
+    fn open_entry(&mut self, len: usize) -> u64 {
+        let (seq, place) = (self.pipeline.seqs().end, (NO_SLOT, self.client.database));
+        self.pipeline
+            .push(Entry::new(State::Started, Class::Write, Render::Succeeded, place));
+        self.pipeline.charge(seq, len as u32);
+        seq
+    }
+
+    fn subscribe(&mut self, command: Command, topic: Topic, args: Args<'_>) -> Result<Progress, Error> {
+        let (id, identity) = (self.client.id, self.client.identity.clone().unwrap_or_default());
+        self.shared.registry.check_room(id, &identity, topic, args.len() - 1)?;
+        let reaches = args.from(1).map(|name| self.reach(topic, name));
+        let reaches = reaches.collect::<Result<Vec<_>, _>>()?;
+        let wants_events = args.from(1).any(|name| hears_sentinel(topic, name));
+        let notified = reaches.iter().fold(0, |all, reach| all | reach.notifications);
+        if self.awaits_feeds(notified)? || (wants_events && self.awaits_topology()) {
+            return Ok(Progress::Postponed);
+        }
+        if wants_events && self.client.masters.is_none() {
+            self.client.masters = Some(Box::new(Masters::new(self.shared)));
+        }
+        for (name, reach) in args.from(1).zip(reaches) {
+            self.shared.registry.add((id, &identity), topic, name, reach);
+            self.confirm(command, topic, Value::bulk(name));
+        }
+        Ok(Progress::Taken)
+    }
+
+    fn unsubscribe(&mut self, command: Command, topic: Topic, args: Args<'_>) -> Progress {
+        let names = match args.len() {
+            1 => self.shared.registry.names(self.client.id, topic),
+            _ => args.from(1).map(Into::into).collect(),
+        };
+        if names.is_empty() {
+            self.confirm(command, topic, Value::Nil);
+        }
+        for name in names {
+            self.shared.registry.remove(self.client.id, topic, &name);
+            self.confirm(command, topic, Value::bulk(&name[..]));
+        }
+        Progress::Taken
+    }
+
+    /// What the client may receive by a subscription. It is an error if that is nothing.
+    fn reach(&mut self, topic: Topic, name: &[u8]) -> Result<Reach, Error> {
+        let (id, mut reach) = (self.client.id, Reach::default());
+        check_channel(name)?;
+        if hears_sentinel(topic, name) && name != b"*" {
+            return Ok(reach);
+        }
+        let start = match topic {
+            Topic::Pattern => Glob::new(name)?.prefix(),
+            Topic::Channel | Topic::ShardChannel => name.to_vec(),
+        };
+        reach.messages = self.host.watch(id, u16::MAX, &start);
+        for (database, keys) in notifications::sources(&start).filter(|_| topic != Topic::ShardChannel) {
+            reach.notifications |= self.host.watch(id, 1 << database, keys);
+        }
+        if reach == Reach::default() && !hears_sentinel(topic, name) {
+            let what = if topic == Topic::Pattern {
+                "every channel that matches"
+            } else {
+                "the channel"
+            };
+            let reason = self
+                .host
+                .refuse(id, "Subscribe", &format!("watch {what} '{}'", shown(name)));
+            return Err(format!("NOPERM {reason}").into());
+        }
+        if !self.shared.config.keyspace_events.is_on() {
+            reach.notifications = 0;
+        }
+        Ok(reach)
+    }
+
+    /// Whether a subscription has to wait until the changes of these databases are followed.
+    fn awaits_feeds(&mut self, databases: u16) -> Result<bool, Error> {
+        let mut is_waiting = false;
+        for database in databases_in(databases) {
+            match self.host.feed(database) {
+                Feed::Ready => {}
+                Feed::Starting => is_waiting = true,
+                Feed::Unavailable => {
+                    return Err(format!(
+                        "ERR keyspace notifications of database {database} need a node with a current replica of each of its \
+                         shards, see {PAGE}"
+                    )
+                    .into());
+                }
+            }
+        }
+        self.client.is_throttled = is_waiting;
+        Ok(is_waiting)
+    }
+
+    fn confirm(&mut self, command: Command, topic: Topic, name: Value<'static>) {
+        let count = |topic| self.shared.registry.count(self.client.id, topic);
+        let count = match topic {
+            Topic::ShardChannel => count(topic),
+            Topic::Channel | Topic::Pattern => count(Topic::Channel) + count(Topic::Pattern),
+        };
+        self.reply(&Value::Push(vec![
+            Value::bulk(command.spec().name),
+            name,
+            Value::count(count),
+        ]));
+    }
+
+    fn note_subscriptions(&mut self) {
+        let own = self.shared.registry.subscribers().get(&self.client.id);
+        self.client.subscription_bytes = own.map_or(0, |own| own.bytes);
+        self.client.masters.take_if(|_| own.is_none());
+        self.shared.show_subscribers();
+    }
+}
+
+/// Whether a subscription gets a Sentinel's events, which need no permission.
+fn hears_sentinel(topic: Topic, name: &[u8]) -> bool {
+    match topic {
+        Topic::Channel => is_sentinel_channel(name),
+        Topic::Pattern => name == b"*" || is_sentinel_pattern(name),
+        Topic::ShardChannel => false,
+    }
+}

@@ -1,0 +1,101 @@
+//! What tools ask a server about itself: `CLIENT LIST`, `CLIENT KILL`, `WAIT`, `WAITAOF` and `LATENCY`.
+
+use std::time::Duration;
+
+use super::{Client, Dispatcher, Progress};
+use crate::command::{Command, Word, integer};
+use crate::gateway::clients::Filter;
+use crate::gateway::outbox::{Question, Scope};
+use crate::gateway::registry::Topic;
+use crate::gateway::shared::Shared;
+use crate::parser::Args;
+use crate::value::{Error, Protocol, Value};
+
+impl Dispatcher<'_> {
+    /// `CLIENT LIST` shows the node's connections of the client's identity, or all to an administrator. `CLIENT KILL` needs one.
+    pub(super) fn other_clients(&mut self, args: Args<'_>) -> Result<Progress, Error> {
+        let (id, is_administrator) = (self.client.id, self.host.is_administrator(self.client.id));
+        let only = self.client.identity.as_deref().filter(|_| !is_administrator);
+        let request = Filter::request(self.client.number, only, args)?;
+        let question = if Word::new(args.at(1)).as_str() == "list" {
+            Question::ListClients
+        } else if is_administrator {
+            self.host.audit(id, "ClientKill");
+            Question::KillClients {
+                is_single: args.len() == 3,
+            }
+        } else {
+            let reason = self
+                .host
+                .refuse(id, "ClientKill", "close connections: that needs the `admin` permission");
+            return Err(format!("NOPERM {reason}").into());
+        };
+        Ok(self.ask(Scope::Node, request, question))
+    }
+
+    /// An acknowledged write is on a majority already, and nothing more is ever known of it. So neither command waits.
+    pub(super) fn wait(&mut self, command: Command, args: Args<'_>) -> Result<Value<'static>, Error> {
+        let numbers = args.from(1).map(integer).collect::<Result<Vec<_>, _>>()?;
+        if numbers.last().is_some_and(|timeout| *timeout < 0) {
+            return Err(Error::new("ERR timeout is negative"));
+        }
+        let (further, is_durable) = (self.host.majority() - 1, self.shared.node.is_durable);
+        match command {
+            Command::Wait => Ok(Value::count(further)),
+            _ if is_durable => Ok(Value::Array([1, further].map(Value::count).into())),
+            _ if numbers[0] == 0 => Ok(Value::Array([0, 0].map(Value::Integer).into())),
+            _ => Err(Error::new(
+                "ERR WAITAOF cannot be used when numlocal is set but appendonly is disabled.",
+            )),
+        }
+    }
+}
+
+/// There is no latency monitor, so these are the replies of a server that has it switched off.
+pub(super) fn latency(args: Args<'_>) -> Result<Value<'static>, Error> {
+    match Word::new(args.at(1)).as_str() {
+        "latest" | "history" => Ok(Value::Array(Vec::new())),
+        "histogram" => Ok(Value::Map(Vec::new())),
+        "reset" => Ok(Value::Integer(0)),
+        _ => Err(Error::subcommand(args.at(1))),
+    }
+}
+
+impl Client {
+    /// Its line in `CLIENT LIST`. `buffers` are the bytes of its unparsed input and of its unsent output.
+    pub(in crate::gateway) fn describe(
+        &self,
+        protocol: Protocol,
+        idle: Duration,
+        [input, output]: [usize; 2],
+        shared: &Shared,
+    ) -> String {
+        let [name, library, version] = &self.labels;
+        let [channels, patterns, shard_channels] = Topic::ALL.map(|topic| shared.registry.count(self.id, topic));
+        let flags = [
+            (self.subscription_bytes > 0, "P"),
+            (self.block.is_some(), "x"),
+            (self.blocked.is_some(), "b"),
+        ];
+        let flags: String = flags
+            .iter()
+            .filter(|(is_set, _)| *is_set)
+            .map(|(_, flag)| *flag)
+            .collect();
+        format!(
+            "id={} addr={} name={name} age={} idle={} flags={} db={} sub={channels} psub={patterns} ssub={shard_channels} multi={} \
+             watch={} qbuf={input} omem={output} cmd={} user={} resp={} lib-name={library} lib-ver={version}\n",
+            self.number,
+            self.remote,
+            shared.now.saturating_duration_since(self.since).as_secs(),
+            idle.as_secs(),
+            if flags.is_empty() { "N" } else { &flags },
+            self.database,
+            self.block.as_ref().map_or(-1, |block| block.len().cast_signed()),
+            self.watches.len(),
+            self.last_command.map_or("NULL", |command| command.spec().name),
+            self.identity.as_deref().unwrap_or_default(),
+            protocol as u8,
+        )
+    }
+}

@@ -1,0 +1,66 @@
+//! `SLOWLOG`, which shows the node's slow-request log. That has native requests, so an entry names an operation and its key.
+
+use generation_proto::diagnostics::{Report, SlowRequest, operation_name};
+
+use super::shared::Shared;
+use crate::command::{Word, integer};
+use crate::parser::Args;
+use crate::value::{Error, Value};
+
+/// A `SLOWLOG` command.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Slowlog {
+    Get(usize),
+    Len,
+    Reset,
+}
+
+impl Slowlog {
+    pub(super) fn new(args: Args<'_>) -> Result<Self, Error> {
+        match (Word::new(args.at(1)).as_str(), args.len()) {
+            ("get", 2) => Ok(Self::Get(10)),
+            ("get", 3) => match integer(args.at(2))? {
+                ..-1 => Err(Error::new("ERR count should be greater than or equal to -1")),
+                count => Ok(Self::Get(count.try_into().unwrap_or(usize::MAX))),
+            },
+            ("len", 2) => Ok(Self::Len),
+            ("reset", 2) => Ok(Self::Reset),
+            (name @ ("get" | "len" | "reset"), _) => Err(Error::arity(&format!("slowlog|{name}"))),
+            _ => Err(Error::subcommand(args.at(1))),
+        }
+    }
+
+    /// The reply, from the body of that to `Diagnostics`. A reset hides the entries from this command alone.
+    pub(super) fn reply(self, body: &[u8], shared: &Shared) -> Option<Value<'static>> {
+        let (board, mut slow) = (&shared.config.board, Report::decode(body).ok()?.slow);
+        slow.retain(|request| request.time_ms > board.slowlog_reset_ms());
+        slow.sort_by_key(|request| request.time_ms);
+        Some(match self {
+            Self::Get(count) => {
+                // Ids grow with time, and stay the same when older entries leave.
+                let moments = slow.chunk_by(|one, other| one.time_ms == other.time_ms);
+                let numbered: Vec<_> = moments.flat_map(|moment| (0..).zip(moment)).collect();
+                Value::Array(numbered.into_iter().rev().take(count).map(entry).collect())
+            }
+            Self::Len => Value::count(slow.len()),
+            Self::Reset => {
+                let newest = slow.last().map_or(0, |request| request.time_ms);
+                board.reset_slowlog(newest.max(board.slowlog_reset_ms()));
+                Value::OK
+            }
+        })
+    }
+}
+
+fn entry((place, request): (u64, &SlowRequest)) -> Value<'static> {
+    let key = (request.key.len > 0).then(|| Value::bulk(&request.key.head[..]));
+    let words = [Value::bulk(operation_name(request.opcode))].into_iter().chain(key);
+    Value::Array(vec![
+        Value::count(request.time_ms * 1_000 + place),
+        Value::count(request.time_ms / 1_000),
+        Value::count(request.total_us()),
+        Value::Array(words.collect()),
+        Value::bulk(""),
+        Value::bulk(request.client.as_str()),
+    ])
+}

@@ -1,0 +1,104 @@
+//! A *query* is a read of collections outside a job. It runs at any replica that may serve a `Get`, and leaves nothing in the log.
+//!
+//! ```text
+//! program  u8 RESP version and one item (`program`), or `Query::items`
+//! ```
+
+use generation_proto::Status;
+use generation_proto::collection::{Query, QueryReply};
+
+use super::program::{Item, put_command};
+use crate::collections::{Call, Held, Keyspace, NoKeys, Reply, Setting, span};
+use crate::command::{Command, Kind};
+use crate::parser::Args;
+use crate::value::{Error, Protocol, Value};
+
+/// What a query has done.
+#[derive(Debug, Clone, Copy)]
+pub struct Answered {
+    /// More parts follow, for which the version that was read should be retained.
+    pub has_more: bool,
+    /// What it has cost, in Lua instructions.
+    pub work: usize,
+}
+
+/// The program of a command that only reads.
+pub(crate) fn program(args: Args<'_>, protocol: Protocol) -> Vec<u8> {
+    let mut program = Vec::with_capacity(64);
+    program.push(protocol as u8);
+    put_command(&mut program, args.len(), args.iter());
+    program
+}
+
+/// Runs a query on its keys, and puts the body of its reply into `body`. The error is the status of a reply without one.
+pub fn answer(
+    query: &Query<'_>,
+    keys: &mut dyn Keyspace,
+    setting: Setting,
+    body: &mut Vec<u8>,
+) -> Result<Answered, Status> {
+    body.clear();
+    body.resize(QueryReply::HEAD_LEN, 0);
+    let (next, is_retained, work) = if let Some(limit) = query.item_limit() {
+        match keys.held(0) {
+            Held::Absent => return Err(Status::NotFound),
+            Held::String(_) => return Err(Status::WrongType),
+            Held::Collection(..) => {}
+        }
+        let call = Call::new(keys, Args::new(&[], &[]), setting);
+        let next = span::write_items(&call, (query.resume.skip, limit), body);
+        (next, limit == u32::MAX, call.work.get())
+    } else {
+        let (next, work) = command(query, keys, setting, body).ok_or(Status::Malformed)?;
+        (next, true, work)
+    };
+    body[..QueryReply::HEAD_LEN].copy_from_slice(&next.unwrap_or(0).to_le_bytes());
+    Ok(Answered {
+        has_more: next.is_some() && is_retained,
+        work,
+    })
+}
+
+/// Appends a part of a command's reply. Returns where the next one starts, and the work.
+fn command(
+    query: &Query<'_>,
+    keys: &mut dyn Keyspace,
+    setting: Setting,
+    body: &mut Vec<u8>,
+) -> Option<(Option<u64>, usize)> {
+    let (mut rest, mut spans) = (query.program, Vec::new());
+    let protocol = Protocol::from_code(*rest.split_off_first()?)?;
+    let Item::Command(args) = Item::take(&mut rest, &mut spans)? else {
+        return None;
+    };
+    let spec = Command::of(args).ok()?.spec();
+    let handler = spec.handler.filter(|_| spec.kind == Kind::Read)?;
+    let (mut call, mut next) = (Call::new(keys, args, setting), None);
+    match handler(&mut call).unwrap_or_else(|error| Reply::Value(error.into())) {
+        Reply::Span(span) => next = span.write(&call, query.resume.skip, protocol, body),
+        Reply::Value(value) => value.encode(protocol, body),
+    }
+    let limit = setting.limits.max_txn_len();
+    if body.len() > limit && query.resume.skip == 0 {
+        body.truncate(QueryReply::HEAD_LEN);
+        Value::from(Error::from(format!(
+            "ERR the reply would be longer than {limit} bytes; ask for less"
+        )))
+        .encode(protocol, body);
+        next = None;
+    }
+    Some((next, call.work.get()))
+}
+
+/// The reply to a command whose arguments name no key.
+pub(crate) fn without_keys(command: Command, args: Args<'_>, setting: Setting) -> Value<'static> {
+    let mut keys = NoKeys;
+    let mut call = Call::new(&mut keys, args, setting);
+    let reply = command
+        .spec()
+        .handler
+        .map_or(Err(Error::SYNTAX), |handler| handler(&mut call));
+    reply
+        .and_then(|reply| reply.into_value(&call))
+        .unwrap_or_else(Value::Error)
+}

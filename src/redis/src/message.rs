@@ -1,0 +1,159 @@
+//! A published message, as it travels in a job's results and between cores and nodes. Numbers are little-endian.
+//!
+//! ```text
+//! u8 1 if it is for shard channels, u8 the publisher's database, u32 place of its count (see Message::count_at),
+//! u32 length and the channel, u32 length and the payload
+//! ```
+
+use bytes::Buf as _;
+use generation_proto::keyspace::DATABASES;
+
+use crate::command::Command;
+use crate::parser::Args;
+use crate::value::{Error, shown};
+
+/// The longest name of a channel, in bytes.
+const MAX_CHANNEL_BYTES: usize = 1_024;
+
+/// The place of a count that is not part of a reply.
+const NOWHERE: u32 = u32::MAX;
+
+/// See the module.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Message<'a> {
+    pub(crate) is_sharded: bool,
+    /// Access to its channel is decided in this database.
+    pub(crate) database: u8,
+    /// In a block: where its reply, a count of 0 until it is delivered, starts after the first line of the block's.
+    pub(crate) count_at: Option<u32>,
+    pub(crate) channel: &'a [u8],
+    pub(crate) payload: &'a [u8],
+}
+
+impl Command {
+    pub(crate) const fn publishes(self) -> bool {
+        matches!(self, Self::Publish | Self::Spublish)
+    }
+
+    /// Whether it changes a connection's subscriptions.
+    pub(crate) const fn subscribes(self) -> bool {
+        matches!(
+            self,
+            Self::Subscribe
+                | Self::Psubscribe
+                | Self::Ssubscribe
+                | Self::Unsubscribe
+                | Self::Punsubscribe
+                | Self::Sunsubscribe
+        )
+    }
+}
+
+impl<'a> Message<'a> {
+    /// The message of `PUBLISH` or `SPUBLISH`.
+    pub(crate) fn new(command: Command, args: Args<'a>, database: u8, max_bytes: usize) -> Result<Self, Error> {
+        let (channel, payload) = (check_channel(args.at(1))?, args.at(2));
+        if is_sentinel_channel(channel) {
+            return Err(format!(
+                "ERR the channel '{}' is reserved for a Sentinel's events",
+                shown(channel)
+            )
+            .into());
+        }
+        if payload.len() > max_bytes {
+            return Err(Error::too_long(max_bytes));
+        }
+        Ok(Self {
+            is_sharded: command == Command::Spublish,
+            database,
+            count_at: None,
+            channel,
+            payload,
+        })
+    }
+
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        out.extend([u8::from(self.is_sharded), self.database]);
+        out.extend(self.count_at.unwrap_or(NOWHERE).to_le_bytes());
+        for bytes in [self.channel, self.payload] {
+            out.extend((bytes.len() as u32).to_le_bytes());
+            out.extend_from_slice(bytes);
+        }
+    }
+
+    /// The messages in some bytes, up to the first that cannot be read.
+    pub(crate) fn decode_all(mut rest: &'a [u8]) -> impl Iterator<Item = Self> {
+        std::iter::from_fn(move || {
+            let is_sharded = rest.try_get_u8().ok()? == 1;
+            let database = rest.try_get_u8().ok().filter(|database| *database < DATABASES)?;
+            let count_at = Some(rest.try_get_u32_le().ok()?).filter(|at| *at != NOWHERE);
+            let mut string = || {
+                let len = rest.try_get_u32_le().ok()?;
+                rest.split_off(..len as usize)
+            };
+            Some(Self {
+                is_sharded,
+                database,
+                count_at,
+                channel: string()?,
+                payload: string()?,
+            })
+        })
+    }
+}
+
+pub(crate) fn check_channel(name: &[u8]) -> Result<&[u8], Error> {
+    if (1..=MAX_CHANNEL_BYTES).contains(&name.len()) {
+        Ok(name)
+    } else {
+        Err(format!("ERR a channel or a pattern must have 1 to {MAX_CHANNEL_BYTES} bytes").into())
+    }
+}
+
+/// Whether a Sentinel could publish on it, as on `+switch-master` and `-sdown`.
+pub(crate) fn is_sentinel_channel(name: &[u8]) -> bool {
+    match name {
+        [b'+' | b'-', b'a'..=b'z', rest @ ..] => rest.iter().all(|byte| matches!(byte, b'a'..=b'z' | b'-')),
+        _ => name == b"switch-master",
+    }
+}
+
+/// Whether a pattern is meant for such channels alone, as `[-+]sdown` and `+*` are.
+pub(crate) fn is_sentinel_pattern(pattern: &[u8]) -> bool {
+    match pattern {
+        [b'+' | b'-', rest @ ..] | [b'[', b'+' | b'-', b'+' | b'-', b']', rest @ ..] => {
+            rest.iter().all(|byte| matches!(byte, b'a'..=b'z' | b'-' | b'*'))
+        }
+        _ => is_sentinel_channel(pattern),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_whole_messages_are_read() {
+        let first = Message {
+            is_sharded: true,
+            database: 15,
+            count_at: Some(7),
+            channel: b"news",
+            payload: b"",
+        };
+        let second = Message {
+            count_at: None,
+            payload: b"text",
+            ..first
+        };
+        let mut bytes = Vec::new();
+        first.encode(&mut bytes);
+        let boundary = bytes.len();
+        second.encode(&mut bytes);
+        for len in 0..=bytes.len() {
+            let whole = usize::from(len >= boundary) + usize::from(len == bytes.len());
+            let read: Vec<_> = Message::decode_all(&bytes[..len]).collect();
+            assert_eq!(read, [first, second][..whole]);
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! How often each command was sent, and how long it took until its reply, for `INFO commandstats`.
+//!
+//! A connection times one command at a time. So the times of pipelined commands are a sample, and cost almost nothing.
+
+use std::time::Duration;
+
+use crate::command::Command;
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Tally {
+    calls: u64,
+    timed: u64,
+    time_ns: u64,
+}
+
+/// See the module.
+#[derive(Debug)]
+pub(crate) struct Usage(Box<[Tally; Command::ALL.len()]>);
+
+impl Default for Usage {
+    fn default() -> Self {
+        Self(Box::new([Tally::default(); Command::ALL.len()]))
+    }
+}
+
+impl Usage {
+    #[inline]
+    pub(crate) fn count(&mut self, command: Command) {
+        self.0[command as usize].calls += 1;
+    }
+
+    pub(crate) fn time(&mut self, command: Command, time: Duration) {
+        let tally = &mut self.0[command as usize];
+        (tally.timed, tally.time_ns) = (tally.timed + 1, tally.time_ns + time.as_nanos() as u64);
+    }
+
+    /// Moves the counts into `sum`, where `timed` counts the calls whose time has been estimated. The others wait for the next sample.
+    pub(crate) fn report(&mut self, sum: &mut Self) {
+        for (own, sum) in self.0.iter_mut().map(std::mem::take).zip(sum.0.iter_mut()) {
+            sum.calls += own.calls;
+            if let Some(mean_ns) = own.time_ns.checked_div(own.timed) {
+                let untimed = sum.calls - std::mem::replace(&mut sum.timed, sum.calls);
+                sum.time_ns = sum.time_ns.saturating_add(mean_ns.saturating_mul(untimed));
+            }
+        }
+    }
+
+    /// The fields of the commands that have been sent.
+    pub(crate) fn fields(&self) -> impl Iterator<Item = (String, String)> {
+        let used = Command::ALL.iter().zip(self.0.iter());
+        used.filter(|(_, tally)| tally.calls > 0).map(|(command, tally)| {
+            let (calls, micros, mean_ns) = (tally.calls, tally.time_ns / 1_000, tally.time_ns / tally.calls);
+            let mean = format!("{}.{:02}", mean_ns / 1_000, mean_ns % 1_000 / 10);
+            (
+                format!("cmdstat_{}", command.spec().name),
+                format!("calls={calls},usec={micros},usec_per_call={mean}"),
+            )
+        })
+    }
+}

@@ -1,0 +1,37 @@
+//! Reads the arguments that all commands have in common: options, integers and database numbers.
+
+use generation_proto::keyspace::DATABASES;
+
+use crate::number::parse_i64;
+use crate::value::Error;
+
+/// A name or an option in lower case. One that is longer than any known word is empty.
+pub(crate) struct Word {
+    bytes: [u8; 24],
+    len: usize,
+}
+
+impl Word {
+    pub(crate) fn new(text: &[u8]) -> Self {
+        let mut bytes = [0; 24];
+        let len = if text.len() <= bytes.len() { text.len() } else { 0 };
+        bytes[..len].copy_from_slice(&text[..len]);
+        bytes.make_ascii_lowercase();
+        Self { bytes, len }
+    }
+
+    pub(crate) fn as_str(&self) -> &str {
+        str::from_utf8(&self.bytes[..self.len]).unwrap_or_default()
+    }
+}
+
+pub(crate) fn integer(argument: &[u8]) -> Result<i64, Error> {
+    parse_i64(argument).ok_or(Error::NOT_AN_INTEGER)
+}
+
+pub(crate) fn database(argument: &[u8]) -> Result<u8, Error> {
+    let database = u8::try_from(integer(argument)?).ok();
+    database
+        .filter(|database| *database < DATABASES)
+        .ok_or(Error::new("ERR DB index is out of range"))
+}
