@@ -34,6 +34,7 @@
 //! ```
 //!
 //! [`Client::transaction`] and [`Client::update`] change several keys atomically, and [`Client::lock`] is a distributed lock.
+//! [`Client::collection`] and [`Client::load_collection`] carry the hashes, sets, sorted sets, lists and streams of Redis clients.
 //!
 //! Programs without an async runtime use [`blocking::Client`], which has the same operations.
 //!
@@ -82,6 +83,7 @@ pub mod core;
 mod front;
 
 pub use self::core::breaker::BreakerState;
+pub use self::core::collection::{Collection, CollectionItem, ListedCollection};
 pub use self::core::consistency::{Consistency, ParseConsistencyError};
 pub use self::core::error::{ConnectError, Error, InDoubt, NotSent, Rejected, State};
 pub use self::core::hedge::{HedgeDelay, HedgePolicy};
@@ -97,10 +99,11 @@ pub use self::front::blocking;
 #[cfg(feature = "tokio")]
 pub use self::front::{
     Change, ChangeKind, Client, ClientBuilder, ClientConfig, ConfigError, Credential, Cursor, Delete, DeletePrefix,
-    DeletePrefixError, Election, Get, Holder, Incr, Item, Lock, LockGuard, LockLost, MultiDelete, MultiGet, MultiPut,
-    Observer, ParseCursorError, Put, PutItem, Refused, Resolve, Resolving, Scan, ScanPage, ScanStream, Touch, Transact,
-    Update, Watch, WatchEvent, WatchStream, probed_udp_payload,
+    DeletePrefixError, Election, Get, Holder, Incr, Item, Listing, LoadCollection, Lock, LockGuard, LockLost,
+    MultiDelete, MultiGet, MultiPut, Observer, ParseCursorError, Put, PutItem, ReadCollection, Refused, Resolve,
+    Resolving, Scan, ScanPage, ScanStream, Touch, Transact, Update, Watch, WatchEvent, WatchStream, probed_udp_payload,
 };
 pub use generation_proto::Map;
+pub use generation_proto::collection::{Kind as CollectionKind, stream};
 pub use generation_proto::trace::{ParseTraceError, TraceContext};
 pub use generation_proto::txn::{Outcome, Relation};

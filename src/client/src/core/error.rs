@@ -233,6 +233,14 @@ pub enum Rejected {
         /// Why it failed.
         reason: Outcome,
     },
+    /// The key holds a collection where a string is needed, or the other way round.
+    #[error(
+        "the key holds another type: a hash, list, set, sorted set or stream where a string is needed, or the other way round"
+    )]
+    WrongType,
+    /// A collection was to be written only if its key is absent.
+    #[error("the condition does not hold: the key exists")]
+    Present,
 }
 
 /// A write was sent and its result is unknown. Outside a session, the client does not retry it.
@@ -435,7 +443,8 @@ impl Error {
                 NotSent::Conflict { .. } => "conflict",
             },
             Self::Rejected(error) => match error {
-                Rejected::ConditionFailed { .. } => "condition_failed",
+                Rejected::ConditionFailed { .. } | Rejected::Present => "condition_failed",
+                Rejected::WrongType => "wrong_type",
                 Rejected::NotANumber => "not_a_number",
                 Rejected::Overflow => "overflow",
                 Rejected::OutOfMemory => "out_of_memory",
@@ -456,6 +465,7 @@ impl Error {
                     Outcome::OutOfMemory => "out_of_memory",
                     Outcome::PinLimit => "pin_limit",
                     Outcome::TooLarge => "transaction_too_large",
+                    Outcome::WrongType => "wrong_type",
                     _ => "rejected",
                 },
             },
@@ -583,6 +593,7 @@ impl Refusal<'_> {
             Status::ConditionFailed => Rejected::ConditionFailed { current: self.version }.into(),
             Status::NotANumber => Rejected::NotANumber.into(),
             Status::Overflow => Rejected::Overflow.into(),
+            Status::WrongType => Rejected::WrongType.into(),
             Status::OutOfMemory => Rejected::OutOfMemory.into(),
             Status::InvalidArgument => Rejected::InvalidArgument(message()).into(),
             Status::PermissionDenied => Rejected::PermissionDenied(message()).into(),

@@ -11,6 +11,7 @@
 
 pub mod breaker;
 pub mod choice;
+pub mod collection;
 pub mod consistency;
 pub mod error;
 pub mod hedge;
@@ -24,5 +25,6 @@ pub mod retry;
 pub mod routing;
 pub mod session;
 pub mod silence;
+pub(crate) mod succession;
 pub mod transaction;
 pub mod watch;

@@ -228,7 +228,11 @@ impl NearCache {
         let Some(shard) = self.shards.get_mut(usize::from(load.shard)) else {
             return;
         };
-        if shard.generation != load.generation || !shard.is_live || reply.meta.shard_epoch != shard.epoch {
+        if shard.generation != load.generation
+            || !shard.is_live
+            || reply.meta.shard_epoch != shard.epoch
+            || reply.meta.shard > load.shard
+        {
             return;
         }
         let age = match reply.meta.consistency() {
@@ -298,6 +302,9 @@ impl NearCache {
 
     /// Sets whether a shard is being watched. A watch resumes where it stopped, so the cached entries then become usable again.
     pub fn set_live(&mut self, shard: u16, is_live: bool) {
+        // A split adds shards.
+        self.shards
+            .resize(self.shards.len().max(usize::from(shard) + 1), Shard::default());
         if let Some(shard) = self.shards.get_mut(usize::from(shard)) {
             shard.is_live = is_live;
         }

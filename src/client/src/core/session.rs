@@ -49,6 +49,12 @@ impl SessionToken {
         self.seen.get(&shard).copied().unwrap_or_default()
     }
 
+    /// Whether it has seen a shard with this number or a higher one.
+    #[must_use]
+    pub fn reaches(&self, shard: u16) -> bool {
+        self.seen.range(shard..).next().is_some()
+    }
+
     /// Whether the token has no position.
     pub fn is_empty(&self) -> bool {
         self.seen.is_empty()

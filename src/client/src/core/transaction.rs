@@ -205,6 +205,7 @@ impl Op {
             },
             Outcome::NotANumber => Rejected::NotANumber,
             Outcome::Overflow => Rejected::Overflow,
+            Outcome::WrongType => Rejected::WrongType,
             Outcome::OutOfMemory => Rejected::OutOfMemory,
             Outcome::OutOfBounds => Rejected::OutOfBounds {
                 counter: result.number,

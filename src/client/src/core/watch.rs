@@ -87,6 +87,13 @@ impl Following {
         }
     }
 
+    /// Adds a shard that was split off, if it is new. With `from_birth` its changes are wanted from its first on, and otherwise from now.
+    pub fn add(&mut self, shard: u16, from_birth: bool) {
+        self.shards
+            .resize(self.shards.len().max(usize::from(shard) + 1), Followed::default());
+        self.shards[usize::from(shard)].version = from_birth.into();
+    }
+
     /// Makes `source` (not 0) the only source of a shard, and returns the position to start from.
     pub fn follow(&mut self, shard: u16, source: u64) -> Place {
         let followed = &mut self.shards[usize::from(shard)];

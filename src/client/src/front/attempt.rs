@@ -104,7 +104,7 @@ impl Inner {
         };
         let has_long_reply = matches!(
             operation,
-            Operation::Keys(_) | Operation::Entries(_) | Operation::Backup(Backup::Read { .. })
+            Operation::Keys(_) | Operation::Entries(_) | Operation::Query(_) | Operation::Backup(Backup::Read { .. })
         );
         let alone = len >= LARGE_REQUEST_BYTES || has_long_reply;
         let underway = connection.health.load().begin();
@@ -277,7 +277,9 @@ impl Inner {
         allowed: Duration,
     ) -> Failure {
         let error = Refusal {
-            status: reply.meta.status,
+            status: to.shard().map_or(reply.meta.status, |shard| {
+                status_for(shard, reply.meta.shard, reply.meta.status)
+            }),
             shard: match to {
                 To::Shard(shard) => shard,
                 To::Node(_) | To::Any => reply.meta.shard,
@@ -310,6 +312,11 @@ impl Inner {
 
     /// Applies a redirect if it is newer than the known route, and otherwise refreshes the map. Returns whether there is a better target.
     pub(crate) fn moved(self: &Arc<Self>, shard: u16, asked: u64, reply: &Reply<'_>) -> bool {
+        if reply.meta.shard > shard {
+            // It is about a shard that was split off this one.
+            self.refresh_soon(Reason::Leader, None);
+            return false;
+        }
         let mut routes = self.write_routes();
         let is_news = reply.options.moved.is_some_and(|moved| routes.learn(shard, &moved));
         if !is_news {
@@ -352,6 +359,16 @@ impl Inner {
     pub(crate) fn unreachable(self: &Arc<Self>, target: Target) {
         self.write_routes().suspect_node(target.node);
         self.refresh_soon(Reason::Leader, None);
+    }
+}
+
+/// What a status of shard `answering` means for a request that was routed to shard `asked`. A shard that was split off has only the sessions
+/// that were open then, so the write is routed again.
+pub(super) fn status_for(asked: u16, answering: u16, status: u8) -> u8 {
+    if answering > asked && status == Status::SessionExpired.code() {
+        Status::Misrouted.code()
+    } else {
+        status
     }
 }
 
@@ -425,6 +442,14 @@ fn check_value(operation: &Operation<'_>, connection: &Connection) -> Result<(),
             .into());
         }
     }
+    if let Operation::Load(load) = operation {
+        let limit = connection.peer.limits.max_value_len;
+        // A frame above the node's limit would close the connection. The node checks shorter items by their kind.
+        if load.key.len() + load.items.bytes().len() > connection.peer.limits.max_txn_len() {
+            let len = load.items.bytes().len();
+            return Err(Rejected::ValueTooLarge { len, limit }.into());
+        }
+    }
     if let Operation::Txn(txn) | Operation::TxnRead(txn) = operation {
         let (len, limit) = (txn.body().len(), connection.peer.limits.max_txn_len());
         if len > limit {
@@ -442,6 +467,8 @@ pub(super) fn request_len(operation: &Operation<'_>) -> usize {
         + match operation {
             Operation::Put { key, value } => key.len() + value.len(),
             Operation::Txn(txn) | Operation::TxnRead(txn) => txn.body().len(),
+            Operation::Query(query) => query.key().len() + query.program.len(),
+            Operation::Load(load) => load.key.len() + load.items.bytes().len(),
             Operation::DeletePrefix(step) => step.prefix.len(),
             Operation::Get { key }
             | Operation::Delete { key }

@@ -47,7 +47,7 @@ use super::client::ClientBuilder;
 use super::feeds::WatchEvent;
 use super::multi::{MultiDelete, MultiGet, MultiPut, PutItem};
 use super::ops::{Delete, Get, Incr, Put, Touch};
-use super::scan::{Cursor, ScanPage, ScanStream};
+use super::scan::{Cursor, Listing, ScanPage, ScanStream};
 use super::watch::WatchStream;
 use crate::core::consistency::Consistency;
 use crate::core::error::{ConnectError, Error};
@@ -364,6 +364,7 @@ macro_rules! send {
 
 // Below the macros that it uses.
 mod atomic;
+mod collection;
 
 /// What a request on several keys does when it is sent.
 macro_rules! send_all {
@@ -487,6 +488,11 @@ impl Scan {
         self.background.run(self.request.page(cursor))?
     }
 
+    /// Fetches the page at `cursor` with its collections; see [`crate::Scan::listing`].
+    pub fn listing(&self, cursor: Cursor) -> Result<Listing, Error> {
+        self.background.run(self.request.listing(cursor))?
+    }
+
     /// The cursor of the first page.
     pub fn first(&self) -> Cursor {
         self.request.first()
@@ -514,6 +520,11 @@ impl ScanIter {
     /// The cursor from which a new scan returns every entry that this one has not yet yielded; `None` if the scan is complete.
     pub const fn cursor(&self) -> Option<Cursor> {
         self.stream.cursor()
+    }
+
+    /// As [`ScanStream::collections_passed`].
+    pub const fn collections_passed(&self) -> u64 {
+        self.stream.collections_passed()
     }
 }
 

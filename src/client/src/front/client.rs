@@ -13,6 +13,7 @@ use generation_proto::{Map, Operation, RequestOptions};
 
 use super::announcements::listen;
 use super::attempt::{TRACE, To};
+use super::collection::{LoadCollection, ReadCollection};
 use super::config::{ClientConfig, Credential};
 use super::handle::Client;
 use super::lock::{Election, Lock};
@@ -27,6 +28,7 @@ use super::state::{FOREVER, Inner, Settings};
 use super::tls::Identity;
 use super::transaction::{Transact, Update};
 use super::watch::Watch;
+use crate::core::collection::CollectionItem;
 use crate::core::consistency::Consistency;
 use crate::core::error::{ConnectError, Error, NotSent};
 use crate::core::hedge::HedgePolicy;
@@ -283,12 +285,42 @@ impl Client {
         Election(self.lock(name))
     }
 
-    /// Lists keys, of the whole cluster or of one shard.
+    /// Reads a hash, set, sorted set, list or stream. A string is [`Rejected::WrongType`](crate::Rejected::WrongType).
+    ///
+    /// ```no_run
+    /// # async fn example(client: generation_client::Client) -> Result<(), generation_client::Error> {
+    /// use generation_client::{CollectionItem, CollectionKind};
+    ///
+    /// let scores = [CollectionItem::scored("ada", 3.0), CollectionItem::scored("bob", 1.5)];
+    /// client.load_collection("scores", CollectionKind::SortedSet, &scores).await?;
+    /// let read = client.collection("scores").await?.unwrap();
+    /// assert_eq!((&read.items[0].name[..], read.items[0].score()), (&b"bob"[..], Some(1.5)));
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub const fn collection<K: AsRef<[u8]>>(&self, key: K) -> ReadCollection<'_, K> {
+        ReadCollection::new(self, key)
+    }
+
+    /// Replaces whatever a key holds by a collection. In a stream, a group must come before its consumers and pending entries.
+    ///
+    /// Up to 256 KiB and 16,384 items are written atomically. More are written in parts, and readers see the collection grow.
+    pub const fn load_collection<'c, K: AsRef<[u8]>>(
+        &'c self,
+        key: K,
+        kind: generation_proto::collection::Kind,
+        items: &'c [CollectionItem],
+    ) -> LoadCollection<'c, K> {
+        LoadCollection::new(self, key, kind, items)
+    }
+
+    /// Lists keys, of the whole cluster or of one shard. [`Scan::listing`] tells strings from collections.
     pub fn keys(&self) -> Scan {
         Scan::keys(Arc::clone(&self.inner)).database(self.database)
     }
 
-    /// Lists keys and values, of the whole cluster or of one shard.
+    /// Lists the keys and values of strings, of the whole cluster or of one shard. It passes over collections, which [`Scan::listing`]
+    /// names and [`ScanStream::collections_passed`](crate::ScanStream::collections_passed) counts.
     ///
     /// ```
     /// # mod fake { include!(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fake/mod.rs")); }
@@ -345,6 +377,13 @@ impl Client {
     pub async fn map(&self) -> Result<Map, Error> {
         self.inner.refresh(None).await?;
         Ok(self.inner.current_map())
+    }
+
+    /// How many shards the cluster was founded with, by the known map. Those with higher numbers were split off.
+    #[must_use]
+    pub fn founding_shards(&self) -> u16 {
+        let routes = self.inner.read_routes();
+        routes.placement().founding().unwrap_or(routes.shards())
     }
 
     /// The client's cached cluster map. It sends no request.

@@ -62,7 +62,11 @@ impl Inner {
         let mut doubt = Doubt::default();
         let is_read = matches!(
             operation,
-            Operation::Get { .. } | Operation::TxnRead(_) | Operation::Keys(_) | Operation::Entries(_)
+            Operation::Get { .. }
+                | Operation::TxnRead(_)
+                | Operation::Query(_)
+                | Operation::Keys(_)
+                | Operation::Entries(_)
         );
         if is_read {
             attempts = attempts.of_read();
@@ -78,7 +82,7 @@ impl Inner {
         self.budget.deposit();
         loop {
             if let (To::Shard(shard), Some(consistency)) = (to, consistency) {
-                options.consistency = consistency.on_wire(shard, self.seen(shard));
+                options.consistency = self.on_wire(consistency, shard);
             }
             let number = attempts.retries();
             let target = match to {
@@ -157,7 +161,7 @@ impl Inner {
         let timeout = match operation {
             Operation::Get { .. } | Operation::MultiGet(_) | Operation::TxnRead(_) => READ_ATTEMPT_TIMEOUT,
             // A page can be megabytes.
-            Operation::Keys(_) | Operation::Entries(_) => {
+            Operation::Keys(_) | Operation::Entries(_) | Operation::Query(_) => {
                 READ_ATTEMPT_TIMEOUT.max(deadline.saturating_duration_since(begun) / 2)
             }
             _ => return deadline,

@@ -9,6 +9,7 @@
 //! - A shard without a subscription for [`Watch::patience`](crate::Watch::patience) ends the stream with the reason.
 
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -27,11 +28,13 @@ use super::options::in_database;
 use super::pool::Key;
 use super::scan::{Scan, keep_both};
 use super::state::Inner;
-use crate::core::error::{ConnectError, Error, NotSent, Refusal};
+use crate::core::error::{ConnectError, Error, NotSent, Refusal, Rejected};
 use crate::core::refresh::Reason;
 use crate::core::retry::{backoff, jittered};
+use crate::core::routing::Routes;
 use crate::core::routing::Target;
 use crate::core::silence::Hearing;
+use crate::core::succession::{Succession, lineage};
 use crate::core::watch::{Following, Heard, Listing, WatchToken};
 
 /// Default for how long a shard may be without a subscription.
@@ -119,6 +122,8 @@ pub(super) enum Update {
     Begun(u16),
     /// The shard has lost its subscription.
     Lost(u16),
+    /// The shard has given keys to another, whose changes it does not report.
+    Narrowed(u16),
     Failed(Error),
 }
 
@@ -149,24 +154,48 @@ impl Spec {
         }
     }
 
-    /// For each shard, whether it may hold watched keys.
-    pub(super) fn shards(&self) -> Vec<bool> {
-        let only = self
-            .is_key
-            .then(|| self.client.route(self.database, &self.prefix).shard);
-        (0..self.client.read_routes().shards())
-            .map(|shard| only.is_none_or(|only| only == shard))
-            .collect()
+    /// Whether a shard has watched keys, or had them before a split.
+    fn concerns(&self, routes: &Routes, shard: u16) -> bool {
+        let owner = || routes.shard_of_slot(routes.placement().slot_of(self.database, &self.prefix));
+        !self.is_key || lineage(routes, owner()).any(|other| other == shard)
+    }
+
+    /// For each shard, whether it is watched from the start; and the shards that were split off since the token, which follow.
+    fn shards(&self) -> (Vec<bool>, Succession) {
+        let (routes, mut succession) = (self.client.read_routes(), Succession::default());
+        let has_position = |shard| self.from.at(shard) != (0, 0);
+        let is_wanted = |shard| {
+            if !self.concerns(&routes, shard) {
+                return false;
+            }
+            if !has_position(shard) && lineage(&routes, shard).any(has_position) {
+                // Its listing may have been under way.
+                succession.wait(shard, self.with_entries);
+                return false;
+            }
+            if !self.is_key {
+                return true;
+            }
+            // A key is watched where the token left it, or else where it is.
+            let owner = routes.shard_of_slot(routes.placement().slot_of(self.database, &self.prefix));
+            lineage(&routes, owner)
+                .find(|other| has_position(*other))
+                .unwrap_or(owner)
+                == shard
+        };
+        ((0..routes.shards()).map(is_wanted).collect(), succession)
     }
 
     /// Spawns the task.
     pub(super) fn follow(self) -> Receiver {
         let (sender, receiver) = mpsc::channel(BATCHES);
         let (reports, inbox) = mpsc::channel(BATCHES);
-        let wanted = self.shards();
+        let (wanted, succession) = self.shards();
         let now = Instant::now();
         let follower = Follower {
             following: Following::new(wanted.len() as u16, &self.from),
+            succession,
+            gaps: BTreeSet::new(),
             listings: BTreeMap::new(),
             feeds: BTreeMap::new(),
             alone_since: wanted.iter().map(|is_wanted| is_wanted.then_some(now)).collect(),
@@ -181,24 +210,27 @@ impl Spec {
         };
         Receiver {
             _task: AbortOnDrop(tokio::spawn(follower.run(inbox, sender))),
-            receiver,
+            updates: receiver,
+            wanted,
         }
     }
 }
 
 /// The consumer's end of the channel. Dropping it ends the task.
 pub(super) struct Receiver {
-    receiver: mpsc::Receiver<Vec<Update>>,
+    updates: mpsc::Receiver<Vec<Update>>,
+    /// For each shard, whether it is watched from the start.
+    pub(super) wanted: Vec<bool>,
     _task: AbortOnDrop,
 }
 
 impl Receiver {
     pub(super) fn poll_recv(&mut self, cx: &mut Context<'_>) -> Poll<Option<Vec<Update>>> {
-        self.receiver.poll_recv(cx)
+        self.updates.poll_recv(cx)
     }
 
     pub(super) async fn recv(&mut self) -> Option<Vec<Update>> {
-        self.receiver.recv().await
+        self.updates.recv().await
     }
 }
 
@@ -244,6 +276,9 @@ struct Reading {
 struct Follower {
     watch: Spec,
     following: Following,
+    succession: Succession,
+    /// The shards that were split off, and whose first notice is to report a gap.
+    gaps: BTreeSet<u16>,
     /// By shard.
     listings: BTreeMap<u16, Reading>,
     /// By number.
@@ -272,7 +307,7 @@ impl Follower {
         loop {
             let mut moved = std::pin::pin!(inner.moved.notified());
             moved.as_mut().enable();
-            if usize::from(inner.read_routes().shards()) != self.begun.len() {
+            if !self.follow_splits() {
                 let error = NotSent::Protocol {
                     peer: inner.settings.cluster.clone(),
                     reason: "the cluster was bootstrapped with another shard count; start the watch again".to_owned(),
@@ -284,6 +319,10 @@ impl Follower {
             self.follow_leaders();
             let now = Instant::now();
             let is_alone = self.alone().next().is_some();
+            let is_map_behind = self.succession.is_map_behind(&inner.read_routes());
+            if is_map_behind {
+                inner.refresh_soon(Reason::Leader, None);
+            }
             if is_alone && self.next_try <= now {
                 self.subscribe();
             }
@@ -296,6 +335,7 @@ impl Follower {
                         self.take(source, report, &mut updates);
                     }
                     () = moved => {}
+                    () = sleep(AGAIN), if is_map_behind => {}
                     () = sleep_until(self.next_try), if is_alone && self.next_try > now => {}
                     () = sleep_until(self.patience_ends().unwrap_or(now)), if self.patience_ends().is_some() => {}
                 }
@@ -305,6 +345,39 @@ impl Follower {
                 return;
             }
         }
+    }
+
+    /// Takes on the shards that were split off, each when its turn has come. `false`: the map is that of another cluster.
+    fn follow_splits(&mut self) -> bool {
+        let inner = Arc::clone(self.inner());
+        let routes = inner.read_routes();
+        let known = self.begun.len() as u16;
+        if routes.shards() != known
+            && (routes.shards() < known || routes.placement().founding().is_none_or(|founding| founding > known))
+        {
+            return false;
+        }
+        for shard in known..routes.shards() {
+            self.following.add(shard, false);
+            self.alone_since.push(None);
+            self.begun.push(false);
+            if self.watch.concerns(&routes, shard) {
+                self.succession.wait(shard, false);
+            }
+        }
+        for (child, has_gap) in self.succession.take_due(&routes) {
+            self.following.add(child, !has_gap);
+            self.gaps.extend(has_gap.then_some(child));
+            self.alone_since[usize::from(child)] = Some(Instant::now());
+            self.next_try = Instant::now();
+        }
+        true
+    }
+
+    /// Has the children of a shard that was just listed start with a listing of their own.
+    fn follow_splits_of(&mut self, shard: u16) {
+        self.follow_splits();
+        self.succession.listed(&self.watch.client.read_routes(), shard);
     }
 
     /// Watched shards without a subscription.
@@ -518,11 +591,16 @@ impl Follower {
             updates.push(Update::Begun(shard));
         }
         let is_new = !was_known && self.watch.with_entries;
-        if heard == Heard::Compacted {
+        if self.gaps.remove(&shard) || heard == Heard::Compacted {
             updates.push(Update::Event(WatchEvent::Compacted { shard }));
         }
         if is_new || heard == Heard::Compacted && self.watch.with_entries {
             self.list(shard, notice.version);
+        }
+        if heard != Heard::Changed && notice.expires_at_ms != 0 {
+            let has_gap = !was_known || heard == Heard::Compacted || self.listings.contains_key(&shard);
+            let is_narrower = self.succession.mark(shard, notice.expires_at_ms as u16, has_gap);
+            updates.extend(is_narrower.then_some(Update::Narrowed(shard)));
         }
         if let Some(kind) = change_kind(notice.kind) {
             let (key, value) = keep_both(notice.key, notice.value);
@@ -582,6 +660,8 @@ impl Follower {
         if is_last {
             listing.finish();
             updates.push(Update::Event(WatchEvent::Listed { shard }));
+            // The listing has waited for a map that shows what it lacks.
+            self.follow_splits_of(shard);
             self.locate(shard, updates);
         }
     }
@@ -686,6 +766,8 @@ async fn list(watch: Spec, shard: u16, number: u64, reports: mpsc::Sender<(u64, 
                 });
                 Report::Listed(shard, entry.into_iter().collect(), true)
             }
+            // To a watcher, a key with a collection is absent.
+            Err(Error::Rejected(Rejected::WrongType)) => Report::Listed(shard, Vec::new(), true),
             Err(error) => Report::NotListed(error),
         };
         let _ = report(listed).await;
@@ -704,7 +786,7 @@ async fn list(watch: Spec, shard: u16, number: u64, reports: mpsc::Sender<(u64, 
         .linearizable();
     let mut cursor = scan.first();
     loop {
-        let page = match scan.page(cursor).await {
+        let page = match scan.listing(cursor).await {
             Ok(page) => page,
             // A page has the normal request timeout, and the shard may be without a leader for longer.
             Err(Error::NotSent(_)) if Instant::now() < until => {
@@ -717,7 +799,7 @@ async fn list(watch: Spec, shard: u16, number: u64, reports: mpsc::Sender<(u64, 
             }
         };
         let entries = page
-            .entries
+            .strings
             .into_iter()
             .map(|entry| change(entry.key, entry.value, entry.version, entry.expires_at_ms));
         let sent = report(Report::Listed(shard, entries.collect(), page.next.is_none())).await;

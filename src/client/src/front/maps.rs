@@ -18,6 +18,7 @@ use super::seeds::{PlacedMap, STAGGER};
 use super::state::Inner;
 use crate::core::error::{Error, NotSent};
 use crate::core::refresh::Reason;
+use crate::core::reply::Meta;
 use crate::core::retry::jittered;
 use crate::core::routing::Installed;
 
@@ -73,6 +74,25 @@ impl Inner {
             }
         };
         self.install(map)
+    }
+
+    /// Waits until the map is as new as that of the node which sent a reply, so that it shows every split that the reply reflects.
+    pub(super) async fn catch_up_with(self: &Arc<Self>, meta: &Meta, allowed: Option<Duration>) -> Result<(), Error> {
+        let after = self.allowed(allowed);
+        let caught_up = async {
+            while self.read_routes().epoch() < meta.map_epoch {
+                let from = self.read_routes().node(meta.node).map(|node| Key {
+                    addr: node.addr,
+                    core: 0,
+                });
+                if Box::pin(self.refresh(from)).await.is_err() || self.read_routes().epoch() < meta.map_epoch {
+                    sleep(STAGGER).await;
+                }
+            }
+        };
+        timeout(after, caught_up)
+            .await
+            .map_err(|_| NotSent::Timeout { after }.into())
     }
 
     /// The map from the node of the known one that answers first; the last error, if there was anybody to ask.
@@ -138,7 +158,13 @@ impl Inner {
             reason: error.to_string(),
         })?;
         // It has no epoch: a node refuses a request that was routed by an outdated one.
-        routes.place(placement);
+        let founding = placement
+            .founding()
+            .or(routes.placement().founding().filter(|_| installed == Installed::Older));
+        routes.place(placement.split_from(founding.unwrap_or(0)));
+        let epochs: Vec<u32> = (self.shards.load(Ordering::Relaxed)..routes.shards())
+            .map(|shard| routes.shard_epoch(shard))
+            .collect();
         let shards = usize::from(routes.shards());
         let nodes: Vec<(u64, SocketAddr)> = routes.map().nodes.iter().map(|node| (node.id, node.addr)).collect();
         self.is_replicated.store(routes.is_replicated(), Ordering::Relaxed);
@@ -151,6 +177,15 @@ impl Inner {
         if seen.len() < shards {
             seen.resize(shards, (0, 0));
         }
+        // Replies of a new shard may have come before the map that has its epoch.
+        for (seen, epoch) in seen[shards - epochs.len()..]
+            .iter_mut()
+            .zip(epochs)
+            .filter(|(seen, _)| seen.1 > 0)
+        {
+            seen.0 = seen.0.max(epoch);
+        }
+        self.shards.store(shards as u16, Ordering::Relaxed);
         drop(seen);
         self.leaders_moved();
         if !nodes.is_empty() {

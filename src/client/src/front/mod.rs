@@ -8,13 +8,14 @@
 //! | cluster state | [`seeds`], [`state`], [`leaders`], [`maps`], [`announcements`] |
 //! | requests | [`detours`], [`attempt`], [`targets`], [`hedging`], [`dispatch`], [`get`], [`once`], [`scatter`] |
 //! | listing and watching | [`options`], [`scan`], [`feeds`], [`watch`], [`near`], [`hints`] |
-//! | interface | [`handle`], [`transaction`], [`ops`], [`multi`], [`prefix`], [`lease`], [`lock`], [`client`], [`blocking`] |
+//! | interface | [`handle`], [`transaction`], [`ops`], [`multi`], [`prefix`], [`collection`], [`lease`], [`lock`], [`client`], [`blocking`] |
 
 mod announcements;
 mod answer;
 mod attempt;
 pub mod blocking;
 mod client;
+mod collection;
 mod config;
 mod connection;
 mod detours;
@@ -52,6 +53,7 @@ mod transaction;
 mod watch;
 
 pub use client::ClientBuilder;
+pub use collection::{LoadCollection, ReadCollection};
 pub use config::{ClientConfig, ConfigError, Credential};
 pub use feeds::{Change, ChangeKind, WatchEvent};
 pub use handle::Client;
@@ -61,7 +63,7 @@ pub use mtu::probed_udp_payload;
 pub use multi::{Item, MultiDelete, MultiGet, MultiPut, PutItem};
 pub use ops::{Delete, Get, Incr, Put, Touch};
 pub use prefix::{DeletePrefix, DeletePrefixError};
-pub use scan::{Cursor, ParseCursorError, Scan, ScanPage, ScanStream};
+pub use scan::{Cursor, Listing, ParseCursorError, Scan, ScanPage, ScanStream};
 pub use seeds::{Resolve, Resolving};
 pub use tls::Refused;
 pub use transaction::{Transact, Update};

@@ -34,7 +34,16 @@ impl Near {
         let mut updates = spec.follow();
         let kept = Arc::clone(&cache);
         let task = tokio::spawn(async move {
+            let mut shards = shards;
             while let Some(batch) = updates.recv().await {
+                let begun = batch.iter().filter_map(|update| {
+                    if let Update::Begun(shard) = update {
+                        Some(shard + 1)
+                    } else {
+                        None
+                    }
+                });
+                shards = begun.fold(shards, u16::max);
                 take(&mut lock(&kept), batch);
             }
             for shard in 0..shards {
@@ -111,7 +120,7 @@ fn take(cache: &mut NearCache, batch: Vec<Update>) {
     for update in batch {
         match update {
             Update::Event(WatchEvent::Change(change)) => cache.changed(&change.key),
-            Update::Event(WatchEvent::Compacted { shard }) => cache.compacted(shard),
+            Update::Event(WatchEvent::Compacted { shard }) | Update::Narrowed(shard) => cache.compacted(shard),
             Update::Event(WatchEvent::Listed { .. }) => {}
             Update::At { shard, epoch, version } => cache.told(shard, epoch, version),
             Update::Begun(shard) => cache.set_live(shard, true),

@@ -302,7 +302,11 @@ const fn is_outcome(error: &Error) -> bool {
     matches!(
         error,
         Error::Rejected(
-            Rejected::ConditionFailed { .. } | Rejected::NotANumber | Rejected::Overflow | Rejected::OutOfMemory
+            Rejected::ConditionFailed { .. }
+                | Rejected::NotANumber
+                | Rejected::Overflow
+                | Rejected::OutOfMemory
+                | Rejected::WrongType
         )
     )
 }

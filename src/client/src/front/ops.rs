@@ -57,7 +57,7 @@ impl<'c, K: AsRef<[u8]>> Get<'c, K> {
             let Some(near) = near else {
                 return inner.get(route, key, consistency, timeout).await;
             };
-            let wanted = consistency.on_wire(route.shard, inner.seen(route.shard));
+            let wanted = inner.on_wire(consistency, route.shard);
             let read = inner.get(route, key, consistency, timeout);
             // Boxed, so that it does not make every read's future larger.
             Box::pin(near.get(inner, (route.shard, key), wanted, read)).await

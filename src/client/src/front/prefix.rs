@@ -91,10 +91,19 @@ impl<'c> DeletePrefix<'c> {
             Some(prefix) if prefix.len() > MAX_KEY_LEN => return invalid("the prefix exceeds the maximum key length"),
             prefix => prefix.unwrap_or_default(),
         };
-        let shards = stream::iter(0..client.inner.read_routes().shards()).map(Ok);
-        shards
-            .try_for_each_concurrent(CONCURRENCY, |shard| self.one_shard(client, shard, prefix, count))
-            .await
+        // Then the shards that were split off meanwhile.
+        let mut done = 0;
+        loop {
+            let known = client.inner.read_routes().shards();
+            if known <= done {
+                return Ok(());
+            }
+            let shards = stream::iter(done..known).map(Ok);
+            shards
+                .try_for_each_concurrent(CONCURRENCY, |shard| self.one_shard(client, shard, prefix, count))
+                .await?;
+            done = known;
+        }
     }
 
     async fn one_shard(&self, client: &Client, shard: u16, prefix: &[u8], count: &AtomicU64) -> Result<(), Error> {
@@ -115,6 +124,9 @@ impl<'c> DeletePrefix<'c> {
             let deleted = prefix::Deleted::decode(&answer.body()).map_err(|error| answer.malformed(&error))?;
             count.fetch_add(deleted.count.into(), Ordering::Relaxed);
             next = deleted.next;
+            if next.is_none() {
+                client.inner.catch_up_with(&answer.meta, self.timeout).await?;
+            }
         }
         Ok(())
     }

@@ -11,13 +11,15 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::Stream;
+use generation_proto::collection::Kind;
 use generation_proto::limits::MAX_BATCH;
-use generation_proto::reply::Page;
+use generation_proto::reply::{Page, PageEntry, ReplyError};
 use generation_proto::{Operation, RequestOptions, request};
 
 use super::attempt::To;
 use super::options::{common_options, database_option, read_options};
 use super::state::Inner;
+use crate::core::collection::ListedCollection;
 use crate::core::consistency::Consistency;
 use crate::core::error::{Error, Rejected};
 use crate::core::reply::{Meta, ScanEntry};
@@ -97,6 +99,48 @@ pub struct ScanPage {
     pub meta: Meta,
 }
 
+/// A page of a scan, with its collections.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Listing {
+    /// The keys that hold strings, with their values in a scan of entries.
+    pub strings: Vec<ScanEntry>,
+    /// The keys that hold collections. [`Client::collection`](crate::Client::collection) reads one.
+    pub collections: Vec<ListedCollection>,
+    /// The cursor of the next page; `None` after the last page.
+    pub next: Option<Cursor>,
+    /// The reply's metadata.
+    pub meta: Meta,
+}
+
+impl Listing {
+    /// Adds an entry of a page. In place of a value that was not asked for, a collection has its kind.
+    fn add(&mut self, entry: &PageEntry<'_>, has_value: bool, shard: u16) -> Result<(), ReplyError> {
+        let (key, value) = keep_both(entry.key, entry.value);
+        let (version, expires_at_ms) = (entry.version, Some(entry.expires_at_ms).filter(|at_ms| *at_ms != 0));
+        match value.first().filter(|_| !has_value) {
+            None => self.strings.push(ScanEntry {
+                key,
+                value,
+                version,
+                expires_at_ms,
+                shard,
+            }),
+            Some(&code) => {
+                let kind = Kind::from_code(code).ok_or(ReplyError("the kind of a collection"))?;
+                self.collections.push(ListedCollection {
+                    key,
+                    kind,
+                    version,
+                    expires_at_ms,
+                    shard,
+                });
+            }
+        }
+        Ok(())
+    }
+}
+
 /// A listing of keys or entries; see [`Client::keys`](crate::Client::keys) and [`Client::entries`](crate::Client::entries).
 ///
 /// An entry that exists throughout the scan is listed at least once, in no particular order. One that is added or removed meanwhile
@@ -147,7 +191,7 @@ impl Scan {
         self
     }
 
-    /// Lists only one shard, by its number in the map.
+    /// Lists only one shard, by its number in the map. Keys that a split takes from it meanwhile may be missing.
     pub const fn shard(mut self, shard: u16) -> Self {
         self.only = Some(shard);
         self
@@ -166,7 +210,14 @@ impl Scan {
     }
 
     /// Fetches the page at `cursor`, which starts at [`Scan::first`]. The timeout applies to each page.
+    ///
+    /// A page of keys has those of all types. A page of entries has only strings: see [`Scan::listing`].
     pub async fn page(&self, cursor: Cursor) -> Result<ScanPage, Error> {
+        Ok(self.flatten(self.listing(cursor).await?).0)
+    }
+
+    /// As [`Scan::page`], with the strings apart from the collections, and with the kinds of those.
+    pub async fn listing(&self, cursor: Cursor) -> Result<Listing, Error> {
         if self.prefix.len() > generation_proto::limits::MAX_KEY_LEN {
             return Err(Rejected::InvalidArgument("the prefix exceeds the maximum key length".to_owned()).into());
         }
@@ -197,25 +248,42 @@ impl Scan {
             .await?;
         let body = answer.body();
         let (page, entries) = Page::decode(&body).map_err(|error| answer.malformed(&error))?;
-        let entries = entries
-            .map(|entry| {
-                let entry = entry?;
-                let (key, value) = keep_both(entry.key, entry.value);
-                Ok(ScanEntry {
-                    key,
-                    value,
-                    version: entry.version,
-                    expires_at_ms: Some(entry.expires_at_ms).filter(|&expires_at_ms| expires_at_ms != 0),
-                    shard,
-                })
-            })
-            .collect::<Result<Vec<_>, _>>()
-            .map_err(|error| answer.malformed(&error))?;
-        Ok(ScanPage {
-            entries,
+        if page.done {
+            inner.catch_up_with(&answer.meta, self.timeout).await?;
+        }
+        let mut listing = Listing {
+            strings: Vec::new(),
+            collections: Vec::new(),
             next: self.after(cursor, &page),
             meta: answer.meta,
-        })
+        };
+        let passed = self.with_values.then(|| Page::collections(&body));
+        let entries = entries.map(|entry| Ok((entry?, self.with_values)));
+        for entry in entries.chain(passed.into_iter().flatten().map(|entry| Ok((entry, false)))) {
+            let added = entry.and_then(|(entry, has_value)| listing.add(&entry, has_value, shard));
+            added.map_err(|error| answer.malformed(&error))?;
+        }
+        Ok(listing)
+    }
+
+    /// The page of a listing, and the number of collections that it leaves out.
+    fn flatten(&self, listing: Listing) -> (ScanPage, u64) {
+        let Listing {
+            strings: mut entries,
+            mut collections,
+            next,
+            meta,
+        } = listing;
+        if !self.with_values {
+            entries.extend(collections.drain(..).map(|collection| ScanEntry {
+                key: collection.key,
+                value: Bytes::new(),
+                version: collection.version,
+                expires_at_ms: collection.expires_at_ms,
+                shard: collection.shard,
+            }));
+        }
+        (ScanPage { entries, next, meta }, collections.len() as u64)
     }
 
     /// The cursor of the first page.
@@ -235,6 +303,7 @@ impl Scan {
             entries: VecDeque::new(),
             taking: None,
             ahead: Ahead::Unasked,
+            collections_passed: 0,
         }
     }
 
@@ -254,7 +323,7 @@ impl Scan {
     }
 }
 
-type Fetched = Result<ScanPage, Error>;
+type Fetched = Result<Listing, Error>;
 
 /// A stream of the entries of a scan.
 ///
@@ -268,6 +337,7 @@ pub struct ScanStream {
     /// The page after it; `None`: there is none.
     at: Option<Cursor>,
     ahead: Ahead,
+    collections_passed: u64,
 }
 
 /// The page at [`ScanStream::at`].
@@ -295,6 +365,11 @@ impl ScanStream {
         }
     }
 
+    /// The number of collections that a scan of entries has passed over so far. They have no value to yield.
+    pub const fn collections_passed(&self) -> u64 {
+        self.collections_passed
+    }
+
     /// Sees that the next page is asked for, so that it travels while the current one is taken.
     fn look_ahead(&mut self, cx: &mut Context<'_>) {
         if let (Ahead::Unasked, Some(cursor)) = (&self.ahead, self.at) {
@@ -304,7 +379,7 @@ impl ScanStream {
             } else {
                 Need::Later
             };
-            self.ahead = Ahead::Asked(Box::pin(async move { scan.page(cursor).await }), need);
+            self.ahead = Ahead::Asked(Box::pin(async move { scan.listing(cursor).await }), need);
         }
         if let Ahead::Asked(page, need) = &mut self.ahead
             && let Poll::Ready(page) = page.as_mut().poll(cx)
@@ -328,7 +403,9 @@ impl Stream for ScanStream {
             }
             this.look_ahead(cx);
             match std::mem::replace(&mut this.ahead, Ahead::Unasked) {
-                Ahead::Here(Ok(page), _) => {
+                Ahead::Here(Ok(listing), _) => {
+                    let (page, passed) = this.scan.flatten(listing);
+                    this.collections_passed += passed;
                     this.taking = this.at.filter(|_| !page.entries.is_empty());
                     this.at = page.next;
                     this.entries = page.entries.into();

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use tracing::Instrument;
 
 use super::answer::{Answer, is_silence, keep};
-use super::attempt::To;
+use super::attempt::{To, status_for};
 use super::dispatch::check_key;
 use super::once::{Sessions, Unfinished};
 use super::placement::is_misrouted;
@@ -265,7 +265,7 @@ impl<'s> Scatter<'s> {
             Operation::MultiDelete(keys) => keys.len_bytes(),
             _ => 0,
         };
-        let outcomes = |answer: &Answer| self.outcomes(members.len(), answer);
+        let outcomes = |answer: &Answer| self.outcomes((shard, members.len()), answer);
         let unfinished = |answer: &Answer| match outcomes(answer) {
             Ok(outcomes) => {
                 let some_done = !outcomes
@@ -481,7 +481,7 @@ impl<'s> Scatter<'s> {
             ..RequestOptions::default()
         };
         if let Some(consistency) = self.consistency {
-            options.consistency = consistency.on_wire(batch.shard, self.inner.seen(batch.shard));
+            options.consistency = self.inner.on_wire(consistency, batch.shard);
         }
         let mut buffer = BytesMut::with_capacity(batch.bytes);
         let operation = self.operation(&batch.members, &mut buffer);
@@ -509,7 +509,7 @@ impl<'s> Scatter<'s> {
 
     /// Splits the reply into one result per key, in order.
     fn results(&self, batch: &Batch, answer: &Answer) -> Result<Vec<Outcome>, Error> {
-        let outcomes = self.outcomes(batch.members.len(), answer)?;
+        let outcomes = self.outcomes((batch.shard, batch.members.len()), answer)?;
         let mut last = None;
         for outcome in &outcomes {
             // A batch spans several shards, each with its own leader.
@@ -522,11 +522,12 @@ impl<'s> Scatter<'s> {
         Ok(outcomes)
     }
 
-    fn outcomes(&self, count: usize, answer: &Answer) -> Result<Vec<Outcome>, Error> {
+    fn outcomes(&self, (shard, count): (u16, usize), answer: &Answer) -> Result<Vec<Outcome>, Error> {
         let body = answer.body();
         let mut outcomes = Vec::with_capacity(count);
         for result in MultiResult::decode_all(&body) {
-            let result = result.map_err(|error| answer.malformed(&error))?;
+            let mut result = result.map_err(|error| answer.malformed(&error))?;
+            result.status = status_for(shard, result.shard, result.status);
             outcomes.push(self.result(&body, &result, answer));
         }
         if outcomes.len() != count {

@@ -1,6 +1,7 @@
 //! The state that all clones of a client share.
 
 use std::fmt;
+use std::sync::atomic::AtomicU16;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
@@ -62,6 +63,8 @@ pub(crate) struct Inner {
     pub(super) counters: Counters,
     /// Whether shards have several replicas.
     pub(super) is_replicated: AtomicBool,
+    /// How many shards `routes` has.
+    pub(super) shards: AtomicU16,
     random: Arc<AtomicU64>,
     pub(super) refresh: Mutex<Refresh>,
     /// Notified when a leader changes.
@@ -142,6 +145,7 @@ impl Inner {
             seeds,
             health,
             last_seen: (0..routes.shards()).map(|_| AtomicU64::new(0)).collect(),
+            shards: AtomicU16::new(routes.shards()),
             routes: RwLock::new(routes),
             seen,
             latencies: Default::default(),
@@ -224,9 +228,21 @@ impl Inner {
         token
     }
 
-    pub(crate) fn seen(&self, shard: u16) -> (u32, u64) {
-        let seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        seen.get(usize::from(shard)).copied().unwrap_or_default()
+    pub(crate) fn on_wire(&self, consistency: &Consistency, shard: u16) -> generation_proto::Consistency {
+        let (seen, shards) = (
+            self.seen.lock().unwrap_or_else(PoisonError::into_inner),
+            self.shards.load(Ordering::Relaxed),
+        );
+        // A shard that the map lacks was split off, maybe from this one, whose replicas may not know that yet.
+        let is_map_behind = match consistency {
+            Consistency::ReadYourWrites => seen.len() > shards.into(),
+            Consistency::Session(token) => token.reaches(shards),
+            Consistency::Linearizable | Consistency::Stale(_) => false,
+        };
+        if is_map_behind {
+            return generation_proto::Consistency::Linearizable;
+        }
+        consistency.on_wire(shard, seen.get(usize::from(shard)).copied().unwrap_or_default())
     }
 
     pub(crate) fn observe(&self, shard: u16, epoch: u32, index: u64) {
@@ -238,6 +254,9 @@ impl Inner {
             return;
         }
         let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        if (seen.len()..generation_proto::limits::MAX_SHARDS).contains(&shard.into()) {
+            seen.resize(usize::from(shard) + 1, (0, 0));
+        }
         if let Some(seen) = seen.get_mut(usize::from(shard)) {
             *seen = (*seen).max((epoch, index));
             if let Some(last) = last {

@@ -77,15 +77,16 @@ impl Watch {
             return Err(Rejected::EmptyKey.into());
         }
         let (patience, token) = (self.spec.patience, self.spec.from.clone());
-        let mut unheard = self.spec.shards();
+        let mut receiver = self.spec.follow();
+        let mut unheard = std::mem::take(&mut receiver.wanted);
         let mut left = unheard.iter().filter(|is_watched| **is_watched).count();
         let mut stream = WatchStream {
-            receiver: self.spec.follow(),
+            receiver,
             updates: VecDeque::new(),
             token,
             is_over: false,
         };
-        let (deadline, mut has_event) = (Instant::now() + patience, vec![false; unheard.len()]);
+        let (deadline, mut has_event) = (Instant::now() + patience, std::collections::BTreeSet::new());
         while left > 0 {
             let batch = match timeout_at(deadline, stream.receiver.recv()).await {
                 Ok(Some(batch)) if stream.updates.len() < EARLY => batch,
@@ -94,11 +95,11 @@ impl Watch {
             for update in batch {
                 match update {
                     Update::Begun(shard) => {
-                        left -= usize::from(std::mem::take(&mut unheard[usize::from(shard)]));
+                        left -= usize::from(unheard.get_mut(usize::from(shard)).is_some_and(std::mem::take));
                     }
                     Update::Failed(error) => return Err(error),
                     // So that the token resumes every shard from the start. A position behind an event waits for that event.
-                    Update::At { shard, epoch, version } if !has_event[usize::from(shard)] => {
+                    Update::At { shard, epoch, version } if !has_event.contains(&shard) => {
                         stream.token.advance(shard, epoch, version);
                     }
                     update => {
@@ -108,7 +109,7 @@ impl Watch {
                             | WatchEvent::Listed { shard },
                         ) = update
                         {
-                            has_event[usize::from(shard)] = true;
+                            has_event.insert(shard);
                         }
                         stream.updates.push_back(update);
                     }
@@ -153,7 +154,7 @@ impl Stream for WatchStream {
                         return Poll::Ready(Some(Ok(event)));
                     }
                     Update::At { shard, epoch, version } => this.token.advance(shard, epoch, version),
-                    Update::Begun(_) | Update::Lost(_) => {}
+                    Update::Begun(_) | Update::Lost(_) | Update::Narrowed(_) => {}
                     Update::Failed(error) => {
                         this.is_over = true;
                         return Poll::Ready(Some(Err(error)));

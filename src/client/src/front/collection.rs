@@ -1,0 +1,268 @@
+//! Reads a collection in pages, and writes one in parts.
+
+use std::future::IntoFuture;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use generation_proto::collection::{ItemPage, Items, Kind, Load, Loaded, Query, QueryReply, Resume};
+use generation_proto::reply::ReplyError;
+use generation_proto::{Operation, RequestOptions, Status};
+use tokio::time::{Instant, sleep};
+
+use super::answer::Answer;
+use super::attempt::To;
+use super::dispatch::check_key;
+use super::handle::Client;
+use super::options::{Sending, common_options, in_database, read_options};
+use super::placement::Route;
+use super::transaction::write;
+use crate::core::collection::{Collection, CollectionItem, parts};
+use crate::core::consistency::Consistency;
+use crate::core::error::{Error, NotSent, Rejected};
+use crate::core::reply::WriteReply;
+use crate::core::session::SessionToken;
+
+/// How often a read of a whole collection begins before it gives up.
+const READ_ATTEMPTS: u32 = 8;
+
+/// The pause before a part that was not executed is sent again.
+const RESEND_PAUSE: Duration = Duration::from_millis(10);
+
+/// A read of a collection; see [`Client::collection`]. The timeout applies to each page.
+#[must_use = "a request is sent when it is awaited"]
+#[derive(Debug)]
+pub struct ReadCollection<'c, K> {
+    client: &'c Client,
+    key: K,
+    consistency: Option<Consistency>,
+    timeout: Option<Duration>,
+}
+
+impl<'c, K: AsRef<[u8]>> ReadCollection<'c, K> {
+    pub(super) const fn new(client: &'c Client, key: K) -> Self {
+        Self {
+            client,
+            key,
+            consistency: None,
+            timeout: None,
+        }
+    }
+
+    common_options!();
+    read_options!();
+
+    /// Reads all items of one version. `None`: the key is absent.
+    pub async fn send(self) -> Result<Option<Collection>, Error> {
+        let mut items = Vec::new();
+        let gather = |page: &Collection| {
+            items.truncate(page.offset as usize);
+            items.extend_from_slice(&page.items);
+            Ok::<_, Error>(())
+        };
+        let last = self.for_each_page(gather).await?;
+        Ok(last.map(|last| Collection {
+            items,
+            offset: 0,
+            ..last
+        }))
+    }
+
+    /// Passes the pages of one version to `visit`, and returns the last. `None`: the key is absent.
+    ///
+    /// The node retains that version while it is being read. If it is lost, for instance in a failover, the read begins again: a page
+    /// with offset 0 voids those before it, and so does the result `None`.
+    pub async fn for_each_page<E: From<Error>>(
+        &self,
+        mut visit: impl FnMut(&Collection) -> Result<(), E>,
+    ) -> Result<Option<Collection>, E> {
+        let (mut resume, mut attempts, mut consistency) = (Resume::default(), 1, self.wanted());
+        loop {
+            match self.query(resume, u32::MAX, consistency).await {
+                Ok(Some(page)) => {
+                    visit(&page)?;
+                    let (version, Some(skip)) = (page.meta.version, page.next) else {
+                        return Ok(Some(page));
+                    };
+                    resume = Resume { version, skip };
+                }
+                Err(Error::Rejected(Rejected::ConditionFailed { .. })) if attempts < READ_ATTEMPTS => {
+                    // The pages of a relaxed read may go to different replicas, and only one of them retains the version.
+                    (resume, attempts, consistency) = (Resume::default(), attempts + 1, &Consistency::Linearizable);
+                }
+                Err(Error::Rejected(Rejected::ConditionFailed { .. })) => {
+                    return Err(Error::from(NotSent::Conflict { attempts }).into());
+                }
+                result => return Ok(result?),
+            }
+        }
+    }
+
+    /// Reads up to `limit` items from `offset` on, and about 256 KiB at most. Each call reads the version that is current.
+    pub async fn page(&self, offset: u64, limit: u32) -> Result<Option<Collection>, Error> {
+        let resume = Resume {
+            version: 0,
+            skip: offset,
+        };
+        // The highest limit would make the node retain the version.
+        self.query(resume, limit.clamp(1, u32::MAX - 1), self.wanted()).await
+    }
+
+    fn wanted(&self) -> &Consistency {
+        self.consistency
+            .as_ref()
+            .unwrap_or(&self.client.inner.settings.consistency)
+    }
+
+    async fn query(&self, resume: Resume, limit: u32, consistency: &Consistency) -> Result<Option<Collection>, Error> {
+        let (inner, key) = (&self.client.inner, self.key.as_ref());
+        check_key(key)?;
+        let (program, mut buffer) = (Query::items(limit), Vec::new());
+        let mut query = Query::new([key], &program, &mut buffer);
+        query.resume = resume;
+        let send = |route: Route, timeout| {
+            let (to, options) = (To::Shard(route.shard), in_database(route.database));
+            inner.call(to, Operation::Query(query), options, Some(consistency), timeout)
+        };
+        let answer = inner.routed((self.client.database, key), self.timeout, send).await?;
+        let page = answer.found.then(|| decode(&answer, resume.skip));
+        page.transpose().map_err(|error| answer.malformed(&error))
+    }
+}
+
+impl<'c, K: AsRef<[u8]> + Send + Sync + 'c> IntoFuture for ReadCollection<'c, K> {
+    type Output = Result<Option<Collection>, Error>;
+    type IntoFuture = Sending<'c, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.send())
+    }
+}
+
+fn decode(answer: &Answer, offset: u64) -> Result<Collection, ReplyError> {
+    let body = answer.value();
+    let reply = QueryReply::decode(&body)?;
+    let page = ItemPage::decode(reply.bytes)?;
+    let items = CollectionItem::decode_all(&body.slice_ref(page.items.bytes()));
+    let items = items.filter(|_| reply.next.is_none_or(|next| next > offset));
+    Ok(Collection {
+        kind: page.kind,
+        items: items.ok_or(ReplyError("items"))?,
+        offset,
+        total: page.total,
+        len: page.len,
+        next: reply.next,
+        expires_at_ms: answer.expires_at_ms,
+        meta: answer.meta,
+    })
+}
+
+/// A write of a collection; see [`Client::load_collection`]. The timeout applies to each part.
+#[must_use = "a request is sent when it is awaited"]
+#[derive(Debug)]
+pub struct LoadCollection<'c, K> {
+    client: &'c Client,
+    key: K,
+    kind: Kind,
+    items: &'c [CollectionItem],
+    offset: u64,
+    expires_at_ms: u64,
+    if_absent: bool,
+    timeout: Option<Duration>,
+}
+
+impl<'c, K: AsRef<[u8]>> LoadCollection<'c, K> {
+    pub(super) const fn new(client: &'c Client, key: K, kind: Kind, items: &'c [CollectionItem]) -> Self {
+        Self {
+            client,
+            key,
+            kind,
+            items,
+            offset: 0,
+            expires_at_ms: 0,
+            if_absent: false,
+            timeout: None,
+        }
+    }
+
+    common_options!();
+
+    /// Sets the expiry to a time on the clock of the shard's leader. A time in the past deletes the key.
+    pub fn expires_at(mut self, time: SystemTime) -> Self {
+        let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+        self.expires_at_ms = u64::try_from(since.as_millis()).unwrap_or(u64::MAX).max(1);
+        self
+    }
+
+    /// Writes only if the key is absent; else [`Rejected::Present`].
+    pub const fn if_absent(mut self) -> Self {
+        self.if_absent = true;
+        self
+    }
+
+    /// Continues a collection of which earlier requests have written `items` items, with the same expiry.
+    pub const fn after(mut self, items: u64) -> Self {
+        self.offset = items;
+        self
+    }
+
+    /// Sends the parts one after the other, and returns the reply to the last. After an error the earlier parts stay written.
+    pub async fn send(self) -> Result<WriteReply, Error> {
+        check_key(self.key.as_ref())?;
+        let (mut offset, mut last) = (self.offset, None);
+        for part in parts(self.items) {
+            last = Some(self.send_part(offset, part).await?);
+            offset += part.len() as u64;
+        }
+        last.ok_or_else(|| Rejected::InvalidArgument("a collection has at least one item".to_owned()).into())
+    }
+
+    async fn send_part(&self, offset: u64, items: &[CollectionItem]) -> Result<WriteReply, Error> {
+        let (client, key, encoded) = (self.client, self.key.as_ref(), CollectionItem::encode_all(items));
+        let too_long = || Rejected::InvalidArgument("an item is longer than any node accepts".to_owned());
+        let load = Operation::Load(Load {
+            key,
+            kind: self.kind,
+            offset,
+            expires_at_ms: self.expires_at_ms,
+            if_absent: self.if_absent && offset == 0,
+            items: Items::new(&encoded).ok_or_else(too_long)?,
+        });
+        let deadline = Instant::now() + client.inner.allowed(self.timeout);
+        let mut timeout = self.timeout;
+        loop {
+            let send = |route, timeout| write(client, route, load, RequestOptions::default(), timeout);
+            let answer = client.inner.routed((client.database, key), timeout, send).await?;
+            let (body, meta) = (answer.body(), answer.meta);
+            return match Loaded::decode(&body).map_err(|error| answer.malformed(&error))? {
+                Loaded::Done => Ok(WriteReply {
+                    found: true,
+                    counter: 0,
+                    expires_at_ms: Some(self.expires_at_ms).filter(|at_ms| *at_ms != 0),
+                    meta,
+                }),
+                Loaded::Present => Err(Rejected::Present.into()),
+                Loaded::OutOfMemory => Err(Rejected::OutOfMemory.into()),
+                Loaded::Refused(reason) => Err(Rejected::InvalidArgument(reason.to_owned()).into()),
+                Loaded::Again if Instant::now() + RESEND_PAUSE * 2 < deadline => {
+                    sleep(RESEND_PAUSE).await;
+                    timeout = Some(deadline.saturating_duration_since(Instant::now()));
+                    continue;
+                }
+                Loaded::Again => Err(NotSent::Other {
+                    peer: answer.peer().to_owned(),
+                    code: Status::Busy.code(),
+                    message: "the shard's leader did not execute the write; try again".to_owned(),
+                }
+                .into()),
+            };
+        }
+    }
+}
+
+impl<'c, K: AsRef<[u8]> + Send + Sync + 'c> IntoFuture for LoadCollection<'c, K> {
+    type Output = Result<WriteReply, Error>;
+    type IntoFuture = Sending<'c, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.send())
+    }
+}
