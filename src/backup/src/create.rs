@@ -11,12 +11,14 @@ use std::time::{Duration, SystemTime};
 use futures_util::{StreamExt as _, stream};
 use generation_client::{Client, Map};
 use generation_engine::databases::Databases;
+use generation_engine::slots::{SLOTS, Slots};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::cluster::{RETRY_PAUSE, Shard, named, now_ms};
 use crate::destination::{Destination, Upload};
 use crate::download::Download;
+use crate::entry::count_keys;
 use crate::manifest::{Contents, Image, Manifest, Section};
 use crate::origin::{self, Origin};
 use crate::progress::{Limiter, Observer, Progress, Stage};
@@ -95,6 +97,9 @@ pub(crate) async fn take(
         started: BTreeMap::new(),
         failed_nodes: BTreeSet::new(),
         databases: Databases::default(),
+        collections: 0,
+        founding: client.founding_shards(),
+        copied: Vec::new(),
     };
     let result = copier.run(upload, subject).await;
     for download in copier.started.into_values() {
@@ -121,6 +126,12 @@ struct Copier<'a> {
     failed_nodes: BTreeSet<u64>,
     /// The newest settings in the images so far.
     databases: Databases,
+    /// The collections in the images so far.
+    collections: u64,
+    /// How many shards the cluster was founded with.
+    founding: u16,
+    /// The slots of each image so far. Each slot comes from the first image that has it.
+    copied: Vec<Slots>,
 }
 
 /// Whose fault it is that a shard was not copied.
@@ -141,6 +152,11 @@ impl Copier<'_> {
             }
             images.push(self.copy(&mut *upload, shard).await?);
         }
+        // Shards were split before their images were taken.
+        while self.lacks_slots() {
+            let shard = images.len() as u16;
+            images.push(self.copy(&mut *upload, shard).await?);
+        }
         let policy = access::section(self.client, self.options.patience).await?;
         let origin = Origin::new(shards, self.survey, subject.is_scheduled);
         let manifest = Manifest {
@@ -148,17 +164,25 @@ impl Copier<'_> {
             cluster: self.client.known_map().cluster,
             cluster_id: shards[0].cluster_id(),
             finished_ms: now_ms(),
-            settings: named(&shards[0].settings, count),
+            settings: named(&shards[0].settings, self.founding),
             shards: images,
             sections: policy
                 .map(|section| (crate::manifest::ACCESS_SECTION.to_owned(), section))
                 .into_iter()
                 .chain([(origin::SECTION.to_owned(), Section::of_origin(&origin))])
                 .chain(settings::section(&self.databases).map(|section| (settings::SECTION.to_owned(), section)))
+                .chain(Section::of_collections(self.collections))
                 .collect(),
         };
         upload.commit(manifest.encode()).await?;
         Ok(manifest)
+    }
+
+    fn lacks_slots(&self) -> bool {
+        let mut copied = self.copied.clone();
+        copied.sort_unstable_by_key(|slots| slots.first);
+        let reach = |end: u16, slots: &Slots| if slots.first <= end { end.max(slots.end) } else { end };
+        copied.iter().fold(0, reach) < SLOTS
     }
 
     /// Has nodes start on images, or keep those that they have started.
@@ -229,11 +253,14 @@ impl Copier<'_> {
         timeout: Duration,
     ) -> Result<Image, Failure> {
         let (mut progress, mut contents, mut has_failed) = (self.progress, Contents::default(), false);
+        if shard >= self.founding {
+            download.leave_out(self.copied.clone());
+        }
         let (sender, mut receiver) = mpsc::channel(PIECES_AHEAD);
         let batches = stream::poll_fn(|context| receiver.poll_recv(context)).inspect(|batch| match batch {
             Ok(entries) => {
                 contents.add(Vec::as_slice(entries));
-                progress.entries += entries.len() as u64;
+                progress.entries += count_keys(entries);
                 (self.observer)(progress);
             }
             Err(_) => has_failed = true,
@@ -244,9 +271,16 @@ impl Copier<'_> {
         };
         let (index, node, progressed_at) = (download.index(), download.node, download.progressed_at);
         settings::merge(&mut self.databases, download.databases());
+        let collections = self.collections + download.collections();
+        let slots = download
+            .slots()
+            .or_else(|| (shard < self.founding).then(|| Slots::even(shard, self.founding)));
         download.close().await;
         match written {
-            Ok(()) => self.progress = progress,
+            Ok(()) => {
+                (self.progress, self.collections) = (progress, collections);
+                self.copied.extend(slots);
+            }
             Err(error) if has_failed => return Err(Failure::Node(error, progressed_at)),
             Err(error) => return Err(Failure::Destination(error)),
         }

@@ -11,6 +11,8 @@ use generation_access::messages::{self, Versioned};
 use generation_engine::cluster::Cluster;
 use generation_engine::databases::Databases;
 use generation_engine::machine::Head;
+use generation_engine::slots::Slots;
+use generation_engine::split::Ownership;
 use tokio::io::AsyncReadExt as _;
 
 use crate::Error;
@@ -35,6 +37,9 @@ pub(crate) struct Snapshot {
     epoch: u32,
     pub(crate) head: Head,
     pub(crate) databases: Databases,
+    ownership: Ownership,
+    /// The slots that were split off it later, and come from their own shards' snapshots.
+    taken: Vec<Slots>,
 }
 
 impl DataDirectory {
@@ -89,6 +94,13 @@ impl DataDirectory {
             if snapshots.get(&shard).is_none_or(|other| age(other) < age(&snapshot)) {
                 snapshots.insert(shard, snapshot);
             }
+        }
+        // The copy that a split begins with is its parent's state.
+        snapshots.retain(|_, snapshot| snapshot.ownership.following.is_none());
+        let mut later = Vec::new();
+        for snapshot in snapshots.values_mut().rev() {
+            snapshot.taken.clone_from(&later);
+            later.extend(snapshot.ownership.slots.filter(|_| snapshot.ownership.born > 0));
         }
         if snapshots.is_empty() {
             return Err(Error::NotFound(format!(
@@ -155,6 +167,8 @@ impl Snapshot {
                         epoch,
                         head,
                         databases: parser.databases,
+                        ownership: parser.ownership,
+                        taken: Vec::new(),
                     },
                 ));
             }
@@ -168,7 +182,9 @@ impl Snapshot {
         let file = tokio::fs::File::open(&path)
             .await
             .map_err(|error| unreadable(&path, &error))?;
-        let state = (Parser::new(path.display().to_string()), file, path, vec![0; READ_BYTES]);
+        let mut parser = Parser::new(path.display().to_string());
+        parser.taken.clone_from(&self.taken);
+        let state = (parser, file, path, vec![0; READ_BYTES]);
         let batches = stream::try_unfold(state, async |(mut parser, mut file, path, mut buffer)| {
             if parser.is_complete() {
                 return Ok(None);

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use generation_client::Client;
+use generation_engine::slots::Slots;
 use generation_proto::backup::{Backup, MAX_PIECE_LEN, Piece};
 use tokio::time::Instant;
 
@@ -74,7 +75,13 @@ impl Download {
                 self.offset += bytes.len() as u64;
                 let next_len = if sent.elapsed() < QUICK { len * 2 } else { len / 2 };
                 self.piece_len = next_len.clamp(MIN_PIECE_LEN, MAX_PIECE_LEN.into());
-                return self.parser.feed(bytes, Some(piece.lead_ms)).map(Some);
+                let entries = self.parser.feed(bytes, Some(piece.lead_ms))?;
+                if self.parser.ownership.following.is_some() {
+                    return Err(Error::Unavailable(
+                        "its replica has not finished a split yet".to_owned(),
+                    ));
+                }
+                return Ok(Some(entries));
             }
             let progress = Piece::decode_progress(&body);
             if std::mem::replace(&mut written, progress) != progress {
@@ -97,6 +104,16 @@ impl Download {
         let _ = self.ask(self.offset.saturating_sub(1), 1, REQUEST_TIMEOUT).await;
     }
 
+    /// Leaves out the entries of these slots.
+    pub(crate) fn leave_out(&mut self, slots: Vec<Slots>) {
+        self.parser.taken = slots;
+    }
+
+    /// The image's slots, if its shard took part in a split.
+    pub(crate) const fn slots(&self) -> Option<Slots> {
+        self.parser.ownership.slots
+    }
+
     /// The index of the last write in the image, once entries have come.
     pub(crate) fn index(&self) -> u64 {
         self.parser
@@ -107,6 +124,11 @@ impl Download {
     /// The databases' settings in the image, once entries have come.
     pub(crate) const fn databases(&self) -> &generation_engine::databases::Databases {
         &self.parser.databases
+    }
+
+    /// The number of collections that have come.
+    pub(crate) const fn collections(&self) -> u64 {
+        self.parser.collections
     }
 
     /// Releases the image. The node does that by itself if the request fails.

@@ -5,8 +5,8 @@
 //! {"format":1,"crc32c":"89abcdef","backup":{…}}
 //! ```
 //! `crc32c` covers the bytes of `backup` as they stand, which is a [`Manifest`]. A later release may add fields, which this one ignores,
-//! and [`Section`]s, which this one refuses if they are required. `format` changes only when entries are stored differently. It is 2 if
-//! any entry is pinned or in a database other than 0, and else 1.
+//! and [`Section`]s, which this one refuses if they are required. `format` changes only when entries are stored differently. It is 3 if
+//! the backup has collections, 2 if any entry is pinned or in a database other than 0, and else 1.
 
 use std::collections::BTreeMap;
 use std::hash::Hasher as _;
@@ -16,14 +16,18 @@ use serde_json::value::RawValue;
 use siphasher::sip128::{Hasher128 as _, SipHasher13};
 
 use crate::destination::Destination;
+use crate::entry::count_keys;
 use crate::origin::{self, Origin};
 use crate::{BackupId, Entry, Error};
 
 /// The name of the section that holds the access policy.
 pub(crate) const ACCESS_SECTION: &str = "access";
 
+/// The name of the section that holds the number of collections, if there are any.
+pub(crate) const COLLECTIONS_SECTION: &str = "collections";
+
 /// The newest format that this release reads and writes.
-pub const FORMAT: u64 = 2;
+pub const FORMAT: u64 = 3;
 
 /// The description of a complete backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,11 +73,11 @@ pub struct Section {
 /// A count and a checksum of entries, whatever their order and wherever they are stored.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contents {
-    /// The number of entries.
+    /// The number of entries. A collection counts once.
     pub entries: u64,
     /// The length of their keys and values.
     pub bytes: u64,
-    /// The number of those that are pinned or in a database other than 0.
+    /// The number of those that are pinned or in a database other than 0, and of the parts of collections.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub extended: u64,
     /// The sum of their 128-bit SipHash-1-3 with a key of zeros, each over u32 key length, u16 database, u16 1 if pinned, u64 version, u64
@@ -91,6 +95,12 @@ struct Envelope<'a> {
 }
 
 impl Section {
+    /// The section of a backup with `count` collections, with its name. The backup's format makes older releases refuse it.
+    pub(crate) fn of_collections(count: u64) -> Option<(String, Self)> {
+        let (required, data) = (false, count.into());
+        (count > 0).then(|| (COLLECTIONS_SECTION.to_owned(), Self { required, data }))
+    }
+
     pub(crate) fn of_origin(origin: &Origin) -> Self {
         Self {
             required: false,
@@ -133,8 +143,17 @@ impl Manifest {
         self.shards.iter().map(|image| image.contents.bytes).sum()
     }
 
+    /// How many of its entries are collections.
+    pub fn collections(&self) -> u64 {
+        let section = self.sections.get(COLLECTIONS_SECTION);
+        section.and_then(|section| section.data.as_u64()).unwrap_or(0)
+    }
+
     /// The oldest format that holds its entries.
     fn format(&self) -> u64 {
+        if self.collections() > 0 {
+            return 3;
+        }
         1 + u64::from(self.shards.iter().any(|image| image.contents.extended > 0))
     }
 
@@ -197,7 +216,7 @@ impl Contents {
             self.bytes += entry.len_bytes();
             self.extended += u64::from(entry.is_extended());
         }
-        self.entries += entries.len() as u64;
+        self.entries += count_keys(entries);
     }
 }
 

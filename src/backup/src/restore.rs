@@ -3,11 +3,12 @@
 //! ```text
 //! read and check everything ─▶ check capacity ─▶ apply the policy ─▶ raise versions ─▶ delete what is replaced ─▶ set databases ─▶ write
 //! ```
-//! Nothing is changed before the third step. Entries are written as ordinary puts, which can be repeated, so a restore that was
+//! Nothing is changed before the third step. Strings are written as ordinary puts and collections in parts. Both can be repeated, so a restore that was
 //! interrupted continues with the shards of the source that it had not finished.
 
 mod capacity;
 mod checkpoint;
+mod collections;
 mod databases;
 pub(crate) mod settings;
 mod writer;
@@ -21,6 +22,7 @@ use generation_client::Client;
 use generation_proto::backup::Backup;
 use serde::{Deserialize, Serialize};
 
+use self::capacity::Demand;
 use self::checkpoint::Checkpoint;
 use self::writer::Writer;
 use crate::access::{Plan, PolicyChoice, PolicyOutcome};
@@ -164,9 +166,7 @@ pub async fn restore(
             set_databases: settings.changed(),
         });
     }
-    if demand.is_extended {
-        await_databases(client, options.patience).await?;
-    }
+    await_features(client, &demand, options.patience).await?;
     let may_have_policy = policy.outcome == PolicyOutcome::Applied;
     let applied = policy.apply(client, options.patience).await;
     applied.map_err(|error| RestoreError {
@@ -211,17 +211,22 @@ async fn describe_target(client: &Client, patience: Duration) -> Result<Vec<Shar
     Err(Error::Refused(message.to_owned()))
 }
 
-/// Returns once every node supports numbered databases and pins.
-async fn await_databases(client: &Client, patience: Duration) -> Result<(), Error> {
+/// Returns once every node supports what the entries need.
+async fn await_features(client: &Client, demand: &Demand, patience: Duration) -> Result<(), Error> {
+    let mut missing = "";
     for _ in 0..FORMAT_PAUSES {
-        if databases::are_supported(client, patience).await? {
+        missing = if demand.has_collections && !collections::are_supported(client, patience).await? {
+            "collections"
+        } else if demand.is_extended && !databases::are_supported(client, patience).await? {
+            "pinned entries or numbered databases"
+        } else {
             return Ok(());
-        }
+        };
         tokio::time::sleep(RETRY_PAUSE).await;
     }
-    let message = "the backup has pinned entries or numbered databases, which need every node to run this release: start the nodes \
-        that are down, and upgrade the older ones";
-    Err(Error::Refused(message.to_owned()))
+    Err(Error::Refused(format!(
+        "the backup has {missing}, which need every node to run this release: start the nodes that are down, and upgrade the older ones"
+    )))
 }
 
 /// Counts the cluster's keys with a prefix in all databases, until there are `enough`.

@@ -1,11 +1,16 @@
 //! Turns the bytes of a snapshot, from a node or from a file, into entries. Every chunk is checked before it is used.
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
+use generation_engine::SnapshotEntry;
 use generation_engine::databases::Databases;
 use generation_engine::machine::{Head, HeadError};
+use generation_engine::slots::{Slots, slot_of};
 use generation_engine::snapshot_file::payload::{decode_entry, decode_state};
 use generation_engine::snapshot_file::{CHUNK_HEADER_BYTES, ChunkFault, ChunkKind, Decoder, SnapshotHeader, chunk_len};
+use generation_engine::split::Ownership;
+use generation_proto::collection::Kind;
 
+use crate::entry::{Part, Sequence};
 use crate::{Entry, Error};
 
 /// A snapshot that is being read. It holds at most one incomplete chunk.
@@ -18,8 +23,15 @@ pub(crate) struct Parser {
     head: Option<Head>,
     /// The databases' settings, once the head has come.
     pub(crate) databases: Databases,
+    /// Which slots the shard has, once the head has come.
+    pub(crate) ownership: Ownership,
+    /// The slots whose entries come from other snapshots, on the other side of a split.
+    pub(crate) taken: Vec<Slots>,
     /// The entries that the state announces and that have not come yet.
     outstanding: u64,
+    sequence: Sequence,
+    /// The collections that were returned.
+    pub(crate) collections: u64,
     is_complete: bool,
 }
 
@@ -31,7 +43,11 @@ impl Parser {
             decoder: Decoder::new(),
             head: None,
             databases: Databases::default(),
+            ownership: Ownership::default(),
+            taken: Vec::new(),
             outstanding: 0,
+            sequence: Sequence::default(),
+            collections: 0,
             is_complete: false,
         }
     }
@@ -70,23 +86,25 @@ impl Parser {
                     })?;
                     (self.head, self.outstanding) = (Some(head), state.records);
                     self.databases = state.rules.map(|rule| rule.database);
+                    self.ownership = state.ownership;
                 }
                 (ChunkKind::Entries, Some(head)) => {
                     let lead_ms = lead_ms.unwrap_or(head.clock_offset_ms.cast_signed());
                     while !payload.is_empty() {
                         let decoded = decode_entry(payload).filter(|_| self.outstanding > 0);
                         let (entry, rest) = decoded.ok_or_else(|| self.corrupt("its entries are malformed"))?;
-                        (payload, self.outstanding) = (rest, self.outstanding - 1);
-                        let expiry = Some(entry.expires_at_ms).filter(|at_ms| *at_ms != 0);
-                        if expiry.is_none_or(|at_ms| at_ms > head.time_ms) {
-                            entries.push(Entry {
-                                key: chunk.slice_ref(entry.key),
-                                value: chunk.slice_ref(entry.value),
-                                version: entry.version.get(),
-                                expires_at_ms: expiry.map(|at_ms| at_ms.saturating_sub_signed(lead_ms).max(1)),
-                                database: entry.database,
-                                is_pinned: entry.is_pinned,
-                            });
+                        payload = rest;
+                        let mut taken = self
+                            .take(&entry, &chunk)
+                            .ok_or_else(|| self.corrupt("its entries are malformed"))?;
+                        if taken.expires_at_ms.is_none_or(|at_ms| at_ms > head.time_ms)
+                            && self.is_wanted(entry.database, entry.key)
+                        {
+                            taken.expires_at_ms = taken
+                                .expires_at_ms
+                                .map(|at_ms| at_ms.saturating_sub_signed(lead_ms).max(1));
+                            self.collections += u64::from(entry.part.is_some_and(|part| part.is_first));
+                            entries.push(taken);
                         }
                     }
                 }
@@ -96,6 +114,39 @@ impl Parser {
             }
         }
         Ok(entries)
+    }
+
+    /// Counts an entry of `chunk`, and converts it but for its expiry. `None`: it is a part that is damaged or out of its place.
+    fn take(&mut self, entry: &SnapshotEntry<'_>, chunk: &Bytes) -> Option<Entry> {
+        let mut taken = Entry {
+            key: chunk.slice_ref(entry.key),
+            value: chunk.slice_ref(entry.value),
+            version: entry.version.get(),
+            expires_at_ms: Some(entry.expires_at_ms).filter(|at_ms| *at_ms != 0),
+            database: entry.database,
+            is_pinned: entry.is_pinned,
+        };
+        if let Some(part) = entry.part {
+            let part = Part {
+                kind: Kind::from_code(part.kind)?,
+                number: Some(self.sequence.next_number()).filter(|number| part.is_first == (*number == 0))?,
+                is_last: part.is_last,
+                elements: entry.value,
+            };
+            (taken.value, taken.database, taken.is_pinned) = (part.encode(), entry.database | Entry::PART, false);
+        }
+        self.outstanding -= u64::from(entry.part.is_none_or(|part| part.is_last));
+        (self.sequence.admits(&taken) && taken.is_readable()).then_some(taken)
+    }
+
+    fn is_wanted(&self, database: u8, key: &[u8]) -> bool {
+        if self.ownership.slots.is_none() && self.taken.is_empty() {
+            return true;
+        }
+        let slot = self.databases[usize::from(database)]
+            .home()
+            .unwrap_or_else(|| slot_of(key));
+        self.ownership.has(slot) && !self.taken.iter().any(|slots| slots.contains(slot))
     }
 
     fn fault(&self, fault: ChunkFault) -> Error {

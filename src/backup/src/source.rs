@@ -9,6 +9,7 @@ use generation_engine::settings::Settings;
 
 use crate::cluster::named;
 use crate::destination::{Batches, Destination};
+use crate::entry::{Sequence, count_keys};
 use crate::manifest::Contents;
 use crate::progress::{Observer, Progress, Stage};
 use crate::{DataDirectory, Entry, Error, Manifest};
@@ -77,7 +78,7 @@ impl Source {
         for &shard in shards {
             let mut batches = self.read(shard).await?;
             while let Some(batch) = batches.try_next().await? {
-                progress.entries += batch.len() as u64;
+                progress.entries += count_keys(&batch);
                 visit(batch).await?;
                 observer(progress);
             }
@@ -93,13 +94,19 @@ impl Source {
         };
         let expected = manifest.shards[usize::from(shard)].contents;
         let part = destination.part(&manifest.id, Some(shard));
-        let state = (destination.read(&manifest.id, shard).await?, Contents::default(), part);
-        let checked = stream::try_unfold(state, move |(mut batches, mut found, part)| async move {
+        let state = (
+            destination.read(&manifest.id, shard).await?,
+            Contents::default(),
+            Sequence::default(),
+            part,
+        );
+        let checked = stream::try_unfold(state, move |(mut batches, mut found, mut sequence, part)| async move {
             let problem = match batches.try_next().await? {
-                Some(batch) => {
+                Some(batch) if batch.iter().all(|entry| sequence.admits(entry)) => {
                     found.add(&batch);
-                    return Ok(Some((batch, (batches, found, part))));
+                    return Ok(Some((batch, (batches, found, sequence, part))));
                 }
+                Some(_) => "the parts of a collection are out of order".to_owned(),
                 None if found == expected => return Ok(None),
                 None if found.entries == expected.entries => {
                     "its entries do not match the manifest's checksum".to_owned()

@@ -33,7 +33,8 @@ pub(super) fn is_file_name(name: &str) -> bool {
 pub(super) fn check_entry(entry: &Entry) -> Result<(), Error> {
     if !is_consistent(entry) {
         return Err(Error::Usage(format!(
-            "cannot back up an entry of database {}: there are {DATABASES} databases, and a pinned entry has an expiry",
+            "cannot back up an entry of database {}: there are {DATABASES} databases, a pinned entry has an expiry, and a part \
+             of a collection holds elements",
             entry.database
         )));
     }
@@ -47,9 +48,9 @@ pub(super) fn check_entry(entry: &Entry) -> Result<(), Error> {
     )))
 }
 
-/// Whether its database exists, and it has an expiry if it is pinned.
-pub(super) const fn is_consistent(entry: &Entry) -> bool {
-    entry.database < DATABASES && (!entry.is_pinned || entry.expires_at_ms.is_some())
+/// Whether its database exists, it has an expiry if it is pinned, and it can be read if it is a part of a collection.
+pub(super) fn is_consistent(entry: &Entry) -> bool {
+    entry.database_number() < DATABASES && (!entry.is_pinned || entry.expires_at_ms.is_some()) && entry.is_readable()
 }
 
 /// Refuses a manifest that could not be read back.

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! The highest bit of `value_len` says that `database` and `pinned` are there. It is set only if one of them is not 0, and so only in a
-//! backup whose [manifest](crate::manifest) has format 2.
+//! backup whose [manifest](crate::manifest) has format 2 or later.
 //!
 //! `chain` is the CRC32C of all header, block and trailer fields up to it, without earlier chains and without the zstd frames. So a
 //! length is checked before it is used, and a block that is missing, repeated, moved or from another file is noticed at once. Later

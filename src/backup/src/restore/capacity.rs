@@ -2,20 +2,22 @@
 
 use std::collections::BTreeMap;
 
-use generation_client::Client;
+use generation_client::{Client, Error as ClientError, Rejected};
 use generation_engine::PINNED_SHARE;
 use generation_engine::budget::MIN_SHARE;
 use generation_engine::databases::{Database, Databases, Retention};
 use generation_engine::settings::Key;
-use generation_engine::{Policy, format};
+use generation_engine::{Policy, cost, format};
 use generation_proto::SlotTable;
 use generation_proto::map::NodeState;
 use generation_proto::placement::Placement;
 
+use super::collections::{self, Costs, cost_of_existing};
 use super::databases::{occupied, slot_table};
 use super::settings::Plan;
 use super::{Existing, RestoreOptions};
 use crate::cluster::{Shard, persist};
+use crate::entry::count_keys;
 use crate::progress::Observer;
 use crate::{Entry, Error, Source};
 
@@ -46,6 +48,7 @@ pub(super) struct Demand {
     longest_value: usize,
     /// Whether any entry is pinned or in a database other than 0.
     pub(super) is_extended: bool,
+    pub(super) has_collections: bool,
     pub(super) expired: u64,
 }
 
@@ -65,23 +68,29 @@ pub(super) async fn measure(
         databases: settings.after,
         longest_value: 0,
         is_extended: false,
+        has_collections: false,
         expired: 0,
     };
+    let mut costs = Costs::default();
     let visit = async |mut batch: Vec<Entry>| {
         demand.expired += select(&mut batch, &options.prefix, target[0].clock.now_ms());
         for entry in batch {
-            let (database, key, len) = (entry.database, &entry.key, entry.value.len());
-            let shard = demand.incoming.add(database, key, len);
+            let longest = entry.part().map_or(entry.value.len(), collections::max_value);
+            demand.longest_value = demand.longest_value.max(longest);
+            demand.has_collections |= entry.part().is_some();
+            let (database, key, Some(bytes)) = (entry.database_number(), &entry.key, costs.add(&entry)) else {
+                continue;
+            };
+            let shard = demand.incoming.add(database, key, bytes);
             let (all, pinned) = demand.parts.entry((shard, database)).or_default();
-            all.add(key, len);
+            all.add(bytes);
             if entry.is_pinned {
-                pinned.add(key, len);
+                pinned.add(bytes);
             }
             if !demand.evicts(database, target) {
-                demand.protected.add(database, key, len);
+                demand.protected.add(database, key, bytes);
             }
             demand.is_extended |= entry.is_extended();
-            demand.longest_value = demand.longest_value.max(entry.value.len());
         }
         Ok(())
     };
@@ -92,9 +101,9 @@ pub(super) async fn measure(
 /// Keeps the entries that are to be restored. Returns how many of those with the prefix have expired.
 pub(super) fn select(batch: &mut Vec<Entry>, prefix: &[u8], now_ms: u64) -> u64 {
     batch.retain(|entry| entry.key.starts_with(prefix));
-    let selected = batch.len();
+    let selected = count_keys(batch);
     batch.retain(|entry| entry.expires_at_ms.is_none_or(|at_ms| at_ms > now_ms));
-    (selected - batch.len()) as u64
+    selected - count_keys(batch)
 }
 
 impl Demand {
@@ -316,9 +325,9 @@ impl Node {
 }
 
 impl Load {
-    fn add(&mut self, key: &[u8], value_len: usize) {
+    const fn add(&mut self, bytes: u64) {
         self.records += 1;
-        self.bytes += generation_engine::cost(key.len(), value_len);
+        self.bytes += bytes;
     }
 
     const fn of(shard: &Shard) -> Self {
@@ -338,10 +347,10 @@ impl Loads {
         })
     }
 
-    /// Adds an entry, and returns its shard.
-    fn add(&mut self, database: u8, key: &[u8], value_len: usize) -> u16 {
+    /// Adds an entry that costs `bytes`, and returns its shard.
+    fn add(&mut self, database: u8, key: &[u8], bytes: u64) -> u16 {
         let shard = self.table.shard_of_slot(self.placement.slot_of(database, key));
-        self.shards[usize::from(shard)].add(key, value_len);
+        self.shards[usize::from(shard)].add(bytes);
         shard
     }
 
@@ -351,9 +360,13 @@ impl Loads {
             let scan = client.entries().prefix(&options.prefix).shard(shard).database(database);
             let mut cursor = Some(scan.first());
             while let Some(at) = cursor {
-                let page = persist(options.patience, || scan.page(at)).await?;
-                for entry in page.entries {
-                    self.add(database, &entry.key, entry.value.len());
+                let page = persist(options.patience, || scan.listing(at)).await?;
+                for entry in page.strings {
+                    self.add(database, &entry.key, cost(entry.key.len(), entry.value.len()));
+                }
+                for listed in page.collections {
+                    let bytes = cost_of_existing(client, database, &listed.key, options.patience).await?;
+                    self.add(database, &listed.key, bytes);
                 }
                 cursor = page.next;
             }
@@ -374,16 +387,23 @@ impl Loads {
         const KEYS: usize = 256;
         let visit = async |mut batch: Vec<Entry>| {
             select(&mut batch, &options.prefix, target[0].clock.now_ms());
-            batch.sort_by_key(|entry| entry.database);
+            batch.retain(Entry::begins_key);
+            batch.sort_by_key(Entry::database_number);
             for entries in batch
-                .chunk_by(|a, b| a.database == b.database)
+                .chunk_by(|a, b| a.database_number() == b.database_number())
                 .flat_map(|run| run.chunks(KEYS))
             {
-                let keys = entries.iter().map(|entry| &entry.key);
-                let replies = client.multi_get(keys).database(entries[0].database).await;
-                for (entry, reply) in entries.iter().zip(replies) {
-                    if let Some(value) = reply?.value() {
-                        self.add(entry.database, &entry.key, value.len());
+                let (keys, database) = (entries.iter().map(|entry| &entry.key), entries[0].database_number());
+                let replies = client.multi_get(keys).database(database).await;
+                for (Entry { key, .. }, reply) in entries.iter().zip(replies) {
+                    let bytes = match reply {
+                        Err(ClientError::Rejected(Rejected::WrongType)) => {
+                            cost_of_existing(client, database, key, options.patience).await?
+                        }
+                        reply => reply?.value().map_or(0, |value| cost(key.len(), value.len())),
+                    };
+                    if bytes > 0 {
+                        self.add(database, key, bytes);
                     }
                 }
             }

@@ -60,6 +60,6 @@ pub(super) async fn are_supported(client: &Client, patience: Duration) -> Result
     persist(patience, ask).await
 }
 
-fn is_unsupported(error: &ClientError) -> bool {
+pub(super) fn is_unsupported(error: &ClientError) -> bool {
     matches!(error, ClientError::Rejected(Rejected::Other { status, .. }) if status == "UnknownOperation" || status == "UnsupportedOption")
 }

@@ -5,16 +5,19 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use generation_client::core::collection::parts;
 use generation_client::{Client, Item, Rejected};
 use generation_proto::txn::{Action, Expiry, Program, Step, TxnReply};
 use generation_proto::{Limits, RequestOptions, SlotTable};
 use tokio::time::Instant;
 
 use super::capacity::select;
+use super::collections;
 use super::databases::{occupied, slot_table};
 use super::{RestoreOptions, Restored};
-use crate::cluster::{Clock, RETRY_PAUSE, persist};
+use crate::cluster::{Clock, REQUEST_TIMEOUT, RETRY_PAUSE, persist};
 use crate::destination::Batches;
+use crate::entry::Part;
 use crate::progress::{Limiter, Observer, Progress, Stage, wait_for};
 use crate::{Entry, Error};
 
@@ -27,14 +30,16 @@ const WINDOW: usize = 3;
 /// Shards of the cluster in which entries are deleted at once.
 const DELETING_SHARDS: usize = 8;
 
-/// Pinned entries of one write that are in flight. Each is a request of its own.
-const PINS_IN_FLIGHT: usize = 64;
+/// Pinned entries or small collections of one write that are in flight. Each is a request of its own.
+const SINGLES_IN_FLIGHT: usize = 64;
 
 /// The result of storing or deleting one entry.
 type Outcome = Result<(), generation_client::Error>;
 
 pub(super) struct Writer<'a> {
     client: &'a Client,
+    /// For the parts of large collections. In a session, a delayed copy of a part cannot undo the parts after it.
+    ordered: Client,
     options: &'a RestoreOptions,
     clock: Clock,
     total: u64,
@@ -55,6 +60,7 @@ impl<'a> Writer<'a> {
     ) -> Self {
         Self {
             client,
+            ordered: client.exactly_once(),
             options,
             clock,
             total,
@@ -108,10 +114,17 @@ impl<'a> Writer<'a> {
     pub(super) async fn write(&self, batches: Batches<'_>) -> Result<(), Error> {
         let limit_bytes = WRITE_BYTES.min(self.limiter.borrow().burst_bytes());
         let table = slot_table(self.client)?;
-        let writes = batches.map_ok(|mut batch| {
+        let loaded = &Cell::new(0);
+        let writes = batches.and_then(|mut batch| async move {
             let expired = select(&mut batch, &self.options.prefix, self.clock.now_ms());
             self.expired.update(|count| count + expired);
-            stream::iter(split(batch, limit_bytes)).map(Ok)
+            for entry in &batch {
+                if let Some(part) = entry.part().filter(|part| !collections::is_small(*part)) {
+                    self.load_part(entry, part, loaded).await?;
+                }
+            }
+            batch.retain(|entry| entry.part().is_none_or(collections::is_small));
+            Ok(stream::iter(split(batch, limit_bytes)).map(Ok))
         });
         let put = async |entries: Vec<Entry>| {
             let start = self
@@ -128,14 +141,44 @@ impl<'a> Writer<'a> {
         writes.try_flatten().try_for_each_concurrent(WINDOW, put).await
     }
 
+    /// Writes a part of a large collection, of which `loaded` items are written.
+    async fn load_part(&self, entry: &Entry, part: Part<'_>, loaded: &Cell<u64>) -> Result<(), Error> {
+        if part.number == 0 {
+            loaded.set(0);
+        }
+        let start = self.limiter.borrow_mut().reserve(entry.len_bytes());
+        wait_for(start).await;
+        let patience = self.options.patience;
+        for items in parts(&collections::items(part)) {
+            let load = || collections::load(&self.ordered, (entry, part.kind), (loaded.get(), items), patience);
+            persist(patience, load).await?;
+            loaded.update(|count| count + items.len() as u64);
+        }
+        self.report(Stage::Restoring, &self.written, part.is_last.into(), self.total);
+        Ok(())
+    }
+
+    /// Writes a small collection.
+    async fn load_whole(&self, entry: &Entry) -> Outcome {
+        let part = entry
+            .part()
+            .expect("invariant: the entry is marked as a part, and was checked");
+        let items = collections::items(part);
+        collections::load(self.client, (entry, part.kind), (0, &items), REQUEST_TIMEOUT).await
+    }
+
     /// Sends entries of one [`kind`] with what is left of their time. One that has expired meanwhile is left out, and the others' results are returned.
     async fn put(&self, table: &SlotTable, entries: &mut Vec<Entry>) -> Vec<Outcome> {
         let now_ms = self.clock.now_ms();
         select(entries, &[], now_ms);
         let (database, is_pinned) = entries.first().map(kind).unwrap_or_default();
+        if database & Entry::PART != 0 {
+            let loads = stream::iter(&*entries).map(|entry| self.load_whole(entry));
+            return loads.buffered(SINGLES_IN_FLIGHT).collect().await;
+        }
         if is_pinned {
             let puts = stream::iter(&*entries).map(|entry| self.put_pinned(table, entry, now_ms));
-            return puts.buffered(PINS_IN_FLIGHT).collect().await;
+            return puts.buffered(SINGLES_IN_FLIGHT).collect().await;
         }
         let items = entries.iter().map(|entry| Item {
             key: &entry.key[..],
@@ -220,7 +263,7 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// What the entries of one write have in common: the database, and whether they are pinned.
+/// What the entries of one write have in common: the database, whether they are collections, and whether they are pinned.
 const fn kind(entry: &Entry) -> (u8, bool) {
     (entry.database, entry.is_pinned)
 }

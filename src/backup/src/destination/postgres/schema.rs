@@ -5,10 +5,11 @@
 
 use std::fmt;
 
+use generation_proto::collection::Kind;
 use tokio_postgres::types::Type;
 
 use super::session::Session;
-use crate::{BackupId, Error};
+use crate::{BackupId, Entry, Error};
 
 const VERSION: i32 = 1;
 /// Postgres truncates longer names.
@@ -71,10 +72,20 @@ impl Schema {
 
     /// Whether `entries` has the columns for databases and pins.
     pub(super) async fn is_extended(&self, session: &Session) -> Result<bool, Error> {
+        self.has_column(session, "entries", "database").await
+    }
+
+    async fn has_column(&self, session: &Session, table: &str, column: &str) -> Result<bool, Error> {
         let find = "SELECT FROM pg_catalog.pg_attribute a JOIN pg_catalog.pg_class c ON c.oid = a.attrelid
                     JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-                    WHERE n.nspname = $1 AND c.relname = 'entries' AND a.attname = 'database'";
-        Ok(!session.query(find, &[(&self.0, Type::TEXT)]).await?.is_empty())
+                    WHERE n.nspname = $1 AND c.relname = $2 AND a.attname = $3";
+        let found = session
+            .query(
+                find,
+                &[(&self.0, Type::TEXT), (&table, Type::TEXT), (&column, Type::TEXT)],
+            )
+            .await?;
+        Ok(!found.is_empty())
     }
 
     /// Creates what is missing, in a transaction of its own.
@@ -93,6 +104,9 @@ impl Schema {
         }
         if !self.is_extended(session).await? {
             session.execute(&self.extension()).await?;
+        }
+        if !self.has_column(session, "latest_all", "type").await? {
+            session.execute(&self.views()).await?;
         }
         session.commit().await
     }
@@ -148,21 +162,28 @@ impl Schema {
         )
     }
 
-    /// Adds the columns for databases and pins, and the views. The columns may be null and the version stays, so that a release without
-    /// them can still use the schema during an upgrade.
+    /// Adds the columns for databases and pins. They may be null and the version stays, so that a release without them can still use the
+    /// schema during an upgrade.
     fn extension(&self) -> String {
+        format!("ALTER TABLE {self}.entries ADD database smallint, ADD pinned boolean")
+    }
+
+    /// Creates the views, or adds what an older release's lack. A collection has one row, that of its [first part](crate::Entry).
+    fn views(&self) -> String {
+        let (part, kinds) = (Entry::PART, Kind::ALL.map(Kind::name).join(","));
         format!(
-            "ALTER TABLE {self}.entries ADD database smallint, ADD pinned boolean;
-            CREATE VIEW {self}.latest_all AS
-                SELECT coalesce(database, 0) AS database, key, value, version,
+            "CREATE OR REPLACE VIEW {self}.latest_all AS
+                SELECT coalesce(database, 0) % {part} AS database, key, CASE WHEN database >= {part} THEN NULL ELSE value END AS value, version,
                     CASE WHEN expires_at_ms > {MAX_TIMESTAMP_MS} THEN timestamptz 'infinity'
                         ELSE to_timestamp(div(expires_at_ms, 1000)) + mod(expires_at_ms, 1000) * interval '1 millisecond'
                     END AS expires_at,
-                    expires_at_ms, coalesce(pinned, false) AS pinned, shard, backup
+                    expires_at_ms, coalesce(pinned, false) AS pinned, shard, backup,
+                    CASE WHEN database >= {part} THEN ('{{{kinds}}}'::text[])[get_byte(value, 0)] ELSE 'string' END AS type
                 FROM {self}.entries
-                WHERE backup = (SELECT max(id) FROM {self}.backups WHERE manifest IS NOT NULL);
+                WHERE backup = (SELECT max(id) FROM {self}.backups WHERE manifest IS NOT NULL)
+                    AND (coalesce(database, 0) < {part} OR substr(value, 3, 4) = decode('00000000', 'hex'));
             CREATE OR REPLACE VIEW {self}.latest AS
-                SELECT key, value, version, expires_at, expires_at_ms, shard, backup FROM {self}.latest_all WHERE database = 0"
+                SELECT key, value, version, expires_at, expires_at_ms, shard, backup, type FROM {self}.latest_all WHERE database = 0"
         )
     }
 }

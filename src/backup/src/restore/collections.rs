@@ -1,0 +1,141 @@
+//! What a restore needs to know of collections: their items, their cost, and whether the cluster takes them.
+
+use std::borrow::Cow;
+use std::time::{Duration, UNIX_EPOCH};
+
+use bytes::Bytes;
+use generation_client::{Client, Collection, CollectionItem, Error as ClientError, NotSent, Rejected};
+use generation_engine::collection::{Size, element};
+use generation_proto::collection::{Kind, POSITION_LEN, stream};
+
+use super::databases::is_unsupported;
+use crate::cluster::persist;
+use crate::entry::Part;
+use crate::{Entry, Error};
+
+/// How long a cluster may answer `Busy` before it is taken not to have collections yet.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The longest part whose items are sure to fit one request: an element has at least 2 bytes, and its item at most 8 more.
+const MAX_SMALL_BYTES: usize = 32 << 10;
+
+/// Whether an entry is a whole collection that one request writes.
+pub(super) fn is_small(part: Part<'_>) -> bool {
+    part.number == 0 && part.is_last && part.elements.len() <= MAX_SMALL_BYTES
+}
+
+/// The items of a part. One that holds only an index has none.
+pub(super) fn items(part: Part<'_>) -> Vec<CollectionItem> {
+    let items = element::each(part.elements).filter_map(|(name, value)| part.kind.item(name, value));
+    items
+        .map(|(name, value)| CollectionItem::new(Bytes::copy_from_slice(name), value.into_owned()))
+        .collect()
+}
+
+/// The `max_value` that a cluster needs for the items of a part.
+pub(super) fn max_value(part: Part<'_>) -> usize {
+    let items = element::each(part.elements).filter_map(|(name, value)| part.kind.item(name, value));
+    let len = |(name, value): (&[u8], Cow<'_, [u8]>)| match (part.kind, name.first()) {
+        (Kind::SortedSet, _) => name.len(),
+        (Kind::Stream, Some(&stream::ENTRY)) => stream::Fields(&value).iter().map(<[u8]>::len).sum(),
+        (Kind::Stream, _) => 0,
+        _ => name.len() + value.len(),
+    };
+    items.map(len).max().unwrap_or(0)
+}
+
+/// Writes items of an entry's collection, after `offset` others.
+pub(super) async fn load(
+    client: &Client,
+    (entry, kind): (&Entry, Kind),
+    (offset, items): (u64, &[CollectionItem]),
+    timeout: Duration,
+) -> Result<(), ClientError> {
+    let client = client.in_database(entry.database_number());
+    let mut request = client
+        .load_collection(&entry.key, kind, items)
+        .after(offset)
+        .timeout(timeout);
+    if let Some(at_ms) = entry.expires_at_ms {
+        request = request.expires_at(UNIX_EPOCH + Duration::from_millis(at_ms));
+    }
+    match request.await {
+        Err(ClientError::Rejected(Rejected::InvalidArgument(reason))) => {
+            let problem = format!(
+                "cannot restore the {} \"{}\": {reason}",
+                kind.name(),
+                entry.key.escape_ascii()
+            );
+            Err(Rejected::InvalidArgument(problem).into())
+        }
+        result => result.map(drop),
+    }
+}
+
+/// Adds up the parts of one collection after another.
+#[derive(Debug, Default)]
+pub(super) struct Costs(Size);
+
+impl Costs {
+    /// What the entry's key counts against a budget, once its last part has come.
+    pub(super) fn add(&mut self, entry: &Entry) -> Option<u64> {
+        let Some(part) = entry.part() else {
+            return Some(generation_engine::cost(entry.key.len(), entry.value.len()));
+        };
+        if part.number == 0 {
+            self.0 = Size::default();
+        }
+        self.0.count += element::each(part.elements).count() as u64;
+        self.0.bytes += part.elements.len() as u64;
+        part.is_last.then(|| self.0.cost(entry.key.len()))
+    }
+}
+
+/// What a collection of the cluster counts against a budget at least; 0 if the key holds none.
+pub(super) async fn cost_of_existing(
+    client: &Client,
+    database: u8,
+    key: &[u8],
+    patience: Duration,
+) -> Result<u64, Error> {
+    let client = client.in_database(database);
+    let measure = async || {
+        let mut size = Size::default();
+        let add = |page: &Collection| {
+            if page.offset == 0 {
+                size = Size::default();
+            }
+            let (elements, extra) = match page.kind {
+                Kind::Set | Kind::Hash => (1, POSITION_LEN),
+                Kind::SortedSet => (2, 3),
+                _ => (1, 0),
+            };
+            // Each element has two lengths of at least a byte.
+            let lens = page
+                .items
+                .iter()
+                .map(|item| 2 + extra + item.name.len() + item.value.len());
+            size.count += elements * page.items.len() as u64;
+            size.bytes += elements * lens.sum::<usize>() as u64;
+            Ok(())
+        };
+        match client.collection(key).for_each_page(add).await {
+            Ok(Some(_)) => Ok(size.cost(key.len())),
+            Ok(None) | Err(ClientError::Rejected(Rejected::WrongType)) => Ok(0),
+            Err(error) => Err(error),
+        }
+    };
+    persist(patience, measure).await
+}
+
+/// Whether every node supports collections. It asks by reading one.
+pub(super) async fn are_supported(client: &Client, patience: Duration) -> Result<bool, Error> {
+    let probe = client.collection("restore").timeout(PROBE_TIMEOUT);
+    let ask = async || match probe.page(0, 1).await {
+        Err(error) if is_unsupported(&error) => Ok(false),
+        Err(ClientError::NotSent(NotSent::Busy { .. })) => Ok(false),
+        Ok(_) | Err(ClientError::Rejected(Rejected::WrongType)) => Ok(true),
+        Err(error) => Err(error),
+    };
+    persist(patience, ask).await
+}
