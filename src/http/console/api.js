@@ -9,6 +9,9 @@ const TOKEN = "generation.token";
 const TIMEOUT_MS = 30_000;
 const RECONNECT_MS = 1000;
 
+/** Items of a collection that are read at a time. */
+export const COLLECTION_PAGE = 100;
+
 /** The node's refusal, or status 0 if it did not answer. */
 export class ApiError extends Error {
   /**
@@ -157,10 +160,11 @@ export async function keyCounts(databases, signal) {
  * @returns {Promise<{ keys: (Summary & { key: Bytes })[], cursor: string | null }>}
  */
 export async function scan(query, signal) {
-  /** @type {{ entries: { value_bytes?: number, ttl_ms: number | null }[], cursor: string | null }} */
+  /** @type {{ entries: { type?: CollectionType, value_bytes?: number, ttl_ms: number | null }[], cursor: string | null }} */
   const page = await (await request("keys", query, { signal, headers: { Accept: "application/json" } })).json();
   const keys = page.entries.map((entry) => ({
     key: bytesOf(entry, "key") ?? new Uint8Array(),
+    type: entry.type,
     size: entry.value_bytes ?? null,
     expiresAt: inBrowserTime(entry.ttl_ms),
   }));
@@ -173,13 +177,44 @@ function inBrowserTime(ttlMs) {
 }
 
 /**
+ * A string, or the page of a collection at `offset`.
+ * @param {number} database
+ * @param {Bytes} key
+ * @param {AbortSignal} signal
+ * @returns {Promise<Entry | null>}
+ */
+export async function get(database, key, signal, offset = 0) {
+  try {
+    return await getString(database, key, signal);
+  } catch (error) {
+    if (!hasStatus(error, 409)) throw error;
+  }
+  try {
+    const page = await (await request("items", { database, key, offset, limit: COLLECTION_PAGE }, { signal })).json();
+    return {
+      value: new Uint8Array(),
+      collection: { ...page, offset },
+      version: page.version,
+      expiresAt: inBrowserTime(page.ttl_ms),
+      expiresAtMs: page.expires_at_ms ?? null,
+      isPinned: false,
+      shard: page.shard,
+    };
+  } catch (error) {
+    // It was deleted or replaced meanwhile.
+    if (hasStatus(error, 404, 409)) return getString(database, key, signal);
+    throw error;
+  }
+}
+
+/**
  * Only a transaction reports the pin.
  * @param {number} database
  * @param {Bytes} key
  * @param {AbortSignal} signal
  * @returns {Promise<Entry | null>}
  */
-export async function get(database, key, signal) {
+async function getString(database, key, signal) {
   const body = JSON.stringify({ then: [{ op: "get", key_b64: toBase64(key) }] });
   const reply = await (await request("txn", { database }, { method: "POST", body, signal, isRead: true })).json();
   const [found] = reply.results;

@@ -143,8 +143,33 @@ interface Diagnostics {
   unreachable: { node: number; error: string }[];
 }
 
+type CollectionType = "list" | "set" | "hash" | "zset" | "stream";
+
+/** Its names and values are text or base64: see `bytesOf`. */
+interface CollectionItem {
+  record?: string;
+  fields?: object[];
+  entries_added?: number;
+  entries_read?: number;
+  seen_at_ms?: number;
+  active_at_ms?: number;
+  delivered_at_ms?: number;
+  deliveries?: number;
+}
+
+interface CollectionPage {
+  type: CollectionType;
+  length: number;
+  total: number;
+  offset: number;
+  items: CollectionItem[];
+  next: number | null;
+}
+
 interface Entry {
+  /** Empty for a collection. */
   value: Bytes;
+  collection?: CollectionPage;
   version: string;
   /** By the browser's clock. */
   expiresAt: number | null;
@@ -159,6 +184,7 @@ type Lifetime = { keep_ttl?: boolean; ttl?: string | null; expires_at_ms?: numbe
 
 /** What a list shows of an entry. */
 interface Summary {
+  type?: CollectionType;
   size: number | null;
   /** By the browser's clock. */
   expiresAt: number | null;

@@ -2,9 +2,11 @@
 
 mod batch;
 mod body;
+mod collection;
 mod conditions;
 mod document;
 mod idempotency;
+mod item;
 mod kv;
 mod openapi;
 mod options;
@@ -21,11 +23,13 @@ use axum::Router;
 use axum::routing::{get, post};
 
 pub use self::document::{TransactionResults, parse_transaction};
+pub use self::item::JsonItem;
 use crate::state::AppState;
 
 pub(crate) fn routes() -> Router<AppState> {
     let keyed = [
         ("/v1/kv", get(kv::get).put(kv::put).delete(kv::delete)),
+        ("/v1/items", get(collection::items)),
         ("/v1/incr", post(kv::incr)),
         ("/v1/touch", post(kv::touch)),
     ];

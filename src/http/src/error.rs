@@ -121,6 +121,11 @@ impl ApiError {
                 "the value is not a decimal 64-bit integer",
             ),
             Some(Status::Overflow) => (Http::CONFLICT, "overflow", "the result does not fit a 64-bit integer"),
+            Some(Status::WrongType) => {
+                let message =
+                    "the key holds a hash, list, set, sorted set or stream, and not a string; read it with /v1/items";
+                return Self::new(Http::CONFLICT, "wrong_type", message);
+            }
             Some(Status::OutOfMemory) => (
                 Http::INSUFFICIENT_STORAGE,
                 "out_of_memory",
@@ -189,7 +194,7 @@ impl From<generation_client::Rejected> for ApiError {
         let error = generation_client::Error::from(error);
         let status = match error.code() {
             "condition_failed" => StatusCode::PRECONDITION_FAILED,
-            "not_a_number" | "overflow" | "out_of_bounds" => StatusCode::CONFLICT,
+            "not_a_number" | "overflow" | "out_of_bounds" | "wrong_type" => StatusCode::CONFLICT,
             "out_of_memory" | "pin_limit" => StatusCode::INSUFFICIENT_STORAGE,
             "key_too_large" | "value_too_large" | "transaction_too_large" => StatusCode::PAYLOAD_TOO_LARGE,
             _ => StatusCode::BAD_REQUEST,

@@ -98,12 +98,25 @@ impl Counters {
 pub(crate) struct Routes {
     pub(crate) map: Map,
     pub(crate) slots: SlotTable,
+    /// The slots of the shards that the cluster was founded with. Idempotency keys go by these, so that a split renumbers no write.
+    pub(crate) founding: SlotTable,
 }
 
 impl Routes {
+    /// How many shards the cluster was founded with.
+    pub(crate) fn founding_count(&self) -> u16 {
+        self.founding.shard_of_slot(generation_proto::limits::SLOTS - 1) + 1
+    }
+
     /// The shard of a key of a database.
     pub(crate) fn shard_of(&self, caller: &Caller, database: u8, key: &[u8]) -> u16 {
         self.slots
+            .shard_of_slot(caller.routing().placement.slot_of(database, key))
+    }
+
+    /// The founding shard of a key of a database.
+    pub(crate) fn founding_shard_of(&self, caller: &Caller, database: u8, key: &[u8]) -> u16 {
+        self.founding
             .shard_of_slot(caller.routing().placement.slot_of(database, key))
     }
 }
@@ -272,9 +285,13 @@ impl AppState {
             Err(error) => return cached.ok_or(error),
         };
         let unreadable = |_| generation_proto::reply::ReplyError("map");
-        let map = Map::decode(answer.reply().body).map_err(unreadable)?;
+        let (map, placement) = Map::decode_placed(answer.reply().body).map_err(unreadable)?;
+        let founding = placement
+            .founding()
+            .map_or_else(|| map.ranges.clone(), Map::even_ranges);
         let routes = Arc::new(Routes {
             slots: SlotTable::new(&map.ranges, map.shards.len()).map_err(unreadable)?,
+            founding: SlotTable::new(&founding, map.shards.len()).map_err(unreadable)?,
             map,
         });
         *lock(&self.0.routes) = Some((Arc::clone(&routes), Instant::now()));

@@ -106,7 +106,14 @@ export function editor(database, name, base, signal, listener) {
       "warning",
       `Not saved: ${what}.`,
       current &&
-        h("p", {}, `Version ${current.version} holds `, h("code", {}, preview(current.value, MAX_CONFLICT_PREVIEW))),
+        h(
+          "p",
+          {},
+          `Version ${current.version} holds `,
+          current.collection
+            ? `a ${current.collection.type} of length ${current.collection.length}.`
+            : h("code", {}, preview(current.value, MAX_CONFLICT_PREVIEW)),
+        ),
       h("div", { class: "actions" }, h("button", { type: "button", onclick: () => save(current) }, action)),
     );
   }

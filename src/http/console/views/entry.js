@@ -1,4 +1,4 @@
-// One entry: its value as text, JSON or hex, and the ways to the editor and to deletion.
+// One entry: its value as text, JSON or hex, or the items of a collection, and the ways to the editor and to deletion.
 
 import * as api from "../api.js";
 import { head, hexDump, jsonTokens, toEditableText, toText, unescape } from "../bytes.js";
@@ -6,6 +6,7 @@ import { coalesce, h, href, patch } from "../dom.js";
 import * as format from "../format.js";
 import { may } from "../grants.js";
 import { choice, confirm, empty, facts, failure, message } from "../widgets.js";
+import { TYPE_NAMES, collectionBody } from "./collection.js";
 import { MAX_EDITED_BYTES, editor } from "./editor.js";
 
 /** @import { Child } from "../dom.js" */
@@ -40,6 +41,8 @@ export function entryPanel(signal, identity, listener) {
   /** @type {Child} */
   let notice = null;
   let reading = new AbortController();
+  /** The page of a collection, and those that led to it. @type {{ offset: number, trail: number[] }} */
+  let place = { offset: 0, trail: [] };
 
   /**
    * @param {number} nextDatabase
@@ -47,6 +50,7 @@ export function entryPanel(signal, identity, listener) {
    */
   function open(nextDatabase, next) {
     [database, key, entry, chosen, notice] = [nextDatabase, next, undefined, null, null];
+    place = { offset: 0, trail: [] };
     closeEditor();
     render();
     read();
@@ -58,7 +62,7 @@ export function entryPanel(signal, identity, listener) {
     const mine = AbortSignal.any([signal, reading.signal]);
     if (key === null) return;
     try {
-      const found = await api.get(database, unescape(key), mine);
+      const found = await api.get(database, unescape(key), mine, place.offset);
       if (mine.aborted) return;
       entry = found;
       listener.seen(key, found);
@@ -125,11 +129,12 @@ export function entryPanel(signal, identity, listener) {
     const isLarge = Boolean(shown && shown.value.length > MAX_EDITED_BYTES);
     const title = isLarge && `Values above ${format.bytes(MAX_EDITED_BYTES)} cannot be edited here`;
     const actions = shown && [
-      h("button", { type: "button", onclick: () => download(name, shown.value) }, "Download"),
+      !shown.collection && h("button", { type: "button", onclick: () => download(name, shown.value) }, "Download"),
       ...(may(identity, "write", database, unescape(name))
         ? [
             h("button", { type: "button", onclick: () => remove(name, shown) }, "Delete"),
-            h("button", { type: "button", disabled: isLarge, title, onclick: () => edit(name, shown) }, "Edit"),
+            !shown.collection &&
+              h("button", { type: "button", disabled: isLarge, title, onclick: () => edit(name, shown) }, "Edit"),
           ]
         : []),
     ];
@@ -138,8 +143,28 @@ export function entryPanel(signal, identity, listener) {
       viewer,
       h("header", {}, h("h2", {}, name), h("div", { class: "actions" }, actions)),
       h("div", {}, notice instanceof Node && notice.cloneNode(true)),
-      shown ? details(shown) : absent && empty(absent),
+      shown?.collection ? items(shown, shown.collection) : shown ? details(shown) : absent && empty(absent),
     );
+  }
+
+  /**
+   * @param {Entry} shown
+   * @param {CollectionPage} page
+   */
+  function items({ version, expiresAt, shard }, page) {
+    return [
+      facts([
+        ["Type", TYPE_NAMES[page.type]],
+        ["Length", format.count(page.length)],
+        ["Version", version],
+        ["Expires", expiresAt === null ? "Never" : format.clock(expiresAt)],
+        ["Shard", h("a", { href: href("shards", { shard }) }, shard)],
+      ]),
+      collectionBody(page, place.trail, (trail, offset) => {
+        place = { trail, offset };
+        read();
+      }),
+    ];
   }
 
   /** @param {Entry} shown */

@@ -128,7 +128,11 @@ export function keysView(signal, identity) {
    */
   function seen(key, found) {
     const belongs = keys.has(key) || (!scope.match && key.startsWith(scope.prefix));
-    if (belongs) note(key, found && { size: found.value.length, expiresAt: found.expiresAt });
+    if (!belongs) return;
+    const type = found?.collection?.type;
+    // Only a listing has the size of a collection.
+    const size = type ? (keys.get(key)?.size ?? null) : (found?.value.length ?? null);
+    note(key, found && { type, size, expiresAt: found.expiresAt });
   }
 
   /** @param {string} key */

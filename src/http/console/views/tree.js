@@ -109,7 +109,8 @@ export function keyTree() {
       const { name, keys: members } = item;
       if (!members) {
         const current = name === shown.selected && "true";
-        const link = h("a", { href: shown.keyHref(name), "aria-label": name, "aria-current": current }, label);
+        const type = item.type && h("small", { class: "tag" }, item.type);
+        const link = h("a", { href: shown.keyHref(name), "aria-label": name, "aria-current": current }, label, type);
         const ttl = item.expiresAt === null ? "–" : format.duration(item.expiresAt - Date.now());
         return row(depth, link, format.bytes(item.size), ttl);
       }

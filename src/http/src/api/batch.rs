@@ -109,6 +109,7 @@ struct Results<'a> {
 /// The result of one operation.
 #[derive(Serialize, ToSchema)]
 #[serde(untagged)]
+#[expect(clippy::large_enum_variant, reason = "nearly every result is the large one")]
 enum ItemResult<'a> {
     Done(Row<'a>),
     Failed(Failed<'a>),
@@ -176,7 +177,7 @@ pub(super) async fn batch(
     })?;
     let routes = state.routes(&caller, 0).await?;
     let validate = |(place, item): (usize, Item)| {
-        item.validate(options, &consistency, |key| {
+        item.validate(options, (&consistency, &routes), |key| {
             routes.shard_of(&caller, options.database, key)
         })
         .map_err(|error| ApiError {
@@ -245,7 +246,7 @@ impl Item {
     fn validate(
         mut self,
         options: RequestOptions,
-        consistency: &params::Reads,
+        (consistency, routes): (&params::Reads, &Routes),
         shard_of: impl Fn(&[u8]) -> u16,
     ) -> Result<Step, ApiError> {
         use Verb::{Delete, Get, Incr, Put, Touch};
@@ -285,7 +286,7 @@ impl Item {
             extended: None,
         };
         if self.op == Get {
-            step.options.consistency = consistency.on_wire(step.shard);
+            step.options.consistency = consistency.on_wire(step.shard, Some(routes));
         }
         let wanted = Options {
             ttl_ms: self.ttl_ms.map(params::check_ttl).transpose()?,
@@ -414,7 +415,10 @@ impl Run<'_> {
         for (place, step) in steps.iter_mut().enumerate() {
             match step.verb {
                 Verb::Get => keyed.number_read(place, &mut step.options),
-                _ => ids.extend(keyed.number(step.shard, &mut step.options)),
+                _ => ids.extend(keyed.number(
+                    routes.founding_shard_of(caller, step.options.database, &step.key),
+                    &mut step.options,
+                )),
             }
         }
         let open = |session: ShardSession| async move {

@@ -103,7 +103,7 @@ impl Keyed {
         let binding = Binding::new(key, &caller.routing().placement, database);
         let home = ShardSession {
             id: self.key,
-            shard: routes.slots.shard_of(&self.key.to_le_bytes()),
+            shard: routes.founding.shard_of(&self.key.to_le_bytes()),
         };
         let claim = |binding: Binding| {
             let options = RequestOptions {

@@ -141,6 +141,7 @@ struct Octets(#[expect(dead_code, reason = "the type only describes a body")] Ve
     )),
     (status = 304, description = "The entry has a version that `If-None-Match` names."),
     (status = 404, description = "The key does not exist.", body = ErrorBody),
+    (status = 409, description = "The key holds a collection, and the request needs a value.", body = ErrorBody),
     (status = 412, description = "The condition does not hold.", body = ErrorBody),
 ))]
 pub(super) async fn get(State(state): State<AppState>, caller: Caller, request: Request) -> Result<Response, ApiError> {
@@ -148,16 +149,16 @@ pub(super) async fn get(State(state): State<AppState>, caller: Caller, request: 
     let query = Query::parse(&parts.uri, GET)?;
     let (key, consistency, caller) = (query.key(&parts.uri)?, query.reads(&caller)?, query.timed(caller)?);
     let (preconditions, options) = (Preconditions::of_read(&parts.headers)?, query.options()?);
-    let shard = if consistency.is_per_shard() {
-        state
-            .routes(&caller, 0)
-            .await?
-            .shard_of(&caller, options.database, &key)
+    let routes = if consistency.is_per_shard() {
+        Some(state.routes(&caller, 0).await?)
     } else {
-        0
+        None
     };
+    let shard = routes
+        .as_ref()
+        .map_or(0, |routes| routes.shard_of(&caller, options.database, &key));
     let options = RequestOptions {
-        consistency: consistency.on_wire(shard),
+        consistency: consistency.on_wire(shard, routes.as_deref()),
         ..options
     };
     let answer = caller.call(Operation::Get { key: &key }, options).await?;
@@ -197,6 +198,7 @@ pub(super) async fn get(State(state): State<AppState>, caller: Caller, request: 
     request_body(content = inline(Option<Octets>), content_type = "application/octet-stream"),
     responses(
         (status = 200, description = "The value was written.", body = Row),
+        (status = 409, description = "The key holds a collection, and the request needs a value.", body = ErrorBody),
         (status = 410, description = "A retry with `previous`: the write was executed, but the value was too long to keep.", body = ErrorBody),
         (status = 412, description = "The condition does not hold. `ETag` is the current version.", body = ErrorBody),
     ),
@@ -222,6 +224,7 @@ pub(super) async fn put(State(state): State<AppState>, caller: Caller, request: 
     (status = 200, description = "The entry was deleted.", body = Row),
     (status = 410, description = "A retry with `previous`: the write was executed, but the value was too long to keep.", body = ErrorBody),
     (status = 404, description = "The key does not exist.", body = ErrorBody),
+    (status = 409, description = "The key holds a collection, and the request needs a value.", body = ErrorBody),
     (status = 412, description = "The condition does not hold. `ETag` is the current version.", body = ErrorBody),
 ))]
 pub(super) async fn delete(
@@ -250,7 +253,7 @@ pub(super) async fn delete(
 /// A missing key counts as 0. `ttl` applies only to a counter that this request creates.
 #[utoipa::path(post, path = "/v1/incr/{key}", responses(
     (status = 200, description = "`value` is the new number.", body = Row),
-    (status = 409, description = "The value is not a number, or the result overflows 64 bits or passes `min` or `max`.", body = ErrorBody),
+    (status = 409, description = "The key holds a collection or no number, or the result overflows 64 bits or passes `min` or `max`.", body = ErrorBody),
     (status = 412, description = "The condition does not hold. `ETag` is the current version.", body = ErrorBody),
 ))]
 pub(super) async fn incr(
@@ -275,6 +278,7 @@ pub(super) async fn incr(
     (status = 200, description = "The time to live was changed.", body = Row),
     (status = 412, description = "The condition does not hold. `ETag` is the current version.", body = ErrorBody),
     (status = 404, description = "The key does not exist.", body = ErrorBody),
+    (status = 409, description = "The key holds a collection, and the request needs a value.", body = ErrorBody),
 ))]
 pub(super) async fn touch(
     State(state): State<AppState>,
@@ -321,7 +325,7 @@ pub(super) async fn execute(
     {
         keyed.add(operation, options);
         keyed.claim(caller, deadline, &routes, options.database).await?;
-        if let Some(session) = keyed.number(routes.shard_of(caller, options.database, key), &mut options) {
+        if let Some(session) = keyed.number(routes.founding_shard_of(caller, options.database, key), &mut options) {
             idempotency::open(caller, deadline, session).await?;
         }
     }

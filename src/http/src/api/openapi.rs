@@ -12,7 +12,7 @@ use utoipa::openapi::{
 };
 
 use super::params::{KEY, KEY_B64, Kind, Param};
-use super::{batch, kv, prefix, scan, status, txn, watch};
+use super::{batch, collection, kv, prefix, scan, status, txn, watch};
 
 const ERRORS: &[(&str, &str)] = &[
     ("400", "The request is invalid."),
@@ -54,6 +54,7 @@ const WRITE_ERRORS: &[(&str, &str)] = &[
         kv::delete,
         kv::incr,
         kv::touch,
+        collection::items,
         batch::batch,
         txn::txn,
         scan::keys,
@@ -127,9 +128,8 @@ fn complete(item: &mut PathItem, key: KeyIn) {
                 .insert((*status).to_owned(), response.into());
         }
     }
-    if key != KeyIn::Nowhere {
-        item.head = item.get.clone().map(head);
-    }
+    let is_value = |get: &Operation| get.operation_id.as_ref().is_some_and(|id| id.starts_with("get"));
+    item.head = item.get.clone().filter(is_value).map(head);
 }
 
 fn params_of(operation: &str) -> &'static [Param] {
@@ -139,6 +139,7 @@ fn params_of(operation: &str) -> &'static [Param] {
         "delete" => kv::DELETE,
         "incr" => kv::INCR,
         "touch" => kv::TOUCH,
+        "items" => collection::PARAMS,
         "batch" => batch::PARAMS,
         "txn" => txn::PARAMS,
         "delete_prefix" => prefix::PARAMS,

@@ -17,6 +17,7 @@ use http::{HeaderMap, StatusCode, Uri};
 
 use crate::caller::Caller;
 use crate::error::ApiError;
+use crate::state::Routes;
 
 /// The range of `timeout`.
 const TIMEOUTS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_mins(1);
@@ -258,8 +259,14 @@ impl Reads {
         matches!(self, Self::Asked(consistency) if consistency.is_per_shard())
     }
 
-    pub(super) fn on_wire(&self, shard: u16) -> generation_proto::Consistency {
+    pub(super) fn on_wire(&self, shard: u16, routes: Option<&Routes>) -> generation_proto::Consistency {
         match self {
+            // A shard that this node's map lacks was split off, maybe from this one, whose replica here may not know that yet.
+            Self::Asked(Consistency::Session(token))
+                if routes.is_some_and(|routes| token.reaches(routes.map.shards.len() as u16)) =>
+            {
+                generation_proto::Consistency::Linearizable
+            }
             Self::Asked(consistency) => consistency.on_wire(shard, (0, 0)),
             Self::Default(consistency) => *consistency,
         }

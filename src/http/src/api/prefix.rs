@@ -1,6 +1,8 @@
 //! Deletion by prefix, in bounded steps of a few shards at a time.
 
+use std::collections::BTreeSet;
 use std::sync::Mutex;
+use std::sync::atomic::AtomicU32;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use axum::Json;
@@ -48,6 +50,10 @@ struct Run<'a> {
     options: RequestOptions,
     keyed: Option<Mutex<Keyed>>,
     count: AtomicU64,
+    /// The newest epoch of the map that a reply has shown.
+    epoch: AtomicU32,
+    /// The steps that were counted under an idempotency key. The child of a split repeats its parent's receipts.
+    receipts: Mutex<BTreeSet<(u64, u64, u64)>>,
 }
 
 /// Delete all keys with a prefix.
@@ -79,7 +85,7 @@ pub(super) async fn delete_prefix(
     body::expect_none(&state, &caller, &parts.headers, body).await?;
     let (options, caller) = (query.options()?, query.timed(caller)?);
     let routes = state.routes(&caller, 0).await?;
-    let shards = routes.map.shards.len() as u16;
+
     let first = DeletePrefix {
         shard: 0,
         dry_run,
@@ -100,11 +106,10 @@ pub(super) async fn delete_prefix(
         options,
         keyed: keyed.map(Mutex::new),
         count: AtomicU64::new(0),
+        epoch: AtomicU32::new(0),
+        receipts: Mutex::default(),
     };
-    let shards = stream::iter(0..shards).map(Ok);
-    let result = shards
-        .try_for_each_concurrent(CONCURRENCY, |shard| run.shard(shard))
-        .await;
+    let result = run.all(&state).await;
     let count = run.count.into_inner();
     match result {
         Ok(()) => Ok(Json(Deletion { count, dry_run })),
@@ -118,7 +123,29 @@ pub(super) async fn delete_prefix(
 }
 
 impl Run<'_> {
-    async fn shard(&self, shard: u16) -> Result<(), ApiError> {
+    /// Deletes in every shard, and then in those that were split off meanwhile.
+    async fn all(&self, state: &AppState) -> Result<(), ApiError> {
+        let mut done = 0;
+        loop {
+            let routes = state.routes(self.caller, self.epoch.load(Ordering::Relaxed)).await?;
+            // Children come after all founding shards, whose receipts they may repeat.
+            let count = if done == 0 {
+                routes.founding_count()
+            } else {
+                routes.map.shards.len() as u16
+            };
+            if count <= done {
+                return Ok(());
+            }
+            let shards = stream::iter(done..count).map(Ok);
+            shards
+                .try_for_each_concurrent(CONCURRENCY, |shard| self.shard(shard, routes.founding_count() <= shard))
+                .await?;
+            done = count;
+        }
+    }
+
+    async fn shard(&self, shard: u16, is_split_off: bool) -> Result<(), ApiError> {
         let mut next = Some(0);
         while let Some(cursor) = next {
             let (mut options, keyed) = (self.options, self.keyed.as_ref());
@@ -130,18 +157,26 @@ impl Run<'_> {
                 cursor,
                 ..self.first
             });
-            let deleted = self.step(step, options).await?;
-            self.count.fetch_add(deleted.count.into(), Ordering::Relaxed);
+            let (deleted, meta) = self.step(step, options).await?;
+            self.epoch.fetch_max(meta.map_epoch, Ordering::Relaxed);
+            let is_repeated =
+                keyed.is_some() && !lock(&self.receipts).insert((meta.index, meta.version, cursor)) && is_split_off;
+            self.count
+                .fetch_add(if is_repeated { 0 } else { deleted.count.into() }, Ordering::Relaxed);
             next = deleted.next;
         }
         Ok(())
     }
 
-    async fn step(&self, step: Operation<'_>, options: RequestOptions) -> Result<Deleted, ApiError> {
+    async fn step(
+        &self,
+        step: Operation<'_>,
+        options: RequestOptions,
+    ) -> Result<(Deleted, generation_proto::ReplyMeta), ApiError> {
         let mut repetitions = 0;
         loop {
             match self.caller.call(step, options).await.and_then(crate::pipe::Answer::ok) {
-                Ok(answer) => return Ok(Deleted::decode(answer.reply().body)?),
+                Ok(answer) => return Ok((Deleted::decode(answer.reply().body)?, answer.reply().meta)),
                 Err(error) if error.state == Outcome::InDoubt && repetitions < REPETITIONS => repetitions += 1,
                 Err(error) => return Err(error),
             }

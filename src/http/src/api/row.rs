@@ -62,7 +62,10 @@ pub(super) struct Row<'a> {
     #[serde(flatten)]
     #[schema(inline)]
     content: Content<'a>,
-    /// In a list of keys: the length of the value.
+    /// For a collection: `list`, `set`, `hash`, `zset` or `stream`. It has no value; `/v1/items` reads it.
+    #[serde(rename = "type", skip_serializing_if = "Option::is_none")]
+    pub(super) kind: Option<&'static str>,
+    /// In a list of keys: the length of the value, or the bytes of a collection.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) value_bytes: Option<u32>,
     /// The entry's version; "0" if there is none.
@@ -138,6 +141,7 @@ impl<'a> Row<'a> {
             key: Key::new(key),
             found: true,
             content,
+            kind: None,
             value_bytes: None,
             version: meta.version.to_string(),
             ttl_ms: expires_at_ms.map(|at| at.saturating_sub(meta.server_time_ms)),
@@ -210,7 +214,7 @@ pub(super) fn append(out: &mut Vec<u8>, value: &impl Serialize) {
     serde_json::to_writer(out, value).expect("invariant: these types serialize, and a vector takes any write");
 }
 
-fn text_or_base64(bytes: &[u8]) -> (Option<Cow<'_, str>>, Option<String>) {
+pub(super) fn text_or_base64(bytes: &[u8]) -> (Option<Cow<'_, str>>, Option<String>) {
     match std::str::from_utf8(bytes) {
         Ok(text) => (Some(text.into()), None),
         Err(_) => (None, Some(BASE64_STANDARD.encode(bytes))),

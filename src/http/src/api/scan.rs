@@ -7,7 +7,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 use futures_util::{StreamExt as _, stream};
-use generation_client::Consistency;
+use generation_client::{CollectionKind, Consistency};
 use generation_proto::glob::Glob;
 use generation_proto::reply::Page;
 use generation_proto::{Operation, ReplyMeta, RequestOptions, Scan};
@@ -89,7 +89,7 @@ pub(super) async fn keys(
 
 /// List keys with their values.
 ///
-/// The pages and lines are those of `/v1/keys`, with values.
+/// The pages and lines are those of `/v1/keys`, with values. A collection has its `type` instead.
 #[utoipa::path(get, path = "/v1/entries", responses(
     (status = 200, description = "One page, or one JSON object a line.", content(
         (EntryPage = "application/json"),
@@ -291,7 +291,10 @@ impl Scanner {
         let (page, entries) = Page::decode(reply.body)?;
         let mut value_lens = Page::value_lens(reply.body).filter(|_| !self.with_values);
         let (mut out, mut count, mut steps) = (Vec::new(), 0, MATCH_STEPS);
-        for entry in entries {
+        // In place of a value that is not sent, a collection has its kind.
+        let passed = self.with_values.then(|| Page::collections(reply.body));
+        let passed = passed.into_iter().flatten().map(|entry| (Ok(entry), false));
+        for (entry, has_value) in entries.map(|entry| (entry, self.with_values)).chain(passed) {
             let (entry, value_bytes) = (entry?, value_lens.as_mut().and_then(Iterator::next));
             if let Some(pattern) = &self.pattern
                 && !pattern.matches(entry.key, &mut steps)?
@@ -299,7 +302,7 @@ impl Scanner {
                 continue;
             }
             count += 1;
-            let content = if self.with_values {
+            let content = if has_value {
                 Content::new(entry.value)
             } else {
                 Content::default()
@@ -311,6 +314,10 @@ impl Scanner {
             let expires_at_ms = Some(entry.expires_at_ms).filter(|at| *at != 0);
             let mut row = Row::new(entry.key, content, expires_at_ms, &meta, &routes);
             row.value_bytes = value_bytes;
+            let code = entry.value.first().filter(|_| !has_value);
+            row.kind = code
+                .and_then(|code| CollectionKind::from_code(*code))
+                .map(CollectionKind::name);
             row::append(&mut out, &row);
             out.push(b'\n');
         }

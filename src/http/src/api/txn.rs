@@ -23,7 +23,7 @@ pub(super) const PARAMS: &[Param] = &[DATABASE, TIMEOUT, IDEMPOTENCY_KEY];
 /// It is atomic, and all its keys must be in one slot: one key, or keys with the same `{tag}`.
 #[utoipa::path(post, path = "/v1/txn", request_body = Document, responses(
     (status = 200, description = "One of the lists ran; `succeeded` says which.", body = TransactionResults),
-    (status = 409, description = "An increment failed, so nothing was changed.", body = ErrorBody),
+    (status = 409, description = "An increment failed or a key holds a collection, so nothing was changed.", body = ErrorBody),
 ))]
 pub(super) async fn txn(State(state): State<AppState>, caller: Caller, request: Request) -> Result<Response, ApiError> {
     let (parts, body) = request.into_parts();

@@ -176,7 +176,7 @@ impl Target {
             })
         };
         let answer = caller.call(operation, self.options()).await?;
-        if answer.status() == Some(Status::NotFound) {
+        if matches!(answer.status(), Some(Status::NotFound | Status::WrongType)) {
             return Ok(());
         }
         answer.ok().map(drop)

@@ -38,6 +38,7 @@ const FILES: &[(&str, &[u8])] = embed![
     "vendor/uPlot.iife.min.js",
     "vendor/uPlot.min.css",
     "views.css",
+    "views/collection.js",
     "views/databases.js",
     "views/diagnostics.js",
     "views/editor.js",

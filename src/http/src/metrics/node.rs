@@ -22,9 +22,13 @@ const PLAIN: &[(&str, u64, MetricType, &str, &str)] = &[
     ("requests_rate_limited", 1, Counter, "rate_limit_refusals", "Requests refused for the limits of their client's roles."),
     ("connections", 1, Gauge, "connections", "Open QUIC connections, of clients and peers."),
     ("redis_connections", 1, Gauge, "redis_connections", "Open Redis connections."),
+    ("redis_blocked_clients", 1, Gauge, "redis_blocked_clients", "Redis clients that wait in a blocking command."),
     ("redis_commands", 1, Counter, "redis_commands", "Redis commands read."),
     ("redis_unsupported", 1, Counter, "redis_unsupported_commands", "Redis commands that are not supported."),
     ("redis_redirects", 1, Counter, "redis_redirects", "Commands of Redis Cluster clients that were answered MOVED."),
+    ("redis_subscribers", 1, Gauge, "redis_subscribers", "Redis connections with subscriptions."),
+    ("redis_published", 1, Counter, "redis_published_messages", "Messages that Redis clients have published."),
+    ("redis_delivered", 1, Counter, "redis_delivered_messages", "Messages given to Redis subscribers."),
     ("redis_retries", 1, Counter, "redis_retries", "Requests for Redis commands that the node sent again."),
     ("redis_scripts", 1, Counter, "redis_script_runs", "Runs of Lua scripts, repeated ones included."),
     ("redis_conflicts", 1, Counter, "redis_script_conflicts", "Rounds of scripts repeated because their keys had changed."),
@@ -60,6 +64,7 @@ const REFUSALS: &[(&str, &str)] = &[
     ("redis_connections_overloading", "redis_overloading"),
     ("redis_connections_malformed", "redis_malformed"),
     ("redis_connections_in_doubt", "redis_in_doubt"),
+    ("redis_connections_missed", "redis_missed_message"),
     ("redis_tls_failures", "redis_tls"),
 ];
 
