@@ -75,6 +75,7 @@ pub(super) fn describe(manifest: &Manifest) -> Value {
         "started": timestamp(manifest.id.started_ms()),
         "finished": timestamp(manifest.finished_ms),
         "entries": manifest.entries(),
+        "collections": manifest.collections(),
         "bytes": manifest.bytes(),
         "shards": manifest.shards.len(),
         "settings": manifest.settings,

@@ -11,6 +11,7 @@ mod removal;
 mod seeds;
 mod show;
 mod sizing;
+mod split;
 
 use std::time::Duration;
 
@@ -49,6 +50,7 @@ const PAUSE_PER_NODE: Duration = Duration::from_millis(5);
     generation cluster can-stop 2                    # exit code 0 if no shard would lose its majority\n  \
     generation cluster drain 2 && generation cluster resume 2\n  \
     generation cluster decommission 3 --wait 10m\n  \
+    generation cluster split --to 12 --wait 10m\n  \
     generation cluster move-shard 3 --node 2 --core 1\n  \
     generation cluster recover-shard --all           # after permanent quorum loss; see its help\n  \
     generation cluster recover 10.0.0.1:7400         # when only one node is left; see its help\n  \
@@ -83,6 +85,8 @@ enum Command {
     Replace(Replace),
     /// Start rebalancing replicas now, and report progress.
     Rebalance(Rebalance),
+    /// Split shards while the cluster serves, so that more nodes or cores can be used.
+    Split(split::Split),
     /// Move a shard to another core of a node. Its replicas on other nodes are not affected.
     MoveShard(MoveShard),
     /// Recreate shards that have permanently lost quorum. Their data is lost.
@@ -100,7 +104,7 @@ struct Init {
     /// Number of nodes that the cluster is expected to reach. It gets one shard for each of their cores [default: 3, or more with --join-seeds]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..), conflicts_with = "shards")]
     nodes: Option<u16>,
-    /// Number of shards, instead of deriving it from --nodes. It cannot be changed later.
+    /// Number of shards, instead of deriving it from --nodes. `cluster split` raises it later.
     #[arg(long, value_name = "S", value_parser = clap::value_parser!(u16).range(1..=generation_proto::limits::MAX_SHARDS as i64))]
     shards: Option<u16>,
     /// Replicas per shard, once there are enough nodes: 1, 3 or 5.
@@ -228,6 +232,7 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
         Command::Decommission(decommission) => decommission.run(globals),
         Command::Replace(replace) => replace.run(globals),
         Command::Rebalance(rebalance) => rebalance.run(globals),
+        Command::Split(split) => split.run(globals),
         Command::MoveShard(moved) => moved.run(globals),
         Command::RecoverShard(recovered) => recovered.run(globals),
         Command::Recover(recover) => recover.run(globals),
@@ -378,11 +383,13 @@ impl Init {
     /// Why the cluster has this many shards.
     fn explain(&self, shards: u16) -> &'static str {
         match self.shards {
-            Some(asked) if asked == shards => "the shard count is permanent",
-            Some(_) => "--shards was ignored: the cluster was already initialised, and its shard count is permanent",
+            Some(asked) if asked == shards => "`generation cluster split` adds shards later; they cannot be merged",
+            Some(_) => {
+                "--shards was ignored: the cluster was already initialised; `generation cluster split` adds shards"
+            }
             None => {
-                "the shard count is permanent; by default it follows from the expected nodes (--nodes), their cores and their memory \
-                 budget"
+                "the shard count follows from the expected nodes (--nodes), their cores and their memory budget; `generation cluster \
+                 split` raises it later"
             }
         }
     }
@@ -414,6 +421,9 @@ impl Join {
             // The nodes have joined, whether or not this look succeeds.
             for line in View::of(&client).await.iter().flat_map(View::distances) {
                 eprintln!("warning: {line}");
+            }
+            if let Some(advice) = split::advice(&client).await {
+                eprintln!("note: {advice}");
             }
             client.close().await;
             Ok(joined)

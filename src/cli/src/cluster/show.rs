@@ -4,10 +4,15 @@ use std::fmt::Write as _;
 
 use bytesize::ByteSize;
 use generation_client::Client;
+use generation_health::capacity;
 use generation_health::survey::{self as health, Group, Health, Member, Survey};
 use generation_health::{Schedules, warnings};
+use generation_node::records::growth::AUTO_SETTING;
+use generation_node::records::growth::advice::Capacity;
 use generation_node::records::preflight::SETTINGS;
+use generation_node::records::preflight::Setting;
 use generation_node::records::records::{Config, NodeState};
+use generation_node::records::splits::Splits;
 use generation_node::records::{Cluster, memory, rate_of};
 use generation_proto::cluster::{Progress, Verb};
 use generation_proto::map::{Map, NodeState as Liveness};
@@ -110,7 +115,9 @@ impl View {
 
     /// Whether every shard has a leader and lists the planned replicas, and the controller plans no more.
     fn is_placed(&self) -> bool {
-        self.placed_shards() == self.map.shards.len() && self.progress.leader != 0 && self.progress.steps.is_empty()
+        self.placed_shards() == self.map.shards.len().max(self.records.shard_count().into())
+            && self.progress.leader != 0
+            && self.progress.steps.is_empty()
     }
 
     /// How far the shards are, in one line.
@@ -207,6 +214,30 @@ impl View {
             && self.map.shards.get(usize::from(shard)).is_some_and(is_led)
     }
 
+    /// What the cluster can hold, once all nodes' budgets are recorded.
+    pub(super) fn capacity(&self) -> Option<Capacity> {
+        Capacity::of(&self.records)
+    }
+
+    /// The records.
+    pub(super) const fn records(&self) -> &Cluster {
+        &self.records
+    }
+
+    /// The controller's line on the split that is under way.
+    pub(super) fn splitting(&self) -> Option<String> {
+        self.progress
+            .steps
+            .iter()
+            .find(|step| step.contains("splitting"))
+            .cloned()
+    }
+
+    /// Why the last attempt at a split failed, if it did.
+    pub(super) fn split_failure(&self) -> Option<String> {
+        Some(Splits::of(&self.records).last_failure).filter(|reason| !reason.is_empty())
+    }
+
     /// Whether a node has left.
     pub fn is_gone(&self, node: u64) -> bool {
         self.records.node(node).is_none_or(|node| node.state == NodeState::Gone)
@@ -262,7 +293,7 @@ impl View {
     }
 
     fn json(&self) -> Value {
-        let config = self.records.config();
+        let (config, ranges) = (self.records.config(), Splits::of(&self.records).ranges(&self.records));
         let nodes = self.records.nodes().map(|node| {
             let (replicas, leads) = held_and_led(&self.map, node.id);
             json!({
@@ -278,17 +309,21 @@ impl View {
                 .map(|seen| seen.replicas.iter().map(|replica| replica.node).collect())
                 .unwrap_or_default();
             json!({
-                "id": shard.number, "targets": shard.targets, "nodes": nodes, "cause": shard.cause.name(),
+                "id": shard.number,
+                "slots": ranges.get(usize::from(shard.number)).map(|slots| [slots.first, slots.end - 1]),
+                "targets": shard.targets, "nodes": nodes, "cause": shard.cause.name(),
                 "majority": self.groups.get(usize::from(shard.number)).is_some_and(Health::has_majority),
                 "leader": seen.map_or(0, |seen| seen.leader), "home": shard.home, "operations_per_s": rate_of(shard.load),
             })
         });
         json!({
             "cluster": config.map(|config| config.name.clone()),
-            "config": config.map(settings).map(|all| all.into_iter().map(|(name, value)| (name.to_owned(), json!(value))).collect::<serde_json::Map<_, _>>()),
+            "config": config.map(|config| settings(&self.records, config)).map(|all| all.into_iter().map(|(name, value)| (name.to_owned(), json!(value))).collect::<serde_json::Map<_, _>>()),
             "controller": { "leader": self.progress.leader, "nodes": self.records.controller().map(|group| group.targets.clone()) },
             "nodes": nodes.collect::<Vec<_>>(),
             "shards": shards.collect::<Vec<_>>(),
+            "capacity": self.capacity().as_ref().map(capacity::json),
+            "last_split_failure": self.split_failure(),
             "steps": self.progress.steps,
             "stuck": self.progress.stuck,
             "pending": self.pending(),
@@ -353,6 +388,11 @@ impl View {
             "\n{} shards: {moving} rebalancing, {leaderless} without a leader",
             self.map.shards.len()
         );
+        out.extend(self.capacity().as_ref().map(capacity::text));
+        out.extend(
+            self.split_failure()
+                .map(|reason| format!("the last split was rolled back: {reason}\n")),
+        );
         for doing in self.doings() {
             let _ = writeln!(out, "  {doing}");
         }
@@ -361,10 +401,18 @@ impl View {
 }
 
 /// The configuration's settings by name.
-fn settings(config: &Config) -> Vec<(&'static str, String)> {
+fn settings(records: &Cluster, config: &Config) -> Vec<(&'static str, String)> {
+    let auto = Splits::of(records)
+        .auto_after_ms
+        .map_or_else(|| "off".to_owned(), |ms| format!("{ms}ms"));
+    let value = |setting: &Setting| match setting {
+        Setting::Shards => records.shard_count().to_string(),
+        _ => setting.value(config),
+    };
     SETTINGS
         .iter()
-        .map(|setting| (setting.name(), setting.value(config)))
+        .map(|setting| (setting.name(), value(setting)))
+        .chain([(AUTO_SETTING, auto)])
         .collect()
 }
 
@@ -405,7 +453,7 @@ pub(super) fn setting(connection: &Connection, name: Option<&str>, globals: &Glo
             "the node is not in a cluster yet; bootstrap one with `generation cluster init`",
         ));
     };
-    let mut all = settings(config);
+    let mut all = settings(&records, config);
     if let Some(name) = name {
         let known: Vec<&str> = all.iter().map(|(name, _)| *name).collect();
         let known = known.join(", ");

@@ -366,6 +366,7 @@ fn swapped(key: &[u8], reply: &SwapReply, json: bool, out: &mut Output) -> Resul
 
 fn row<'a>(key: &'a [u8], reply: &'a WriteReply, value: Option<&'a str>, ttl: Option<Duration>) -> Row<'a> {
     Row {
+        kind: None,
         key,
         found: reply.found,
         value: value.map(str::as_bytes),

@@ -1,19 +1,23 @@
 //! `kv export`: all entries, or those of a prefix, into a file that `kv import` reads back.
 //!
-//! Pages are written as they come, and the next one travels meanwhile, so memory is bounded by two pages. A file appears under
+//! Pages are written as they come, and the next one travels meanwhile, so memory is bounded by two pages and what
+//! [collections](super::collection) take. A file appears under
 //! its name when it is complete, never before: until then it is `FILE.partial`, cut at a page's end, from which a failed export
 //! goes on.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufWriter, IsTerminal as _, Write};
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::time::Instant;
 
-use generation_client::{Cursor, Scan, ScanPage};
+use futures_util::TryStreamExt as _;
+use generation_client::{Cursor, GetReply, ListedCollection, Listing, Meta, Scan};
 use indicatif::HumanCount;
 use serde::Serialize;
 
 use super::bulk::Bulk;
+use super::collection::{Found, Printer, Style};
 use super::output::{Output, Stop, escape};
 use super::progress::{Progress, per_second};
 use super::records::Format;
@@ -39,6 +43,9 @@ pub(crate) struct Args {
     /// Resume a failed export from the cursor it printed.
     #[arg(long, value_name = "CURSOR")]
     resume_from: Option<Cursor>,
+    /// Export only strings, and count the collections that are left out.
+    #[arg(long)]
+    skip_collections: bool,
     #[command(flatten)]
     read: ReadOptions,
     #[command(flatten)]
@@ -50,6 +57,9 @@ Every entry that exists for the whole export is written at least once, in no par
 Entries added or removed during the export may or may not be included. An entry that expires has its
 remaining time to live in ttl_ms and its expiry time in expires_at_ms. An existing file is replaced
 only when the export is complete.
+
+A collection is exported as one version, in lines with `type` and `items`. CSV holds only strings: an
+export to CSV that meets a collection fails, unless --skip-collections is given.
 
 In CSV, bytes that are not UTF-8 and text that a spreadsheet would run as a formula are written to
 the key_b64 and value_b64 columns.
@@ -63,6 +73,10 @@ Examples:
 #[derive(Debug, Default, Serialize)]
 struct Summary {
     exported: u64,
+    /// How many of those are collections.
+    collections: u64,
+    /// Collections that were left out (`--skip-collections`).
+    skipped: u64,
     /// Bytes of keys and values.
     bytes: u64,
     elapsed_ms: u64,
@@ -92,7 +106,13 @@ pub(crate) async fn run(args: &Args, connection: &Connection, globals: &Globals)
         .entries()
         .prefix(args.prefix.bytes())
         .page_size(PAGE_ENTRIES)
-        .consistency(consistency);
+        .consistency(consistency.clone());
+    let printer = Printer {
+        client: &client,
+        consistency: &consistency,
+        style: Style::Export,
+    };
+    let printer = Some(printer).filter(|_| !args.skip_collections);
     let scan = match args.resume_from {
         Some(cursor) => scan.resume(cursor),
         None => scan,
@@ -107,7 +127,7 @@ pub(crate) async fn run(args: &Args, connection: &Connection, globals: &Globals)
     let mut complete_len = len_of(partial);
     // What failed on its first page has left nothing, not even a header.
     let goes_on = args.resume_from.is_some() && (partial.is_none() || complete_len > 0);
-    let result = copy(&scan, format, file, goes_on, &mut summary, || {
+    let result = copy((&scan, printer), format, file, goes_on, &mut summary, || {
         complete_len = len_of(partial);
     })
     .await;
@@ -186,7 +206,7 @@ fn file_failure(path: &Path, error: &io::Error) -> Failure {
 
 /// Writes all pages. On failure the summary says where to go on, and everything before that has been written.
 async fn copy(
-    scan: &Scan,
+    (scan, printer): (&Scan, Option<Printer<'_>>),
     format: Format,
     file: Box<dyn Write>,
     goes_on: bool,
@@ -207,6 +227,13 @@ async fn copy(
             }
             Err(error) => return Err(Failure::new(Exit::Rejected, format!("fetching a page failed: {error}")).into()),
         };
+        if let Some(listed) = page
+            .collections
+            .first()
+            .filter(|_| printer.is_some() && format != Format::Ndjson)
+        {
+            return Err(not_for_csv(listed).into());
+        }
         cursor = page.next;
         // The next page is asked for before this one is written.
         ahead = fetch(scan, page.next.unwrap_or(at));
@@ -214,7 +241,7 @@ async fn copy(
             ahead.abort();
         }
         tokio::task::yield_now().await;
-        if let Err(stop) = write_page(&mut writer, &page, summary) {
+        if let Err(stop) = write_page(&mut writer, &page, printer, summary).await {
             summary.resume_from = Some(at.to_string());
             return Err(stop);
         }
@@ -231,33 +258,88 @@ fn len_of(file: Option<&File>) -> u64 {
         .map_or(0, |metadata| metadata.len())
 }
 
-fn fetch(scan: &Scan, cursor: Cursor) -> tokio::task::JoinHandle<Result<ScanPage, generation_client::Error>> {
+fn fetch(scan: &Scan, cursor: Cursor) -> tokio::task::JoinHandle<Result<Listing, generation_client::Error>> {
     let scan = scan.clone();
-    tokio::spawn(async move { scan.page(cursor).await })
+    tokio::spawn(async move { scan.listing(cursor).await })
 }
 
-fn write_page<W: Write>(writer: &mut Writer<W>, page: &ScanPage, summary: &mut Summary) -> Result<(), Stop> {
-    let (mut entries, mut bytes) = (0, 0);
-    for entry in &page.entries {
-        let lifetime = match entry.expires_at_ms {
-            None => None,
-            // Skip an entry that has expired by the node's clock but has not been removed yet.
-            Some(expires_at_ms) => match expires_at_ms.saturating_sub(page.meta.server_time_ms) {
-                0 => continue,
-                ttl_ms => Some(Lifetime { ttl_ms, expires_at_ms }),
-            },
-        };
-        writer
-            .write(&entry.key, &entry.value, lifetime)
-            .map_err(|error| output_failed(&error))?;
-        entries += 1;
-        bytes += (entry.key.len() + entry.value.len()) as u64;
+/// Writes a page. `printer` is `None` if collections are skipped.
+async fn write_page<W: Write>(
+    writer: &mut Writer<W>,
+    page: &Listing,
+    printer: Option<Printer<'_>>,
+    summary: &mut Summary,
+) -> Result<(), Stop> {
+    let mut added = Summary::default();
+    for entry in &page.strings {
+        write_string(
+            writer,
+            (&entry.key, &entry.value, entry.expires_at_ms),
+            &page.meta,
+            &mut added,
+        )?;
+    }
+    if let Some(printer) = printer {
+        let mut collections = pin!(printer.read_all(&page.collections));
+        while let Some((key, found)) = collections.try_next().await? {
+            match found {
+                Found::Collection(lines) => {
+                    let out = writer
+                        .ndjson()
+                        .expect("invariant: a page with collections is refused for CSV");
+                    (added.exported, added.collections) = (added.exported + 1, added.collections + 1);
+                    added.bytes += key.len() as u64 + lines.item_bytes;
+                    lines.copy(|piece| out.write_all(piece).map_err(|error| output_failed(&error)))?;
+                }
+                Found::Other(GetReply {
+                    entry: Some(entry),
+                    meta,
+                }) => {
+                    write_string(writer, (key, &entry.value, entry.expires_at_ms), &meta, &mut added)?;
+                }
+                Found::Other(_) => {}
+            }
+        }
+    } else {
+        added.skipped = page.collections.len() as u64;
     }
     // A file is cut at a page's end whatever happens next.
     writer.flush().map_err(|error| output_failed(&error))?;
-    summary.exported += entries;
-    summary.bytes += bytes;
+    summary.exported += added.exported;
+    summary.collections += added.collections;
+    summary.skipped += added.skipped;
+    summary.bytes += added.bytes;
     Ok(())
+}
+
+fn write_string<W: Write>(
+    writer: &mut Writer<W>,
+    (key, value, expires_at_ms): (&[u8], &[u8], Option<u64>),
+    meta: &Meta,
+    added: &mut Summary,
+) -> Result<(), Stop> {
+    let lifetime = expires_at_ms.map(|expires_at_ms| Lifetime {
+        ttl_ms: expires_at_ms.saturating_sub(meta.server_time_ms),
+        expires_at_ms,
+    });
+    // Skip an entry that has expired by the node's clock but has not been removed yet.
+    if lifetime.is_none_or(|lifetime| lifetime.ttl_ms > 0) {
+        writer
+            .write(key, value, lifetime)
+            .map_err(|error| output_failed(&error))?;
+        added.exported += 1;
+        added.bytes += (key.len() + value.len()) as u64;
+    }
+    Ok(())
+}
+
+fn not_for_csv(listed: &ListedCollection) -> Failure {
+    let message = format!(
+        "the key {} holds a {}, and CSV holds only strings: export to NDJSON, or pass --skip-collections",
+        escape(&listed.key),
+        listed.kind.name()
+    );
+    Failure::new(Exit::Rejected, message).with_code("wrong_type")
 }
 
 fn output_failed(error: &io::Error) -> Stop {
@@ -272,12 +354,14 @@ fn report(summary: &Summary, to_stderr: bool, globals: &Globals) -> Result<(), F
     let text = if globals.json {
         serde_json::to_string(summary).map_err(|error| Failure::new(Exit::Rejected, error.to_string()))?
     } else {
+        let skipped = (summary.skipped > 0).then(|| format!(", skipped {} collections", HumanCount(summary.skipped)));
         format!(
-            "exported {} entries ({}) in {:.2} s, {}/s",
+            "exported {} entries ({}) in {:.2} s, {}/s{}",
             HumanCount(summary.exported),
             indicatif::HumanBytes(summary.bytes),
             summary.elapsed_ms as f64 / 1000.0,
-            HumanCount(summary.per_second)
+            HumanCount(summary.per_second),
+            skipped.unwrap_or_default()
         )
     };
     if to_stderr {

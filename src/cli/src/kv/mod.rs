@@ -5,8 +5,10 @@
 
 pub(crate) mod bulk;
 mod change;
+mod collection;
 mod export;
 mod import;
+mod list;
 mod output;
 pub(crate) mod progress;
 mod records;
@@ -16,15 +18,15 @@ mod write;
 
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
-use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use clap::Subcommand;
-use generation_client::{Client, Consistency, Meta, Scan, SessionToken};
+use generation_client::{Client, Consistency, Error, Rejected, SessionToken};
 use generation_proto::keyspace::DATABASES;
 
 use self::bulk::Bulk;
+use self::collection::{Found, Printer, Style};
 use self::output::{Output, Row, Stop, escape};
 use super::connection::{Connection, block_on};
 use super::{Exit, Failure, Globals};
@@ -54,7 +56,7 @@ pub struct Args {
 
 #[derive(Debug, Subcommand)]
 enum KvCommand {
-    /// Print the value of a key; exit code 3 if it does not exist.
+    /// Print the value of a key, or the items of a collection; exit code 3 if it does not exist.
     Get(Get),
     /// Store a value, replacing any previous value and time to live.
     Put(change::Put),
@@ -165,7 +167,9 @@ impl Prefix {
     generation kv get photo > photo.jpg               # raw bytes\n  \
     generation kv get greeting --json\n  \
     generation kv get greeting --consistency stale:500ms\n  \
-    generation kv get greeting || echo absent         # exit code 3")]
+    generation kv get greeting || echo absent         # exit code 3\n\n\
+    A collection is printed one item a line, with tabs between its columns, and with control characters\n\
+    and backslashes escaped.")]
 struct Get {
     key: OsString,
     #[command(flatten)]
@@ -206,6 +210,9 @@ struct Keys {
     /// End each key with a NUL byte instead of a newline.
     #[arg(long, short = '0')]
     null: bool,
+    /// Print each key after its type and a tab: string, list, set, hash, zset or stream.
+    #[arg(long)]
+    types: bool,
     #[command(flatten)]
     read: ReadOptions,
     #[command(flatten)]
@@ -217,7 +224,7 @@ struct Keys {
     generation kv entries --prefix user: --limit 10\n  \
     generation kv entries --json > entries.ndjson     # `kv import` reads it\n\n\
     Prints key, tab, value, with control characters and backslashes escaped; --json is for\n\
-    programs, `kv export` for files.")]
+    programs, `kv export` for files. A collection has a line for each item: key, type, and the item's columns.")]
 struct Entries {
     #[command(flatten)]
     prefix: Prefix,
@@ -279,35 +286,29 @@ async fn execute(command: &KvCommand, connection: &Connection, json: bool, out: 
             let consistency = args.read.consistency()?;
             let client = args.bulk.connect(connection).await?;
             let scan = client.keys().prefix(args.prefix.bytes()).consistency(consistency);
-            let line = |key: &[u8], _: &[u8], out: &mut Output| key_line(key, args.null, out);
-            let listed = list(&scan, false, args.limit, json, out, line).await;
+            let form = list::KeyForm {
+                json,
+                null: args.null,
+                types: args.types,
+            };
+            let listed = list::keys(scan, args.limit, form, out).await;
             client.close().await;
             listed
         }
         KvCommand::Entries(args) => {
             let consistency = args.read.consistency()?;
             let client = args.bulk.connect(connection).await?;
-            let scan = client.entries().prefix(args.prefix.bytes()).consistency(consistency);
-            let listed = list(&scan, true, args.limit, json, out, |key, value, out| {
-                out.line(&format!("{}\t{}", escape(key), escape(value)))
-            })
-            .await;
+            let scan = client
+                .entries()
+                .prefix(args.prefix.bytes())
+                .consistency(consistency.clone());
+            let listed = list::entries(scan, args.limit, list::printer(&client, &consistency, json), json, out).await;
             client.close().await;
             listed
         }
         KvCommand::Watch(args) => watch::run(args, connection, json, out).await,
         KvCommand::Import(_) | KvCommand::Export(_) => unreachable!("invariant: both are run by their own modules"),
     }
-}
-
-/// Prints a key as it is, or escaped where a person reads it.
-fn key_line(key: &[u8], null: bool, out: &mut Output) -> Result<(), Stop> {
-    if out.is_terminal {
-        out.raw(escape(key).as_bytes())?;
-    } else {
-        out.raw(key)?;
-    }
-    out.raw(if null { b"\0" } else { b"\n" })
 }
 
 async fn get(
@@ -317,19 +318,26 @@ async fn get(
     json: bool,
     out: &mut Output,
 ) -> Result<Exit, Stop> {
-    let reply = client.get(key).consistency(consistency).await?;
-    let value = reply.value().map(|value| &value[..]);
+    let reply = match client.get(key).consistency(consistency.clone()).await {
+        Err(Error::Rejected(Rejected::WrongType)) => {
+            let (consistency, style) = (&consistency, if json { Style::Json } else { Style::Items });
+            match (Printer {
+                client,
+                consistency,
+                style,
+            })
+            .read(key)
+            .await?
+            {
+                Found::Collection(lines) => return lines.copy(|piece| out.raw(piece)).map(|()| Exit::Ok),
+                Found::Other(reply) => reply,
+            }
+        }
+        reply => reply?,
+    };
     if json {
-        out.json(&Row {
-            key,
-            found: reply.is_found(),
-            value,
-            ttl: reply.ttl(),
-            expires_at_ms: reply.entry.as_ref().and_then(|entry| entry.expires_at_ms),
-            version: reply.version(),
-            meta: &reply.meta,
-        })?;
-    } else if let Some(value) = value {
+        out.json(&Row::of_reply(key, &reply))?;
+    } else if let Some(value) = reply.value() {
         out.value(value)?;
     } else {
         not_found(key);
@@ -344,30 +352,28 @@ async fn mget(
     json: bool,
     out: &mut Output,
 ) -> Result<Exit, Stop> {
-    let replies = client.multi_get(&keys).consistency(consistency).await;
-    let mut failed: Option<generation_client::Error> = None;
+    let replies = client.multi_get(&keys).consistency(consistency.clone()).await;
+    let mut failed: Option<Error> = None;
     for (key, reply) in keys.iter().zip(replies) {
         let reply = match reply {
             Ok(reply) => reply,
+            Err(Error::Rejected(Rejected::WrongType)) => {
+                match list::printer(client, &consistency, json).read(key).await? {
+                    Found::Collection(lines) => {
+                        lines.copy(|piece| out.raw(piece))?;
+                        continue;
+                    }
+                    Found::Other(reply) => reply,
+                }
+            }
             // The others are printed all the same.
             Err(error) => {
                 failed.get_or_insert(error);
                 continue;
             }
         };
-        let value = reply.value().map(|value| &value[..]);
-        if json {
-            out.json(&Row {
-                key,
-                found: reply.is_found(),
-                value,
-                ttl: reply.ttl(),
-                expires_at_ms: reply.entry.as_ref().and_then(|entry| entry.expires_at_ms),
-                version: reply.version(),
-                meta: &reply.meta,
-            })?;
-        } else if let Some(value) = value {
-            out.line(&format!("{}\t{}", escape(key), escape(value)))?;
+        if json || reply.is_found() {
+            list::print_entry(&Row::of_reply(key, &reply), json, out)?;
         } else {
             not_found(key);
         }
@@ -381,52 +387,4 @@ async fn mget(
 /// Says that a key does not exist. In JSON `found` says it.
 fn not_found(key: &[u8]) {
     Failure::new(Exit::NotFound, format!("not found: {}", escape(key))).report(false);
-}
-
-/// Prints what a scan lists, up to a limit.
-async fn list(
-    scan: &Scan,
-    with_values: bool,
-    limit: Option<u64>,
-    json: bool,
-    out: &mut Output,
-    print: impl Fn(&[u8], &[u8], &mut Output) -> Result<(), Stop>,
-) -> Result<Exit, Stop> {
-    let mut left = limit.unwrap_or(u64::MAX);
-    let page_entries = u32::try_from(left.clamp(1, 2048)).expect("invariant: clamped to 2048");
-    let scan = scan.clone().page_size(page_entries);
-    let mut cursor = Some(scan.first());
-    while let Some(at) = cursor
-        && left > 0
-    {
-        let page = scan.page(at).await?;
-        for entry in &page.entries {
-            if left == 0 {
-                break;
-            }
-            left -= 1;
-            if json {
-                let ttl = entry
-                    .expires_at_ms
-                    .map(|at| Duration::from_millis(at.saturating_sub(page.meta.server_time_ms)));
-                let meta = Meta {
-                    version: entry.version,
-                    ..page.meta
-                };
-                out.json(&Row {
-                    key: &entry.key,
-                    found: true,
-                    value: with_values.then_some(&entry.value[..]),
-                    ttl,
-                    expires_at_ms: entry.expires_at_ms,
-                    version: entry.version,
-                    meta: &meta,
-                })?;
-            } else {
-                print(&entry.key, &entry.value, out)?;
-            }
-        }
-        cursor = page.next;
-    }
-    Ok(Exit::Ok)
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use generation_client::Meta;
+use generation_client::{CollectionKind, GetReply, Meta};
 use serde::ser::SerializeMap as _;
 use serde::{Serialize, Serializer};
 
@@ -17,6 +17,8 @@ use crate::{Exit, Failure};
 pub(crate) struct Row<'a> {
     pub(crate) key: &'a [u8],
     pub(crate) found: bool,
+    /// What a collection is.
+    pub(crate) kind: Option<CollectionKind>,
     pub(crate) value: Option<&'a [u8]>,
     pub(crate) ttl: Option<Duration>,
     pub(crate) expires_at_ms: Option<u64>,
@@ -24,11 +26,29 @@ pub(crate) struct Row<'a> {
     pub(crate) meta: &'a Meta,
 }
 
+impl<'a> Row<'a> {
+    pub(crate) fn of_reply(key: &'a [u8], reply: &'a GetReply) -> Self {
+        Self {
+            key,
+            found: reply.is_found(),
+            kind: None,
+            value: reply.value().map(|value| &value[..]),
+            ttl: reply.ttl(),
+            expires_at_ms: reply.entry.as_ref().and_then(|entry| entry.expires_at_ms),
+            version: reply.version(),
+            meta: &reply.meta,
+        }
+    }
+}
+
 impl Serialize for Row<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
         put_bytes(&mut map, "key", "key_b64", self.key)?;
         map.serialize_entry("found", &self.found)?;
+        if let Some(kind) = self.kind {
+            map.serialize_entry("type", kind.name())?;
+        }
         if let Some(value) = self.value {
             put_bytes(&mut map, "value", "value_b64", value)?;
         }
@@ -133,6 +153,13 @@ impl<E: Into<Failure>> From<E> for Stop {
     }
 }
 
+/// The failure of the temporary file that holds a large collection.
+pub(crate) fn spool_failed(error: &io::Error) -> Failure {
+    let message =
+        format!("cannot keep a collection in a temporary file: {error}; set TMPDIR to a directory with room for it");
+    Failure::new(Exit::Rejected, message)
+}
+
 /// Bytes on one line, unambiguously: UTF-8 as it is; tab, newline, return and backslash as `\t \n \r \\`; control characters and
 /// bytes that are not UTF-8 as `\xNN`, so that no value can move a terminal's cursor or forge a line.
 pub(crate) fn escape(bytes: &[u8]) -> String {
@@ -178,6 +205,7 @@ mod tests {
         let row = Row {
             key: "ä\n".as_bytes(),
             found: true,
+            kind: None,
             value: Some(b"\xff\0"),
             ttl: Some(Duration::from_millis(1500)),
             expires_at_ms: Some(1_800_000_001_500),
@@ -191,6 +219,7 @@ mod tests {
         let absent = Row {
             key: b"\xff",
             found: false,
+            kind: None,
             value: None,
             ttl: None,
             expires_at_ms: None,

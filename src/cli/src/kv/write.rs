@@ -83,6 +83,14 @@ impl<W: Write> Writer<W> {
         }
     }
 
+    /// Where lines of collections go. CSV has no place for them.
+    pub(crate) const fn ndjson(&mut self) -> Option<&mut W> {
+        match self {
+            Self::Ndjson(out) => Some(out),
+            Self::Csv(_) => None,
+        }
+    }
+
     pub(crate) fn flush(&mut self) -> io::Result<()> {
         match self {
             Self::Ndjson(out) => out.flush(),

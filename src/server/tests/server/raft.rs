@@ -112,14 +112,19 @@ impl StoreBuilder<Types, LogStore<RingDisk>, StateMachine<RingDisk>> for Stores 
 
 #[test]
 fn the_store_suite_passes_on_the_real_disk() {
-    let (_scratch, driver) = driver();
-    let stores = Stores {
-        count: AtomicU32::new(0),
-    };
-    with_driver(driver, || {
-        use openraft_rt::AsyncRuntime as _;
-        Runtime::run(StoreSuite::test_all(stores)).unwrap();
+    // Unoptimised, the frames of the suite hold all of its cases' state machines.
+    let thread = std::thread::Builder::new().stack_size(16 << 20);
+    let suite = thread.spawn(|| {
+        let (_scratch, driver) = driver();
+        let stores = Stores {
+            count: AtomicU32::new(0),
+        };
+        with_driver(driver, || {
+            use openraft_rt::AsyncRuntime as _;
+            Runtime::run(StoreSuite::test_all(stores)).unwrap();
+        });
     });
+    suite.unwrap().join().unwrap();
 }
 
 /// Its space is given back in pieces, which must not show to anybody.

@@ -89,6 +89,7 @@ NDJSON has one object per line:
   {\"key\":\"b\",\"value\":\"2\",\"ttl_ms\":60000}
   {\"key_b64\":\"/wA=\",\"value_b64\":\"AAEC\"}          bytes that are not UTF-8
   {\"key\":\"c\",\"value\":{\"any\":[\"JSON\"]}}           stored verbatim
+  {\"key\":\"d\",\"type\":\"set\",\"items\":[{\"member\":\"x\"}]}   a collection, as `kv export` writes it
 CSV has a header row: key or key_b64, value or value_b64, and optionally ttl_ms and expires_at_ms.
 The separator (comma, semicolon, tab or |) is detected from the header.
 
@@ -102,9 +103,10 @@ only once. While the cluster is busy, each batch is retried for up to --timeout.
 A failed import prints the line to resume from (--resume-from); every earlier line was stored or
 reported. Importing a line twice is safe unless another client wrote the key in between.
 
-From redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE], or rediss:// for TLS, the string keys of a
-running Redis or Valkey are copied with their expiry, and other types are counted. The server may be
-any node of a cluster. Without /DATABASE every database is copied. REDISCLI_AUTH can hold the password.
+From redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE], or rediss:// for TLS, the strings, hashes,
+sets, sorted sets, lists and streams of a running Redis or Valkey are copied with their expiry, and
+keys of other types are counted. The server may be any node of a cluster. Without /DATABASE every
+database is copied. REDISCLI_AUTH can hold the password.
 
 Examples:
   generation kv import airports.ndjson
@@ -117,7 +119,7 @@ Examples:
 /// The result of an import.
 #[derive(Debug, Clone, Default, Serialize)]
 struct Summary {
-    /// Lines stored, including those that a later line with the same key replaced.
+    /// Lines stored, including those that a later line with the same key replaced. The lines of a collection count as one.
     imported: u64,
     /// Lines skipped because the key existed (`--if-absent`).
     kept: u64,
@@ -183,7 +185,7 @@ pub(crate) async fn run(args: &Args, connection: &Connection, globals: &Globals)
         read_error: None,
         failure: None,
     };
-    import.pump(&Store::new(&client, args), receiver).await;
+    import.pump(&Store::new(&client, args, globals.json), receiver).await;
     let (summary, failure) = import.finish();
     client.close().await;
     report(args, &summary, failure, globals)
@@ -372,7 +374,7 @@ impl Import<'_> {
                     self.summary.imported += write.lines;
                     self.summary.bytes += write.lines_bytes;
                 }
-                Err(Error::Rejected(Rejected::ConditionFailed { .. })) if self.args.if_absent => {
+                Err(Error::Rejected(Rejected::ConditionFailed { .. } | Rejected::Present)) if self.args.if_absent => {
                     self.summary.kept += write.lines;
                 }
                 Err(error @ Error::InDoubt(_)) => {

@@ -124,7 +124,7 @@ impl Queue {
 
 /// Bytes of an entry's key and value.
 pub(super) fn len_bytes(entry: &Entry) -> usize {
-    entry.key.len() + entry.value.len()
+    entry.key.len() + entry.value.len() + entry.collection.as_ref().map_or(0, |items| items.len_bytes)
 }
 
 /// Copies an entry out of its batch's buffer, which a waiting write would otherwise keep allocated.
@@ -132,6 +132,7 @@ fn detach(entry: &Entry) -> Entry {
     Entry {
         key: Bytes::copy_from_slice(&entry.key),
         value: Bytes::copy_from_slice(&entry.value),
+        collection: entry.collection.clone(),
         ..*entry
     }
 }
@@ -149,6 +150,7 @@ mod tests {
             line,
             key: key.to_string().into(),
             value: Bytes::new(),
+            collection: None,
             expiry: None,
         }
     }

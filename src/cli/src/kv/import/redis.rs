@@ -1,17 +1,21 @@
-//! `kv import redis://…`: copies the string keys of a running Redis or Valkey, with their expiry.
+//! `kv import redis://…`: copies the keys of a running Redis or Valkey, with their expiry.
 //!
 //! One thread reads ([`reader`], over [`server`]), and this one sends, with a few batches between them. The copy is not a snapshot: a key
 //! that exists throughout is copied, with a value that it had meanwhile. An import that failed can be run again.
 
+mod collections;
 mod reader;
 mod server;
+mod stream;
 mod tls;
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Instant;
 
+use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use generation_client::{Error, Rejected};
@@ -44,6 +48,9 @@ pub(super) struct Options {
     /// The value of `--database`, which means the same.
     #[arg(from_global)]
     database: Option<u8>,
+    /// Redis: copy only strings, and count the keys of other types.
+    #[arg(long)]
+    skip_collections: bool,
     /// Redis: the certificate authority of a rediss:// server [default: the system's].
     #[arg(long, value_name = "FILE")]
     redis_ca: Option<PathBuf>,
@@ -74,9 +81,9 @@ impl Options {
     }
 
     pub(super) fn refuse_for_file(&self) -> Result<(), Failure> {
-        if self.into_database.is_some() || self.needs_tls() {
+        if self.into_database.is_some() || self.skip_collections || self.needs_tls() {
             return Err(Failure::usage(
-                "--into-database and the --redis options need a redis:// URL, not a file",
+                "--into-database, --skip-collections and the --redis options need a redis:// URL, not a file",
             ));
         }
         Ok(())
@@ -93,13 +100,15 @@ pub(super) fn url(argument: &Path) -> Option<String> {
 #[derive(Debug, Default, Serialize)]
 struct Summary {
     imported: u64,
+    /// How many of those are collections.
+    collections: u64,
     /// Keys skipped because they existed (`--if-absent`).
     kept: u64,
     /// Keys that expired or were deleted while they were being copied.
     expired: u64,
-    /// Keys that are not strings, by type.
+    /// Keys that were not copied because of their type, by type.
     skipped: BTreeMap<String, u64>,
-    /// String keys that could not be stored.
+    /// Keys that could not be stored.
     bad_keys: u64,
     /// Keys that may or may not have been stored.
     in_doubt: u64,
@@ -119,7 +128,7 @@ pub(super) async fn run(url: &str, args: &Args, connection: &Connection, globals
     let server = Server::new(url, &args.redis, args.bulk.timeout)?;
     let client = args.write.of(args.bulk.connect(connection).await?);
     let (sender, receiver) = mpsc::channel(READ_AHEAD);
-    let reader = Reader::new(server, args.redis.destination()?, sender);
+    let reader = Reader::new(server, args.redis.destination()?, args.redis.skip_collections, sender);
     // The thread is not joined: after a failure it may be waiting for the server.
     tokio::task::spawn_blocking(move || reader.run());
 
@@ -131,7 +140,7 @@ pub(super) async fn run(url: &str, args: &Args, connection: &Connection, globals
         summary: Summary::default(),
         failure: None,
     };
-    import.pump(&Store::new(&client, args), receiver).await;
+    import.pump(&Store::new(&client, args, globals.json), receiver).await;
     import.progress.finish();
     let Import {
         mut summary, failure, ..
@@ -188,15 +197,27 @@ impl Import<'_> {
         for (key, len) in &chunk.too_long {
             self.report_bad_key(key, &format!("its value has {len} bytes, more than any node accepts"));
         }
-        let waited_ms = millis(chunk.read_at.elapsed());
-        let mut writes = Vec::with_capacity(chunk.strings.len());
-        for (key, value, ttl_ms) in chunk.strings {
-            match ttl_ms.map(|ttl_ms| ttl_ms.saturating_sub(waited_ms)) {
+        let strings = chunk.strings.into_iter();
+        let strings = strings.map(|(key, value, ttl_ms)| (key, value, None, ttl_ms, chunk.read_at));
+        let collections = chunk.collections.into_iter();
+        let collections = collections.map(|read| {
+            (
+                read.key,
+                Bytes::new(),
+                Some(Arc::new(read.items)),
+                read.ttl_ms,
+                read.read_at,
+            )
+        });
+        let mut writes = Vec::new();
+        for (key, value, collection, ttl_ms, read_at) in strings.chain(collections) {
+            match ttl_ms.map(|ttl_ms| ttl_ms.saturating_sub(millis(read_at.elapsed()))) {
                 Some(0) => self.summary.expired += 1,
                 ttl_ms => writes.push(Write::new(Entry {
                     line: 0,
                     key,
                     value,
+                    collection,
                     expiry: ttl_ms.map(Expiry::After),
                 })),
             }
@@ -210,9 +231,13 @@ impl Import<'_> {
             match outcome {
                 Ok(_) => {
                     self.summary.imported += 1;
+                    self.summary.collections += u64::from(write.entry.collection.is_some());
                     self.summary.bytes += write.lines_bytes;
                 }
-                Err(Error::Rejected(Rejected::ConditionFailed { .. })) => self.summary.kept += 1,
+                Err(Error::Rejected(Rejected::ConditionFailed { .. } | Rejected::Present)) => self.summary.kept += 1,
+                Err(Error::Rejected(Rejected::InvalidArgument(reason))) if write.entry.collection.is_some() => {
+                    self.report_bad_key(&write.entry.key, &reason);
+                }
                 Err(
                     error @ Error::Rejected(
                         Rejected::EmptyKey | Rejected::KeyTooLarge { .. } | Rejected::ValueTooLarge { .. },
@@ -276,7 +301,7 @@ fn report(summary: &Summary, failure: Option<Failure>, json: bool) -> Result<Exi
         }
         None if summary.bad_keys > 0 => {
             let message = format!(
-                "{} of the string keys could not be imported; all others were",
+                "{} of the keys could not be imported; all others were",
                 summary.bad_keys
             );
             Err(Failure::new(Exit::Rejected, message)

@@ -4,17 +4,24 @@
 //! as storing it once, unless another client writes the key in between.
 
 use std::cell::{Cell, OnceCell};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use futures_util::{StreamExt as _, stream};
 use generation_client::{Client, Error, Item, Rejected, WriteReply};
+use generation_proto::{Operation, RequestOptions};
+use tokio::sync::Mutex;
 
 use super::Args;
 use super::queue::Write;
-use crate::kv::output::millis;
-use crate::kv::records::{Entry, Expiry};
+use crate::kv::output::{escape, millis};
+use crate::kv::records::{Collected, Entry, Expiry};
+use crate::{Exit, Failure, State};
 
 /// Pause before each resend, which bounds the rate of resends.
 const RESEND_PAUSE: Duration = Duration::from_millis(50);
+
+/// Collections of one batch that are in flight. Each is a request of its own.
+const LOADS_IN_FLIGHT: usize = 32;
 
 /// The result of one write.
 pub(super) type Outcome = Result<WriteReply, Error>;
@@ -22,17 +29,25 @@ pub(super) type Outcome = Result<WriteReply, Error>;
 /// The destination of an import.
 pub(super) struct Store<'a> {
     client: &'a Client,
+    /// For collections of several parts.
+    ordered: Client,
+    /// Held while one of those is written. A scan of Redis may return a key twice.
+    loading: Mutex<()>,
     args: &'a Args,
+    json: bool,
     resends: Cell<bool>,
     /// A reading of the cluster's wall clock in milliseconds, and when it arrived. The clock of this machine may differ.
     clock: OnceCell<(u64, Instant)>,
 }
 
 impl<'a> Store<'a> {
-    pub(super) fn new(client: &'a Client, args: &'a Args) -> Self {
+    pub(super) fn new(client: &'a Client, args: &'a Args, json: bool) -> Self {
         Self {
             client,
+            ordered: client.exactly_once(),
+            loading: Mutex::new(()),
             args,
+            json,
             // A session has already retried the write; resending it under a new number could apply it twice.
             resends: Cell::new(!args.write.exactly_once),
             clock: OnceCell::new(),
@@ -49,35 +64,41 @@ impl<'a> Store<'a> {
         self.resends.set(false);
     }
 
-    /// Whether an entry's absolute expiry time has passed. The first such entry costs a read, for the time in its reply.
+    /// Whether an entry's absolute expiry time has passed.
     pub(super) async fn has_expired(&self, entry: &Entry) -> Result<bool, Error> {
-        let Some(Expiry::At(at_ms)) = entry.expiry else {
-            return Ok(false);
-        };
-        if self.clock.get().is_none() {
-            let reply = self.client.get(&entry.key).await?;
-            self.clock.get_or_init(|| (reply.meta.server_time_ms, Instant::now()));
+        match entry.expiry {
+            Some(Expiry::At(at_ms)) => Ok(at_ms <= self.read_clock().await?),
+            _ => Ok(false),
         }
-        Ok(at_ms <= self.now_ms())
     }
 
     /// Writes entries that [`Store::has_expired`] has checked into a database. If a reply is lost, the unfinished ones get one more timeout.
     pub(super) async fn write(&self, database: u8, writes: Vec<Write>) -> (Vec<Write>, Vec<Outcome>) {
         let timeout = self.args.bulk.timeout;
-        let mut outcomes = self.send(database, writes.iter(), timeout).await;
+        let mut outcomes = self.send(database, writes.iter().collect(), timeout).await;
         let start = Instant::now();
-        while self.resends.get() && outcomes.iter().any(|outcome| matches!(outcome, Err(Error::InDoubt(_)))) {
+        // A collection of several parts was already retried in its session.
+        let resendable = || {
+            (0..writes.len()).filter(|&at| {
+                writes[at]
+                    .entry
+                    .collection
+                    .as_deref()
+                    .is_none_or(Collected::is_one_part)
+            })
+        };
+        while self.resends.get() && resendable().any(|at| matches!(outcomes[at], Err(Error::InDoubt(_)))) {
             tokio::time::sleep(RESEND_PAUSE).await;
             let left = timeout.saturating_sub(start.elapsed());
             if left.is_zero() {
                 break;
             }
             // Waiting for the lost reply may have used up the time in which the others would have been retried.
-            let unfinished: Vec<usize> = (0..writes.len())
+            let unfinished: Vec<usize> = resendable()
                 .filter(|&at| matches!(outcomes[at], Err(Error::InDoubt(_) | Error::NotSent(_))))
                 .collect();
             let again = self
-                .send(database, unfinished.iter().map(|&at| &writes[at]), left)
+                .send(database, unfinished.iter().map(|&at| &writes[at]).collect(), left)
                 .await;
             for (at, outcome) in unfinished.into_iter().zip(again) {
                 if replaces(&outcome, &outcomes[at]) {
@@ -88,8 +109,87 @@ impl<'a> Store<'a> {
         (writes, outcomes)
     }
 
-    async fn send(&self, database: u8, writes: impl Iterator<Item = &Write>, timeout: Duration) -> Vec<Outcome> {
-        let items = writes.map(|Write { entry, .. }| Item {
+    async fn send(&self, database: u8, writes: Vec<&Write>, timeout: Duration) -> Vec<Outcome> {
+        let entries = || writes.iter().map(|write| &write.entry);
+        let loads =
+            entries().filter_map(|entry| Some(self.load(database, entry, entry.collection.as_deref()?, timeout)));
+        let strings = entries().filter(|entry| entry.collection.is_none());
+        let (puts, loads) = tokio::join!(
+            self.put(database, strings, timeout),
+            stream::iter(loads).buffered(LOADS_IN_FLIGHT).collect::<Vec<_>>()
+        );
+        let (mut puts, mut loads) = (puts.into_iter(), loads.into_iter());
+        let next = |entry: &Entry| {
+            if entry.collection.is_some() {
+                loads.next()
+            } else {
+                puts.next()
+            }
+        };
+        entries().filter_map(next).collect()
+    }
+
+    /// Writes a collection. One of several parts is written in a session, where a delayed copy of a part cannot undo those after it.
+    async fn load(&self, database: u8, entry: &Entry, collection: &Collected, timeout: Duration) -> Outcome {
+        let (client, _alone) = if collection.is_one_part() {
+            (self.client, None)
+        } else {
+            (&self.ordered, Some(self.loading.lock().await))
+        };
+        let expires_at_ms = match entry.expiry.or(self.args.ttl.map(|ttl| Expiry::After(millis(ttl)))) {
+            Some(Expiry::After(ttl_ms)) => Some(self.read_clock().await?.saturating_add(ttl_ms)),
+            Some(Expiry::At(at_ms)) => Some(at_ms),
+            None => None,
+        };
+        let (client, mut offset, mut last) = (client.in_database(database), 0, None);
+        for items in collection.parts() {
+            let sent = async {
+                let items = items.map_err(|failure| Rejected::InvalidArgument(failure.message))?;
+                let mut request = client
+                    .load_collection(&entry.key, collection.kind, &items)
+                    .after(offset)
+                    .timeout(timeout);
+                if let Some(at_ms) = expires_at_ms {
+                    request = request.expires_at(UNIX_EPOCH + Duration::from_millis(at_ms));
+                }
+                let request = if self.args.if_absent {
+                    request.if_absent()
+                } else {
+                    request
+                };
+                request.send().await.map(|reply| (reply, items.len() as u64))
+            };
+            let (reply, count) = sent.await.inspect_err(|error| {
+                if offset > 0 || (!collection.is_one_part() && matches!(error, Error::InDoubt(_))) {
+                    self.report_incomplete(&entry.key);
+                }
+            })?;
+            (offset, last) = (offset + count, Some(reply));
+        }
+        Ok(last.expect("invariant: a collection has a last part"))
+    }
+
+    fn report_incomplete(&self, key: &[u8]) {
+        let message = format!(
+            "the key {} may hold only a part of its collection: import it again, and delete it first if you pass --if-absent",
+            escape(key)
+        );
+        let failure = Failure::new(Exit::Rejected, message).with_code("incomplete_collection");
+        failure.with_state(State::InDoubt).report(self.json);
+    }
+
+    /// The cluster's wall clock. The first call costs a request, for the time in its reply.
+    async fn read_clock(&self) -> Result<u64, Error> {
+        if self.clock.get().is_none() {
+            let ping = Operation::Ping { payload: &[] };
+            let (meta, _) = self.client.ask_shard(0, ping, RequestOptions::default()).await?;
+            self.clock.get_or_init(|| (meta.server_time_ms, Instant::now()));
+        }
+        Ok(self.now_ms())
+    }
+
+    async fn put(&self, database: u8, strings: impl Iterator<Item = &Entry>, timeout: Duration) -> Vec<Outcome> {
+        let items = strings.map(|entry| Item {
             key: &entry.key[..],
             value: &entry.value[..],
             ttl: match entry.expiry {
@@ -108,13 +208,16 @@ impl<'a> Store<'a> {
     }
 
     fn now_ms(&self) -> u64 {
-        let (then_ms, then) = self.clock.get().expect("invariant: has_expired has read the clock");
+        let (then_ms, then) = self.clock.get().expect("invariant: the clock was read");
         then_ms.saturating_add(millis(then.elapsed()))
     }
 }
 
 /// Whether the result of a resend replaces the earlier one. A write stays in doubt until the key is known to be stored.
 fn replaces(resent: &Outcome, earlier: &Outcome) -> bool {
-    let is_stored = matches!(resent, Ok(_) | Err(Error::Rejected(Rejected::ConditionFailed { .. })));
+    let is_stored = matches!(
+        resent,
+        Ok(_) | Err(Error::Rejected(Rejected::ConditionFailed { .. } | Rejected::Present))
+    );
     is_stored || !matches!(earlier, Err(Error::InDoubt(_)))
 }

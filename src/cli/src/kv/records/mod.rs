@@ -2,10 +2,11 @@
 //!
 //! Memory is bounded for any input: a record longer than [`MAX_RECORD_LEN`] is skipped (NDJSON) or ends the reading (CSV), and
 //! only the batch being filled is kept. Records are numbered by line, from 1; a CSV record that spans lines has the number of its
-//! first. Input that could mean two things is reported, never guessed.
+//! first, and so has a collection. Input that could mean two things is reported, never guessed.
 //!
 //! Nothing here talks to a cluster.
 
+mod collection;
 mod csv;
 mod encoding;
 mod expiry;
@@ -16,6 +17,7 @@ mod rows;
 mod tests;
 
 use std::io::{self, BufRead};
+use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -24,6 +26,7 @@ use encoding_rs::Encoding;
 use generation_node::MAX_VALUE_BYTES;
 use generation_proto::limits::MAX_KEY_LEN;
 
+pub(crate) use self::collection::Collected;
 use self::csv::CsvReader;
 use self::encoding::Text;
 pub(crate) use self::encoding::parse_encoding;
@@ -84,11 +87,13 @@ impl Options {
 }
 
 /// One entry of a batch. Key and value share the batch's memory.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub(crate) struct Entry {
     pub(crate) line: u64,
     pub(crate) key: Bytes,
+    /// Empty for a collection.
     pub(crate) value: Bytes,
+    pub(crate) collection: Option<Arc<Collected>>,
     pub(crate) expiry: Option<Expiry>,
 }
 
@@ -97,15 +102,18 @@ pub(crate) struct Entry {
 pub(crate) struct Batch {
     bytes: BytesMut,
     entries: Vec<Span>,
+    /// The bytes of the collections' items.
+    item_bytes: usize,
     /// At most [`WarningKind::limit`] of each kind.
     pub(crate) warnings: Vec<Warning>,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 struct Span {
     line: u64,
     key_len: usize,
     value_len: usize,
+    collection: Option<Arc<Collected>>,
     expiry: Option<Expiry>,
 }
 
@@ -115,6 +123,7 @@ impl Batch {
         Self {
             bytes: BytesMut::with_capacity(len_bytes),
             entries: Vec::with_capacity(entries),
+            item_bytes: 0,
             warnings: Vec::new(),
         }
     }
@@ -125,7 +134,7 @@ impl Batch {
 
     /// Bytes of the keys and values.
     pub(crate) fn len_bytes(&self) -> usize {
-        self.bytes.len()
+        self.bytes.len() + self.item_bytes
     }
 
     /// The entries, each a view of the one buffer.
@@ -135,6 +144,7 @@ impl Batch {
             line: span.line,
             key: bytes.split_to(span.key_len),
             value: bytes.split_to(span.value_len),
+            collection: span.collection,
             expiry: span.expiry,
         })
     }
@@ -156,8 +166,26 @@ impl Batch {
             line,
             key_len,
             value_len,
+            collection: None,
             expiry,
         });
+        Ok(())
+    }
+
+    fn push_collection(
+        &mut self,
+        line: u64,
+        key: &[u8],
+        collection: Collected,
+        expiry: Option<Expiry>,
+    ) -> Result<(), String> {
+        if collection.count == 0 {
+            return Err("\"items\" is empty; a collection has at least one item".to_owned());
+        }
+        self.push(line, key, &[], expiry)?;
+        self.item_bytes += collection.len_bytes;
+        let span = self.entries.last_mut().expect("invariant: an entry was just pushed");
+        span.collection = Some(Arc::new(collection));
         Ok(())
     }
 
@@ -225,7 +253,7 @@ impl WarningKind {
 pub(crate) struct Reader<'a>(Parser<'a>);
 
 enum Parser<'a> {
-    Ndjson(NdjsonReader<'a>),
+    Ndjson(Box<NdjsonReader<'a>>),
     Csv(Box<CsvReader<'a>>),
 }
 
@@ -237,7 +265,7 @@ impl<'a> Reader<'a> {
     pub(crate) fn new(input: impl BufRead + 'a, options: &Options) -> io::Result<Self> {
         let text = Text::open(input, options.encoding)?;
         Ok(Self(match options.format {
-            Format::Ndjson => Parser::Ndjson(NdjsonReader::new(text, options)),
+            Format::Ndjson => Parser::Ndjson(Box::new(NdjsonReader::new(text, options))),
             Format::Csv | Format::Tsv => Parser::Csv(Box::new(CsvReader::new(text, options)?)),
         }))
     }

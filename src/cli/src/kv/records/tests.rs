@@ -72,11 +72,31 @@ fn read_all(format: Format, text: &[u8], first_line: u64) -> (Vec<Entry>, Vec<(u
     (outcome.entries, outcome.bad)
 }
 
+impl PartialEq for Entry {
+    fn eq(&self, other: &Self) -> bool {
+        let fields = |entry: &Self| {
+            (
+                entry.line,
+                entry.key.clone(),
+                entry.value.clone(),
+                entry.expiry,
+                items(entry),
+            )
+        };
+        fields(self) == fields(other)
+    }
+}
+
+fn items(entry: &Entry) -> Option<Vec<generation_client::CollectionItem>> {
+    Some(entry.collection.as_ref()?.parts().flat_map(Result::unwrap).collect())
+}
+
 fn entry(line: u64, key: &[u8], value: &[u8], ttl_ms: Option<u64>) -> Entry {
     Entry {
         line,
         key: Bytes::copy_from_slice(key),
         value: Bytes::copy_from_slice(value),
+        collection: None,
         expiry: ttl_ms.map(Expiry::After),
     }
 }
@@ -434,5 +454,63 @@ proptest::proptest! {
         let options = Options { first_line, ..Options::new(Format::Csv) };
         let outcome = read(format!("key,value\n{text}").as_bytes(), &options);
         proptest::prop_assert!(outcome.entries.iter().all(|entry| entry.line >= first_line));
+    }
+}
+
+/// A line of the list `key` with `count` items, whose values count from `offset`.
+fn list_line(key: &str, offset: usize, count: usize, more: bool) -> String {
+    let items: Vec<_> = (offset..offset + count)
+        .map(|n| serde_json::json!({ "value": n.to_string() }))
+        .collect();
+    serde_json::json!({ "key": key, "type": "list", "offset": offset, "more": more, "items": items }).to_string() + "\n"
+}
+
+#[test]
+fn the_lines_of_a_collection_are_one_entry() {
+    let text =
+        list_line("a", 0, 20_000, true) + "\n" + &list_line("a", 20_000, 5, false) + &list_line("b", 0, 1, false);
+    let (entries, bad) = read_all(Format::Ndjson, text.as_bytes(), 1);
+    assert_eq!(
+        (entries.iter().map(|entry| entry.line).collect::<Vec<_>>(), bad),
+        (vec![1, 4], vec![])
+    );
+    assert!(!entries[0].collection.as_ref().unwrap().is_one_part());
+    let values = items(&entries[0]).unwrap().into_iter().map(|item| item.value);
+    assert!(values.eq((0..20_005).map(|n| n.to_string())));
+}
+
+#[test]
+fn a_collection_with_a_missing_or_bad_line_is_not_stored() {
+    let (first, string) = (list_line("a", 0, 2, true), "{\"key\":\"s\",\"value\":\"1\"}\n");
+    for (text, stored, reported) in [
+        (first.clone(), vec![], vec![1]),
+        (first.clone() + string, vec![2], vec![1]),
+        (
+            first.clone() + &list_line("a", 3, 1, false) + string,
+            vec![3],
+            vec![1, 2],
+        ),
+        (first.clone() + &list_line("b", 2, 1, false), vec![], vec![1, 2]),
+        (
+            first.clone() + "{\"key\":\"a\",\"ty\n" + &list_line("a", 2, 1, false),
+            vec![],
+            vec![1, 2, 3],
+        ),
+        (first.clone() + &first + &list_line("a", 2, 1, false), vec![2], vec![1]),
+        (list_line("a", 0, 0, false), vec![], vec![1]),
+        ("{\"key\":\"a\",\"type\":\"hash\"}".to_owned(), vec![], vec![1]),
+        (
+            "{\"key\":\"a\",\"value\":\"1\",\"more\":true}".to_owned(),
+            vec![],
+            vec![1],
+        ),
+    ] {
+        let (entries, bad) = read_all(Format::Ndjson, text.as_bytes(), 1);
+        let entries: Vec<_> = entries.iter().map(|entry| entry.line).collect();
+        assert_eq!(
+            (entries, bad.iter().map(|(line, _)| *line).collect()),
+            (stored, reported),
+            "{text}{bad:?}"
+        );
     }
 }

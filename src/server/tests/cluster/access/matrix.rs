@@ -10,6 +10,7 @@ use generation_access::TokenHash;
 use generation_client::ClientConfig;
 use generation_node::Credentials;
 use generation_proto::backup::Backup;
+use generation_proto::collection::{Items, Kind, Load, Query};
 use generation_proto::diagnostics::Topic;
 use generation_proto::job::Job;
 use generation_proto::prefix::DeletePrefix;
@@ -117,6 +118,26 @@ pub(super) fn txn(compares: &[Compare<'_>], then: &[Step<'_>], otherwise: &[Step
     program.build(&Limits::default(), buffer()).unwrap().operation()
 }
 
+/// A read of the first key's items.
+pub(super) fn query(keys: &[&[u8]]) -> Operation<'static> {
+    let program = const { &Query::items(10) };
+    Operation::Query(Query::new(keys.iter().copied(), program, Box::leak(Box::default())))
+}
+
+/// A list of one element.
+pub(super) fn load(key: &'static [u8], element: &[u8]) -> Operation<'static> {
+    let mut items = Vec::new();
+    Items::put(&mut items, b"", element);
+    Operation::Load(Load {
+        key,
+        kind: Kind::List,
+        offset: 0,
+        expires_at_ms: 0,
+        if_absent: false,
+        items: Items::new(items.leak()).unwrap(),
+    })
+}
+
 /// Whatever reveals a value needs `read`, and every key counts, also in the list that is not chosen.
 fn transactions() -> Vec<Case> {
     let (inside, outside) = (&b"app/{t}"[..], &b"other{t}"[..]);
@@ -207,6 +228,16 @@ pub(super) fn cases(opcode: Opcode) -> Vec<Case> {
             };
             vec![native(Operation::Job(job), &[])]
         }
+        Opcode::Query => {
+            let mut cases = keyed(KEYS, "GET /v1/items/KEY", read, |key| query(&[key]));
+            cases.extend(keyed(&["app/{t}2", "other{t}"], "", read, |key| {
+                query(&[b"app/{t}", key])
+            }));
+            cases
+        }
+        Opcode::Load => keyed(&["app/list", "app/queue", "other-list"], "", write, |key| {
+            load(key, b"1")
+        }),
         Opcode::DeletePrefix => keyed(PREFIXES, "", write, |prefix| {
             Operation::DeletePrefix(DeletePrefix {
                 shard: 0,
@@ -391,7 +422,7 @@ fn http_allows_each_role_what_it_is_granted_until_it_is_revoked() {
                 let line = case.http.as_ref()?;
                 let (status, rest) = https.call(line);
                 assert!(
-                    [200, 201, 204, 403, 404].contains(&status),
+                    [200, 201, 204, 403, 404].contains(&status) || rest.contains("wrong_type"),
                     "{who}: {line}: {status} {rest}"
                 );
                 assert!(!rest.contains("unknown_route"), "{line}");

@@ -14,7 +14,7 @@ use serde_json::json;
 use tokio::runtime::Runtime;
 
 use super::front_ends::{Https, Quic, Site};
-use super::matrix::{self, buffer, txn};
+use super::matrix::{self, buffer, load, query, txn};
 use crate::processes::wait_until;
 
 /// More than a full node has left. `LONG` in a request line stands for as many letters.
@@ -27,9 +27,9 @@ enum Via {
     Redis(&'static [&'static str]),
 }
 
-/// Requests to a full `no-evict` node that has the key `text`, and their outcomes. The requests of [`matrix::cases`] come on top.
+/// Requests to a full `no-evict` node that has the keys `text` and `list`, and their outcomes. The requests of [`matrix::cases`] come on top.
 fn cases(opcode: Opcode) -> Vec<(Via, Status)> {
-    use Status::{ConditionFailed, InvalidArgument, NotANumber, NotFound, Ok, OutOfMemory};
+    use Status::{ConditionFailed, InvalidArgument, NotANumber, NotFound, Ok, OutOfMemory, WrongType};
     use Via::{Http, Quic, Redis};
     let long = &*vec![b'x'; LONG].leak();
     let keys = |keys: [&[u8]; 2]| KeyList::build(keys, buffer());
@@ -38,6 +38,7 @@ fn cases(opcode: Opcode) -> Vec<(Via, Status)> {
             (Http("GET /v1/kv/text"), Ok),
             (Http("GET /v1/kv/absent"), NotFound),
             (Redis(&["GET", "absent"]), NotFound),
+            (Http("GET /v1/kv/list"), WrongType),
         ],
         Opcode::Put => vec![
             (Http("PUT /v1/kv/new LONG"), OutOfMemory),
@@ -87,6 +88,13 @@ fn cases(opcode: Opcode) -> Vec<(Via, Status)> {
                 InvalidArgument,
             ),
         ],
+        Opcode::Query => vec![
+            (Quic(query(&[b"list"])), Ok),
+            (Http("GET /v1/items/absent"), NotFound),
+            (Http("GET /v1/items/text"), WrongType),
+            (Redis(&["LRANGE", "list", "0", "-1"]), Ok),
+        ],
+        Opcode::Load => vec![(Quic(load(b"list", b"1")), Ok), (Quic(load(b"new", long)), OutOfMemory)],
         Opcode::MultiGet => vec![
             (Quic(Operation::MultiGet(keys([b"text", b"absent"]))), Ok),
             (Quic(Operation::MultiGet(keys([b"none", b"absent"]))), NotFound),
@@ -196,6 +204,7 @@ fn every_operation_is_counted_by_its_outcome_on_every_front_end() {
     let scene = Scene::start("");
     let (https, long) = (scene.https("admin"), "x".repeat(LONG));
     assert_eq!(https.call("PUT /v1/kv/text text").0, 200);
+    wait_until("a list", || scene.call(load(b"list", b"1")) == Status::Ok);
     let (mut keys, mut refusals) = ((0..).map(|n: u32| n.to_string()), 0);
     while refusals < 16 {
         let (key, value) = (keys.next().unwrap(), &long.as_bytes()[..LONG / 2]);
@@ -237,7 +246,7 @@ fn every_operation_is_counted_by_its_outcome_on_every_front_end() {
     for &opcode in Opcode::ALL {
         let has_parts = matches!(
             opcode,
-            Opcode::Txn | Opcode::TxnRead | Opcode::MultiGet | Opcode::MultiPut | Opcode::MultiDelete
+            Opcode::Txn | Opcode::TxnRead | Opcode::Load | Opcode::MultiGet | Opcode::MultiPut | Opcode::MultiDelete
         );
         for case in matrix::cases(opcode) {
             for quic in [&scene.admin, &scene.tenant] {

@@ -18,7 +18,7 @@ use crate::processes::Cluster;
 use crate::site::{Site, free_ports};
 
 /// Values by key.
-type Entries = BTreeMap<String, String>;
+pub(crate) type Entries = BTreeMap<String, String>;
 
 /// `generation` with the words of `line`, in the cluster's directory.
 fn command(cluster: &Cluster, line: &str) -> Command {
@@ -58,7 +58,7 @@ fn import(cluster: &Cluster, entries: &Entries) {
 }
 
 /// Stores `count` entries of 100 bytes under `prefix`.
-fn fill(cluster: &Cluster, prefix: &str, count: usize) -> Entries {
+pub(crate) fn fill(cluster: &Cluster, prefix: &str, count: usize) -> Entries {
     let entries = (0..count)
         .map(|n| (format!("{prefix}{n}"), format!("{n:0100}")))
         .collect();
@@ -66,7 +66,7 @@ fn fill(cluster: &Cluster, prefix: &str, count: usize) -> Entries {
     entries
 }
 
-fn entries(cluster: &Cluster) -> Entries {
+pub(crate) fn entries(cluster: &Cluster) -> Entries {
     let text = |value: &Value| value.as_str().unwrap().to_owned();
     let all = json(cluster, "kv entries --timeout 60s");
     all.iter()

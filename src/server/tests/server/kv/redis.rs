@@ -131,7 +131,7 @@ fn strings_of_every_database_are_copied_with_their_expiry() {
         .unwrap();
     valkey.ask::<()>("HSET h f v; HSET h2 f v; RPUSH l a; SELECT 3; SET key:0000 three EX 3600; SADD s a");
 
-    let run = import(&node, &valkey.url(), &[], 0);
+    let run = import(&node, &valkey.url(), &["--skip-collections"], 0);
     assert_eq!(counts(&run), json!([5_003, 0, 0, { "hash": 2, "list": 1, "set": 1 }]));
     let copied = entries(&node, 0);
     assert_eq!(copied.len(), 5_002);
@@ -148,7 +148,7 @@ fn strings_of_every_database_are_copied_with_their_expiry() {
     assert!(three.value == "three" && three.expires_at_ms.unwrap().abs_diff(expires_at_ms) < 60_000);
 
     let run = import(&node, &format!("{}/3", valkey.url()), &["--if-absent"], 0);
-    assert_eq!(counts(&run), json!([0, 1, 0, { "set": 1 }]));
+    assert_eq!(counts(&run), json!([1, 1, 0, {}]));
 
     // What cannot be stored is named, and the rest is copied.
     valkey.ask::<()>("SELECT 20; SET fits v; SETRANGE long 9000000 x; SETRANGE longer 17000000 x");
@@ -172,11 +172,98 @@ fn strings_of_every_database_are_copied_with_their_expiry() {
         assert!(import(&node, &url, &[], 1).stderr.contains("REDISCLI_AUTH"));
     }
     let mut command = generation(node.directory());
-    command.args(["kv", "import", &bare, "--config"]).arg(node.config());
+    command
+        .args(["kv", "import", &bare, "--skip-collections", "--config"])
+        .arg(node.config());
     let output = command.env("REDISCLI_AUTH", PASSWORD).output().unwrap();
     assert!(
         String::from_utf8_lossy(&output.stdout).contains("skipped, of type set: 1"),
         "{output:?}"
+    );
+}
+
+/// The items of a key as `kv get --json` prints them, without the times of a stream.
+fn items(node: &Node, key: &str) -> Vec<Value> {
+    let run = node.kv(&["get", key, "--json", "--timeout", "60s"]);
+    let output = run.text();
+    let pages = output.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    let mut items: Vec<_> = pages
+        .flat_map(|page| page["items"].as_array().unwrap().clone())
+        .collect();
+    for item in &mut items {
+        item.as_object_mut()
+            .unwrap()
+            .retain(|name, _| !name.ends_with("_at_ms"));
+    }
+    items
+}
+
+#[test]
+fn collections_of_every_type_are_copied_whole() {
+    let directory = tempfile::tempdir().unwrap();
+    let Some(valkey) = Valkey::start(directory.path(), "") else {
+        return;
+    };
+    let node = Node::start(&["--shards", "2"]);
+    let (mut fill, numbers) = (redis::pipe(), |count| (0..count).collect::<Vec<u32>>());
+    fill.rpush("list", numbers(100_000)).sadd("set", numbers(20_000));
+    for n in 1..=1_100 {
+        fill.hset("hash", n, 2 * n)
+            .zadd("zset", n, f64::from(n) / 3.0)
+            .sadd(format!("small:{}", n % 150), n);
+        fill.cmd("XADD").arg("stream").arg(n).arg("n").arg(n);
+    }
+    fill.hset("binary", &b"\xff\0"[..], &b"\r\n\xfe"[..])
+        .rpush("long", vec![b'x'; 9_000_000]);
+    fill.exec(&mut valkey.connect(0).unwrap()).unwrap();
+    valkey.ask::<()>(
+        "EXPIRE list 3600; ZADD zset inf top; XGROUP CREATE stream g 0; XREADGROUP GROUP g ada COUNT 600 STREAMS stream >;
+         XACK stream g 1-0; XGROUP CREATECONSUMER stream g idle; XDEL stream 1100-0; XGROUP CREATE empty g $ MKSTREAM",
+    );
+
+    let run = import(&node, &valkey.url(), &[], 1);
+    assert_eq!(counts(&run), json!([157, 0, 1, {}]));
+    assert!(run.stderr.contains("\\\"long\\\""), "{run:?}");
+    let texts = |key, name: &str| {
+        items(&node, key)
+            .iter()
+            .map(|item| item[name].as_str().unwrap().to_owned())
+            .collect::<Vec<_>>()
+    };
+    assert!(texts("list", "value") == valkey.ask::<Vec<String>>("LRANGE list 0 -1"));
+    assert!(texts("zset", "member") == valkey.ask::<Vec<String>>("ZRANGE zset 0 -1"));
+    let scores = texts("zset", "score")
+        .into_iter()
+        .map(|score| score.parse::<f64>().unwrap());
+    assert!(scores.eq((1..=1_100).map(|n| f64::from(n) / 3.0).chain([f64::INFINITY])));
+    assert_eq!([items(&node, "set").len(), items(&node, "hash").len()], [20_000, 1_100]);
+    assert!(items(&node, "hash").contains(&json!({ "field": "7", "value": "14" })));
+    assert_eq!(
+        items(&node, "binary"),
+        [json!({ "field_b64": "/wA=", "value_b64": "DQr+" })]
+    );
+    assert!(node.kv(&["keys", "--prefix", "list", "--json"]).json()["ttl_ms"].is_u64());
+    assert_eq!(items(&node, "empty").len(), 2);
+    let stream = items(&node, "stream");
+    assert_eq!(stream.len(), 1_099 + 4 + 599);
+    assert_eq!(
+        json!(stream[1_098..1_104]),
+        json!([
+            { "id": "1099-0", "fields": [{ "field": "n", "value": "1099" }] },
+            { "record": "state", "last_id": "1100-0", "max_deleted_id": "1100-0", "entries_added": 1_100 },
+            { "record": "group", "group": "g", "last_id": "600-0", "entries_read": 600 },
+            { "record": "consumer", "group": "g", "consumer": "ada" },
+            { "record": "consumer", "group": "g", "consumer": "idle" },
+            { "record": "pending", "group": "g", "consumer": "ada", "id": "2-0", "deliveries": 1 },
+        ])
+    );
+
+    valkey.ask::<()>("ACL SETUSER strings on >s3cr3t ~* +@all -@hash");
+    let limited = format!("redis://strings:s3cr3t@127.0.0.1:{}", valkey.port);
+    assert!(
+        import(&node, &limited, &["--if-absent"], 1)
+            .stderr
+            .contains("--skip-collections")
     );
 }
 
@@ -205,7 +292,7 @@ fn a_cluster_is_copied_from_any_of_its_nodes_over_tls_too() {
     first.ask::<()>("SET b 1; SET {b}2 2; HSET {b}h f v");
     second.ask::<()>("SET a 3 EX 3600");
 
-    let wanted = json!([3, 0, 0, { "hash": 1 }]);
+    let wanted = json!([4, 0, 0, {}]);
     assert_eq!(counts(&import(&node, &second.url(), &[], 0)), wanted);
     assert!(entries(&node, 0).iter().map(|entry| &entry.key).eq(["a", "b", "{b}2"]));
 

@@ -1,4 +1,4 @@
-//! Reads the string keys of every primary and database with `SCAN`.
+//! Reads the keys of every primary and database with `SCAN`.
 //!
 //! Lengths are asked for before values, so that a chunk is at most one value above [`BATCH_BYTES`].
 
@@ -6,10 +6,12 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use bytes::Bytes;
+use generation_client::CollectionKind;
 use generation_proto::keyspace::DATABASES;
 use redis::{FromRedisValue as _, RedisError, Value};
 use tokio::sync::mpsc::Sender;
 
+use super::collections::{self, Fetched};
 use super::server::{Address, Link, Server, refusal};
 use crate::kv::import::BATCH_BYTES;
 use crate::{Exit, Failure};
@@ -27,7 +29,8 @@ pub(super) struct Chunk {
     /// Key, value, and the time to live in milliseconds at `read_at`.
     pub(super) strings: Vec<(Bytes, Bytes, Option<u64>)>,
     pub(super) read_at: Instant,
-    /// The type of each key that is not a string.
+    pub(super) collections: Vec<Fetched>,
+    /// The type of each key that is not copied.
     pub(super) other_types: Vec<String>,
     /// Key and length of each value above [`MAX_VALUE_BYTES`].
     pub(super) too_long: Vec<(Vec<u8>, usize)>,
@@ -39,6 +42,7 @@ pub(super) struct Chunk {
 pub(super) struct Reader {
     server: Server,
     into_database: Option<u8>,
+    skips_collections: bool,
     sender: Sender<Result<Option<Chunk>, Failure>>,
 }
 
@@ -46,11 +50,13 @@ impl Reader {
     pub(super) const fn new(
         server: Server,
         into_database: Option<u8>,
+        skips_collections: bool,
         sender: Sender<Result<Option<Chunk>, Failure>>,
     ) -> Self {
         Self {
             server,
             into_database,
+            skips_collections,
             sender,
         }
     }
@@ -142,13 +148,43 @@ impl Reader {
             }
         }
         chunk.read_strings(link, strings, &mut others)?;
-        for kind in link.ask_all::<String>("TYPE", &mut for_each(&["TYPE"], &others))? {
+        let kinds = link.ask_all::<String>("TYPE", &mut for_each(&["TYPE"], &others))?;
+        let mut typed = Vec::new();
+        for (key, kind) in others.into_iter().zip(kinds) {
             match kind.map_err(|error| link.failure("TYPE", &error))? {
                 // The key that was seen is gone in both cases.
                 kind if kind == "none" || kind == "string" => chunk.vanished += 1,
-                kind => chunk.other_types.push(kind),
+                name => match CollectionKind::from_name(&name).filter(|_| !self.skips_collections) {
+                    Some(kind) => typed.push((key, kind)),
+                    None => chunk.other_types.push(name),
+                },
             }
         }
+        self.send(chunk)?;
+        self.read_collections(link, database, &typed)
+    }
+
+    fn read_collections(
+        &self,
+        link: &mut Link<'_>,
+        database: u8,
+        keys: &[(Vec<u8>, CollectionKind)],
+    ) -> Result<(), Failure> {
+        let (mut chunk, mut bytes) = (Chunk::new(database), 0);
+        collections::read_all(link, keys, |read| {
+            match read {
+                Some(read) => {
+                    bytes += read.key.len() + read.items.len_bytes;
+                    chunk.collections.push(read);
+                }
+                None => chunk.vanished += 1,
+            }
+            if bytes >= BATCH_BYTES {
+                bytes = 0;
+                self.send(std::mem::replace(&mut chunk, Chunk::new(database)))?;
+            }
+            Ok(())
+        })?;
         self.send(chunk)
     }
 
@@ -164,6 +200,7 @@ impl Chunk {
             database,
             strings: Vec::new(),
             read_at: Instant::now(),
+            collections: Vec::new(),
             other_types: Vec::new(),
             too_long: Vec::new(),
             vanished: 0,

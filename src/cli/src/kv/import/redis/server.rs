@@ -124,7 +124,8 @@ impl Server {
             ),
             (_, Some("NOPERM")) => (
                 Exit::Rejected,
-                "; the user needs every key, and the commands CLUSTER, INFO, SELECT, SCAN, STRLEN, TYPE, GET and PTTL",
+                "; the user needs every key, and the commands CLUSTER, INFO, SELECT, SCAN, STRLEN, TYPE, GET and PTTL; without \
+                 --skip-collections also HSCAN, SSCAN, ZSCAN, LRANGE, XRANGE, XINFO and XPENDING",
             ),
             (_, Some("MOVED" | "ASK")) => (
                 Exit::Unavailable,
@@ -176,6 +177,29 @@ impl Link<'_> {
         }
         let results = commands.ignore_errors().query(&mut *self.connection);
         results.map_err(|error| self.failure(what, &error))
+    }
+
+    /// Sends a command about one key, which messages call `what`. `None`: the key or its group is gone, or it has another type by now.
+    pub(super) fn ask_key<T: FromRedisValue>(
+        &mut self,
+        what: &str,
+        command: &redis::Cmd,
+    ) -> Result<Option<T>, Failure> {
+        let reply = command.query(&mut *self.connection);
+        self.unless_gone(what, reply)
+    }
+
+    /// As [`Link::ask_key`], for a reply that has come.
+    pub(super) fn unless_gone<T>(&self, what: &str, reply: RedisResult<T>) -> Result<Option<T>, Failure> {
+        match reply {
+            Ok(reply) => Ok(Some(reply)),
+            Err(error)
+                if matches!(error.code(), Some("WRONGTYPE" | "NOGROUP")) || error.detail() == Some("no such key") =>
+            {
+                Ok(None)
+            }
+            Err(error) => Err(self.failure(what, &error)),
+        }
     }
 
     pub(super) fn failure(&self, what: &str, error: &RedisError) -> Failure {

@@ -1,0 +1,143 @@
+//! `generation cluster split`, and the advice to use it.
+
+use std::time::Duration;
+
+use bytes::BytesMut;
+use generation_client::Client;
+use generation_node::records::growth::advice::Capacity;
+use generation_node::records::growth::{REQUEST_SETTING, Request, Wanted};
+use generation_node::records::splits::{MAX_SHARDS, Splits};
+use generation_node::records::{Cluster, memory};
+use generation_proto::cluster::{Verb, encode_setting};
+use serde_json::json;
+
+use super::{Connection, Exit, Failure, Globals, PAUSE, View, ask, block_on, change, done, show, wait_aloud};
+
+/// Looks at the records after a join, until the new nodes' budgets are in them.
+const BUDGET_LOOKS: usize = 30;
+
+/// Options of `generation cluster split`.
+#[derive(Debug, clap::Args)]
+#[command(
+    group = clap::ArgGroup::new("what").required(true),
+    after_help = "Examples:\n  \
+    generation cluster split --to 12 --dry-run\n  \
+    generation cluster split --to 12 --wait 10m\n  \
+    generation cluster split 2\n  \
+    generation cluster config set auto_split on\n\n\
+    A split gives half of a shard's slots to a new shard. Meanwhile the new shard's nodes each hold a copy of the whole \
+    shard. Splits run one at a time, and finish or roll back by themselves after a failure. Shards cannot be merged."
+)]
+pub(super) struct Split {
+    #[command(flatten)]
+    connection: Connection,
+    /// The shard to split in two.
+    #[arg(group = "what")]
+    shard: Option<u16>,
+    /// Split the shards with the most slots until there are this many.
+    #[arg(long, value_name = "COUNT", group = "what", value_parser = clap::value_parser!(u16).range(1..=i64::from(MAX_SHARDS)))]
+    to: Option<u16>,
+    /// Begin no further split, and roll back the one under way unless it has taken effect.
+    #[arg(long, group = "what")]
+    cancel: bool,
+    /// Check the request and show the first split, but change nothing.
+    #[arg(long, conflicts_with = "wait")]
+    dry_run: bool,
+    /// Split although clients of earlier releases are connected. Restart their watches, scans and prefix deletions afterwards.
+    #[arg(long)]
+    force: bool,
+    /// Maximum time to wait for completion; 0s does not wait.
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = humantime::parse_duration)]
+    wait: Duration,
+}
+
+impl Split {
+    pub(super) fn run(&self, globals: &Globals) -> Result<Exit, Failure> {
+        let (plan, goal, reached) = block_on(async {
+            let client = self.connection.connect().await?;
+            let count = records(&client).await?.shard_count();
+            let (wanted, goal) = match (self.shard, self.to) {
+                (Some(shard), _) => (Wanted::Shard { shard, count }, count + 1),
+                (_, Some(goal)) => (Wanted::Count(goal), goal),
+                _ => (Wanted::Cancel, count),
+            };
+            let plan = self.send(&client, wanted).await?;
+            let reached = if self.wait.is_zero() {
+                None
+            } else {
+                Some(self.finish(globals, &client, goal).await?)
+            };
+            client.close().await;
+            Ok((plan, goal, reached))
+        })?;
+        let text = match reached {
+            Some(shards) => format!("the cluster has {shards} shards"),
+            None if self.dry_run => format!("{plan}\nnothing was changed"),
+            None => format!("{plan}\n`generation cluster status` shows the progress"),
+        };
+        let json = json!({ "shards": reached.unwrap_or(goal), "plan": plan, "dry_run": self.dry_run, "done": reached.is_some() });
+        done(globals, &json, &text)
+    }
+
+    async fn send(&self, client: &Client, wanted: Wanted) -> Result<String, Failure> {
+        let request = Request {
+            wanted,
+            is_dry_run: self.dry_run,
+            is_forced: self.force,
+        };
+        let mut body = BytesMut::new();
+        encode_setting(REQUEST_SETTING, &request.to_string(), &mut body);
+        let plan = change::send(client, None, Verb::Configure, &body).await?;
+        Ok(String::from_utf8_lossy(&plan).into_owned())
+    }
+
+    /// Waits until no split is wanted or under way, and returns the count of shards.
+    async fn finish(&self, globals: &Globals, client: &Client, goal: u16) -> Result<u16, Failure> {
+        let outcome = std::cell::RefCell::new((0, None));
+        let is_over = |view: &View| {
+            let (splits, count) = (Splits::of(view.records()), view.records().shard_count());
+            outcome.replace((count, view.split_failure()));
+            splits.goal <= count && splits.pending(view.records()).is_none() && view.is_settled()
+        };
+        wait_aloud(globals, client, self.wait, is_over, View::splitting).await?;
+        match outcome.into_inner() {
+            (count, _) if count >= goal => Ok(count),
+            (count, reason) => {
+                let reason = reason.unwrap_or_else(|| "it was cancelled".to_owned());
+                Err(Failure::new(
+                    Exit::Rejected,
+                    format!("the split was rolled back, and the cluster has {count} shards: {reason}"),
+                ))
+            }
+        }
+    }
+}
+
+async fn records(client: &Client) -> Result<Cluster, Failure> {
+    Cluster::decode(&ask(client, Verb::Records, &[]).await?).map_err(show::unreadable)
+}
+
+/// What to do about nodes that the shards cannot use, if there are any.
+pub(super) async fn advice(client: &Client) -> Option<String> {
+    for _ in 0..BUDGET_LOOKS {
+        let view = View::of(client).await.ok()?;
+        if let Some(capacity) = view.capacity() {
+            return advise(view.records(), &capacity);
+        }
+        if !memory::is_recorded(view.records()) {
+            break;
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+    None
+}
+
+fn advise(records: &Cluster, capacity: &Capacity) -> Option<String> {
+    let advice = generation_health::capacity::advice(capacity)?;
+    let is_automatic = Splits::of(records).auto_after_ms.is_some();
+    Some(if is_automatic {
+        format!("{advice}; `auto_split` is on, so the cluster will do that")
+    } else {
+        advice
+    })
+}
