@@ -11,7 +11,9 @@ use bytes::{Bytes, BytesMut};
 use generation_node::databases::Setting;
 use generation_node::records::Cluster;
 use generation_node::records::databases::setting_name;
+use generation_node::records::growth::REQUEST_SETTING;
 use generation_node::records::records::NodeState;
+use generation_node::records::splits::Splits;
 use generation_proto::cluster::{Founding, Verb, encode_setting};
 use generation_proto::{Operation, RequestOptions, Status};
 use generation_quic::ConnectionKey;
@@ -52,6 +54,8 @@ pub enum Order {
     Configure(&'static str, u16),
     /// A database is to have this setting.
     SetDatabase(u8, Setting),
+    /// Shards are to be split until there are so many.
+    Split(u16),
 }
 
 impl Order {
@@ -61,9 +65,12 @@ impl Order {
             Self::Drain(node) => Some((node, NodeState::Draining)),
             Self::Resume(node) => Some((node, NodeState::Up)),
             Self::Decommission(node) | Self::Replace(node) => Some((node, NodeState::Leaving)),
-            Self::Found { .. } | Self::Join(_) | Self::Replicate(_) | Self::Configure(..) | Self::SetDatabase(..) => {
-                None
-            }
+            Self::Found { .. }
+            | Self::Join(_)
+            | Self::Replicate(_)
+            | Self::Configure(..)
+            | Self::SetDatabase(..)
+            | Self::Split(_) => None,
         }
     }
 }
@@ -276,6 +283,11 @@ impl Administrator {
                     encode_setting(setting, &value.to_string(), &mut body);
                     (member, Verb::Configure, body.freeze())
                 }
+                Order::Split(count) => {
+                    let mut body = BytesMut::new();
+                    encode_setting(REQUEST_SETTING, &format!("to {count}"), &mut body);
+                    (member, Verb::Configure, body.freeze())
+                }
                 Order::SetDatabase(number, setting) => {
                     let ((name, value), mut body) = (setting.text(), BytesMut::new());
                     encode_setting(&setting_name(number, name), &value, &mut body);
@@ -420,6 +432,24 @@ fn misplaced(sim: &Sim, known: &BTreeMap<usize, Cluster>) -> Option<String> {
             let (has, newest) = (records.version(), newest.version());
             return Some(format!("node {node} knows records of version {has}, not {newest}"));
         }
+    }
+    let splits = Splits::of(newest);
+    if splits.pending(newest).is_some() || splits.goal > newest.shard_count() {
+        return Some(format!("shards are still being split: {splits:?}"));
+    }
+    if let Some(shard) = known
+        .keys()
+        .filter(|node| {
+            newest
+                .node(1 + **node as u64)
+                .is_some_and(|node| node.state != NodeState::Gone)
+        })
+        .flat_map(|node| sim.replicas(*node))
+        .flat_map(|core| core.replicas())
+        .map(|(shard, _)| shard)
+        .find(|shard| *shard >= newest.shard_count())
+    {
+        return Some(format!("shard {shard} was given up, and has a replica"));
     }
     let mut held: BTreeMap<u16, BTreeSet<u64>> = BTreeMap::new();
     let mut leaders: BTreeMap<u16, (u64, BTreeSet<u64>)> = BTreeMap::new();

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
+use generation_engine::mutants::{Mutant, active};
 use generation_node::env::Datagram;
 use generation_proto::options::Moved;
 use generation_proto::reply::ReplyMeta;
@@ -18,6 +19,8 @@ use generation_quic::{
 
 use crate::pki::SERVER_NAME;
 use crate::world::Callers;
+
+const SHUTTING_DOWN: u64 = generation_proto::close_code::SHUTTING_DOWN as u64;
 
 /// A reply a client received.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,7 +47,16 @@ struct Stream {
     unsent: BytesMut,
     /// Whether what arrives is read.
     reading: bool,
-    ended: bool,
+    /// How the node ended its replies.
+    end: Option<End>,
+    /// The node has stopped reading because it shuts down.
+    is_stopped: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum End {
+    Finished,
+    Broken,
 }
 
 /// A simulated client. One driver, any number of connections.
@@ -145,6 +157,17 @@ impl Client {
         self.closed.get(&key)
     }
 
+    /// Whether the node has ended a connection's streams because it shuts down. What it has not answered was not executed.
+    pub fn is_shut_down(&self, key: ConnectionKey) -> bool {
+        let mut streams = self.streams.iter().filter(|((of, _), _)| *of == key).peekable();
+        let is_closed =
+            matches!(self.closed(key), Some(CloseReason::Application { code, .. }) if *code == SHUTTING_DOWN);
+        (is_closed
+            || streams.peek().is_some()
+                && streams.all(|(_, stream)| stream.end == Some(End::Finished) && stream.is_stopped))
+            && !active(Mutant::ShutdownUnheeded)
+    }
+
     /// Gives a connection up.
     pub fn close(&mut self, now: Instant, key: ConnectionKey) {
         self.touch();
@@ -165,7 +188,8 @@ impl Client {
                 decoder: Decoder::new(Side::Client, Limits::default().max_frame_len()),
                 unsent: BytesMut::new(),
                 reading: true,
-                ended: false,
+                end: None,
+                is_stopped: false,
             },
         );
         Some(stream)
@@ -238,7 +262,9 @@ impl Client {
 
     /// Whether a stream's replies are over, in whatever way.
     pub fn has_ended(&self, key: ConnectionKey, stream: StreamId) -> bool {
-        self.streams.get(&(key, stream)).is_none_or(|stream| stream.ended)
+        self.streams
+            .get(&(key, stream))
+            .is_none_or(|stream| stream.end.is_some())
     }
 
     /// Reads a stream from now on, or no longer.
@@ -296,6 +322,11 @@ impl Client {
         while let Some((key, event)) = self.driver.poll_event() {
             match event {
                 Event::Connected => self.connected.push(key),
+                Event::Stopped(id, SHUTTING_DOWN) => {
+                    self.streams
+                        .entry((key, id))
+                        .and_modify(|stream| stream.is_stopped = true);
+                }
                 Event::Closed(reason) => {
                     self.closed.insert(key, reason);
                 }
@@ -312,7 +343,7 @@ impl Client {
                     }
                 }
             }
-            if !stream.reading || stream.ended {
+            if !stream.reading || stream.end.is_some() {
                 continue;
             }
             let (decoder, responses, leaders) = (&mut stream.decoder, &mut self.responses, &mut self.leaders);
@@ -332,7 +363,11 @@ impl Client {
                     responses.insert((key, frame.request_id), response);
                 }
             });
-            stream.ended = !matches!(outcome, Ok(Read::Blocked | Read::Limit));
+            stream.end = match outcome {
+                Ok(Read::Blocked | Read::Limit) => None,
+                Ok(Read::Finished) => Some(End::Finished),
+                _ => Some(End::Broken),
+            };
         }
         while let Some(transmit) = self.driver.poll_transmit(now, &mut buffer) {
             for datagram in buffer.chunks(transmit.segment_size.unwrap_or(buffer.len()).max(1)) {

@@ -288,6 +288,23 @@ impl Told {
     }
 }
 
+/// The slots of a shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Owned {
+    /// The shard.
+    pub shard: u16,
+    /// Its first slot.
+    pub first: u16,
+    /// The slot after its last.
+    pub end: u16,
+    /// The index at which it began as the child of a split; 0 if it is none.
+    #[serde(with = "decimal")]
+    pub born: u64,
+    /// An index at which it had these slots.
+    #[serde(with = "decimal")]
+    pub index: u64,
+}
+
 /// One line after the header. `at` is the time in nanoseconds since the beginning.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
@@ -441,6 +458,13 @@ pub enum Event {
         /// The node's budget.
         budget: u64,
     },
+    /// The slots of each shard, by the replica that has applied the most. Only in histories with splits.
+    Owners {
+        /// When.
+        at: u64,
+        /// The shards that serve.
+        shards: Vec<Owned>,
+    },
     /// Something was done to the cluster.
     Fault {
         /// When.
@@ -489,6 +513,7 @@ impl Event {
             | Self::Told { at, .. }
             | Self::Memory { at, .. }
             | Self::Budgets { at, .. }
+            | Self::Owners { at, .. }
             | Self::Fault { at, .. }
             | Self::Health { at, .. }
             | Self::Attached { at, .. }

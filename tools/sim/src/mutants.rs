@@ -84,6 +84,10 @@ pub const OF_REGRESSIONS: &[Mutant] = &[
     Mutant::TransferNotRepeated,
     Mutant::LeavingNeverLeads,
     Mutant::OwnFileImposed,
+    Mutant::AnyCoreForwards,
+    Mutant::BackoffKept,
+    Mutant::PairIsMajority,
+    Mutant::ShutdownUnheeded,
     Mutant::SilenceAwaited,
     Mutant::MemberNeverPulls,
     Mutant::JoinUnpersisted,
@@ -111,12 +115,21 @@ fn scenarios_of(mutant: Mutant) -> &'static [&'static str] {
         | Mutant::StoppedScriptKept
         | Mutant::UnitsShareVersion
         | Mutant::UnitsUntold => &["redis-cluster"],
+        Mutant::RemovalUnapplied | Mutant::EditsUnseen | Mutant::WakeLost => &["redis-queues"],
         Mutant::FullDiskLeads => &["fitness-full-disk"],
         Mutant::HungDiskLeads => &["fitness-stalled-disk"],
         Mutant::HandOverUnawaited => &["fitness-stops"],
         Mutant::FlapsForgotten => &["fitness-flapping"],
         Mutant::ProtectedEvicted | Mutant::QuotaIgnored | Mutant::AcknowledgedIgnored => &["databases-fixed"],
         Mutant::ClosingIgnored | Mutant::OccupiedClosed => &["databases-managed"],
+        Mutant::ChildServesEarly
+        | Mutant::RangeUnchecked
+        | Mutant::OldSealCommitted
+        | Mutant::SealIgnored
+        | Mutant::ChildSessionsDropped
+        | Mutant::RangeNotInSnapshot
+        | Mutant::PruningTold
+        | Mutant::LeftoversKept => &["splits-ambushes"],
         Mutant::VotesTwice => CONTESTING,
         Mutant::ChecksumIgnored => ROTTING,
         Mutant::WatchRepeats => WATCHING,

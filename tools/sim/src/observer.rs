@@ -5,7 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::history::Event;
+use generation_engine::slots::Slots;
+
+use crate::administrator::Order;
+use crate::history::{Event, Owned};
 use crate::replica_state::ReplicaState;
 use crate::scenario::Plan;
 use crate::sim::{Replicas, Sim};
@@ -65,11 +68,17 @@ pub(crate) struct Observer {
     newest: BTreeMap<u16, ReplicaState>,
     /// By node: the sum of its shards' budgets that was noted last.
     allotted: BTreeMap<usize, u64>,
+    /// The slots of the shards, as they were noted last.
+    owners: Vec<(u16, Slots)>,
+    /// How many shards the cluster is founded with.
+    founding: u16,
 }
 
 impl Observer {
     /// Notes what has changed, if it is time.
-    pub(crate) fn turn(&mut self, sim: &mut Sim, nodes: usize, clients: &mut dyn Clients) {
+    pub(crate) fn turn(&mut self, sim: &mut Sim, plan: &Plan, clients: &mut dyn Clients) {
+        let nodes = plan.nodes;
+        self.founding = plan.setup.shards;
         for seen in sim.take_last_words() {
             self.note(seen, clients);
         }
@@ -87,11 +96,44 @@ impl Observer {
         for node in 0..nodes {
             self.note_budgets(sim, node, clients);
         }
+        if plan.orders.iter().any(|(_, order)| matches!(order, Order::Split(_))) {
+            self.note_owners(elapsed, clients);
+        }
         // Nodes that are alone have no replicas, and others have started within this.
         self.next = elapsed + if any { LOOK } else { 10 * LOOK };
         if any {
             sim.wake_at(sim.now() + LOOK);
         }
+    }
+
+    fn note_owners(&mut self, at: Duration, clients: &mut dyn Clients) {
+        let founders = (0..self.founding).map(|shard| (shard, Slots::even(shard, self.founding)));
+        let split = self
+            .newest
+            .values()
+            .filter_map(|seen| Some((seen.shard, seen.ownership.slots?)));
+        let owners = Vec::from_iter(founders.chain(split).collect::<BTreeMap<_, _>>());
+        if owners == self.owners {
+            return;
+        }
+        let shards = owners.iter().map(|&(shard, Slots { first, end })| {
+            let (born, index) = self
+                .newest
+                .get(&shard)
+                .map_or((0, 0), |seen| (seen.ownership.born, seen.applied));
+            Owned {
+                shard,
+                first,
+                end,
+                born,
+                index,
+            }
+        });
+        clients.note(Event::Owners {
+            at: at.as_nanos() as u64,
+            shards: shards.collect(),
+        });
+        self.owners = owners;
     }
 
     /// A shard that was never written holds nothing, and has no budget in its log.
@@ -109,6 +151,10 @@ impl Observer {
     }
 
     fn note(&mut self, seen: ReplicaState, clients: &mut dyn Clients) {
+        // Each attempt at a split has a log of its own, and only the last is the shard's. Its replicas start from a snapshot.
+        if seen.ownership.following.is_some() || (seen.shard >= self.founding && seen.applied == 0) {
+            return;
+        }
         let rank = |seen: &ReplicaState| (seen.epoch, seen.applied, seen.leads);
         if self
             .newest

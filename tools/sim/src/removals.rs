@@ -107,7 +107,7 @@ impl Replay {
                 let told = |change: Change<'_>| match change.kind {
                     // The history has the keys of database 0 only.
                     _ if change.database != 0 => {}
-                    ChangeKind::Put => {
+                    ChangeKind::Put | ChangeKind::Create | ChangeKind::Edit => {
                         let entry = alive.entry(change.key.to_vec()).or_default();
                         entry.versions.push(change.version.get());
                         entry.expires_at_ms = change.expires_at_ms;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use generation_engine::split::Ownership;
 use generation_node::raft::replica::Replica;
 use generation_node::raft::transport::PeerTransport;
 
@@ -30,6 +31,7 @@ pub(crate) struct ReplicaState {
     pub(crate) members: Vec<u64>,
     /// Its group has too few voters to have acknowledged anything. When its founder is lost, another begins in its place.
     pub(crate) is_forming: bool,
+    pub(crate) ownership: Ownership,
 }
 
 impl ReplicaState {
@@ -45,6 +47,11 @@ impl ReplicaState {
         let (memory, time_ms) = replica
             .machine()
             .with(|machine| (machine.shard().stats(), machine.shard().shard_time_ms()));
+        // The versions of a shard that was split off are ahead of its log.
+        let (ownership, offset) = replica
+            .machine()
+            .with(|machine| (*machine.shard().ownership(), machine.index_offset()));
+        let offset = if ownership.born > 0 { offset } else { 0 };
         Self {
             at,
             node,
@@ -55,8 +62,8 @@ impl ReplicaState {
             term: status.term,
             core,
             leads: status.leads,
-            committed: replica.committed_index(),
-            applied: status.applied.map_or(0, |log_id| log_id.index),
+            committed: replica.committed_index() + offset,
+            applied: status.applied.map_or(0, |log_id| log_id.index) + offset,
             time_ms,
             snapshot: replica.machine().sound_snapshot_index(),
             hash: status.state_hash,
@@ -64,6 +71,7 @@ impl ReplicaState {
             budget: memory.budget_bytes,
             members: replica.members().all.values().map(|place| place.node).collect(),
             is_forming: replica.voters() < least_voters,
+            ownership,
         }
     }
 }

@@ -19,6 +19,7 @@ use crate::history::{Event, Header, History};
 use crate::impairments::Impairments;
 use crate::observer::{self, Observer};
 use crate::points::{Ambush, Kill};
+use crate::queues::Queues;
 use crate::removals;
 use crate::scenario::{Incident, IncidentKind, Plan, Removals, Scenario};
 use crate::sim::{Replicas, Sim};
@@ -133,6 +134,11 @@ pub fn run(scenario: &Scenario, seed: u64, omission: &Omission) -> Run {
             !workload_seed,
         )
     });
+    course.queues = plan.workload.redis.filter(|_| plan.workload.has_queues).map(|redis| {
+        // A blocking command waits for up to a second.
+        let patience = redis.timeout + Duration::from_secs(1);
+        Queues::new(&mut sim, (plan.nodes, plan.setup.cores), patience, !workload_seed)
+    });
     let outcome = catch_panic(|| course.drive(&mut sim, &mut *workload));
     let (operations, counters) = (workload.counts(), sim.counters());
     let history = workload.take_history();
@@ -148,6 +154,10 @@ pub fn run(scenario: &Scenario, seed: u64, omission: &Omission) -> Run {
     if let Some(tenants) = course.tenants.take() {
         violations.extend(tenants.violations);
         judged.extend(tenants.judged);
+    }
+    if let Some((found, counts)) = course.queues.as_ref().map(Queues::judge) {
+        violations.extend(found);
+        judged.extend(counts);
     }
     if convergence::rolls_back(&plan) {
         let applies = |property: &str| property == "panic" || convergence::DESPITE_ROLLBACK.contains(&property);
@@ -193,7 +203,8 @@ pub fn run(scenario: &Scenario, seed: u64, omission: &Omission) -> Run {
 fn formed_twice(sim: &Sim, plan: &Plan) -> Option<Violation> {
     // Replicas alone are all told to form theirs together; the controller is a group too.
     let groups = u64::from(plan.setup.shards) + u64::from(!plan.orders.is_empty());
-    let formed = sim.points_passed().get(points::GROUP_FORMED).copied().unwrap_or(0);
+    let passed = |point| sim.points_passed().get(point).copied().unwrap_or(0);
+    let (formed, groups) = (passed(points::GROUP_FORMED), groups + passed(points::SPLIT_COPIED));
     // A node may die before what it has formed is durable, or known to anybody, and forms it again.
     let counters = sim.counters();
     let begun_in_vain = counters.kills + counters.ambushes;
@@ -303,6 +314,7 @@ struct Course<'a> {
     audited: bool,
     administrator: Option<Administrator>,
     tenants: Option<Tenants>,
+    queues: Option<Queues>,
     /// Everything was looked at again once nothing moved any more, or should not have.
     audited_again: bool,
     unsettled: Option<String>,
@@ -340,6 +352,7 @@ impl<'a> Course<'a> {
             audited: false,
             administrator: None,
             tenants: None,
+            queues: None,
             audited_again: false,
             unsettled: None,
             unconverged: None,
@@ -369,7 +382,9 @@ impl<'a> Course<'a> {
         sim.until(|sim| {
             self.turn(sim, workload);
             workload.turn(sim);
-            let is_done = workload.is_done() && self.tenants.as_ref().is_none_or(Tenants::is_done);
+            let is_done = workload.is_done()
+                && self.tenants.as_ref().is_none_or(Tenants::is_done)
+                && self.queues.as_ref().is_none_or(Queues::is_done);
             (self.audited && is_done && self.has_settled(sim, workload)).then_some(())
         });
         self.unconverged = convergence::check(sim, self.plan);
@@ -441,7 +456,7 @@ impl<'a> Course<'a> {
             sim.wake_at(sim.now() + WATCH);
             self.revive(sim, workload);
         }
-        self.observer.turn(sim, self.plan.nodes, workload);
+        self.observer.turn(sim, self.plan, workload);
         if !self.calm && elapsed >= self.plan.calm {
             self.calm = true;
             sim.heal();
@@ -464,6 +479,9 @@ impl<'a> Course<'a> {
         if self.calm && !self.audited && elapsed >= self.plan.calm + RECOVERY {
             self.audited = true;
             self.tenants.iter_mut().for_each(Tenants::audit);
+            if let Some(queues) = &mut self.queues {
+                queues.audit(sim);
+            }
             workload.audit(self.plan.setup.shards);
             if let Some(administrator) = &mut self.administrator {
                 administrator.survey();
@@ -475,6 +493,9 @@ impl<'a> Course<'a> {
         }
         if let Some(tenants) = &mut self.tenants {
             tenants.turn(sim);
+        }
+        if let Some(queues) = &mut self.queues {
+            queues.turn(sim);
         }
     }
 

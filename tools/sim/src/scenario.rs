@@ -13,6 +13,7 @@ mod managed;
 mod mistakes;
 mod redis;
 mod single;
+mod splits;
 mod storage;
 mod transactions;
 
@@ -99,6 +100,7 @@ pub const SCENARIOS: &[Scenario] = &[
     redis::MANAGED,
     redis::UPGRADE,
     redis::DOUBTS,
+    redis::QUEUES,
     fitness::FULL_DISK,
     fitness::STALLED_DISK,
     fitness::STOPS,
@@ -109,6 +111,11 @@ pub const SCENARIOS: &[Scenario] = &[
     databases::UNSHARDED,
     databases::FIXED,
     databases::MANAGED,
+    splits::AMBUSHES,
+    splits::EVERYTHING,
+    splits::REDIS,
+    splits::QUEUES,
+    splits::BUDGETS,
 ];
 
 impl Scenario {

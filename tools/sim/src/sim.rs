@@ -421,6 +421,7 @@ impl Sim {
             backup_schedule: None,
             bridge: None,
             forward_native: setup.forwards,
+            splits: generation_node::SplitSignals::default(),
         }
     }
 

@@ -304,12 +304,15 @@ impl World {
             MeshMessage::AssignedElsewhere(_, shard, _) => (16, usize::from(*shard)),
             MeshMessage::Relocation(_) => (17, 0),
             MeshMessage::Failed => (18, 0),
+            MeshMessage::Blocking(_, message) => (40, message.len()),
             MeshMessage::Disk(_) => (31, 0),
             MeshMessage::Fitness(_) => (32, 0),
             MeshMessage::Removed(is_removed) => (33, usize::from(*is_removed)),
             MeshMessage::Agreed(_) => (19, 0),
             MeshMessage::Spent(_, spent) => (30, spent.operations as usize),
             MeshMessage::Budget(_) => (20, 0),
+            MeshMessage::Broadcast(_) => (38, 0),
+            MeshMessage::Split(..) => (42, 0),
         };
         self.note(&[u64::from(from), u64::from(to), kind, size as u64]);
     }

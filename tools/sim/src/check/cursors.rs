@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Report;
+use super::owners::Owners;
 use super::timeline::{State, Timeline, timelines};
 use crate::history::{History, Op, Operation};
 
@@ -35,7 +36,7 @@ pub(super) fn check(history: &History, report: &mut Report) {
             by_key.entry(key).or_default().push(operation);
         }
     }
-    let timelines = timelines(history);
+    let (timelines, owners) = (timelines(history), Owners::of(history));
     for scan in scans {
         let (Op::Scan { shard }, Some(reply)) = (&scan.op, scan.reply()) else {
             continue;
@@ -50,9 +51,14 @@ pub(super) fn check(history: &History, report: &mut Report) {
         if history.header.pressure {
             continue;
         }
-        for timeline in timelines.iter().filter(|timeline| timeline.shard == *shard) {
+        for timeline in &timelines {
             let key = timeline.key.as_str();
-            if !was_there(timeline, &by_key[key], scan) {
+            let owner = if owners.knows(key) {
+                owners.during(key, scan)
+            } else {
+                Some(timeline.shard)
+            };
+            if owner != Some(*shard) || !was_there(timeline, &by_key[key], scan) {
                 continue;
             }
             report.judged();

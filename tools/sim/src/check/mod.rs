@@ -17,6 +17,7 @@ mod locks;
 mod memory;
 mod monotonic;
 mod order;
+mod owners;
 mod recovery;
 mod resurrection;
 mod sessions;
@@ -151,6 +152,10 @@ pub const PROPERTIES: &[Property] = &[
         check: leaders::check,
     },
     Property {
+        name: "owners",
+        check: owners::check,
+    },
+    Property {
         name: "cursors",
         check: cursors::check,
     },
@@ -179,7 +184,8 @@ pub fn check(history: &History) -> Vec<Violation> {
 
 /// Everything that contradicts any property, and for each of them how much of the history it was held against.
 pub fn judge(history: &History) -> (Vec<Violation>, BTreeMap<&'static str, u64>) {
-    let history = &versions::complete(history);
+    let history = owners::attribute(history);
+    let history = &versions::complete(&history);
     let mut violations = Vec::new();
     let judged = PROPERTIES.iter().map(|property| {
         let mut report = property.report(history);
@@ -193,7 +199,7 @@ pub fn judge(history: &History) -> (Vec<Violation>, BTreeMap<&'static str, u64>)
 impl Property {
     /// Everything that contradicts this property.
     pub fn violations(&self, history: &History) -> Vec<Violation> {
-        self.report(&versions::complete(history)).violations
+        self.report(&versions::complete(&owners::attribute(history))).violations
     }
 
     fn report(&self, history: &History) -> Report {

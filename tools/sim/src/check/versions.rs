@@ -10,6 +10,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 
+use super::owners::UNKNOWN_SHARD;
 use super::spans::{Span, spans};
 use crate::history::{Event, History, Op, Operation, Outcome, Reply, Resets, Told, is_in_default_database};
 
@@ -23,7 +24,9 @@ pub(super) fn complete(history: &History) -> Cow<'_, History> {
     let mut completed = history.clone();
     let changes = Changes::of(history, &operations);
     let by_value = operations.iter().filter(is_unversioned).filter_map(|operation| {
-        let reply = operation.reply().filter(|reply| reply.status == "ok")?;
+        let reply = operation
+            .reply()
+            .filter(|reply| reply.status == "ok" && reply.shard != UNKNOWN_SHARD)?;
         let (key, value) = (operation.op.key()?, value_of(&operation.op, reply)?);
         let era = changes.era(reply);
         let versions = changes.with_value(key, value).filter(|(of, _)| *of == era);

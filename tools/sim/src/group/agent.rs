@@ -279,6 +279,7 @@ fn reply(shard: u16, executed: Executed) -> Reply {
             reply.version = current.get();
             "condition_failed"
         }
+        Executed::WrongType => "wrong_type",
         Executed::NotANumber => "not_a_number",
         Executed::Overflow => "overflow",
         Executed::OutOfMemory | Executed::InvalidSize => "out_of_memory",

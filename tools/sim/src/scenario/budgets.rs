@@ -20,7 +20,7 @@ pub(super) const MANAGED: Scenario = Scenario {
     plan: |dice| squeezed(managed::calm(dice), dice),
 };
 
-fn squeezed(mut plan: Plan, dice: &mut Dice) -> Plan {
+pub(super) fn squeezed(mut plan: Plan, dice: &mut Dice) -> Plan {
     plan.removals = Removals::Untold;
     plan.setup.shard.policy = [Policy::Lru, Policy::S3Fifo][dice.below(2) as usize];
     plan.setup.shards = 4 << dice.below(2);

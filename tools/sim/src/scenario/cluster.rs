@@ -73,7 +73,7 @@ pub(super) const POINTS: Scenario = Scenario {
         let mut plan = calm(dice);
         let cuts = [group::partition, group::partition, group::slow_link];
         group::add_incidents(&mut plan, dice, &cuts, 3);
-        for &point in generation_node::points::ALL {
+        for point in group::points_without_splits() {
             // Nodes join when they start, and hardly ever later.
             let latest = if point.starts_with("join.") { 1 } else { 10_000 };
             let at = Duration::from_millis(dice.below(latest));

@@ -198,7 +198,7 @@ pub(super) fn ambushes(dice: &mut Dice, _: usize, _: usize) -> IncidentKind {
 }
 
 pub(super) fn ambush(dice: &mut Dice, _: usize, _: usize) -> IncidentKind {
-    ambush_at(dice, generation_node::points::ALL)
+    ambush_at(dice, &points_without_splits().collect::<Vec<_>>())
 }
 
 /// The same where members of groups come and go.
@@ -217,6 +217,25 @@ pub(super) fn ambush_of_moves(dice: &mut Dice, _: usize, _: usize) -> IncidentKi
     let points = generation_node::points::ALL.iter().copied();
     let points: Vec<&str> = points.filter(|point| point.starts_with("move.")).collect();
     ambush_at(dice, &points)
+}
+
+/// The same the first time that a step of a split is passed.
+pub(super) fn ambush_of_splits(dice: &mut Dice) -> IncidentKind {
+    let points = generation_node::points::ALL.iter().copied();
+    let mut kind = ambush_at(
+        dice,
+        &points.filter(|point| point.starts_with("split.")).collect::<Vec<_>>(),
+    );
+    if let IncidentKind::Ambush { skip, .. } = &mut kind {
+        *skip = 0;
+    }
+    kind
+}
+
+/// The failpoints that a cluster can pass without a split.
+pub(super) fn points_without_splits() -> impl Iterator<Item = &'static str> {
+    let points = generation_node::points::ALL.iter().copied();
+    points.filter(|point| !point.starts_with("split."))
 }
 
 fn ambush_at(dice: &mut Dice, points: &[&'static str]) -> IncidentKind {

@@ -95,6 +95,23 @@ pub(super) const DOUBTS: Scenario = Scenario {
     },
 };
 
+pub(super) const QUEUES: Scenario = Scenario {
+    name: "redis-queues",
+    about: "Jobs in a list, a sorted set and a stream, with blocked consumers, under the faults of another Redis scenario",
+    plan: |dice| {
+        let scenarios = [CLUSTER, CLUSTER, CLUSTER, MANAGED, DOUBTS];
+        add_queues((scenarios[dice.below(scenarios.len() as u64) as usize].plan)(dice))
+    },
+};
+
+/// Adds queues to a plan that has Redis clients.
+pub(super) fn add_queues(mut plan: Plan) -> Plan {
+    // A scan of a shard would list the queues, of which the history knows nothing.
+    (plan.workload.has_queues, plan.workload.scans) = (true, false);
+    (plan.workload.watchers, plan.workload.operations) = (0, 100);
+    plan
+}
+
 /// The plan of one of these scenarios, with Redis clients.
 pub(super) fn with_redis(scenarios: &[Scenario], dice: &mut Dice) -> Plan {
     let plan = (scenarios[dice.below(scenarios.len() as u64) as usize].plan)(dice);

@@ -103,6 +103,8 @@ pub(super) struct Agent {
     token: SessionToken,
     /// A write session for each shard.
     sessions: BTreeMap<u16, WriteSession>,
+    /// When each of them was opened.
+    opened: BTreeMap<u16, Duration>,
     /// Versions it has seen, for conditions.
     versions: BTreeMap<String, u64>,
     txns: txns::Memory,
@@ -128,6 +130,7 @@ impl Agent {
             queue: VecDeque::new(),
             token: SessionToken::new(),
             sessions: BTreeMap::new(),
+            opened: BTreeMap::new(),
             versions: BTreeMap::new(),
             txns: txns::Memory::default(),
             dice: Dice::new(seed),
@@ -167,6 +170,10 @@ impl Agent {
                 ..
             } => match sim.clients[endpoint.client].response(key, request) {
                 Some(response) => Some(self.answer(sim, endpoint, setup, &mut current, key, &response)),
+                None if sim.clients[endpoint.client].is_shut_down(key) => Some(Attempt::Failed(
+                    NotSent::ShuttingDown { peer: peer(node) }.into(),
+                    false,
+                )),
                 None if !endpoint.is_alive(sim, key) => {
                     Some(Attempt::Failed(lost(&current.op, node, "it is closed"), false))
                 }
@@ -174,7 +181,6 @@ impl Agent {
                     // Nothing else is asked on it. Others may still hear what became of what they have asked.
                     endpoint.give_up(sim, node, core);
                     if let Some(routes) = &mut endpoint.routes {
-                        let shard = shard_of(routes, &current.op);
                         routes.suspect(shard, 1 + node as u64);
                     }
                     Some(Attempt::Failed(lost(&current.op, node, "it does not answer"), false))
@@ -363,7 +369,15 @@ impl Agent {
         current: &mut Current,
     ) -> Option<Attempt> {
         let routes = endpoint.routes.as_ref()?;
-        let (shard, database) = (shard_of(routes, &current.op), routes.placement().option(0));
+        // A write stays with the shard of its session, whose nodes forward it if its key was split off.
+        let pinned = current
+            .session
+            .map(|(shard, _)| shard)
+            .or(current.opening.map(|session| session.shard));
+        let (shard, database) = (
+            pinned.unwrap_or_else(|| shard_of(routes, &current.op)),
+            routes.placement().option(0),
+        );
         let mut detour = None;
         let target = if setup.any_node {
             current.through.or_else(|| self.any_core(endpoint, sim.now()))
@@ -489,6 +503,7 @@ impl Agent {
             self.token.observe(meta.shard, epoch, meta.index);
             if let Some(ShardSession { id, shard }) = current.opening.take() {
                 self.sessions.insert(shard, WriteSession::new(id));
+                self.opened.insert(shard, sim.elapsed());
                 return Attempt::More;
             }
             if let Op::Scan { .. } = current.op {
@@ -534,6 +549,13 @@ impl Agent {
             !setup.any_node || status != Some(Status::Moved),
             "a node that forwards never answers Moved"
         );
+        if let (Some(Status::SessionExpired), Some((shard, _))) = (status, current.session) {
+            assert!(
+                self.opened[&shard] >= setup.splits_from,
+                "shard {} lacks a session from before the splits",
+                meta.shard
+            );
+        }
         let mut redirected = false;
         if let Some(moved) = &response.moved {
             redirected = routes.learn(meta.shard, moved);

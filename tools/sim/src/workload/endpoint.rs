@@ -89,6 +89,13 @@ impl Endpoint {
         let now = sim.now();
         let client = &mut sim.clients[self.client];
         if let Some(lane) = self.lanes.get_mut(&(node, core)) {
+            if client.is_shut_down(lane.key) {
+                // Others may have yet to take their answers.
+                self.retired
+                    .extend(self.lanes.remove(&(node, core)).map(|lane| lane.key));
+                self.suspect(node);
+                return Way::Failed;
+            }
             if client.closed(lane.key).is_some() {
                 let lane = self.lanes.remove(&(node, core)).expect("invariant: it was just found");
                 client.close(now, lane.key);

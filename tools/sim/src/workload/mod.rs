@@ -73,6 +73,8 @@ pub struct WorkloadSetup {
     pub perishable_per_mille: u64,
     /// Whether writes belong to sessions, so that those in doubt are repeated.
     pub sessions: bool,
+    /// A session that was opened before this time must not be lost: every shard that is split off has it.
+    pub splits_from: Duration,
     /// Whether shards are scanned now and then.
     pub scans: bool,
     /// Bytes of a value beyond its name.
@@ -96,6 +98,8 @@ pub struct WorkloadSetup {
     pub is_unsharded: bool,
     /// Whether other databases have settings and clients of their own.
     pub has_tenants: bool,
+    /// Whether Redis clients also push and pop jobs.
+    pub has_queues: bool,
 }
 
 impl WorkloadSetup {
@@ -131,6 +135,7 @@ impl Default for WorkloadSetup {
             relaxed_per_mille: 200,
             perishable_per_mille: 0,
             sessions: false,
+            splits_from: Duration::ZERO,
             scans: true,
             value_bytes: 64,
             long_value_bytes: 0,
@@ -142,6 +147,7 @@ impl Default for WorkloadSetup {
             redis: None,
             is_unsharded: false,
             has_tenants: false,
+            has_queues: false,
         }
     }
 }
@@ -300,7 +306,11 @@ impl Clients for Workload {
             .chain((0..self.setup.counters).map(|number| self.setup.counter(number)));
         let mut reads: Vec<Op> = keys.map(agent::read).collect();
         if self.setup.scans {
-            reads.extend((0..shards).map(|shard| Op::Scan { shard }));
+            let known = self
+                .endpoints
+                .iter()
+                .map(|endpoint| endpoint.routes.as_ref().map_or(0, Routes::shards));
+            reads.extend((0..shards.max(known.min().unwrap_or(0))).map(|shard| Op::Scan { shard }));
         }
         reads.extend(self.setup.transactions.into_iter().flat_map(txns::audits).map(Op::Txn));
         let writes = (0..self.setup.keys).map(|number| agent::late(self.audits, number));

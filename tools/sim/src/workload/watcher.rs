@@ -36,6 +36,8 @@ pub(super) struct Watcher {
     number: u32,
     endpoint: usize,
     following: Option<Following>,
+    /// How many shards it follows.
+    shards: Option<u16>,
     sources: BTreeMap<u64, Source>,
     /// The version of each key, as it was last told, and its shard.
     versions: BTreeMap<String, (u16, u64)>,
@@ -52,6 +54,7 @@ impl Watcher {
             number,
             endpoint,
             following: None,
+            shards: None,
             sources: BTreeMap::new(),
             versions: BTreeMap::new(),
             next_try: now,
@@ -70,8 +73,22 @@ impl Watcher {
         let Some(routes) = &endpoint.routes else { return };
         let shards = routes.shards();
         let now = sim.now();
-        self.following
+        let following = self
+            .following
             .get_or_insert_with(|| Following::new(shards, &WatchToken::default()));
+        // A shard that is split off is watched from its first change on.
+        for shard in self.shards.replace(shards).unwrap_or(shards)..shards {
+            following.add(shard, true);
+            let (at, watcher) = (sim.elapsed().as_nanos() as u64, self.number);
+            log.history.events.push(Event::Told {
+                at,
+                watcher,
+                shard,
+                epoch: 0,
+                version: 1,
+                what: Told::Mark,
+            });
+        }
         let numbers: Vec<u64> = self.sources.keys().copied().collect();
         for number in numbers {
             self.hear(sim, endpoint, log, number);

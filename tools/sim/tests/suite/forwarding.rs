@@ -44,6 +44,21 @@ fn any_node_writes_any_key_and_a_turns_requests_share_datagrams() {
 }
 
 #[test]
+fn thousands_of_writes_leave_in_a_few_calls() {
+    let (mut sim, lane, shard, leader) = cluster(6);
+    eventually(&mut sim, |sim| (stat(sim, lane, "node.format") >= 6).then_some(()));
+    let keys: Vec<_> = keys_of(shard).take(1_500).collect();
+    let items: Vec<_> = keys.iter().map(|key| (&key[..], &[7; 100][..])).collect();
+    let calls = |sim: &Sim| sim.peers(0, 0).stats(leader as u64 + 1).unwrap().calls;
+    let before = calls(&sim);
+    let written = multi_put(&mut sim, lane, &items);
+    let statuses = MultiResult::decode_all(&written.body).map(|result| result.unwrap().status);
+    assert_eq!(statuses.collect::<Vec<_>>(), [0; 1_500]);
+    assert!(calls(&sim) - before <= 8, "{} calls", calls(&sim) - before);
+    assert_eq!(get(&mut sim, lane, &keys[1_499]).unwrap(), [7; 100]);
+}
+
+#[test]
 fn a_multi_key_write_spans_leaders_and_keeps_the_order_of_a_repeated_key() {
     let (mut sim, lane, shard, _) = cluster(2);
     let keys: Vec<_> = (0..SHARDS).map(key_of).collect();

@@ -84,6 +84,11 @@ fn whoever_listens_to_a_survivor_knows_where_to_go_when_a_leader_dies() {
         .map(|(shard, _)| *shard)
         .collect();
     assert!(orphans.len() > 1, "it leads shards of both cores: {before:?}");
+    // The new leader of an empty shard takes no write until it has applied its log.
+    let at_victim = lane_of(&mut sim, lane.client, victim as usize - 1);
+    for shard in &orphans {
+        put(&mut sim, at_victim, &key_of(*shard), b"before");
+    }
     sim.kill(victim as usize - 1, Kill::Process);
     let killed = sim.elapsed();
     while orphans.iter().any(|shard| told[shard].leader == victim) {

@@ -2,6 +2,7 @@
 
 mod access;
 mod administration;
+mod cores;
 mod disks;
 mod recovery;
 mod regressions;

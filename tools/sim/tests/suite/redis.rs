@@ -157,6 +157,20 @@ fn lost_replies_are_only_a_delay() {
 }
 
 #[test]
+fn every_acknowledged_job_is_popped_once_and_in_order() {
+    let scenario = Scenario::of_name("redis-queues").unwrap();
+    let mut woken = 0;
+    for seed in 1..3 {
+        let run = run(scenario, seed, &Omission::default());
+        let replay = replay_line(scenario, seed, &Omission::default());
+        assert!(run.violations.is_empty(), "{replay}: {:?}", run.violations);
+        assert!(run.judged["queue"] > 100, "{replay}: {:?}", run.judged);
+        woken += run.judged["wake"];
+    }
+    assert!(woken > 0);
+}
+
+#[test]
 fn the_same_seed_twice_is_the_same_history() {
     let scenario = Scenario::of_name("redis-cluster").unwrap();
     let [first, second] = [(); 2].map(|()| run(scenario, 7, &Omission::default()));

@@ -264,7 +264,7 @@ fn idle_shards_keep_still_and_wake() {
 }
 
 /// A lane of an administrator's to a node.
-fn admin(sim: &mut Sim, node: usize) -> Lane {
+pub(crate) fn admin(sim: &mut Sim, node: usize) -> Lane {
     let named = ClientIdentity::Named("generation://sim/admin/ops");
     let client = sim.client_with(generation_quic::Limits::default(), named);
     lane_of(sim, client, node)

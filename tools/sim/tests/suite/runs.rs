@@ -78,6 +78,7 @@ fn every_property_is_held_against_something() {
         "locks",
         "redis-single",
         "cluster-slow-follower",
+        "splits-ambushes",
     ] {
         for seed in 1..4 {
             let run = run(Scenario::of_name(scenario).unwrap(), seed, &Omission::default());
@@ -96,7 +97,8 @@ fn nodes_are_struck_at_every_point_of_their_code_and_hold() {
     // Nobody leaves a cluster of listed nodes: `managed-ambushes` strikes there. Nor does a shard change cores: `relocation` has them do it.
     // Truncations and recycled segments are rare, so `replicated` arranges them.
     let arranged = [points::REPLICA_RETIRED, points::LOG_TRUNCATED, points::SEGMENT_RECYCLED];
-    let elsewhere = |point: &&str| arranged.contains(point) || point.starts_with("move.");
+    let elsewhere =
+        |point: &&str| arranged.contains(point) || point.starts_with("move.") || point.starts_with("split.");
     let mut struck: BTreeSet<&str> = points::ALL.iter().copied().filter(elsewhere).collect();
     // Which seed reaches which point shifts with every change to the node, so there are more than it takes.
     for seed in 1..100 {

@@ -47,16 +47,16 @@ fn a_node_with_a_wrong_clock_leads_where_nobody_else_can() {
             cluster.kill(node);
         }
         assert_eq!(cluster.fill("a", 3), 3);
-        // Without the skewed node these two cannot elect each other, and they catch up with nobody.
-        cluster
-            .sim
-            .partition(&absent.map(Host::Node), &[leader, witness].map(Host::Node));
+        // Without the skewed node these two cannot elect each other. They catch up with nobody, not even through a relay.
+        let present = [leader, witness, skewed].map(Host::Node);
+        cluster.sim.partition(&absent.map(Host::Node), &present);
         for node in absent {
             cluster.sim.start(node);
         }
         cluster.pass(3);
         cluster.kill(leader);
         cluster.kill(witness);
+        cluster.sim.heal();
         assert_eq!(cluster.count("a", 3), 3);
     });
 }
@@ -177,4 +177,60 @@ fn a_rolled_back_founder_does_not_elect_itself() {
         Mutant::FounderUndeferred,
         disks::a_founder_that_was_rolled_back_to_a_group_of_one_follows_the_others,
     );
+}
+
+/// openraft ends its backoff from a follower when an append succeeds, and not when a snapshot does.
+#[test]
+fn a_follower_that_has_caught_up_by_a_snapshot_gets_the_next_entry_at_once() {
+    guards_against(Mutant::BackoffKept, || {
+        let mut cluster = Cluster::new(1, setup(3));
+        let [leader, absent, other] = roles(&mut cluster);
+        cluster.kill(absent);
+        cluster.fill("a", 5);
+        cluster.pass(5);
+        let admin = crate::replicated::admin(&mut cluster.sim, leader);
+        let taken = call(&mut cluster.sim, admin, Operation::TakeSnapshot { shard: 0 });
+        assert_eq!(status(&taken), Status::Ok);
+        cluster.pass(5);
+        cluster.sim.start(absent);
+        cluster.eventually("it has the snapshot", |cluster| {
+            (cluster.stat(absent, "shard.0.snapshot_index")? >= taken.meta.index).then_some(())
+        });
+        cluster.sim.freeze(other, false);
+        let (lane, begun) = (cluster.lane(leader), cluster.sim.now());
+        put(&mut cluster.sim, lane, b"k", b"v");
+        let took = cluster.sim.now() - begun;
+        assert!(took < Duration::from_millis(100), "{took:?}");
+    });
+}
+
+/// A simulated client took the writes that a stopping node had left unanswered for in doubt.
+#[test]
+fn what_a_stopping_node_leaves_unanswered_was_not_executed() {
+    guards_against(Mutant::ShutdownUnheeded, || {
+        let mut cluster = Cluster::new(1, setup(3));
+        let leader = cluster.leader();
+        let (lane, sim) = (cluster.lane(leader), &mut cluster.sim);
+        sim.stop(leader);
+        let mut sent = Vec::new();
+        while !sim.clients[lane.client].is_shut_down(lane.key) {
+            assert!(
+                sent.len() < 5_000,
+                "the client never learns that the node has shut down"
+            );
+            let incr = Operation::Incr { key: b"n", delta: 1 };
+            sent.push(send(sim, lane, incr, RequestOptions::default()));
+            sim.run_for(Duration::from_micros(20));
+        }
+        let answers = sent
+            .iter()
+            .filter_map(|id| sim.clients[lane.client].response(lane.key, *id));
+        let answers: Vec<Status> = answers.map(|answer| status(&answer)).collect();
+        assert!(answers.len() < sent.len(), "all {} were answered", sent.len());
+        assert!(!answers.contains(&Status::InDoubt), "{answers:?}");
+        cluster.kill(leader);
+        let executed = answers.iter().filter(|answer| **answer == Status::Ok).count();
+        let counter = String::from_utf8(cluster.get("n").body.to_vec()).unwrap();
+        assert_eq!(counter.parse().unwrap_or(0), executed);
+    });
 }

@@ -10,15 +10,19 @@ use crate::common::{Mutant, fails_with};
 /// A planted bug must show in one of this many seeds.
 const SEARCHED_SEEDS: u64 = 200;
 
-/// Replays a seed, which must hold. With the bug, it or one of the following seeds must not.
-fn holds(scenario: &str, seed: u64, bug: Mutant) {
+/// Replays a seed, which must hold.
+fn replay(scenario: &str, seed: u64) {
     let (scenario, whole) = (Scenario::of_name(scenario).unwrap(), Omission::default());
-    let replay = |seed| {
-        let run = run(scenario, seed, &whole);
-        assert_eq!(run.violations, [], "{}", replay_line(scenario, seed, &whole));
-    };
-    replay(seed);
-    fails_with(bug, || (seed..seed + SEARCHED_SEEDS).for_each(replay));
+    let run = run(scenario, seed, &whole);
+    assert_eq!(run.violations, [], "{}", replay_line(scenario, seed, &whole));
+}
+
+/// Replays a seed. With the bug, it or one of the following seeds must not hold.
+fn holds(scenario: &str, seed: u64, bug: Mutant) {
+    replay(scenario, seed);
+    fails_with(bug, || {
+        (seed..seed + SEARCHED_SEEDS).for_each(|seed| replay(scenario, seed));
+    });
 }
 
 /// Votes are ordered by term and candidate. A voter granted the greater of two in one term as well, and both candidates were elected.
@@ -81,4 +85,17 @@ fn a_read_that_takes_too_long_leaves_the_writes_beside_it_alone() {
 #[test]
 fn an_administrator_connects_anew_to_a_node_that_was_restarted() {
     holds("managed-wavering", 225_391_297_226, Mutant::RemovalUnnoticed);
+}
+
+/// A node that stopped had said that it would execute nothing more. The simulated client sent it a write, and took that for in doubt.
+#[test]
+fn a_write_that_a_stopping_node_has_not_read_is_not_in_doubt() {
+    holds("fitness-stops", 770_222, Mutant::HandOverUnawaited);
+}
+
+/// A leader was still backing off from a follower that had caught up by a snapshot, and a request waited for that until its client gave up.
+/// A run is long, so the planted bug is left to the script in `replication.rs`.
+#[test]
+fn requests_are_served_once_the_faults_have_ended() {
+    replay("cluster-deposed", 101);
 }

@@ -1,0 +1,85 @@
+//! Shards that are split under load, while nodes come and go.
+
+use std::time::Duration;
+
+use super::group::{self, Draw};
+use super::{Incident, Plan, Scenario, budgets, managed, redis};
+use crate::administrator::Order;
+use crate::dice::Dice;
+use crate::workload::Transactions;
+
+/// When the first split may be ordered.
+const FROM: Duration = Duration::from_secs(3);
+
+/// Struck between the steps.
+pub(super) const AMBUSHES: Scenario = Scenario {
+    name: "splits-ambushes",
+    about: "shards that are split while nodes are struck between the steps, killed and cut off",
+    plan: |dice| {
+        with_incidents(
+            dice,
+            &[
+                group::kill,
+                group::partition,
+                group::slow_link,
+                group::ambush_of_members,
+            ],
+        )
+    },
+};
+
+/// All of it.
+pub(super) const EVERYTHING: Scenario = Scenario {
+    name: "splits-everything",
+    about: "shards that are split with every fault there is",
+    plan: |dice| with_incidents(dice, group::ALL),
+};
+
+/// With Redis clients.
+pub(super) const REDIS: Scenario = Scenario {
+    name: "splits-redis",
+    about: "Redis pipelines, blocks and scripts on shards that are split, with every fault there is",
+    plan: |dice| redis::add_clients(with_incidents(dice, group::ALL), dice),
+};
+
+/// With collections and blocked clients.
+pub(super) const QUEUES: Scenario = Scenario {
+    name: "splits-queues",
+    about: "jobs in a list, a sorted set and a stream, with blocked consumers, on shards that are split",
+    plan: |dice| redis::add_queues((REDIS.plan)(dice)),
+};
+
+/// On full nodes.
+pub(super) const BUDGETS: Scenario = Scenario {
+    name: "splits-budgets",
+    about: "shards that are split on full nodes, which evict to make room for the copy",
+    plan: |dice| with_splits(budgets::squeezed(managed::calm(dice), dice), dice),
+};
+
+fn with_incidents(dice: &mut Dice, kinds: &[Draw]) -> Plan {
+    let mut plan = managed::calm(dice);
+    let workload = &mut plan.workload;
+    (workload.keys, workload.operations) = (6 + dice.below(10), 600 + dice.below(900));
+    (workload.sessions, workload.any_node, workload.watchers) = (dice.chance(800), dice.chance(300), 1);
+    workload.transactions = dice.chance(250).then_some(Transactions::Bank);
+    plan.setup.forwards = plan.workload.any_node;
+    let machines = plan.nodes;
+    group::add_incidents(&mut plan, dice, kinds, machines);
+    with_splits(plan, dice)
+}
+
+fn with_splits(mut plan: Plan, dice: &mut Dice) -> Plan {
+    plan.workload.splits_from = FROM;
+    // An order is refused while a node or a leader is missing, so there are several.
+    let span = plan.calm.saturating_sub(FROM) / 4;
+    for round in 0..4 {
+        let at = FROM + span * round + Duration::from_millis(dice.below(span.as_millis() as u64));
+        plan.orders
+            .push((at, Order::Split(plan.setup.shards + 1 + round as u16)));
+        let kind = group::ambush_of_splits(dice);
+        plan.incidents.push(Incident { at, lasts: span, kind });
+    }
+    plan.orders.sort_by_key(|(at, _)| *at);
+    plan.incidents.sort_by_key(|incident| incident.at);
+    plan
+}
