@@ -64,6 +64,7 @@ fn run(trace: &[u32], entries: usize, policy: Policy, count: u16, borrows: bool)
     let mut shards: Vec<(Shard, Gauge)> = (0..count).map(|_| (Shard::new(config), Gauge::default())).collect();
     let table = SlotTable::new(&Map::even_ranges(count), count.into()).expect("invariant: even ranges cover all slots");
     let topology = Topology {
+        copy: None,
         nodes: [(1, bytes)].into(),
         shards: vec![vec![1]; count.into()],
     };

@@ -7,7 +7,7 @@ use clap::{Args, Parser, Subcommand};
 
 use crate::compare::Row;
 use crate::engine::{Mode, RunSettings};
-use crate::peers::{Durability, Kind};
+use crate::peers::{Durability, Kind, Reads};
 use crate::schedule::{Arrival, LatenessLimit};
 use crate::workload::{KeyDistribution, Mix, SizeDistribution, TraceFormat, WorkloadSpec};
 
@@ -92,6 +92,12 @@ pub enum Command {
         /// Write an HTML page [default: tables on standard output].
         html: Option<PathBuf>,
     },
+    /// Print the CPU times, ratios and counts of several comparisons as Markdown. A file's name labels its rows.
+    Summary {
+        /// JSON reports of `compare`.
+        #[arg(required = true)]
+        reports: Vec<PathBuf>,
+    },
 }
 
 /// Kind of a running server.
@@ -137,6 +143,12 @@ pub struct TargetArgs {
     /// Use Redis Cluster: discover the slots and connect to every master
     #[arg(long)]
     pub cluster: bool,
+    /// File with the password of a Redis server, or a token for Generation's Redis listener
+    #[arg(long, value_name = "FILE")]
+    pub password_file: Option<PathBuf>,
+    /// Send each incr to a Redis server as the script of a rate limit
+    #[arg(long)]
+    pub rate_limit: bool,
     /// Use TLS and trust this CA certificate (PEM)
     #[arg(long, value_name = "FILE")]
     pub ca: Option<PathBuf>,
@@ -466,6 +478,20 @@ pub struct CompareArgs {
     /// snapshot, replicated, failover and restart]
     #[arg(long, value_name = "LEVEL")]
     pub durability: Option<Durability>,
+    /// How Generation serves reads
+    #[arg(
+        long,
+        value_name = "MODE",
+        default_value = "linearizable",
+        requires_if("session", "resp")
+    )]
+    pub reads: Reads,
+    /// Use Generation through the Redis listener of its first node (scenarios single and replicated)
+    #[arg(long)]
+    pub resp: bool,
+    /// Send each incr as the script of a rate limit
+    #[arg(long, requires = "resp")]
+    pub rate_limit: bool,
     /// Data directory for servers that sync [default: /dev/shm, so that no disk is measured; for restart, the system's
     /// temporary directory]
     #[arg(long, value_name = "DIR")]

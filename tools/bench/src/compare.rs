@@ -753,6 +753,55 @@ mod tests {
     }
 
     #[test]
+    fn a_summary_marks_losses_and_gives_no_ratio_for_less_work() {
+        let run = |us_per_operation, misses| RunResult {
+            server_cpu: Some(ServerCpu {
+                us_per_operation,
+                cores: 1.0,
+            }),
+            ..run_of(1.0, misses)
+        };
+        let rounds = vec![vec![
+            run(20.0, 0),
+            run(5.0, 0),
+            run(250.0, 0),
+            run(1.0, 7),
+            run(20.0, 0),
+        ]];
+        let comparison = Comparison {
+            environment: Environment::capture(),
+            settings: CompareSettings {
+                rows: Vec::new(),
+                rounds: 1,
+                duration: Duration::ZERO,
+                warmup: Duration::ZERO,
+                workload: WorkloadSpec::default(),
+                client_cpus: Vec::new(),
+                server_cpus: Vec::new(),
+                read_back: false,
+            },
+            servers: ["ours", "cheap", "dear", "lossy"].map(str::to_owned).to_vec(),
+            footprints: Vec::new(),
+            rows: vec![RowResult {
+                row: Row::SINGLE[0],
+                rounds,
+            }],
+            partial: Vec::new(),
+            error: None,
+            interrupted: true,
+        };
+        let text = crate::report::summary::markdown(&[("here".to_owned(), comparison)]);
+        for expected in [
+            "| here | GET 50x64 | 20.0 | cheap | 5.00 | **0.25** (0.25–0.25) | 0 % |",
+            "| dear | 250 | 12.5 (12.5–12.5) |",
+            "| lossy | 1.00 | none: operations failed |",
+            "here: the comparison ended early",
+        ] {
+            assert!(text.contains(expected), "{text}");
+        }
+    }
+
+    #[test]
     fn reads_that_found_nothing_are_remarked_on() {
         let row = RowResult {
             row: Row::SINGLE[0],

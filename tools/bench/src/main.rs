@@ -1,7 +1,7 @@
 //! Command line of the latency harness; see the library for how it measures.
 
 use std::io::IsTerminal;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,7 +15,7 @@ use generation_bench::cli::{
 use generation_bench::compare::{self, CompareSettings, Comparison, Observer, Row, RowResult};
 use generation_bench::engine::{Mode, Progress, RunContext, RunSettings, run};
 use generation_bench::peers::{DevSettings, Durability, Features, Kind, Server, generation_program};
-use generation_bench::report::{FORMAT, Report, diff as differences, hdr_log, html, table};
+use generation_bench::report::{FORMAT, Report, diff as differences, hdr_log, html, summary, table};
 use generation_bench::result::RunResult;
 use generation_bench::scenario::{self, ScenarioSettings, Watch};
 use generation_bench::schedule::Arrival;
@@ -25,7 +25,7 @@ use generation_bench::target::etcd::EtcdConnector;
 use generation_bench::target::generation::GenerationConnector;
 use generation_bench::target::memcached::MemcachedConnector;
 use generation_bench::target::native::NativeConnector;
-use generation_bench::target::resp::RespConnector;
+use generation_bench::target::resp::{RespConnector, RespOptions};
 use generation_bench::target::tls::TlsFiles;
 use generation_bench::target::{Connector, TargetError};
 use generation_bench::workload::{KeyDistribution, Mix, WorkloadSpec};
@@ -53,6 +53,7 @@ fn main() -> ExitCode {
         Some(Command::Sweep(args)) => sweep_rates(&args, &stop),
         Some(Command::Diff { before, after }) => diff(&before, &after),
         Some(Command::Report { json, html }) => show(&json, html.as_deref()),
+        Some(Command::Summary { reports }) => summarise(&reports),
     };
     match outcome {
         Ok(code) => code,
@@ -70,7 +71,20 @@ fn main() -> ExitCode {
     }
 }
 
-fn connector(args: &cli::TargetArgs) -> Box<dyn Connector> {
+fn connector(args: &cli::TargetArgs) -> Result<Box<dyn Connector>, BenchError> {
+    let read = |path: &PathBuf| match std::fs::read_to_string(path) {
+        Ok(password) => Ok(password.trim().to_owned()),
+        Err(error) => Err(BenchError::Settings(format!("cannot read {}: {error}", path.display()))),
+    };
+    let options = RespOptions {
+        password: args.password_file.as_ref().map(read).transpose()?,
+        waits_for_replica: false,
+        rate_limit: args.rate_limit,
+    };
+    if args.target != TargetKind::Redis && (options.password.is_some() || options.rate_limit) {
+        let message = "--password-file and --rate-limit need --target redis";
+        return Err(BenchError::Settings(message.to_owned()));
+    }
     let tls = args.ca.as_ref().map(|ca| TlsFiles {
         ca: ca.clone(),
         identity: args.cert.clone().zip(args.key.clone()),
@@ -78,13 +92,14 @@ fn connector(args: &cli::TargetArgs) -> Box<dyn Connector> {
     });
     let addrs = args.addrs();
     let addr = addrs[0].clone();
-    match args.target {
+    Ok(match args.target {
         TargetKind::Etcd => Box::new(EtcdConnector { endpoints: addrs, tls }),
-        TargetKind::Redis => Box::new(RespConnector {
+        TargetKind::Redis => RespConnector {
             addr,
             tls,
             cluster: args.cluster,
-        }),
+        }
+        .with(options),
         TargetKind::Memcached => Box::new(MemcachedConnector { addr, tls }),
         TargetKind::GenerationClient => Box::new(NativeConnector {
             config: args.config.clone(),
@@ -92,7 +107,7 @@ fn connector(args: &cli::TargetArgs) -> Box<dyn Connector> {
         TargetKind::Generation => Box::new(GenerationConnector {
             config: args.config.clone(),
         }),
-    }
+    })
 }
 
 /// Exit code of what a signal has ended, as shells have it.
@@ -196,7 +211,7 @@ fn prepare(
 fn run_one(args: &RunArgs, stop: &AtomicBool) -> Result<ExitCode, BenchError> {
     let environment = Environment::capture();
     let (spec, mut settings) = (args.workload.spec(), args.load.settings(&args.closed));
-    let connector = connector(&args.target);
+    let connector = connector(&args.target)?;
     spec.validate()?;
     settings.validate().map_err(BenchError::Settings)?;
     if args.closed.once {
@@ -287,6 +302,22 @@ fn show(json: &Path, html: Option<&Path>) -> Result<ExitCode, BenchError> {
     Ok(ExitCode::SUCCESS)
 }
 
+fn summarise(reports: &[PathBuf]) -> Result<ExitCode, BenchError> {
+    let read = |path: &PathBuf| match Report::read(path)? {
+        Report::Comparison { comparison, .. } => {
+            let label = path.file_stem().unwrap_or_default().to_string_lossy();
+            Ok((label.into_owned(), *comparison))
+        }
+        Report::Runs { .. } => Err(BenchError::Settings(format!(
+            "{} has no rows: pass reports of `compare`",
+            path.display()
+        ))),
+    };
+    let comparisons = reports.iter().map(read).collect::<Result<Vec<_>, _>>()?;
+    print!("{}", summary::markdown(&comparisons));
+    Ok(ExitCode::SUCCESS)
+}
+
 fn diff(before: &Path, after: &Path) -> Result<ExitCode, BenchError> {
     let text = differences::diff(&Report::read(before)?, &Report::read(after)?).map_err(BenchError::Settings)?;
     print!("{text}");
@@ -349,7 +380,7 @@ fn canonical(args: &CanonicalArgs, stop: &AtomicBool) -> Result<ExitCode, BenchE
 fn sweep_rates(args: &SweepArgs, stop: &AtomicBool) -> Result<ExitCode, BenchError> {
     let environment = Environment::capture();
     let (spec, settings) = (args.workload.spec(), args.load.settings(&ClosedArgs::default()));
-    let connector = connector(&args.target);
+    let connector = connector(&args.target)?;
     spec.validate()?;
     settings.validate().map_err(BenchError::Settings)?;
     let search = SweepSettings {
@@ -440,7 +471,12 @@ fn disjoint_cpus(servers: &[usize], client: &[usize]) -> (Vec<usize>, Vec<usize>
 
 /// The kinds of peers that a comparison measures, each once.
 fn peers(args: &CompareArgs) -> Result<Vec<Kind>, BenchError> {
-    let named = if args.peers.is_empty() {
+    let named = if args.peers.is_empty() && args.resp {
+        match args.scenario {
+            Scenario::Replicated => vec![Kind::ValkeyPrimary, Kind::ValkeySync],
+            _ => vec![Kind::Valkey],
+        }
+    } else if args.peers.is_empty() {
         let mut usual = args.scenario.default_peers();
         if args.without_generation || !Features::of(&generation_program(args.generation_bin.as_deref())?)?.durability {
             usual.retain(|kind| kind.durability().is_none());
@@ -467,7 +503,7 @@ fn start_generation(
     durability: Durability,
     cpus: &[usize],
 ) -> Result<Server, BenchError> {
-    Ok(Server::start_generation(&DevSettings {
+    let settings = DevSettings {
         name: name.to_owned(),
         program: generation_program(args.generation_bin.as_deref())?,
         nodes: args.scenario.nodes(),
@@ -480,7 +516,8 @@ fn start_generation(
             _ => args.files.clone(),
         },
         arguments: args.generation_args.clone(),
-    })?)
+    };
+    Ok(Server::start_generation_with(&settings, args.reads)?)
 }
 
 /// Starts one server of a comparison (`None`: generation, the baseline).
@@ -506,6 +543,10 @@ fn compare_all(args: &CompareArgs, stop: &AtomicBool) -> Result<ExitCode, BenchE
         ..WorkloadSpec::default()
     };
     workload.validate()?;
+    if args.resp && !matches!(args.scenario, Scenario::Single | Scenario::Replicated) {
+        let message = "--resp needs the scenario single or replicated";
+        return Err(BenchError::Settings(message.to_owned()));
+    }
     let kinds = peers(args)?;
     Kind::check_installed(&kinds)?;
     if matches!(
@@ -538,7 +579,11 @@ fn compare_all(args: &CompareArgs, stop: &AtomicBool) -> Result<ExitCode, BenchE
     let baseline = (!args.without_generation).then_some(None);
     for kind in baseline.into_iter().chain(kinds.into_iter().map(Some)) {
         screen.step(&format!("starting {}", kind.map_or("generation", Kind::name)));
-        servers.push(start(args, kind, &server_cpus)?);
+        let mut server = start(args, kind, &server_cpus)?;
+        if args.resp {
+            server.use_resp(args.rate_limit)?;
+        }
+        servers.push(server);
     }
     let runs = settings.runs(servers.len());
     if runs > 0 && !args.output.quiet {

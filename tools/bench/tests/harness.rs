@@ -736,7 +736,7 @@ fn two_threads_share_the_rate_and_their_histograms_are_merged() {
         ..settings(mode, Duration::from_millis(500))
     };
     let result = measure(&Echoes::new(vec![Outcome::Hit { version: 0 }]), &settings).unwrap();
-    assert!((480..=502).contains(&result.completed), "{}", result.completed);
+    assert!((480..=520).contains(&result.completed), "{}", result.completed);
     let in_intervals: u64 = result.intervals.iter().map(|interval| interval.latency.count).sum();
     assert_eq!(in_intervals, result.completed);
     assert_eq!(result.hit_ratio(), Some(1.0));

@@ -21,6 +21,8 @@ use crate::script::{Action, Event, Script};
 const PATIENCE: Duration = Duration::from_mins(1);
 /// How long replicas may take to move.
 const MOVES: &str = "10m";
+/// How long the splits of one event may take.
+const SPLITS: &str = "30m";
 /// How long new nodes may take to lead their part.
 const SHARED: Duration = Duration::from_mins(10);
 /// How long a client of a `reconnect` may take to connect and to read.
@@ -132,6 +134,11 @@ impl Subject<'_> {
                     nodes.stop(&[*id]);
                 }
                 Ok(format!("decommissioned {ids:?}"))
+            }
+            Action::Split(shards) => {
+                let words = ["split", "--to", &shards.to_string(), "--wait", SPLITS].map(str::to_owned);
+                self.program.cluster(self.client, &words)?;
+                Ok(format!("split to {shards} shards"))
             }
             Action::WaitWhole => {
                 self.wait_until_whole(PATIENCE)?;

@@ -103,16 +103,23 @@ impl Prober {
     }
 }
 
-/// The beginning of keys of each shard, by shard.
+/// The beginning of keys of each shard, by shard. Its slot is in the half that a split gives away, which waits longest.
 async fn names(client: &Client, shards: u16) -> Result<Vec<String>, LoadError> {
     let mut names = vec![None; usize::from(shards)];
-    let mut missing = names.len();
+    let (mut missing, ranges) = (names.len(), client.known_map().ranges);
     for number in 0..NAMES {
         if missing == 0 {
             break;
         }
         // Keys with one tag are of one shard.
         let name = format!("{{probe-{number}}}-");
+        let slot = client.placement().slot_of(0, name.as_bytes());
+        if !ranges
+            .iter()
+            .any(|range| (range.first.midpoint(range.last + 1)..=range.last).contains(&slot))
+        {
+            continue;
+        }
         let read = client
             .get(&name)
             .await

@@ -196,21 +196,52 @@ pub(crate) struct Writes {
     pub(crate) before_p99_ms: Option<f64>,
     /// By event: of those sent while it was being carried out.
     pub(crate) meanwhile_p99_ms: Vec<Option<f64>>,
+    /// The same of each probe, by the shard that it had at the start.
+    pub(crate) by_shard: Vec<ShardWrites>,
+}
+
+/// How long one probe's acknowledged writes took, in milliseconds.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+#[expect(clippy::struct_field_names, reason = "the names in the JSON have their unit")]
+pub(crate) struct ShardWrites {
+    /// The 99th percentile of those sent before the first event.
+    before_p99_ms: Option<f64>,
+    /// By event: that of those sent while it was being carried out.
+    meanwhile_p99_ms: Vec<Option<f64>>,
+    /// By event: the longest of them.
+    meanwhile_longest_ms: Vec<Option<f64>>,
 }
 
 impl Writes {
     fn by(events: &[Happened], probes: &[ShardProbes]) -> Self {
-        let p99_ms = |from_s: f64, until_s: f64| {
+        let at = |probes: &[ShardProbes], percentile, from_s: f64, until_s: f64| {
             let took = probes.iter().flat_map(|probes| &probes.took);
             let meanwhile = took.filter(|took| (from_s..until_s).contains(&took.from_s));
             let mut all_ms: Vec<f64> = meanwhile.map(|took| took.lasted_ms).collect();
             all_ms.sort_by(f64::total_cmp);
-            at_percentile(&all_ms, 99)
+            at_percentile(&all_ms, percentile)
         };
-        let meanwhile = |event: &Happened| p99_ms(event.at_s, event.at_s + event.took_ms / 1e3);
+        let before = |probes| {
+            at(
+                probes,
+                99,
+                0.0,
+                events.first().map_or(f64::INFINITY, |event| event.at_s),
+            )
+        };
+        let meanwhile = |probes, percentile| {
+            let during = |event: &Happened| at(probes, percentile, event.at_s, event.at_s + event.took_ms / 1e3);
+            events.iter().map(during).collect()
+        };
+        let by_shard = probes.chunks(1).map(|probe| ShardWrites {
+            before_p99_ms: before(probe),
+            meanwhile_p99_ms: meanwhile(probe, 99),
+            meanwhile_longest_ms: meanwhile(probe, 100),
+        });
         Self {
-            before_p99_ms: p99_ms(0.0, events.first().map_or(f64::INFINITY, |event| event.at_s)),
-            meanwhile_p99_ms: events.iter().map(meanwhile).collect(),
+            before_p99_ms: before(probes),
+            meanwhile_p99_ms: meanwhile(probes, 99),
+            by_shard: by_shard.collect(),
         }
     }
 }

@@ -151,6 +151,8 @@ pub(crate) enum Action {
     Resume(Vec<u64>),
     /// These nodes' replicas move to the others, one node after the other, and the nodes leave.
     Decommission(Vec<u64>),
+    /// Shards are split until there are so many.
+    Split(u16),
     /// The script goes on when every shard has a leader and all its replicas.
     WaitWhole,
     /// Every node in turn is stopped and started, with so long a pause in between.
@@ -177,6 +179,7 @@ impl std::fmt::Display for Action {
             Self::Drain(nodes) => write!(f, "drain {nodes:?}"),
             Self::Resume(nodes) => write!(f, "resume {nodes:?}"),
             Self::Decommission(nodes) => write!(f, "decommission {nodes:?}"),
+            Self::Split(shards) => write!(f, "split to {shards} shards"),
             Self::WaitWhole => write!(f, "wait until healthy"),
             Self::RollingRestart(_) => write!(f, "rolling restart"),
             Self::Freeze(nodes, time) => write!(f, "freeze {nodes:?} for {time:?}"),
@@ -201,6 +204,7 @@ struct Table {
     drain: Option<Vec<u64>>,
     resume: Option<Vec<u64>>,
     decommission: Option<Vec<u64>>,
+    split: Option<u16>,
     wait: Option<String>,
     #[serde(default, with = "optional_time")]
     rolling_restart: Option<Duration>,
@@ -241,6 +245,7 @@ impl<'de> Deserialize<'de> for Event {
             table.drain.map(Action::Drain),
             table.resume.map(Action::Resume),
             table.decommission.map(Action::Decommission),
+            table.split.map(Action::Split),
             word("wait", table.wait, "whole", Action::WaitWhole)?,
             table.rolling_restart.map(Action::RollingRestart),
             table.freeze.map(|nodes| Action::Freeze(nodes, lasting)),
@@ -253,7 +258,7 @@ impl<'de> Deserialize<'de> for Event {
             (Some(action), None) => Ok(Self { at: table.at, action }),
             _ => Err(wrong(
                 "an event needs `at` and exactly one of `kill`, `kill_percent`, `kill_zone`, `start`, `add`, `drain`, `resume`, `decommission`, `wait`, \
-                 `rolling_restart`, `freeze`, `freeze_zone`, `reconnect`, `read_hot`"
+                 `split`, `rolling_restart`, `freeze`, `freeze_zone`, `reconnect`, `read_hot`"
                     .into(),
             )),
         }
@@ -454,6 +459,9 @@ impl Script {
                 Action::KillZone(zone) | Action::FreezeZone(zone, _) if !(1..=zones).contains(zone) => {
                     return event(format!("there is no zone {zone}; cluster.zones is {zones}"));
                 }
+                Action::Split(shards) if *shards <= self.cluster.shards => {
+                    return event(format!("must be more than cluster.shards, {}", self.cluster.shards));
+                }
                 Action::Add(0) => return event("must add at least one node".into()),
                 Action::Reconnect(clients) if !(1..=MAX_CLIENTS).contains(clients) => {
                     return event(format!("the number of clients must be 1 to {MAX_CLIENTS}"));
@@ -541,6 +549,7 @@ mod tests {
                 "drain [1]",
                 "resume [1]",
                 "decommission [1]",
+                "split to 24 shards",
                 "rolling restart",
                 "freeze [4] for 2s",
                 "freeze zone 2 for 2s",

@@ -9,6 +9,8 @@ use crate::result::{Finding, Unit};
 
 /// The counter of requests, which the others are divided by.
 const REQUESTS: &str = "node.requests";
+/// The divisor where Redis clients were served. A command may be several requests, and count on two nodes.
+const COMMANDS: &str = "node.redis_commands";
 
 /// The reported counters, with their names in reports.
 const COUNTERS: [(&str, &str); 4] = [
@@ -22,13 +24,17 @@ const COUNTERS: [(&str, &str); 4] = [
 #[derive(Clone, Debug)]
 pub struct Counts {
     requests: u64,
+    commands: u64,
     values: [Option<u64>; COUNTERS.len()],
 }
 
 impl Counts {
     /// How much each counter has grown for each request.
     pub fn per_operation_since(&self, before: &Self) -> Vec<Finding> {
-        let requests = self.requests.saturating_sub(before.requests).max(1) as f64;
+        let requests = match self.commands.saturating_sub(before.commands) {
+            0 => self.requests.saturating_sub(before.requests).max(1),
+            commands => commands,
+        } as f64;
         let count = |(place, (_, name)): (usize, &(&str, &str))| {
             let grown = self.values[place]?.checked_sub(before.values[place]?)?;
             Some(Finding::new(*name, grown as f64 / requests, Unit::PerOperation))
@@ -55,6 +61,7 @@ impl Server {
         let sum = |name: &str| nodes.iter().map(|node| node.as_ref()?.get(name)).sum::<Option<u64>>();
         Some(Counts {
             requests: sum(REQUESTS)?,
+            commands: sum(COMMANDS).unwrap_or(0),
             values: COUNTERS.map(|(name, _)| sum(name)),
         })
     }
@@ -66,12 +73,18 @@ mod tests {
 
     #[test]
     fn growth_is_divided_by_requests_and_a_missing_counter_is_left_out() {
-        let counts = |requests, values| Counts { requests, values };
+        let counts = |requests, values| Counts {
+            requests,
+            commands: 0,
+            values,
+        };
         let before = counts(100, [Some(10), Some(0), Some(7), None]);
         let after = counts(300, [Some(60), Some(400), Some(7), None]);
         let found = after.per_operation_since(&before);
         let values: Vec<_> = found.iter().map(|count| count.value.to_string()).collect();
         assert_eq!(values, ["0.25", "2", "0"]);
         assert_eq!(found[1].name, "datagrams received");
+        let by_commands = Counts { commands: 100, ..after }.per_operation_since(&before);
+        assert_eq!(by_commands[1].value.to_string(), "4");
     }
 }

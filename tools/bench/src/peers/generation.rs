@@ -17,6 +17,7 @@ use super::{
 };
 use crate::system::ProcessProbe;
 use crate::target::generation::GenerationConnector;
+use crate::target::resp::{RespConnector, RespOptions};
 
 /// What a node does with a write before it acknowledges it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -35,6 +36,18 @@ impl Durability {
             Self::Memory => "memory",
         }
     }
+}
+
+/// How a cluster serves reads.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub enum Reads {
+    /// Confirmed by a majority
+    #[default]
+    Linearizable,
+    /// Under a leader lease (`cluster.lease_reads`)
+    Lease,
+    /// From the connected node's replica (`database set --reads session`); needs --resp
+    Session,
 }
 
 /// What a `generation` program offers, by its own help.
@@ -100,7 +113,22 @@ impl Ready {
 
     fn nodes(&self) -> Vec<Node> {
         let nodes = self.nodes.iter();
-        nodes.map(|&ReadyNode { addr, pid }| Node { addr, pid }).collect()
+        nodes.map(|&ReadyNode { addr, pid, .. }| Node { addr, pid }).collect()
+    }
+
+    /// The first node's Redis listener, with the token from the data directory.
+    fn resp(&self) -> Option<(RespConnector, RespOptions)> {
+        let connector = RespConnector {
+            addr: self.nodes.first()?.redis.clone()?,
+            tls: None,
+            cluster: false,
+        };
+        let token = std::fs::read_to_string(self.client_config.with_file_name("token")).ok()?;
+        let options = RespOptions {
+            password: Some(token.trim().to_owned()),
+            ..RespOptions::default()
+        };
+        Some((connector, options))
     }
 }
 
@@ -108,11 +136,17 @@ impl Ready {
 struct ReadyNode {
     addr: SocketAddr,
     pid: u32,
+    redis: Option<String>,
 }
 
 impl Server {
     /// Starts `generation dev` and waits for its ready line.
     pub fn start_generation(settings: &DevSettings) -> Result<Self, PeerError> {
+        Self::start_generation_with(settings, Reads::Linearizable)
+    }
+
+    /// The same with another way to read.
+    pub fn start_generation_with(settings: &DevSettings, read_mode: Reads) -> Result<Self, PeerError> {
         let name = if settings.nodes > 1 {
             format!("{}-{}", settings.name, settings.nodes)
         } else {
@@ -125,10 +159,11 @@ impl Server {
             settings: settings.clone(),
             name: name.clone(),
             durability,
+            reads: read_mode,
             port,
         };
         let (child, ready) = launch.start(directory.path())?;
-        Ok(Self {
+        let server = Self {
             name,
             durability: durability_in_words(&settings.program, &ready.client_config, directory.path()),
             version: version(&settings.program),
@@ -136,15 +171,28 @@ impl Server {
             connector: Box::new(GenerationConnector {
                 config: ready.client_config.clone(),
             }),
+            resp: ready.resp(),
             probe: ready.probe(),
             nodes: ready.nodes(),
             control: Control::Generation {
                 program: settings.program.clone(),
-                config: ready.client_config,
+                config: ready.client_config.clone(),
                 launch: Box::new(launch),
             },
             directory,
-        })
+        };
+        if read_mode == Reads::Session {
+            let output = Command::new(&settings.program)
+                .args(["database", "set", "0", "--reads", "session", "--config"])
+                .arg(&ready.client_config)
+                .output()
+                .map_err(PeerError::system(settings.program.display().to_string()))?;
+            if !output.status.success() {
+                let words = String::from_utf8_lossy(&output.stderr);
+                return Err(server.unable(&format!("refused session reads: {}", words.trim())));
+            }
+        }
+        Ok(server)
     }
 
     /// Does something while the nodes stand still.
@@ -250,6 +298,7 @@ pub(super) struct Launch {
     settings: DevSettings,
     name: String,
     durability: Vec<&'static str>,
+    reads: Reads,
     port: u16,
 }
 
@@ -268,6 +317,9 @@ impl Launch {
         command.arg("--data").arg(directory.join("data"));
         command.args(&self.durability);
         command.args(&settings.arguments);
+        if self.reads == Reads::Lease {
+            command.env("GENERATION_CLUSTER_LEASE_READS", "true");
+        }
         let log = directory.join("log");
         let errors = std::fs::File::create(&log).map_err(PeerError::system("cannot create a log file"))?;
         let mut child = command

@@ -26,13 +26,13 @@ use crate::target::cluster::{Cluster, Place};
 use crate::target::etcd::EtcdConnector;
 use crate::target::generation::GenerationConnector;
 use crate::target::memcached::MemcachedConnector;
-use crate::target::resp::{RespCluster, RespConnector};
+use crate::target::resp::{RespCluster, RespConnector, RespOptions};
 use crate::target::tls::TlsFiles;
 use crate::target::{Connector, TargetError};
 
 pub use certificates::Certificates;
 pub use counts::Counts;
-pub use generation::{DevSettings, Durability, Features, program as generation_program};
+pub use generation::{DevSettings, Durability, Features, Reads, program as generation_program};
 use install::Program;
 
 /// A kind of server that can be started.
@@ -61,6 +61,10 @@ pub enum Kind {
     GenerationMemory,
     /// Generation with `sync` durability.
     GenerationSync,
+    /// A Valkey primary with two replicas.
+    ValkeyPrimary,
+    /// The same with `appendfsync always`, and `WAIT 1` after each write.
+    ValkeySync,
 }
 
 impl Kind {
@@ -77,6 +81,8 @@ impl Kind {
             Self::EtcdTls => "etcd-tls",
             Self::GenerationMemory => "generation-memory",
             Self::GenerationSync => "generation-sync",
+            Self::ValkeyPrimary => "valkey-primary",
+            Self::ValkeySync => "valkey-sync",
         }
     }
 
@@ -112,7 +118,7 @@ impl Kind {
     const fn program(self) -> Option<Program> {
         Some(match self {
             Self::Redis | Self::RedisTls => Program::REDIS,
-            Self::Valkey | Self::ValkeyTls => Program::VALKEY,
+            Self::Valkey | Self::ValkeyTls | Self::ValkeyPrimary | Self::ValkeySync => Program::VALKEY,
             Self::Memcached | Self::MemcachedTls => Program::MEMCACHED,
             Self::Etcd | Self::EtcdTls => Program::ETCD,
             Self::GenerationMemory | Self::GenerationSync => return None,
@@ -235,6 +241,8 @@ pub struct Server {
     durability: String,
     processes: Vec<Child>,
     connector: Box<dyn Connector>,
+    /// How Redis clients reach it, if they can.
+    resp: Option<(RespConnector, RespOptions)>,
     probe: ProcessProbe,
     nodes: Vec<Node>,
     control: Control,
@@ -250,12 +258,19 @@ impl Server {
         if matches!(kind, Kind::Etcd | Kind::EtcdTls) {
             return Self::start_etcd(kind, &path, cpus, 1, files);
         }
+        if matches!(kind, Kind::ValkeyPrimary | Kind::ValkeySync) {
+            return Err(PeerError::Unable {
+                name: kind.name().to_owned(),
+                message: "has three nodes: pass --scenario replicated".to_owned(),
+            });
+        }
         let directory = files_directory(files)?;
         let certificates = certificates(kind, directory.path())?;
         let port = free_port()?;
         let addr: SocketAddr = ([127, 0, 0, 1], port).into();
         let mut command = supervised(&path, cpus);
         let tls = tls_files(certificates.as_ref());
+        let mut resp = None;
         let (connector, control, durability): (Box<dyn Connector>, _, _) = match kind {
             Kind::Memcached | Kind::MemcachedTls => {
                 memcached_arguments(&mut command, port, cpus.len().max(1), memory_mib, certificates.as_ref());
@@ -270,6 +285,7 @@ impl Server {
                     tls,
                     cluster: false,
                 };
+                resp = Some((connector.clone(), RespOptions::default()));
                 (Box::new(connector), Control::Redis, redis::DURABILITY)
             }
         };
@@ -281,18 +297,20 @@ impl Server {
             control,
             directory,
         );
+        server.resp = resp;
         server.spawn(command, addr)?;
         server.wait_until_ready()?;
         Ok(server)
     }
 
-    /// Starts the replicated form of a peer, all its nodes on the same `cpus`: three members of etcd, or a cluster of three masters
-    /// with a replica each of redis and valkey. `files` as in [`Self::start`].
+    /// Starts the replicated form of a peer, all its nodes on the same `cpus`: three members of etcd, a primary with two
+    /// replicas, or a cluster of three masters with a replica each of redis and valkey. `files` as in [`Self::start`].
     pub fn start_replicated(kind: Kind, cpus: &[usize], files: Option<&Path>) -> Result<Self, PeerError> {
         let path = kind.find()?;
         match kind {
             Kind::Etcd | Kind::EtcdTls => Self::start_etcd(kind, &path, cpus, 3, files),
             Kind::Redis | Kind::Valkey => Self::start_redis_cluster(kind, &path, cpus),
+            Kind::ValkeyPrimary | Kind::ValkeySync => Self::start_primary(kind, &path, cpus, files),
             _ => Err(PeerError::Unable {
                 name: kind.name().to_owned(),
                 message: "is not supported by replicated scenarios: remove it from --peers".to_owned(),
@@ -370,10 +388,11 @@ impl Server {
             &name,
             version(path),
             redis::CLUSTER_DURABILITY.to_owned(),
-            Box::new(connector),
+            Box::new(connector.clone()),
             Control::RedisCluster,
             directory,
         );
+        server.resp = Some((connector, RespOptions::default()));
         for (index, (addr, bus)) in nodes.iter().enumerate() {
             let own = server.directory.path().join(format!("node{index}"));
             std::fs::create_dir(&own).map_err(PeerError::system(own.display().to_string()))?;
@@ -402,6 +421,7 @@ impl Server {
             durability,
             processes: Vec::new(),
             connector,
+            resp: None,
             probe: ProcessProbe { pids: Vec::new() },
             nodes: Vec::new(),
             control,
@@ -470,6 +490,15 @@ impl Server {
             });
         }
         Err(error)
+    }
+
+    /// Has its clients speak RESP from now on, with increments as a [rate limit](RespOptions::rate_limit) or not.
+    pub fn use_resp(&mut self, rate_limit: bool) -> Result<(), PeerError> {
+        let Some((connector, options)) = self.resp.clone() else {
+            return Err(self.unable("has no Redis listener: remove it from --peers, or leave out --resp"));
+        };
+        self.connector = connector.with(RespOptions { rate_limit, ..options });
+        Ok(())
     }
 
     /// Name for reports.

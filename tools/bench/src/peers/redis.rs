@@ -1,4 +1,4 @@
-//! Redis and Valkey: one server without persistence, or a cluster of three masters with a replica each.
+//! Redis and Valkey: one server without persistence, a primary with two replicas, or a cluster of three masters with a replica each.
 
 use std::fmt::Write as _;
 use std::io::{Read, Write};
@@ -10,7 +10,11 @@ use std::time::{Duration, Instant};
 use redis_protocol::resp2::decode::decode_range;
 use redis_protocol::resp2::types::RangeFrame;
 
-use super::{Certificates, PeerError, START_TIMEOUT};
+use super::{
+    Certificates, Control, Kind, PeerError, START_TIMEOUT, Server, files_directory, free_port, medium, supervised,
+    version,
+};
+use crate::target::resp::{RespConnector, RespOptions};
 
 /// Masters of a cluster; each has one replica.
 pub(super) const MASTERS: usize = 3;
@@ -25,6 +29,81 @@ pub(super) const DURABILITY: &str = "memory (no RDB, no AOF)";
 pub(super) const CLUSTER_DURABILITY: &str = "memory of one node, replicated after the reply (no RDB, no AOF)";
 /// How long a command of ours may take.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Server {
+    /// Starts a primary with two replicas, all on `cpus`. Clients use the primary. `files` as in [`Self::start`].
+    pub(super) fn start_primary(
+        kind: Kind,
+        path: &Path,
+        cpus: &[usize],
+        files: Option<&Path>,
+    ) -> Result<Self, PeerError> {
+        let (directory, syncs) = (files_directory(files)?, kind == Kind::ValkeySync);
+        let addrs = [free_port()?, free_port()?, free_port()?].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+        let durability = if syncs {
+            let medium = medium(directory.path());
+            format!("sync: appendfsync always, and WAIT 1 after each write, {medium}")
+        } else {
+            CLUSTER_DURABILITY.to_owned()
+        };
+        let resp = RespConnector {
+            addr: addrs[0].to_string(),
+            tls: None,
+            cluster: false,
+        };
+        let options = RespOptions {
+            waits_for_replica: syncs,
+            ..RespOptions::default()
+        };
+        let connector = resp.clone().with(options.clone());
+        let mut server = Self::new(
+            kind.name(),
+            version(path),
+            durability,
+            connector,
+            Control::Redis,
+            directory,
+        );
+        server.resp = Some((resp, options));
+        for (index, addr) in addrs.into_iter().enumerate() {
+            let own = server.directory.path().join(format!("node{index}"));
+            std::fs::create_dir(&own).map_err(PeerError::system(own.display().to_string()))?;
+            let mut command = supervised(path, cpus);
+            arguments(&mut command, &own, addr.port(), None);
+            command.args(["--repl-diskless-sync-delay", "0"]);
+            if syncs {
+                command.args(["--appendonly", "yes", "--appendfsync", "always"]);
+            }
+            if index > 0 {
+                command.args(["--replicaof", "127.0.0.1", &addrs[0].port().to_string()]);
+            }
+            server.spawn(command, addr)?;
+        }
+        let replicating = wait_for(kind.name(), "replicating", &|| {
+            addrs[1..].iter().copied().all(is_replicating)
+        });
+        server.explain(replicating)?;
+        Ok(server)
+    }
+}
+
+fn wait_for(name: &str, what: &str, done: &dyn Fn() -> bool) -> Result<(), PeerError> {
+    let deadline = Instant::now() + START_TIMEOUT;
+    while !done() {
+        if Instant::now() > deadline {
+            return Err(PeerError::not_started(
+                name,
+                format!("{what} took more than {START_TIMEOUT:?}"),
+            ));
+        }
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    Ok(())
+}
+
+fn is_replicating(node: SocketAddr) -> bool {
+    command(node, &["INFO", "replication"]).is_ok_and(|text| text.contains("master_link_status:up"))
+}
 
 pub(super) fn arguments(command: &mut Command, directory: &Path, port: u16, certificates: Option<&Certificates>) {
     let port = port.to_string();
@@ -61,16 +140,7 @@ pub(super) fn form_cluster(name: &str, nodes: &[(SocketAddr, u16)]) -> Result<()
         message,
     };
     let ask = |node: SocketAddr, words: &[&str]| command(node, words).map_err(failed);
-    let deadline = Instant::now() + START_TIMEOUT;
-    let wait = |what: &str, done: &dyn Fn() -> bool| {
-        while !done() {
-            if Instant::now() > deadline {
-                return Err(failed(format!("{what} took more than {START_TIMEOUT:?}")));
-            }
-            std::thread::sleep(Duration::from_millis(50));
-        }
-        Ok(())
-    };
+    let wait = |what: &str, done: &dyn Fn() -> bool| wait_for(name, what, done);
     wait("listening", &|| {
         nodes.iter().all(|(node, _)| command(*node, &["PING"]).is_ok())
     })?;
@@ -97,12 +167,9 @@ pub(super) fn form_cluster(name: &str, nodes: &[(SocketAddr, u16)]) -> Result<()
         ask(*node, &["CLUSTER", "REPLICATE", &master])?;
     }
     wait("replicating", &|| {
-        let synchronised = |node: SocketAddr| {
-            command(node, &["INFO", "replication"]).is_ok_and(|text| text.contains("master_link_status:up"))
-        };
         let ready =
             |node: SocketAddr| command(node, &["CLUSTER", "INFO"]).is_ok_and(|text| text.contains("cluster_state:ok"));
-        nodes[MASTERS..].iter().all(|(node, _)| synchronised(*node)) && nodes.iter().all(|(node, _)| ready(*node))
+        nodes[MASTERS..].iter().all(|(node, _)| is_replicating(*node)) && nodes.iter().all(|(node, _)| ready(*node))
     })
 }
 

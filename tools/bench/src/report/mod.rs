@@ -3,6 +3,7 @@
 pub mod diff;
 pub mod hdr_log;
 pub mod html;
+pub mod summary;
 pub mod table;
 
 use std::path::Path;

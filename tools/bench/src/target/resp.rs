@@ -10,7 +10,7 @@ use redis_protocol::resp2::decode::decode_range;
 use redis_protocol::resp2::types::RangeFrame;
 
 use super::cluster::{Cluster, Layout, Place, SLOTS};
-use super::stream::{Expected, StreamProtocol, StreamTarget};
+use super::stream::{Expected, StreamProtocol, StreamTarget, Tls};
 use super::tls::{TlsFiles, client_config};
 use super::{Completion, Connector, Failure, Outcome, Request, Target, TargetError, Token, resolve, try_requests};
 use crate::workload::WorkloadSpec;
@@ -22,7 +22,22 @@ pub struct Resp {
     in_cluster: bool,
     /// The last `MOVED`: slot and new address.
     moved: Option<(u16, String)>,
+    options: RespOptions,
 }
+
+/// What a client sends beyond plain commands.
+#[derive(Clone, Debug, Default)]
+pub struct RespOptions {
+    /// Sent with `AUTH` on each connection.
+    pub password: Option<String>,
+    /// Each write is followed by `WAIT 1 0`, and ends when a replica has it.
+    pub waits_for_replica: bool,
+    /// Each increment is an `EVAL` of a rate limit: `INCR`, and `PEXPIRE` for a new counter.
+    pub rate_limit: bool,
+}
+
+const RATE_LIMIT: &[u8] =
+    b"local n = redis.call('INCR', KEYS[1]) if n == 1 then redis.call('PEXPIRE', KEYS[1], ARGV[1]) end return n";
 
 fn push_number(out: &mut Vec<u8>, mut number: u64) {
     let mut digits = [0_u8; 20];
@@ -72,6 +87,12 @@ impl StreamProtocol for Resp {
                 }
             }
             Request::Transaction { .. } => return Err("transaction with a comparison"),
+            Request::Incr { key } if self.options.rate_limit => {
+                out.extend_from_slice(b"*5\r\n");
+                for word in [b"EVAL", RATE_LIMIT, b"1", key, b"60000"] {
+                    push_bulk(out, word);
+                }
+            }
             Request::Incr { key } => {
                 out.extend_from_slice(b"*2\r\n$4\r\nINCR\r\n");
                 push_bulk(out, key);
@@ -85,7 +106,14 @@ impl StreamProtocol for Resp {
                 }
             }
         }
-        Ok(Expected::ONE)
+        let waits = self.options.waits_for_replica && matches!(request, Request::Put { .. } | Request::Incr { .. });
+        if waits {
+            out.extend_from_slice(b"*3\r\n$4\r\nWAIT\r\n$1\r\n1\r\n$1\r\n0\r\n");
+        }
+        Ok(Expected {
+            replies: 1 + u32::from(waits),
+            ..Expected::ONE
+        })
     }
 
     fn decode(&mut self, bytes: &[u8]) -> Result<Option<(usize, Outcome)>, String> {
@@ -114,10 +142,10 @@ impl StreamProtocol for Resp {
 
 impl Resp {
     /// A session with one of several masters.
-    const fn in_cluster() -> Self {
+    fn in_cluster() -> Self {
         Self {
             in_cluster: true,
-            moved: None,
+            ..Self::default()
         }
     }
 
@@ -174,22 +202,65 @@ impl Connector for RespConnector {
     }
 
     fn connect(&self, connections: usize) -> Result<Box<dyn Target>, TargetError> {
+        self.connect_with(connections, &RespOptions::default())
+    }
+}
+
+/// A [`RespConnector`] with options.
+struct WithOptions(RespConnector, RespOptions);
+
+impl Connector for WithOptions {
+    fn name(&self) -> String {
+        self.0.name()
+    }
+
+    fn check(&self, spec: &WorkloadSpec) -> Result<(), TargetError> {
+        self.0.check(spec)
+    }
+
+    fn connect(&self, connections: usize) -> Result<Box<dyn Target>, TargetError> {
+        self.0.connect_with(connections, &self.1)
+    }
+}
+
+/// Opens streams, and authenticates them if there is a password.
+fn open<P: StreamProtocol>(
+    (name, tls, password): (&str, Option<&Tls>, Option<&str>),
+    addrs: &[SocketAddr],
+    protocol: P,
+) -> Result<StreamTarget<P>, TargetError> {
+    let mut streams = StreamTarget::connect(name, addrs, tls, protocol)?;
+    if let Some(password) = password {
+        let mut command = b"*2\r\n$4\r\nAUTH\r\n".to_vec();
+        push_bulk(&mut command, password.as_bytes());
+        streams.greet("AUTH", &command)?;
+    }
+    Ok(streams)
+}
+
+impl RespConnector {
+    /// A connector whose clients behave as `options` say.
+    pub fn with(self, options: RespOptions) -> Box<dyn Connector> {
+        Box::new(WithOptions(self, options))
+    }
+
+    fn connect_with(&self, connections: usize, options: &RespOptions) -> Result<Box<dyn Target>, TargetError> {
         let name = self.name();
         let addr = resolve(&self.addr)?;
         let tls = match &self.tls {
             Some(files) => Some((client_config(files)?, files.server_name.clone())),
             None => None,
         };
+        let access = (name.as_str(), tls.as_ref(), options.password.as_deref());
+        let protocol = Resp {
+            in_cluster: self.cluster,
+            moved: None,
+            options: options.clone(),
+        };
         if !self.cluster {
-            let addrs = vec![addr; connections];
-            return Ok(Box::new(StreamTarget::connect(
-                &name,
-                &addrs,
-                tls.as_ref(),
-                Resp::default(),
-            )?));
+            return Ok(Box::new(open(access, &vec![addr; connections], protocol)?));
         }
-        let mut seed = StreamTarget::connect(&name, &[addr], tls.as_ref(), ClusterSlots::default())?;
+        let mut seed = open(access, &[addr], ClusterSlots::default())?;
         let slots = ClusterSlots::fetch(&name, addr, &mut seed)?;
         if slots.owner.contains(&NOBODY) {
             return Err(TargetError::Unreachable {
@@ -200,7 +271,7 @@ impl Connector for RespConnector {
         }
         let addrs: Vec<_> = (0..connections).flat_map(|_| slots.masters.iter().copied()).collect();
         Ok(Box::new(ClusterTarget {
-            streams: StreamTarget::connect(&name, &addrs, tls.as_ref(), Resp::in_cluster())?,
+            streams: open(access, &addrs, protocol)?,
             connections,
             masters: slots.masters,
             owner: slots.owner,
@@ -333,8 +404,17 @@ impl StreamProtocol for ClusterSlots {
         let Some((frame, length)) = decode_range(bytes).map_err(|error| error.to_string())? else {
             return Ok(None);
         };
-        let RangeFrame::Array(ranges) = frame else {
-            return Err("CLUSTER SLOTS was refused: is it running with cluster-enabled yes?".to_owned());
+        let ranges = match frame {
+            RangeFrame::Array(ranges) => ranges,
+            // The reply to `AUTH`.
+            RangeFrame::SimpleString(_) => return Ok(Some((length, Outcome::Stored))),
+            _ => {
+                let reply = String::from_utf8_lossy(&bytes[..length]);
+                let reply = reply.trim_end();
+                return Err(format!(
+                    "CLUSTER SLOTS was refused ({reply}): is it running with cluster-enabled yes?"
+                ));
+            }
         };
         self.owner = vec![NOBODY; SLOTS];
         for range in ranges {
@@ -434,6 +514,19 @@ mod tests {
             }),
             "*3\r\n$4\r\nMGET\r\n$2\r\nk1\r\n$2\r\nk2\r\n"
         );
+    }
+
+    #[test]
+    fn only_writes_wait_for_a_replica_and_a_rate_limit_is_a_script() {
+        let mut resp = Resp::default();
+        (resp.options.waits_for_replica, resp.options.rate_limit) = (true, true);
+        let (mut out, key) = (Vec::new(), b"k1");
+        assert_eq!(resp.encode(&Request::Incr { key }, &mut out).unwrap().replies, 2);
+        let text = String::from_utf8(out).unwrap();
+        assert!(text.starts_with("*5\r\n$4\r\nEVAL\r\n"), "{text}");
+        assert!(text.ends_with("k1\r\n$5\r\n60000\r\n*3\r\n$4\r\nWAIT\r\n$1\r\n1\r\n$1\r\n0\r\n"));
+        let get = Request::Get { key, version: false };
+        assert_eq!(resp.encode(&get, &mut Vec::new()), Ok(Expected::ONE));
     }
 
     #[test]

@@ -7,14 +7,14 @@ use std::collections::VecDeque;
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mio::net::TcpStream;
 use mio::{Events, Interest, Poll};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection};
 
-use super::{CONNECT_TIMEOUT, Completion, Outcome, Request, Target, TargetError, Token};
+use super::{CONNECT_TIMEOUT, Completion, Failure, Outcome, Request, Target, TargetError, Token};
 
 /// What a stream still has to bring for one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,6 +74,8 @@ struct Connection {
     start: usize,
     end: usize,
     expected: VecDeque<(Token, usize, Expected)>,
+    /// The first failure among the replies to the oldest request.
+    failure: Option<Failure>,
     dirty: bool,
     /// The other end has closed or failed. The kernel says so once, perhaps together with the last bytes: then a short read is not the end.
     ended: bool,
@@ -117,6 +119,30 @@ impl<P: StreamProtocol> StreamTarget<P> {
             connections,
             dirty: Vec::new(),
         })
+    }
+
+    /// Sends an encoded command on every stream, and waits until each has accepted it. `what` names it in errors.
+    pub fn greet(&mut self, what: &str, command: &[u8]) -> Result<(), TargetError> {
+        for (index, connection) in self.connections.iter_mut().enumerate() {
+            connection.out.extend_from_slice(command);
+            connection.expected.push_back((0, index, Expected::ONE));
+            connection.dirty = true;
+            self.dirty.push(index);
+        }
+        self.flush()?;
+        let (mut answers, deadline) = (Vec::new(), Instant::now() + CONNECT_TIMEOUT);
+        while answers.len() < self.connections.len() && Instant::now() < deadline {
+            self.poll(Duration::from_millis(100), &mut answers)?;
+        }
+        answers.retain(|answer| !matches!(answer.outcome, Outcome::Failed(_)));
+        match self.connections.first() {
+            Some(first) if answers.len() < self.connections.len() => Err(TargetError::Unreachable {
+                name: self.name.clone(),
+                addr: first.addr,
+                message: format!("{what} was not accepted within {CONNECT_TIMEOUT:?}"),
+            }),
+            _ => Ok(()),
+        }
     }
 
     /// The protocol, for what it learned from replies.
@@ -316,12 +342,15 @@ impl Connection {
             } else {
                 outcome
             };
+            if let Outcome::Failed(failure) = outcome {
+                self.failure.get_or_insert(failure);
+            }
             expected.replies -= 1;
             if expected.replies == 0 {
                 completions.push(Completion {
                     token: *token,
                     connection: *logical,
-                    outcome,
+                    outcome: self.failure.take().map_or(outcome, Outcome::Failed),
                 });
                 self.expected.pop_front();
             }
@@ -390,6 +419,7 @@ fn open(name: &str, addr: SocketAddr, tls: Option<&Tls>) -> Result<Connection, T
         start: 0,
         end: 0,
         expected: VecDeque::new(),
+        failure: None,
         dirty: false,
         ended: false,
         answered: false,
