@@ -37,6 +37,8 @@ extraVolumeMounts: []
 # The Redis listener on port 6379, with TLS, and the service RELEASE-redis.
 redis:
   enabled: false
+  # Also listen for Redis Cluster clients, on port 7000. It needs `enabled`.
+  cluster: false
 
 serviceAccount:
   # false: use an existing one.

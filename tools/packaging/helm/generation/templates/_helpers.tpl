@@ -26,6 +26,10 @@ app.kubernetes.io/component: node
   "gossip.seeds" (list (printf "%s:17400" (include "generation.domain" .)))
   "http.listen" (printf "%s:7400" $any) "http.metrics_listen" (printf "%s:9400" $any) "http.metrics_tls" false }}
 {{- if (.Values.redis).enabled }}{{ $_ := set $own "redis.listen" (printf "%s:6379" $any) }}{{ end }}
+{{- if (.Values.redis).cluster }}
+{{- if not .Values.redis.enabled }}{{ fail "redis.cluster needs redis.enabled" }}{{ end }}
+{{- $_ := set $own "redis.cluster_listen" (printf "%s:7000" $any) }}
+{{- end }}
 {{- range $key, $value := .Values.config }}{{ $_ := set $own $key $value }}{{ end }}
 {{- range $key, $value := $own }}
 {{ $key }} = {{ toJson $value }}

@@ -15,6 +15,9 @@ spec:
     {{- if (.Values.redis).enabled }}
     - {name: redis, port: 6379}
     {{- end }}
+    {{- if (.Values.redis).cluster }}
+    - {name: redis-cluster, port: 7000}
+    {{- end }}
 ---
 # The HTTP API and the console, on any node that is ready.
 apiVersion: v1
@@ -38,4 +41,7 @@ spec:
     {{- include "generation.selector" . | nindent 4 }}
   ports:
     - {name: redis, port: 6379}
+    {{- if .Values.redis.cluster }}
+    - {name: redis-cluster, port: 7000}
+    {{- end }}
 {{- end }}

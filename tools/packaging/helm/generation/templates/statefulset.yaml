@@ -67,6 +67,9 @@ spec:
             {{- if (.Values.redis).enabled }}
             - {name: redis, containerPort: 6379}
             {{- end }}
+            {{- if (.Values.redis).cluster }}
+            - {name: redis-cluster, containerPort: 7000}
+            {{- end }}
           lifecycle:
             preStop:
               exec:
