@@ -98,6 +98,19 @@ find_pgbouncer() {
     install_missing
 }
 
+# Sets REDIS_EXPORTER. Debian's package is only unpacked, because installing it starts a system service.
+find_redis_exporter() {
+    local prefix program=prometheus-redis-exporter
+    prefix=$(realpath "$logs")/redis-exporter
+    REDIS_EXPORTER=${REDIS_EXPORTER:-$(command -v "$program" || echo "$prefix/usr/bin/$program")}
+    if [ ! -x "$REDIS_EXPORTER" ]; then
+        command -v apt-get >/dev/null && mkdir -p "$prefix" || return 1
+        (cd "$prefix" && { apt-get -qq download "$program" || { apt-get -qq update && apt-get -qq download "$program"; }; } &&
+            dpkg -x ./"$program"_*.deb .) >"$logs/apt.log" 2>&1 || return 1
+    fi
+    export REDIS_EXPORTER
+}
+
 # Sets NGINX_BIN. Debian's package is only unpacked, because installing it starts a system service.
 find_nginx() {
     local prefix

@@ -260,6 +260,37 @@ describe("console", { timeout: 15 * TIMEOUT_MS }, () => {
     assert.equal(await readFile(await download.path(), "utf8"), json);
   });
 
+  test("collections are listed with their types, and shown a page at a time", async () => {
+    const entry = { id: "1-1", fields: [{ field: "f", value: SCRIPT }] };
+    const lines = [
+      { key: "typed:list", type: "list", items: Array.from({ length: 250 }, (_, n) => ({ value: `job ${n}` })) },
+      { key: "typed:zset", type: "zset", items: [{ member_b64: "/w==", score: "1.5" }] },
+      { key: "typed:stream", type: "stream", items: [entry, { record: "group", group: "workers", last_id: "0-0" }] },
+    ];
+    await writeFile(join(cluster.directory, "typed.ndjson"), lines.map((line) => JSON.stringify(line)).join("\n"));
+    await cluster.run("kv", "import", "typed.ndjson");
+    const cell = (name) => region("Entry").getByRole("cell", { name, exact: true }).waitFor();
+    await visit("keys", { prefix: "typed:", key: "typed:list" });
+    await page.locator(".key-list .tag").getByText("zset").waitFor();
+    await cell("job 99");
+    await button("Next").click();
+    await cell("job 100");
+    await button("Last").click();
+    await see("Items 201 to 250 of 250");
+    await button("Back").click();
+    await cell("job 100");
+    assert.equal(await button("Edit").count(), 0);
+    await page.getByRole("link", { name: "typed:zset" }).click();
+    await cell(String.raw`\xff`);
+    await cell("1.5");
+    await page.getByRole("link", { name: "typed:stream" }).click();
+    await cell(`f: ${SCRIPT}`);
+    await cell("workers");
+    assert.equal(await page.locator("main img, main script").count(), 0);
+    await visit("keys", { key: "doc" });
+    await cluster.run("kv", "delete", "--prefix", "typed:");
+  });
+
   test("a key and a value of any bytes can be created, but not over an existing key", async () => {
     const key = String.raw`../a b+%&#\xff`;
     for (const outcome of [/^00000000 {2}00 ff 0d 0a/, "Not saved: this key already exists"]) {

@@ -66,7 +66,6 @@ class Replies(Base):
         resp2, resp3, asker = (self.cluster.connect(survivors[0]) for _ in range(3))
         self.wait_for_master(resp2)
         self.wait_for_master(resp3)
-        self.assertRegex(resp2("SUBSCRIBE", *(f"+{n}" for n in range(33))), "32 subscriptions")
         self.assertEqual(resp2("SUBSCRIBE", "+switch-master"), [b"subscribe", b"+switch-master", 1])
         self.assertEqual(resp2("PING"), [b"pong", b""])
         self.assertRegex(resp2("GET", "a"), "^ERR Can't execute 'get'")
@@ -79,7 +78,9 @@ class Replies(Base):
         self.assertEqual(switch[:2], [b"message", b"+switch-master"])
         self.assertIn(switch[2].split(), [[b"db1", *self.address(old), *self.address(new)] for new in survivors])
         down = b" ".join([b"master db1", *self.address(old)])
-        self.assertEqual(resp3.read(), (">", [b"pmessage", b"[-+]s*", b"+sdown", down]))
+        # The election may end before this node misses the old leader.
+        events = ([b"+sdown", down], switch[1:])
+        self.assertIn(resp3.read(), [(">", [b"pmessage", b"[-+]s*", *event]) for event in events])
         resp2.send([["UNSUBSCRIBE"], ["EXISTS", "a"]])
         while (reply := resp2.read()) != [b"unsubscribe", b"+switch-master", 0]:
             self.assertEqual(reply[0], b"message")
@@ -88,6 +89,7 @@ class Replies(Base):
         # A node without a majority sends its clients to another Sentinel.
         self.cluster.signal(survivors[1], signal.SIGKILL)
         wait_until("a refusal", lambda: str(asker("SENTINEL", "masters")).startswith("MASTERDOWN "))
+        self.assertEqual(asker("SENTINEL", "get-master-addr-by-name", "db1"), ("*", "-1"))
 
     def test_the_cluster_port_redirects_to_leaders_and_counts_its_own_keys(self) -> None:
         self.settle()

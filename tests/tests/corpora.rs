@@ -37,6 +37,7 @@ macro_rules! targets {
 
 targets! {
     cluster_records: "../fuzz/src/bin/cluster_records.rs", ".request.hex";
+    collections: "../fuzz/src/bin/collections.rs", "load.request.hex";
     engine_operations: "../fuzz/src/bin/engine_operations.rs", ".request.hex";
     frame_decoder: "../fuzz/src/bin/frame_decoder.rs", ".hex";
     gossip_message: "../fuzz/src/bin/gossip_message.rs", ".peer.hex";

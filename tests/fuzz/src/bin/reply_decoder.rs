@@ -3,9 +3,10 @@
 #![no_main]
 
 use bytes::{Bytes, BytesMut};
+use generation_proto::collection::{ItemPage, Loaded, QueryReply};
 use generation_proto::prefix::Deleted;
-use generation_proto::txn::TxnReply;
 use generation_proto::reply::{HelloReply, MultiResult, Page, PageEntry, Stat};
+use generation_proto::txn::TxnReply;
 use generation_proto::{Decoder, Map, Notice, Opcode, Reply, ShardLeader, Side, SlotTable};
 use libfuzzer_sys::fuzz_target;
 
@@ -71,6 +72,24 @@ fn read_body(reply: &Reply<'_>) {
                 assert_eq!(TxnReply::decode(&again), Ok(results));
             }
         }
+        Some(Opcode::Query) => {
+            if let Ok(QueryReply { bytes, .. }) = QueryReply::decode(body)
+                && let Ok(page) = ItemPage::decode(bytes)
+            {
+                let mut again = Vec::new();
+                page.encode(&mut again);
+                assert_eq!(again, bytes);
+                // Backups hold elements, which are read as items.
+                for (name, value) in page.items.iter() {
+                    assert!(page.kind.item(name, value).is_none_or(|(item, _)| name.ends_with(item)));
+                }
+            }
+        }
+        Some(Opcode::Load) => {
+            if let Ok(Loaded::Refused(reason)) = Loaded::decode(body) {
+                assert!(reason.len() < body.len());
+            }
+        }
         Some(Opcode::DeletePrefix) => {
             if let Ok(deleted) = Deleted::decode(body) {
                 deleted.encode(&mut again);
@@ -99,6 +118,7 @@ fn read_body(reply: &Reply<'_>) {
                 && let Ok(entries) = entries.collect::<Result<Vec<PageEntry<'_>>, _>>()
             {
                 assert_eq!(entries.len(), page.count as usize);
+                assert!(Page::collections(body).count() <= body.len() / PageEntry::OVERHEAD);
                 again.extend_from_slice(&page.to_bytes());
                 entries.iter().for_each(|entry| entry.encode(&mut again));
                 let (same, rest) = Page::decode(&again).expect("what we encode can be read");

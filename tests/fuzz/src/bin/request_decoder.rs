@@ -3,6 +3,8 @@
 #![no_main]
 
 use bytes::{Bytes, BytesMut};
+use generation_proto::collection::stream::Record;
+use generation_proto::collection::{Load, Query};
 use generation_proto::limits::{MAX_BATCH, MAX_PREFIX_STEP, MAX_SHARDS};
 use generation_proto::slot::slot_of;
 use generation_proto::{Decoder, Limits, Operation, Request, Side};
@@ -62,10 +64,26 @@ fn check(request: &Request<'_>) {
             assert!(usize::from(scan.shard) < MAX_SHARDS);
         }
         Operation::Txn(txn) | Operation::TxnRead(txn) => {
-            let keys = txn.compares().map(|compare| compare.key).chain(txn.steps().flat_map(|step| step.keys()));
+            let keys = txn
+                .compares()
+                .map(|compare| compare.key)
+                .chain(txn.steps().flat_map(|step| step.keys()));
             let slot = slot_of(txn.key());
             assert!(keys.inspect(|bytes| key(bytes)).all(|bytes| slot_of(bytes) == slot));
             assert!(txn.is_read_only() || matches!(request.operation, Operation::Txn(_)));
+        }
+        Operation::Query(query) => {
+            assert!((1..=MAX_BATCH).contains(&query.keys().inspect(|bytes| key(bytes)).count()));
+            assert_eq!(query.keys().next(), Some(query.key()));
+            assert!(query.item_limit().is_none_or(|limit| Query::items(limit) == query.program));
+        }
+        Operation::Load(load) => {
+            assert!((1..=Load::MAX_ITEMS).contains(&load.items.iter().count()));
+            for (name, value) in load.items.iter() {
+                if let Some(record) = Record::decode(name, value) {
+                    assert_eq!(record.encode(), (name.to_vec(), value.to_vec()));
+                }
+            }
         }
         Operation::DeletePrefix(step) => {
             assert!((1..=MAX_PREFIX_STEP).contains(&step.limit) && usize::from(step.shard) < MAX_SHARDS);

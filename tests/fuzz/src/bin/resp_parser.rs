@@ -7,7 +7,9 @@ use std::time::Instant;
 
 use bytes::BytesMut;
 use generation_proto::{Limits, Request, Status, reply};
-use generation_redis::{Config, ConnectionId, Gateway, Host, Leaders, Moment, Node, ParseLimits, Parser, ProtocolError, Sharing, State};
+use generation_redis::{
+    Config, ConnectionId, Gateway, Host, Leaders, Moment, Node, ParseLimits, Parser, ProtocolError, Sharing, State,
+};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|data: &[u8]| {
@@ -63,7 +65,7 @@ impl Host for Anyone {
 fn serve(data: &[u8]) {
     let (now, limits) = (Instant::now(), Limits::default());
     let moment = Moment {
-            routing: generation_proto::placement::Routing::default(),
+        routing: generation_proto::placement::Routing::default(),
         now,
         unix_ms: 1 << 40,
         limits,

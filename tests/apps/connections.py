@@ -1,0 +1,54 @@
+"""What the Python applications share: their connection through Sentinel, and their roles in a trial."""
+
+import json
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import redis
+
+# Without it a client waits for as long as its node is frozen. It must be longer than a library's blocking pops.
+SOCKET_TIMEOUT = 3
+
+MAX_BACKLOG = 20
+
+
+def trial() -> Any:
+    return json.loads(os.environ["TRIAL"])
+
+
+def master(settings: dict[str, Any]) -> Any:
+    options = {"password": settings["password"], "socket_timeout": SOCKET_TIMEOUT}
+    sentinel = redis.Sentinel([tuple(address) for address in settings["sentinels"]], sentinel_kwargs=options, **options)
+    return sentinel.master_for(settings["master"], db=settings["database"])
+
+
+def append(name: str, line: object) -> None:
+    with open(trial()[name], "a") as file:
+        file.write(f"{line}\n")
+
+
+def record(number: int) -> None:
+    append("runs", f"{number} {time.time()}")
+
+
+def backlog() -> int:
+    acknowledged, runs = (Path(trial()[name]).read_text().count("\n") for name in ("acknowledged", "runs"))
+    return acknowledged - runs
+
+
+def produce(enqueue: Callable[[int], object]) -> None:
+    for number in range(trial()["count"]):
+        try:
+            enqueue(number)
+        except Exception as error:  # noqa: BLE001 - libraries wrap what their connection raises
+            print(f"job {number} was not acknowledged: {error!r}", flush=True)
+            time.sleep(0.1)
+        else:
+            append("acknowledged", number)
+        time.sleep(trial()["pause"])
+        # These libraries enqueue several times as fast as they work. A paced trial must not leave minutes of work.
+        while trial()["pause"] and backlog() > MAX_BACKLOG:
+            time.sleep(0.05)

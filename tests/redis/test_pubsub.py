@@ -1,0 +1,292 @@
+"""Publish and subscribe: the replies of Valkey, and what holds across cores, nodes and failures."""
+
+import functools
+import gc
+import signal
+import socket
+import time
+import unittest
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, ClassVar
+
+import redis
+
+from harness import TIMEOUT, Cluster, Command, Error, Valkey, Wire, wait_until
+
+NODES = (1, 2, 3)
+
+
+def subscribed(wire: Wire, *names: str, command: str = "SUBSCRIBE") -> Wire:
+    wire.send([[command, *names]])
+    for name in names:
+        reply = wire.read()
+        assert reply[:2] == [command.lower().encode(), name.encode()], reply
+    return wire
+
+
+def drain(wire: Wire) -> list[Any]:
+    """What comes before the reply to a new `PING`."""
+    wire.send([["PING", "end"]])
+    replies = []
+    while (reply := wire.read()) not in (b"end", [b"pong", b"end"]):
+        replies.append(Error(reply.split()[0]) if isinstance(reply, Error) else reply)
+    return replies
+
+
+def started(*options: str) -> Cluster:
+    """A cluster whose nodes have told each other of the messages that they missed while they started."""
+    cluster = Cluster("--nodes", "3", "--shards", "3", *options)
+    for node in NODES:
+        wait_until("publishing", lambda n=node: cluster.connect(n)("PUBLISH", "ready", "") == 0)  # type: ignore[misc]
+    return cluster
+
+
+def undisturbed(test: Callable[[Any], None]) -> Callable[[Any], None]:
+    """On a loaded machine a node can seem lost, which closes all subscribers. A test that fails so starts again."""
+
+    @functools.wraps(test)
+    def run(self: Any) -> None:
+        def closed() -> int:
+            return sum(self.cluster.counter("redis_connections_missed", node) for node in NODES)
+
+        for _ in range(2):
+            before = closed()
+            try:
+                return test(self)
+            except (AssertionError, EOFError, OSError):
+                if closed() == before:
+                    raise
+            gc.collect()
+            self.setUp()
+        return test(self)
+
+    return run
+
+
+class Messages(unittest.TestCase):
+    cluster: ClassVar[Cluster]
+
+    @classmethod
+    def setUpClass(cls) -> None:
+        cls.cluster = started("--cores", "2")
+        cls.addClassCleanup(cls.cluster.stop)
+        cls.cluster.run("database", "set", "1", "--unsharded", "--reads", "session")
+
+    def setUp(self) -> None:
+        wire = self.cluster.connect()
+        questions: list[Command] = [["PUBSUB", "CHANNELS"], ["PUBSUB", "SHARDCHANNELS"], ["PUBSUB", "NUMPAT"]]
+        wait_until("earlier subscribers to leave", lambda: wire.pipeline(questions) == [[], [], 0])
+
+    def tenant(self, role: str, *grants: str) -> str:
+        name = f"{role}-{time.monotonic_ns()}"
+        self.cluster.run("access", "role", "set", role, *(word for grant in grants for word in ("--grant", grant)))
+        token = self.cluster.run("access", "token", "create", name, "--role", role)
+        wait_until("the token", lambda: all(Wire(self.cluster.dial(node))("AUTH", token) == "OK" for node in NODES))
+        return token
+
+    @undisturbed
+    def test_replies_are_those_of_valkey(self) -> None:
+        valkey = Valkey()
+        self.addCleanup(valkey.stop)
+        steps = """
+            0 UNSUBSCRIBE | 0 SUNSUBSCRIBE | 0 PUNSUBSCRIBE a | 0 SUBSCRIBE a b a | 1 PSUBSCRIBE a* [ab] | 1 SUBSCRIBE a
+            0 SSUBSCRIBE a | 0 GET k | 0 PING | 0 SUBSCRIBE | 2 PUBLISH b one | 2 PUBLISH ab two | 2 SPUBLISH a three
+            1 PUNSUBSCRIBE [ab] | 2 PUBLISH a four | 2 PUBLISH nobody five | 2 PUBLISH a | 2 PUBSUB CHANNELS a*
+            2 PUBSUB NUMSUB a b c a | 2 PUBSUB NUMSUB | 2 PUBSUB NUMPAT | 2 PUBSUB SHARDCHANNELS
+            2 PUBSUB SHARDNUMSUB a b | 2 PUBSUB NUMPAT a | 2 MULTI | 2 SET k v | 2 PUBLISH a six | 2 GET k
+            2 PUBLISH b seven | 2 EXEC | 2 MULTI | 2 PUBLISH a never | 2 DISCARD | 2 MULTI | 2 PUBLISH b alone | 2 EXEC
+            2 EVAL redis.call('publish','a','eight') 0 | 0 UNSUBSCRIBE b | 0 UNSUBSCRIBE | 0 SUNSUBSCRIBE | 0 GET k
+            1 PUNSUBSCRIBE | 2 PUBLISH a nine | 1 UNSUBSCRIBE a | 2 PUBSUB CHANNELS | 2 DEL k
+        """
+        for protocol in (2, 3):
+            sides = [[valkey.connect() for _ in NODES], [self.cluster.connect(node) for node in NODES]]
+            for wire in (*sides[0], *sides[1]):
+                wire("HELLO", protocol)
+            for step in steps.strip().replace("\n", "|").split("|"):
+                number, *command = step.split()
+                seen = []
+                for wires in sides:
+                    wires[int(number)].send([command])
+                    first = wires[2].read() if number == "2" else drain(wires[int(number)])
+                    seen.append([first.split()[0] if isinstance(first, Error) else first, *map(drain, wires[:2])])
+                self.assertEqual(seen[1], seen[0], f"RESP{protocol}: {step}")
+
+    @undisturbed
+    def test_every_subscriber_gets_each_publishers_messages_once_and_in_order(self) -> None:
+        count, channels = 600, [f"channel:{n}" for n in range(5)]
+        wires = [subscribed(self.cluster.connect(node), *channels) for node in NODES * 3]
+
+        def publish(node: int) -> None:
+            commands: list[Command] = []
+            for n in range(count):
+                # Long messages travel on another lane between nodes.
+                words = [channels[n % 5], f"{node} {n} " + "x" * (9_000 if n % 50 == 0 else 0)]
+                script = "redis.call('publish', unpack(ARGV)) return 9"
+                commands.append(["EVAL", script, 1, f"key:{n}", *words] if n % 7 == 0 else ["PUBLISH", *words])
+            self.assertEqual(self.cluster.connect(node).pipeline(commands), [len(wires)] * count)
+
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(publish, NODES))
+        for wire in wires:
+            got = [tuple(map(int, message[2].split()[:2])) for message in drain(wire)]
+            for node in NODES:
+                self.assertEqual([n for sender, n in got if sender == node], list(range(count)))
+
+    @undisturbed
+    def test_a_subscriber_reads_what_was_written_before_its_message(self) -> None:
+        script = "redis.call('publish', 'changed', ARGV[1]) redis.call('set', 'k', ARGV[1])"
+        for node in NODES:
+            writer, reader = self.cluster.connect(node), self.cluster.connect(node % 3 + 1)
+            listener = subscribed(self.cluster.connect(node % 3 + 1), "changed")
+            self.assertEqual([writer("SELECT", 1), reader("SELECT", 1)], ["OK", "OK"])
+            for n in range(30):
+                forms: list[list[Command]] = [
+                    [["MULTI"], ["PUBLISH", "changed", n], ["SET", "k", n], ["EXEC"]],
+                    [["EVAL", script, 0, n]],
+                    [["SET", "k", n], ["PUBLISH", "changed", n]],
+                ]
+                writer.send(forms[n % 3])
+                self.assertEqual([listener.read()[2], reader("GET", "k")], [b"%d" % n] * 2)
+                drain(writer)
+
+    @undisturbed
+    def test_what_is_not_committed_publishes_nothing(self) -> None:
+        listener, wire = subscribed(self.cluster.connect(2), "news"), self.cluster.connect()
+        wire("WATCH", "k")
+        self.cluster.connect()("SET", "k", "changed")
+        self.assertEqual(wire.pipeline([["MULTI"], ["PUBLISH", "news", 1], ["EXEC"]])[-1], ("*", "-1"))
+        publish = "redis.call('publish', 'news', 2) "
+        self.assertRegex(wire("EVAL", publish + "redis.call('get', 'other')", 1, "k"), "^CROSSSLOT ")
+        self.assertRegex(wire("EVAL", f"while true do {publish} end", 1, "k"), "has changed nothing")
+        self.assertRegex(wire("EVAL_RO", publish, 1, "k"), "read-only")
+        self.assertEqual(drain(listener), [])
+        # This one starts again at its key's leader, and keeps its writes in spite of its error.
+        self.assertRegex(wire("EVAL", publish + "redis.call('del', 'k') error('late')", 0), "late")
+        self.assertEqual(drain(listener), [[b"message", b"news", b"2"]])
+
+    @undisturbed
+    def test_channels_are_under_the_access_policy(self) -> None:
+        token = self.tenant("chat", "write,watch@2:chat:", "write@2:feed:")
+        admin, wire = self.cluster.connect(), self.cluster.connect(2, token)
+        listener = subscribed(self.cluster.connect(3, token), "chat:*", command="PSUBSCRIBE")
+        other = subscribed(self.cluster.connect(), "secret", "feed:1")
+        for line in ("SUBSCRIBE chat:1 secret", "PSUBSCRIBE chat*", "SSUBSCRIBE feed:1", "PUBLISH chat:1 in-0"):
+            self.assertRegex(wire(*line.split()), "^NOPERM token/chat-[0-9]+ may not ")
+        wire("SELECT", 2)
+        self.assertRegex(wire("EVAL", "redis.call('publish', 'secret', 1)", 1, "chat:k"), "^NOPERM ")
+        block: list[Command] = [["MULTI"], ["PUBLISH", "chat:1", 0], ["PUBLISH", "secret", 0], ["EXEC"]]
+        self.assertRegex(wire.pipeline(block)[-1], "^NOPERM ")
+        self.assertRegex(admin("PUBLISH", "+switch-master", "db1 a 1 b 2"), "reserved")
+        self.assertEqual([wire("PUBSUB", "CHANNELS"), wire("PUBSUB", "NUMSUB", "secret")], [[], [b"secret", 0]])
+        # Its grants are for database 2.
+        self.assertEqual([admin("PUBLISH", "chat:1", "in-0"), wire("PUBLISH", "chat:1", "in-2")], [0, 1])
+        self.assertEqual([wire("PUBLISH", "feed:1", "up"), len(drain(other))], [1, 1])
+        self.assertEqual(drain(listener), [[b"pmessage", b"chat:*", b"chat:1", b"in-2"]])
+
+        changing = self.cluster.connect()
+        changing.pipeline([["HELLO", 3], ["SUBSCRIBE", "secret"]])
+        self.assertEqual([changing("AUTH", token), changing.rest()], ["OK", b""])
+        self.cluster.run("access", "role", "set", "chat", "--grant", "write:chat:")
+        self.assertEqual(listener.rest(), b"")
+
+    def test_limits_are_refused_at_once(self) -> None:
+        wire = self.cluster.connect()
+        self.assertRegex(wire("SUBSCRIBE", "a", "x" * 1_025), "1 to 1024 bytes")
+        self.assertRegex(wire("PUBLISH", "", "x"), "1 to 1024 bytes")
+        self.assertRegex(wire("PUBLISH", "a", "x" * ((8 << 20) + 1)), "maximum allowed size")
+        self.assertRegex(wire("PSUBSCRIBE", *(f"{n}*" for n in range(4_097))), "4096 patterns")
+        self.assertEqual(wire("PING"), "PONG")
+
+    def test_cluster_clients_publish_and_subscribe(self) -> None:
+        port = self.cluster.port(1, "redis_cluster")
+        with redis.RedisCluster("127.0.0.1", port, password=self.cluster.token) as client:
+            plain, sharded = client.pubsub(), client.pubsub()
+            plain.subscribe("news")
+            sharded.ssubscribe("news")
+            readers = [plain.get_message, sharded.get_sharded_message]
+            for read in readers:
+                wait_until("a confirmation", lambda r=read: r(timeout=0.1))  # type: ignore[misc]
+            self.assertEqual([client.publish("news", "plain"), client.spublish("news", "sharded")], [1, 1])
+            self.assertEqual([read(timeout=TIMEOUT)["data"] for read in readers], [b"plain", b"sharded"])
+            self.assertEqual(client.pubsub_numsub("news", target_nodes="all"), [(b"news", 1)])
+            plain.close()
+            sharded.close()
+
+
+class Failures(unittest.TestCase):
+    def test_a_subscriber_that_may_have_missed_a_message_is_closed(self) -> None:
+        cluster = started()
+        self.addCleanup(cluster.stop)
+        near, far = (subscribed(cluster.connect(node), "news") for node in (1, 3))
+        sentinel, wire = subscribed(cluster.connect(1), "+odown"), cluster.connect(2)
+        self.assertEqual(wire("PUBLISH", "news", "first"), 2)
+        self.assertEqual([near.read()[2], far.read()[2]], [b"first"] * 2)
+        cluster.signal(3, signal.SIGSTOP)
+        try:
+            # Node 3 may have had messages to send.
+            self.assertEqual(near.rest(), b"")
+            wait_until("node 2 to give up node 3", lambda: len(wire("SENTINEL", "sentinels", "db0")) == 1)
+            near = subscribed(cluster.connect(1), "news")
+            self.assertEqual([wire("PUBLISH", "news", "missed"), near.read()[2]], [1, b"missed"])
+        finally:
+            cluster.signal(3, signal.SIGCONT)
+        self.assertEqual([far.rest(), drain(sentinel)], [b"", []])
+
+        for node in (1, 3):
+            cluster.signal(node, signal.SIGKILL)
+        wait_until("a refusal", lambda: str(wire("PUBLISH", "news", "alone")).startswith("MASTERDOWN "))
+        self.assertEqual(subscribed(wire, "news").rest(), b"")
+
+    def test_a_slow_subscriber_is_closed_and_delays_nobody(self) -> None:
+        cluster = Cluster("--durability", "memory")
+        self.addCleanup(cluster.stop)
+        cluster.restart(1, max_output="256KiB")
+        slow, fast = (subscribed(cluster.connect(), "bulk") for _ in range(2))
+        slow.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 << 10)
+        wire, payload = cluster.connect(), bytes(range(256)) * 400
+        for _ in range(1_000):
+            receivers = wire("PUBLISH", "bulk", payload)
+            self.assertTrue(fast.read()[2] == payload)
+            if receivers == 1:
+                break
+        self.assertEqual([receivers, cluster.counter("redis_connections_overloading")], [1, 1])
+
+    def test_a_message_waits_for_the_end_of_a_reply_in_parts(self) -> None:
+        cluster = Cluster("--durability", "memory")
+        self.addCleanup(cluster.stop)
+        cluster.restart(1, max_output="64KiB")
+        wire, reader, elements = cluster.connect(), cluster.connect(), [b"%08d" % n * 500 for n in range(4_000)]
+        for start in range(0, len(elements), 500):
+            wire("RPUSH", "long", *elements[start : start + 500])
+        reader.pipeline([["HELLO", 3], ["SUBSCRIBE", "news"]])
+        reader.send([["LRANGE", "long", 0, -1]])
+        reader.reader.peek(1)
+        self.assertEqual(wire.pipeline([["PUBLISH", "news", n] for n in range(3)]), [1] * 3)
+        self.assertTrue(reader.read() == elements)
+        self.assertEqual(drain(reader), [(">", [b"message", b"news", b"%d" % n]) for n in range(3)])
+
+    def test_keyspace_notifications_are_off_until_they_are_configured(self) -> None:
+        cluster = started("--cores", "2")
+        self.addCleanup(cluster.stop)
+        cluster.run("access", "role", "set", "own", "--grant", "watch:own:")
+        token = cluster.run("access", "token", "create", "own", "--role", "own")
+        cluster.restart(2, notify_keyspace_events="KEA")
+        wire = cluster.connect()
+        wait_until("node 2", lambda: cluster.connect(2, token)("PING") == "PONG")
+        for node in NODES:
+            self.assertEqual(cluster.connect(node)("SET", "ready", 1), "OK")
+        wait_until("even leaders", lambda: sorted(cluster.leaders()) == [1, 2, 3])
+        self.assertEqual(cluster.connect(2)("CONFIG", "SET", "notify-keyspace-events", "AKE"), "OK")
+        self.assertRegex(wire("CONFIG", "SET", "notify-keyspace-events", "Ex"), "redis.notify_keyspace_events")
+        silent, events = (subscribed(cluster.connect(n), "__keyevent@*__:*", command="PSUBSCRIBE") for n in (1, 2))
+        own = cluster.connect(2, token)
+        self.assertRegex(own("SUBSCRIBE", "__keyevent@0__:set"), "^NOPERM ")
+        subscribed(own, "__keyspace@0__:own:*", command="PSUBSCRIBE")
+        for command, event in (("SET other 1", "set"), ("SET own:a 1", "set"), ("DEL own:a", "del")):
+            wire(*command.split())
+            self.assertEqual(events.read()[2:], [f"__keyevent@0__:{event}".encode(), command.split()[1].encode()])
+        wire.pipeline([["SELECT", 3], ["SET", "own:b", 1, "PX", 50]])
+        self.assertEqual([events.read()[2] for _ in range(2)], [b"__keyevent@3__:set", b"__keyevent@3__:expired"])
+        self.assertEqual([own.read()[2:] for _ in range(2)], [[b"__keyspace@0__:own:a", e] for e in (b"set", b"del")])
+        self.assertEqual([drain(own), drain(silent)], [[], []])
