@@ -86,14 +86,31 @@ fn is_in_cluster(client: &Client) -> bool {
 
 /// Runs `work` to its end, on this thread.
 pub fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|error| Failure::new(Exit::Rejected, format!("cannot start the async runtime: {error}")))?;
+    let runtime = runtime()?;
     let result = runtime.block_on(work);
     // A thread that still reads standard input must not hold up the end of the process.
     runtime.shutdown_background();
     result
+}
+
+/// As [`block_on`], for work that waits for the reader of its output. Another thread keeps its connections alive meanwhile.
+pub(crate) fn block_on_printing<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    let runtime = runtime()?;
+    let handle = runtime.handle().clone();
+    let (running, ended) = tokio::sync::oneshot::channel::<()>();
+    std::thread::scope(|scope| {
+        scope.spawn(move || {
+            _ = runtime.block_on(ended);
+            runtime.shutdown_background();
+        });
+        let _running = running;
+        handle.block_on(work)
+    })
+}
+
+fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
+    let built = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    built.map_err(|error| Failure::new(Exit::Rejected, format!("cannot start the async runtime: {error}")))
 }
 
 /// A duration of at least a millisecond, as people write it: `500ms`, `30s`, `1h 30m`.

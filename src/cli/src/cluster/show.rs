@@ -113,6 +113,12 @@ impl View {
         self.is_placed() && replicas.all(|member| *member == Member::Voter)
     }
 
+    /// The same for every node that responds.
+    pub(super) fn is_settled_where_up(&self) -> bool {
+        let mut up = self.survey.nodes().filter(|node| self.responds(*node));
+        up.all(|node| self.is_settled_on(node))
+    }
+
     /// Whether every shard has a leader and lists the planned replicas, and the controller plans no more.
     fn is_placed(&self) -> bool {
         self.placed_shards() == self.map.shards.len().max(self.records.shard_count().into())

@@ -97,7 +97,7 @@ impl Split {
         let is_over = |view: &View| {
             let (splits, count) = (Splits::of(view.records()), view.records().shard_count());
             outcome.replace((count, view.split_failure()));
-            splits.goal <= count && splits.pending(view.records()).is_none() && view.is_settled()
+            splits.goal <= count && splits.pending(view.records()).is_none() && view.is_settled_where_up()
         };
         wait_aloud(globals, client, self.wait, is_over, View::splitting).await?;
         match outcome.into_inner() {

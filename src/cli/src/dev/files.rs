@@ -227,6 +227,9 @@ fn node_config(plan: &NodePlan, args: &Args, founding: &Founding, zone: &str, cp
         "\n[redis]\nlisten = \"{}\"\ntls = false\n",
         redis_addresses(plan.listen)[0]
     );
+    if let Some(flags) = &args.notify_keyspace_events {
+        let _ = writeln!(text, "notify_keyspace_events = {flags:?}");
+    }
     // A filter is a free text; Rust's escapes are TOML's for what can stand on a command line.
     let _ = write!(text, "\n[log]\nfilter = {:?}\n", args.log);
     text

@@ -91,6 +91,9 @@ pub struct Args {
     /// the TCP port of the same number, if it is free. 0 picks free ports.
     #[arg(long, value_name = "P", default_value_t = 7400)]
     port: u16,
+    /// Keyspace notifications for Redis subscribers, as Redis's flags, such as `Egx`.
+    #[arg(long, value_name = "FLAGS", value_parser = keyspace_events)]
+    notify_keyspace_events: Option<String>,
     /// Log filter, such as `info` or `info,generation_node=debug`.
     #[arg(long, value_name = "FILTER", env = "GENERATION_LOG", default_value = "warn")]
     log: String,
@@ -203,6 +206,11 @@ fn durability(text: &str) -> Result<Durability, String> {
     let known = [Durability::Sync, Durability::Memory];
     let found = known.into_iter().find(|durability| durability.name() == text);
     found.ok_or_else(|| "expected sync or memory".to_owned())
+}
+
+fn keyspace_events(text: &str) -> Result<String, String> {
+    text.parse::<generation_node::RedisKeyspaceEvents>()?;
+    Ok(text.to_owned())
 }
 
 /// Has the `generation dev` that runs on `data` do something.

@@ -1,9 +1,8 @@
 //! `kv export`: all entries, or those of a prefix, into a file that `kv import` reads back.
 //!
 //! Pages are written as they come, and the next one travels meanwhile, so memory is bounded by two pages and what
-//! [collections](super::collection) take. A file appears under
-//! its name when it is complete, never before: until then it is `FILE.partial`, cut at a page's end, from which a failed export
-//! goes on.
+//! [collections](super::collection) take. A file appears under its name when it is complete, never before: until then it is
+//! `FILE.partial`, cut at a page's end, from which a failed export goes on.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufWriter, IsTerminal as _, Write};
@@ -101,7 +100,13 @@ enum Target {
 pub(crate) async fn run(args: &Args, connection: &Connection, globals: &Globals) -> Result<Exit, Failure> {
     let consistency = args.read.consistency()?;
     let (target, file) = open(&args.file, args.resume_from.is_some())?;
-    let client = args.bulk.connect(connection).await?;
+    let discard = || {
+        if let (Target::Renamed { partial, .. }, None) = (&target, args.resume_from) {
+            // The failure to report is the export's.
+            let _ = std::fs::remove_file(partial);
+        }
+    };
+    let client = args.bulk.connect(connection).await.inspect_err(|_| discard())?;
     let scan = client
         .entries()
         .prefix(args.prefix.bytes())
@@ -162,6 +167,9 @@ pub(crate) async fn run(args: &Args, connection: &Connection, globals: &Globals)
                     summary.exported
                 );
                 failure.message.push_str(&again);
+            } else {
+                // Without a cursor nothing can go on from the file.
+                discard();
             }
             Err(failure)
         }

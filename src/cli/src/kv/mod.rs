@@ -28,7 +28,7 @@ use generation_proto::keyspace::DATABASES;
 use self::bulk::Bulk;
 use self::collection::{Found, Printer, Style};
 use self::output::{Output, Row, Stop, escape};
-use super::connection::{Connection, block_on};
+use super::connection::{Connection, block_on, block_on_printing};
 use super::{Exit, Failure, Globals};
 
 /// Options of `generation kv`.
@@ -242,11 +242,11 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     let connection = &args.connection.in_database(args.database.unwrap_or(0));
     match &args.command {
         KvCommand::Import(args) => return block_on(import::run(args, connection, globals)),
-        KvCommand::Export(args) => return block_on(export::run(args, connection, globals)),
+        KvCommand::Export(args) => return block_on_printing(export::run(args, connection, globals)),
         _ => {}
     }
     let mut out = Output::new();
-    let result = block_on(async { Ok(execute(&args.command, connection, globals.json, &mut out).await) })?;
+    let result = block_on_printing(async { Ok(execute(&args.command, connection, globals.json, &mut out).await) })?;
     let flushed = out.flush();
     match result.and_then(|exit| flushed.map(|()| exit)) {
         Ok(exit) => Ok(exit),

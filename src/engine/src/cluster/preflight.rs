@@ -204,7 +204,10 @@ pub enum Refusal {
         nearest: Option<&'static str>,
     },
     /// The setting is fixed when the cluster is founded.
-    #[error("{key} is fixed at bootstrap: bootstrap a new cluster and import the data into it")]
+    #[error("{key} is fixed at bootstrap: {}", match *key {
+        "shards" => "add shards with `generation cluster split --to COUNT`",
+        _ => "bootstrap a new cluster and import the data into it",
+    })]
     Fixed {
         /// The setting.
         key: &'static str,

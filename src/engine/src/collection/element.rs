@@ -37,11 +37,24 @@ pub fn count(mut run: &[u8]) -> Option<u64> {
     Some(count)
 }
 
-#[inline]
+#[inline(always)]
+#[expect(clippy::inline_always, reason = "it is the body of every loop over a leaf")]
 pub(super) fn take<'a>(run: &mut &'a [u8]) -> Option<Element<'a>> {
-    let (name_len, value_len) = (take_varint(run)?, take_varint(run)?);
-    let name = run.split_off(..usize::try_from(name_len).ok()?)?;
-    Some((name, run.split_off(..usize::try_from(value_len).ok()?)?))
+    let (name_len, value_len, rest) = match **run {
+        [name_len @ ..0x80, value_len @ ..0x80, ref rest @ ..] => (name_len.into(), value_len.into(), rest),
+        _ => long_lengths(run)?,
+    };
+    let (name, rest) = rest.split_at_checked(name_len)?;
+    let (value, rest) = rest.split_at_checked(value_len)?;
+    *run = rest;
+    Some((name, value))
+}
+
+/// The two lengths at the start of a run, and what follows them.
+#[inline(never)]
+fn long_lengths(mut run: &[u8]) -> Option<(usize, usize, &[u8])> {
+    let (name_len, value_len) = (take_varint(&mut run)?, take_varint(&mut run)?);
+    Some((name_len.try_into().ok()?, value_len.try_into().ok()?, run))
 }
 
 /// The encoded elements of a run.

@@ -255,7 +255,7 @@ impl Tree {
 
     fn leaf(run: &[u8], sum: Sum) -> Self {
         Self {
-            prefix: element::prefix::<16>(element::each(run).next().unwrap_or_default().0),
+            prefix: first_prefix(run),
             sum,
             node: Node::Leaf(run.into()),
         }
@@ -347,22 +347,34 @@ impl Tree {
     }
 
     fn splice_leaf(&mut self, ranks: &Range<u64>, added: &[u8], order: Order) -> Vec<Self> {
-        let Node::Leaf(old) = &self.node else {
-            unreachable!("invariant: it is a leaf")
-        };
         // A long element is not copied for the sake of its neighbours.
         if ranks.is_empty() && !fits_leaf(self.sum) {
             let mut nodes = leaves(added, order);
             nodes.insert(if ranks.start == 0 { nodes.len() } else { 0 }, self.clone());
             return self.become_first(nodes);
         }
-        let span = element::span(old, self.sum.count, ranks);
-        let run = [&old[..span.start], added, &old[span.end..]].concat();
-        let sum = (run.len() as u64 <= LEAF_BYTES).then(|| self.sum.replaced(old, (ranks.start, span), added, order));
-        match sum.filter(|sum| fits_leaf(*sum)) {
-            Some(sum) => *self = Self::leaf(&run, sum),
-            None => return self.become_first(leaves(&run, order)),
+        let Node::Leaf(leaf) = &mut self.node else {
+            unreachable!("invariant: it is a leaf")
+        };
+        let span = element::span(leaf, self.sum.count, ranks);
+        let (len, end) = (leaf.len() - span.len() + added.len(), span.start + added.len());
+        let sum =
+            (len as u64 <= LEAF_BYTES).then(|| self.sum.replaced(leaf, (ranks.start, span.clone()), added, order));
+        let Some(sum) = sum.filter(|sum| fits_leaf(*sum)) else {
+            let run = [&leaf[..span.start], added, &leaf[span.end..]].concat();
+            return self.become_first(leaves(&run, order));
+        };
+        if let Some(run) = Arc::get_mut(leaf).filter(|run| run.len() == len) {
+            run[span].copy_from_slice(added);
+        } else {
+            let mut new: Arc<[u8]> = std::iter::repeat_n(0, len).collect();
+            let run = Arc::get_mut(&mut new).expect("invariant: it is new");
+            run[..span.start].copy_from_slice(&leaf[..span.start]);
+            run[span.start..end].copy_from_slice(added);
+            run[end..].copy_from_slice(&leaf[span.end..]);
+            *leaf = new;
         }
+        (self.prefix, self.sum) = (first_prefix(leaf), sum);
         Vec::new()
     }
 
@@ -371,6 +383,10 @@ impl Tree {
         *self = nodes.remove(0);
         nodes
     }
+}
+
+fn first_prefix(run: &[u8]) -> u128 {
+    element::prefix::<16>(element::each(run).next().unwrap_or_default().0)
 }
 
 const fn fits_leaf(sum: Sum) -> bool {

@@ -101,6 +101,11 @@ impl<'a> Filter<'a> {
         let condition = match (Word::new(name).as_str(), Word::new(value).as_str()) {
             ("id", _) => Condition::Ids(vec![integer(value)?]),
             ("addr", _) => Condition::Address(value),
+            ("laddr", _) => {
+                return Err(Error::new(
+                    "ERR LADDR is not supported: use ID, ADDR, USER, TYPE or MAXAGE",
+                ));
+            }
             ("user", _) => Condition::Identity(value),
             ("maxage", _) => Condition::OlderThan(integer(value)?),
             ("type", kind @ ("normal" | "pubsub")) => Condition::Subscriber(Some(kind == "pubsub")),

@@ -295,16 +295,7 @@ fn a_join_gives_advice_which_auto_split_follows() {
 
 #[test]
 fn a_subscriber_to_keyspace_events_is_closed_rather_than_miss_the_new_shard() {
-    let mut cluster = start("--nodes 3 --shards 1");
-    let path = cluster.data().join("node-1.toml");
-    let text = std::fs::read_to_string(&path).unwrap();
-    std::fs::write(
-        path,
-        text.replace("[redis]", "[redis]\nnotify_keyspace_events = \"EA\""),
-    )
-    .unwrap();
-    cluster.restart_well(1);
-    cluster.wait_until_alike(3);
+    let cluster = start("--nodes 3 --shards 1 --notify-keyspace-events EA");
     let client = redis::Client::open(format!("redis://:{}@{}", cluster.token(), cluster.redis(1))).unwrap();
     let mut connection = client.get_connection().unwrap();
     connection.set_read_timeout(Some(PATIENCE)).unwrap();
@@ -343,4 +334,20 @@ fn collections_and_blocked_clients_cross_a_split() {
             assert_eq!(writer.lrange::<_, Vec<u32>>(key, 0, -1).unwrap(), elements);
         }
     });
+}
+
+#[test]
+fn the_wait_for_a_split_ends_although_a_node_is_down() {
+    let mut cluster = start("--nodes 4 --shards 1");
+    let stored = fill(&cluster, "key:", 100);
+    let down = (1..=3).find(|node| *node != cluster.leader(0)).unwrap();
+    cluster.kill(&[down]);
+    wait_until("a split onto the nodes that are up", || {
+        let plan = run(&cluster, "cluster split --to 2 --dry-run");
+        let plan = String::from_utf8_lossy(&plan.stdout).into_owned();
+        let up: Vec<usize> = (1..=4).filter(|node| *node != down).collect();
+        plan.contains(&format!("{up:?}"))
+    });
+    split(&cluster, 2);
+    assert!(entries(&cluster) == stored);
 }

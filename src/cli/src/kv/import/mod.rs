@@ -8,6 +8,7 @@
 //!
 //! [`mod@redis`] imports from a running Redis or Valkey instead.
 
+mod evictions;
 mod queue;
 mod redis;
 mod store;
@@ -27,6 +28,7 @@ use generation_client::{Error, Rejected};
 use serde::Serialize;
 use tokio::sync::mpsc;
 
+use self::evictions::Evictions;
 use self::queue::{Queue, Write};
 use self::store::{Outcome, Store};
 use super::WriteOptions;
@@ -161,6 +163,7 @@ pub(crate) async fn run(args: &Args, connection: &Connection, globals: &Globals)
     };
     let (input, len_bytes) = open(&args.file)?;
     let client = args.write.of(args.bulk.connect(connection).await?);
+    let evictions = Evictions::before(&client).await;
     let read_bytes = Arc::new(AtomicU64::new(0));
     let input = Counted {
         input,
@@ -187,8 +190,19 @@ pub(crate) async fn run(args: &Args, connection: &Connection, globals: &Globals)
     };
     import.pump(&Store::new(&client, args, globals.json), receiver).await;
     let (summary, failure) = import.finish();
+    evictions.report(&client, globals.json).await;
     client.close().await;
     report(args, &summary, failure, globals)
+}
+
+fn warn(code: impl Serialize, message: &str, json: bool) {
+    let text = if json {
+        serde_json::json!({ "warning": { "code": code, "message": message } }).to_string()
+    } else {
+        format!("generation: warning: {message}")
+    };
+    // A closed standard error must not stop the import.
+    drop(writeln!(io::stderr(), "{text}"));
 }
 
 /// Opens the input; its length where it has one.
@@ -197,7 +211,7 @@ fn open(path: &Path) -> Result<(Box<dyn BufRead + Send>, Option<u64>), Failure> 
         return Ok((Box::new(BufReader::with_capacity(256 << 10, io::stdin())), None));
     }
     let failure = |error: io::Error| Failure::usage(format!("{}: {error}", path.display()));
-    let file = File::open(path).map_err(failure)?;
+    let file = File::open(path).map_err(|error| redis::without_scheme(path).unwrap_or_else(|| failure(error)))?;
     let metadata = file.metadata().map_err(failure)?;
     if metadata.is_dir() {
         return Err(Failure::usage(format!(
@@ -445,13 +459,7 @@ impl Import<'_> {
         }
         self.warned.push(warning.kind);
         let message = format!("line {}: {}", warning.line, warning.message);
-        let text = if self.json {
-            serde_json::json!({ "warning": { "code": warning.kind, "message": message } }).to_string()
-        } else {
-            format!("generation: warning: {message}")
-        };
-        // A closed standard error must not stop the import.
-        self.progress.suspend(|| drop(writeln!(io::stderr(), "{text}")));
+        self.progress.suspend(|| warn(warning.kind, &message, self.json));
     }
 
     fn finish(mut self) -> (Summary, Option<Failure>) {

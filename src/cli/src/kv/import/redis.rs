@@ -26,9 +26,10 @@ use tokio::sync::mpsc;
 
 use self::reader::{Chunk, Reader};
 use self::server::Server;
+use super::evictions::Evictions;
 use super::queue::Write;
 use super::store::{Outcome, Store};
-use super::{Args, READ_AHEAD, REPORTED, WINDOW};
+use super::{Args, READ_AHEAD, REPORTED, WINDOW, warn};
 use crate::connection::Connection;
 use crate::kv::output::{Output, Stop, millis};
 use crate::kv::progress::{Progress, per_second};
@@ -96,6 +97,14 @@ pub(super) fn url(argument: &Path) -> Option<String> {
     (text.contains("://") && !argument.exists()).then(|| text.into_owned())
 }
 
+/// The failure for a file that is missing and looks like `HOST:PORT`. It omits the argument, which may hold a password.
+pub(super) fn without_scheme(argument: &Path) -> Option<Failure> {
+    let (_, rest) = argument.to_str()?.rsplit_once(':')?;
+    rest.split('/').next()?.parse::<u16>().ok()?;
+    let message = "there is no such file; to import from a server, begin its address with redis:// or rediss://";
+    (!argument.exists()).then(|| Failure::usage(message))
+}
+
 /// The result of an import from Redis.
 #[derive(Debug, Default, Serialize)]
 struct Summary {
@@ -127,6 +136,7 @@ pub(super) async fn run(url: &str, args: &Args, connection: &Connection, globals
     }
     let server = Server::new(url, &args.redis, args.bulk.timeout)?;
     let client = args.write.of(args.bulk.connect(connection).await?);
+    let evictions = Evictions::before(&client).await;
     let (sender, receiver) = mpsc::channel(READ_AHEAD);
     let reader = Reader::new(server, args.redis.destination()?, args.redis.skip_collections, sender);
     // The thread is not joined: after a failure it may be waiting for the server.
@@ -147,6 +157,7 @@ pub(super) async fn run(url: &str, args: &Args, connection: &Connection, globals
     } = import;
     summary.elapsed_ms = millis(start.elapsed());
     summary.per_second = per_second(summary.imported + summary.kept, start.elapsed());
+    evictions.report(&client, globals.json).await;
     client.close().await;
     report(&summary, failure, globals.json)
 }
@@ -190,6 +201,9 @@ impl Import<'_> {
 
     /// Accounts for what a chunk leaves out, and returns its writes with what is left of their time to live.
     fn accept(&mut self, chunk: Chunk) -> Vec<Write> {
+        for (code, message) in &chunk.warnings {
+            self.progress.suspend(|| warn(code, message, self.json));
+        }
         self.summary.expired += chunk.vanished;
         for kind in chunk.other_types {
             *self.summary.skipped.entry(kind).or_default() += 1;

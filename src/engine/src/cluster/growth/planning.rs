@@ -127,12 +127,12 @@ impl fmt::Display for Proposal {
             "shard {parent} gives slots {given} to a new shard {child} on nodes {targets:?}"
         )?;
         if self.copied_bytes > 0 {
-            write!(f, ", which each need {} meanwhile", rounded(self.copied_bytes))?;
+            write!(f, ", which each need about {} meanwhile", rounded(self.copied_bytes))?;
         }
         if self.evicted_bytes > 0 {
             write!(
                 f,
-                "; up to {} of entries are evicted for that",
+                "; about {} of entries are evicted for that",
                 rounded(self.evicted_bytes)
             )?;
         }

@@ -375,7 +375,7 @@ fn settings_are_refused_with_advice() {
     }
     assert!(ask(&world, "replace_after", "120").contains("such as 500ms, 90s"));
     assert!(ask(&world, "moves_total", "0").contains("from 1"));
-    assert!(ask(&world, "shards", "32").contains("fixed"));
+    assert!(ask(&world, "shards", "32").contains("cluster split"));
     let refusal = ask(&world, "replicaton", "3");
     assert!(
         refusal.contains("did you mean replication?") && refusal.contains("moves_total"),

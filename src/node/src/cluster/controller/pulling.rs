@@ -4,10 +4,12 @@ use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use openraft::Instant as _;
 
 use super::{Controller, PEER_TIMEOUT, kind};
 use crate::env::disk::Disk;
 use crate::peers::PeerId;
+use crate::raft::runtime::CoreInstant;
 use crate::types::view::CONTROLLER;
 
 /// Interval between pulls while no newer records are announced.
@@ -16,12 +18,20 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 /// The minimum interval, per node of the cluster. It bounds the rate of all nodes' pulls together.
 const INTERVAL_PER_NODE: Duration = Duration::from_millis(1);
 
-/// When to pull.
+/// The most nodes outside the controller that one pull asks. Without a bound, every node would connect to every other while the
+/// controller's members are unreachable.
+const MAX_NON_MEMBERS: usize = 4;
+
+/// When to pull, and from which nodes outside the controller.
 #[derive(Debug)]
 pub(super) struct PullSchedule {
     last_pull_at: Cell<Instant>,
     /// The newest announced version that no node could supply. It may be that of another cluster.
     unavailable: Cell<u64>,
+    /// Turns taken by non-members. Each pull goes on where the last one ended.
+    turns: Cell<usize>,
+    /// Non-members that have answered in a row without newer records.
+    empty_answers: Cell<usize>,
 }
 
 impl PullSchedule {
@@ -29,6 +39,8 @@ impl PullSchedule {
         Self {
             last_pull_at: Cell::new(now),
             unavailable: Cell::new(0),
+            turns: Cell::new(0),
+            empty_answers: Cell::new(0),
         }
     }
 
@@ -44,6 +56,25 @@ impl PullSchedule {
 
     fn mark_unavailable(&self, version: u64) {
         self.unavailable.set(version);
+    }
+
+    /// The non-members for node `own` to ask next: those that are known to be `ahead`, and then the others in turn.
+    fn next_non_members(&self, own: u64, mut nodes: Vec<u64>, ahead: &[u64]) -> Vec<u64> {
+        let first = (own as usize).wrapping_add(self.turns.get()) % nodes.len().max(1);
+        nodes.rotate_left(first);
+        nodes.sort_by_key(|node| !ahead.contains(node));
+        nodes.truncate(MAX_NON_MEMBERS);
+        self.turns.set(self.turns.get().wrapping_add(nodes.len()));
+        nodes
+    }
+
+    /// Notes that the members, and `asked` of `all` non-members in a row, had nothing newer. Gives `version` up once that is all.
+    fn note_empty(&self, version: u64, asked: usize, all: usize) {
+        if asked >= all {
+            self.mark_unavailable(version);
+        } else {
+            self.empty_answers.set(asked);
+        }
     }
 
     /// Starts a pull if one is due in a cluster of so many nodes. Returns whether it did.
@@ -69,7 +100,7 @@ impl<D: Disk> Controller<D> {
         self.gossiping.newest_records().max(self.reports.newest_records())
     }
 
-    /// Fetches newer records if a pull is due. It asks the controller's members first and then all other nodes, because every member that
+    /// Fetches newer records if a pull is due. It asks the controller's members first and then a few other nodes, because every member that
     /// this node knows may have been replaced while it was down.
     pub(super) async fn pull_if_due(&self, now: Instant) {
         let version = self.records.version();
@@ -90,16 +121,19 @@ impl<D: Disk> Controller<D> {
         }
         let mut others = self.others();
         others.retain(|node| !members.contains(node));
-        others.sort_by_key(|node| !newer.contains(node));
-        let mut all_answered = true;
+        let non_members = others.len();
+        others.retain(|node| self.peers.is_alive(*node));
+        let mut all_answered = others.len() == non_members;
+        let others = self.pulls.next_non_members(self.own.info.node, others, &newer);
+        let empty_answers = self.pulls.empty_answers.take();
+        let deadline = now + PEER_TIMEOUT;
         for node in members.iter().chain(&others).copied() {
-            if !self.peers.is_alive(node) {
+            if !self.peers.is_alive(node) || CoreInstant::now().get() >= deadline {
                 all_answered = false;
                 continue;
             }
             let to = PeerId { node, core: 0 };
             let payload = Bytes::copy_from_slice(&version.to_le_bytes());
-            let deadline = now + PEER_TIMEOUT;
             let Ok(records) = self.peers.call(to, CONTROLLER, kind::RECORDS, payload, deadline).await else {
                 all_answered = false;
                 continue;
@@ -114,7 +148,7 @@ impl<D: Disk> Controller<D> {
             }
         }
         if all_answered {
-            self.pulls.mark_unavailable(newest);
+            self.pulls.note_empty(newest, empty_answers + others.len(), non_members);
         }
     }
 }
@@ -139,10 +173,28 @@ mod tests {
     }
 
     #[test]
+    fn a_pull_asks_few_non_members_and_reaches_all_in_turn() {
+        let pulls = PullSchedule::new(test_origin());
+        let nodes: Vec<u64> = (1..=1000).collect();
+        let mut asked = Vec::new();
+        for _ in 0..1000 / MAX_NON_MEMBERS {
+            let next = pulls.next_non_members(17, nodes.clone(), &[]);
+            assert_eq!(next.len(), MAX_NON_MEMBERS);
+            asked.extend(next);
+        }
+        asked.sort_unstable();
+        assert_eq!(asked, nodes);
+        assert_eq!(pulls.next_non_members(17, nodes, &[600])[0], 600);
+        assert!(pulls.next_non_members(17, Vec::new(), &[]).is_empty());
+    }
+
+    #[test]
     fn an_unavailable_version_is_not_chased() {
         let pulls = PullSchedule::new(test_origin());
         assert!(pulls.is_behind(3, 9) && !pulls.is_behind(9, 9));
-        pulls.mark_unavailable(9);
+        pulls.note_empty(9, 4, 5);
+        assert!(pulls.is_behind(3, 9));
+        pulls.note_empty(9, 5, 5);
         assert!(!pulls.is_behind(3, 9) && pulls.is_behind(3, 10));
         pulls.reset();
         assert!(pulls.is_behind(3, 9));

@@ -6,7 +6,7 @@ use std::fs;
 use std::io::Write as _;
 use std::path::Path;
 
-use super::node::{Node, Run, finish, generation, numbered, wait_until};
+use super::node::{Node, Run, finish, generation, numbered, read_some, wait_until};
 
 const AIRPORTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/airports.ndjson");
 
@@ -369,6 +369,8 @@ fn an_export_replaces_a_file_only_when_it_is_complete() {
     node.signal(rustix::process::Signal::CONT);
     assert_eq!(run.code, 5, "{run:?}");
     assert_eq!(fs::read_to_string(&path).unwrap(), "old");
+    let partial = node.directory().join("export.ndjson.partial");
+    assert_eq!(partial.exists(), run.stderr.contains("--resume-from"), "{run:?}");
     wait_until("the node goes on", || node.kv(&["get", "x:0"]).code == 0);
     assert_eq!(node.kv(&["export", "export.ndjson", "--prefix", "x:9"]).code, 0);
     assert_eq!(sorted_lines(&path).len(), 1111);
@@ -388,6 +390,25 @@ fn an_export_replaces_a_file_only_when_it_is_complete() {
     let run = node.kv(&["export", "/dev/null"]);
     assert_eq!(run.code, 0, "a device is written to, not replaced: {run:?}");
     assert!(!fs::metadata("/dev/null").unwrap().is_file());
+}
+
+#[test]
+fn an_export_outlasts_a_reader_that_pauses_beyond_the_timeout() {
+    let node = Node::start(&[]);
+    let lines = numbered("x:", 0..=9999, &"x".repeat(200));
+    assert_eq!(node.kv_with_input(&["import", "-"], lines.as_bytes()).code, 0);
+    let mut children =
+        [["export", "-"], ["entries", "--json"]].map(|words| node.spawn(&[&words[..], &["--timeout", "5s"]].concat()));
+    for child in &mut children {
+        read_some(child, 1);
+    }
+    // The pause is what is tested: it is longer than a connection may be silent.
+    std::thread::sleep(std::time::Duration::from_secs(12));
+    for mut child in children {
+        let stdin = child.stdin.take().unwrap();
+        let run = finish(child, stdin);
+        assert_eq!((run.code, run.text().lines().count()), (0, 10_000), "{}", run.stderr);
+    }
 }
 
 #[test]

@@ -346,3 +346,31 @@ fn a_bad_url_is_refused_without_showing_it() {
     let run = node.kv(&["import", &format!("redis://:s3cr3t@{address}"), "--timeout", "2s"]);
     assert!(run.code == 5 && !run.stderr.contains("s3cr3t"), "{run:?}");
 }
+
+#[test]
+fn an_import_warns_of_what_it_does_not_carry_over() {
+    let directory = tempfile::tempdir().unwrap();
+    let Some(valkey) = Valkey::start(directory.path(), "") else {
+        return;
+    };
+    let node = Node::start(&["--max-records", "100"]);
+    let warnings = |database: u8| -> Vec<Value> {
+        let run = import(&node, &format!("{}/{database}", valkey.url()), &[], 0);
+        let lines = run
+            .stderr
+            .lines()
+            .map(|line| serde_json::from_str::<Value>(line).unwrap());
+        lines.map(|line| line["warning"]["code"].clone()).collect()
+    };
+    valkey.ask::<()>("SET plain 1; HSET session a 1 b 2");
+    assert!(warnings(0).is_empty());
+    assert_eq!(warnings(3), ["empty_database"]);
+    valkey.ask::<()>("HEXPIRE session 600 FIELDS 1 a");
+    assert_eq!(warnings(0), ["field_expiry"]);
+    let many: Vec<String> = (0..500).map(|number| format!("SET key:{number} 1")).collect();
+    valkey.ask::<()>(&format!("SELECT 1; {}", many.join(";")));
+    assert_eq!(warnings(1), ["evicted"]);
+
+    let run = import(&node, valkey.url().trim_start_matches("redis://"), &[], 2);
+    assert!(run.stderr.contains("redis://"), "{run:?}");
+}

@@ -12,7 +12,7 @@ use redis::{FromRedisValue as _, RedisError, Value};
 use tokio::sync::mpsc::Sender;
 
 use super::collections::{self, Fetched};
-use super::server::{Address, Link, Server, refusal};
+use super::server::{Address, Keyspace, Link, Server, refusal};
 use crate::kv::import::BATCH_BYTES;
 use crate::{Exit, Failure};
 
@@ -36,6 +36,8 @@ pub(super) struct Chunk {
     pub(super) too_long: Vec<(Vec<u8>, usize)>,
     /// Keys that were gone when they were read.
     pub(super) vanished: u64,
+    /// The code and the message of each warning about the source.
+    pub(super) warnings: Vec<(&'static str, String)>,
 }
 
 /// See the module. Its last message is `None` or a failure.
@@ -80,10 +82,19 @@ impl Reader {
             if slots.is_some() {
                 link.check_settled()?;
             }
-            let databases = match server.database {
-                Some(database) => [database].into(),
-                None => link.databases()?,
+            let (keyspace, databases) = match (link.keyspace(), server.database) {
+                // With a database named, the user need not be allowed INFO.
+                (keyspace, Some(database)) => (keyspace.unwrap_or_default(), vec![database]),
+                (keyspace, None) => {
+                    let keyspace = keyspace?;
+                    let databases = keyspace.keys().copied().collect();
+                    (keyspace, databases)
+                }
             };
+            self.send(Chunk {
+                warnings: self.omissions(&keyspace, &databases),
+                ..Chunk::new(0)
+            })?;
             for database in databases {
                 sources.push((primary, database, self.destination(primary, database)?));
             }
@@ -99,6 +110,31 @@ impl Reader {
             return Err(refusal(Exit::Unavailable, &server.address, problem));
         }
         Ok(())
+    }
+
+    /// Warnings of what a copy of these `databases` lacks.
+    fn omissions(&self, keyspace: &Keyspace, databases: &[u32]) -> Vec<(&'static str, String)> {
+        let mut warnings = Vec::new();
+        for database in databases {
+            match keyspace.get(database) {
+                None if !keyspace.is_empty() => {
+                    let others: Vec<String> = keyspace.keys().map(u32::to_string).collect();
+                    let message = format!(
+                        "database {database} of the source is empty; its keys are in database {}",
+                        others.join(", ")
+                    );
+                    warnings.push(("empty_database", message));
+                }
+                Some(&hashes) if hashes > 0 && !self.skips_collections => {
+                    let message = format!(
+                        "database {database} has {hashes} hashes with fields that expire; those fields are copied without their expiry"
+                    );
+                    warnings.push(("field_expiry", message));
+                }
+                _ => {}
+            }
+        }
+        warnings
     }
 
     /// The database in which the keys of the source's `database` are stored.
@@ -204,6 +240,7 @@ impl Chunk {
             other_types: Vec::new(),
             too_long: Vec::new(),
             vanished: 0,
+            warnings: Vec::new(),
         }
     }
 

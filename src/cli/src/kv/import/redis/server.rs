@@ -2,7 +2,7 @@
 //!
 //! No message made here holds the URL or its password. A server is named by host and port.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use redis::{
@@ -24,6 +24,9 @@ pub(super) type Address = (String, u16);
 
 /// The primary of each range of slots, by its first and last slot.
 pub(super) type Slots = BTreeMap<(u16, u16), Address>;
+
+/// The databases that have keys, each with its number of hashes whose fields expire.
+pub(super) type Keyspace = BTreeMap<u32, u64>;
 
 /// How to reach the server and the other nodes of its cluster.
 pub(super) struct Server {
@@ -140,7 +143,14 @@ impl Server {
                 Exit::Unavailable,
                 "; pass a name that the certificate has with --redis-server-name",
             ),
+            _ if error.is_timeout() && self.tls.is_some() => (
+                Exit::Unavailable,
+                "; no answer within --timeout; a server without TLS needs redis://",
+            ),
             _ if error.is_timeout() => (Exit::Unavailable, "; no answer within --timeout"),
+            _ if error.is_connection_dropped() && !error.is_connection_refusal() && self.tls.is_none() => {
+                (Exit::Unavailable, "; a server with TLS needs rediss://")
+            }
             _ => (Exit::Unavailable, ""),
         };
         let text: String = text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
@@ -246,14 +256,20 @@ impl Link<'_> {
         Ok(())
     }
 
-    /// The node's databases that have keys.
-    pub(super) fn databases(&mut self) -> Result<BTreeSet<u32>, Failure> {
+    pub(super) fn keyspace(&mut self) -> Result<Keyspace, Failure> {
         let info: String = self.ask(&["INFO", "keyspace"]).map_err(|mut failure| {
             failure.message += "; a /DATABASE at the end of the URL makes INFO unnecessary";
             failure
         })?;
-        let number = |line: &str| line.strip_prefix("db")?.split_once(':')?.0.parse().ok();
-        Ok(info.lines().filter_map(number).collect())
+        let database = |line: &str| {
+            let (number, fields) = line.strip_prefix("db")?.split_once(':')?;
+            let mut fields = fields.split(',').filter_map(|field| field.split_once('='));
+            // Redis's name, and Valkey's.
+            let hashes = fields.find(|(name, _)| ["subexpiry", "keys_with_volatile_items"].contains(name));
+            let hashes = hashes.and_then(|(_, count)| count.parse().ok());
+            Some((number.parse().ok()?, hashes.unwrap_or(0)))
+        };
+        Ok(info.lines().filter_map(database).collect())
     }
 
     fn try_ask<T: FromRedisValue>(&mut self, words: &[&str]) -> RedisResult<T> {
