@@ -7,6 +7,7 @@ mod waits;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use generation_proto::diagnostics::NODE_REMOVED;
 use generation_proto::txn::TxnReply;
 use generation_proto::{Frame, Reply};
 
@@ -323,6 +324,10 @@ impl Connection {
     /// Handles the end of a call that is not a round's.
     #[inline]
     pub(super) fn call_ended(&mut self, call: Call, reply: &Reply<'_>, ending: Ending, shared: &mut Shared) {
+        // Clients look for another node only when their connection ends.
+        if matches!(ending, Ending::TimedOut(_)) && reply.options.message == Some(NODE_REMOVED) {
+            self.end_input(false);
+        }
         match call.owner {
             Owner::Entry(seq) => self.entry_ended(seq, call.frame, reply, ending, shared),
             Owner::Chain(first, count) => self.chain_ended(first, count, reply, &ending, shared),

@@ -270,4 +270,6 @@ fn says_it_was_removed(cluster: &Cluster, id: usize) {
         refusal.to_string().contains("was removed from the cluster"),
         "{refusal}"
     );
+    let closed = redis::cmd("GET").arg("k").exec(&mut connection).unwrap_err();
+    assert!(closed.is_connection_dropped(), "{closed}");
 }

@@ -338,7 +338,7 @@ fn collections_and_blocked_clients_cross_a_split() {
 
 #[test]
 fn the_wait_for_a_split_ends_although_a_node_is_down() {
-    let mut cluster = start("--nodes 4 --shards 1");
+    let cluster = start("--nodes 4 --shards 1");
     let stored = fill(&cluster, "key:", 100);
     let down = (1..=3).find(|node| *node != cluster.leader(0)).unwrap();
     cluster.kill(&[down]);

@@ -25,6 +25,8 @@ pub(super) fn check(history: &History, report: &mut Report) {
         let why = match &operation.returned {
             Some((_, Outcome::Done(reply))) if reply.status == "out_of_memory" => "found no room".to_owned(),
             Some((_, Outcome::Done(_))) => continue,
+            // A Redis client chose a node that has left the cluster, and is told so.
+            Some((_, Outcome::Refused { code })) if code == "node_removed" => continue,
             Some((_, Outcome::Refused { code })) => format!("was refused ({code})"),
             Some((_, Outcome::InDoubt { code })) => format!("was left in doubt ({code})"),
             None => "never returned".to_owned(),

@@ -1,6 +1,7 @@
 //! What the reply to a Redis command says about its operations.
 
 use generation_client::core::routing::Routes;
+use generation_proto::diagnostics::NODE_REMOVED;
 
 use super::commands::{Command, Failure, Role};
 use crate::history::txn::{StepResult, TxnReply};
@@ -28,7 +29,11 @@ pub(super) fn outcomes(command: &Command, reply: &Resp, routes: &Routes, epoch: 
             if command.failure == Failure::Never && !UNAVAILABLE.contains(&code) && !is_spoiled {
                 unexpected();
             }
-            return refused(code);
+            return refused(if error.ends_with(NODE_REMOVED) {
+                "node_removed"
+            } else {
+                code
+            });
         }
         _ if command.failure == Failure::Certain => unexpected(),
         Resp::Null if command.role == Role::Exec => return refused("watched_key_changed"),
