@@ -128,7 +128,7 @@ fn a_full_cache_says_what_it_evicts() {
     assert!(
         ask(&mut world, "to 3")
             .unwrap()
-            .contains("up to 512MiB of entries are evicted")
+            .contains("about 512MiB of entries are evicted")
     );
 }
 
