@@ -276,11 +276,9 @@ impl Machine {
                         .is_none_or(|key| slots.contains(crate::slots::slot_of(key)))
                 })
             };
-            let run = std::iter::from_fn(|| {
-                operations
-                    .next_if(|next| is_open && is_plain(next) && is_own(next))
-                    .and_then(plain)
-            });
+            // Every operation must belong to one of the two runs, or the loop would not advance.
+            let is_batched = |next: &Operation<'_>| is_open && is_plain(next) && is_own(next);
+            let run = std::iter::from_fn(|| operations.next_if(is_batched).and_then(plain));
             let mut applied = 0;
             self.shard.apply_batch(run, |number, outcome| {
                 applied = number + 1;
@@ -290,7 +288,7 @@ impl Machine {
             if operations.peek().is_none() {
                 return;
             }
-            let run = std::iter::from_fn(|| operations.next_if(|next| !is_open || !is_plain(next)));
+            let run = std::iter::from_fn(|| operations.next_if(|next| !is_batched(next)));
             self.prefetching(run, |this, operation| {
                 each(ordinal, this.apply_operation(operation));
                 ordinal += 1;

@@ -205,3 +205,20 @@ fn a_child_replays_each_entry_once_and_in_order() {
     assert_eq!(replies, [Reply::Splitting, Reply::Configured, Reply::Splitting]);
     assert_eq!(child.split(Split::Activate(2)), Reply::Splitting);
 }
+
+#[test]
+fn an_unwatched_parent_refuses_a_plain_write_to_a_slot_that_it_gave_away() {
+    let mut parent = Log::filled();
+    parent.split(Split::Seal(1));
+    parent.split(Split::Commit(parent.ownership().seal.unwrap(), LOWER));
+    let mut writer = BatchWriter::new();
+    for slots in [UPPER, LOWER, UPPER, UPPER, LOWER] {
+        writer.push(&put(key_in(slots).as_bytes())).unwrap();
+    }
+    let (entry, mut refused) = (writer.finish(1), Vec::new());
+    let (index, batch) = (parent.entries.len() as u64 + 1, Batch::parse(&entry).unwrap());
+    parent.machine.apply(index, &batch, |ordinal, reply| {
+        refused.push((ordinal, reply == Reply::Splitting));
+    });
+    assert_eq!(refused, [(0, true), (1, false), (2, true), (3, true), (4, false)]);
+}
