@@ -126,6 +126,9 @@ impl From<generation_client::Error> for Error {
             generation_client::Error::Rejected(Rejected::Other { status, .. }) if status == "UnknownOperation" => {
                 Self::Refused("a node's release does not support backups: upgrade all nodes first".to_owned())
             }
+            generation_client::Error::Rejected(Rejected::Other { status, .. }) if status == "Misrouted" => {
+                Self::Unavailable("keys are moving to another shard; see `generation status`".to_owned())
+            }
             generation_client::Error::Rejected(rejected) => Self::Refused(rejected.to_string()),
             // The client's advice to read the key does not apply: these writes are repeated.
             generation_client::Error::InDoubt(_) => {

@@ -19,11 +19,13 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use generation_client::Client;
+use generation_proto::Map;
 use generation_proto::backup::Backup;
 use serde::{Deserialize, Serialize};
 
 use self::capacity::Demand;
 use self::checkpoint::Checkpoint;
+use self::databases::{Rounds, occupied};
 use self::writer::Writer;
 use crate::access::{Plan, PolicyChoice, PolicyOutcome};
 use crate::cluster::{REQUEST_TIMEOUT, RETRY_PAUSE, Shard, named, persist};
@@ -124,7 +126,7 @@ pub async fn restore(
     options: &RestoreOptions,
     observer: Observer<'_>,
 ) -> Result<Restored, RestoreError> {
-    let target = describe_target(client, options.patience).await?;
+    let (map, target) = describe_target(client, options.patience).await?;
     let resumed = options.resume.then(|| Checkpoint::load(source, options, &target));
     let resumed = resumed.transpose()?;
     if resumed.is_none() && options.existing == Existing::Refuse && count_keys(client, &[], 1, options).await? > 0 {
@@ -139,7 +141,7 @@ pub async fn restore(
         .as_ref()
         .map_or(options.existing == Existing::Replace, |resumed| resumed.has_to_delete);
     let settings = settings::Plan::new(client, source, options, deletes).await?;
-    let demand = capacity::measure(client, source, &shards, options, (&target, &settings), observer).await?;
+    let demand = capacity::measure(map, source, &shards, options, (&target, &settings), observer).await?;
     let evicts = resumed.is_none() && demand.check(client, source, options, &target, observer).await?;
     let only_deletes = deletes && resumed.is_none() && demand.entries() == 0;
     if only_deletes && !options.allow_emptying && count_keys(client, &options.prefix, 1, options).await? > 0 {
@@ -197,12 +199,13 @@ pub async fn restore(
     })
 }
 
-/// Describes all shards, once every node supports restores.
-async fn describe_target(client: &Client, patience: Duration) -> Result<Vec<Shard>, Error> {
+/// A map and all of its shards, once every node supports restores.
+async fn describe_target(client: &Client, patience: Duration) -> Result<(Map, Vec<Shard>), Error> {
     for _ in 0..FORMAT_PAUSES {
+        let map = client.known_map();
         let target = Shard::describe_all(client, patience).await?;
-        if target.iter().all(|shard| shard.can_restore) {
-            return Ok(target);
+        if target.len() == map.shards.len() && target.iter().all(|shard| shard.can_restore) {
+            return Ok((map, target));
         }
         tokio::time::sleep(RETRY_PAUSE).await;
     }
@@ -231,14 +234,16 @@ async fn await_features(client: &Client, demand: &Demand, patience: Duration) ->
 
 /// Counts the cluster's keys with a prefix in all databases, until there are `enough`.
 async fn count_keys(client: &Client, prefix: &[u8], enough: u64, options: &RestoreOptions) -> Result<u64, Error> {
-    let mut count = 0;
-    for (shard, database) in databases::occupied(client, options.patience).await? {
-        let scan = client.keys().prefix(prefix).shard(shard).database(database);
-        let mut cursor = Some(scan.first());
-        while let Some(at) = cursor.filter(|_| count < enough) {
-            let page = persist(options.patience, || scan.page(at)).await?;
-            count += page.entries.len() as u64;
-            cursor = page.next;
+    let (mut count, mut rounds) = (0, Rounds::default());
+    while let Some(shards) = rounds.next(client)? {
+        for (shard, database) in occupied(client, shards, options.patience).await? {
+            let scan = client.keys().prefix(prefix).shard(shard).database(database);
+            let mut cursor = Some(scan.first());
+            while let Some(at) = cursor.filter(|_| count < enough) {
+                let page = persist(options.patience, || scan.page(at)).await?;
+                count += page.entries.len() as u64;
+                cursor = page.next;
+            }
         }
     }
     Ok(count)
@@ -247,12 +252,17 @@ async fn count_keys(client: &Client, prefix: &[u8], enough: u64, options: &Resto
 /// Raises the versions of all shards, and writes the first checkpoint.
 async fn begin(client: &Client, source: &Source, options: &RestoreOptions) -> Result<Checkpoint, Error> {
     let known_index = source.indexes().into_values().max().unwrap_or(0);
-    let shards = stream::iter(0..crate::cluster::shard_count(client)?).map(async |shard| {
-        let raise = Backup::RaiseVersions { shard, known_index };
-        persist(options.patience, || client.ask_backup(None, raise, REQUEST_TIMEOUT)).await?;
-        Shard::describe(client, shard, options.patience).await
-    });
-    let raised: Vec<Shard> = shards.buffered(16).try_collect().await?;
+    let (mut raised, mut rounds) = (Vec::new(), Rounds::default());
+    while let Some(shards) = rounds.next(client)? {
+        let round = stream::iter(shards).map(async |shard| {
+            let raise = Backup::RaiseVersions { shard, known_index };
+            persist(options.patience, || client.ask_backup(None, raise, REQUEST_TIMEOUT)).await?;
+            // A shard that was split off just before has not been raised with it.
+            occupied(client, shard..shard + 1, options.patience).await?;
+            Shard::describe(client, shard, options.patience).await
+        });
+        raised.extend(round.buffered(16).try_collect::<Vec<Shard>>().await?);
+    }
     let checkpoint = Checkpoint::new(source, options, &raised);
     checkpoint.save()?;
     Ok(checkpoint)

@@ -8,15 +8,15 @@ use generation_engine::budget::MIN_SHARE;
 use generation_engine::databases::{Database, Databases, Retention};
 use generation_engine::settings::Key;
 use generation_engine::{Policy, cost, format};
-use generation_proto::SlotTable;
 use generation_proto::map::NodeState;
 use generation_proto::placement::Placement;
+use generation_proto::{Map, SlotTable};
 
 use super::collections::{self, Costs, cost_of_existing};
 use super::databases::{occupied, slot_table};
 use super::settings::Plan;
 use super::{Existing, RestoreOptions};
-use crate::cluster::{Shard, persist};
+use crate::cluster::{Shard, persist, shard_count};
 use crate::entry::count_keys;
 use crate::progress::Observer;
 use crate::{Entry, Error, Source};
@@ -39,6 +39,8 @@ struct Loads {
 /// What a restore will write.
 #[derive(Debug)]
 pub(super) struct Demand {
+    /// The map that the shards are counted by, whatever is split meanwhile.
+    map: Map,
     incoming: Loads,
     /// Those of databases that do not evict.
     protected: Loads,
@@ -54,7 +56,7 @@ pub(super) struct Demand {
 
 /// Reads `shards` of the source, which checks them, and adds up what will be written.
 pub(super) async fn measure(
-    client: &Client,
+    map: Map,
     source: &Source,
     shards: &[u16],
     options: &RestoreOptions,
@@ -62,8 +64,9 @@ pub(super) async fn measure(
     observer: Observer<'_>,
 ) -> Result<Demand, Error> {
     let mut demand = Demand {
-        incoming: Loads::new(client, settings.placement())?,
-        protected: Loads::new(client, settings.placement())?,
+        incoming: Loads::new(&map, settings.placement())?,
+        protected: Loads::new(&map, settings.placement())?,
+        map,
         parts: BTreeMap::new(),
         databases: settings.after,
         longest_value: 0,
@@ -140,8 +143,8 @@ impl Demand {
         }
         self.check_pins(source, target)?;
         let is_over_quota = self.check_quotas(source, options, target)?;
-        let mut freed = Loads::new(client, client.placement())?;
-        let nodes = Node::all(client).await;
+        let mut freed = Loads::new(&self.map, client.placement())?;
+        let nodes = Node::all(client, &self.map).await;
         if self.incoming.excess(target, &nodes, &freed).is_none() {
             return Ok(is_over_quota);
         }
@@ -289,8 +292,7 @@ struct Node {
 
 impl Node {
     /// The nodes that answer; none if each shard still has a fixed share.
-    async fn all(client: &Client) -> Vec<Self> {
-        let map = client.known_map();
+    async fn all(client: &Client, map: &Map) -> Vec<Self> {
         let mut nodes = Vec::new();
         for node in map.nodes.iter().filter(|node| node.state != NodeState::Down) {
             let Ok(counters) = client.stats_of(node.id).await else {
@@ -339,11 +341,11 @@ impl Load {
 }
 
 impl Loads {
-    fn new(client: &Client, placement: Placement) -> Result<Self, Error> {
+    fn new(map: &Map, placement: Placement) -> Result<Self, Error> {
         Ok(Self {
             placement,
-            table: slot_table(client)?,
-            shards: vec![Load::default(); client.known_map().shards.len()],
+            table: slot_table(map)?,
+            shards: vec![Load::default(); map.shards.len()],
         })
     }
 
@@ -356,7 +358,7 @@ impl Loads {
 
     /// Adds the cluster's entries with the prefix.
     async fn add_existing(&mut self, client: &Client, options: &RestoreOptions) -> Result<(), Error> {
-        for (shard, database) in occupied(client, options.patience).await? {
+        for (shard, database) in occupied(client, 0..shard_count(client)?, options.patience).await? {
             let scan = client.entries().prefix(&options.prefix).shard(shard).database(database);
             let mut cursor = Some(scan.first());
             while let Some(at) = cursor {

@@ -1,31 +1,32 @@
-//! What a restore asks the cluster about numbered databases.
+//! What a restore asks the cluster about its shards and numbered databases.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use generation_client::{Client, Error as ClientError, Rejected};
 use generation_proto::keyspace::KeyCounts;
-use generation_proto::{Condition, Operation, RequestOptions, SlotTable};
+use generation_proto::{Condition, Map, Operation, RequestOptions, SlotTable};
 
 use crate::Error;
 use crate::cluster::{malformed, persist, shard_count};
 
-/// The cluster's table of slots.
-pub(super) fn slot_table(client: &Client) -> Result<SlotTable, Error> {
-    let map = client.known_map();
+/// The table of slots of a map.
+pub(super) fn slot_table(map: &Map) -> Result<SlotTable, Error> {
     SlotTable::new(&map.ranges, map.shards.len()).map_err(|_| malformed())
 }
 
-/// The pairs of shard and database in which the cluster has keys.
-pub(super) async fn occupied(client: &Client, patience: Duration) -> Result<Vec<(u16, u8)>, Error> {
+/// The pairs of shard and database in which some shards have keys. Afterwards the client's map shows every split that they have had.
+pub(super) async fn occupied(client: &Client, shards: Range<u16>, patience: Duration) -> Result<Vec<(u16, u8)>, Error> {
     let mut occupied = Vec::new();
-    for shard in 0..shard_count(client)? {
+    for shard in shards {
         let count = Operation::Count {
             shard,
             databases: u16::MAX,
         };
         let ask = async || match client.ask_shard(shard, count, RequestOptions::default()).await {
             Err(error) if is_unsupported(&error) => Ok(None),
-            result => result.map(|(_, body)| Some(body)),
+            Err(error) => Err(error),
+            Ok((meta, body)) => client.catch_up_with(&meta).await.map(|()| Some(body)),
         };
         let Some(body) = persist(patience, ask).await? else {
             // A release that cannot count has database 0 alone.
@@ -42,11 +43,26 @@ pub(super) async fn occupied(client: &Client, patience: Duration) -> Result<Vec<
     Ok(occupied)
 }
 
+/// Hands out all shards in rounds: first those of the map, then those that were split off while the round before was worked on.
+#[derive(Debug, Default)]
+pub(super) struct Rounds {
+    passed: u16,
+}
+
+impl Rounds {
+    /// The work on each shard must end with a scan or with [`occupied`], so that the client knows of its splits.
+    pub(super) fn next(&mut self, client: &Client) -> Result<Option<Range<u16>>, Error> {
+        let shards = self.passed..shard_count(client)?;
+        self.passed = shards.end;
+        Ok(Some(shards).filter(|shards| !shards.is_empty()))
+    }
+}
+
 /// Whether the cluster accepts writes to numbered databases, and so pins. It asks with a deletion whose condition cannot hold.
 pub(super) async fn are_supported(client: &Client, patience: Duration) -> Result<bool, Error> {
     let key = b"restore";
     let placement = client.placement();
-    let shard = slot_table(client)?.shard_of_slot(placement.slot_of(1, key));
+    let shard = slot_table(&client.known_map())?.shard_of_slot(placement.slot_of(1, key));
     let options = RequestOptions {
         condition: Condition::IfVersion(u64::MAX),
         database: placement.option(1),
@@ -55,6 +71,8 @@ pub(super) async fn are_supported(client: &Client, patience: Duration) -> Result
     let ask = async || match client.ask_shard(shard, Operation::Delete { key }, options).await {
         Err(error) if is_unsupported(&error) => Ok(false),
         Ok(_) | Err(ClientError::Rejected(Rejected::ConditionFailed { .. })) => Ok(true),
+        // The shard has been split, which takes a later format.
+        Err(ClientError::Rejected(Rejected::Other { status, .. })) if status == "Misrouted" => Ok(true),
         Err(error) => Err(error),
     };
     persist(patience, ask).await

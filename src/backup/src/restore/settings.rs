@@ -106,7 +106,7 @@ impl Plan {
         let mut fixed: Vec<u8> = (0..).zip(&theirs).map(|(number, _)| number).collect();
         if theirs != Databases::default() && has_controller(client, options).await? {
             let is_emptied = deletes && options.existing == Existing::Replace && options.prefix.is_empty();
-            let occupied = occupied(client, options.patience).await?;
+            let occupied = occupied(client, 0..shards, options.patience).await?;
             fixed.retain(|number| !is_emptied && occupied.iter().any(|(_, database)| database == number));
         }
         for (number, database) in (0..).zip(theirs) {

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::capacity::select;
 use super::collections;
-use super::databases::{occupied, slot_table};
+use super::databases::{Rounds, occupied, slot_table};
 use super::{RestoreOptions, Restored};
 use crate::cluster::{Clock, REQUEST_TIMEOUT, RETRY_PAUSE, persist};
 use crate::destination::Batches;
@@ -83,7 +83,6 @@ impl<'a> Writer<'a> {
 
     /// Deletes the cluster's entries with the prefix, in all databases.
     pub(super) async fn delete_existing(&self) -> Result<(), Error> {
-        let shards = stream::iter(occupied(self.client, self.options.patience).await?).map(Ok);
         let delete = async |(shard, database)| {
             let scan = self
                 .client
@@ -107,13 +106,17 @@ impl<'a> Writer<'a> {
             }
             Ok(())
         };
-        shards.try_for_each_concurrent(DELETING_SHARDS, delete).await
+        let mut rounds = Rounds::default();
+        while let Some(shards) = rounds.next(self.client)? {
+            let parts = stream::iter(occupied(self.client, shards, self.options.patience).await?).map(Ok::<_, Error>);
+            parts.try_for_each_concurrent(DELETING_SHARDS, &delete).await?;
+        }
+        Ok(())
     }
 
     /// Writes the entries of one shard of the source.
     pub(super) async fn write(&self, batches: Batches<'_>) -> Result<(), Error> {
         let limit_bytes = WRITE_BYTES.min(self.limiter.borrow().burst_bytes());
-        let table = slot_table(self.client)?;
         let loaded = &Cell::new(0);
         let writes = batches.and_then(|mut batch| async move {
             let expired = select(&mut batch, &self.options.prefix, self.clock.now_ms());
@@ -133,8 +136,7 @@ impl<'a> Writer<'a> {
                 .reserve(entries.iter().map(Entry::len_bytes).sum());
             wait_for(start).await;
             let count = entries.len() as u64;
-            self.repeat(entries, async |entries| self.put(&table, entries).await)
-                .await?;
+            self.repeat(entries, async |entries| self.put(entries).await).await?;
             self.report(Stage::Restoring, &self.written, count, self.total);
             Ok(())
         };
@@ -168,7 +170,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Sends entries of one [`kind`] with what is left of their time. One that has expired meanwhile is left out, and the others' results are returned.
-    async fn put(&self, table: &SlotTable, entries: &mut Vec<Entry>) -> Vec<Outcome> {
+    async fn put(&self, entries: &mut Vec<Entry>) -> Vec<Outcome> {
         let now_ms = self.clock.now_ms();
         select(entries, &[], now_ms);
         let (database, is_pinned) = entries.first().map(kind).unwrap_or_default();
@@ -177,7 +179,8 @@ impl<'a> Writer<'a> {
             return loads.buffered(SINGLES_IN_FLIGHT).collect().await;
         }
         if is_pinned {
-            let puts = stream::iter(&*entries).map(|entry| self.put_pinned(table, entry, now_ms));
+            let table = slot_table(&self.client.known_map()).expect("invariant: a client installs only valid maps");
+            let puts = stream::iter(&*entries).map(|entry| self.put_pinned(&table, entry, now_ms));
             return puts.buffered(SINGLES_IN_FLIGHT).collect().await;
         }
         let items = entries.iter().map(|entry| Item {

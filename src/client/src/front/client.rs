@@ -554,6 +554,13 @@ impl Client {
         Ok((answer.meta, answer.body()))
     }
 
+    /// Waits until the map shows every split that a reply reflects. It is for Generation's own tools, and is not part of the stable
+    /// interface.
+    #[doc(hidden)]
+    pub async fn catch_up_with(&self, meta: &Meta) -> Result<(), Error> {
+        self.inner.catch_up_with(meta, None).await
+    }
+
     /// Pings any node, and returns the round-trip time.
     pub async fn ping(&self) -> Result<Duration, Error> {
         self.ping_to(To::Any).await

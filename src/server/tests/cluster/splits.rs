@@ -1,11 +1,14 @@
 //! Shards that are split in real clusters, under their clients and through failures.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::process::Command;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
 use futures_util::future::join_all;
-use generation_client::{Client, ClientConfig, WatchEvent, WatchStream};
+use generation_backup::{DataDirectory, Existing, PolicyChoice, Progress, RestoreOptions, Source, restore};
+use generation_client::{Client, ClientConfig, Op, Transaction, WatchEvent, WatchStream};
 use redis::Commands as _;
 
 use crate::backups::{Entries, assert_fails, entries, fill, json, run};
@@ -273,6 +276,61 @@ fn backups_from_before_during_and_after_splits_have_every_entry() {
         json(&other, &format!("backup restore {source}"));
         assert!(entries(&other) == stored, "{source}");
     }
+}
+
+#[test]
+fn a_restore_is_whole_although_shards_are_split_in_each_of_its_stages() {
+    let mut origin = Cluster::start(&["--shards", "1"]);
+    let mut stored = fill(&origin, "key:", 500);
+    let highest = block_on(async {
+        let (client, mut highest) = (connect(&origin.config()).await, 0);
+        for key in keys().map(|key| format!("pinned-{key}")) {
+            let pin = Transaction::new().then(Op::put(&key, "kept").ttl(100 * PATIENCE).pinned());
+            highest = client.transaction(&pin).await.unwrap().results[0].version;
+            stored.insert(key, "kept".to_owned());
+        }
+        highest
+    });
+    json(&origin, "snapshot now");
+    origin.stop();
+
+    let cluster = start("--nodes 3 --shards 1");
+    fill(&cluster, "replaced:", 10_000);
+    let source = Source::Snapshots(DataDirectory::open(&origin.node(1)).unwrap());
+    let options = RestoreOptions {
+        prefix: Vec::new(),
+        existing: Existing::Replace,
+        policy: PolicyChoice::Keep,
+        allow_eviction: false,
+        allow_emptying: false,
+        dry_run: false,
+        checkpoint: cluster.data().join("checkpoint"),
+        resume: false,
+        rate: None,
+        patience: PATIENCE,
+    };
+    // The restore and its client stand still meanwhile, so they go on with the old map.
+    let (stages, config) = (Mutex::new(Vec::new()), cluster.config());
+    let program = cluster.command().get_program().to_owned();
+    let observer = |progress: Progress| {
+        let mut stages = stages.lock().unwrap();
+        if !stages.contains(&progress.stage) {
+            stages.push(progress.stage);
+            let line = format!("cluster split --to {} --wait 5m --timeout 60s", stages.len() + 1);
+            let mut command = Command::new(&program);
+            let output = command.env("GENERATION_CONFIG", &config).args(line.split(' ')).output();
+            assert!(output.as_ref().unwrap().status.success(), "{output:?}");
+        }
+    };
+    block_on(async {
+        let client = connect(&cluster.config()).await;
+        restore(&client, &source, &options, &observer).await.unwrap();
+        for key in keys() {
+            assert!(client.get(key).await.unwrap().version() > highest);
+        }
+    });
+    assert_eq!(stages.lock().unwrap().len(), 3);
+    assert!(entries(&cluster) == stored);
 }
 
 #[test]
