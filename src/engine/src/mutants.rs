@@ -258,6 +258,12 @@ mutants! {
     PruningTold = "pruning-told",
     /// Pruning removes nothing.
     LeftoversKept = "leftovers-kept",
+    /// The child of a split serves a session read whose token is its parent's.
+    ParentTokenAccepted = "parent-token-accepted",
+    /// A parent lists the keys that it has kept before the map shows its child.
+    ListedOnOldMap = "listed-on-old-map",
+    /// No memory is set aside for the copy of a shard that is split.
+    ChildUnreserved = "child-unreserved",
 }
 
 /// Whether this build has the bugs.

@@ -95,6 +95,10 @@ pub const OF_REGRESSIONS: &[Mutant] = &[
     Mutant::HistoryUnfetched,
     Mutant::IsolatedWatchKept,
     Mutant::UnreachableAwaited,
+    Mutant::OldSealCommitted,
+    Mutant::ParentTokenAccepted,
+    Mutant::ListedOnOldMap,
+    Mutant::ChildUnreserved,
 ];
 
 fn scenarios_of(mutant: Mutant) -> &'static [&'static str] {
@@ -124,7 +128,6 @@ fn scenarios_of(mutant: Mutant) -> &'static [&'static str] {
         Mutant::ClosingIgnored | Mutant::OccupiedClosed => &["databases-managed"],
         Mutant::ChildServesEarly
         | Mutant::RangeUnchecked
-        | Mutant::OldSealCommitted
         | Mutant::SealIgnored
         | Mutant::ChildSessionsDropped
         | Mutant::RangeNotInSnapshot

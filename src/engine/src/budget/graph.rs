@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use crate::mutants::{Mutant, active};
+
 /// Passes of [`Graph::fill`]. Each saturates at least one node.
 const PASSES: usize = 8;
 
@@ -39,7 +41,8 @@ impl Graph {
             for &node in &nodes {
                 held[node].push(shard);
             }
-            let copies = topology.copy.iter().filter(|(parent, _)| usize::from(*parent) == shard);
+            let copy = topology.copy.iter().filter(|_| !active(Mutant::ChildUnreserved));
+            let copies = copy.filter(|(parent, _)| usize::from(*parent) == shard);
             for node in copies
                 .flat_map(|(_, ids)| ids)
                 .filter_map(|id| ids.binary_search(id).ok())

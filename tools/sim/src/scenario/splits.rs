@@ -60,7 +60,9 @@ fn with_incidents(dice: &mut Dice, kinds: &[Draw]) -> Plan {
     let mut plan = managed::calm(dice);
     let workload = &mut plan.workload;
     (workload.keys, workload.operations) = (6 + dice.below(10), 600 + dice.below(900));
-    (workload.sessions, workload.any_node, workload.watchers) = (dice.chance(800), dice.chance(300), 1);
+    (workload.sessions, workload.any_node) = (dice.chance(800), dice.chance(300));
+    // A shard that nobody watches applies plain writes in batches.
+    workload.watchers = dice.chance(600).into();
     workload.transactions = dice.chance(250).then_some(Transactions::Bank);
     plan.setup.forwards = plan.workload.any_node;
     let machines = plan.nodes;

@@ -7,6 +7,7 @@
 use generation_engine::Shard;
 use generation_engine::atomic::{Atomic, Request};
 use generation_engine::batch::Operation;
+use generation_engine::mutants::{Mutant, active};
 use generation_engine::slots::Slots;
 
 use super::Executor;
@@ -84,7 +85,7 @@ impl Executor<'_> {
     fn is_shown(&self, shard: u16, state: &Shard) -> bool {
         let ownership = state.ownership();
         let is_in_map = |slots: Slots| self.map.published_end(shard).is_some_and(|end| end <= slots.end);
-        ownership.following.is_none() && ownership.slots.is_none_or(is_in_map)
+        ownership.following.is_none() && (ownership.slots.is_none_or(is_in_map) || active(Mutant::ListedOnOldMap))
     }
 
     /// Whether a key may be read from this state. If not, the read has been refused.

@@ -68,7 +68,8 @@ impl<D: Disk> Group<D> {
                 let own = replica.config().machine.epoch;
                 // A token of another shard does not constrain this one.
                 // Unless this one was split off: the client's map is old then, and it cannot say what it has seen here.
-                if (shard != self.shard || (epoch < own && index > 0)) && replica.ownership().born > 0 {
+                let is_child = replica.ownership().born > 0 && !active(Mutant::ParentTokenAccepted);
+                if (shard != self.shard || (epoch < own && index > 0)) && is_child {
                     read.consistency = Consistency::Linearizable;
                     return self.queue(now, &replica, read);
                 }

@@ -1,5 +1,7 @@
 //! Defects of the controller that the simulator once found. See `regressions.rs` at the root of this suite.
 
+mod splits;
+
 use generation_proto::cluster::encode_setting;
 use generation_sim::{DiskWeather, Host};
 

@@ -1,0 +1,140 @@
+//! Moments of a split that random faults seldom meet.
+
+use generation_node::points::SPLIT_REPLAYED;
+use generation_node::records::growth::REQUEST_SETTING;
+use generation_proto::cluster::encode_setting;
+use generation_proto::reply::{Page, Stat};
+use generation_proto::request::Scan;
+use generation_sim::{Ambush, Host, Strike};
+
+use super::*;
+
+/// A cluster of one shard, which has the keys of [`write_all`].
+fn filled(nodes: usize, replication_factor: u8) -> (Sim, Vec<Lane>) {
+    let setup = NodeSetup { shards: 1, ..setup(1) };
+    let (mut sim, lanes) = cluster_of(&setup, 53, nodes, replication_factor);
+    write_all(&mut sim, &lanes, 0);
+    (sim, lanes)
+}
+
+fn begin_split(sim: &mut Sim, lane: Lane) {
+    let mut body = BytesMut::new();
+    encode_setting(REQUEST_SETTING, "to 2", &mut body);
+    // It is refused until the nodes have agreed on their format.
+    eventually(sim, |sim| {
+        (status(&ask(sim, lane, Verb::Configure, &body)) == Status::Ok).then_some(())
+    });
+}
+
+fn await_split(sim: &mut Sim, lane: Lane) -> Map {
+    until(sim, lane, |map| {
+        map.shards.get(1).is_some_and(|child| child.leader != 0)
+    })
+}
+
+#[test]
+fn a_confirmation_that_comes_after_its_seal_was_lifted_commits_nothing() {
+    guards_against(Mutant::OldSealCommitted, || {
+        let (mut sim, lanes) = filled(2, 1);
+        let parent = map_of(&mut sim, lanes[0]).shards[0].leader as usize - 1;
+        let child = 1 - parent;
+        sim.ambush(Ambush {
+            node: Some(child),
+            point: Some(SPLIT_REPLAYED.to_owned()),
+            skip: 0,
+            strike: Strike::Freeze,
+        });
+        begin_split(&mut sim, lanes[parent]);
+        sim.until(|sim| sim.is_frozen(child).then_some(()));
+        let keys: Vec<String> = (0..24).map(|number| format!("key-{number}")).collect();
+        for key in &keys {
+            write(&mut sim, &lanes, parent, key.as_bytes(), b"later");
+        }
+        assert_eq!(map_of(&mut sim, lanes[parent]).shards.len(), 1);
+        sim.thaw(child);
+        await_split(&mut sim, lanes[parent]);
+        for key in &keys {
+            assert_eq!(read(&mut sim, &lanes, parent, key.as_bytes()).unwrap(), b"later");
+        }
+    });
+}
+
+/// A client with the old map takes the index of a write in the child for the parent's.
+#[test]
+fn a_token_of_the_parent_does_not_satisfy_a_read_of_the_child() {
+    guards_against(Mutant::ParentTokenAccepted, || {
+        let (mut sim, lanes) = filled(3, 3);
+        begin_split(&mut sim, lanes[0]);
+        await_split(&mut sim, lanes[0]);
+        sim.run_for(Duration::from_secs(5));
+        let map = settled(&mut sim, lanes[0], 3);
+        let (key, leader) = (key_of(&map, 1), map.shards[1].leader as usize - 1);
+        let (behind, other) = ((leader + 1) % 3, (leader + 2) % 3);
+        let sources = [Host::Node(leader), Host::Node(other)];
+        sim.slow_link(&sources, &[Host::Node(behind)], Duration::from_millis(50));
+        let written = put(&mut sim, lanes[leader], &key, b"later").meta;
+        let options = RequestOptions {
+            consistency: Consistency::Session {
+                shard: 0,
+                epoch: 0,
+                index: written.index,
+            },
+            ..RequestOptions::default()
+        };
+        let response = call_with(&mut sim, lanes[behind], Operation::Get { key: &key }, options);
+        assert_eq!((status(&response), &response.body[..]), (Status::Ok, &b"later"[..]));
+    });
+}
+
+#[test]
+fn a_listing_has_every_key_unless_its_map_shows_the_child() {
+    guards_against(Mutant::ListedOnOldMap, || {
+        let (mut sim, lanes) = filled(3, 3);
+        let lane = lanes[map_of(&mut sim, lanes[0]).shards[0].leader as usize - 1];
+        let scan = Scan {
+            shard: 0,
+            limit: 100,
+            cursor: 0,
+            prefix: b"",
+        };
+        begin_split(&mut sim, lane);
+        let (deadline, mut refused) = (sim.now() + Duration::from_secs(30), 0);
+        loop {
+            let response = call(&mut sim, lane, Operation::Keys(scan));
+            if map_of(&mut sim, lane).shards.len() > 1 {
+                break;
+            } else if status(&response) == Status::Ok {
+                assert_eq!(Page::decode(&response.body).unwrap().0.count, 24);
+            } else {
+                refused += 1;
+            }
+            assert!(sim.now() < deadline, "the split never ends");
+        }
+        assert!(refused > 0, "no listing fell between the commit and the publication");
+    });
+}
+
+#[test]
+fn a_full_node_makes_room_before_it_takes_the_copy() {
+    const BUDGET: u64 = 64 << 10;
+    guards_against(Mutant::ChildUnreserved, || {
+        let mut setup = NodeSetup { shards: 1, ..setup(1) };
+        setup.shard.budget_bytes = BUDGET;
+        let (mut sim, lanes) = cluster_of(&setup, 53, 3, 3);
+        for number in 0..200 {
+            write(&mut sim, &lanes, 0, format!("key-{number}").as_bytes(), &[0; 400]);
+        }
+        let used = |sim: &mut Sim| -> u64 {
+            let response = call(sim, lanes[0], Operation::Stats);
+            let stats = Stat::decode_all(&response.body).map(Result::unwrap);
+            let of_shards = stats.filter(|stat| ["shard.0.used_bytes", "shard.1.used_bytes"].contains(&stat.name));
+            of_shards.map(|stat| stat.value).sum()
+        };
+        assert!(used(&mut sim) > BUDGET * 3 / 4);
+        begin_split(&mut sim, lanes[0]);
+        eventually(&mut sim, |sim| {
+            assert!(used(sim) <= BUDGET + BUDGET / 50);
+            (map_of(sim, lanes[0]).shards.len() > 1).then_some(())
+        });
+    });
+}
