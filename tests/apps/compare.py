@@ -11,6 +11,8 @@ from stores import NODES, Generation, Store, Valkey
 
 STORES = (Generation, Valkey)
 FAULTS = ["kill", trial.CUT] * 2
+# Under faults every worker keeps up with its producer, which does not wait for jobs that the store may have lost.
+FAULT_JOBS, PAUSE = 500, 0.025
 SUBSCRIBERS = 1_000
 
 
@@ -33,7 +35,7 @@ def queues(jobs: int = 5_000, *names: str) -> None:
                 rate = job_rate(store, library, jobs)
             with kind() as store, trial.Application(library, store) as application:
                 application.check()
-                (outcome,), writes = trial.run(store, [application], FAULTS, jobs, pause=0)
+                (outcome,), writes = trial.run(store, [application], FAULTS, FAULT_JOBS, PAUSE, backlog=0)
             counts = [outcome.acknowledged, len(outcome.lost), len(outcome.in_flight), outcome.repeated]
             row = [library.name, store.name, f"{rate:.0f}", *counts, f"{outcome.longest_gap:.1f}", writes]
             print("|", " | ".join(map(str, row)), "|", flush=True)

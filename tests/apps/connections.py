@@ -12,8 +12,6 @@ import redis
 # Without it a client waits for as long as its node is frozen. It must be longer than a library's blocking pops.
 SOCKET_TIMEOUT = 3
 
-MAX_BACKLOG = 20
-
 
 def trial() -> Any:
     return json.loads(os.environ["TRIAL"])
@@ -49,6 +47,5 @@ def produce(enqueue: Callable[[int], object]) -> None:
         else:
             append("acknowledged", number)
         time.sleep(trial()["pause"])
-        # These libraries enqueue several times as fast as they work. A paced trial must not leave minutes of work.
-        while trial()["pause"] and backlog() > MAX_BACKLOG:
+        while trial()["backlog"] and backlog() > trial()["backlog"]:
             time.sleep(0.05)

@@ -41,6 +41,9 @@ QUIET = 6
 # How far from the jobs that ran during a fault another can be that was being fetched.
 FETCH_DISTANCE = 12
 
+# The Python libraries enqueue several times as fast as they work. Their producers wait while so many jobs have not run.
+BACKLOG = 20
+
 
 @dataclass(frozen=True)
 class Library:
@@ -120,8 +123,8 @@ class Application:
         self.worker = self.start(self.library.worker)
         self.check()
 
-    def produce(self, pause: float, jobs: int = 10**9) -> None:
-        self.producer = self.start([*self.library.program, "produce"], pause=pause, count=jobs)
+    def produce(self, pause: float, jobs: int = 10**9, backlog: int = 0) -> None:
+        self.producer = self.start([*self.library.program, "produce"], pause=pause, count=jobs, backlog=backlog)
 
     def lines(self, name: str) -> list[str]:
         if self.worker.poll() is not None:
@@ -240,14 +243,19 @@ def inflict(store: Store, fault: str, applications: Sequence[Application]) -> tu
 
 
 def run(
-    store: Store, applications: Sequence[Application], faults: Sequence[str], jobs: int, pause: float
+    store: Store,
+    applications: Sequence[Application],
+    faults: Sequence[str],
+    jobs: int,
+    pause: float,
+    backlog: int = BACKLOG,
 ) -> tuple[list[Outcome], int]:
     """Has at least `jobs` of each acknowledged around the faults. Also returns the writes that the store has lost."""
     ledger, times = Ledger(store), []
     ledger.start()
     try:
         for application in applications:
-            application.produce(pause)
+            application.produce(pause, backlog=backlog)
         for fault in faults:
             advance(applications, jobs // (len(faults) + 1))
             times.append(inflict(store, fault, applications))
