@@ -34,7 +34,7 @@ HERE = Path(__file__).parent
 # Without a namespace, a node cannot be cut off.
 CUT = "cut" if HAS_NAMESPACE else "freeze"
 
-# Seconds for which a node stays cut off after it was replaced, and without a job before the missing ones are given up.
+# Seconds for which a node stays away after it was replaced, and without a job before the missing ones are given up.
 HOLD = 2
 QUIET = 6
 
@@ -56,6 +56,8 @@ class Library:
     stranded: str | None = None
     # It takes back unfinished jobs when a worker starts, and otherwise only after minutes.
     recovers_at_start: bool = False
+    # Its worker applies no timeout to a blocking pop, and so may wait for as long as its node is frozen.
+    waits_for_frozen: bool = False
 
 
 PYTHON = sys.executable
@@ -67,6 +69,7 @@ LIBRARIES = (
         (PYTHON, "-m", "celery", "-A", "celery_app", "worker", "--pool", "solo", "--without-mingle"),
         fetches=1,
         recovers_at_start=True,
+        waits_for_frozen=True,
     ),
     Library("RQ", (PYTHON, "rq_app.py"), (PYTHON, "rq_app.py", "work"), stranded="rq:job:job-{}"),
     Library("BullMQ", ("node", "bullmq_app.js"), ("node", "bullmq_app.js", "work")),
@@ -230,8 +233,8 @@ def inflict(store: Store, fault: str, applications: Sequence[Application]) -> tu
     try:
         others = [node for node in NODES if node != victim]
         wait_until("another leader", lambda: store.leader(others) in others)
-        time.sleep(HOLD if fault == "cut" else 0)
-        advance(applications, 10)
+        time.sleep(0 if fault == "kill" else HOLD)
+        advance([one for one in applications if fault != "freeze" or not one.library.waits_for_frozen], 10)
     finally:
         store.join()
         if fault == "freeze":
