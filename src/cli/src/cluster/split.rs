@@ -43,7 +43,7 @@ pub(super) struct Split {
     /// Check the request and show the first split, but change nothing.
     #[arg(long, conflicts_with = "wait")]
     dry_run: bool,
-    /// Split although clients of earlier releases are connected. Restart their watches, scans and prefix deletions afterwards.
+    /// Split although a sharded database has a quota, or clients of earlier releases are connected. Restart those clients afterwards.
     #[arg(long)]
     force: bool,
     /// Maximum time to wait for completion; 0s does not wait.

@@ -334,6 +334,19 @@ fn a_restore_is_whole_although_shards_are_split_in_each_of_its_stages() {
 }
 
 #[test]
+fn a_split_that_would_cut_the_shards_parts_of_a_quota_must_be_forced() {
+    let cluster = start("--nodes 3 --shards 1");
+    json(&cluster, "database set 1 --unsharded --quota 1MiB");
+    json(&cluster, "database set 2 --quota 1MiB");
+    for line in ["cluster split --to 4", "cluster split 0 --dry-run"] {
+        assert_fails(&cluster, line, 1, "quota of database 2 would fall");
+    }
+    json(&cluster, "cluster split --to 4 --force --dry-run");
+    json(&cluster, "database set 2 --quota none");
+    split(&cluster, 2);
+}
+
+#[test]
 fn a_join_gives_advice_which_auto_split_follows() {
     let mut cluster = start("--nodes 3 --shards 1");
     let stored = fill(&cluster, "key:", 200);

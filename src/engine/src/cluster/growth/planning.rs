@@ -283,6 +283,16 @@ pub fn request(cluster: &Cluster, seen: &Observed, request: Request) -> Result<(
     if cluster.databases().iter().any(|database| database.is_changing) {
         return Err("the placement of a database is changing: try again in a few seconds".to_owned());
     }
+    let mut databases = cluster.databases().into_iter().enumerate();
+    let divided = databases.find(|(_, database)| database.quota_bytes > 0 && !database.is_unsharded);
+    if let Some((number, database)) = divided.filter(|_| !request.is_forced) {
+        return Err(format!(
+            "each shard's part of the quota of database {number} would fall from {} bytes to {}, and a shard that holds more evicts \
+             keys or refuses writes: run `generation database set {number} --quota none` and set it again afterwards, or pass --force",
+            database.shard_quota_bytes(count),
+            database.shard_quota_bytes(goal),
+        ));
+    }
     let first = match splits.unpublished(cluster) {
         Some(pending) => format!("shard {} is being split", pending.parent),
         None => propose(cluster, seen, named)?.to_string(),
