@@ -56,15 +56,17 @@ impl Checkpoint {
             Ok(found) if ![found.existing, Existing::Refuse].contains(&expected.existing) => {
                 "it was started with another choice of --merge and --replace".to_owned()
             }
-            Ok(found) if found.target.len() < target.len() && expected.target.starts_with(&found.target) => {
-                "a shard of the cluster has been split since".to_owned()
-            }
-            Ok(found) if found.target != expected.target => {
+            Ok(found) if !expected.target.starts_with(&found.target) => {
                 "it is of another cluster, or the cluster has lost data or had another restore since".to_owned()
             }
-            Ok(found) => {
+            Ok(mut found) => {
+                // A shard that was split off since may have lost entries unnoticed, so all are written again.
+                if found.target.len() < target.len() {
+                    found.done.clear();
+                }
                 return Ok(Self {
                     path: expected.path,
+                    target: expected.target,
                     ..found
                 });
             }

@@ -334,6 +334,24 @@ fn a_restore_is_whole_although_shards_are_split_in_each_of_its_stages() {
 }
 
 #[test]
+fn an_interrupted_restore_is_resumed_after_a_split() {
+    let cluster = start("--nodes 3 --shards 1");
+    let stored = fill(&cluster, "key:", 5_000);
+    json(&cluster, "backup create data/backups");
+    fill(&cluster, "replaced:", 10);
+    let line = "backup restore data/backups --replace --checkpoint data/checkpoint";
+    let mut slow = cluster.command();
+    slow.env("GENERATION_CONFIG", cluster.config());
+    let mut slow = slow.args(line.split(' ')).args(["--rate", "64KiB"]).spawn().unwrap();
+    wait_until("a checkpoint", || cluster.data().join("checkpoint").exists());
+    slow.kill().unwrap();
+    slow.wait().unwrap();
+    split(&cluster, 2);
+    json(&cluster, &format!("{line} --resume"));
+    assert!(entries(&cluster) == stored);
+}
+
+#[test]
 fn a_split_that_would_cut_the_shards_parts_of_a_quota_must_be_forced() {
     let cluster = start("--nodes 3 --shards 1");
     json(&cluster, "database set 1 --unsharded --quota 1MiB");
