@@ -5,6 +5,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use generation_client::{Client, Rejected};
 use generation_engine::settings::{Key, Settings};
+use generation_engine::slots::Slots;
+use generation_proto::Map;
 use generation_proto::backup::{Backup, Description};
 use tokio::time::Instant;
 
@@ -88,6 +90,24 @@ pub(crate) fn shard_count(client: &Client) -> Result<u16, Error> {
         return Err(Error::Refused(message.to_owned()));
     }
     Ok(map.shards.len() as u16)
+}
+
+/// For each shard, of how many equal parts of a sharded database's quota it has one.
+pub(crate) fn quota_parts(map: &Map, founding: Option<u16>) -> Vec<u16> {
+    let mut parts = vec![map.shards.len() as u16; map.shards.len()];
+    for (range, founding) in map.ranges.iter().zip(founding.into_iter().cycle()) {
+        let (first, end) = (range.first, range.last + 1);
+        if let Some(parts) = parts.get_mut(usize::from(range.shard)) {
+            *parts = Slots { first, end }.parts_of(range.shard, founding);
+        }
+    }
+    parts
+}
+
+/// The most of those: that of the narrowest shard.
+pub(crate) fn most_quota_parts(client: &Client) -> u16 {
+    let parts = quota_parts(&client.known_map(), client.placement().founding());
+    parts.into_iter().max().unwrap_or(1)
 }
 
 /// A shard's settings as those of a cluster with so many shards, by name.

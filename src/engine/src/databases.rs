@@ -19,7 +19,7 @@
 //! 18  u8   policy: 0 default, 1 evict, 2 no-evict
 //! 19  u8   1 unsharded + 2 changing + 4 session reads
 //! ```
-//! A [`Rule`] adds u16 shards of the cluster, and u8 1 if it is closed.
+//! A [`Rule`] adds u16 parts of the quota, and u8 1 if it is closed.
 
 use crate::codec::Reader;
 use crate::config::{DATABASES, Policy, SHARD_BYTES};
@@ -177,20 +177,20 @@ impl Database {
         self
     }
 
-    /// The part of its quota that one of `shards` shards enforces; 0: no limit.
+    /// The part of its quota that a shard enforces if `shards` of its width have all slots; 0: no limit.
     pub fn shard_quota_bytes(&self, shards: u16) -> u64 {
         let parts = if self.is_unsharded { 1 } else { shards.max(1) };
         self.quota_bytes.div_ceil(parts.into())
     }
 
-    /// Refuses a quota that leaves a shard too little.
+    /// Refuses a quota that leaves such a shard too little.
     pub fn check_quota(&self, shards: u16) -> Result<(), String> {
         let least = *SHARD_BYTES.start();
         if (1..least).contains(&self.shard_quota_bytes(shards)) {
             let parts = if self.is_unsharded { 1 } else { shards };
             let least = size_text(least * u64::from(parts));
             return Err(format!(
-                "the quota must be at least {least}: 64KiB for each shard of the database"
+                "the quota must be at least {least}, so that each shard's part is 64KiB or more"
             ));
         }
         Ok(())
@@ -247,7 +247,7 @@ impl Database {
 pub struct Rule {
     /// The settings.
     pub database: Database,
-    /// How many shards the cluster has.
+    /// The shard has one of so many equal parts of the quota.
     pub shards: u16,
     /// Whether the shard takes none of its keys. In the log it says that the database is unsharded in another shard.
     pub is_closed: bool,

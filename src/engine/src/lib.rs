@@ -66,7 +66,8 @@ pub use config::{DATABASES, MAX_KEY_BYTES, MAX_VALUE_BYTES, PINNED_SHARE, Policy
 pub use databases::Rule;
 pub use progress::Progress;
 pub use shard::{
-    ByDatabase, Change, ChangeKind, Cursor, EntryRef, Held, Opened, Overlay, OverlayLimit, Restore, RestoreError, Shard,
+    ByDatabase, Change, ChangeKind, Cursor, EntryRef, Held, Opened, Overlay, OverlayLimit, Restore, RestoreError,
+    Shard, Weight, Weights,
 };
 pub use snapshot::{Part, SnapshotBusy, SnapshotEntry, SnapshotHead, Tolerated};
 pub use stats::{DatabaseStats, ShardStats};

@@ -9,6 +9,7 @@ mod quota;
 mod restore;
 mod rules;
 mod txn;
+mod weights;
 
 use self::collections::{FREED_PER_ENTRY, Readers};
 use self::rules::{Delta, Rules};
@@ -32,6 +33,7 @@ pub use changes::{Change, ChangeKind};
 pub use quota::ByDatabase;
 pub use restore::{Restore, RestoreError};
 pub use txn::{Held, Opened, Overlay, OverlayLimit};
+pub use weights::{Weight, Weights};
 
 /// Keys of a batch whose buckets are asked for together.
 const HASHED: usize = 64;

@@ -78,6 +78,16 @@ impl Slots {
     pub const fn parts(self) -> u16 {
         (SLOTS + self.count() / 2) / self.count()
     }
+
+    /// The same for the slots of a `shard` in a cluster that was founded with so many: exactly that count, unless it was split.
+    #[must_use]
+    pub fn parts_of(self, shard: u16, founding: u16) -> u16 {
+        if shard < founding && self == Self::even(shard, founding) {
+            founding
+        } else {
+            self.parts()
+        }
+    }
 }
 
 impl fmt::Display for Slots {

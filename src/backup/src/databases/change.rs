@@ -10,6 +10,7 @@ use generation_proto::cluster::{Verb, encode_setting};
 use tokio::time::{Instant, sleep};
 
 use super::{Listed, Report};
+use crate::cluster::most_quota_parts;
 
 /// How often the nodes are asked whether they have a change.
 const POLL: Duration = Duration::from_millis(50);
@@ -37,14 +38,13 @@ pub async fn change(
     settings: &[Setting],
     patience: Duration,
 ) -> Result<Listed, ChangeError> {
-    let deadline = Instant::now() + patience;
-    let shards = client.known_map().shards.len() as u16;
+    let (deadline, parts) = (Instant::now() + patience, most_quota_parts(client));
     let before = Report::take(client)
         .await
         .map_err(ChangeError::Failed)?
         .database(number);
     let wanted = settings.iter().copied().fold(before.settings, Database::with);
-    wanted.check_quota(shards).map_err(ChangeError::Refused)?;
+    wanted.check_quota(parts).map_err(ChangeError::Refused)?;
     let is_moving = wanted.is_unsharded != before.settings.is_unsharded;
     if is_moving && count_keys(client, number).await.map_err(ChangeError::Failed)? > 0 {
         return Err(ChangeError::Refused(not_empty(number)));
@@ -52,7 +52,7 @@ pub async fn change(
     let is_too_small = before
         .settings
         .with(Setting::Unsharded(wanted.is_unsharded))
-        .check_quota(shards)
+        .check_quota(parts)
         .is_err();
     let mut settings = settings.to_vec();
     settings.sort_by_key(|setting| match setting {

@@ -16,7 +16,7 @@ use super::collections::{self, Costs, cost_of_existing};
 use super::databases::{occupied, slot_table};
 use super::settings::Plan;
 use super::{Existing, RestoreOptions};
-use crate::cluster::{Shard, persist, shard_count};
+use crate::cluster::{Shard, persist, quota_parts, shard_count};
 use crate::entry::count_keys;
 use crate::progress::Observer;
 use crate::{Entry, Error, Source};
@@ -141,8 +141,9 @@ impl Demand {
                 self.longest_value
             )));
         }
-        self.check_pins(source, target)?;
-        let is_over_quota = self.check_quotas(source, options, target)?;
+        let parts = quota_parts(&self.map, client.placement().founding());
+        self.check_pins(source, target, &parts)?;
+        let is_over_quota = self.check_quotas(source, options, target, &parts)?;
         let mut freed = Loads::new(&self.map, client.placement())?;
         let nodes = Node::all(client, &self.map).await;
         if self.incoming.excess(target, &nodes, &freed).is_none() {
@@ -168,10 +169,16 @@ impl Demand {
     }
 
     /// Refuses entries that exceed their database's quota, unless it may evict them. Returns whether it will.
-    fn check_quotas(&self, source: &Source, options: &RestoreOptions, target: &[Shard]) -> Result<bool, Error> {
+    fn check_quotas(
+        &self,
+        source: &Source,
+        options: &RestoreOptions,
+        target: &[Shard],
+        parts: &[u16],
+    ) -> Result<bool, Error> {
         let mut is_over = false;
         for (&(shard, number), (load, _)) in &self.parts {
-            let quota = self.databases[usize::from(number)].shard_quota_bytes(target.len() as u16);
+            let quota = self.databases[usize::from(number)].shard_quota_bytes(parts[usize::from(shard)]);
             if quota == 0 || load.bytes <= quota {
                 continue;
             }
@@ -190,7 +197,7 @@ impl Demand {
     }
 
     /// Refuses pinned entries that exceed their share of a shard. Eviction cannot make room for those.
-    fn check_pins(&self, source: &Source, target: &[Shard]) -> Result<(), Error> {
+    fn check_pins(&self, source: &Source, target: &[Shard], parts: &[u16]) -> Result<(), Error> {
         // By shard, and by database for those that have a share of their own.
         let mut shares: BTreeMap<(u16, Option<u8>), Load> = BTreeMap::new();
         for (&(shard, number), (_, pinned)) in &self.parts {
@@ -209,7 +216,7 @@ impl Demand {
         for ((number, own), load) in shares {
             let limit = |key| target[usize::from(number)].settings.get(key).unwrap_or(u64::MAX);
             let quota = own.map_or(0, |own| {
-                self.databases[usize::from(own)].shard_quota_bytes(target.len() as u16)
+                self.databases[usize::from(own)].shard_quota_bytes(parts[usize::from(number)])
             });
             let name = if quota > 0 && load.bytes > quota / PINNED_SHARE {
                 "--quota"

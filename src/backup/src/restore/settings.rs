@@ -13,7 +13,7 @@ use generation_proto::placement::Placement;
 
 use super::databases::occupied;
 use super::{Existing, RestoreOptions};
-use crate::cluster::{persist, shard_count};
+use crate::cluster::{most_quota_parts, persist, shard_count};
 use crate::databases::{ChangeError, Report, change};
 use crate::manifest::Section;
 use crate::{Error, Source};
@@ -125,7 +125,7 @@ impl Plan {
                     ..next.with(theirs)
                 });
                 let is_free = ours == default && !fixed.contains(&number);
-                if let Some(next) = next.filter(|next| is_free && next.check_quota(shards).is_ok()) {
+                if let Some(next) = next.filter(|next| is_free && next.check_quota(most_quota_parts(client)).is_ok()) {
                     plan.after[usize::from(number)] = next;
                     plan.changes.entry(number).or_default().push(theirs);
                 } else {

@@ -1,6 +1,8 @@
 //! The record of the databases' settings, from format 6: a version byte, and each database as [`crate::databases`] encodes it.
 
+use super::growth::{Wanted, quotas};
 use super::records::RECORD_VERSION;
+use super::splits::Splits;
 use super::step::Step;
 use super::view::Cluster;
 use crate::databases::{self, Database, Databases, Setting};
@@ -48,9 +50,11 @@ pub fn set(cluster: &Cluster, number: u8, (name, value): (&str, &str), unix_ms: 
     let current = current.ok_or_else(|| format!("there is no database {number}; they are 0 to 15"))?;
     let setting =
         Setting::parse(name, value).map_err(|expected| format!("invalid {name} {value:?}: expected {expected}"))?;
-    current.with(setting).check_quota(cluster.shard_count())?;
+    let splits = Splits::of(cluster);
+    let parts = quotas::most_parts(cluster, Wanted::recorded(&splits, cluster.shard_count()));
+    current.with(setting).check_quota(parts)?;
     if matches!(setting, Setting::Unsharded(wanted) if wanted != current.is_unsharded)
-        && super::splits::Splits::of(cluster).pending(cluster).is_some()
+        && splits.pending(cluster).is_some()
     {
         return Err("a shard is being split: change the placement once that is done".to_owned());
     }

@@ -1,13 +1,19 @@
 //! Shards that are split in real clusters, under their clients and through failures.
 
+mod quotas;
+
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU64;
 use std::process::Command;
-use std::sync::Mutex;
+use std::sync::{Mutex, Once};
 use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
 use futures_util::future::join_all;
-use generation_backup::{DataDirectory, Existing, PolicyChoice, Progress, RestoreOptions, Source, restore};
+use generation_backup::{
+    CreateOptions, DataDirectory, Existing, PolicyChoice, Progress, RestoreOptions, Source, create, destination,
+    restore,
+};
 use generation_client::{Client, ClientConfig, Op, Transaction, WatchEvent, WatchStream};
 use redis::Commands as _;
 
@@ -279,6 +285,33 @@ fn backups_from_before_during_and_after_splits_have_every_entry() {
 }
 
 #[test]
+fn a_backup_has_the_shards_that_were_split_off_after_it_began() {
+    let cluster = start("--nodes 3 --shards 2");
+    let stored = fill(&cluster, "key:", 1_000);
+    let (config, program) = (cluster.config(), cluster.command().get_program().to_owned());
+    let once = Once::new();
+    // The first shard's image is being read, and the second's is not taken yet.
+    let observer = |_| {
+        once.call_once(|| {
+            let mut command = Command::new(&program);
+            let line = "cluster split --to 4 --wait 5m --timeout 60s".split(' ');
+            let output = command.env("GENERATION_CONFIG", &config).args(line).output();
+            assert!(output.as_ref().unwrap().status.success(), "{output:?}");
+        });
+    };
+    let options = CreateOptions {
+        rate: NonZeroU64::new(1 << 30),
+        patience: 10 * PATIENCE,
+    };
+    let to = destination::open(cluster.data().join("backups").to_str().unwrap()).unwrap();
+    let manifest = block_on(async { create(&connect(&config).await, &*to, options, &observer).await.unwrap() });
+    assert_eq!(manifest.shards.len(), 4);
+    json(&cluster, "kv delete --prefix key:");
+    let restored = json(&cluster, "backup restore data/backups");
+    assert!(entries(&cluster) == stored, "{restored:?}");
+}
+
+#[test]
 fn a_restore_is_whole_although_shards_are_split_in_each_of_its_stages() {
     let mut origin = Cluster::start(&["--shards", "1"]);
     let mut stored = fill(&origin, "key:", 500);
@@ -349,19 +382,6 @@ fn an_interrupted_restore_is_resumed_after_a_split() {
     split(&cluster, 2);
     json(&cluster, &format!("{line} --resume"));
     assert!(entries(&cluster) == stored);
-}
-
-#[test]
-fn a_split_that_would_cut_the_shards_parts_of_a_quota_must_be_forced() {
-    let cluster = start("--nodes 3 --shards 1");
-    json(&cluster, "database set 1 --unsharded --quota 1MiB");
-    json(&cluster, "database set 2 --quota 1MiB");
-    for line in ["cluster split --to 4", "cluster split 0 --dry-run"] {
-        assert_fails(&cluster, line, 1, "quota of database 2 would fall");
-    }
-    json(&cluster, "cluster split --to 4 --force --dry-run");
-    json(&cluster, "database set 2 --quota none");
-    split(&cluster, 2);
 }
 
 #[test]

@@ -3,12 +3,13 @@
 use std::cmp::Reverse;
 use std::fmt;
 
+use super::quotas;
 use crate::cluster::placement::{Layout, with};
-use crate::cluster::splits::{MAX_SHARDS, Pending, Splits};
-
 use crate::cluster::records::{Config, NodeState};
+use crate::cluster::splits::{MAX_SHARDS, Pending, Splits};
 use crate::cluster::{Cluster, Observed, Step, memory};
 use crate::format;
+use crate::slots::Slots;
 use crate::units::{milliseconds, size_text};
 
 /// The name under which a [`Request`] travels as a change of a setting.
@@ -37,6 +38,26 @@ pub enum Wanted {
     Count(u16),
     /// That no further split begins, and the one under way is rolled back if it still can be.
     Cancel,
+}
+
+impl Wanted {
+    /// What the record asks for, in a cluster of `count` shards.
+    #[must_use]
+    pub const fn recorded(splits: &Splits, count: u16) -> Self {
+        match splits.named {
+            Some(shard) if splits.goal > count => Self::Shard { shard, count },
+            _ => Self::Count(splits.goal),
+        }
+    }
+
+    /// Its first split alone.
+    #[must_use]
+    pub const fn first(self, count: u16) -> Self {
+        match self {
+            Self::Count(goal) if goal > count => Self::Count(count + 1),
+            _ => self,
+        }
+    }
 }
 
 /// An operator's request. Its text is `shard SHARD COUNT`, `to COUNT` or `cancel`, and then any of `dry-run` and `force`.
@@ -140,6 +161,14 @@ impl fmt::Display for Proposal {
     }
 }
 
+/// The first of the shards with the most slots.
+pub(super) fn widest(ranges: &[Slots]) -> u16 {
+    // Halves of an odd number differ by a slot, which does not count.
+    let each = (0..).zip(ranges);
+    let widest = each.min_by_key(|(_, slots)| Reverse(slots.count().next_multiple_of(2)));
+    widest.map_or(0, |(shard, _)| shard)
+}
+
 /// Plans the split of the `named` shard, or else of the widest.
 ///
 /// # Errors
@@ -147,11 +176,7 @@ impl fmt::Display for Proposal {
 pub fn propose(cluster: &Cluster, seen: &Observed, named: Option<u16>) -> Result<Proposal, String> {
     let (config, splits) = (upgraded(cluster)?, Splits::of(cluster));
     let ranges = splits.ranges(cluster);
-    // Halves of an odd number differ by a slot, which does not count.
-    let widest = (0..)
-        .zip(&ranges)
-        .min_by_key(|(_, slots)| Reverse(slots.count().next_multiple_of(2)));
-    let parent = named.or(widest.map(|(shard, _)| shard)).unwrap_or(0);
+    let parent = named.unwrap_or_else(|| widest(&ranges));
     let (Some(slots), Some(record)) = (ranges.get(usize::from(parent)), cluster.shard(parent)) else {
         return Err(format!(
             "there is no shard {parent}; shards are 0 to {}",
@@ -283,16 +308,7 @@ pub fn request(cluster: &Cluster, seen: &Observed, request: Request) -> Result<(
     if cluster.databases().iter().any(|database| database.is_changing) {
         return Err("the placement of a database is changing: try again in a few seconds".to_owned());
     }
-    let mut databases = cluster.databases().into_iter().enumerate();
-    let divided = databases.find(|(_, database)| database.quota_bytes > 0 && !database.is_unsharded);
-    if let Some((number, database)) = divided.filter(|_| !request.is_forced) {
-        return Err(format!(
-            "each shard's part of the quota of database {number} would fall from {} bytes to {}, and a shard that holds more evicts \
-             keys or refuses writes: run `generation database set {number} --quota none` and set it again afterwards, or pass --force",
-            database.shard_quota_bytes(count),
-            database.shard_quota_bytes(goal),
-        ));
-    }
+    quotas::check_parts(cluster, request.wanted)?;
     let first = match splits.unpublished(cluster) {
         Some(pending) => format!("shard {} is being split", pending.parent),
         None => propose(cluster, seen, named)?.to_string(),

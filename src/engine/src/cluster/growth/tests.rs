@@ -5,7 +5,7 @@ use crate::cluster::planner::tests::world::World;
 use crate::cluster::preflight::set_config;
 use crate::cluster::records::RecordKey;
 use crate::cluster::splits::*;
-use crate::format;
+use crate::{Weight, Weights, format};
 
 const GIB: u64 = 1 << 30;
 
@@ -151,4 +151,88 @@ fn failed_attempts_reuse_the_shard_number_until_they_are_given_up() {
         ),
         (0, "it broke", 2)
     );
+}
+
+fn set_database(world: &mut World, name: &str, value: &str) -> Result<(), String> {
+    let step = crate::cluster::databases::set(&world.cluster, 2, (name, value), 1)?;
+    apply(world, &step.unwrap());
+    Ok(())
+}
+
+#[test]
+fn the_divisions_are_those_that_the_splits_make() {
+    let mut world = world(3, 3, "lru");
+    ask(&mut world, "shard 1 3").unwrap();
+    split(&mut world);
+    let divisions = quotas::divisions(&world.cluster, Wanted::Count(11));
+    ask(&mut world, "to 11").unwrap();
+    (4..11).for_each(|_| split(&mut world));
+    let mut ranges = Splits::of(&world.cluster).ranges(&world.cluster);
+    ranges.sort_by_key(|slots| slots.first);
+    assert_eq!(
+        Vec::from_iter(divisions.iter().map(|division| division.shard)),
+        [0, 1, 2, 3]
+    );
+    for division in divisions {
+        let within = ranges.iter().filter(|slots| division.slots.contains(slots.first));
+        assert!(within.eq(&division.runs), "{division:?}");
+    }
+}
+
+#[test]
+fn no_shard_gets_less_than_the_smallest_part_of_a_quota() {
+    let mut world = world(3, 2, "lru");
+    set_database(&mut world, "quota", "256KiB").unwrap();
+    // The fifth shard is an eighth.
+    assert!(ask(&mut world, "to 5 force").unwrap_err().contains("at least 512KiB"));
+    ask(&mut world, "to 3").unwrap();
+    for _ in ["wanted", "made"] {
+        let refusal = set_database(&mut world, "quota", "200KiB").unwrap_err();
+        assert!(refusal.contains("at least 256KiB"), "{refusal}");
+        if world.cluster.shard_count() == 2 {
+            split(&mut world);
+        }
+    }
+}
+
+#[test]
+fn each_half_must_fit_its_part_of_a_quota_unless_the_cache_is_full_anyway() {
+    // The policy; the KiB of the two halves, of the first one's pins and of its largest entry; what is advised.
+    for (policy, halves, pinned, largest, advised) in [
+        ("evict", [1_024, 0], 256, 1_024, None),
+        ("evict", [1_100, 0], 0, 1, Some("--quota 3MiB")),
+        ("evict", [1_100, 900], 0, 1, None),
+        ("evict", [1_100, 900], 0, 1_100, Some("--quota 3MiB")),
+        ("evict", [1_900, 100], 0, 1, Some("--quota 5MiB")),
+        ("evict", [500, 0], 500, 1, Some("pinned entries")),
+        ("no-evict", [500, 0], 500, 1, None),
+        ("no-evict", [1_100, 900], 0, 1, Some("--quota 3MiB")),
+    ] {
+        let mut world = world(3, 1, "lru");
+        set_database(&mut world, "quota", "2MiB").unwrap();
+        set_database(&mut world, "policy", policy).unwrap();
+        let division = quotas::divisions(&world.cluster, Wanted::Count(2)).remove(0);
+        let mut weights = Weights::default();
+        for (run, (bytes, pinned, largest)) in division
+            .runs
+            .iter()
+            .zip([(halves[0], pinned, largest), (halves[1], 0, 1)])
+        {
+            let weight = Weight {
+                bytes: bytes << 10,
+                pinned_bytes: pinned << 10,
+                largest_bytes: largest << 10,
+            };
+            weights.add(2, run.first, weight);
+        }
+        let said = division.shortage(&world.cluster, &weights).map(|it| it.to_string());
+        let is_right = said
+            .as_ref()
+            .zip(advised)
+            .is_none_or(|(said, advised)| said.contains(advised));
+        assert!(
+            is_right && said.is_some() == advised.is_some(),
+            "{policy} {halves:?}: {said:?}"
+        );
+    }
 }

@@ -230,3 +230,37 @@ proptest! {
         prop_assert_eq!(restored.state_hash(), machine.shard().state_hash());
     }
 }
+
+#[test]
+fn weighing_counts_each_entry_of_the_named_databases_once_in_its_run() {
+    let mut machine = machine(Policy::NoEvict);
+    assert!((0..3_000).all(|key| put(&mut machine, 1 + (key % 3 / 2) as u8, key, 10)));
+    assert!(pin(machine.shard_mut(), 1, 5_000));
+    let runs = [0, 2].map(|shard| crate::slots::Slots::even(shard, 3));
+    let (mut weights, mut next, mut steps) = (crate::Weights::default(), Some(0), 0);
+    while let Some(from) = next {
+        let (mut step, mut bytes) = (crate::Weights::default(), Vec::new());
+        next = machine.shard().weigh(1 << 1, &runs, from, &mut step);
+        step.encode(&mut bytes);
+        weights.add_encoded(&bytes).unwrap();
+        steps += 1;
+    }
+    assert!(steps > 1);
+    let mut pins = 0;
+    for run in runs {
+        let is_here = |key: u32| run.contains(crate::slots::slot_of(&key.to_be_bytes()));
+        let small = (0..3_000).filter(|key| key % 3 < 2 && is_here(*key)).count() as u64;
+        let pinned_bytes = u64::from(is_here(5_000)) * cost(4, 1_000);
+        let expected = crate::Weight {
+            bytes: small * cost(4, 10) + pinned_bytes,
+            pinned_bytes,
+            largest_bytes: pinned_bytes.max(cost(4, 10)),
+        };
+        assert_eq!(
+            [weights.of(1, run), weights.of(2, run)],
+            [expected, crate::Weight::default()]
+        );
+        pins += pinned_bytes;
+    }
+    assert!(pins > 0);
+}

@@ -32,6 +32,7 @@ mod memory;
 pub(crate) mod persisted;
 mod planning;
 mod pulling;
+mod quotas;
 mod records;
 mod recovery;
 pub(crate) mod report;

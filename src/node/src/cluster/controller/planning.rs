@@ -312,7 +312,11 @@ impl<D: Disk> Controller<D> {
                 let progress = Progress {
                     leader: self.own.info.node,
                     steps: steps.chain(Self::unrecorded(&cluster, &seen)).collect(),
-                    stuck: stuck.iter().map(ToString::to_string).collect(),
+                    stuck: stuck
+                        .iter()
+                        .map(ToString::to_string)
+                        .chain(self.split_hindrance())
+                        .collect(),
                 };
                 let mut out = BytesMut::new();
                 progress.encode(&mut out);

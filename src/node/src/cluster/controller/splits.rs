@@ -20,6 +20,7 @@ use openraft_rt::{Instant as _, Mutex as _};
 
 use super::Controller;
 use super::admin::refused;
+use super::quotas::{Fit, Weighed};
 use super::stalls::Stalls;
 use crate::cluster::splitter::Splitter;
 use crate::cluster::splitter::message::{Ask, Reply};
@@ -51,12 +52,15 @@ enum Wait {
 
 /// What the leader remembers of splits.
 pub(super) struct Splitting<D: Disk> {
-    splitter: Rc<Splitter<D>>,
+    pub(super) splitter: Rc<Splitter<D>>,
     is_busy: Cell<bool>,
     /// Each with the version or the attempt that it is about.
     waits: Stalls<Wait, u64>,
     considered_at: Cell<Instant>,
     progress: RefCell<String>,
+    weighed: Weighed,
+    /// Why an automatic split that is due does not begin.
+    hindrance: RefCell<Option<String>>,
 }
 
 impl<D: Disk> Splitting<D> {
@@ -67,12 +71,15 @@ impl<D: Disk> Splitting<D> {
             waits: Stalls::default(),
             considered_at: Cell::new(now),
             progress: RefCell::default(),
+            weighed: Weighed::default(),
+            hindrance: RefCell::default(),
         }
     }
 
     /// Forgets the waits. Call it while this node does not lead.
     pub(super) fn reset(&self) {
         self.waits.clear();
+        self.hindrance.take();
     }
 }
 
@@ -86,6 +93,9 @@ impl<D: Disk> Controller<D> {
             (splits, pending, cluster.shard_count())
         };
         let is_wanted = splits.goal > count;
+        if pending.is_some() || is_wanted || splits.auto_after_ms.is_none() {
+            self.splitting.hindrance.take();
+        }
         if !(pending.is_some() || is_wanted || splits.auto_after_ms.is_some()) || self.splitting.is_busy.replace(true) {
             return;
         }
@@ -94,7 +104,7 @@ impl<D: Disk> Controller<D> {
             match pending {
                 Some(pending) if pending.child < count => this.finish_split(&pending).await,
                 Some(pending) => this.await_split(&pending).await,
-                None if is_wanted => this.begin_split().await,
+                None if is_wanted => this.begin_split(Wanted::recorded(&splits, count).first(count)).await,
                 None => this.consider_split(&splits).await,
             }
             this.splitting.is_busy.set(false);
@@ -115,6 +125,12 @@ impl<D: Disk> Controller<D> {
         }
     }
 
+    /// A line on why the cluster does not split by itself although that is due.
+    pub(super) fn split_hindrance(&self) -> Option<String> {
+        let reason = self.splitting.hindrance.borrow().clone()?;
+        Some(format!("{} waits: {reason}", growth::AUTO_SETTING))
+    }
+
     /// The steps and the reply for a change of a setting, if it is about splits.
     pub(super) fn set_splits(
         &self,
@@ -133,36 +149,48 @@ impl<D: Disk> Controller<D> {
         })
     }
 
-    /// Refuses a request for a split while clients of earlier releases are connected, unless it is forced.
+    /// Refuses a request for a split that the entries' quotas do not allow, or while clients of earlier releases are connected, unless it
+    /// is forced.
     pub(super) async fn check_split_request(&self, body: &[u8]) -> Result<(), (Status, String)> {
         let request = decode_setting(body).filter(|(name, _)| *name == growth::REQUEST_SETTING);
         let request = request.and_then(|(_, value)| Request::parse(value));
-        if request.is_none_or(|request| request.is_forced || request.wanted == Wanted::Cancel) {
+        let Some(request) = request.filter(|request| request.wanted != Wanted::Cancel) else {
+            return Ok(());
+        };
+        if self.agreement.get().format < generation_engine::format::JOBS {
             return Ok(());
         }
-        match &self.nodes_with_old_clients().await[..] {
-            [] => Ok(()),
-            nodes => Err(refused(format!(
-                "clients of an earlier release are connected to nodes {nodes:?}, and their watches, scans and prefix deletions would \
-                 miss the new shard: upgrade them, or pass --force and restart them afterwards"
-            ))),
+        if !request.is_forced
+            && let Some(clients) = self.old_clients().await
+        {
+            return Err(refused(format!(
+                "{clients}: upgrade them, or pass --force and restart them afterwards"
+            )));
         }
+        // What is refused for another reason is not worth counting. Each split is checked again before it begins.
+        if growth::request(&self.records.get(), &self.observe(CoreInstant::now().get()), request).is_err() {
+            return Ok(());
+        }
+        self.splitting.weighed.forget();
+        let shortage = self.quick_shortage(request.wanted).await;
+        shortage.map_or(Ok(()), |shortage| Err(refused(shortage.to_string())))
     }
 
-    async fn nodes_with_old_clients(&self) -> Vec<u64> {
-        if self.agreement.get().format < generation_engine::format::JOBS {
-            return Vec::new();
-        }
+    /// Says which nodes have clients that do not follow splits, if any have.
+    async fn old_clients(&self) -> Option<String> {
         let ask = async |node: u64| {
             let reply = self.splitting.splitter.ask(node, 0, 0, &Ask::OldClients).await;
             matches!(reply, Some(Reply::Number(1..))).then_some(node)
         };
         let nodes: Vec<u64> = self.views.with(|view| view.members.keys().copied().collect());
-        join_all(nodes.into_iter().map(ask))
-            .await
-            .into_iter()
-            .flatten()
-            .collect()
+        let replies = join_all(nodes.into_iter().map(ask)).await;
+        let nodes: Vec<u64> = replies.into_iter().flatten().collect();
+        (!nodes.is_empty()).then(|| {
+            format!(
+                "clients of an earlier release are connected to nodes {nodes:?}, and their watches, scans and prefix deletions would \
+                 miss the new shard"
+            )
+        })
     }
 
     /// Writes the step that `decide` makes of the current records, if any. Returns whether one was written.
@@ -184,14 +212,25 @@ impl<D: Disk> Controller<D> {
         is_written
     }
 
-    /// Records the next split, once its nodes have room for the copy.
-    async fn begin_split(&self) {
+    /// Records the `next` split, once its nodes have room for the copy. It ends the splits if a quota does not allow it.
+    async fn begin_split(&self, next: Wanted) {
+        let fit = self.fit(&self.splitting.weighed, next).await;
         self.change_splits(|cluster, splits| {
             let now = CoreInstant::now().get();
             if splits.goal <= cluster.shard_count() || splits.pending(cluster).is_some() {
                 return None;
             }
+            // The records may have changed since the entries were counted.
+            let count = cluster.shard_count();
+            let next = Wanted::recorded(&splits, count).first(count);
+            let uncounted = match (self.splitting.weighed.get(cluster, next), fit) {
+                (Some(Fit::Fits), _) => None,
+                (Some(Fit::Short(shortage)), _) => return Some(splits.give_up(cluster, &shortage.to_string())),
+                (_, Fit::Unknown(shard)) => Some(format!("shard {shard} does not answer")),
+                _ => return None,
+            };
             let proposal = growth::propose(cluster, &self.observe(now), splits.named).and_then(|proposal| {
+                uncounted.map_or(Ok(()), Err)?;
                 if databases::of(cluster).iter().any(|database| database.is_changing) {
                     return Err("the placement of a database is changing".to_owned());
                 }
@@ -325,30 +364,47 @@ impl<D: Disk> Controller<D> {
                 .filter(|_| is_whole)
         };
         let Some(wanted) = wanted else {
+            splitting.hindrance.take();
             return splitting.waits.resolve(&Wait::Auto);
         };
         // A node that joins starts the wait again.
         let about = self.views.with(|view| view.members.len() as u64) << 16 | u64::from(splits.attempts);
         let is_due =
             Some(splitting.waits.observe(Wait::Auto, about, now)) >= splits.auto_after_ms.map(Duration::from_millis);
-        if !is_due
-            || !plan(&self.records.get(), &seen).progress.moving.is_empty()
-            || !self.nodes_with_old_clients().await.is_empty()
-        {
+        if !is_due || !plan(&self.records.get(), &seen).progress.moving.is_empty() {
+            splitting.hindrance.take();
             return;
         }
+        let asked = self.request_split(&seen, wanted).await;
+        if asked.is_ok() {
+            splitting.waits.resolve(&Wait::Auto);
+        }
+        splitting.hindrance.replace(asked.err());
+    }
+
+    /// Asks for splits as an operator would. The error says what prevents them.
+    async fn request_split(&self, seen: &Observed, wanted: Wanted) -> Result<(), String> {
         let request = Request {
             wanted,
             is_dry_run: false,
             is_forced: false,
         };
+        growth::request(&self.records.get(), seen, request)?;
+        if let Some(clients) = self.old_clients().await {
+            return Err(format!("{clients}: upgrade them"));
+        }
+        match self.fit(&self.splitting.weighed, wanted).await {
+            Fit::Fits => {}
+            Fit::Short(shortage) => return Err(shortage.to_string()),
+            Fit::Unknown(shard) => return Err(format!("shard {shard} does not answer")),
+        }
         self.change_splits(|cluster, splits| {
-            splits
-                .auto_after_ms
-                .and(growth::request(cluster, &seen, request).ok()?.0)
+            // An operator may have asked for others meanwhile.
+            let is_free = splits.auto_after_ms.is_some() && splits.goal <= cluster.shard_count();
+            growth::request(cluster, seen, request).ok()?.0.filter(|_| is_free)
         })
         .await;
-        splitting.waits.resolve(&Wait::Auto);
+        Ok(())
     }
 
     /// The records that a recovery of the cluster starts from: with the split under way, if this node knows of its commit and has the child.

@@ -4,11 +4,13 @@
 //! ```text
 //! request  u16 attempt, u8 kind:  1 Copy u64 offset · 2 Follow u64 index, u8 ready, [u64 index of the seal, u128 digest] · 3 Alive
 //!                                 4 Cancel text · 5 Status · 6 IsSettled · 7 OldClients
+//!                                 8 Weigh u16 databases, u64 hash, (u16 first slot, u16 end)…
 //! reply    u8 kind:  1 Elsewhere u64 node · 2 Open text · 3 Piece bytes · 4 Entries (u32 length, bytes)… · 5 Committed · 6 Cancelled text
-//!                    7 Number u64
+//!                    7 Number u64 · 8 Weights u8 1 if there is more, u64 the hash to go on from, the weights
 //! ```
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use generation_engine::slots::Slots;
 use generation_engine::split::{Attempt, Seal};
 
 /// The peer message kind.
@@ -37,6 +39,13 @@ pub(crate) enum Ask {
     IsSettled,
     /// The node's connections of clients that do not follow splits.
     OldClients,
+    /// What some of a shard's entries weigh, from a hash on, by database and run of slots.
+    Weigh {
+        /// A bit for each.
+        databases: u16,
+        runs: Vec<Slots>,
+        from: u64,
+    },
 }
 
 /// The reply to an [`Ask`].
@@ -51,6 +60,8 @@ pub(crate) enum Reply {
     Committed,
     Cancelled(String),
     Number(u64),
+    /// The hash to go on from, and encoded `Weights`.
+    Weights(Option<u64>, Bytes),
 }
 
 impl Ask {
@@ -79,6 +90,15 @@ impl Ask {
             Self::Status => out.put_u8(5),
             Self::IsSettled => out.put_u8(6),
             Self::OldClients => out.put_u8(7),
+            Self::Weigh { databases, runs, from } => {
+                out.put_u8(8);
+                out.put_u16_le(*databases);
+                out.put_u64_le(*from);
+                for run in runs {
+                    out.put_u16_le(run.first);
+                    out.put_u16_le(run.end);
+                }
+            }
         }
         out.freeze()
     }
@@ -99,6 +119,15 @@ impl Ask {
             5 => Self::Status,
             6 => Self::IsSettled,
             7 => Self::OldClients,
+            8 => Self::Weigh {
+                databases: bytes.try_get_u16_le().ok()?,
+                from: bytes.try_get_u64_le().ok()?,
+                runs: std::iter::from_fn(|| {
+                    let (first, end) = (bytes.try_get_u16_le().ok()?, bytes.try_get_u16_le().ok()?);
+                    Some(Slots { first, end })
+                })
+                .collect(),
+            },
             _ => return None,
         };
         Some((attempt, ask))
@@ -123,6 +152,10 @@ impl Reply {
             Self::Committed => tagged(5, &[]),
             Self::Cancelled(reason) => tagged(6, reason.as_bytes()),
             Self::Number(number) => tagged(7, &number.to_le_bytes()),
+            Self::Weights(next, weights) => {
+                let from = next.unwrap_or(0).to_le_bytes();
+                tagged(8, &[&[next.is_some().into()], &from[..], weights].concat())
+            }
         }
     }
 
@@ -142,6 +175,10 @@ impl Reply {
             5 => Self::Committed,
             6 => Self::Cancelled(text(&bytes)),
             7 => Self::Number(bytes.try_get_u64_le().ok()?),
+            8 => {
+                let (is_more, from) = (bytes.try_get_u8().ok()? == 1, bytes.try_get_u64_le().ok()?);
+                Self::Weights(is_more.then_some(from), bytes)
+            }
             _ => return None,
         })
     }

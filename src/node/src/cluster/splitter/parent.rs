@@ -3,15 +3,17 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use generation_engine::Weights;
 use generation_engine::cluster::splits::Pending;
 use generation_engine::mutants::{Mutant, active};
+use generation_engine::slots::Slots;
 use generation_engine::split::{Attempt, Seal, Split};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::message::{Ask, Reply};
 use super::{PAUSE, Replica, Splitter};
 use crate::env::disk::Disk;
-use crate::raft::runtime::{CoreInstant, Runtime};
+use crate::raft::runtime::{CoreInstant, Runtime, yield_now};
 use crate::raft::snapshot::Outgoing;
 use crate::types::failpoints;
 
@@ -31,6 +33,9 @@ const POLL: Duration = Duration::from_millis(50);
 
 /// The child's silence after which the attempt is cancelled.
 const SILENCE: Duration = Duration::from_secs(15);
+
+/// Steps of weighing for one reply. Each takes some hundred entries.
+const WEIGHING_STEPS: usize = 128;
 
 /// What a replica of the parent remembers of an attempt. None of it is needed for safety.
 pub(super) struct Source<D: Disk> {
@@ -93,6 +98,9 @@ impl<D: Disk> Splitter<D> {
         }
         if ask == Ask::IsSettled {
             return Reply::Number(replica.ownership().is_settled().into());
+        }
+        if let Ask::Weigh { databases, runs, from } = &ask {
+            return weigh(replica, *databases, runs, *from).await;
         }
         if let Some(outcome) = self.outcome(replica, attempt) {
             return outcome;
@@ -188,7 +196,10 @@ impl<D: Disk> Splitter<D> {
                 let piece = piece.map_err(|error| format!("its snapshot cannot be read: {error}"))?;
                 let total = replica.machine().with(|machine| machine.shard().used_bytes()).max(1);
                 self.with_source(attempt, |source| {
-                    source.progress = format!("copying, about {} %", (offset.saturating_mul(100) / total).min(99));
+                    source.progress = match (offset.saturating_mul(100) / total).min(99) {
+                        0 => "copying".to_owned(),
+                        percent => format!("copying, about {percent} %"),
+                    };
                     source.image = Image::Open(file);
                 });
                 Ok(Some(Reply::Piece(piece)))
@@ -286,4 +297,18 @@ impl<D: Disk> Splitter<D> {
         }
         Ok(Some(Reply::Entries(read(applied()).await?)))
     }
+}
+
+async fn weigh<D: Disk>(replica: &Replica<D>, databases: u16, runs: &[Slots], from: u64) -> Reply {
+    let (mut weights, mut next) = (Weights::default(), Some(from));
+    for _ in 0..WEIGHING_STEPS {
+        let Some(from) = next else { break };
+        next = replica
+            .machine()
+            .with(|machine| machine.shard().weigh(databases, runs, from, &mut weights));
+        yield_now().await;
+    }
+    let mut encoded = Vec::new();
+    weights.encode(&mut encoded);
+    Reply::Weights(next, encoded.into())
 }

@@ -1,0 +1,119 @@
+//! Has the shards that are to be split count their entries, so that no split cuts a part of a quota below what it holds.
+//!
+//! Not here: the rule (`generation_engine::cluster::growth::quotas`).
+
+use std::cell::RefCell;
+use std::time::{Duration, Instant};
+
+use futures_util::{StreamExt as _, stream};
+use generation_engine::Weights;
+use generation_engine::cluster::growth::Wanted;
+use generation_engine::cluster::growth::quotas::{self, Division, Shortage};
+use generation_engine::cluster::{Cluster, databases};
+use generation_engine::databases::Databases;
+use openraft_rt::{AsyncRuntime as _, Instant as _};
+
+use super::Controller;
+use crate::cluster::splitter::message::{Ask, Reply};
+use crate::env::disk::Disk;
+use crate::raft::runtime::{CoreInstant, Runtime};
+
+/// Shards that count at a time.
+const AT_ONCE: usize = 16;
+
+/// How long an operator's request waits for the counts. Whatever is not counted by then is before its own split.
+const REQUEST_PATIENCE: Duration = Duration::from_secs(2);
+
+/// How long a count stands while neither the shards nor the quotas change.
+const LIFETIME: Duration = Duration::from_mins(1);
+
+/// Whether splits keep the entries within their quotas.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fit {
+    Fits,
+    Short(Shortage),
+    /// This shard has not answered.
+    Unknown(u16),
+}
+
+/// The last count: what was wanted with which shards and databases, when, and its outcome.
+#[derive(Debug, Default)]
+pub(super) struct Weighed(RefCell<Option<(About, Instant, Fit)>>);
+
+type About = (Wanted, u16, Databases);
+
+fn about(cluster: &Cluster, wanted: Wanted) -> About {
+    (wanted, cluster.shard_count(), databases::of(cluster))
+}
+
+impl Weighed {
+    /// Has the entries counted again.
+    pub(super) fn forget(&self) {
+        self.0.take();
+    }
+
+    /// The outcome for what is `wanted`, if it still stands.
+    pub(super) fn get(&self, cluster: &Cluster, wanted: Wanted) -> Option<Fit> {
+        if quotas::divided(cluster) == 0 {
+            return Some(Fit::Fits);
+        }
+        let (known, at, fit) = (*self.0.borrow())?;
+        (known == about(cluster, wanted) && CoreInstant::now().get() < at + LIFETIME).then_some(fit)
+    }
+}
+
+impl<D: Disk> Controller<D> {
+    /// The greatest shortage that is found in the time that an operator's request has.
+    pub(super) async fn quick_shortage(&self, wanted: Wanted) -> Option<Shortage> {
+        let mut worst = None;
+        // What was found until the timeout counts.
+        let _ = Runtime::timeout(REQUEST_PATIENCE, self.find_shortage(wanted, &mut worst)).await;
+        worst
+    }
+
+    /// Whether what is `wanted` fits, however long it takes to find out.
+    pub(super) async fn fit(&self, weighed: &Weighed, wanted: Wanted) -> Fit {
+        if let Some(fit) = weighed.get(&self.records.get(), wanted) {
+            return fit;
+        }
+        let (about, mut worst) = (about(&self.records.get(), wanted), None);
+        let fit = match (self.find_shortage(wanted, &mut worst).await, worst) {
+            (_, Some(shortage)) => Fit::Short(shortage),
+            (Some(silent), None) => return Fit::Unknown(silent),
+            (None, None) => Fit::Fits,
+        };
+        weighed.0.replace(Some((about, CoreInstant::now().get(), fit)));
+        fit
+    }
+
+    /// Raises `worst` to each shortage. Returns a shard that has not answered, if there is one.
+    async fn find_shortage(&self, wanted: Wanted, worst: &mut Option<Shortage>) -> Option<u16> {
+        let divided = quotas::divided(&self.records.get());
+        if divided == 0 {
+            return None;
+        }
+        let divisions = quotas::divisions(&self.records.get(), wanted);
+        let weigh = async |division| (self.weigh(&division, divided).await, division);
+        let (mut weighed, mut silent) = (stream::iter(divisions).map(weigh).buffer_unordered(AT_ONCE), None);
+        while let Some((weights, division)) = weighed.next().await {
+            match weights {
+                Some(weights) => *worst = division.shortage(&self.records.get(), &weights).max(*worst),
+                None => silent = Some(division.shard),
+            }
+        }
+        silent
+    }
+
+    async fn weigh(&self, division: &Division, databases: u16) -> Option<Weights> {
+        let (mut weights, mut next) = (Weights::default(), Some(0));
+        while let Some(from) = next {
+            let runs = division.runs.clone();
+            let ask = Ask::Weigh { databases, runs, from };
+            let (_, reply) = self.splitting.splitter.ask_leader(division.shard, 0, &ask).await?;
+            let Reply::Weights(rest, more) = reply else { return None };
+            weights.add_encoded(&more)?;
+            next = rest;
+        }
+        Some(weights)
+    }
+}
