@@ -33,6 +33,7 @@ use narrator::Narrator;
 use recover::{Recover, RecoverShard};
 use removal::Decommission;
 pub use show::View;
+pub use split::advice;
 
 /// How often it is looked how far something is.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -422,7 +423,7 @@ impl Join {
             for line in View::of(&client).await.iter().flat_map(View::distances) {
                 eprintln!("warning: {line}");
             }
-            if let Some(advice) = split::advice(&client).await {
+            if let Some(advice) = advice(&client).await {
                 eprintln!("note: {advice}");
             }
             client.close().await;

@@ -129,6 +129,9 @@ impl View {
     /// How far the shards are, in one line.
     pub(super) fn placed(&self) -> String {
         let (placed, all) = (self.placed_shards(), self.map.shards.len());
+        if placed == all {
+            return format!("in progress: {}", self.outstanding());
+        }
         format!("in progress: {placed} of {all} shards have their replicas")
     }
 
@@ -397,7 +400,7 @@ impl View {
         out.extend(self.capacity().as_ref().map(capacity::text));
         out.extend(
             self.split_failure()
-                .map(|reason| format!("the last split was rolled back: {reason}\n")),
+                .map(|reason| format!("the last split was not made: {reason}\n")),
         );
         for doing in self.doings() {
             let _ = writeln!(out, "  {doing}");

@@ -43,7 +43,7 @@ pub(super) struct Split {
     /// Check the request and show the first split, but change nothing.
     #[arg(long, conflicts_with = "wait")]
     dry_run: bool,
-    /// Split although a sharded database has a quota, or clients of earlier releases are connected. Restart those clients afterwards.
+    /// Split although clients of earlier releases are connected. Restart those clients afterwards.
     #[arg(long)]
     force: bool,
     /// Maximum time to wait for completion; 0s does not wait.
@@ -53,9 +53,10 @@ pub(super) struct Split {
 
 impl Split {
     pub(super) fn run(&self, globals: &Globals) -> Result<Exit, Failure> {
-        let (plan, goal, reached) = block_on(async {
+        let (plan, goal, reached, is_idle) = block_on(async {
             let client = self.connection.connect().await?;
-            let count = records(&client).await?.shard_count();
+            let before = records(&client).await?;
+            let count = before.shard_count();
             let (wanted, goal) = match (self.shard, self.to) {
                 (Some(shard), _) => (Wanted::Shard { shard, count }, count + 1),
                 (_, Some(goal)) => (Wanted::Count(goal), goal),
@@ -68,11 +69,12 @@ impl Split {
                 Some(self.finish(globals, &client, goal).await?)
             };
             client.close().await;
-            Ok((plan, goal, reached))
+            Ok((plan, goal, reached, goal == count && is_over(&before)))
         })?;
         let text = match reached {
             Some(shards) => format!("the cluster has {shards} shards"),
             None if self.dry_run => format!("{plan}\nnothing was changed"),
+            None if is_idle => plan.clone(),
             None => format!("{plan}\n`generation cluster status` shows the progress"),
         };
         let json = json!({ "shards": reached.unwrap_or(goal), "plan": plan, "dry_run": self.dry_run, "done": reached.is_some() });
@@ -94,23 +96,28 @@ impl Split {
     /// Waits until no split is wanted or under way, and returns the count of shards.
     async fn finish(&self, globals: &Globals, client: &Client, goal: u16) -> Result<u16, Failure> {
         let outcome = std::cell::RefCell::new((0, None));
-        let is_over = |view: &View| {
-            let (splits, count) = (Splits::of(view.records()), view.records().shard_count());
-            outcome.replace((count, view.split_failure()));
-            splits.goal <= count && splits.pending(view.records()).is_none() && view.is_settled_where_up()
+        let is_done = |view: &View| {
+            outcome.replace((view.records().shard_count(), view.split_failure()));
+            is_over(view.records()) && view.is_settled_where_up()
         };
-        wait_aloud(globals, client, self.wait, is_over, View::splitting).await?;
+        wait_aloud(globals, client, self.wait, is_done, View::splitting).await?;
         match outcome.into_inner() {
             (count, _) if count >= goal => Ok(count),
             (count, reason) => {
                 let reason = reason.unwrap_or_else(|| "it was cancelled".to_owned());
                 Err(Failure::new(
                     Exit::Rejected,
-                    format!("the split was rolled back, and the cluster has {count} shards: {reason}"),
+                    format!("the cluster has {count} shards, since the next split was not made: {reason}"),
                 ))
             }
         }
     }
+}
+
+/// Whether no split is wanted or under way.
+fn is_over(records: &Cluster) -> bool {
+    let splits = Splits::of(records);
+    splits.goal <= records.shard_count() && splits.pending(records).is_none()
 }
 
 async fn records(client: &Client) -> Result<Cluster, Failure> {
@@ -118,7 +125,7 @@ async fn records(client: &Client) -> Result<Cluster, Failure> {
 }
 
 /// What to do about nodes that the shards cannot use, if there are any.
-pub(super) async fn advice(client: &Client) -> Option<String> {
+pub async fn advice(client: &Client) -> Option<String> {
     for _ in 0..BUDGET_LOOKS {
         let view = View::of(client).await.ok()?;
         if let Some(capacity) = view.capacity() {

@@ -9,7 +9,8 @@ use generation_proto::cluster::Founding;
 
 use super::interrupt::Interrupt;
 use crate::Failure;
-use crate::cluster::{View, configure, describe, found, is_formed, is_settled, join, wait_until};
+use crate::cluster::{self, View, configure, describe, found, is_formed, is_settled, join, wait_until};
+use crate::connection::block_on;
 
 /// How long it may take until every shard has its leader and its replicas.
 const SETTLED: Duration = Duration::from_mins(1);
@@ -106,6 +107,18 @@ pub(super) fn add(client_config: &Path, addr: &str, others: &[String], interrupt
         client.close().await;
         Ok(())
     })
+}
+
+/// What to do about nodes that the shards cannot use, if there are any and the cluster answers.
+pub(super) fn advice(client_config: &Path) -> Option<String> {
+    let config = ClientConfig::load(client_config).ok()?;
+    let asked = block_on(async {
+        let client = connect(config).await?;
+        let advice = cluster::advice(&client).await;
+        client.close().await;
+        Ok(advice)
+    });
+    asked.ok()?
 }
 
 /// The configuration of a client that knows this node alone.

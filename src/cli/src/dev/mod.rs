@@ -162,7 +162,13 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     match &args.command {
         Some(DevCommand::RestartNode { id, data }) => return tell(data, &Request::RestartNode(*id), globals),
         Some(DevCommand::AddNode { zone, data }) => {
-            return tell(data, &Request::AddNode { zone: zone.clone() }, globals);
+            let exit = tell(data, &Request::AddNode { zone: zone.clone() }, globals)?;
+            if !globals.json
+                && let Some(advice) = growing::advice(&data.join("client.toml"))
+            {
+                eprintln!("note: {advice}");
+            }
+            return Ok(exit);
         }
         None => {}
     }
