@@ -264,6 +264,12 @@ mutants! {
     ListedOnOldMap = "listed-on-old-map",
     /// No memory is set aside for the copy of a shard that is split.
     ChildUnreserved = "child-unreserved",
+    /// The child of a split goes on at its own log's index, however far the parent's was.
+    ChildIndexRestarts = "child-index-restarts",
+    /// A sealed shard stores its refusal of a write as the session's reply.
+    RefusalStored = "refusal-stored",
+    /// The child of a dropped attempt stays, and takes a later attempt's publication for its own.
+    CloneReused = "clone-reused",
 }
 
 /// Whether this build has the bugs.

@@ -191,7 +191,7 @@ impl Shard {
     /// If `index` does not grow (a log entry must not be applied twice) or is above [`Version::MAX_INDEX`].
     pub fn begin(&mut self, index: u64, time_ms: u64) {
         assert!(
-            index > self.index,
+            index > self.index || active(Mutant::ChildIndexRestarts),
             "log entry {index} after {}: entries are applied once and in order",
             self.index
         );

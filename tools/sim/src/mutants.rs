@@ -99,6 +99,7 @@ pub const OF_REGRESSIONS: &[Mutant] = &[
     Mutant::ParentTokenAccepted,
     Mutant::ListedOnOldMap,
     Mutant::ChildUnreserved,
+    Mutant::CloneReused,
 ];
 
 fn scenarios_of(mutant: Mutant) -> &'static [&'static str] {
@@ -130,6 +131,8 @@ fn scenarios_of(mutant: Mutant) -> &'static [&'static str] {
         | Mutant::RangeUnchecked
         | Mutant::SealIgnored
         | Mutant::ChildSessionsDropped
+        | Mutant::ChildIndexRestarts
+        | Mutant::RefusalStored
         | Mutant::RangeNotInSnapshot
         | Mutant::PruningTold
         | Mutant::LeftoversKept => &["splits-ambushes"],

@@ -9,7 +9,7 @@ use crate::mutants::{Mutant, active};
 use crate::session::SessionTable;
 use crate::slots::Slots;
 use crate::split::{Attempt, Ownership, Pruning, Seal, Split};
-use crate::{Change, ChangeKind, Version};
+use crate::{Change, ChangeKind, Outcome, Version};
 
 #[cfg(test)]
 mod tests;
@@ -60,6 +60,13 @@ impl Machine {
                 Operation::Split(split) if follows => self.apply_as_child(split),
                 Operation::Split(split) => self.apply_split(split, |_| ()),
                 _ if active(Mutant::SealIgnored) && !follows => self.apply_operation(&operation),
+                Operation::Command {
+                    session: Some(write), ..
+                } if active(Mutant::RefusalStored) && !follows => {
+                    self.sessions
+                        .execute(self.shard.shard_time_ms(), &write, || Outcome::NotFound);
+                    Reply::Splitting
+                }
                 _ => Reply::Splitting,
             };
             each(ordinal, reply);
@@ -161,7 +168,11 @@ impl Machine {
                 });
             }
             (Split::Activate(attempt), Some((followed, slots))) if attempt == followed => {
-                let born = self.follower_index.max(self.shard.applied_index() + 1);
+                let born = if active(Mutant::ChildIndexRestarts) {
+                    self.follower_index
+                } else {
+                    self.follower_index.max(self.shard.applied_index() + 1)
+                };
                 self.shard.begin(born, 0);
                 self.index_offset = born - self.follower_index;
                 self.shard.forget_proposals();

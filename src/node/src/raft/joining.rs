@@ -676,7 +676,7 @@ fn has_caught_up<D: Disk, T: Transport>(replica: &Replica<D, T>, id: ReplicaId) 
 impl Placed {
     /// Whether a replica is of a group that was given up: the shard was created anew since.
     fn is_given_up<D: Disk, T: Transport>(&self, shard: u16, replica: &Replica<D, T>) -> bool {
-        recoveries_of(replica.config().id) < self.placement.recoveries(shard)
+        recoveries_of(replica.config().id) < self.placement.recoveries(shard) && !active(Mutant::CloneReused)
     }
 
     /// Whether there is a replica with a vote where there is to be one, and none where there is to be none.

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use crate::common::*;
 use generation_engine::Version;
-use generation_engine::snapshot_file::payload::decode_entry;
+use generation_engine::snapshot_file::payload::{decode_entry, decode_state};
 use generation_engine::snapshot_file::{ChunkKind, Decoder, chunk_len};
+use generation_engine::split::Ownership;
 use generation_node::{Durability, Membership, Replication, Timing};
 use generation_proto::backup::{Backup, Piece};
 use generation_proto::{Consistency, Operation, RequestOptions, Status};
@@ -60,9 +61,9 @@ fn at_leader(sim: &mut Sim, lanes: &[Lane], operation: Operation<'_>) -> Respons
     panic!("{operation:?} never succeeds");
 }
 
-fn read(sim: &mut Sim, lane: Lane, image: u64, offset: usize) -> Response {
+fn read(sim: &mut Sim, lane: Lane, (shard, image): (u16, u64), offset: usize) -> Response {
     let request = Backup::Read {
-        shard: 0,
+        shard,
         image,
         offset: offset as u64,
         len: 3_000,
@@ -71,7 +72,7 @@ fn read(sim: &mut Sim, lane: Lane, image: u64, offset: usize) -> Response {
 }
 
 /// The piece at an offset, once it is ready.
-fn piece(sim: &mut Sim, lane: Lane, image: u64, offset: usize) -> Vec<u8> {
+fn piece(sim: &mut Sim, lane: Lane, image: (u16, u64), offset: usize) -> Vec<u8> {
     for _ in 0..10_000 {
         let response = read(sim, lane, image, offset);
         assert_eq!(status(&response), Status::Ok, "{response:?}");
@@ -83,8 +84,18 @@ fn piece(sim: &mut Sim, lane: Lane, image: u64, offset: usize) -> Vec<u8> {
     panic!("the piece never becomes ready");
 }
 
-/// Reads an image, each piece twice, and calls `between` after each.
-fn download(sim: &mut Sim, lane: Lane, image: u64, mut between: impl FnMut(&mut Sim)) -> Entries {
+fn download(sim: &mut Sim, lane: Lane, image: u64, between: impl FnMut(&mut Sim)) -> Entries {
+    image_of(sim, lane, (0, image), between).1
+}
+
+/// Reads a shard's image, each piece twice, and calls `between` after each.
+pub(crate) fn image_of(
+    sim: &mut Sim,
+    lane: Lane,
+    image: (u16, u64),
+    mut between: impl FnMut(&mut Sim),
+) -> (Ownership, Entries) {
+    let mut ownership = Ownership::default();
     let mut bytes = Vec::new();
     loop {
         let next = piece(sim, lane, image, bytes.len());
@@ -99,6 +110,9 @@ fn download(sim: &mut Sim, lane: Lane, image: u64, mut between: impl FnMut(&mut 
     while !rest.is_empty() {
         let chunk = rest.split_off(..chunk_len(rest).unwrap()).unwrap();
         let (kind, mut payload) = decoder.chunk(chunk).unwrap();
+        if kind == ChunkKind::State {
+            ownership = decode_state(payload).unwrap().0.ownership;
+        }
         while kind == ChunkKind::Entries && !payload.is_empty() {
             let (entry, after) = decode_entry(payload).unwrap();
             assert!(entries.insert(entry.key.to_vec(), entry.value.to_vec()).is_none());
@@ -106,7 +120,7 @@ fn download(sim: &mut Sim, lane: Lane, image: u64, mut between: impl FnMut(&mut 
         }
     }
     assert!(decoder.summary().is_some());
-    entries
+    (ownership, entries)
 }
 
 fn fill(sim: &mut Sim, lanes: &[Lane]) -> Entries {
@@ -145,10 +159,10 @@ fn an_abandoned_image_is_released_and_the_next_is_whole() {
     let mut sim = cluster(2, 1);
     let lane = admin(&mut sim, 0);
     let entries = fill(&mut sim, &[lane]);
-    let first = piece(&mut sim, lane, 1, 0);
+    let first = piece(&mut sim, lane, (0, 1), 0);
     // It waits for the first, which nobody reads any more.
     assert_eq!(download(&mut sim, lane, 2, |_| ()), entries);
-    let refused = read(&mut sim, lane, 1, first.len());
+    let refused = read(&mut sim, lane, (0, 1), first.len());
     assert!(refused.message.unwrap().contains("is gone"));
 }
 
@@ -159,9 +173,12 @@ fn a_replica_that_is_cut_off_delivers_no_old_image() {
     sim.partition(&[Host::Node(0)], &[Host::Node(1), Host::Node(2)]);
     let (key, value) = (&b"k"[..], &b"v"[..]);
     at_leader(&mut sim, &lanes[1..], Operation::Put { key, value });
-    assert_eq!(Piece::decode(&read(&mut sim, lanes[0], 1, 0).body).unwrap().bytes, None);
+    assert_eq!(
+        Piece::decode(&read(&mut sim, lanes[0], (0, 1), 0).body).unwrap().bytes,
+        None
+    );
     sim.run_for(Duration::from_secs(10));
-    assert_eq!(status(&read(&mut sim, lanes[0], 1, 0)), Status::NoQuorum);
+    assert_eq!(status(&read(&mut sim, lanes[0], (0, 1), 0)), Status::NoQuorum);
 }
 
 #[test]
@@ -169,10 +186,10 @@ fn clients_may_do_nothing_and_nodes_only_read() {
     let mut sim = cluster(4, 1);
     let raise = |known_index| Operation::Backup(Backup::RaiseVersions { shard: 0, known_index });
     let client = lane_as(&mut sim, 0, "generation://sim/client/web");
-    assert_eq!(status(&read(&mut sim, client, 1, 0)), Status::PermissionDenied);
+    assert_eq!(status(&read(&mut sim, client, (0, 1), 0)), Status::PermissionDenied);
     assert_eq!(status(&call(&mut sim, client, raise(0))), Status::PermissionDenied);
     let node = lane_as(&mut sim, 0, "generation://sim/node/1");
-    assert_eq!(status(&read(&mut sim, node, 1, 0)), Status::Ok);
+    assert_eq!(status(&read(&mut sim, node, (0, 1), 0)), Status::Ok);
     assert_eq!(status(&call(&mut sim, node, raise(0))), Status::PermissionDenied);
     let admin = admin(&mut sim, 0);
     assert_eq!(status(&call(&mut sim, admin, raise(u64::MAX))), Status::InvalidArgument);

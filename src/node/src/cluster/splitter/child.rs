@@ -96,11 +96,10 @@ impl<D: Disk> Splitter<D> {
         while replica.leads()
             && let Some((attempt, _)) = replica.ownership().following
         {
-            let is_published = self
-                .parts
-                .placement
-                .views
-                .with(|view| usize::from(shard) < view.splits.ranges.len() && view.recoveries(shard) == attempt);
+            let is_published = self.parts.placement.views.with(|view| {
+                let is_own = view.recoveries(shard) == attempt || active(Mutant::CloneReused);
+                usize::from(shard) < view.splits.ranges.len() && is_own
+            });
             let is_committed = match self.pending(attempt) {
                 Some(pending) => self.catch_up(replica, &pending).await,
                 None if is_published => true,

@@ -1,13 +1,16 @@
 //! Moments of a split that random faults seldom meet.
 
+use generation_engine::slots::slot_of;
 use generation_node::points::SPLIT_REPLAYED;
 use generation_node::records::growth::REQUEST_SETTING;
+use generation_node::records::splits::Splits;
 use generation_proto::cluster::encode_setting;
 use generation_proto::reply::{Page, Stat};
 use generation_proto::request::Scan;
 use generation_sim::{Ambush, Host, Strike};
 
 use super::*;
+use crate::backups::image_of;
 
 /// A cluster of one shard, which has the keys of [`write_all`].
 fn filled(nodes: usize, replication_factor: u8) -> (Sim, Vec<Lane>) {
@@ -18,8 +21,12 @@ fn filled(nodes: usize, replication_factor: u8) -> (Sim, Vec<Lane>) {
 }
 
 fn begin_split(sim: &mut Sim, lane: Lane) {
+    configure(sim, lane, REQUEST_SETTING, "to 2");
+}
+
+fn configure(sim: &mut Sim, lane: Lane, name: &str, value: &str) {
     let mut body = BytesMut::new();
-    encode_setting(REQUEST_SETTING, "to 2", &mut body);
+    encode_setting(name, value, &mut body);
     // It is refused until the nodes have agreed on their format.
     eventually(sim, |sim| {
         (status(&ask(sim, lane, Verb::Configure, &body)) == Status::Ok).then_some(())
@@ -137,4 +144,82 @@ fn a_full_node_makes_room_before_it_takes_the_copy() {
             (map_of(sim, lanes[0]).shards.len() > 1).then_some(())
         });
     });
+}
+
+#[test]
+fn the_child_of_a_dropped_attempt_never_serves() {
+    guards_against(Mutant::CloneReused, || {
+        let (mut sim, lanes) = filled(3, 1);
+        let parent = map_of(&mut sim, lanes[0]).shards[0].leader as usize - 1;
+        sim.ambush(Ambush {
+            node: None,
+            point: Some(SPLIT_REPLAYED.to_owned()),
+            skip: 0,
+            strike: Strike::Freeze,
+        });
+        begin_split(&mut sim, lanes[parent]);
+        let first = sim.until(|sim| (0..3).find(|node| sim.is_frozen(*node)));
+        let map = await_split(&mut sim, lanes[parent]);
+        assert_ne!(map.shards[1].leader, first as u64 + 1);
+        write(&mut sim, &lanes, parent, &key_of(&map, 1), b"later");
+        sim.thaw(first);
+        for _ in 0..2_000 {
+            sim.run_for(Duration::from_millis(2));
+            let response = call(&mut sim, lanes[first], Operation::Get { key: &key_of(&map, 1) });
+            assert!(status(&response) != Status::Ok || response.body[..] == *b"later");
+        }
+    });
+}
+
+/// As a backup does: it reads the child's image only if the parent's leaves slots out.
+#[test]
+fn the_images_of_each_stage_of_a_split_have_every_key_once() {
+    guards_against(Mutant::RangeNotInSnapshot, || {
+        let (mut sim, lanes) = filled(3, 3);
+        begin_split(&mut sim, lanes[0]);
+        let mut seen = [0; 2];
+        for image in 1.. {
+            let mut images = vec![image_of(&mut sim, lanes[0], (0, image), |_| ())];
+            if images[0].0.slots.is_some() {
+                await_split(&mut sim, lanes[0]);
+                images.push(image_of(&mut sim, lanes[0], (1, image), |_| ()));
+            }
+            let owned = images.iter().flat_map(|(ownership, entries)| {
+                let keys = entries.keys();
+                keys.filter(|key| ownership.has(slot_of(key)))
+            });
+            assert_eq!(owned.count(), 24);
+            seen[images.len() - 1] += 1;
+            if seen[1] == 20 {
+                break;
+            }
+            assert!(image < 2_000, "the split never ends");
+        }
+        assert!(seen[0] > 0, "no image is from before the commit");
+    });
+}
+
+#[test]
+fn a_quota_that_is_set_during_splits_ends_them_before_one_would_evict() {
+    let (mut sim, lanes) = filled(3, 3);
+    // Its keys have one tag, in the first quarter of the slots, and take a third of the quota.
+    let keys: Vec<String> = (0..90).map(|number| format!("{{b}}{number}")).collect();
+    for key in &keys {
+        write(&mut sim, &lanes, 0, key.as_bytes(), &[7; 900]);
+    }
+    configure(&mut sim, lanes[0], REQUEST_SETTING, "to 4");
+    configure(&mut sim, lanes[0], "database.0.quota", "256KiB");
+    let (failure, shards) = eventually(&mut sim, |sim| {
+        let records = records(sim, lanes[0]);
+        let splits = Splits::of(&records);
+        (splits.goal == 0).then(|| (splits.last_failure, records.shard_count()))
+    });
+    assert!(
+        shards == 2 && failure.contains("database set 0 --quota"),
+        "{shards}: {failure}"
+    );
+    sim.run_for(Duration::from_secs(2));
+    for key in &keys {
+        assert!(read(&mut sim, &lanes, 0, key.as_bytes()).is_some());
+    }
 }
