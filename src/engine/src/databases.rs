@@ -21,6 +21,10 @@
 //! ```
 //! A [`Rule`] adds u16 parts of the quota, and u8 1 if it is closed.
 
+mod shortage;
+
+pub use shortage::Shortage;
+
 use crate::codec::Reader;
 use crate::config::{DATABASES, Policy, SHARD_BYTES};
 use crate::slots::SLOTS;

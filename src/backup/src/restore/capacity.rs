@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use generation_client::{Client, Error as ClientError, Rejected};
 use generation_engine::PINNED_SHARE;
 use generation_engine::budget::MIN_SHARE;
-use generation_engine::databases::{Database, Databases, Retention};
+use generation_engine::databases::{Database, Databases, Retention, Shortage};
 use generation_engine::settings::Key;
 use generation_engine::{Policy, cost, format};
 use generation_proto::map::NodeState;
@@ -142,7 +142,7 @@ impl Demand {
             )));
         }
         let parts = quota_parts(&self.map, client.placement().founding());
-        self.check_pins(source, target, &parts)?;
+        self.check_pins(source, target)?;
         let is_over_quota = self.check_quotas(source, options, target, &parts)?;
         let mut freed = Loads::new(&self.map, client.placement())?;
         let nodes = Node::all(client, &self.map).await;
@@ -176,28 +176,31 @@ impl Demand {
         target: &[Shard],
         parts: &[u16],
     ) -> Result<bool, Error> {
-        let mut is_over = false;
-        for (&(shard, number), (load, _)) in &self.parts {
-            let quota = self.databases[usize::from(number)].shard_quota_bytes(parts[usize::from(shard)]);
-            if quota == 0 || load.bytes <= quota {
-                continue;
-            }
-            let evicts = self.evicts(number, target);
-            if !(evicts && options.allow_eviction) {
-                let or_evict = if evicts { ", or pass --allow-eviction" } else { "" };
-                return Err(Error::Refused(format!(
-                    "{source} does not fit the cluster: shard {shard} would hold {} bytes of database {number}, and its part of the \
-                     quota is {quota}. Run `generation database set {number} --quota SIZE`, or restore less with --prefix{or_evict}",
-                    load.bytes
-                )));
-            }
-            is_over = true;
-        }
-        Ok(is_over)
+        let shortage = |may_evict: bool| {
+            let each = self.parts.iter().filter_map(|(&(shard, number), (all, pinned))| {
+                let (evicts, database) = (self.evicts(number, target), &self.databases[usize::from(number)]);
+                let bytes = if evicts && may_evict { 0 } else { all.bytes };
+                let pinned_bytes = if evicts { pinned.bytes } else { 0 };
+                Shortage::of(
+                    (shard, parts[usize::from(shard)]),
+                    (number, database),
+                    bytes,
+                    pinned_bytes,
+                )
+            });
+            each.reduce(Shortage::and)
+        };
+        let Some(refused) = shortage(options.allow_eviction) else {
+            return Ok(shortage(false).is_some());
+        };
+        let or_evict = shortage(true).map_or(", or pass --allow-eviction", |_| "");
+        Err(Error::Refused(format!(
+            "{source} does not fit the cluster: {refused}, or restore less with --prefix{or_evict}"
+        )))
     }
 
     /// Refuses pinned entries that exceed their share of a shard. Eviction cannot make room for those.
-    fn check_pins(&self, source: &Source, target: &[Shard], parts: &[u16]) -> Result<(), Error> {
+    fn check_pins(&self, source: &Source, target: &[Shard]) -> Result<(), Error> {
         // By shard, and by database for those that have a share of their own.
         let mut shares: BTreeMap<(u16, Option<u8>), Load> = BTreeMap::new();
         for (&(shard, number), (_, pinned)) in &self.parts {
@@ -213,14 +216,9 @@ impl Demand {
                 (share.records, share.bytes) = (share.records + pinned.records, share.bytes + pinned.bytes);
             }
         }
-        for ((number, own), load) in shares {
+        for ((number, _), load) in shares {
             let limit = |key| target[usize::from(number)].settings.get(key).unwrap_or(u64::MAX);
-            let quota = own.map_or(0, |own| {
-                self.databases[usize::from(own)].shard_quota_bytes(parts[usize::from(number)])
-            });
-            let name = if quota > 0 && load.bytes > quota / PINNED_SHARE {
-                "--quota"
-            } else if load.bytes > limit(Key::Budget) / PINNED_SHARE {
+            let name = if load.bytes > limit(Key::Budget) / PINNED_SHARE {
                 Key::Budget.name()
             } else if load.records > limit(Key::MaxRecords).div_ceil(PINNED_SHARE) {
                 Key::MaxRecords.name()

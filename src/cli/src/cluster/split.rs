@@ -72,6 +72,7 @@ impl Split {
             Ok((plan, goal, reached, goal == count && is_over(&before)))
         })?;
         let text = match reached {
+            Some(shards) if self.cancel => format!("{plan}\nthe cluster has {shards} shards"),
             Some(shards) => format!("the cluster has {shards} shards"),
             None if self.dry_run => format!("{plan}\nnothing was changed"),
             None if is_idle => plan.clone(),
@@ -143,7 +144,9 @@ fn advise(records: &Cluster, capacity: &Capacity) -> Option<String> {
     let advice = generation_health::capacity::advice(capacity)?;
     let is_automatic = Splits::of(records).auto_after_ms.is_some();
     Some(if is_automatic {
-        format!("{advice}; `auto_split` is on, so the cluster will do that")
+        format!(
+            "{advice}; `auto_split` is on, so the cluster will do that, or `generation cluster status` will say why not"
+        )
     } else {
         advice
     })

@@ -25,6 +25,7 @@ pub mod retry;
 pub mod routing;
 pub mod session;
 pub mod silence;
+#[cfg(feature = "tokio")]
 pub(crate) mod succession;
 pub mod transaction;
 pub mod watch;

@@ -109,7 +109,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
             && recoveries_of(id) < placement.recoveries(shard)
             && !placement.restores(shard)
         {
-            self.give_up(shard, id).await?;
+            self.give_up(&placement, shard, id).await?;
             // It may have been on its way from another core.
             self.0.carried.borrow_mut().remove(&shard);
             known = None;
@@ -231,13 +231,21 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         Ok(())
     }
 
-    /// Lets go of what is left of a shard that had to be created anew since.
-    async fn give_up(&self, shard: u16, id: ReplicaId) -> std::io::Result<()> {
-        tracing::warn!(
-            shard,
-            replica = id,
-            "the shard lost its quorum and was recreated: discarding this replica's data"
-        );
+    /// Lets go of what is left of a shard that had to be created anew since, or of a split that was rolled back.
+    async fn give_up(&self, placement: &Placement, shard: u16, id: ReplicaId) -> std::io::Result<()> {
+        if placement.views.with(|view| view.has_only_attempts(shard)) {
+            tracing::info!(
+                shard,
+                replica = id,
+                "discarding the copy for a split that was rolled back"
+            );
+        } else {
+            tracing::warn!(
+                shard,
+                replica = id,
+                "the shard lost its quorum and was recreated: discarding this replica's data"
+            );
+        }
         self.let_go(shard, id).await
     }
 
@@ -296,7 +304,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
                 }
                 Some(replica) if placed.is_given_up(shard, replica) => {
                     placed.discarded_index.set(replica.last_index());
-                    let given_up = self.give_up(shard, replica.config().id).await;
+                    let given_up = self.give_up(placement, shard, replica.config().id).await;
                     given_up.map_err(|error| ReplicaError::Snapshots {
                         shard: shard.into(),
                         error,

@@ -245,6 +245,12 @@ impl View {
         self.recovery(shard).map_or(0, |recovery| recovery.times)
     }
 
+    /// Whether a shard's earlier groups were dropped attempts at its split, which never served.
+    pub fn has_only_attempts(&self, shard: u16) -> bool {
+        let record = self.cluster.as_ref().and_then(|cluster| cluster.shard(shard));
+        self.splits.attempts > 0 && shard != CONTROLLER && record.is_none_or(|record| record.cause == Cause::Split)
+    }
+
     /// Whether `node` restarts a shard's group from the replica that it had before the cluster was recovered.
     pub fn restores(&self, node: u64, shard: u16) -> bool {
         let record = self.cluster.as_ref().and_then(|cluster| cluster.shard(shard));

@@ -277,13 +277,21 @@ pub fn request(cluster: &Cluster, seen: &Observed, request: Request) -> Result<(
                 .pending
                 .iter_mut()
                 .for_each(|pending| pending.is_abandoned = true);
-            let text = if is_busy {
-                "no more shards are split"
-            } else {
-                "no split is under way"
+            let mut text = match splits.unpublished(cluster) {
+                Some(Pending { parent, .. }) => {
+                    format!(
+                        "the split of shard {parent} is rolled back unless it has taken effect, and no other begins"
+                    )
+                }
+                None if is_busy => "no further split begins".to_owned(),
+                None => "no split is under way".to_owned(),
             };
-            let step = (is_busy && !request.is_dry_run).then(|| splits.step(cluster, text.to_owned()));
-            return Ok((step, text.to_owned()));
+            let step = (is_busy && !request.is_dry_run).then(|| splits.step(cluster, text.clone()));
+            if splits.auto_after_ms.is_some() {
+                text +=
+                    "; but the cluster splits by itself until you run `generation cluster config set auto_split off`";
+            }
+            return Ok((step, text));
         }
         Wanted::Count(goal) if goal < count => {
             return Err(format!("the cluster has {count} shards, and shards cannot be merged"));
@@ -313,10 +321,13 @@ pub fn request(cluster: &Cluster, seen: &Observed, request: Request) -> Result<(
         Some(pending) => format!("shard {} is being split", pending.parent),
         None => propose(cluster, seen, named)?.to_string(),
     };
-    let text = match goal - count - 1 {
+    let mut text = match goal - count - 1 {
         0 => first,
         more => format!("{first}. Then {more} more, one at a time, each of the shard with the most slots"),
     };
+    if splits.goal > count && splits.goal != goal {
+        text = format!("{text}. This replaces the request for {} shards", splits.goal);
+    }
     (splits.goal, splits.named, splits.failures) = (goal, named, 0);
     splits.last_failure.clear();
     let step = (!request.is_dry_run).then(|| splits.step(cluster, format!("splitting to {goal} shards")));

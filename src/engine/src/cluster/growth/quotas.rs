@@ -3,25 +3,19 @@
 //! A shard's part of a sharded database's quota goes with its slots. Entries need not: a long list, or the keys of one tag, stay in one half
 //! and have half the part there. Such a split would evict them or refuse their writes, however much of the quota is free.
 
-use std::fmt;
-
 use super::Wanted;
 use super::planning::widest;
 use crate::cluster::Cluster;
 use crate::cluster::splits::{MAX_SHARDS, Splits, founding};
-use crate::config::{DATABASES, PINNED_SHARE, Policy};
-use crate::databases::Database;
+use crate::config::{DATABASES, Policy};
+use crate::databases::{Database, Shortage};
 use crate::shard::Weights;
 use crate::slots::Slots;
-use crate::units::size_text;
 
 /// A cache counts as full when less than this share of its part is free. It evicts anyway, so its new shards may exceed theirs by the
 /// second share: keys never spread quite evenly.
 const FULL_SHARE: u64 = 8;
 const UNEVEN_SHARE: u64 = 4;
-
-/// The share that an advised quota leaves for growth.
-const SPARE_SHARE: u64 = 8;
 
 /// A shard, and what splits make of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,18 +26,6 @@ pub struct Division {
     pub slots: Slots,
     /// The slots of the shards that it becomes, ascending.
     pub runs: Vec<Slots>,
-}
-
-/// Entries that would not fit the part of a quota that goes with their slots.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Shortage {
-    /// The quota that they need. The order goes by it.
-    least_quota_bytes: u64,
-    database: u8,
-    shard: u16,
-    bytes: u64,
-    is_of_pins: bool,
-    room_bytes: u64,
 }
 
 /// The sharded databases that have a quota, a bit for each.
@@ -102,17 +84,19 @@ pub(super) fn check_parts(cluster: &Cluster, wanted: Wanted) -> Result<(), Strin
         return Ok(());
     }
     let parts = most_parts(cluster, wanted);
-    (0..DATABASES)
-        .zip(cluster.databases())
-        .try_for_each(|(number, database)| {
-            let advice = format!("Run `generation database set {number} --quota SIZE` first");
-            let checked = database.check_quota(parts);
-            checked.map_err(|reason| format!("with that many shards of database {number}, {reason}. {advice}"))
-        })
+    for (number, database) in (0..DATABASES).zip(cluster.databases()) {
+        database.check_quota(parts).map_err(|reason| {
+            format!(
+                "a shard would have 1/{parts} of the slots, so for database {number} {reason}: raise it with `generation database set \
+                 {number} --quota SIZE`"
+            )
+        })?;
+    }
+    Ok(())
 }
 
 impl Division {
-    /// The greatest shortage that it leads to, if the shard holds these `weights`.
+    /// What the quotas lack for it, if the shard holds these `weights`.
     #[must_use]
     pub fn shortage(&self, cluster: &Cluster, weights: &Weights) -> Option<Shortage> {
         let policy = cluster.config()?.settings.policy().unwrap_or(Policy::NoEvict);
@@ -122,41 +106,24 @@ impl Division {
             let part = database.shard_quota_bytes(self.slots.parts_of(self.shard, founding(cluster)));
             let held: u64 = self.runs.iter().map(|run| weights.of(number, *run).bytes).sum();
             let is_full_cache = evicts && held >= part - part / FULL_SHARE;
-            let of_run = |run: &Slots| {
+            self.runs.iter().filter_map(move |run| {
                 let (weight, part) = (weights.of(number, *run), database.shard_quota_bytes(run.parts()));
-                let allowed = part.saturating_add(if is_full_cache { part / UNEVEN_SHARE } else { 0 });
-                let pinned = if evicts { weight.pinned_bytes } else { 0 };
-                let needed = weight.bytes.max(pinned.saturating_mul(PINNED_SHARE));
-                let is_of_pins = needed > weight.bytes;
-                let fits = weight.bytes <= allowed && weight.largest_bytes <= part && pinned <= part / PINNED_SHARE;
-                (!fits).then(|| Shortage {
-                    least_quota_bytes: needed.saturating_mul(run.parts().into()),
-                    database: number,
-                    shard: self.shard,
-                    bytes: if is_of_pins { pinned } else { weight.bytes },
-                    is_of_pins,
-                    room_bytes: if is_of_pins { part / PINNED_SHARE } else { part },
-                })
-            };
-            self.runs.iter().filter_map(of_run).max()
+                let is_tolerated = is_full_cache
+                    && weight.largest_bytes <= part
+                    && weight.bytes.saturating_sub(part) <= part / UNEVEN_SHARE;
+                let bytes = if is_tolerated { 0 } else { weight.bytes };
+                let pinned_bytes = if evicts { weight.pinned_bytes } else { 0 };
+                Shortage::of((self.shard, run.parts()), (number, &database), bytes, pinned_bytes)
+            })
         };
         let each = (0..DATABASES).zip(cluster.databases());
         let each = each.filter(|(number, _)| divided >> number & 1 == 1);
-        each.filter_map(of_database).max()
+        each.flat_map(of_database).reduce(Shortage::and)
     }
 }
 
-impl fmt::Display for Shortage {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { database, shard, .. } = self;
-        let (held, room) = (self.bytes.div_ceil(1 << 10), self.room_bytes >> 10);
-        let what = if self.is_of_pins { "pinned entries of " } else { "" };
-        let advised = self.least_quota_bytes + self.least_quota_bytes / SPARE_SHARE;
-        write!(
-            f,
-            "a piece of shard {shard} would hold {held}KiB of {what}database {database}, and its part of the quota would allow \
-             {room}KiB: run `generation database set {database} --quota {}`, or delete keys",
-            size_text(advised.next_multiple_of(1 << 20))
-        )
-    }
+/// The refusal of a split that leads to a shortage.
+#[must_use]
+pub fn refusal(shortage: &Shortage) -> String {
+    format!("a piece of {shortage}, or delete keys")
 }

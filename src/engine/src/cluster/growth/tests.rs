@@ -170,7 +170,7 @@ fn the_divisions_are_those_that_the_splits_make() {
     let mut ranges = Splits::of(&world.cluster).ranges(&world.cluster);
     ranges.sort_by_key(|slots| slots.first);
     assert_eq!(
-        Vec::from_iter(divisions.iter().map(|division| division.shard)),
+        divisions.iter().map(|division| division.shard).collect::<Vec<_>>(),
         [0, 1, 2, 3]
     );
     for division in divisions {
@@ -235,4 +235,20 @@ fn each_half_must_fit_its_part_of_a_quota_unless_the_cache_is_full_anyway() {
             "{policy} {halves:?}: {said:?}"
         );
     }
+}
+
+#[test]
+fn a_request_says_what_it_does_to_the_splits_that_were_wanted() {
+    let mut world = world(3, 2, "lru");
+    assert_eq!(ask(&mut world, "cancel").unwrap(), "no split is under way");
+    ask(&mut world, "to 8").unwrap();
+    assert!(ask(&mut world, "to 4").unwrap().ends_with("the request for 8 shards"));
+    begin(&mut world);
+    let step = set_auto(&world.cluster, "on").unwrap();
+    apply(&mut world, &step);
+    let said = ask(&mut world, "cancel").unwrap();
+    assert!(
+        said.contains("shard 0 is rolled back") && said.contains("auto_split off"),
+        "{said}"
+    );
 }

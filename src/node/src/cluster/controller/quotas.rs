@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use futures_util::{StreamExt as _, stream};
 use generation_engine::Weights;
 use generation_engine::cluster::growth::Wanted;
-use generation_engine::cluster::growth::quotas::{self, Division, Shortage};
+use generation_engine::cluster::growth::quotas::{self, Division};
 use generation_engine::cluster::{Cluster, databases};
-use generation_engine::databases::Databases;
+use generation_engine::databases::{Databases, Shortage};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::Controller;
@@ -63,12 +63,12 @@ impl Weighed {
 }
 
 impl<D: Disk> Controller<D> {
-    /// The greatest shortage that is found in the time that an operator's request has.
+    /// The shortage that is found in the time that an operator's request has.
     pub(super) async fn quick_shortage(&self, wanted: Wanted) -> Option<Shortage> {
-        let mut worst = None;
+        let mut found = None;
         // What was found until the timeout counts.
-        let _ = Runtime::timeout(REQUEST_PATIENCE, self.find_shortage(wanted, &mut worst)).await;
-        worst
+        let _ = Runtime::timeout(REQUEST_PATIENCE, self.find_shortage(wanted, &mut found)).await;
+        found
     }
 
     /// Whether what is `wanted` fits, however long it takes to find out.
@@ -76,8 +76,8 @@ impl<D: Disk> Controller<D> {
         if let Some(fit) = weighed.get(&self.records.get(), wanted) {
             return fit;
         }
-        let (about, mut worst) = (about(&self.records.get(), wanted), None);
-        let fit = match (self.find_shortage(wanted, &mut worst).await, worst) {
+        let (about, mut found) = (about(&self.records.get(), wanted), None);
+        let fit = match (self.find_shortage(wanted, &mut found).await, found) {
             (_, Some(shortage)) => Fit::Short(shortage),
             (Some(silent), None) => return Fit::Unknown(silent),
             (None, None) => Fit::Fits,
@@ -86,8 +86,8 @@ impl<D: Disk> Controller<D> {
         fit
     }
 
-    /// Raises `worst` to each shortage. Returns a shard that has not answered, if there is one.
-    async fn find_shortage(&self, wanted: Wanted, worst: &mut Option<Shortage>) -> Option<u16> {
+    /// Adds each shortage to `found`. Returns a shard that has not answered, if there is one.
+    async fn find_shortage(&self, wanted: Wanted, found: &mut Option<Shortage>) -> Option<u16> {
         let divided = quotas::divided(&self.records.get());
         if divided == 0 {
             return None;
@@ -97,7 +97,10 @@ impl<D: Disk> Controller<D> {
         let (mut weighed, mut silent) = (stream::iter(divisions).map(weigh).buffer_unordered(AT_ONCE), None);
         while let Some((weights, division)) = weighed.next().await {
             match weights {
-                Some(weights) => *worst = division.shortage(&self.records.get(), &weights).max(*worst),
+                Some(weights) => {
+                    let more = division.shortage(&self.records.get(), &weights);
+                    *found = found.take().into_iter().chain(more).reduce(Shortage::and);
+                }
                 None => silent = Some(division.shard),
             }
         }

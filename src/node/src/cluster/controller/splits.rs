@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use generation_engine::cluster::growth::advice::{self, Capacity};
-use generation_engine::cluster::growth::{self, Request, Wanted};
+use generation_engine::cluster::growth::{self, Request, Wanted, quotas};
 use generation_engine::cluster::planner::plan;
 use generation_engine::cluster::records::NodeState;
 use generation_engine::cluster::splits::{MAX_FAILURES, Pending, Splits};
@@ -173,7 +173,7 @@ impl<D: Disk> Controller<D> {
         }
         self.splitting.weighed.forget();
         let shortage = self.quick_shortage(request.wanted).await;
-        shortage.map_or(Ok(()), |shortage| Err(refused(shortage.to_string())))
+        shortage.map_or(Ok(()), |shortage| Err(refused(quotas::refusal(&shortage))))
     }
 
     /// Says which nodes have clients that do not follow splits, if any have.
@@ -225,7 +225,7 @@ impl<D: Disk> Controller<D> {
             let next = Wanted::recorded(&splits, count).first(count);
             let uncounted = match (self.splitting.weighed.get(cluster, next), fit) {
                 (Some(Fit::Fits), _) => None,
-                (Some(Fit::Short(shortage)), _) => return Some(splits.give_up(cluster, &shortage.to_string())),
+                (Some(Fit::Short(shortage)), _) => return Some(splits.give_up(cluster, &quotas::refusal(&shortage))),
                 (_, Fit::Unknown(shard)) => Some(format!("shard {shard} does not answer")),
                 _ => return None,
             };
@@ -395,7 +395,7 @@ impl<D: Disk> Controller<D> {
         }
         match self.fit(&self.splitting.weighed, wanted).await {
             Fit::Fits => {}
-            Fit::Short(shortage) => return Err(shortage.to_string()),
+            Fit::Short(shortage) => return Err(quotas::refusal(&shortage)),
             Fit::Unknown(shard) => return Err(format!("shard {shard} does not answer")),
         }
         self.change_splits(|cluster, splits| {

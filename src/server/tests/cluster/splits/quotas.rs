@@ -52,6 +52,12 @@ fn a_split_is_made_only_if_every_piece_fits_its_part_of_a_quota() {
     follow(&cluster, &String::from_utf8_lossy(&refusal));
     split(&cluster, 4);
     assert_list_is_whole(&cluster);
+
+    let other = start("--nodes 3 --shards 4");
+    let line = format!("backup restore {}", cluster.data().join("backups").display());
+    follow(&other, &String::from_utf8_lossy(&run(&other, &line).stderr));
+    json(&other, &line);
+    assert_list_is_whole(&other);
 }
 
 #[test]
