@@ -8,9 +8,9 @@ use crate::mutants::{Mutant, active};
 use crate::slots::slot_of;
 use crate::split::{Ownership, Pruning};
 
-/// Entries that a step examines, and bytes that it removes.
-const STEP_ENTRIES: usize = 2_048;
-const STEP_BYTES: u64 = 1 << 20;
+/// Entries that a step examines, and bytes that it removes. It holds up the core of every replica at the same moment.
+const STEP_ENTRIES: usize = 1_024;
+const STEP_BYTES: u64 = 256 << 10;
 
 impl Shard {
     /// Which slots it has.

@@ -53,8 +53,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause before a step is tried again.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// The longest rest between two steps of pruning.
-const PRUNING_REST: Duration = Duration::from_millis(10);
+/// How many times as long as a step of pruning took the leader rests, and at most. Parent and child often prune on the same cores.
+const PRUNING_REST: u32 = 2;
+const LONGEST_PRUNING_REST: Duration = Duration::from_millis(30);
 
 /// What a splitter works with.
 pub(crate) struct Parts<D: Disk> {
@@ -289,7 +290,7 @@ impl<D: Disk> Splitter<D> {
                 return;
             }
             D::point(failpoints::SPLIT_PRUNED);
-            Runtime::sleep(began.elapsed().min(PRUNING_REST)).await;
+            Runtime::sleep((began.elapsed() * PRUNING_REST).min(LONGEST_PRUNING_REST)).await;
         }
     }
 
