@@ -152,7 +152,7 @@ fn pruning_leaves_each_entry_in_one_shard_and_reports_nothing() {
             log.split(Split::Prune);
             steps += 1;
         }
-        assert_eq!((log.told, steps), (told, 3));
+        assert_eq!((log.told, steps), (told, 5));
         log.machine.check();
     }
     for key in (0..KEYS).map(|number| format!("key-{number}")) {
