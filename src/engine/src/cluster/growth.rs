@@ -5,5 +5,7 @@ mod planning;
 pub mod quotas;
 #[cfg(test)]
 mod tests;
+mod wanted;
 
-pub use planning::{AUTO_SETTING, Proposal, REQUEST_SETTING, Request, Wanted, propose, request, set_auto};
+pub use planning::{AUTO_SETTING, Proposal, REQUEST_SETTING, Request, propose, request, set_auto};
+pub use wanted::Wanted;

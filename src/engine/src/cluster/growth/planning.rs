@@ -1,15 +1,14 @@
 //! Operators' requests for splits, and the choice of the next one.
 
-use std::cmp::Reverse;
 use std::fmt;
 
 use super::quotas;
+use super::wanted::{Wanted, widest};
 use crate::cluster::placement::{Layout, with};
 use crate::cluster::records::{Config, NodeState};
 use crate::cluster::splits::{MAX_SHARDS, Pending, Splits};
 use crate::cluster::{Cluster, Observed, Step, memory};
 use crate::format;
-use crate::slots::Slots;
 use crate::units::{milliseconds, size_text};
 
 /// The name under which a [`Request`] travels as a change of a setting.
@@ -23,42 +22,6 @@ const DEFAULT_AUTO_AFTER_MS: u64 = 600_000;
 
 /// Attempts of a cluster. The rest of their range is left to recoveries of the children.
 const MAX_ATTEMPTS: u16 = u16::MAX / 4;
-
-/// What an operator wants.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wanted {
-    /// That a shard is split. The count of shards that the operator saw makes a repetition harmless.
-    Shard {
-        /// The shard.
-        shard: u16,
-        /// The count.
-        count: u16,
-    },
-    /// That the widest shards are split until there are so many.
-    Count(u16),
-    /// That no further split begins, and the one under way is rolled back if it still can be.
-    Cancel,
-}
-
-impl Wanted {
-    /// What the record asks for, in a cluster of `count` shards.
-    #[must_use]
-    pub const fn recorded(splits: &Splits, count: u16) -> Self {
-        match splits.named {
-            Some(shard) if splits.goal > count => Self::Shard { shard, count },
-            _ => Self::Count(splits.goal),
-        }
-    }
-
-    /// Its first split alone.
-    #[must_use]
-    pub const fn first(self, count: u16) -> Self {
-        match self {
-            Self::Count(goal) if goal > count => Self::Count(count + 1),
-            _ => self,
-        }
-    }
-}
 
 /// An operator's request. Its text is `shard SHARD COUNT`, `to COUNT` or `cancel`, and then any of `dry-run` and `force`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -159,14 +122,6 @@ impl fmt::Display for Proposal {
         }
         Ok(())
     }
-}
-
-/// The first of the shards with the most slots.
-pub(super) fn widest(ranges: &[Slots]) -> u16 {
-    // Halves of an odd number differ by a slot, which does not count.
-    let each = (0..).zip(ranges);
-    let widest = each.min_by_key(|(_, slots)| Reverse(slots.count().next_multiple_of(2)));
-    widest.map_or(0, |(shard, _)| shard)
 }
 
 /// Plans the split of the `named` shard, or else of the widest.

@@ -3,8 +3,7 @@
 //! A shard's part of a sharded database's quota goes with its slots. Entries need not: a long list, or the keys of one tag, stay in one half
 //! and have half the part there. Such a split would evict them or refuse their writes, however much of the quota is free.
 
-use super::Wanted;
-use super::planning::widest;
+use super::wanted::{Wanted, widest};
 use crate::cluster::Cluster;
 use crate::cluster::splits::{MAX_SHARDS, Splits, founding};
 use crate::config::{DATABASES, Policy};
