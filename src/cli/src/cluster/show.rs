@@ -130,7 +130,7 @@ impl View {
     pub(super) fn placed(&self) -> String {
         let (placed, all) = (self.placed_shards(), self.map.shards.len());
         if placed == all {
-            return format!("in progress: {}", self.outstanding());
+            return "in progress: the shards have their replicas, and the cluster is settling".to_owned();
         }
         format!("in progress: {placed} of {all} shards have their replicas")
     }
