@@ -25,7 +25,7 @@ pub trait Tcp {
     /// Reports the events so far. `handle` must not call this object.
     fn poll(&self, handle: &mut dyn FnMut(SocketId, Event<'_>));
 
-    /// Asks for one [`Event::Received`], unless that is asked for already.
+    /// Asks for the next bytes, at most 64 KiB, unless they are asked for already. They may come as several [`Event::Received`].
     fn receive(&self, socket: SocketId);
 
     /// Takes `bytes` to send them, and leaves an empty buffer. The socket's previous send must be complete.
