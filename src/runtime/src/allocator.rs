@@ -22,15 +22,27 @@ fn count() {
     ALLOCATIONS.set(ALLOCATIONS.get().wrapping_add(1));
 }
 
+/// The alignment that every block of mimalloc has.
+const WORD_BYTES: usize = size_of::<usize>();
+
+// SAFETY: this is its declaration in `mimalloc.h`. It takes any size.
+unsafe extern "C" {
+    safe fn mi_malloc(size: usize) -> *mut std::ffi::c_void;
+}
+
 /// See the module.
 #[derive(Debug)]
 pub struct Allocator;
 
-// SAFETY: every call goes to mimalloc unchanged, and counting neither allocates nor unwinds.
+// SAFETY: every call goes to mimalloc with at least the layout that was asked for, and counting neither allocates nor unwinds.
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count();
+        if layout.align() <= WORD_BYTES {
+            // The aligned variant takes three times the instructions.
+            return mi_malloc(layout.size()).cast();
+        }
         // SAFETY: the caller upholds the contract of this method.
         unsafe { MiMalloc.alloc(layout) }
     }
