@@ -240,8 +240,14 @@ impl PeerDecoder {
 
     /// The same for an authenticated sender: memory for a message as long as a fragment is reserved as soon as its header has arrived.
     #[must_use]
-    pub const fn trusting(mut self) -> Self {
-        self.assembler.trust(HEADER_LEN + MAX_FRAGMENT_LEN);
+    pub const fn trusting(self) -> Self {
+        self.trusting_up_to(MAX_FRAGMENT_LEN)
+    }
+
+    /// As [`PeerDecoder::trusting`], for a message with a payload of up to `bytes`.
+    #[must_use]
+    pub const fn trusting_up_to(mut self, bytes: usize) -> Self {
+        self.assembler.trust(HEADER_LEN + bytes);
         self
     }
 
@@ -282,6 +288,19 @@ impl PeerDecoder {
     /// Bytes held for messages not yet given out.
     pub fn buffered_len(&self) -> usize {
         self.assembler.buffered_len()
+    }
+}
+
+impl Message {
+    /// The message that a QUIC datagram holds. `None` unless it holds exactly one.
+    #[inline]
+    pub fn of_datagram(mut datagram: Bytes) -> Option<Self> {
+        let (header, payload) = Header::read_from_prefix(&datagram).ok()?;
+        check(u32::MAX, &header)
+            .ok()
+            .filter(|len| *len as usize == payload.len())?;
+        bytes::Buf::advance(&mut datagram, HEADER_LEN);
+        Some(message(&header, datagram))
     }
 }
 

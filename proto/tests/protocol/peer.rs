@@ -35,6 +35,28 @@ fn refused(bytes: &[u8]) -> MessageError {
 }
 
 #[test]
+fn a_datagram_holds_exactly_one_legal_message() {
+    let of = |header: Vec<u8>, payload: &[u8]| Message::of_datagram([&header[..], payload].concat().into());
+    let message = of(header(2, 9, Class::Request.code(), 7), b"ab").unwrap();
+    assert_eq!(
+        (
+            message.class,
+            message.kind,
+            message.shard,
+            message.id,
+            &message.payload[..]
+        ),
+        (Class::Request, 9, 3, 7, &b"ab"[..])
+    );
+    for payload in [&b"a"[..], b"abc"] {
+        assert_eq!(of(header(2, 9, Class::Request.code(), 7), payload), None);
+    }
+    assert_eq!(of(header(0, 9, Class::Refusal.code(), 7), b""), None);
+    assert_eq!(of(header(0, 9, 200, 0), b""), None);
+    assert_eq!(of(vec![0; 15], b""), None);
+}
+
+#[test]
 fn an_unknown_class_is_refused() {
     for class in 5..=u8::MAX {
         assert_eq!(refused(&header(0, 1, class, 0)), MessageError::UnknownClass(class));

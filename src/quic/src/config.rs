@@ -30,6 +30,9 @@ pub const WIDE_STREAM_WINDOW_BYTES: u32 = 32 << 20;
 /// Both windows of a [widened](crate::Driver::widen) connection. One stream cannot use them up.
 pub(crate) const WIDE_WINDOW_BYTES: u32 = 2 * WIDE_STREAM_WINDOW_BYTES;
 
+/// Unreliable datagrams that a wide connection holds in each direction. Received ones wait no longer than a turn.
+const DATAGRAM_BYTES: usize = 64 << 10;
+
 /// Which of a driver's transport configurations a connection gets.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Profile {
@@ -217,6 +220,8 @@ pub(crate) fn transport(limits: &Limits, mtu_discovery: bool, profile: Profile) 
         let mut frequency = AckFrequencyConfig::default();
         frequency.ack_eliciting_threshold(UNACKNOWLEDGED_PACKETS.into());
         transport.ack_frequency_config(Some(frequency));
+        transport.datagram_receive_buffer_size(Some(DATAGRAM_BYTES));
+        transport.datagram_send_buffer_size(DATAGRAM_BYTES);
         transport.stream_receive_window(WIDE_STREAM_WINDOW_BYTES.into());
         transport.congestion_controller_factory(Arc::new(LimitedCubicFactory(Arc::new(congestion))));
     } else {

@@ -7,6 +7,8 @@
 //! - **In a long queue** nothing is lost until the queue holds seconds of data, and heartbeats wait in it too. So a window above
 //!   [`FREE_WINDOW_BYTES`] does not grow while the round trip exceeds its recent minimum by [`MAX_QUEUE_DELAY`].
 //!
+//! Nor does it grow while short packets leave most of it unused.
+//!
 //! The reaction to loss is CUBIC's own, but the window always holds enough packets for the receiver to acknowledge them at once.
 
 use std::any::Any;
@@ -19,6 +21,9 @@ use quinn_proto::congestion::{Controller, ControllerFactory, Cubic, CubicConfig}
 /// Packets that the other side may leave unacknowledged (`ACK_FREQUENCY`). Its next message acknowledges them anyway, and a packet with
 /// nothing but an acknowledgement costs a send and a wake-up.
 pub(crate) const UNACKNOWLEDGED_PACKETS: u32 = 3;
+
+/// A send below this size, half of the smallest packet limit, shows that the connection had no more to send.
+pub(crate) const SHORT_PACKET_BYTES: usize = 600;
 
 /// The least window, in packets. With fewer a sender would wait for the receiver's timer in every round trip.
 const MIN_WINDOW_PACKETS: u64 = UNACKNOWLEDGED_PACKETS as u64 + 2;
@@ -44,6 +49,8 @@ impl ControllerFactory for LimitedCubicFactory {
         Box::new(LimitedCubic {
             cubic: Cubic::new(Arc::clone(&self.0), now, current_mtu),
             mtu: current_mtu,
+            was_short: false,
+            in_flight_bytes: 0,
             minimums: [Duration::MAX; 2],
             period_end: now + BASE_PERIOD,
         })
@@ -54,6 +61,9 @@ impl ControllerFactory for LimitedCubicFactory {
 struct LimitedCubic {
     cubic: Cubic,
     mtu: u16,
+    /// The last send was short. quinn-proto finds that out only by a poll in vain, which the driver may skip.
+    was_short: bool,
+    in_flight_bytes: u64,
     /// Shortest smoothed round trip of the current period, and of the one before.
     minimums: [Duration; 2],
     period_end: Instant,
@@ -72,6 +82,15 @@ impl LimitedCubic {
 }
 
 impl Controller for LimitedCubic {
+    fn on_sent(&mut self, _now: Instant, bytes: u64, _last_packet_number: u64) {
+        self.was_short = bytes < SHORT_PACKET_BYTES as u64;
+        self.in_flight_bytes += bytes;
+    }
+
+    fn on_end_acks(&mut self, _now: Instant, in_flight: u64, _app_limited: bool, _largest_acked: Option<u64>) {
+        self.in_flight_bytes = in_flight;
+    }
+
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
         // The first acknowledgement is reported before its sample has replaced the assumed initial round trip.
         let sample = rtt.get().max(now.saturating_duration_since(sent));
@@ -83,7 +102,8 @@ impl Controller for LimitedCubic {
         // Slow start adds what is acknowledged, which is one window per round trip.
         let growth = MAX_GROWTH_PACKETS * u64::from(self.mtu);
         let counted = bytes * growth / window.max(growth);
-        self.cubic.on_ack(now, sent, counted, app_limited, rtt);
+        let is_unused = self.was_short && 2 * self.in_flight_bytes < window;
+        self.cubic.on_ack(now, sent, counted, app_limited || is_unused, rtt);
     }
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent_congestion: bool, lost_bytes: u64) {

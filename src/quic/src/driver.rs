@@ -16,6 +16,7 @@ use rustls::pki_types::CertificateDer;
 
 use crate::cid;
 use crate::config::{self, DriverConfig, Limits, MAX_TRAIN_BYTES, Profile, UnixTime, WIDE_WINDOW_BYTES};
+use crate::congestion::SHORT_PACKET_BYTES;
 use crate::error::{CloseReason, ConnectError, Misrouted, StreamError};
 use crate::handshakes::{Handshake, Handshakes};
 use crate::steer;
@@ -104,7 +105,7 @@ pub struct Path {
     pub min_rtt: Duration,
     /// Bytes that congestion control allows in flight.
     pub congestion_window_bytes: u64,
-    /// Frames of stream data received, in order or not.
+    /// Frames of stream data received, in order or not, and unreliable datagrams.
     pub stream_frames: u64,
 }
 
@@ -135,7 +136,7 @@ pub struct DriverStats {
 
 #[allow(
     clippy::struct_excessive_bools,
-    reason = "membership in two lists and three points passed once, all independent"
+    reason = "membership in two lists, three points passed once and a hint, all independent"
 )]
 struct Slot {
     connection: Connection,
@@ -156,6 +157,8 @@ struct Slot {
     closing: Option<CloseReason>,
     /// The connection has nothing left to say; its slot goes as soon as its last event is given.
     drained: bool,
+    /// An unreliable datagram was queued, and no timer has fired since.
+    has_datagram: bool,
 }
 
 /// One core's QUIC. See the crate's documentation.
@@ -169,6 +172,8 @@ pub struct Driver {
     timers: Timers,
     ready: VecDeque<u32>,
     dirty: VecDeque<u32>,
+    /// Connections that have received unreliable datagrams.
+    with_datagrams: Vec<ConnectionKey>,
     responses: VecDeque<(Transmit, Vec<u8>)>,
     trains: Trains,
     scratch: Vec<u8>,
@@ -222,6 +227,7 @@ impl Driver {
             timers: Timers::default(),
             ready: VecDeque::new(),
             dirty: VecDeque::new(),
+            with_datagrams: Vec::new(),
             responses: VecDeque::new(),
             trains: Trains::default(),
             scratch: Vec::new(),
@@ -322,6 +328,7 @@ impl Driver {
                     .close(now, VarInt::from_u32(0), Bytes::from_static(b"the handshake timed out"));
                 slot.closing = Some(CloseReason::HandshakeTimeout);
             } else if slot.connection.poll_timeout().is_some_and(|at| at <= now) {
+                slot.has_datagram = false;
                 slot.connection.handle_timeout(now);
             } else {
                 // The heap held an earlier deadline of this connection.
@@ -394,7 +401,7 @@ impl Driver {
             rtt: stats.path.rtt,
             min_rtt: stats.path.min_rtt,
             congestion_window_bytes: stats.path.cwnd,
-            stream_frames: stats.frame_rx.stream,
+            stream_frames: stats.frame_rx.stream + stats.frame_rx.datagram,
         })
     }
 
@@ -517,6 +524,38 @@ impl Driver {
         })
     }
 
+    /// Queues an unreliable datagram (RFC 9221) on a [wide](Self::connect_wide) connection.
+    ///
+    /// # Errors
+    /// It is given back if the peer takes none, it does not fit a packet, or too many wait.
+    pub fn send_datagram(&mut self, key: ConnectionKey, payload: Bytes) -> Result<(), Bytes> {
+        let Some(slot) = self.slot(key) else {
+            return Err(payload);
+        };
+        let mut datagrams = slot.connection.datagrams();
+        let most = datagrams.max_size().map(|most| most.min(datagrams.send_buffer_space()));
+        if most.is_none_or(|most| most < payload.len()) {
+            return Err(payload);
+        }
+        // Whatever else goes wrong is a loss, which the caller allows for.
+        let _ = datagrams.send(payload, true);
+        slot.has_datagram = true;
+        self.mark_dirty(key.slot);
+        Ok(())
+    }
+
+    /// The next unreliable datagram that has arrived. To be called until it gives `None` after [`poll_event`](Self::poll_event) has.
+    #[inline]
+    pub fn poll_datagram(&mut self) -> Option<(ConnectionKey, Bytes)> {
+        while let Some(&key) = self.with_datagrams.last() {
+            if let Some(payload) = self.slot(key).and_then(|slot| slot.connection.datagrams().recv()) {
+                return Some((key, payload));
+            }
+            self.with_datagrams.pop();
+        }
+        None
+    }
+
     /// Ends the sending side of a stream after what was written. [`Event::Finished`] follows when all has arrived.
     pub fn finish(&mut self, key: ConnectionKey, stream: StreamId) -> Result<(), StreamError> {
         let slot = self.slot(key).ok_or(StreamError::ConnectionClosed)?;
@@ -636,7 +675,14 @@ impl Driver {
             let train = self.config.limits.max_train.clamp(1, fitting.max(1));
             if let Some(transmit) = slot.connection.poll_transmit(now, train, buffer) {
                 buffer.truncate(transmit.size);
-                self.dirty.push_back(index);
+                // A packet that is half empty has taken all there is. Asking again would cost a third as much as making it.
+                let is_short = transmit.size < SHORT_PACKET_BYTES && transmit.segment_size.is_none();
+                if std::mem::take(&mut slot.has_datagram) && is_short {
+                    slot.dirty = false;
+                    self.rearm(index);
+                } else {
+                    self.dirty.push_back(index);
+                }
                 let limit = self.config.limits.max_train;
                 if let Some(transmit) = self.trains.add(from_quinn(&transmit), buffer, limit) {
                     return Some(transmit);
@@ -696,9 +742,13 @@ impl Driver {
                     // Opened streams are accepted above; there are no unidirectional ones.
                     StreamEvent::Opened { .. } | StreamEvent::Available { .. } => continue,
                 },
-                quinn_proto::Event::HandshakeDataReady
-                | quinn_proto::Event::DatagramReceived
-                | quinn_proto::Event::DatagramsUnblocked => continue,
+                quinn_proto::Event::DatagramReceived => {
+                    if self.with_datagrams.last() != Some(&key) {
+                        self.with_datagrams.push(key);
+                    }
+                    continue;
+                }
+                quinn_proto::Event::HandshakeDataReady | quinn_proto::Event::DatagramsUnblocked => continue,
             };
             if slot.over && !matches!(event, Event::Closed(_)) {
                 continue;
@@ -774,6 +824,7 @@ impl Driver {
             connected: false,
             closing: None,
             drained: false,
+            has_datagram: false,
         }));
         self.touch(index);
         ConnectionKey {

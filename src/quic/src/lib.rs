@@ -31,5 +31,6 @@ pub use driver::{ConnectTarget, ConnectionKey, Driver, DriverStats, Event, Path,
 pub use error::{CloseReason, ConnectError, Misrouted, StreamError};
 pub use handshakes::host_of;
 pub use quinn_proto::StreamId;
+pub use timers::Timers;
 pub use tls::{ClientCrypto, ServerCrypto, TlsError};
 pub use trains::Transmit;

@@ -8,8 +8,9 @@ use std::time::Instant;
 
 const ABSENT: u32 = u32::MAX;
 
+/// At most one deadline for each slot, which is a small number of the caller's.
 #[derive(Debug, Default)]
-pub(crate) struct Timers {
+pub struct Timers {
     /// Binary heap by deadline.
     heap: Vec<(Instant, u32)>,
     /// Slot to place in the heap, or `ABSENT`.
@@ -18,7 +19,8 @@ pub(crate) struct Timers {
 
 impl Timers {
     /// The earliest deadline held, which may be earlier than its connection's real one.
-    pub(crate) fn next(&self) -> Option<Instant> {
+    #[inline]
+    pub fn next(&self) -> Option<Instant> {
         self.heap.first().map(|&(at, _)| at)
     }
 
@@ -39,6 +41,19 @@ impl Timers {
         }
     }
 
+    /// Sets or removes the deadline of `slot`, exactly.
+    pub fn set(&mut self, slot: u32, at: Option<Instant>) {
+        let place = self.places.get(slot as usize).filter(|place| **place != ABSENT);
+        match (at, place.map(|place| *place as usize)) {
+            (Some(at), Some(place)) if self.heap[place].0 < at => {
+                self.heap[place].0 = at;
+                self.down(place);
+            }
+            (Some(at), _) => self.arm(slot, at),
+            (None, _) => self.disarm(slot),
+        }
+    }
+
     /// Forgets `slot`.
     pub(crate) fn disarm(&mut self, slot: u32) {
         let Some(&place) = self.places.get(slot as usize) else {
@@ -50,7 +65,8 @@ impl Timers {
     }
 
     /// Takes out one slot whose entry is due at `now`.
-    pub(crate) fn pop_due(&mut self, now: Instant) -> Option<u32> {
+    #[inline]
+    pub fn pop_due(&mut self, now: Instant) -> Option<u32> {
         let &(at, slot) = self.heap.first()?;
         if at > now {
             return None;
