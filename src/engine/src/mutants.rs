@@ -46,6 +46,10 @@ mutants! {
     LeaderRestored = "leader-restored",
     /// An entry counts as durable when it is queued.
     AppendUnsynced = "append-unsynced",
+    /// The journal's stage of a turn acknowledges a frame before it writes it.
+    AcknowledgedAtSeal = "acknowledged-at-seal",
+    /// Of the shards that have input in a turn, one is not visited.
+    ShardSkipped = "shard-skipped",
     /// A frame is not synced.
     FrameUnsynced = "frame-unsynced",
     /// A failed sync is taken for a good one.

@@ -69,7 +69,7 @@ pub trait Env: Clone + 'static {
     /// Completes at `deadline` or a little later, never before.
     fn sleep_until(&self, deadline: Instant) -> impl Future<Output = ()>;
 
-    /// Lets every other runnable task of this core have a turn.
+    /// Takes in the completions of the disk, and lets every other runnable task of this core have a turn.
     fn yield_now(&self) -> impl Future<Output = ()>;
 
     /// Appends the datagrams that have arrived, without waiting, at most `limit` of them; returns how many.
@@ -109,6 +109,9 @@ pub trait Env: Clone + 'static {
     /// Ends the [`park`](Self::park) under way, or if there is none the next one. For tasks of this core that leave work for the
     /// one that parks.
     fn wake(&self);
+
+    /// From now on a [`park`](Self::park) sleeps at once, and does not first spin for the next arrival.
+    fn forbid_spinning(&self) {}
 
     /// Whether the node was asked to stop. Once `true` it stays so.
     fn stopping(&self) -> bool;

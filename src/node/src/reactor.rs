@@ -1,17 +1,25 @@
-//! A core's loop. Each *turn* receives what has arrived, executes its requests as one batch per shard, writes the replies, and flushes every
-//! connection once.
+//! A core's loop. One wake-up is one *turn* ([`Core::turn`]), whose stages follow a write on its way:
+//!
+//! ```text
+//! receive ─▶ step ─▶ execute ─▶ step ─▶ reply ─▶ journal ─▶ flush
+//! ```
+//!
+//! # Invariants
+//! - A stage without work costs a few comparisons, and idle shards and connections cost nothing.
+//! - Every stage is bounded. What it leaves over makes the next turn follow without a park.
 
 mod control;
 mod peer_handler;
 mod socket;
 mod startup;
+mod stop;
 mod yielding;
 
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use generation_engine::format;
-use generation_engine::mutants::{Mutant, active};
 use generation_proto::close_code;
 
 use generation_redis::job::Runner;
@@ -20,23 +28,21 @@ use self::control::Control;
 use self::socket::Socket;
 pub use self::startup::StartError;
 use self::startup::{Groups, open_groups};
+use self::stop::Stop;
 use crate::env::rooted::Rooted;
 use crate::env::{CoreId, Env};
 use crate::frontend::bridge::Pipes;
 use crate::frontend::quic::{self, Connections};
 use crate::frontend::redis::{RedisFrontend, RedisListener, SharedListener, draw_seed};
 use crate::peers::{Peers, Routed};
-use crate::raft::runtime::{Ambient, ambient, within};
+use crate::raft::runtime::{Tasks, spawn, within};
 use crate::raft::shards::Shards;
 use crate::raft::transport::PeerTransport;
 use crate::service::{Moment, Service};
 use crate::shard::relocator::Relocator;
-use crate::types::config::{CoreConfig, NodeLimits};
+use crate::types::config::CoreConfig;
 use crate::types::mesh::{Agreed, MeshMessage};
-use crate::types::time::{NodeClock, Verdict};
-
-/// Rounds that the replicas' tasks get before each turn: an entry passes through several of them.
-const ROUNDS_PER_TURN: usize = 4;
+use crate::types::time::{NodeClock, Verdict, earliest};
 
 /// Messages taken from the mesh in one turn.
 const MESSAGES_PER_TURN: usize = 256;
@@ -44,34 +50,21 @@ const MESSAGES_PER_TURN: usize = 256;
 /// Replies that a watcher gets in one turn.
 const NOTICES_PER_TURN: usize = 4;
 
-/// Consecutive turns, and their total time, after which the core's other tasks run. A replica that is silent for too long loses its
-/// leadership.
-const TURNS_PER_YIELD: u32 = 16;
-const TIME_PER_YIELD: Duration = Duration::from_millis(10);
-
-/// How often the hand-overs before a stop are advanced.
-const HAND_OVER_STEP: Duration = Duration::from_millis(5);
-
-/// For how long a node still serves after its hand-overs, so that requests on their way to it are redirected and not cut off.
-const HAND_OVER_LINGER: Duration = Duration::from_millis(20);
-
-const STOPPING: &str = "the node is stopping";
-
 /// Opens one core of a node, and recovers its shards from its disk. All cores of a node get the same `config`.
 ///
 /// # Panics
 /// When `config` has no shards or more than the protocol allows, or the node has more than 256 cores.
 pub async fn open<E: Env>(env: E, config: CoreConfig, peers: Peers) -> Result<Core<E>, StartError> {
-    let ambient = ambient(env.clone());
+    let tasks = Tasks::new(&env);
     let mut early = Vec::new();
     let groups = match &config.replication {
         None => None,
         Some(replication) => {
-            let opening = open_groups(&env, &config, replication, &peers, &ambient, &mut early);
-            Some(within(Rc::clone(&ambient), opening).await?)
+            let opening = open_groups(&env, &config, replication, &peers, &tasks, &mut early);
+            Some(tasks.drive(Box::pin(opening)).await?)
         }
     };
-    let mut core = Core::new(env, &config, peers, ambient, groups);
+    let mut core = Core::new(env, &config, peers, tasks, groups);
     core.messages = early;
     Ok(core)
 }
@@ -94,26 +87,6 @@ pub async fn run_with_peers<E: Env>(env: E, config: CoreConfig, peers: Peers) {
     core.expect("a core without replication reads nothing").run().await;
 }
 
-/// The first part of a stop, in which the core serves as usual while its leaderships move.
-#[derive(Debug)]
-struct HandingOver {
-    next_step: Instant,
-    /// When it ends unless a leadership is still waited for, and when it ends in any case.
-    until: Instant,
-    deadline: Instant,
-}
-
-/// The rest of a stop.
-#[derive(Debug)]
-struct Stopping {
-    /// When it ends, whatever is in flight.
-    deadline: Instant,
-    /// The other cores were notified that this one sends them no more requests.
-    is_drained: bool,
-    /// Clients are being closed.
-    is_closing: bool,
-}
-
 /// Borrows the QUIC front end's context, and leaves its connections free.
 macro_rules! context {
     ($core:ident, $now:expr) => {
@@ -128,8 +101,6 @@ macro_rules! context {
 /// One core of a node.
 pub struct Core<E: Env> {
     env: E,
-    ambient: Rc<dyn Ambient>,
-    limits: NodeLimits,
     socket: Socket,
     peers: Peers,
     connections: Connections,
@@ -142,12 +113,11 @@ pub struct Core<E: Env> {
     /// `None` on a node without Raft groups.
     control: Option<Control<E>>,
     clock: NodeClock,
+    tick_interval: Duration,
     next_tick: Instant,
     messages: Vec<(CoreId, MeshMessage)>,
-    handing_over: Option<HandingOver>,
-    stopping: Option<Stopping>,
-    /// Other cores that send this one no more requests.
-    drained_cores: CoreId,
+    stop: Stop,
+    tasks: Tasks,
 }
 
 impl<E: Env> Core<E> {
@@ -176,16 +146,10 @@ impl<E: Env> Core<E> {
     /// Serves until the node has been asked to stop and has stopped: in-flight requests answered, connections closed.
     pub fn run(self) -> impl Future<Output = ()> {
         // openraft finds the environment through the ambient.
-        within(Rc::clone(&self.ambient), Box::new(self).turns())
+        within(Rc::clone(self.tasks.ambient()), Box::new(self).turns())
     }
 
-    fn new(
-        env: E,
-        config: &CoreConfig,
-        peers: Peers,
-        ambient: Rc<dyn Ambient>,
-        groups: Option<Groups<E::Disk>>,
-    ) -> Self {
+    fn new(env: E, config: &CoreConfig, peers: Peers, tasks: Tasks, groups: Option<Groups<E::Disk>>) -> Self {
         let shared = groups
             .as_ref()
             .map(|groups| (Rc::clone(&groups.context), Rc::clone(&groups.mailbox)));
@@ -196,8 +160,6 @@ impl<E: Env> Core<E> {
                 .as_ref()
                 .map(|groups| Rc::clone(&groups.listener))
                 .unwrap_or_default(),
-            ambient,
-            limits: config.node_limits.clone(),
             socket: Socket::new(&env, config),
             connections: Connections::new(config),
             pipes: config.bridge.clone().map(|bridge| Pipes::new(env.core(), bridge)),
@@ -216,14 +178,16 @@ impl<E: Env> Core<E> {
             }),
             peers,
             clock: NodeClock::new(env.core() == 0),
+            tick_interval: config.node_limits.sweep_interval,
             next_tick: env.now() + config.node_limits.sweep_interval,
             messages: Vec::new(),
-            handing_over: None,
-            stopping: None,
-            drained_cores: 0,
+            stop: Stop::new(config.node_limits.drain, env.cores()),
+            tasks,
             env,
         };
         if let Some(control) = &core.control {
+            // The reply of a follower or a disk takes longer than a sleep.
+            core.env.forbid_spinning();
             control.show_view(&mut core.service);
             let agreed = control.context().agreement.get();
             core.set_agreed(Some(&agreed));
@@ -233,71 +197,61 @@ impl<E: Env> Core<E> {
     }
 
     async fn turns(mut self: Box<Self>) {
-        let (mut turns, mut yielded) = (0, self.env.now());
-        while !self.is_done() {
-            let more = self.turn();
-            turns += 1;
-            // A turn with a slice of a script is long, so other tasks run after each.
-            if !more || (self.service.runs_jobs() && self.control.is_some()) {
-                if !more {
-                    self.env.park(Some(self.next_deadline())).await;
-                }
-                if self.control.is_some() {
-                    // The replicas finish their work first, so that all their messages leave in one turn.
-                    for _ in 0..ROUNDS_PER_TURN {
-                        self.env.yield_now().await;
-                    }
-                }
-            } else if turns >= TURNS_PER_YIELD || self.env.now().saturating_duration_since(yielded) >= TIME_PER_YIELD {
+        while !self.stop.is_done(&self.service, || self.env.now()) {
+            if self.turn() {
                 self.env.yield_now().await;
             } else {
-                continue;
+                let park = pin!(self.env.park(self.next_deadline()));
+                self.tasks.until_work(park).await;
             }
-            (turns, yielded) = (0, self.env.now());
         }
         if let Some(control) = &self.control {
-            control.stop().await;
+            self.tasks.drive(Box::pin(control.stop())).await;
         }
         self.close_at_once();
     }
 
     /// One turn. Returns whether there is more to do at once.
     fn turn(&mut self) -> bool {
-        let (now, now_ms) = (self.env.now(), self.env.unix_ms());
-        let clock = self.clock.read(now_ms, self.env.since_boot().as_millis() as u64);
-        let mut more = self.receive(now, now_ms);
-        self.stop_if_asked(now);
-        let stopping = self.stopping.is_some();
-        let moment = Moment { now, clock, stopping };
-        self.execute(moment);
-        self.write(now);
-        more |= self.notify_watchers(now);
-        more |= self.flush_peers(now, now_ms);
-        self.service.flush_mesh(&self.env);
-        self.connections.tick(context!(self, now));
-        if self.next_tick <= now {
-            self.tick(moment);
-            more |= self.service.has_notices();
+        // Datagrams and messages of other cores. Peers' requests become tasks, and their replies wake the tasks that wait for them.
+        let (mut moment, mut more) = self.receive();
+        // Frames that have become durable are acknowledged. Followers append, and leaders commit and apply.
+        if self.tasks.has_writes() {
+            self.tasks.write();
         }
-        if let Some(control) = &self.control {
-            control.context().views.set_unix_ms(clock.wall_ms);
+        self.tasks.step();
+        // Applied entries are answered. New requests are executed as one batch per shard, whose writes are proposed as one entry.
+        more |= self.execute(&mut moment);
+        // Leaders append those entries, and queue them for their followers.
+        self.tasks.step();
+        more |= self.reply(moment.now);
+        if self.tasks.has_writes() {
+            // The followers write while this core does.
+            if self.peers.write_queued(moment.now, &mut self.socket.driver) {
+                self.transmit(moment.now);
+            }
+            // One frame holds what all shards have appended. A file in memory has it at once.
+            self.tasks.write();
+            self.tasks.step();
         }
-        more |= self.service.sweep(now, &clock);
-        // After this turn's replies, because only a channel without waiting output is notified.
-        self.service.announce_leaders();
-        self.write(now);
-        more |= self.socket.transmit(&self.env, &self.peers, now, self.service.stats());
-        more || self.service.has_backlog()
-            || self.connections.has_readable()
-            || self.pipes.as_ref().is_some_and(Pipes::has_readable)
-            || self.redis.as_deref_mut().is_some_and(RedisFrontend::has_work)
+        more |= self.flush(moment);
+        more || self.has_backlog()
     }
 
-    /// Takes in datagrams, other cores' messages and other nodes'. Returns whether there is more.
-    fn receive(&mut self, now: Instant, now_ms: u64) -> bool {
+    /// Takes in datagrams, other cores' messages and other nodes'. Returns the time of the turn, and whether there is more.
+    fn receive(&mut self) -> (Moment, bool) {
+        let mut more = self.socket.fetch(&self.env, self.service.stats());
+        more |= self.env.mesh_receive(MESSAGES_PER_TURN, &mut self.messages) == MESSAGES_PER_TURN;
+        // No message of this turn was sent after this reading, on which the followers' leases rely.
+        let (now, now_ms) = (self.env.now(), self.env.unix_ms());
+        let clock = self.clock.read(now_ms, self.env.since_boot().as_millis() as u64);
+        self.tasks.begin(now);
+
         self.socket.driver.set_unix_ms(now_ms);
-        let mut more = self.socket.receive(&self.env, now, self.service.stats());
-        more |= self.receive_mesh(now);
+        self.socket.receive(&self.env, now, self.service.stats());
+        if !self.messages.is_empty() {
+            self.receive_mesh(now);
+        }
         if self.socket.driver.next_timeout().is_some_and(|at| at <= now) {
             self.socket.driver.handle_timeout(now);
         }
@@ -310,15 +264,11 @@ impl<E: Env> Core<E> {
             }
         }
         more |= self.peers.receive(now, now_ms, &mut self.socket.driver);
-        if let Some(control) = &mut self.control {
-            control.poll_controller(&mut self.service);
-            control.poll_fitness(&mut self.service, now);
-        }
-        more
+        let stopping = self.stop.refuses();
+        (Moment { now, clock, stopping }, more)
     }
 
-    fn receive_mesh(&mut self, now: Instant) -> bool {
-        let count = self.env.mesh_receive(MESSAGES_PER_TURN, &mut self.messages);
+    fn receive_mesh(&mut self, now: Instant) {
         let mut agreed = None;
         for (core, message) in self.messages.drain(..) {
             match self.service.receive(core, message, now) {
@@ -327,7 +277,7 @@ impl<E: Env> Core<E> {
                     self.socket.receive_from_core(now, datagram, self.service.stats());
                 }
                 Some(MeshMessage::Peer(liveness)) => self.peers.liveness(now, &mut self.socket.driver, liveness),
-                Some(MeshMessage::Drained) => self.drained_cores += 1,
+                Some(MeshMessage::Drained) => self.stop.core_drained(),
                 Some(MeshMessage::Broadcast(mail)) => {
                     if let Some(redis) = &mut self.redis {
                         redis.receive(&mut self.service, core, mail);
@@ -341,11 +291,34 @@ impl<E: Env> Core<E> {
             }
         }
         self.set_agreed(agreed.as_ref());
-        count == MESSAGES_PER_TURN
+    }
+
+    /// Follows the control plane, serves requests, and does the periodic work that is due. Returns whether there is more.
+    fn execute(&mut self, moment: &mut Moment) -> bool {
+        let now = moment.now;
+        self.tasks.serve();
+        if let Some(control) = &mut self.control {
+            control.poll_controller(&mut self.service);
+            control.poll_fitness(&mut self.service, now);
+        }
+        if self.env.stopping() {
+            let (control, driver) = (self.control.as_ref(), &mut self.socket.driver);
+            self.stop.advance(now, &mut self.service, control, driver);
+            moment.stopping = self.stop.refuses();
+        }
+        self.serve(*moment);
+        self.connections.tick(context!(self, now));
+        if self.next_tick <= now {
+            self.tick(*moment);
+        }
+        if let Some(control) = &self.control {
+            control.context().views.set_unix_ms(moment.clock.wall_ms);
+        }
+        self.service.sweep(now, &moment.clock)
     }
 
     /// Has the front ends submit their requests, and executes them.
-    fn execute(&mut self, moment: Moment) {
+    fn serve(&mut self, moment: Moment) {
         self.service.begin(moment);
         self.first_frontend = (self.first_frontend + 1) % 3;
         for frontend in self.first_frontend..self.first_frontend + 3 {
@@ -367,6 +340,24 @@ impl<E: Env> Core<E> {
         }
     }
 
+    /// Sends the clients their replies, and then their notices. Returns whether there are more notices to send at once.
+    fn reply(&mut self, now: Instant) -> bool {
+        self.write(now);
+        // Only a channel without waiting output is notified.
+        for _ in 0..NOTICES_PER_TURN {
+            if !self.service.has_notices() {
+                break;
+            }
+            if self.service.notify_watchers(now) {
+                self.write(now);
+            }
+        }
+        if self.service.announce_leaders() {
+            self.write(now);
+        }
+        self.service.has_notices()
+    }
+
     /// Has the front ends take their output.
     fn write(&mut self, now: Instant) {
         self.connections.write(context!(self, now));
@@ -378,39 +369,43 @@ impl<E: Env> Core<E> {
         }
     }
 
-    /// Returns whether there are more notices to send at once.
-    fn notify_watchers(&mut self, now: Instant) -> bool {
-        for _ in 0..NOTICES_PER_TURN {
-            if !self.service.has_notices() {
-                return false;
-            }
-            if self.service.notify_watchers(now) {
-                self.write(now);
-            }
-        }
-        self.service.has_notices()
-    }
-
-    /// Hands the messages for other nodes to the transport. Returns whether there is more to do at once.
-    fn flush_peers(&mut self, now: Instant, now_ms: u64) -> bool {
-        let more = self.peers.flush(now, now_ms, &mut self.socket.driver, |liveness| {
-            self.service.broadcast(|| MeshMessage::Peer(liveness));
-        });
+    /// Sends everything that is queued for other cores and nodes, and for clients over QUIC. Returns whether there is more.
+    fn flush(&mut self, Moment { now, clock, .. }: Moment) -> bool {
+        let more = self
+            .peers
+            .flush(now, clock.wall_ms, &mut self.socket.driver, |liveness| {
+                self.service.broadcast(|| MeshMessage::Peer(liveness));
+            });
         while let Some((node, addr)) = self.peers.next_probe() {
-            let (env, peers) = (self.env.clone(), self.peers.clone());
-            self.env.spawn(async move {
+            let (env, peers, wake) = (self.env.clone(), self.peers.clone(), self.tasks.turn_waker());
+            spawn(self.tasks.ambient(), async move {
                 if env.is_port_closed(addr).await {
                     peers.port_closed(node);
-                    env.wake();
+                    wake();
                 }
             });
         }
-        more
+        self.service.flush_mesh(&self.env);
+        self.transmit(now) || more
+    }
+
+    /// Returns whether there is more to send at once.
+    fn transmit(&mut self, now: Instant) -> bool {
+        self.socket.transmit(&self.env, &self.peers, now, self.service.stats())
+    }
+
+    fn has_backlog(&mut self) -> bool {
+        self.tasks.has_work()
+            || self.service.has_backlog()
+            || self.connections.has_readable()
+            || self.pipes.as_ref().is_some_and(Pipes::has_readable)
+            || self.redis.as_deref_mut().is_some_and(RedisFrontend::has_work)
     }
 
     /// The periodic work.
+    #[cold]
     fn tick(&mut self, Moment { now, clock, stopping }: Moment) {
-        self.next_tick = now + self.limits.sweep_interval;
+        self.next_tick = now + self.tick_interval;
         let control = self.control.as_mut();
         let agreed = control.and_then(|control| control.tick_agreement(&mut self.service, now));
         self.set_agreed(agreed.as_ref());
@@ -443,81 +438,26 @@ impl<E: Env> Core<E> {
         }
     }
 
-    fn next_deadline(&self) -> Instant {
-        let deadlines = [
-            self.socket.driver.next_timeout(),
-            self.connections.next_deadline(),
-            self.peers.next_deadline(),
-            self.redis.as_deref().and_then(RedisFrontend::next_deadline),
-            self.service.next_deadline(),
-            self.control.as_ref().and_then(Control::next_deadline),
-            self.handing_over.as_ref().map(|phase| phase.next_step),
-            self.stopping.as_ref().map(|stopping| stopping.deadline),
-        ];
-        deadlines.into_iter().flatten().fold(self.next_tick, Instant::min)
-    }
-
-    /// Advances the hand-overs before a stop. Returns whether they are over.
-    fn hand_over(&mut self, now: Instant) -> bool {
-        let Some(control) = &self.control else { return true };
-        let phase = self.handing_over.get_or_insert(HandingOver {
-            next_step: now,
-            until: now + HAND_OVER_LINGER,
-            deadline: now + self.limits.drain,
-        });
-        if now < phase.next_step {
-            return false;
-        }
-        phase.next_step = now + HAND_OVER_STEP;
-        if !control.hand_over(&mut self.service, now) {
-            phase.until = now + HAND_OVER_LINGER;
-        }
-        let is_over =
-            |phase: &mut HandingOver| now >= phase.until.min(phase.deadline) || active(Mutant::HandOverUnawaited);
-        self.handing_over.take_if(is_over).is_some()
-    }
-
-    /// Advances a stop: hand leaderships over, refuse new requests, wait for those in flight, close.
-    fn stop_if_asked(&mut self, now: Instant) {
-        if !self.env.stopping() || (self.stopping.is_none() && !self.hand_over(now)) {
-            return;
-        }
-        let deadline = now + self.limits.drain;
-        let stopping = self.stopping.get_or_insert_with(|| {
-            self.socket.driver.refuse_new();
-            Stopping {
-                deadline,
-                is_drained: false,
-                is_closing: false,
-            }
-        });
-        if !stopping.is_drained && self.service.is_mesh_idle() {
-            stopping.is_drained = true;
-            self.service.broadcast(|| MeshMessage::Drained);
-        }
-        if !stopping.is_closing && (stopping.deadline <= now || (stopping.is_drained && self.service.is_settled())) {
-            stopping.is_closing = true;
-            // The acknowledgements of the last replies get as long again.
-            stopping.deadline = deadline;
-            self.service.close_all(close_code::SHUTTING_DOWN, STOPPING);
-        }
-    }
-
-    fn is_done(&self) -> bool {
-        let Some(stopping) = &self.stopping else { return false };
-        let is_idle = || self.drained_cores + 1 >= self.env.cores() && self.service.is_empty();
-        stopping.is_closing && (stopping.deadline <= self.env.now() || is_idle())
+    fn next_deadline(&self) -> Option<Instant> {
+        let mut next = earliest(Some(self.next_tick), self.tasks.next_deadline());
+        next = earliest(next, self.socket.driver.next_timeout());
+        next = earliest(next, self.peers.next_deadline());
+        next = earliest(next, self.connections.next_deadline());
+        next = earliest(next, self.redis.as_deref().and_then(RedisFrontend::next_deadline));
+        next = earliest(next, self.service.next_deadline());
+        next = earliest(next, self.control.as_ref().and_then(Control::next_deadline));
+        earliest(next, self.stop.next_deadline())
     }
 
     /// Closes what is left, and sends the closing packets.
     fn close_at_once(&mut self) {
         let now = self.env.now();
-        self.service.close_all(close_code::SHUTTING_DOWN, STOPPING);
+        self.service.close_all(close_code::SHUTTING_DOWN, stop::REASON);
         self.connections.close_at_once(context!(self, now));
         if let Some(pipes) = &mut self.pipes {
             pipes.write(&mut self.service);
         }
         self.peers.shut_down(now, &mut self.socket.driver);
-        self.socket.transmit(&self.env, &self.peers, now, self.service.stats());
+        self.transmit(now);
     }
 }

@@ -534,11 +534,6 @@ impl<D: Disk> Service<D> {
         self.forward(moment.now, Forwarder::has_work, Forwarder::advance);
     }
 
-    /// Whether jobs take the next turn too.
-    pub(crate) fn runs_jobs(&self) -> bool {
-        self.jobs.has_work()
-    }
-
     /// Advances the shards' budgets, and executes the writes that have waited for a loan.
     #[inline]
     pub(crate) fn balance(&mut self, moment: Moment) {
@@ -666,11 +661,12 @@ impl<D: Disk> Service<D> {
         self.watches.notify(&mut self.shards, &mut self.replies, &meta, now)
     }
 
-    /// Sends subscribers the leader changes.
-    pub(crate) fn announce_leaders(&mut self) {
+    /// Sends subscribers the leader changes. Returns whether that made output.
+    pub(crate) fn announce_leaders(&mut self) -> bool {
         let meta = self.replies.meta(Status::Ok);
         let sent = self.map.announcer().publish(self.replies.channels_mut(), &meta);
         self.counters.stats.leaders_told += sent;
+        sent > 0
     }
 
     /// Updates the map from this core's shards, and sends the changes to the other cores.

@@ -137,6 +137,10 @@ impl Env for SimEnv {
 
     fn transmit(&self, transmit: &Transmit, payload: &[u8]) -> bool {
         let mut world = self.world.borrow_mut();
+        // A node that is struck in the middle of a turn sends nothing more before it thaws.
+        if world.freezing.contains(&self.node) {
+            return false;
+        }
         let size = transmit.segment_size.unwrap_or(payload.len()).max(1);
         for datagram in payload.chunks(size) {
             world.send(Host::Node(self.node), transmit.remote, datagram);
@@ -229,6 +233,12 @@ impl Future for Park {
         let mut world = this.env.world.borrow_mut();
         if let Some(timer) = this.timer.take() {
             world.cancel(timer);
+        }
+        if world.freezing.contains(&number) {
+            // It takes a turn as soon as it thaws.
+            world.nodes[number].cores[core].woken = true;
+            context.waker().wake_by_ref();
+            return Poll::Pending;
         }
         let now = world.node_now(number);
         let node = &mut world.nodes[number];

@@ -100,6 +100,8 @@ pub const OF_REGRESSIONS: &[Mutant] = &[
     Mutant::ListedOnOldMap,
     Mutant::ChildUnreserved,
     Mutant::CloneReused,
+    Mutant::AcknowledgedAtSeal,
+    Mutant::ShardSkipped,
 ];
 
 fn scenarios_of(mutant: Mutant) -> &'static [&'static str] {

@@ -21,7 +21,7 @@ pub enum Kill {
 pub enum Strike {
     /// It dies there: nothing after the point runs.
     Kill(Kill),
-    /// It is frozen when the step it is in has ended.
+    /// It is frozen when the turn it is in has ended, and sends no datagram in the rest of that turn.
     Freeze,
 }
 

@@ -285,12 +285,13 @@ impl<D: Disk> Splitter<D> {
 
     async fn prune(&self, shard: u16, replica: &Replica<D>) {
         while replica.ownership().pruning != Pruning::Done && self.has_room() {
-            let began = CoreInstant::now();
+            let began = CoreInstant::precise();
             if !self.log(shard, replica, Split::Prune).await {
                 return;
             }
             D::point(failpoints::SPLIT_PRUNED);
-            Runtime::sleep((began.elapsed() * PRUNING_REST).min(LONGEST_PRUNING_REST)).await;
+            let took = CoreInstant::precise() - began;
+            Runtime::sleep((took * PRUNING_REST).min(LONGEST_PRUNING_REST)).await;
         }
     }
 

@@ -24,6 +24,9 @@ const MAX_WINDOW_BYTES: u64 = generation_quic::WIDE_STREAM_WINDOW_BYTES as u64;
 /// Most bytes of partly received messages on one connection. A sender closes the connection before it has queued as much.
 const MAX_PARTIAL_BYTES: usize = 3 * MAX_PAYLOAD_LEN;
 
+/// Memory that is reserved with the first fragment of a message. A full log entry fits, and is not copied again as it grows.
+const RESERVED_BYTES: usize = 1 << 20;
+
 const _: () = assert!(
     RECEIPT_INTERVAL < MIN_WINDOW_BYTES,
     "a full window must cause a report, or the lane stops"
@@ -187,7 +190,7 @@ impl Reassembly {
     /// Takes a fragment, and gives the message that it completes. The error says how the peer broke the protocol.
     pub(super) fn add(&mut self, shard: u16, fragment: Bytes, message_bytes: usize) -> Result<Option<Message>, String> {
         let decoder = self.partial.remove(&shard);
-        let mut decoder = decoder.unwrap_or_else(|| PeerDecoder::new(message_bytes));
+        let mut decoder = decoder.unwrap_or_else(|| PeerDecoder::new(message_bytes).trusting_up_to(RESERVED_BYTES));
         self.partial_bytes -= decoder.buffered_len();
         if fragment.is_empty() {
             return Ok(None);

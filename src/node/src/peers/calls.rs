@@ -85,6 +85,9 @@ impl Calls {
         };
         if let Some(outcome) = call.outcome.take() {
             self.slab.remove(index(id));
+            if self.slab.is_empty() {
+                self.earliest = None;
+            }
             return Poll::Ready(outcome);
         }
         match &mut call.waker {

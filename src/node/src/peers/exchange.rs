@@ -12,7 +12,7 @@
 //! | `membership` | changes of the node list |
 //! | `connecting`, `locating` | dialling, accepting and closing |
 //! | `certificates`, `renewal`, `strangers` | authentication, certificate renewal, unlisted nodes |
-//! | `reading`, `writing`, `linger` | messages |
+//! | `reading`, `writing`, `linger`, `datagrams` | messages |
 //! | `monitor`, `liveness`, `unmonitored` | failure detection |
 //! | `relay` | connections through a third node |
 //! | `clock_sync`, `measuring` | clock offsets, round trips and counters |
@@ -22,6 +22,7 @@ mod certificates;
 mod clock_sync;
 mod connecting;
 mod connections;
+mod datagrams;
 mod linger;
 mod links;
 mod liveness;
@@ -48,6 +49,8 @@ use generation_quic::{ConnectionKey, Driver, Event};
 use self::certificates::Certificates;
 use self::clock_sync::ClockSync;
 use self::connections::ConnectionTable;
+use self::datagrams::Datagrams;
+pub(crate) use self::datagrams::MAX_DATAGRAM_PAYLOAD_BYTES;
 use self::linger::Linger;
 use self::links::{Jitter, LinkTable};
 use self::monitor::Monitor;
@@ -58,12 +61,13 @@ use self::strangers::Strangers;
 use self::timers::Timers;
 use super::calls::{Calls, Placed};
 use super::lane::{BULK, PROMPT};
-use super::link::Pending;
+use super::link::{Pending, Service};
 use super::{Liveness, Payload, PeerError, PeerId, Routed};
 use crate::env::CoreId;
 use crate::types::config::{CoreConfig, Timing};
 use crate::types::mesh::PeerLiveness;
 use crate::types::peers::PeersConfig;
+use crate::types::time::earliest;
 
 /// Where the reply to a request goes.
 #[derive(Debug)]
@@ -74,6 +78,8 @@ pub(super) struct ReplyTo {
     id: u64,
     /// The request's size, which counts against the connection's limit until it is answered.
     bytes: usize,
+    /// The request came as a datagram.
+    is_datagram: bool,
 }
 
 #[derive(Debug)]
@@ -115,6 +121,7 @@ pub(super) struct Exchange {
     pub(super) monitor: Monitor,
     clock_sync: ClockSync,
     linger: Linger<ConnectionKey>,
+    datagrams: Datagrams,
     timers: Timers,
     jitter: Jitter,
     /// The time of the reactor's latest call.
@@ -150,6 +157,7 @@ impl Exchange {
             monitor: Monitor::new(core, &peers.limits, now),
             clock_sync: ClockSync::new(now),
             linger: Linger::default(),
+            datagrams: Datagrams::default(),
             timers: Timers::new(now),
             jitter: Jitter::new(random),
             now,
@@ -164,9 +172,9 @@ impl Exchange {
     pub(super) fn call(
         &mut self,
         to: PeerId,
-        shard: u16,
-        kind: u8,
+        (shard, kind): (u16, u8),
         payload: Payload,
+        service: Service,
         deadline: Instant,
         now: Instant,
     ) -> Result<u64, PeerError> {
@@ -185,7 +193,7 @@ impl Exchange {
             shard,
             id,
             payload,
-            may_linger: false,
+            service,
         };
         if let Err(error) = self.submit(link, message, now) {
             self.forget(id);
@@ -200,7 +208,7 @@ impl Exchange {
         shard: u16,
         kind: u8,
         payload: Bytes,
-        may_linger: bool,
+        service: Service,
         now: Instant,
     ) -> Result<(), PeerError> {
         let link = self.nodes.link_of(to)?;
@@ -210,7 +218,7 @@ impl Exchange {
             shard,
             id: 0,
             payload: payload.into(),
-            may_linger,
+            service,
         };
         self.submit(link, message, now)
     }
@@ -240,12 +248,33 @@ impl Exchange {
             Ok(payload) => (Class::Reply, payload),
             Err(refusal) => (Class::Refusal, Bytes::copy_from_slice(&[refusal.code()])),
         };
-        self.enqueue(reply_to.key, class, reply_to.kind, reply_to.shard, reply_to.id, payload);
+        let message = Pending {
+            class,
+            kind: reply_to.kind,
+            shard: reply_to.shard,
+            id: reply_to.id,
+            payload: payload.into(),
+            service: if reply_to.is_datagram {
+                Service::Datagram
+            } else {
+                Service::Prompt
+            },
+        };
+        self.send_on(reply_to.key, message);
+    }
+
+    /// The time of the turn that is under way, or about to begin.
+    pub(super) fn turn_time(&self) -> Option<Instant> {
+        self.timers.is_awake().then_some(self.now)
     }
 
     /// Whether the reactor must be woken for what was queued.
     pub(super) fn needs_wake(&mut self) -> bool {
+        if self.timers.is_awake() {
+            return false;
+        }
         let has_work = self.connections.has_dirty()
+            || !self.datagrams.is_empty()
             || self.links.has_dial_requests()
             || self.nodes.has_disconnects()
             || self.monitor.has_gossip();
@@ -288,6 +317,7 @@ impl Exchange {
                 self.read(now_ms, driver, index, lane);
             }
         }
+        self.read_datagrams(now_ms, driver);
         self.relaying.take_delivered() || self.connections.readable_lanes() > 0
     }
 
@@ -300,6 +330,29 @@ impl Exchange {
         notify_cores: impl FnMut(PeerLiveness),
     ) -> bool {
         self.now = now;
+        if self.has_upkeep(now) {
+            self.upkeep(now_ms, driver);
+        }
+        self.write_queued(now, driver);
+        let more =
+            self.monitor.drain_updates(notify_cores) || !self.deliveries.is_empty() || self.connections.has_dirty();
+        self.timers.set_awake(more);
+        more
+    }
+
+    /// Whether a timer is due, or a connection is to be made or closed.
+    fn has_upkeep(&self, now: Instant) -> bool {
+        self.next_deadline().is_some_and(|at| at <= now)
+            || self.timers.is_measurement_due(now)
+            || self.nodes.has_disconnects()
+            || self.links.has_dial_requests()
+            || self.monitor.has_reports()
+            || self.strangers.has_waiting()
+    }
+
+    #[cold]
+    fn upkeep(&mut self, now_ms: u64, driver: &mut Driver) {
+        let now = self.now;
         self.expire();
         for index in self.nodes.take_disconnects() {
             self.close_all(driver, index, close_code::NONE, "the node is no longer a peer", |_| {
@@ -321,24 +374,29 @@ impl Exchange {
                 self.connections.mark_dirty(index);
             }
         }
+    }
+
+    /// Hands the queued output to the transport. Returns whether there was any.
+    pub(super) fn write_queued(&mut self, now: Instant, driver: &mut Driver) -> bool {
+        let has_datagrams = !self.datagrams.is_empty();
+        if has_datagrams {
+            self.write_datagrams(driver);
+        }
+        if !self.connections.has_dirty() {
+            return has_datagrams;
+        }
+        self.now = now;
         let mut dirty = self.connections.take_dirty();
         for key in dirty.drain(..) {
             self.write(driver, key);
         }
         self.connections.recycle_dirty(dirty);
-        let more =
-            self.monitor.drain_updates(notify_cores) || !self.deliveries.is_empty() || self.connections.has_dirty();
-        self.timers.set_awake(more);
-        more
+        true
     }
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        let timers = [
-            self.timers.next_tick(),
-            self.linger.deadline(),
-            self.calls.next_deadline(),
-        ];
-        timers.into_iter().flatten().min()
+        let timers = earliest(self.timers.next_tick(), self.linger.deadline());
+        earliest(timers, self.calls.next_deadline())
     }
 
     /// Takes back the emptied buffer of deliveries.
@@ -351,6 +409,7 @@ impl Exchange {
     pub(super) fn shut_down(&mut self, now: Instant, driver: &mut Driver) {
         self.now = now;
         self.stopped = true;
+        self.write_datagrams(driver);
         let keys: Vec<ConnectionKey> = self.connections.iter().map(|(_, connection)| connection.key).collect();
         for key in keys {
             self.write(driver, key);

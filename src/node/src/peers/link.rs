@@ -17,8 +17,18 @@ pub(super) struct Pending {
     pub(super) shard: u16,
     pub(super) id: u64,
     pub(super) payload: Payload,
-    /// It may wait briefly for other traffic to the peer.
-    pub(super) may_linger: bool,
+    pub(super) service: Service,
+}
+
+/// How a message travels.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Service {
+    /// On a lane, at the end of the turn.
+    Prompt,
+    /// On a lane, and it may wait briefly for other traffic to the peer.
+    Lingering,
+    /// As a datagram if it can, and otherwise promptly.
+    Datagram,
 }
 
 #[derive(Debug)]

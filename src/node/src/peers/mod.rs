@@ -16,7 +16,7 @@
 //! Handler::message(..), Handler::liveness(..)       called within the reactor's turn: short, and never blocking
 //! ```
 //!
-//! Whatever is queued before the reactor's next turn leaves in that turn, as one write a lane; queueing wakes the reactor
+//! Whatever is queued in a turn leaves at its end, as one write a lane; queueing between turns wakes the reactor
 //! ([`Env::wake`]). Every call ends: with its answer, or at its deadline, or when the connection it went out on is lost, or at once
 //! when nothing can be sent. [`PeerError::may_have_been_received`] says whether the other side may have seen it.
 //!
@@ -79,7 +79,9 @@ pub use stats::PeerStats;
 use crate::env::{CoreId, Env};
 use crate::types::config::CoreConfig;
 use crate::types::mesh::PeerLiveness;
+pub(crate) use exchange::MAX_DATAGRAM_PAYLOAD_BYTES;
 use exchange::{Delivery, Exchange};
+use link::Service;
 
 /// The name a dialled node's certificate is asked about. Nodes are known by the URI in their certificates and verifiers pay no
 /// heed to it; TLS wants one.
@@ -317,9 +319,19 @@ impl Peers {
 
     /// As [`Peers::call`], for a payload in pieces.
     pub(crate) fn call_in_pieces(&self, to: PeerId, shard: u16, kind: u8, payload: Payload, deadline: Instant) -> Call {
-        let now = (self.shared.clock)();
+        self.call_by(Service::Prompt, to, (shard, kind), payload, deadline)
+    }
+
+    /// As [`Peers::call`], as a datagram where that is possible. The request or its reply may be lost, which only the deadline reveals, or be
+    /// overtaken. It is for a request that may be repeated, of at most 1,100 bytes.
+    pub fn call_unreliably(&self, to: PeerId, shard: u16, kind: u8, payload: Payload, deadline: Instant) -> Call {
+        self.call_by(Service::Datagram, to, (shard, kind), payload, deadline)
+    }
+
+    fn call_by(&self, service: Service, to: PeerId, about: (u16, u8), payload: Payload, deadline: Instant) -> Call {
+        let now = self.now();
         let mut exchange = self.shared.exchange.borrow_mut();
-        let state = match exchange.call(to, shard, kind, payload, deadline, now) {
+        let state = match exchange.call(to, about, payload, service, deadline, now) {
             Ok(id) => State::Waiting(id),
             Err(error) => State::Failed(error),
         };
@@ -333,9 +345,9 @@ impl Peers {
 
     /// Sends a message without an answer. It may be lost without anybody hearing of it.
     pub fn send(&self, to: PeerId, shard: u16, kind: u8, payload: Bytes) -> Result<(), PeerError> {
-        let now = (self.shared.clock)();
+        let now = self.now();
         let mut exchange = self.shared.exchange.borrow_mut();
-        let sent = exchange.send(to, shard, kind, payload, false, now);
+        let sent = exchange.send(to, shard, kind, payload, Service::Prompt, now);
         drop(exchange);
         self.wake();
         sent
@@ -344,9 +356,9 @@ impl Peers {
     /// As [`Peers::send`], for what is in no hurry: it leaves with what is said to that core next, or in a few milliseconds; where
     /// nothing else happens on this core, when its reactor next takes a turn.
     pub fn send_along(&self, to: PeerId, shard: u16, kind: u8, payload: Bytes) -> Result<(), PeerError> {
-        let now = (self.shared.clock)();
+        let now = self.now();
         let mut exchange = self.shared.exchange.borrow_mut();
-        exchange.send(to, shard, kind, payload, true, now)
+        exchange.send(to, shard, kind, payload, Service::Lingering, now)
     }
 
     /// The state of the connection to a core, if there is one.
@@ -535,6 +547,11 @@ impl Peers {
         self.with(|exchange| exchange.flush(now, now_ms, driver, tell))
     }
 
+    /// Hands what is queued to the transport, ahead of the turn's [`flush`](Self::flush). Returns whether there was anything.
+    pub(crate) fn write_queued(&self, now: Instant, driver: &mut Driver) -> bool {
+        self.with(|exchange| exchange.write_queued(now, driver))
+    }
+
     /// When [`flush`](Self::flush) is due, at the latest.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         self.shared.exchange.borrow().next_deadline()
@@ -549,6 +566,12 @@ impl Peers {
     /// Appends the counters of every node.
     pub(crate) fn encode_stats(&self, core: CoreId, out: &mut BytesMut) {
         self.shared.exchange.borrow().encode_stats(core, out);
+    }
+
+    /// The time of the turn, or between turns the clock's.
+    fn now(&self) -> Instant {
+        let of_turn = self.shared.exchange.borrow().turn_time();
+        of_turn.unwrap_or_else(&self.shared.clock)
     }
 
     /// Works with the exchange, and wakes whose calls have ended meanwhile.

@@ -31,6 +31,10 @@ impl Payload {
         self.len
     }
 
+    pub(super) fn pieces(&self) -> impl Iterator<Item = &Bytes> {
+        std::iter::once(&self.first).chain(&self.rest)
+    }
+
     pub(crate) fn into_pieces(self) -> impl Iterator<Item = Bytes> {
         std::iter::once(self.first).chain(self.rest)
     }
@@ -38,7 +42,7 @@ impl Payload {
     /// The pieces of a range of its bytes.
     pub(super) fn slice(&self, range: Range<usize>) -> impl Iterator<Item = Bytes> {
         let mut offset = 0;
-        std::iter::once(&self.first).chain(&self.rest).filter_map(move |piece| {
+        self.pieces().filter_map(move |piece| {
             let within = |at: usize| at.saturating_sub(offset).min(piece.len());
             let part = within(range.start)..within(range.end);
             offset += piece.len();

@@ -3,12 +3,13 @@
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::poll_fn;
 use std::rc::Rc;
+use std::task::{Poll, Waker};
 use std::time::Duration;
 
-use openraft_rt::{Oneshot as _, OneshotSender as _};
-
-use super::runtime::{CoreInstant, LocalOneshot, OneshotReceiver, OneshotSender};
+use super::journal::LogObserver;
+use super::runtime::CoreInstant;
 use super::types::{LogId, Place, ReplicaId, Vote};
 
 /// Appends that may fail in a row before their progress stops counting: sending the same entry again and again commits nothing.
@@ -32,8 +33,29 @@ pub(super) struct Follower {
     told_commit: Cell<u64>,
     awaited_commit: Cell<u64>,
     is_paused: Cell<bool>,
-    /// Ends its stream's current wait.
-    hurry: Cell<Option<OneshotSender<()>>>,
+    /// What its stream waits for, and that stream's waker.
+    awaited: Cell<Option<Awaited>>,
+    waker: RefCell<Waker>,
+}
+
+/// What ends the wait of a follower's stream, beside its being [hurried](Followers::is_hurried).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Awaited {
+    /// Nothing else.
+    Hurry,
+    /// A new entry in the leader's log.
+    Entry,
+    /// A [review of the pauses](Followers::review_pauses).
+    Review,
+}
+
+/// Ends a wait when it is dropped.
+struct Waiting<'f>(&'f Follower);
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.awaited.set(None);
+    }
 }
 
 /// Marks a follower as paused until it is dropped.
@@ -75,9 +97,8 @@ impl Follower {
     }
 
     fn end_wait(&self) {
-        if let Some(hurry) = self.hurry.take() {
-            // Its wait may be over.
-            let _ = hurry.send(());
+        if self.awaited.take().is_some() {
+            self.waker.borrow().wake_by_ref();
         }
     }
 
@@ -93,11 +114,18 @@ impl Follower {
         Paused(self)
     }
 
-    /// Completes when the followers are next [hurried](Followers::hurry).
-    pub(super) fn hurried(&self) -> OneshotReceiver<()> {
-        let (sender, receiver) = LocalOneshot::channel();
-        self.hurry.set(Some(sender));
-        receiver
+    /// Completes when this follower is next hurried, or at the next event of that kind.
+    pub(super) fn wait(&self, awaited: Awaited) -> impl Future<Output = ()> + Unpin {
+        self.awaited.set(Some(awaited));
+        let waiting = Waiting(self);
+        poll_fn(move |context| {
+            let Waiting(follower) = &waiting;
+            if follower.awaited.get().is_none() {
+                return Poll::Ready(());
+            }
+            follower.waker.borrow_mut().clone_from(context.waker());
+            Poll::Pending
+        })
     }
 
     pub(super) fn append_started(&self, now: CoreInstant) {
@@ -127,6 +155,20 @@ pub(super) struct Followers {
     urgent_purge: OnceCell<UrgentPurge>,
     is_quorum: OnceCell<IsQuorum>,
     hurried_until: Cell<Option<CoreInstant>>,
+    /// The last entry that this replica has appended as a leader.
+    last: Cell<Option<LogId>>,
+}
+
+impl LogObserver for Followers {
+    fn appended(&self, last: LogId) {
+        self.last.set(Some(last));
+        self.end_waits(Awaited::Entry);
+    }
+
+    fn awaits_followers(&self, last: LogId) -> bool {
+        let lacks = |follower: &Rc<Follower>| follower.matched.get() < Some(last);
+        self.all.borrow().values().all(lacks) && self.is_quorum.get().is_some_and(|is_quorum| !is_quorum(&|_| false))
+    }
 }
 
 impl Followers {
@@ -146,7 +188,8 @@ impl Followers {
             told_commit: Cell::new(0),
             awaited_commit: Cell::new(0),
             is_paused: Cell::new(false),
-            hurry: Cell::new(None),
+            awaited: Cell::new(None),
+            waker: RefCell::new(Waker::noop().clone()),
         };
         Rc::clone(all.entry(id).or_insert_with(|| Rc::new(new())))
     }
@@ -201,6 +244,31 @@ impl Followers {
         };
         let is_quorum = self.is_quorum.get();
         is_quorum.is_some_and(|is_quorum| is_quorum(&|id| all.get(&id).is_some_and(is_prompt)))
+    }
+
+    /// When the next append that has been in flight for `slow` will have been so for `late`.
+    pub(super) fn next_late(&self, now: CoreInstant, slow: Duration, late: Duration) -> Option<CoreInstant> {
+        let all = self.all.borrow();
+        let started = all.values().filter_map(|follower| follower.sending_since.get());
+        let times = started.filter(|since| *since + slow <= now).map(|since| since + late);
+        times.filter(|at| *at > now).min()
+    }
+
+    /// Has the paused followers check whether they are still spare.
+    pub(super) fn review_pauses(&self) {
+        self.end_waits(Awaited::Review);
+    }
+
+    pub(super) fn last(&self) -> Option<LogId> {
+        self.last.get()
+    }
+
+    fn end_waits(&self, awaited: Awaited) {
+        for follower in self.all.borrow().values() {
+            if follower.awaited.get() == Some(awaited) {
+                follower.end_wait();
+            }
+        }
     }
 
     /// Sends every follower its entries and commit notifications without delay, from now until `until`.

@@ -97,6 +97,13 @@ pub(crate) struct Integrity {
     followers: RefCell<Followers>,
 }
 
+/// What a leader knows of a follower when it sends an append.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Known {
+    acknowledged: Option<u64>,
+    is_rolled_back: bool,
+}
+
 impl Integrity {
     pub(crate) fn health(&self) -> Health {
         self.health.get()
@@ -121,30 +128,32 @@ impl Integrity {
         is_new
     }
 
-    /// Waits for `answer` to the append `request`. If the follower denies an entry that it had acknowledged, it is marked as rolled back, and
-    /// counts as unreachable for the rest of this leadership, unless it is [readmitted](Self::readmit).
-    pub(super) async fn watch(
+    /// What is known of a follower. It must be read before an append is sent, because answers may overtake each other.
+    pub(super) fn known(&self, vote: Vote, follower: ReplicaId) -> Known {
+        let known = self.under(vote, |followers| Known {
+            acknowledged: followers.acknowledged.get(&follower).copied(),
+            is_rolled_back: followers.rolled_back.contains(&follower),
+        });
+        known.unwrap_or_default()
+    }
+
+    /// Checks the `response` to the append `request`. If the follower denies an entry that it had acknowledged, it is marked as rolled back,
+    /// and counts as unreachable for the rest of this leadership, unless it is [readmitted](Self::readmit). It is still sent appends, as
+    /// heartbeats: it must not campaign before it has heard of its state.
+    pub(super) fn check(
         &self,
         shard: u16,
         follower: ReplicaId,
         request: &AppendEntriesRequest<Types>,
-        answer: impl Future<Output = Result<AppendEntriesResponse<Types>, RPCError<Types>>>,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+        known: Known,
+        response: &AppendEntriesResponse<Types>,
+    ) -> Result<(), RPCError<Types>> {
         let (vote, before) = (request.vote, request.prev_log_id.map(|log_id| log_id.index));
         let rolled_back = || RPCError::Unreachable(Unreachable::new(&AnyError::error("the replica was rolled back")));
-        // Read before the answer comes: answers may overtake each other.
-        let known = self.under(vote, |followers| {
-            (
-                followers.acknowledged.get(&follower).copied(),
-                followers.rolled_back.contains(&follower),
-            )
-        });
-        let (acknowledged, was_rolled_back) = known.unwrap_or_default();
-        // It is still sent the append, as a heartbeat: it must not campaign before it has heard of its state.
-        let response = answer.await?;
-        let matched = match &response {
-            AppendEntriesResponse::HigherVote(_) => return Ok(response),
-            _ if was_rolled_back => return Err(rolled_back()),
+        let acknowledged = known.acknowledged;
+        let matched = match response {
+            AppendEntriesResponse::HigherVote(_) => return Ok(()),
+            _ if known.is_rolled_back => return Err(rolled_back()),
             AppendEntriesResponse::Success => request.entries.last().map(|entry| entry.log_id.index).or(before),
             AppendEntriesResponse::PartialSuccess(matched) => matched.map(|log_id| log_id.index),
             AppendEntriesResponse::Conflict if acknowledged.is_some() && before <= acknowledged => {
@@ -166,7 +175,7 @@ impl Integrity {
         if let Some(index) = matched {
             self.note_acknowledged(vote, follower, index);
         }
-        Ok(response)
+        Ok(())
     }
 
     /// Notes that a follower has the log up to `index`.

@@ -48,9 +48,10 @@ use generation_engine::journal::{EntryKind, ForcedSnapshot, Record, Writer};
 use openraft::storage::IOFlushed;
 use openraft_rt::Oneshot as _;
 
+use self::flush::Flusher;
 use self::log::ShardLog;
 use self::write_times::WriteTimes;
-use super::runtime::{Ambient, LocalOneshot};
+use super::runtime::{Ambient, LocalOneshot, defer_relayed_wakes};
 use super::types::{LogId, Types, to_journal};
 use crate::env::disk::Disk;
 use crate::types::histogram::Histogram;
@@ -61,6 +62,7 @@ pub use identity::{Identity, IdentityError};
 pub(crate) use memory::URGENT_FILL;
 pub(super) use open::{has_segments, inspect};
 pub(crate) use paths::IDENTITY;
+pub(crate) use store::LogObserver;
 pub use store::LogStore;
 
 use generation_engine::journal::{LogId as DiskLogId, Vote as DiskVote};
@@ -144,16 +146,19 @@ struct Inner<D: Disk> {
 
 /// What waits to become durable.
 enum Waiting {
-    /// openraft's callback of an append.
-    Flushed(IOFlushed<Types>),
+    /// openraft's callback of an append; of a leader's, with its last entry.
+    Flushed(IOFlushed<Types>, Option<(Rc<dyn LogObserver>, LogId)>),
     /// Whoever gives a vote, or has a replica forgotten.
     Caller(super::runtime::OneshotSender<io::Result<()>>),
 }
 
+/// Those who wait for one record: mostly one, or none.
+type Waiters = smallvec::SmallVec<[Waiting; 1]>;
+
 /// A record on its way to the next frame.
 struct Queued {
     record: Owned,
-    waiting: Vec<Waiting>,
+    waiting: Waiters,
     /// Whether it means something only together with the record before it: they share a frame.
     joined: bool,
 }
@@ -196,9 +201,11 @@ struct State<D: Disk> {
     logs: BTreeMap<u32, ShardLog>,
     queue: VecDeque<Queued>,
     /// Commit marks that go with the next frame, if there is one.
-    committed: BTreeMap<u32, Option<DiskLogId>>,
+    committed: Vec<(u32, Option<DiskLogId>)>,
     /// By sequence of the frame they wait for.
-    waiting: VecDeque<(u64, Vec<Waiting>)>,
+    waiting: VecDeque<(u64, Waiting)>,
+    /// The shard of each entry in a frame that is not durable yet, by the frame's sequence.
+    unsynced: VecDeque<(u64, u32)>,
     writer: Writer,
     /// The files of segments in use, by generation.
     segments: BTreeMap<u64, Segment<D>>,
@@ -216,6 +223,8 @@ struct State<D: Disk> {
     /// Bytes of entries in memory, and their limit.
     memory_bytes: usize,
     memory_limit: usize,
+    /// Those bytes when all logs were last trimmed.
+    trimmed_bytes: usize,
     /// Bytes of frames sealed since the start.
     written_bytes: u64,
     /// The longest time that a frame took to become durable.
@@ -234,7 +243,7 @@ struct State<D: Disk> {
     /// The last sequence without records behind which the journal is idle.
     idle_after: u64,
     failure: Option<Rc<str>>,
-    flusher: Option<Waker>,
+    flusher: Flusher,
     /// Woken when a segment is opened.
     compaction: Option<Waker>,
     stopped: bool,
@@ -368,7 +377,7 @@ impl<D: Disk> Journal<D> {
             if state.logs.remove(&shard).is_none() {
                 return Ok(());
             }
-            state.committed.remove(&shard);
+            state.committed.retain(|(marked, _)| *marked != shard);
             // What it still had to say is over with it, and keeps back nothing that makes room.
             state.queue.retain(|queued| queued.record.as_record().shard() != shard);
             if self.0.disk.is_none() || state.writer.index().shard(shard).is_none() {
@@ -459,7 +468,7 @@ impl<D: Disk> Journal<D> {
         for (place, record) in records.into_iter().enumerate() {
             state.queue.push_back(Queued {
                 record,
-                waiting: Vec::new(),
+                waiting: Waiters::new(),
                 joined: place > 0,
             });
         }
@@ -604,8 +613,10 @@ impl<D: Disk> Journal<D> {
         let mut state = self.0.state.borrow_mut();
         if let Some(log) = state.logs.get_mut(&shard) {
             log.committed = committed;
-            if self.0.disk.is_some() {
-                state.committed.insert(shard, committed);
+            match state.committed.iter_mut().find(|(marked, _)| *marked == shard) {
+                Some((_, mark)) => *mark = committed,
+                None if self.0.disk.is_some() => state.committed.push((shard, committed)),
+                None => {}
             }
         }
     }
@@ -614,7 +625,15 @@ impl<D: Disk> Journal<D> {
 impl Waiting {
     fn done(self) {
         match self {
-            Self::Flushed(callback) => callback.io_completed(Ok(())),
+            Self::Flushed(callback, leader) => {
+                let complete = || callback.io_completed(Ok(()));
+                if leader.is_some_and(|(observer, last)| observer.awaits_followers(last)) {
+                    // openraft handles it together with the follower's reply. Its task in between only passes it on.
+                    defer_relayed_wakes(complete);
+                } else {
+                    complete();
+                }
+            }
             Self::Caller(sender) => {
                 // Whoever asked has gone.
                 let _ = openraft_rt::OneshotSender::send(sender, Ok(()));
@@ -632,6 +651,7 @@ impl<D: Disk> State<D> {
             shrinking: false,
             memory_bytes: 0,
             memory_limit: usize::MAX,
+            trimmed_bytes: 0,
             written_bytes: 0,
             slowest_write: Duration::ZERO,
             sync_times: Histogram::default(),
@@ -639,8 +659,9 @@ impl<D: Disk> State<D> {
             grown_at: None,
             logs: BTreeMap::new(),
             queue: VecDeque::new(),
-            committed: BTreeMap::new(),
+            committed: Vec::new(),
             waiting: VecDeque::new(),
+            unsynced: VecDeque::new(),
             writer,
             segments: BTreeMap::new(),
             free: Vec::new(),
@@ -652,7 +673,7 @@ impl<D: Disk> State<D> {
             in_flight: 0,
             idle_after: 0,
             failure: None,
-            flusher: None,
+            flusher: Flusher::default(),
             compaction: None,
             stopped: false,
         }
@@ -675,9 +696,7 @@ impl<D: Disk> State<D> {
     }
 
     fn wake(&mut self) {
-        if let Some(waker) = self.flusher.take() {
-            waker.wake();
-        }
+        self.flusher.wake();
     }
 
     fn check(&self) -> io::Result<()> {

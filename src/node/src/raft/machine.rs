@@ -31,7 +31,7 @@ use openraft_rt::{AsyncRuntime as _, Oneshot as _, OneshotSender as _};
 
 use self::image::Image;
 use super::integrity::{Sample, Samples};
-use super::runtime::{Ambient, LocalOneshot, OneshotReceiver, OneshotSender, Runtime, yield_now};
+use super::runtime::{Ambient, LocalOneshot, OneshotReceiver, OneshotSender, Runtime, defer_wakes, yield_now};
 use super::snapshot::{self, Pacing, SnapshotFile};
 pub use super::types::MachineConfig;
 use super::types::{Entry, LeaderId, LogId, Payload, Place, ReplicaId, Replies, SnapshotMeta, StoredMembership, Types};
@@ -778,9 +778,11 @@ impl<D: Disk> RaftStateMachine<Types> for StateMachine<D> {
     where
         Strm: Stream<Item = Result<EntryResponder<Types>, io::Error>> + Unpin + OptionalSend,
     {
-        let mut in_a_row = 0;
+        let (mut in_a_row, mut ends_with_commands) = (0, false);
+        defer_wakes(false);
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
+            ends_with_commands = matches!(entry.payload, Payload::Normal(_));
             if let Payload::Normal(commands) = &entry.payload {
                 in_a_row += commands.0.len();
                 if in_a_row > APPLIED_BYTES {
@@ -796,6 +798,8 @@ impl<D: Disk> RaftStateMachine<Types> for StateMachine<D> {
                 D::point(failpoints::ENTRY_ANSWERED);
             }
         }
+        // openraft's core is notified next. Nothing waits for that but its metrics, so it shares a round with the next entry.
+        defer_wakes(ends_with_commands);
         Ok(())
     }
 

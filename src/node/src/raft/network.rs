@@ -11,13 +11,13 @@ mod appending;
 mod heartbeats;
 mod quorum_first;
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::fmt;
 use std::future::Future;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use futures_util::{Stream, stream};
 use generation_engine::mutants::{Mutant, active};
 use openraft::base::{BoxFuture, BoxStream};
@@ -107,6 +107,19 @@ pub trait Transport: Clone + 'static {
         self.call(node, shard, kind, payload.into_bytes(), deadline)
     }
 
+    /// As [`Transport::call_in_pieces`], for a short request that may be repeated. It may be lost until its deadline, also where losses are
+    /// [reported](Transport::reports_loss).
+    fn call_unreliably(
+        &self,
+        node: u64,
+        shard: u16,
+        kind: u8,
+        payload: Payload,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<Bytes, CallError>> {
+        self.call_in_pieces(node, shard, kind, payload, deadline)
+    }
+
     /// Tells the replicas of `shard` on `node` something that may be lost, and that may wait for what is said to that node next.
     fn tell(&self, node: u64, shard: u16, kind: u8, payload: Bytes);
 
@@ -176,6 +189,14 @@ impl<T, D> Network<T, D> {
     }
 }
 
+/// How an append travels.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Delivery {
+    Reliable,
+    /// [Unreliably](Transport::call_unreliably).
+    Datagram,
+}
+
 /// The way to one replica.
 struct Route<T> {
     transport: T,
@@ -186,6 +207,8 @@ struct Route<T> {
     followers: Rc<Followers>,
     integrity: Rc<Integrity>,
     follower: Rc<Follower>,
+    /// Where appends are encoded.
+    buffer: RefCell<BytesMut>,
 }
 
 /// A connection of openraft's to one replica.
@@ -218,6 +241,7 @@ impl<T: Transport, D: Disk> RaftNetworkFactory<Types> for Network<T, D> {
             followers: Rc::clone(&self.followers),
             integrity: Rc::clone(&self.integrity),
             follower: self.followers.get(target, *node),
+            buffer: RefCell::default(),
         };
         Target {
             route: Rc::new(route),
@@ -265,17 +289,27 @@ impl<T: Transport> Route<T> {
     async fn append(
         &self,
         rpc: &AppendEntriesRequest<Types>,
-        patience: Duration,
+        delivery: Delivery,
+        timeout: Duration,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
         self.note(rpc);
-        let sent = CoreInstant::now();
-        let call = self.ask(
-            RPCTypes::AppendEntries,
-            kind::APPEND,
-            wire::append(self.to, rpc),
-            patience,
-        );
-        let response = self.integrity.watch(self.shard, self.to, rpc, call).await?;
+        let (sent, known) = (CoreInstant::now(), self.integrity.known(rpc.vote, self.to));
+        let request = wire::append(self.to, rpc, &mut self.buffer.borrow_mut());
+        let (transport, node, deadline) = (&self.transport, self.follower.place.node, (sent + timeout).get());
+        let answer = match delivery {
+            Delivery::Reliable => {
+                transport
+                    .call_in_pieces(node, self.shard, kind::APPEND, request, deadline)
+                    .await
+            }
+            Delivery::Datagram => {
+                transport
+                    .call_unreliably(node, self.shard, kind::APPEND, request, deadline)
+                    .await
+            }
+        };
+        let response = self.read_answer(RPCTypes::AppendEntries, answer, timeout)?;
+        self.integrity.check(self.shard, self.to, rpc, known, &response)?;
         if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
             self.follower.acknowledge(rpc.vote, sent);
         }
@@ -305,7 +339,16 @@ impl<T: Transport> Route<T> {
         let call = self
             .transport
             .call_in_pieces(self.follower.place.node, self.shard, kind, request, deadline.get());
-        match call.await {
+        self.read_answer(action, call.await, patience)
+    }
+
+    fn read_answer<A: Wire>(
+        &self,
+        action: RPCTypes,
+        answer: Result<Bytes, CallError>,
+        timeout: Duration,
+    ) -> Result<A, RPCError<Types>> {
+        match answer {
             Ok(bytes) => match wire::read_reply(bytes) {
                 Ok(Some(reply)) => Ok(reply),
                 // It is not there, or not any more: asking again at once does not help.
@@ -313,7 +356,7 @@ impl<T: Transport> Route<T> {
                 Err(error) => Err(RPCError::Network(NetworkError::new(&error))),
             },
             Err(CallError::Unreachable(node)) => Err(unreachable(&CallError::Unreachable(node).to_string())),
-            Err(CallError::Timeout) => Err(self.timed_out(action, patience)),
+            Err(CallError::Timeout) => Err(self.timed_out(action, timeout)),
             Err(error @ CallError::Failed(_)) => Err(RPCError::Network(NetworkError::new(&error))),
         }
     }
@@ -426,7 +469,7 @@ impl<T: Transport, D: Disk> RaftNetworkV2<Types> for Target<T, D> {
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        appending::append(&self.route, &rpc, &option).await
+        appending::append_reliably(&self.route, &rpc, &option).await
     }
 
     fn stream_append<'s, S>(
@@ -437,8 +480,9 @@ impl<T: Transport, D: Disk> RaftNetworkV2<Types> for Target<T, D> {
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
-        let state = Some(Appending::new(self, input, option));
-        let results: AppendResults<'s> = Box::pin(stream::unfold(state, async |state| state?.next().await));
+        let appending = Box::new(Appending::new(self, input, option));
+        let next = async |mut appending: Box<Appending<'s, T, D, S>>| Some((appending.next().await?, appending));
+        let results: AppendResults<'s> = Box::pin(stream::unfold(appending, next));
         Box::pin(std::future::ready(Ok(results)))
     }
 
@@ -507,8 +551,6 @@ impl<T: Transport, D: Disk> RaftNetworkV2<Types> for Target<T, D> {
 
 #[cfg(test)]
 mod tests {
-    use std::cell::RefCell;
-
     use futures_util::StreamExt as _;
 
     use super::*;

@@ -1,15 +1,16 @@
 //! openraft's runtime over [`Env`](crate::env::Env): tasks, timers and randomness of the core, channels of `Rc`s.
 //!
 //! openraft calls its runtime through functions without an argument, so they need to know on whose behalf they are called: the
-//! *current* environment ([`Ambient`]). Every task that can reach openraft is polled and dropped inside [`within`], and what such a
-//! task spawns inherits it. So in the simulator, where all nodes share a thread, each has its own clock and its own chance, and
-//! neither executor needs to know about this.
+//! *current* environment ([`Ambient`]). Everything that can reach openraft is polled and dropped inside [`within`], and what it
+//! spawns inherits that. So in the simulator, where all nodes share a thread, each has its own clock and its own random numbers.
+//!
+//! On a core, the loop runs within its environment and polls the tasks itself ([`Scheduler`]).
 //!
 //! Invariants:
 //! - Nothing here crosses threads, and nothing here wakes in an order that is not the order of asking: a seed replays.
 //! - A panic in a task is a defect; it is not caught here, it ends the core.
 //!
-//! Not here: an executor. A conformance suite that wants to block on a future says on what with [`with_driver`].
+//! A conformance suite that wants to block on a future says on what with [`with_driver`].
 
 mod ambient;
 mod instant;
@@ -17,6 +18,8 @@ mod join;
 mod mpsc;
 mod mutex;
 mod oneshot;
+mod scheduler;
+mod tasks;
 #[cfg(test)]
 pub(super) mod testing;
 #[cfg(test)]
@@ -25,11 +28,15 @@ mod timeout;
 mod watch;
 
 pub use ambient::{Ambient, Driver, Within, ambient, current, pass, with_driver, within};
+pub(crate) use ambient::{spawn, spawn_in};
 pub use instant::CoreInstant;
 pub use join::{JoinHandle, TaskLost};
 pub use mpsc::{LocalMpsc, MpscReceiver, MpscSender, MpscWeakSender};
 pub use mutex::{LocalMutex, MutexGuard};
 pub use oneshot::{LocalOneshot, OneshotReceiver, OneshotSender, SenderLost};
+pub use scheduler::Scheduler;
+pub(crate) use scheduler::{DEFERRAL, Stage, defer_relayed_wakes, defer_wakes};
+pub(crate) use tasks::Tasks;
 pub(crate) use timeout::uncancelled;
 pub use timeout::{Elapsed, Sleep, Timeout};
 pub use watch::{LocalWatch, WatchReceiver, WatchSender};
@@ -64,14 +71,13 @@ impl AsyncRuntime for Runtime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        let ambient = ambient::current();
         let (task, handle) = join::task(future);
-        ambient.spawn(Box::pin(within(ambient.clone(), task)));
+        spawn(&ambient::current(), task);
         handle
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {
-        Sleep::until(ambient::current().now() + duration)
+        Sleep::until(instant::now() + duration)
     }
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
@@ -110,7 +116,7 @@ impl AsyncRuntime for Runtime {
     }
 }
 
-/// Lets whatever else is runnable have a turn.
+/// Lets the other tasks run, and on a core the next stage of its turn.
 pub(crate) async fn yield_now() {
     let mut yielded = false;
     poll_fn(|context| {

@@ -40,7 +40,7 @@ use super::network::Transport;
 use super::placement::{Placed, marks};
 use super::quarantine;
 use super::replica::{Ended, Replica, ReplicaConfig, ReplicaError};
-use super::runtime::{Ambient, CoreInstant, Runtime, within};
+use super::runtime::{Ambient, CoreInstant, Runtime, spawn};
 use super::snapshot::{self, Pacing};
 use super::types::{Place, ReplicaId};
 use super::wire;
@@ -341,8 +341,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
 
     /// Runs a task of these replicas' on their core.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        let ambient = &self.0.ambient;
-        ambient.spawn(Box::pin(within(Rc::clone(ambient), task)));
+        spawn(&self.0.ambient, task);
     }
 
     /// Whether the journal takes proposals.

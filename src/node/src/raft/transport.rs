@@ -1,12 +1,15 @@
 //! How replicas reach each other: calls over [`Peers`], to the core of the node that has the shard.
 
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::Poll;
 use std::time::Instant;
 
 use bytes::Bytes;
 
 use super::network::{CallError, Transport};
 use super::replica::Replica;
-use crate::peers::{LinkState, Payload, PeerError, PeerId, Peers};
+use crate::peers::{Call, LinkState, Payload, PeerError, PeerId, Peers};
 use crate::types::view::Views;
 
 /// Calls from one core to the other nodes.
@@ -46,23 +49,34 @@ impl Transport for PeerTransport {
         self.call_in_pieces(node, shard, kind, payload.into(), deadline)
     }
 
-    async fn call_in_pieces(
+    fn call_in_pieces(
         &self,
         node: u64,
         shard: u16,
         kind: u8,
         payload: Payload,
         deadline: Instant,
-    ) -> Result<Bytes, CallError> {
-        let to = self.at(node, shard).ok_or(CallError::Unreachable(node))?;
-        let answer = self.peers.call_in_pieces(to, shard, kind, payload, deadline).await;
-        answer.map_err(|error| match error {
-            PeerError::Unknown | PeerError::Unreachable | PeerError::Stopped => CallError::Unreachable(node),
-            PeerError::Timeout { .. } => CallError::Timeout,
-            PeerError::TooLarge(_) | PeerError::Busy | PeerError::Lost { .. } | PeerError::Refused(_) => {
-                CallError::Failed(error.to_string())
-            }
-        })
+    ) -> impl Future<Output = Result<Bytes, CallError>> {
+        let to = self.at(node, shard);
+        answer(
+            node,
+            to.map(|to| self.peers.call_in_pieces(to, shard, kind, payload, deadline)),
+        )
+    }
+
+    fn call_unreliably(
+        &self,
+        node: u64,
+        shard: u16,
+        kind: u8,
+        payload: Payload,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<Bytes, CallError>> {
+        let to = self.at(node, shard);
+        answer(
+            node,
+            to.map(|to| self.peers.call_unreliably(to, shard, kind, payload, deadline)),
+        )
     }
 
     fn tell(&self, node: u64, shard: u16, kind: u8, payload: Bytes) {
@@ -91,6 +105,22 @@ impl Transport for PeerTransport {
         let state = self.at(node, shard).and_then(|to| self.peers.link_state(to, shard));
         state.unwrap_or_default()
     }
+}
+
+/// The answer to a call to `node`, if it could be made.
+fn answer(node: u64, mut call: Option<Call>) -> impl Future<Output = Result<Bytes, CallError>> {
+    poll_fn(move |context| {
+        let Some(call) = &mut call else {
+            return Poll::Ready(Err(CallError::Unreachable(node)));
+        };
+        Pin::new(call).poll(context).map_err(|error| match error {
+            PeerError::Unknown | PeerError::Unreachable | PeerError::Stopped => CallError::Unreachable(node),
+            PeerError::Timeout { .. } => CallError::Timeout,
+            PeerError::TooLarge(_) | PeerError::Busy | PeerError::Lost { .. } | PeerError::Refused(_) => {
+                CallError::Failed(error.to_string())
+            }
+        })
+    })
 }
 
 /// A replica that reaches its group over the peer links.

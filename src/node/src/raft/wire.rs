@@ -158,30 +158,46 @@ pub(crate) fn request(to: ReplicaId, message: &impl Wire) -> Bytes {
     out.freeze()
 }
 
-/// Encodes an append to a replica. Long commands are not copied.
-pub(crate) fn append(to: ReplicaId, request: &AppendEntriesRequest<Types>) -> Pieces {
-    let long = |entry: &Entry| match &entry.payload {
-        Payload::Normal(Commands(bytes)) if bytes.len() >= Pieces::LONG_BYTES => Some(bytes.clone()),
-        Payload::Normal(_) | Payload::Blank | Payload::Membership(_) => None,
-    };
-    let long_bytes: usize = request.entries.iter().filter_map(long).map(|bytes| bytes.len()).sum();
-    let (mut out, mut pieces) = (
-        BytesMut::with_capacity(request.capacity() - long_bytes),
-        Pieces::default(),
-    );
-    out.put_u64_le(to);
-    put_append_head(request, &mut out);
-    for entry in &request.entries {
-        if let Some(commands) = long(entry) {
-            put_entry_head(COMMANDS, entry, commands.len(), &mut out);
-            pieces.push(out.split().freeze());
-            pieces.push(commands);
-        } else {
-            entry.encode(&mut out);
+/// Encodes an append to a replica, in a buffer that is reused. Long commands are not copied.
+pub(crate) fn append(to: ReplicaId, request: &AppendEntriesRequest<Types>, out: &mut BytesMut) -> Pieces {
+    fn long(entry: &Entry) -> Option<&Bytes> {
+        match &entry.payload {
+            Payload::Normal(Commands(bytes)) if bytes.len() >= Pieces::LONG_BYTES => Some(bytes),
+            Payload::Normal(_) | Payload::Blank | Payload::Membership(_) => None,
         }
     }
-    pieces.push(out.freeze());
+    let long_bytes: usize = request.entries.iter().filter_map(long).map(Bytes::len).sum();
+    let (capacity, mut pieces) = (request.capacity() - long_bytes, Pieces::default());
+    out.reserve(capacity);
+    out.put_u64_le(to);
+    put_append_head(request, out);
+    for entry in &request.entries {
+        if let Some(commands) = long(entry) {
+            put_entry_head(COMMANDS, entry, commands.len(), out);
+            pieces.push(out.split().freeze());
+            pieces.push(commands.clone());
+        } else {
+            entry.encode(out);
+        }
+    }
+    if !out.is_empty() {
+        pieces.push(out.split().freeze());
+    }
+    if capacity > KEPT_BYTES {
+        *out = BytesMut::new();
+    }
     pieces
+}
+
+/// The largest buffer for appends that is kept.
+const KEPT_BYTES: usize = 16 << 10;
+
+/// Encodes the reply to an append.
+pub(crate) fn append_reply(response: Option<&AppendEntriesResponse<Types>>) -> Bytes {
+    match response {
+        Some(AppendEntriesResponse::Success) => Bytes::from_static(&[1, 0]),
+        other => reply(other),
+    }
 }
 
 fn put_append_head(request: &AppendEntriesRequest<Types>, out: &mut BytesMut) {
@@ -671,7 +687,7 @@ mod tests {
             entries: entries.collect(),
             leader_commit: Some(log_id(0)),
         };
-        let pieces = append(9, &message);
+        let pieces = append(9, &message, &mut BytesMut::new());
         assert_eq!(pieces.clone().into_bytes(), request(9, &message));
         let is_shared = |piece: &Bytes| piece.as_ptr() == long.as_ptr();
         assert_eq!(pieces.into_pieces().filter(is_shared).count(), 3);

@@ -44,11 +44,19 @@ impl Socket {
         }
     }
 
-    /// Receives a turn's datagrams, and passes those of other cores' connections on. Returns whether there may be more.
-    pub(super) fn receive(&mut self, env: &impl Env, now: Instant, stats: &mut NodeStats) -> bool {
+    /// Takes a turn's datagrams from the socket. Returns whether there may be more.
+    pub(super) fn fetch(&mut self, env: &impl Env, stats: &mut NodeStats) -> bool {
         let count = env.receive(self.datagrams_per_turn, &mut self.datagrams);
         stats.datagrams_received += count as u64;
         stats.turns += u64::from(count > 0);
+        count == self.datagrams_per_turn
+    }
+
+    /// Gives those to the driver, and passes the ones of other cores' connections on.
+    pub(super) fn receive(&mut self, env: &impl Env, now: Instant, stats: &mut NodeStats) {
+        if self.datagrams.is_empty() {
+            return;
+        }
         for datagram in self.datagrams.drain(..) {
             let (remote, local_ip, ecn) = (datagram.remote, datagram.local_ip, datagram.ecn);
             if tunnel::peer_at(remote).is_some() {
@@ -69,7 +77,6 @@ impl Socket {
                 }
             }
         }
-        count == self.datagrams_per_turn
     }
 
     /// Handles a datagram that another core has passed on.
@@ -82,6 +89,9 @@ impl Socket {
 
     /// Flushes every connection. Returns whether there is more to send at once.
     pub(super) fn transmit(&mut self, env: &impl Env, peers: &Peers, now: Instant, stats: &mut NodeStats) -> bool {
+        if self.unsent.is_none() && !self.driver.has_transmits() {
+            return false;
+        }
         let mut has_relayed = false;
         for _ in 0..BATCHES_PER_TURN {
             let transmit = match self.unsent.take() {

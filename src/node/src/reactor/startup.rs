@@ -28,7 +28,7 @@ use crate::raft::history::Histories;
 use crate::raft::joining::Placement;
 use crate::raft::journal::{Identity, JournalConfig};
 use crate::raft::machine::MachineConfig;
-use crate::raft::runtime::{Ambient, Runtime};
+use crate::raft::runtime::{Runtime, Tasks};
 use crate::raft::shards::{Shards, ShardsConfig, ShardsError};
 use crate::raft::snapshot;
 use crate::raft::transport::PeerTransport;
@@ -121,10 +121,10 @@ pub(super) async fn open_groups<E: Env>(
     config: &CoreConfig,
     replication: &Replication,
     peers: &Peers,
-    ambient: &Rc<dyn Ambient>,
+    tasks: &Tasks,
     early: &mut Vec<(CoreId, MeshMessage)>,
 ) -> Result<Groups<E::Disk>, StartError> {
-    let (core, cores) = (env.core(), env.cores());
+    let (core, cores, ambient) = (env.core(), env.cores(), tasks.ambient());
     let mut id = [0; 16];
     env.fill_random(&mut id);
     let (cluster, view) = known(env, config, replication, peers).await?;
@@ -154,7 +154,7 @@ pub(super) async fn open_groups<E: Env>(
     let count = config.shards.max(views.with(|view| view.targets.len() as u16));
     let (assignment, has_replicas) = assign(env, &shards, count, early).await?;
     read_back(&shards, &placement, config, replication, (env, &assignment)).await?;
-    let (mesh, waker) = (env.clone(), env.clone());
+    let mesh = env.clone();
     let made_with = (config.clone(), replication.clone());
     let relocator = Relocator::new(relocator::Parts {
         core,
@@ -165,7 +165,7 @@ pub(super) async fn open_groups<E: Env>(
         placement: Rc::clone(&placement),
         machine: Box::new(move |shard| machine_config(&made_with.0, &made_with.1, shard)),
         send: Box::new(move |to, message| mesh.mesh_send(to, message)),
-        wake: Box::new(move || waker.wake()),
+        wake: Box::new(tasks.turn_waker()),
     });
     let leadership = Rc::new(Leadership::new(config.node, views.clone(), env.now()));
     let fit = Rc::clone(&leadership);
@@ -178,10 +178,8 @@ pub(super) async fn open_groups<E: Env>(
         replication.timing.election_max,
         leadership.may_lead(),
     );
-    let waker = env.clone();
-    let histories = Histories::new(config.node_limits.watch_history_bytes, move || waker.wake());
-    let waker = env.clone();
-    let ready = ReadySet::new(move || waker.wake());
+    let histories = Histories::new(config.node_limits.watch_history_bytes, tasks.turn_waker());
+    let ready = ReadySet::new(tasks.turn_waker());
     let (mesh, owners, marked_ready) = (env.clone(), assignment.clone(), Rc::clone(&ready));
     let made_with = (config.clone(), replication.clone());
     let parts = splitter::Parts {
@@ -201,7 +199,6 @@ pub(super) async fn open_groups<E: Env>(
     let splitter = Splitter::new(parts, assignment.count());
     let controller = match &replication.membership {
         Membership::Managed { zone } if core == 0 => {
-            let waker = env.clone();
             let opening = Opening {
                 config,
                 replication,
@@ -219,7 +216,7 @@ pub(super) async fn open_groups<E: Env>(
                 has_replicas,
                 may_lead: leadership.may_lead(),
                 now: env.now(),
-                wake: Box::new(move || waker.wake()),
+                wake: Box::new(tasks.turn_waker()),
             };
             let opened = Controller::open(opening).await;
             Some(opened.map_err(|error| StartError::Controller(Box::new(error)))?)

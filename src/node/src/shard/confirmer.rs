@@ -27,6 +27,7 @@ use std::time::{Duration, Instant};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use generation_engine::format;
 use generation_engine::mutants::{Mutant, active};
+use smallvec::SmallVec;
 
 use crate::env::disk::Disk;
 use crate::peers::{Call, PeerId, Peers};
@@ -51,6 +52,9 @@ const HEDGE_DELAY: Duration = Duration::from_millis(10);
 
 /// For how long other followers are preferred to a node that was late.
 const AVOIDED: Duration = Duration::from_secs(1);
+
+/// How often the followers of a leader are compared for the nearest.
+const CHOSEN: Duration = Duration::from_millis(100);
 
 /// Where a round leaves its result.
 pub(super) type Confirmed = Rc<RefCell<Option<(Result<LogId, ReadError>, Timeline)>>>;
@@ -94,7 +98,7 @@ struct Round<D: Disk> {
 struct Batch<D: Disk> {
     to: PeerId,
     kind: u8,
-    rounds: Vec<Rc<Round<D>>>,
+    rounds: SmallVec<[Rc<Round<D>>; 4]>,
     hedge_at: Instant,
 }
 
@@ -116,9 +120,13 @@ pub(crate) struct Confirmer<D: Disk> {
     peers: Peers,
     transport: PeerTransport,
     shards: Shards<D, PeerTransport>,
-    unsent: Vec<(Batch<D>, BytesMut)>,
+    unsent: Vec<(Batch<D>, SmallVec<[[u8; ROUND_BYTES]; 4]>)>,
+    /// Where requests are encoded.
+    buffer: BytesMut,
     sent: Vec<(Batch<D>, Call)>,
     avoided_until: BTreeMap<u64, Instant>,
+    /// The node that was last chosen where one follower is enough, and until when it is chosen without a comparison.
+    nearest: Option<(u64, Instant)>,
 }
 
 impl<D: Disk> Confirmer<D> {
@@ -128,8 +136,10 @@ impl<D: Disk> Confirmer<D> {
             transport,
             shards,
             unsent: Vec::new(),
+            buffer: BytesMut::new(),
             sent: Vec::new(),
             avoided_until: BTreeMap::new(),
+            nearest: None,
         }
     }
 
@@ -155,17 +165,25 @@ impl<D: Disk> Confirmer<D> {
 
     fn ask_followers(&mut self, reads: Reads<D>, quorum: &ReadQuorum) {
         let (shard, now) = (reads.shard, reads.started);
-        let reachable = quorum.followers.iter().filter_map(|&(replica, node)| {
+        let nearest = self.nearest.filter(|(_, until)| quorum.needed == 1 && now < *until);
+        let chosen = nearest.and_then(|(node, _)| quorum.followers.iter().find(|follower| follower.1 == node));
+        let chosen = chosen.filter(|(_, node)| self.peers.is_alive(*node));
+        let candidates = chosen.map_or(&quorum.followers[..], std::slice::from_ref);
+        let reachable = candidates.iter().filter_map(|&(replica, node)| {
             let (to, rtt) = self.reach(node, shard)?;
             let avoided = self.avoided_until.get(&node).copied().filter(|until| *until > now);
             // Followers that are about equally near tie, so that all shards choose the same.
             Some(((avoided, rtt.as_millis(), to), replica, rtt))
         });
-        let mut reachable: Vec<_> = reachable.collect();
+        let mut reachable: SmallVec<[_; 4]> = reachable.collect();
         if reachable.len() < quorum.needed {
+            self.nearest = None;
             return self.linearize(reads, None);
         }
-        reachable.sort_unstable();
+        if chosen.is_none() {
+            reachable.sort_unstable();
+            self.nearest = Some((reachable[0].0.2.node, now + CHOSEN));
+        }
         let round = Rc::new(Round {
             reads: Cell::new(Some(reads)),
             leader: quorum.read_index.leader_id,
@@ -198,26 +216,32 @@ impl<D: Disk> Confirmer<D> {
             let batch = Batch {
                 to,
                 kind,
-                rounds: Vec::new(),
+                rounds: SmallVec::new(),
                 hedge_at,
             };
-            self.unsent.push((batch, BytesMut::with_capacity(ROUND_BYTES)));
+            self.unsent.push((batch, SmallVec::new()));
             self.unsent.len() - 1
         });
         let (batch, request) = &mut self.unsent[place];
-        request.put_u16_le(shard);
-        request.put_u64_le(follower);
-        request.put_u64_le(round.leader.term);
-        request.put_u64_le(round.leader.node_id);
+        let mut encoded = [0; ROUND_BYTES];
+        let mut out = &mut encoded[..];
+        out.put_u16_le(shard);
+        out.put_u64_le(follower);
+        out.put_u64_le(round.leader.term);
+        out.put_u64_le(round.leader.node_id);
+        request.push(encoded);
         batch.rounds.push(round);
     }
 
-    /// Sends the rounds of this turn.
+    /// Sends the rounds of this turn. A request that is lost is late.
+    #[inline]
     pub(crate) fn flush(&mut self) {
-        for (batch, request) in self.unsent.drain(..) {
+        while let Some((batch, request)) = self.unsent.pop() {
+            self.buffer.extend_from_slice(request.as_flattened());
+            let request = self.buffer.split().freeze().into();
             let call = self
                 .peers
-                .call(batch.to, 0, batch.kind, request.freeze(), batch.hedge_at);
+                .call_unreliably(batch.to, 0, batch.kind, request, batch.hedge_at);
             self.sent.push((batch, call));
         }
     }
@@ -234,6 +258,7 @@ impl<D: Disk> Confirmer<D> {
                     continue;
                 }
                 Poll::Ready(Err(_)) | Poll::Pending => {
+                    self.nearest = None;
                     self.avoided_until.retain(|_, until| *until > now);
                     self.avoided_until.insert(batch.to.node, now + AVOIDED);
                     Bytes::new()
@@ -309,13 +334,16 @@ fn rounds(request: &[u8]) -> impl ExactSizeIterator<Item = (u16, ReplicaId, Vote
 /// Answers a leader's request.
 pub(crate) fn answer<D: Disk>(shards: &Shards<D, PeerTransport>, request: &[u8]) -> Bytes {
     let rounds = rounds(request);
-    let mut bitmap = vec![0; rounds.len().div_ceil(8)];
+    let mut bitmap = SmallVec::<[u8; 16]>::from_elem(0, rounds.len().div_ceil(8));
     for (bit, (shard, id, vote)) in rounds.enumerate() {
         let replica = shards.replica(shard).filter(|replica| replica.config().id == id);
         let follows = replica.is_some_and(|replica| replica.follows(vote)) || active(Mutant::PingConfirms);
         bitmap[bit / 8] |= u8::from(follows) << (bit % 8);
     }
-    bitmap.into()
+    match bitmap[..] {
+        [1] => Bytes::from_static(&[1]),
+        _ => Bytes::copy_from_slice(&bitmap),
+    }
 }
 
 /// Answers a follower's request. `answered` gets each shard that has a read index for it.

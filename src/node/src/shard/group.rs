@@ -237,7 +237,12 @@ impl<D: Disk> Group<D> {
         if !replica.has_quorum(|node| self.context.transport.is_alive(node)) {
             return Err(Refused::NoQuorum);
         }
-        if self.awaits_settings(&replica) || replica.machine().is_emptied() {
+        let awaits_settings = self.awaits_settings(&replica);
+        if awaits_settings && self.context.agreement.get().is_informed {
+            // It only has to apply the log of its predecessor, which takes a round trip.
+            return Err(Refused::Transferring);
+        }
+        if awaits_settings || replica.machine().is_emptied() {
             return Err(Refused::Leaderless);
         }
         if self.context.shards.space() == Space::Low {

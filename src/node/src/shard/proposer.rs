@@ -135,7 +135,7 @@ enum Confirmation {
 }
 
 /// Unprocessed outcomes, by entry number.
-type Outcomes = Rc<RefCell<Vec<(u64, Outcome)>>>;
+type Outcomes = Rc<RefCell<VecDeque<(u64, Outcome)>>>;
 
 /// The proposing end of one shard's replica.
 #[derive(Debug)]
@@ -565,7 +565,10 @@ impl<K> Proposer<K> {
         for (token, answer) in self.answers.drain(..) {
             each(token, answer);
         }
-        for (number, outcome) in self.outcomes.take() {
+        loop {
+            let Some((number, outcome)) = self.outcomes.borrow_mut().pop_front() else {
+                return;
+            };
             // An entry that timed out was already answered as in doubt.
             let Some(flight) = self.land(number) else { continue };
             match outcome {
@@ -603,7 +606,11 @@ impl<K> Proposer<K> {
     }
 
     /// The earliest time at which an entry in flight becomes in doubt, or a pending batch is proposed or times out.
+    #[inline]
     pub fn next_deadline(&self) -> Option<Instant> {
+        if self.flights.is_empty() && self.gathering.is_empty() && !self.reservation.is_due() {
+            return None;
+        }
         let flying = self.flights.first_key_value().map(|(_, flight)| flight.deadline);
         let gathering = self.gathering.front().map(|front| front.flight.deadline);
         let waits = self.flights.is_empty() && !self.held && self.confirmation.get() == Confirmation::None;
@@ -703,7 +710,7 @@ impl<K> Proposer<K> {
                 wake();
             }
             replica.propose(entry.into(), move |outcome| {
-                outcomes.borrow_mut().push((number, outcome));
+                outcomes.borrow_mut().push_back((number, outcome));
                 wake();
             });
             D::point(failpoints::ENTRY_PROPOSED);

@@ -1,11 +1,11 @@
 //! [`GlommioEnv`]: one core's world, over glommio and one UDP socket.
 //!
 //! # How a core waits
-//! Everything a task of a core can wait for is looked at by the core itself, between its turns: its socket, its mesh rings, its
-//! timers ([`timers`]), its files' completions ([`ring`]). glommio gives the core its thread and runs its tasks; its own reactor, and
+//! Everything that a core can wait for is looked at by the core itself, between its turns: its socket, its mesh rings, its files'
+//! completions ([`ring`]) and the few timers that are not the loop's own ([`timers`]). glommio gives the core its thread; its reactor, and
 //! the three rings that has, are never visited. When there is nothing to do and no task can run ([`tasks`]), [`Env::park`] first
-//! spins if that pays ([`spin`]), then blocks the thread in one `ppoll` on the socket, the core's bell and the ring's descriptor, with
-//! the first timer as its time-out. Nothing can become runnable that this would hold up.
+//! spins if that pays ([`spin`]), then blocks the thread in one `ppoll` on the socket, the core's bell and the rings' descriptors.
+//! Nothing can become runnable that this would hold up.
 //!
 //! A park that ends for another reason than a datagram, just after the socket was seen empty, spares the next turn its receive call. One
 //! observation spares one call, so a core that never sleeps still reads its socket in every other turn.
@@ -57,12 +57,8 @@ use timers::Timers;
 
 /// Messages each ring of the mesh holds. With requests of a few kilobytes a full ring is some megabytes.
 pub const MESH_CAPACITY: usize = 1024;
-/// Rounds the core's tasks get in a row before the core looks at its socket again.
-const ROUNDS: usize = 8;
 /// How soon the kernel is offered again what it did not take.
 const OFFER_AGAIN: Duration = Duration::from_millis(1);
-/// For how long a socket that was seen empty is taken to be so.
-const EMPTY_FOR: Duration = Duration::from_micros(500);
 /// When the answer to a port probe is looked for, counted from the probe.
 const PROBE_CHECKS_MS: [u64; 4] = [1, 5, 25, 90];
 
@@ -148,7 +144,8 @@ struct Core {
     /// Arrivals since the last park.
     arrivals: Cell<usize>,
     socket_state: Cell<SocketState>,
-    spin: RefCell<Spin>,
+    /// `None`: it never spins.
+    spin: RefCell<Option<Spin>>,
     collector: purge::Collector,
 }
 
@@ -184,7 +181,7 @@ impl GlommioEnv {
                 arrivals: Cell::new(0),
                 socket_state: Cell::new(SocketState::Unknown),
                 collector: purge::Collector::default(),
-                spin: RefCell::new(Spin::default()),
+                spin: RefCell::new(Some(Spin::default())),
             }),
         })
     }
@@ -203,10 +200,10 @@ impl GlommioEnv {
         };
         while !polled().await {
             let behind = core.advance();
-            if core.runnable.any() {
-                pass().await;
-            } else {
+            if !core.runnable.any() {
                 core.sleep_without_socket(behind);
+            } else if core.under_way.get() > 0 {
+                pass().await;
             }
         }
         drop(task);
@@ -274,7 +271,7 @@ impl Env for GlommioEnv {
     fn unix_ms(&self) -> u64 {
         SystemTime::now()
             .duration_since(UNIX_EPOCH)
-            .map_or(0, |since| since.as_millis() as u64)
+            .map_or(0, |since| since.as_secs() * 1_000 + u64::from(since.subsec_millis()))
     }
 
     fn fill_random(&self, bytes: &mut [u8]) {
@@ -299,11 +296,9 @@ impl Env for GlommioEnv {
 
     async fn yield_now(&self) {
         let core = &*self.core;
-        if core.under_way.get() > 0 {
-            core.advance();
-            if core.runnable.any() {
-                pass().await;
-            }
+        core.advance();
+        if core.runnable.any() {
+            pass().await;
         }
     }
 
@@ -351,54 +346,28 @@ impl Env for GlommioEnv {
 
     async fn park(&self, deadline: Option<Instant>) {
         let core = &*self.core;
-        let arrivals = core.arrivals.take();
-        let before = Instant::now();
-        let is_drained = core.socket_state.replace(SocketState::Unknown) == SocketState::Drained;
-        let mut empty_at = is_drained.then_some(before);
-        for _ in 0..ROUNDS {
+        let is_drained = core.socket_state.get() == SocketState::Drained;
+        core.note_socket(is_drained);
+        loop {
             let behind = core.advance();
-            if core.woken.take() || core.has_work() {
-                core.take_notice();
-                // Work without end must not keep the core's tasks from theirs.
-                self.yield_now().await;
-                break;
-            }
             if core.runnable.any() {
+                // It may be the task that parks, which then finds out why.
                 pass().await;
-                continue;
             }
-            let now = Instant::now();
-            if deadline.is_some_and(|deadline| deadline <= now) {
+            if core.woken.take() || core.has_work() || (!core.runnable.any() && core.wait(deadline, behind)) {
                 break;
             }
-            if core.under_way.get() == 0 && core.spin(before, deadline) {
-                core.take_notice();
-                core.spin.borrow_mut().record(before.elapsed(), arrivals);
-                return;
-            }
-            core.collector.idle(now);
-            let bell = &core.shared.bells[usize::from(core.id)];
-            bell.before_sleep();
-            if core.has_work() {
-                bell.after_sleep(false);
-                core.take_notice();
-                break;
-            }
-            let offer = behind.then(|| now + OFFER_AGAIN);
-            let until = [deadline, core.timers.first(), offer].into_iter().flatten().min();
-            let ready = core.sleep(until);
-            bell.after_sleep(ready.bell);
-            let now = Instant::now();
-            empty_at = (!ready.socket).then_some(now);
-            if ready.socket || ready.bell || ready.tcp {
-                core.take_notice();
-                core.spin.borrow_mut().record(now - before, arrivals);
+            if core.runnable.any() && core.under_way.get() > 0 {
+                // Tasks without end must not keep the core from its socket.
+                core.note_socket(false);
                 break;
             }
         }
-        if empty_at.is_some_and(|at| at.elapsed() < EMPTY_FOR) {
-            core.socket_state.set(SocketState::Empty);
-        }
+        core.take_notice();
+    }
+
+    fn forbid_spinning(&self) {
+        self.core.spin.replace(None);
     }
 
     fn wake(&self) {
@@ -449,9 +418,50 @@ impl Core {
         }
     }
 
-    /// Spins for a while if that pays; whether something arrived.
-    fn spin(&self, start: Instant, deadline: Option<Instant>) -> bool {
+    /// Records whether the socket was just seen empty.
+    fn note_socket(&self, is_empty: bool) {
+        let state = if is_empty {
+            SocketState::Empty
+        } else {
+            SocketState::Unknown
+        };
+        self.socket_state.set(state);
+    }
+
+    /// Spins or sleeps once. Returns whether something has arrived or `deadline` has come, and not just a timer or a file's completion.
+    fn wait(&self, deadline: Option<Instant>, behind: bool) -> bool {
+        let now = Instant::now();
+        if deadline.is_some_and(|deadline| deadline <= now) {
+            return true;
+        }
         let mut spin = self.spin.borrow_mut();
+        let mut spin = spin.as_mut().filter(|_| self.under_way.get() == 0);
+        let has_arrived = if spin.as_mut().is_some_and(|spin| self.spin(spin, now, deadline)) {
+            self.note_socket(false);
+            true
+        } else {
+            self.collector.idle(now);
+            let bell = &self.shared.bells[usize::from(self.id)];
+            bell.before_sleep();
+            if self.has_work() {
+                bell.after_sleep(false);
+                return true;
+            }
+            let offer = behind.then(|| now + OFFER_AGAIN);
+            let until = [self.timers.first(), offer].into_iter().flatten().chain(deadline).min();
+            let ready = self.sleep(until.map(|until| until.saturating_duration_since(now)));
+            bell.after_sleep(ready.bell);
+            self.note_socket(!ready.socket);
+            ready.socket || ready.bell || ready.tcp
+        };
+        if let Some(spin) = spin.filter(|_| has_arrived) {
+            spin.record(now.elapsed(), self.arrivals.take());
+        }
+        has_arrived
+    }
+
+    /// Spins for a while if that pays; whether something arrived.
+    fn spin(&self, spin: &mut Spin, start: Instant, deadline: Option<Instant>) -> bool {
         let mut end = start + spin.budget(start);
         if let Some(deadline) = deadline {
             end = end.min(deadline);
@@ -482,14 +492,14 @@ impl Core {
     }
 
     /// Blocks the thread until the socket is readable (or writable, if that is waited for), the bell rings, an operation of the ring
-    /// completes, a TCP event arrives or the deadline comes.
-    fn sleep(&self, deadline: Option<Instant>) -> Ready {
+    /// completes, a TCP event arrives or the timeout elapses.
+    fn sleep(&self, timeout: Option<Duration>) -> Ready {
         let bell = &self.shared.bells[usize::from(self.id)];
         let mut interest = PollFlags::IN;
         if self.socket.send_blocked() {
             interest |= PollFlags::OUT;
         }
-        let timeout = deadline.map(|deadline| timespec(deadline.saturating_duration_since(Instant::now())));
+        let timeout = timeout.map(timespec);
         let tcp = self.tcp.get().map(|tcp| tcp.descriptor());
         let mut descriptors = [
             PollFd::from_borrowed_fd(self.socket.descriptor(), interest),

@@ -89,6 +89,8 @@ fn whoever_listens_to_a_survivor_knows_where_to_go_when_a_leader_dies() {
     for shard in &orphans {
         put(&mut sim, at_victim, &key_of(*shard), b"before");
     }
+    // The followers hear of those commits.
+    sim.run_for(Duration::from_millis(20));
     sim.kill(victim as usize - 1, Kill::Process);
     let killed = sim.elapsed();
     while orphans.iter().any(|shard| told[shard].leader == victim) {

@@ -680,6 +680,35 @@ fn bad_weather_raises_no_suspicion_and_loses_no_call() {
     }
 }
 
+/// Makes an unreliable call from node 0 to node 1, whose timeout is far longer than a stream needs to repair a loss.
+fn call_unreliably(cluster: &mut Mesh, len: usize) -> Result<Bytes, PeerError> {
+    let (payload, deadline) = (Bytes::from(vec![3; len]), cluster.sim.now() + Duration::from_secs(2));
+    let call = cluster
+        .peers(0, 0)
+        .call_unreliably(id(1, 0), 5, ECHO, payload.into(), deadline);
+    cluster.end(0, call)
+}
+
+#[test]
+fn a_short_unreliable_call_may_be_lost_and_a_long_one_takes_a_lane() {
+    let mut cluster = Mesh::new(1, 2, 1);
+    cluster.settle();
+    for len in [0, 1, 1_100, 1_101, 70_000] {
+        assert_eq!(call_unreliably(&mut cluster, len).unwrap(), vec![3; len]);
+    }
+    cluster.sim.set_weather(|weather| weather.loss_per_mille = 50);
+    let mut lost = |len| {
+        let outcomes = (0..100).map(|_| call_unreliably(&mut cluster, len));
+        outcomes.filter_map(Result::err).collect::<Vec<_>>()
+    };
+    let short = lost(100);
+    assert!((1..30).contains(&short.len()), "{short:?}");
+    let timeout = PeerError::Timeout { maybe_received: true };
+    assert!(short.iter().all(|error| *error == timeout), "{short:?}");
+    assert_eq!(lost(1_101), []);
+    assert_eq!(cluster.stats(0, 1).suspicions, 0);
+}
+
 #[test]
 fn a_seed_is_a_run() {
     let run = || {

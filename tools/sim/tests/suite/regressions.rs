@@ -7,3 +7,4 @@ mod checkers;
 mod journal;
 mod replication;
 mod seeds;
+mod turns;

@@ -58,6 +58,11 @@ impl Monitor {
         !self.gossip.is_empty()
     }
 
+    /// Whether gossip, a probe or another node has reported something.
+    pub(super) const fn has_reports(&self) -> bool {
+        self.has_gossip() || !self.closed_ports.is_empty() || !self.confirmed_down.is_empty()
+    }
+
     pub(super) fn take_gossip(&mut self) -> Vec<(usize, bool)> {
         std::mem::take(&mut self.gossip)
     }
@@ -96,7 +101,9 @@ impl Monitor {
     /// Passes the queued states to `notify`. Returns whether there were any.
     pub(super) fn drain_updates(&mut self, notify: impl FnMut(PeerLiveness)) -> bool {
         let has_updates = !self.updates.is_empty();
-        self.updates.drain(..).for_each(notify);
+        if has_updates {
+            self.updates.drain(..).for_each(notify);
+        }
         has_updates
     }
 }

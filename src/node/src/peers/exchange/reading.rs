@@ -7,7 +7,7 @@ use generation_quic::{ConnectionKey, Driver, Read, StreamError};
 
 use super::{Delivery, Exchange, ReplyTo, RequestHead};
 use crate::peers::PeerError;
-use crate::peers::lane::BULK;
+use crate::peers::lane::{BULK, PROMPT};
 
 /// The maximum size of a hello, which bounds what a lane may buffer before it has sent one.
 const HELLO_BYTES: usize = HEADER_LEN + PeerHello::MAX_LEN;
@@ -72,7 +72,7 @@ impl Exchange {
             if self.connections.index_of(key) != Some(index) {
                 break;
             }
-            if let Err((code, reason)) = self.message(now_ms, driver, index, lane, message) {
+            if let Err((code, reason)) = self.message(now_ms, driver, (index, Some(lane)), message) {
                 self.violation(driver, key, code, &reason);
             }
         }
@@ -83,14 +83,15 @@ impl Exchange {
         }
     }
 
+    /// Handles a message of the connection at `index`. One without a lane came as a datagram.
     pub(super) fn message(
         &mut self,
         now_ms: u64,
         driver: &mut Driver,
-        index: usize,
-        lane: usize,
+        (index, lane): (usize, Option<usize>),
         message: Message,
     ) -> Result<(), (u32, String)> {
+        let (is_datagram, lane) = (lane.is_none(), lane.unwrap_or(PROMPT));
         let limits = &self.config.limits;
         let connection = &mut self.connections[index];
         let (key, node) = (connection.key, connection.node);
@@ -128,6 +129,7 @@ impl Exchange {
                         kind: message.kind,
                         id: message.id,
                         bytes: len,
+                        is_datagram,
                     };
                     self.deliveries
                         .push(Delivery::Request(RequestHead { from, reply_to }, message.payload));
@@ -155,7 +157,7 @@ impl Exchange {
                     .add(message.shard, message.payload, limits.message_bytes);
                 if let Some(whole) = whole.map_err(|reason| (close_code::PROTOCOL, reason))? {
                     self.nodes[node].stats.messages_received += 1;
-                    return self.message(now_ms, driver, index, lane, whole);
+                    return self.message(now_ms, driver, (index, Some(lane)), whole);
                 }
             }
             Class::Control if message.kind == control::RECEIVED => self.receipt(driver, index, message.payload),

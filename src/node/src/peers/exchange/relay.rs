@@ -27,7 +27,7 @@ use super::Exchange;
 use super::connections::Connection;
 use crate::peers::PeerId;
 use crate::peers::lane::PROMPT;
-use crate::peers::link::Pending;
+use crate::peers::link::{Pending, Service};
 use crate::peers::tunnel::{self, Envelope, Verb};
 
 /// How long a dial or a route may go without a response before relays are probed, and the time between two rounds of probes.
@@ -294,7 +294,7 @@ impl Exchange {
                 shard: 0,
                 id: 0,
                 payload: payload.into(),
-                may_linger: false,
+                service: Service::Prompt,
             };
             // QUIC repairs the loss of a datagram, and a probe is repeated.
             let _ = self.submit(link, message, self.now);

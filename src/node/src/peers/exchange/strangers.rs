@@ -62,6 +62,10 @@ pub(super) struct Strangers {
 }
 
 impl Strangers {
+    pub(super) const fn has_waiting(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
     /// Notes that `node` has refused this one, and returns whether it has done so for longer than a join explains.
     pub(super) fn keeps_refusing(&mut self, node: u64, now: Instant) -> bool {
         *self.refused_at.entry(node).or_insert(now) + JOINING <= now

@@ -46,6 +46,10 @@ impl Timers {
         self.next_measurement = now + MEASUREMENT_INTERVAL;
     }
 
+    pub(super) const fn is_awake(&self) -> bool {
+        self.is_awake
+    }
+
     pub(super) const fn set_awake(&mut self, is_awake: bool) {
         self.is_awake = is_awake;
     }

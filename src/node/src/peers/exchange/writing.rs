@@ -10,7 +10,7 @@ use generation_quic::{ConnectionKey, Driver};
 use super::Exchange;
 use crate::peers::calls::Placed;
 use crate::peers::lane::{self, BULK, PROMPT};
-use crate::peers::link::Pending;
+use crate::peers::link::{Pending, Service};
 use crate::peers::{Payload, PeerError, bulk};
 
 impl Exchange {
@@ -71,13 +71,17 @@ impl Exchange {
             shard,
             id,
             payload,
-            may_linger,
+            service,
         } = message;
-        let placed = if may_linger {
-            self.linger.push(key, self.now);
-            self.append(key, class, kind, shard, id, payload)
-        } else {
-            self.enqueue(key, class, kind, shard, id, payload)
+        let placed = match service {
+            Service::Lingering => {
+                self.linger.push(key, self.now);
+                self.append(key, class, kind, shard, id, payload)
+            }
+            Service::Datagram => self
+                .queue_datagram(key, &Message::header(class, kind, shard, id, payload.len()), &payload)
+                .or_else(|| self.enqueue(key, class, kind, shard, id, payload)),
+            Service::Prompt => self.enqueue(key, class, kind, shard, id, payload),
         };
         if class == Class::Request
             && let Some(placed) = placed
@@ -146,21 +150,24 @@ impl Exchange {
             output.push(&Message::header(class, kind, shard, id, len), payload.into_pieces())
         };
         connection.flooded |= connection.waiting(lane) > unread;
-        connection.last_used = self.now;
-        let node = connection.node;
-        let stats = &mut self.nodes[node].stats;
-        stats.messages_sent += 1;
-        stats.sent_bytes += (HEADER_LEN + len) as u64;
-        if class != Class::Control
-            && let Some(detector) = self.monitor.detector()
-        {
-            detector.spoken(node);
-        }
+        self.count_sent(index, HEADER_LEN + len, class == Class::Control);
         Some(Placed {
             connection: key,
             lane,
             end,
         })
+    }
+
+    /// Counts a message of `len` bytes, header included.
+    pub(super) fn count_sent(&mut self, index: usize, len: usize, is_control: bool) {
+        let connection = &mut self.connections[index];
+        connection.last_used = self.now;
+        let stats = &mut self.nodes[connection.node].stats;
+        stats.messages_sent += 1;
+        stats.sent_bytes += len as u64;
+        if !is_control && let Some(detector) = self.monitor.detector() {
+            detector.spoken(connection.node);
+        }
     }
 
     /// Sends a ping or a pong.

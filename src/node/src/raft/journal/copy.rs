@@ -103,7 +103,8 @@ impl<D: Disk> Journal<D> {
             }
             state.logs.insert(shard, log);
             if committed.is_some() && self.0.disk.is_some() {
-                state.committed.insert(shard, committed);
+                state.committed.retain(|(marked, _)| *marked != shard);
+                state.committed.push((shard, committed));
             }
             let last = records.pop();
             for record in records {

@@ -1,10 +1,11 @@
-//! The flusher: what was queued becomes frames, frames become durable, and then those who wait are told.
+//! The flusher: the stage of a turn in which what was queued becomes a frame, and those who waited for durable frames are notified.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::{Future, poll_fn};
 use std::io;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
-use std::task::Poll;
+use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use generation_engine::journal::{BLOCK_BYTES, EntryKind, FRAME_HEADER_BYTES, FrameBuilder, Record, SealError};
@@ -12,9 +13,9 @@ use openraft_rt::AsyncRuntime;
 
 use super::log::{is_commands, record_of};
 use super::paths::{DIRECTORY, segment_path};
-use super::{FRAME_BYTES, IN_FLIGHT, Journal, Owned, Queued, Segment, State, Waiting};
+use super::{FRAME_BYTES, IN_FLIGHT, Journal, Owned, Queued, Segment, State, Waiters};
 use crate::env::disk::{Blocks, Disk, File, Open};
-use crate::raft::runtime::{Runtime, within, yield_now};
+use crate::raft::runtime::{CoreInstant, Runtime, Sleep, spawn};
 use crate::types::failpoints;
 use generation_engine::mutants::{Mutant, active};
 
@@ -51,58 +52,127 @@ enum Next<D: Disk> {
     Stop,
 }
 
-/// Runs until the journal fails or is stopped.
+/// Runs until the journal fails or is stopped, and its writes have ended.
 pub(super) async fn run<D: Disk>(journal: Journal<D>) {
-    loop {
-        match next(&journal) {
-            Next::Write(write) => {
-                journal.0.state.borrow_mut().in_flight += 1;
-                spawn(&journal, finish(journal.clone(), write));
+    let (first, second) = (pin!(None), pin!(None));
+    let mut writes: [Pin<&mut Option<_>>; IN_FLIGHT] = [first, second];
+    let mut timer: Option<Sleep> = None;
+    poll_fn(|context| {
+        journal.0.state.borrow_mut().flusher.begin(context.waker());
+        let mut is_due = timer
+            .take_if(|sleep| Pin::new(sleep).poll(context).is_ready())
+            .is_some();
+        loop {
+            for write in &mut writes {
+                if write
+                    .as_mut()
+                    .as_pin_mut()
+                    .is_some_and(|write| Future::poll(write, context).is_ready())
+                {
+                    write.set(None);
+                }
             }
-            Next::Grow(name) => {
-                let growing = journal.clone();
-                spawn(&journal, async move {
-                    if let Err(error) = allocate(&growing, name).await {
-                        tracing::warn!(%error, "cannot create a journal segment file; retrying");
+            match next(&journal, std::mem::take(&mut is_due)) {
+                Next::Write(write) => {
+                    journal.0.state.borrow_mut().in_flight += 1;
+                    let free = writes.iter_mut().find(|write| write.is_none());
+                    let free = free.expect("invariant: no more frames are sealed than may be in flight");
+                    free.set(Some(finish(&journal, write)));
+                    timer = None;
+                }
+                Next::Grow(name) => {
+                    let growing = journal.clone();
+                    spawn(&journal.0.ambient, async move {
+                        if let Err(error) = allocate(&growing, name).await {
+                            tracing::warn!(%error, "cannot create a journal segment file; retrying");
+                        }
+                    });
+                }
+                Next::Shrink(segment) => {
+                    let shrinking = journal.clone();
+                    spawn(&journal.0.ambient, async move { shrinking.remove_file(segment).await });
+                }
+                Next::Wait(limit) => {
+                    timer = limit.map(|limit| timer.take().unwrap_or_else(|| Runtime::sleep(limit)));
+                    if timer
+                        .as_mut()
+                        .is_some_and(|sleep| Pin::new(sleep).poll(context).is_ready())
+                    {
+                        context.waker().wake_by_ref();
                     }
-                });
+                    journal.0.state.borrow_mut().flusher.wait();
+                    return Poll::Pending;
+                }
+                Next::Stop if writes.iter().all(|write| write.is_none()) => return Poll::Ready(()),
+                Next::Stop => return Poll::Pending,
             }
-            Next::Shrink(segment) => {
-                let shrinking = journal.clone();
-                spawn(&journal, async move { shrinking.remove_file(segment).await });
-            }
-            Next::Wait(limit) => wait(&journal, limit).await,
-            Next::Stop => return,
+        }
+    })
+    .await;
+}
+
+/// The waker of the flusher.
+#[derive(Debug)]
+pub(super) struct Flusher {
+    waker: Waker,
+    is_waiting: bool,
+}
+
+impl Default for Flusher {
+    fn default() -> Self {
+        Self {
+            waker: Waker::noop().clone(),
+            is_waiting: false,
         }
     }
 }
 
-fn spawn<D: Disk>(journal: &Journal<D>, task: impl Future<Output = ()> + 'static) {
-    let ambient = &journal.0.ambient;
-    ambient.spawn(Box::pin(within(Rc::clone(ambient), task)));
+impl Flusher {
+    pub(super) fn wake(&mut self) {
+        if std::mem::take(&mut self.is_waiting) {
+            self.waker.wake_by_ref();
+        }
+    }
+
+    /// It runs, and will see what happens meanwhile.
+    fn begin(&mut self, waker: &Waker) {
+        self.waker.clone_from(waker);
+        self.is_waiting = false;
+    }
+
+    const fn wait(&mut self) {
+        self.is_waiting = true;
+    }
 }
 
-/// Decides what to do, and seals what is to be written.
-fn next<D: Disk>(journal: &Journal<D>) -> Next<D> {
+/// Decides what to do, and seals what is to be written. If the last wait `has_elapsed`, the journal is idle, or it is time to ask for space
+/// again.
+fn next<D: Disk>(journal: &Journal<D>, has_elapsed: bool) -> Next<D> {
     let mut state = journal.0.state.borrow_mut();
     let state = &mut *state;
     if state.stopped || state.failure.is_some() {
         return Next::Stop;
     }
-    if let Some(name) = begin_growing(journal, state) {
-        return Next::Grow(name);
-    }
-    if let Some(segment) = journal.take_surplus(state) {
-        return Next::Shrink(segment);
-    }
-    if state.in_flight == IN_FLIGHT {
-        return Next::Wait(None);
-    }
-    if state.queue.is_empty() {
-        if state.idle_after == state.writer.durable_up_to() {
-            return Next::Wait(state.full.then_some(FULL_RETRY));
+    state.full &= !has_elapsed;
+    let is_uncovered = state.idle_after < state.writer.durable_up_to();
+    // A frame without records shows that the last one before it was durable.
+    let covers = has_elapsed && state.queue.is_empty() && state.in_flight == 0 && is_uncovered;
+    if !covers {
+        if let Some(name) = begin_growing(journal, state) {
+            return Next::Grow(name);
         }
-        return Next::Wait((state.in_flight == 0).then_some(IDLE));
+        if let Some(segment) = journal.take_surplus(state) {
+            return Next::Shrink(segment);
+        }
+        if state.in_flight == IN_FLIGHT {
+            return Next::Wait(None);
+        }
+        if state.queue.is_empty() {
+            if state.idle_after == state.writer.durable_up_to() {
+                return Next::Wait(state.full.then_some(FULL_RETRY));
+            }
+            return Next::Wait((state.in_flight == 0).then_some(IDLE));
+        }
     }
     match seal(journal, state) {
         Ok(Some(write)) => Next::Write(write),
@@ -183,14 +253,11 @@ fn seal<D: Disk>(journal: &Journal<D>, state: &mut State<D>) -> Result<Option<Wr
         pushed.expect("invariant: the buffer was made for these records");
     }
     // What they mark must be in this frame or before it: an entry can be committed by others before it is durable here.
-    let marked = if count == state.queue.len() || active(Mutant::CommitMarkEarly) {
-        std::mem::take(&mut state.committed)
-    } else {
-        BTreeMap::new()
-    };
-    for (shard, log_id) in marked {
-        let pushed = frame.push(&Record::Committed { shard, log_id });
-        pushed.expect("invariant: the buffer was made for these records");
+    if count == state.queue.len() || active(Mutant::CommitMarkEarly) {
+        for (shard, log_id) in state.committed.drain(..) {
+            let pushed = frame.push(&Record::Committed { shard, log_id });
+            pushed.expect("invariant: the buffer was made for these records");
+        }
     }
     let placement = state.writer.seal(frame)?.placement;
     let (sequence, offset) = (placement.sequence, placement.offset);
@@ -200,17 +267,23 @@ fn seal<D: Disk>(journal: &Journal<D>, state: &mut State<D>) -> Result<Option<Wr
     if count == 0 {
         state.idle_after = sequence;
     }
-    let mut waiting = Vec::new();
-    for queued in state.queue.drain(..count) {
-        if let Owned::Entry { shard, log_id, .. } = &queued.record
+    for _ in 0..count {
+        let Some(Queued { record, waiting, .. }) = state.queue.pop_front() else {
+            break;
+        };
+        if let Owned::Entry { shard, log_id, .. } = &record
             && let Some(log) = state.logs.get_mut(shard)
         {
             log.sealed(*log_id, sequence);
+            state.unsynced.push_back((sequence, *shard));
         }
-        waiting.extend(queued.waiting);
-    }
-    if !waiting.is_empty() {
-        state.waiting.push_back((sequence, waiting));
+        for waiting in waiting {
+            if active(Mutant::AcknowledgedAtSeal) {
+                waiting.done();
+            } else {
+                state.waiting.push_back((sequence, waiting));
+            }
+        }
     }
     Ok(Some(Write {
         file,
@@ -299,7 +372,7 @@ fn condense<D: Disk>(state: &mut State<D>, shard: u32) {
     {
         return;
     }
-    let mut waiting = Vec::new();
+    let mut waiting = Waiters::new();
     let mut queue = VecDeque::new();
     for mut queued in state.queue.drain(..) {
         if about(&queued) && of_log(&queued) {
@@ -324,7 +397,7 @@ fn condense<D: Disk>(state: &mut State<D>, shard: u32) {
         let waiting = if place == last {
             std::mem::take(&mut waiting)
         } else {
-            Vec::new()
+            Waiters::new()
         };
         let joined = false;
         queue.push_back(Queued {
@@ -369,7 +442,7 @@ fn begin_segment<D: Disk>(journal: &Journal<D>, state: &mut State<D>) -> Result<
 }
 
 /// Makes a frame durable and tells those who waited for it and for all before it.
-async fn finish<D: Disk>(journal: Journal<D>, write: Write<D>) {
+async fn finish<D: Disk>(journal: &Journal<D>, write: Write<D>) {
     let Write {
         file,
         offset,
@@ -383,15 +456,15 @@ async fn finish<D: Disk>(journal: Journal<D>, write: Write<D>) {
             failpoints::FRAME_WRITTEN
         });
     };
-    let (began, len) = (journal.0.ambient.now(), bytes.len());
+    let (began, len) = (CoreInstant::precise().get(), bytes.len());
     let result = if active(Mutant::FrameUnsynced) {
-        let result = file.write_at(offset, &bytes).await;
+        let result = Box::pin(file.write_at(offset, &bytes)).await;
         written();
         result
     } else {
         file.write_blocks(offset, bytes, written).await
     };
-    let took = journal.0.ambient.now().saturating_duration_since(began);
+    let took = CoreInstant::precise().get().saturating_duration_since(began);
     if took >= SLOW_WRITE {
         tracing::info!(
             ?took,
@@ -415,21 +488,16 @@ async fn finish<D: Disk>(journal: Journal<D>, write: Write<D>) {
     }
     state.writer.completed(sequence);
     let durable = state.writer.durable_up_to();
-    let mut done: Vec<Waiting> = Vec::new();
-    while let Some((first, _)) = state.waiting.front()
-        && *first <= durable
-    {
-        done.extend(state.waiting.pop_front().into_iter().flat_map(|(_, waiting)| waiting));
+    state.note_durable(durable, began + took, journal.0.config.kept_bytes);
+    // A callback only wakes its task.
+    while state.waiting.front().is_some_and(|(first, _)| *first <= durable) {
+        state
+            .waiting
+            .pop_front()
+            .into_iter()
+            .for_each(|(_, waiting)| waiting.done());
     }
-    for log in state.logs.values_mut() {
-        log.note_durable(durable, began + took);
-    }
-    state.trim_memory(journal.0.config.kept_bytes);
-    state.wake();
     drop(state);
-    for waiting in done {
-        waiting.done();
-    }
     D::point(failpoints::FRAME_ACKNOWLEDGED);
 }
 
@@ -486,43 +554,4 @@ async fn allocate<D: Disk>(journal: &Journal<D>, name: String) -> io::Result<()>
     state.grown_at = Some(journal.0.ambient.now());
     state.free.insert(0, Segment { name, file });
     Ok(())
-}
-
-/// Waits until there is something to do. When `limit` passes, the journal is idle, or it is time to ask for space again.
-async fn wait<D: Disk>(journal: &Journal<D>, limit: Option<Duration>) {
-    let mut sleep = limit.map(|limit| Box::pin(Runtime::sleep(limit)));
-    let mut first = true;
-    let woken = poll_fn(|context| {
-        if !first && journal.0.state.borrow().flusher.is_none() {
-            return Poll::Ready(true);
-        }
-        first = false;
-        journal.0.state.borrow_mut().flusher = Some(context.waker().clone());
-        match &mut sleep {
-            Some(sleep) => sleep.as_mut().poll(context).map(|()| false),
-            None => Poll::Pending,
-        }
-    })
-    .await;
-    if woken {
-        // Whatever else runs in this turn may still ask for something.
-        yield_now().await;
-        return;
-    }
-    let mut state = journal.0.state.borrow_mut();
-    state.full = false;
-    if state.queue.is_empty() && state.in_flight == 0 && state.idle_after < state.writer.durable_up_to() {
-        cover(journal, &mut state);
-    }
-}
-
-/// Writes a frame without records of replicas, so that the last one before it is known to have been durable.
-fn cover<D: Disk>(journal: &Journal<D>, state: &mut State<D>) {
-    let write = match seal(journal, state) {
-        Ok(Some(write)) => write,
-        Ok(None) => return,
-        Err(error) => return fail(state, &error.to_string()),
-    };
-    state.in_flight += 1;
-    spawn(journal, finish(journal.clone(), write));
 }

@@ -2,6 +2,8 @@
 //!
 //! Not here: the snapshots that shorten a log without a disk, and the writers that wait for them.
 
+use std::time::Instant;
+
 use super::{Journal, State};
 use crate::env::disk::Disk;
 
@@ -53,23 +55,52 @@ impl<D: Disk> Journal<D> {
     }
 }
 
+/// Growth after which all logs are trimmed, at the latest.
+const TRIM_BYTES: usize = 256 << 10;
+
 /// From this fill on, snapshots do not pause, purges do not wait for followers, and writers are delayed.
 pub(crate) const URGENT_FILL: f32 = 0.6;
 
 impl<D: Disk> State<D> {
+    /// The frames up to `durable` became so `at` this time. Only the logs that had entries in them are visited.
+    pub(super) fn note_durable(&mut self, durable: u64, at: Instant, kept_bytes: usize) {
+        let each = self.cache_share(kept_bytes);
+        while let Some(&(sequence, shard)) = self.unsynced.front()
+            && sequence <= durable
+        {
+            self.unsynced.pop_front();
+            if let Some(log) = self.logs.get_mut(&shard) {
+                log.note_durable(durable, at);
+                let before = log.kept_bytes();
+                log.shrink(each, durable);
+                self.memory_bytes = self.memory_bytes.saturating_sub(before - log.kept_bytes());
+            }
+        }
+        // Idle logs may have more than their share, and entries that were truncated or released still count.
+        if self.memory_bytes > self.trimmed_bytes + (self.memory_limit / 64).min(TRIM_BYTES) {
+            self.trim_memory(kept_bytes);
+        }
+    }
+
     /// Each log keeps `kept_bytes` of durable entries. If that is more than a third of the limit in all, they share that evenly.
-    pub(super) fn trim_memory(&mut self, kept_bytes: usize) {
-        let (durable, cache_bytes) = (self.writer.durable_up_to(), self.memory_limit / 3);
-        let each = if self.memory_bytes > cache_bytes {
+    fn cache_share(&self, kept_bytes: usize) -> usize {
+        let cache_bytes = self.memory_limit / 3;
+        if self.memory_bytes > cache_bytes {
             kept_bytes.min(cache_bytes / self.logs.len().max(1))
         } else {
             kept_bytes
-        };
+        }
+    }
+
+    /// Shrinks every log to its share, and counts what is left.
+    pub(super) fn trim_memory(&mut self, kept_bytes: usize) {
+        let (durable, each) = (self.writer.durable_up_to(), self.cache_share(kept_bytes));
         self.memory_bytes = 0;
         for log in self.logs.values_mut() {
             log.shrink(each, durable);
             // One that awaits its replica takes the place of that replica's entries.
             self.memory_bytes += if log.is_awaited() { 0 } else { log.kept_bytes() };
         }
+        self.trimmed_bytes = self.memory_bytes;
     }
 }

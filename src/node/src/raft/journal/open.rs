@@ -15,7 +15,7 @@ use super::log::{ShardLog, from_record};
 use super::paths::{DIRECTORY, IDENTITY, NEW_IDENTITY, SEGMENT_PREFIX};
 use super::{Identity, IdentityError, Inner, Journal, JournalConfig, OpenError, Segment, State, flush};
 use crate::env::disk::{Disk, File, Open};
-use crate::raft::runtime::{Ambient, within};
+use crate::raft::runtime::{Ambient, Stage, spawn_in};
 use generation_engine::mutants::{Mutant, active};
 
 pub(super) async fn open<D: Disk>(
@@ -85,8 +85,7 @@ pub(super) async fn open<D: Disk>(
     {
         return Err(io_error("allocate a segment in", DIRECTORY)(error));
     }
-    let flusher = flush::run(journal.clone());
-    ambient.spawn(Box::pin(within(Rc::clone(&ambient), flusher)));
+    spawn_in(&ambient, Stage::Write, flush::run(journal.clone()));
     Ok(journal)
 }
 

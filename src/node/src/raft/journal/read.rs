@@ -47,12 +47,14 @@ pub(super) async fn entries<D: Disk>(
             source(&state, shard, start, end, limit - bytes)
         };
         match source? {
+            Source::Memory(newest) if entries.is_empty() => return Ok(newest),
             Source::Memory(mut newest) => {
                 entries.append(&mut newest);
                 return Ok(entries);
             }
             Source::Disk { file, frame, last } => {
-                let read = file.read_at(frame.offset, frame.len as usize).await?;
+                // Boxed, so that reads from memory do not carry its state.
+                let read = Box::pin(file.read_at(frame.offset, frame.len as usize)).await?;
                 // What was truncated meanwhile must not be taken, and the file may have been used again.
                 if !is_current(&journal.0.state.borrow(), shard, start, &frame, last) {
                     continue;
@@ -74,12 +76,15 @@ fn source<D: Disk>(state: &State<D>, shard: u32, start: u64, end: u64, limit: us
     let log = &state.logs[&shard];
     if start >= log.first_kept() {
         let mut bytes = 0;
-        let newest = log.kept(start, end).take_while(|entry| {
-            let more = bytes < limit;
+        let mut newest = Vec::with_capacity((end - start).min(64) as usize);
+        for entry in log.kept(start, end) {
+            if bytes >= limit {
+                break;
+            }
             bytes += bytes_of(entry);
-            more
-        });
-        return Ok(Source::Memory(newest.cloned().collect()));
+            newest.push(entry.clone());
+        }
+        return Ok(Source::Memory(newest));
     }
     let run = state.writer.index().runs(shard, start).next();
     let run = run.ok_or_else(|| damaged(shard, "is not in any frame"))?;

@@ -3,6 +3,7 @@
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
+use std::rc::Rc;
 
 use futures_util::{Stream, stream};
 use generation_engine::journal::Record;
@@ -22,22 +23,53 @@ use generation_engine::mutants::{Mutant, active};
 /// of everybody else.
 const READ_BYTES: usize = 256 << 10;
 
+/// Follows the entries that a replica appends as a leader.
+pub(crate) trait LogObserver {
+    /// The log has grown up to `last`.
+    fn appended(&self, last: LogId);
+
+    /// Whether `last` cannot be committed before another follower replies, although it is durable here.
+    fn awaits_followers(&self, last: LogId) -> bool;
+}
+
 /// The log of one shard's replica. Clones are the same log.
-#[derive(Debug)]
 pub struct LogStore<D: Disk> {
     journal: Journal<D>,
     shard: u32,
+    observer: Option<Rc<dyn LogObserver>>,
 }
 
 impl<D: Disk> Clone for LogStore<D> {
     fn clone(&self) -> Self {
-        Self::new(self.journal.clone(), self.shard)
+        Self {
+            observer: self.observer.clone(),
+            ..Self::new(self.journal.clone(), self.shard)
+        }
+    }
+}
+
+impl<D: Disk> Debug for LogStore<D> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("LogStore")
+            .field("journal", &self.journal)
+            .field("shard", &self.shard)
+            .finish_non_exhaustive()
     }
 }
 
 impl<D: Disk> LogStore<D> {
     pub(super) fn new(journal: Journal<D>, shard: u32) -> Self {
-        Self { journal, shard }
+        let observer = None;
+        Self {
+            journal,
+            shard,
+            observer,
+        }
+    }
+
+    pub(crate) fn observed_by(mut self, observer: Rc<dyn LogObserver>) -> Self {
+        self.observer = Some(observer);
+        self
     }
 
     /// The last vote, which may not be on the disk yet; nobody is told of it before.
@@ -126,7 +158,7 @@ impl<D: Disk> LogStore<D> {
                 if let Some(entry) = Iterator::next(&mut piece) {
                     return Some((Ok(entry), (store, start, piece, check)));
                 }
-                let store = store?;
+                let store = store.filter(|_| start < end)?;
                 let read = async {
                     check(&store)?;
                     let entries = store.read(start, end, READ_BYTES).await?;
@@ -264,7 +296,7 @@ impl<D: Disk> RaftLogStorage<Types> for LogStore<D> {
         state.check()?;
         let shard = self.shard;
         let largest = self.journal.entry_bytes();
-        let mut last = None;
+        let (mut last, mut own) = (None, None);
         for mut entry in entries {
             if !self.journal.is_durable()
                 && let Payload::Normal(Commands(bytes)) = &mut entry.payload
@@ -285,6 +317,7 @@ impl<D: Disk> RaftLogStorage<Types> for LogStore<D> {
                 );
                 return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
             }
+            own = Some(entry.log_id).filter(|log_id| log_id.leader_id.node_id == log.replica);
             log.append(entry);
             let record = Owned::Entry {
                 shard,
@@ -297,12 +330,18 @@ impl<D: Disk> RaftLogStorage<Types> for LogStore<D> {
                 self.journal.push(&mut state, record, None);
             }
         }
+        let leader = self.observer.clone().zip(own);
+        if let Some((observer, last)) = &leader {
+            observer.appended(*last);
+        }
         match last {
             Some(record) if active(Mutant::AppendUnsynced) => {
                 self.journal.push(&mut state, record, None);
                 callback.io_completed(Ok(()));
             }
-            Some(record) => self.journal.push(&mut state, record, Some(Waiting::Flushed(callback))),
+            Some(record) => self
+                .journal
+                .push(&mut state, record, Some(Waiting::Flushed(callback, leader))),
             None => callback.io_completed(Ok(())),
         }
         Ok(())

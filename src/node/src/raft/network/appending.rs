@@ -2,14 +2,16 @@
 //!
 //! # Invariants
 //! - One append is in flight. On a long path the next one is read meanwhile, and grows to [`flight_bytes`](super::flight_bytes).
+//! - An append of one packet travels as a datagram while the follower answers quickly. Without a reply after [`DATAGRAM_TIMEOUT`] it is sent
+//!   again, reliably. A follower that gets both accepts the second as it would any repeated append.
 //! - An append fails when its connection is lost, or after [`STALL_TIMEOUT`](super::STALL_TIMEOUT) without progress; never for its size. What was not sent of a
 //!   failed one is dropped, so a retry does not wait behind it.
 //! - A follower does not hold up a purge that the leader needs. openraft postpones a purge while it streams from below it, so the stream
 //!   ends with an error; openraft then purges, and sends a snapshot.
 
 use std::collections::VecDeque;
-use std::future::pending;
-use std::pin::pin;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
@@ -22,16 +24,25 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendRe
 use openraft::{AnyError, LogIdOptionExt as _};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
-use super::quorum_first::{Sent, pause};
-use super::{MAX_DURATION, MIN_FLIGHT_BYTES, Route, Target, Transport};
-use crate::raft::runtime::{CoreInstant, Runtime};
+use super::quorum_first::{MAX_PAUSE, MIN_LATE, Sent, pause};
+use super::{Delivery, MAX_DURATION, MIN_FLIGHT_BYTES, Route, Target, Transport};
+use crate::peers::MAX_DATAGRAM_PAYLOAD_BYTES;
+use crate::raft::followers::Awaited;
+use crate::raft::runtime::{CoreInstant, DEFERRAL, Runtime};
 use crate::raft::types::{LogId, Payload, Types};
 
 /// Bytes of an entry on the wire beside its commands.
 const ENTRY_OVERHEAD: usize = 29;
 
-/// How long a commit notification waits for an append that makes it redundant.
-const COMMIT_HOLD: Duration = Duration::from_millis(2);
+/// The most bytes of an append beside its entries.
+const HEAD_BYTES: usize = 79;
+
+/// How long the reply to a datagram is waited for: some times as long as the last append may have taken.
+const DATAGRAM_TIMEOUT: Duration = MAX_PAUSE.saturating_mul(2);
+
+/// How long a commit notification waits for an append that makes it redundant. If none comes, it shares a wake-up of the core with what
+/// the apply has deferred.
+const COMMIT_HOLD: Duration = DEFERRAL;
 
 type Request = AppendEntriesRequest<Types>;
 type Response = Result<AppendEntriesResponse<Types>, RPCError<Types>>;
@@ -43,8 +54,10 @@ pub(super) struct Appending<'s, T, D, S> {
     option: RPCOption,
     /// Up to where the replica has confirmed its log in this stream.
     matched: Option<LogId>,
-    /// The last append, if it had entries.
+    /// The last append, if it had entries and was accepted.
     sent: Option<Sent>,
+    /// A part at most of the last append was accepted.
+    has_ended: bool,
 }
 
 impl<'s, T: Transport, D, S: Stream<Item = Request> + Unpin> Appending<'s, T, D, S> {
@@ -59,39 +72,51 @@ impl<'s, T: Transport, D, S: Stream<Item = Request> + Unpin> Appending<'s, T, D,
             option,
             matched: None,
             sent: None,
+            has_ended: false,
         }
     }
 
-    /// Sends what needs an answer next, and waits for that. The stream ends where a part at most was accepted.
-    pub(super) async fn next(mut self) -> Option<(Result<StreamAppendResult<Types>, RPCError<Types>>, Option<Self>)> {
-        if let Some(sent) = self.sent.take() {
-            let route = &self.target.route;
-            pause(&route.followers, &route.follower, sent).await;
+    /// Sends what needs an answer next, and waits for that.
+    pub(super) async fn next(&mut self) -> Option<Result<StreamAppendResult<Types>, RPCError<Types>>> {
+        if std::mem::replace(&mut self.has_ended, true) {
+            return None;
+        }
+        let mut held_until = None;
+        if let Some(sent) = self.sent {
+            let (followers, follower) = (&self.target.route.followers, &self.target.route.follower);
+            pause(followers, follower, sent).await;
+            // At the end of the log only a commit can follow, so openraft is not asked before that has been held.
+            if followers.last() <= self.matched && !followers.is_hurried(follower, CoreInstant::now()) {
+                let held = Runtime::timeout(COMMIT_HOLD, follower.wait(Awaited::Entry)).await;
+                held_until = held.is_err().then(CoreInstant::now);
+            }
         }
         let mut rpc = self.input.next().await?;
         while (rpc.entries.is_empty() || active(Mutant::AppendDropped))
             && self.matched.is_some()
             && self.matched >= rpc.prev_log_id
         {
-            rpc = self.after_commit(&rpc).await?;
+            let is_held = held_until.take() == Some(CoreInstant::now());
+            rpc = Box::pin(self.after_commit(&rpc, is_held)).await?;
         }
         let (before, last) = (rpc.prev_log_id, last_of(&rpc));
-        let response = match self.send(rpc).await {
-            Ok(response) => response,
-            Err(error) => return Some((Err(error), None)),
+        let response = if let Some(heartbeats) = &mut self.target.heartbeats {
+            Box::pin(heartbeats.beat(&self.target.route, rpc, &self.option)).await
+        } else {
+            self.send(&rpc).await
         };
-        let result = response.into_stream_result(before, last);
-        let whole = result.as_ref().is_ok_and(|matched| *matched == last);
+        let result = response.map(|response| response.into_stream_result(before, last));
+        self.has_ended = !matches!(result, Ok(Ok(matched)) if matched == last);
         self.matched = last;
-        Some((Ok(result), whole.then_some(self)))
+        Some(result)
     }
 
     /// Gives the request after a commit notification, and sends the notification unless that request comes in time.
-    async fn after_commit(&mut self, commit: &Request) -> Option<Request> {
+    async fn after_commit(&mut self, commit: &Request, is_held: bool) -> Option<Request> {
         let route = &self.target.route;
-        if !route.followers.is_hurried(&route.follower, CoreInstant::now()) {
+        if !is_held && !route.followers.is_hurried(&route.follower, CoreInstant::now()) {
             let next = pin!(self.input.next());
-            let held = Runtime::timeout(COMMIT_HOLD, select(next, route.follower.hurried())).await;
+            let held = Runtime::timeout(COMMIT_HOLD, select(next, route.follower.wait(Awaited::Hurry))).await;
             if let Ok(Either::Left((Some(next), _))) = held {
                 return Some(next);
             }
@@ -101,65 +126,83 @@ impl<'s, T: Transport, D, S: Stream<Item = Request> + Unpin> Appending<'s, T, D,
         self.input.next().await
     }
 
-    async fn send(&mut self, rpc: Request) -> Response {
-        let route = &self.target.route;
-        if let Some(heartbeats) = &mut self.target.heartbeats {
-            return heartbeats.beat(route, rpc, &self.option).await;
-        }
-        let (flight_bytes, input) = (route.flight_bytes(), &mut self.input);
-        let reading = async {
-            if flight_bytes > MIN_FLIGHT_BYTES {
-                input.read_ahead(flight_bytes).await;
-            }
-            pending().await
-        };
-        let started = CoreInstant::now();
+    async fn send(&mut self, rpc: &Request) -> Response {
+        let (route, option) = (&*self.target.route, &self.option);
+        let (started, bytes) = (CoreInstant::now(), bytes_of(rpc));
+        let is_quick = self.sent.is_some_and(|sent| sent.took < MAX_PAUSE);
+        let is_short = HEAD_BYTES + bytes <= MAX_DATAGRAM_PAYLOAD_BYTES;
         route.follower.append_started(started);
-        route.follower.note_told(committed_by(&rpc));
-        let sending = append(route, &rpc, &self.option);
-        let (Either::Left((response, _)) | Either::Right((response, _))) = select(pin!(sending), pin!(reading)).await;
+        route.follower.note_told(committed_by(rpc));
+        let mut sending = pin!(async {
+            if is_quick && is_short && route.transport.reports_loss() {
+                release(route, rpc)?;
+                match route.append(rpc, Delivery::Datagram, DATAGRAM_TIMEOUT).await {
+                    Err(RPCError::Timeout(_)) => {}
+                    answered => return answered,
+                }
+            }
+            Box::pin(append_reliably(route, rpc, option)).await
+        });
+        // Only a long path is worth reading ahead for.
+        let flight_bytes = (!is_quick || !is_short).then(|| route.flight_bytes());
+        let flight_bytes = flight_bytes.filter(|bytes| *bytes > MIN_FLIGHT_BYTES);
+        let mut reading = flight_bytes.map(|bytes| Box::pin(self.input.read_ahead(bytes)));
+        let mut late = self.sent.is_none_or(|_| is_quick).then(|| Runtime::sleep(MIN_LATE));
+        let response = poll_fn(|context| {
+            let poll = sending.as_mut().poll(context);
+            if poll.is_pending() {
+                reading.take_if(|reading| reading.as_mut().poll(context).is_ready());
+                if late.take_if(|late| Pin::new(late).poll(context).is_ready()).is_some() {
+                    route.followers.review_pauses();
+                }
+            }
+            poll
+        })
+        .await;
         let is_accepted = matches!(response, Ok(AppendEntriesResponse::Success));
         route
             .follower
-            .append_ended(response.is_ok(), last_of(&rpc).filter(|_| is_accepted));
+            .append_ended(response.is_ok(), last_of(rpc).filter(|_| is_accepted));
+        if !is_accepted {
+            route.followers.review_pauses();
+        }
         self.sent = (is_accepted && !rpc.entries.is_empty()).then(|| Sent {
             took: CoreInstant::now() - started,
             entries: rpc.entries.len(),
-            bytes: bytes_of(&rpc),
+            bytes,
         });
         response
     }
 }
 
+/// Fails if an append holds up an urgent purge.
+fn release<T>(route: &Route<T>, rpc: &Request) -> Result<(), NetworkError<Types>> {
+    let next_index = rpc.prev_log_id.next_index();
+    if rpc.entries.is_empty() || !route.followers.must_release(&route.follower, next_index) {
+        return Ok(());
+    }
+    let (shard, node) = (route.shard, route.follower.place.node);
+    tracing::info!(
+        shard,
+        node,
+        "a follower lags behind the log that can be kept: it is sent a snapshot"
+    );
+    Err(NetworkError::new(&AnyError::error("the follower holds up a purge")))
+}
+
 /// Sends one append, and waits for as long as it makes progress and holds up no purge.
-pub(super) async fn append<T: Transport>(route: &Route<T>, rpc: &Request, option: &RPCOption) -> Response {
-    let release = || {
-        if rpc.entries.is_empty()
-            || !route
-                .followers
-                .must_release(&route.follower, rpc.prev_log_id.next_index())
-        {
-            return Ok(());
-        }
-        let (shard, node) = (route.shard, route.follower.place.node);
-        tracing::info!(
-            shard,
-            node,
-            "a follower lags behind the log that can be kept: it is sent a snapshot"
-        );
-        Err(NetworkError::new(&AnyError::error("the follower holds up a purge")))
-    };
-    release()?;
+pub(super) async fn append_reliably<T: Transport>(route: &Route<T>, rpc: &Request, option: &RPCOption) -> Response {
+    release(route, rpc)?;
     if !route.transport.reports_loss() {
-        return route.append(rpc, option.soft_ttl()).await;
+        return route.append(rpc, Delivery::Reliable, option.soft_ttl()).await;
     }
     let check = |has_moved| {
         if has_moved {
             route.follower.progress(CoreInstant::now());
         }
-        release()
+        release(route, rpc)
     };
-    let call = route.append(rpc, MAX_DURATION);
+    let call = pin!(route.append(rpc, Delivery::Reliable, MAX_DURATION));
     route.while_progressing(RPCTypes::AppendEntries, call, check).await
 }
 

@@ -17,7 +17,7 @@ use openraft::network::RPCOption;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
-use super::{Route, Transport};
+use super::{Delivery, Route, Transport};
 use crate::raft::runtime::{CoreInstant, Runtime};
 use crate::raft::types::Types;
 
@@ -51,7 +51,7 @@ impl Heartbeats {
         let route = Rc::clone(route);
         self.0.push(InFlight {
             expires: now + lifetime,
-            reply: Box::pin(async move { route.append(&rpc, lifetime).await }),
+            reply: Box::pin(async move { route.append(&rpc, Delivery::Reliable, lifetime).await }),
         });
         let next = poll_fn(|context| self.poll_replies(context).map_or(Poll::Pending, Poll::Ready));
         match late {

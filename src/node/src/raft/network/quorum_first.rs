@@ -6,6 +6,7 @@
 //! - A follower pauses only while a majority without it has its entries already, and is not pausing. So the slower follower pauses, and the
 //!   roles swap when the other falls behind.
 //! - A pause ends after [`MAX_PAUSE`], when a follower of that majority is late, or when it [is hurried](Followers::is_hurried).
+//! - A pause costs no wake-up while the others answer in time: an append that takes [`MIN_LATE`], or fails, has the pauses reviewed.
 //! - Nothing pauses on a slow path, or after an append that was large already.
 
 use std::time::Duration;
@@ -13,14 +14,14 @@ use std::time::Duration;
 use generation_engine::mutants::{Mutant, active};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
-use crate::raft::followers::{Follower, Followers};
+use crate::raft::followers::{Awaited, Follower, Followers};
 use crate::raft::runtime::{CoreInstant, Runtime};
 
 /// The longest pause.
-const MAX_PAUSE: Duration = Duration::from_millis(5);
+pub(super) const MAX_PAUSE: Duration = Duration::from_millis(5);
 
 /// An append is late after twice the time of the pausing follower's last one, and not before this.
-const MIN_LATE: Duration = Duration::from_millis(1);
+pub(super) const MIN_LATE: Duration = Duration::from_millis(1);
 
 /// Entries and bytes of an append after which a follower does not pause: it would gain little, and fall behind.
 const LARGE_ENTRIES: usize = 32;
@@ -47,12 +48,17 @@ pub(super) async fn pause(followers: &Followers, follower: &Follower, last: Sent
         return;
     }
     let (end, _paused) = (now + MAX_PAUSE, follower.pause());
-    let mut hurried = follower.hurried();
-    while Runtime::timeout_at((now + late).min(end), &mut hurried).await.is_err() {
+    loop {
+        let slow = followers.next_late(now, MIN_LATE, late);
+        let until = slow.map_or(end, |at| at.min(end));
+        let _ = Runtime::timeout_at(until, follower.wait(Awaited::Review)).await;
+        now = CoreInstant::now();
+        if followers.is_hurried(follower, now) {
+            return;
+        }
         if active(Mutant::PausedForEver) {
             std::future::pending::<()>().await;
         }
-        now = CoreInstant::now();
         if now >= end || !followers.is_spare(follower, now, late) {
             return;
         }

@@ -136,7 +136,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
         );
         let integrity = network.integrity();
         let followers = network.followers();
-        let log = journal.shard(shard, config.id);
+        let log = journal.shard(shard, config.id).observed_by(Rc::clone(&followers) as _);
         if let Some(snapshot) = machine.snapshot_id() {
             let behind = journal.begin_behind(shard, &snapshot).await;
             behind.map_err(|error| failed(&error))?;
@@ -169,6 +169,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
             announced_commit,
             followers,
             entry_bytes: journal.entry_bytes(),
+            proposals_sent: Rc::new(Cell::new(true)),
             has_journal_failed: Cell::new(false),
             is_deferred: Cell::new(defers),
             contact: LeaderContact::new(CoreInstant::now()),

@@ -63,11 +63,11 @@ impl<D: Disk, T: Transport> Replica<D, T> {
                 // No write waits for a learner, so it must not delay the shards that this core leads.
                 let pace = (payload.len() > CATCHING_UP_BYTES && !self.votes()).then(|| Pace::new(&hurries));
                 let reply = match wire::read(payload) {
-                    Ok(request) => wire::reply(self.append(request).await.as_ref()),
+                    Ok(request) => wire::append_reply(self.append(request).await.as_ref()),
                     Err(_) => wire::reply(None::<&()>),
                 };
                 if let Some(mut pace) = pace {
-                    pace.rest().await;
+                    Box::pin(pace.rest()).await;
                 }
                 reply
             }
@@ -82,7 +82,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
                 Ok(chunks) => wire::reply(Box::pin(self.receive_snapshot(chunks)).await.as_ref()),
                 Err(_) => wire::reply(None::<&()>),
             },
-            kind::READ_INDEX => wire::reply(Some(&self.read_index().await)),
+            kind::READ_INDEX => wire::reply(Some(&Box::pin(self.read_index()).await)),
             _ => wire::reply(None::<&()>),
         }
     }

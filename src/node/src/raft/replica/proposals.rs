@@ -6,6 +6,7 @@
 
 use std::cell::Cell;
 use std::future::Future as _;
+use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Context, Waker};
 
@@ -43,22 +44,17 @@ impl<D: Disk, T: Transport> Replica<D, T> {
             return done(Outcome::NotProposed(None));
         }
         let proposal = Proposal {
-            done: Some(Box::new(done)),
-            sent: Rc::new(Cell::new(false)),
+            done: Some(done),
+            sent: Rc::clone(&self.0.proposals_sent),
         };
-        let sent = Rc::clone(&proposal.sent);
         let callback = Callback::new(move |result| proposal.end(result));
-        let write = self.0.raft.client_write_ff(Commands(commands), Some(callback));
-        let mut write = std::pin::pin!(write);
-        // openraft's queue holds far more than a turn's entries. If it is full anyway, the proposal is dropped as not sent.
-        sent.set(true);
-        if write
-            .as_mut()
-            .poll(&mut Context::from_waker(Waker::noop()))
-            .is_pending()
         {
-            sent.set(false);
+            let write = pin!(self.0.raft.client_write_ff(Commands(commands), Some(callback)));
+            // openraft's queue holds far more than a turn's entries. If it is full anyway, the proposal is dropped as not sent.
+            let is_sent = write.poll(&mut Context::from_waker(Waker::noop())).is_ready();
+            self.0.proposals_sent.set(is_sent);
         }
+        self.0.proposals_sent.set(true);
     }
 
     /// The commands of earlier terms that this leader has not applied yet, as far as they are in memory.
@@ -72,12 +68,12 @@ impl<D: Disk, T: Transport> Replica<D, T> {
 }
 
 /// A proposal in flight. If it is dropped without a result, it is in doubt unless it never reached openraft.
-struct Proposal {
-    done: Option<Box<dyn FnOnce(Outcome)>>,
+struct Proposal<F: FnOnce(Outcome)> {
+    done: Option<F>,
     sent: Rc<Cell<bool>>,
 }
 
-impl Proposal {
+impl<F: FnOnce(Outcome)> Proposal<F> {
     fn end(mut self, result: ClientWriteResult<Types>) {
         let outcome = match result {
             Ok(response) => Outcome::Applied {
@@ -100,7 +96,7 @@ impl Proposal {
     }
 }
 
-impl Drop for Proposal {
+impl<F: FnOnce(Outcome)> Drop for Proposal<F> {
     fn drop(&mut self) {
         if let Some(done) = self.done.take() {
             done(if self.sent.get() && !active(Mutant::LossRefused) {
@@ -121,7 +117,7 @@ mod tests {
     use super::*;
 
     /// Every outcome that is reported for a proposal which `finish` consumes.
-    fn outcomes(is_sent: bool, finish: impl FnOnce(Proposal)) -> Vec<Outcome> {
+    fn outcomes(is_sent: bool, finish: impl FnOnce(Proposal<Box<dyn FnOnce(Outcome)>>)) -> Vec<Outcome> {
         let outcomes = Rc::new(RefCell::new(Vec::new()));
         let reported = Rc::clone(&outcomes);
         finish(Proposal {

@@ -59,7 +59,7 @@ pub(crate) struct ReadQuorum {
     /// The index to serve at, with the leader's id.
     pub(crate) read_index: LogId,
     /// The other voters with their nodes, and how many of them complete a majority.
-    pub(crate) followers: Vec<(ReplicaId, u64)>,
+    pub(crate) followers: smallvec::SmallVec<[(ReplicaId, u64); 4]>,
     pub(crate) needed: usize,
 }
 
@@ -324,7 +324,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
         if !timing.lease_reads || self.0.lease.is_transferred(vote.leader_id.term) {
             return false;
         }
-        let now = CoreInstant::now();
+        let now = CoreInstant::precise();
         let ambient = current();
         let suspended = ambient.since_boot().saturating_sub(now.get() - ambient.origin());
         let metrics = self.0.metrics.borrow_watched();

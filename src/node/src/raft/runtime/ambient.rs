@@ -8,6 +8,8 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use super::instant;
+use super::scheduler::{Scheduler, Stage, Task};
 use crate::env::Env;
 
 /// What openraft needs of an [`Env`], without its type.
@@ -32,11 +34,17 @@ pub trait Ambient {
 
     /// As [`Env::point`].
     fn point(&self, _point: &'static str) {}
+
+    /// What runs its tasks, if a core's loop does that and not the environment.
+    fn scheduler(&self) -> Option<&Scheduler> {
+        None
+    }
 }
 
 struct Of<E> {
     env: E,
     origin: Instant,
+    scheduler: Option<Rc<Scheduler>>,
 }
 
 impl<E: Env + Clone> Ambient for Of<E> {
@@ -68,12 +76,40 @@ impl<E: Env + Clone> Ambient for Of<E> {
     fn point(&self, point: &'static str) {
         self.env.point(point);
     }
+
+    fn scheduler(&self) -> Option<&Scheduler> {
+        self.scheduler.as_deref()
+    }
 }
 
-/// An environment as openraft sees it.
+/// An environment as openraft sees it, for replicas that run without a core's loop. Their tasks are the environment's.
 pub fn ambient<E: Env + Clone>(env: E) -> Rc<dyn Ambient> {
-    let origin = env.now();
-    Rc::new(Of { env, origin })
+    let (origin, scheduler) = (env.now(), None);
+    Rc::new(Of { env, origin, scheduler })
+}
+
+/// An environment whose tasks `scheduler` runs.
+pub(super) fn scheduled<E: Env>(env: E, scheduler: Rc<Scheduler>) -> Rc<dyn Ambient> {
+    let (origin, scheduler) = (env.now(), Some(scheduler));
+    Rc::new(Of { env, origin, scheduler })
+}
+
+/// Runs `task` within an environment until it ends. It is not polled within this call.
+pub(crate) fn spawn(ambient: &Rc<dyn Ambient>, task: impl Future<Output = ()> + 'static) {
+    spawn_in(ambient, Stage::Step, task);
+}
+
+/// As [`spawn`], in a stage of the turn.
+#[inline]
+pub(crate) fn spawn_in(ambient: &Rc<dyn Ambient>, stage: Stage, task: impl Future<Output = ()> + 'static) {
+    spawn_boxed(ambient, stage, Box::pin(task));
+}
+
+fn spawn_boxed(ambient: &Rc<dyn Ambient>, stage: Stage, task: Task) {
+    match ambient.scheduler().filter(|scheduler| !scheduler.is_closed()) {
+        Some(scheduler) => scheduler.spawn(stage, task),
+        None => ambient.spawn(Box::pin(within(Rc::clone(ambient), task))),
+    }
 }
 
 thread_local! {
@@ -98,20 +134,24 @@ pub fn pass(point: &'static str) {
 }
 
 /// Makes an environment current while it lives.
-struct Entered {
+pub(super) struct Entered {
     before: Option<Rc<dyn Ambient>>,
+    times_before: instant::Times,
 }
 
 impl Entered {
-    fn new(ambient: &Rc<dyn Ambient>) -> Self {
-        let before = CURRENT.replace(Some(Rc::clone(ambient)));
-        Self { before }
+    pub(super) fn new(ambient: &Rc<dyn Ambient>) -> Self {
+        Self {
+            before: CURRENT.replace(Some(Rc::clone(ambient))),
+            times_before: instant::Times::of(ambient.origin()).install(),
+        }
     }
 }
 
 impl Drop for Entered {
     fn drop(&mut self) {
         CURRENT.set(self.before.take());
+        self.times_before.install();
     }
 }
 

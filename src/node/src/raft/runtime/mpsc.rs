@@ -19,17 +19,17 @@ struct Channel<T> {
     capacity: usize,
     senders: usize,
     receiver: bool,
-    receiving: Option<Waker>,
+    /// The waker of the receiver's last wait. Every message wakes it, because a wake-up may have been [deferred](super::defer_wakes).
+    receiving: Waker,
     /// Senders that wait for room, in the order in which they came.
     sending: VecDeque<(u64, Waker)>,
     next_ticket: u64,
 }
 
 impl<T> Channel<T> {
-    fn wake_receiver(&mut self) {
-        if let Some(waker) = self.receiving.take() {
-            waker.wake();
-        }
+    #[inline]
+    fn wake_receiver(&self) {
+        self.receiving.wake_by_ref();
     }
 
     fn wake_sender(&mut self) {
@@ -40,10 +40,25 @@ impl<T> Channel<T> {
         }
     }
 
+    /// Queues a sender, or updates the waker of one that is queued.
+    #[cold]
+    fn wait_for_room(&mut self, ticket: &mut Option<u64>, waker: &Waker) {
+        if let Some((_, known)) = self.sending.iter_mut().find(|(other, _)| Some(*other) == *ticket) {
+            known.clone_from(waker);
+        } else {
+            self.next_ticket += 1;
+            *ticket = Some(self.next_ticket);
+            self.sending.push_back((self.next_ticket, waker.clone()));
+        }
+    }
+
+    /// Takes the first message, of which there must be one. Messages are large, so it is moved once.
+    #[inline]
     fn pop(&mut self) -> Option<T> {
-        let value = self.queue.pop_front()?;
-        self.wake_sender();
-        Some(value)
+        if let Some((_, waker)) = self.sending.pop_front() {
+            waker.wake();
+        }
+        self.queue.pop_front()
     }
 }
 
@@ -67,7 +82,7 @@ impl openraft_rt::Mpsc for LocalMpsc {
             capacity: buffer,
             senders: 1,
             receiver: true,
-            receiving: None,
+            receiving: Waker::noop().clone(),
             sending: VecDeque::new(),
             next_ticket: 0,
         }));
@@ -76,6 +91,7 @@ impl openraft_rt::Mpsc for LocalMpsc {
 }
 
 impl<T> openraft_rt::MpscSender<LocalMpsc, T> for MpscSender<T> {
+    #[inline]
     fn send(&self, message: T) -> impl Future<Output = Result<(), SendError<T>>> {
         Sending {
             channel: &self.0,
@@ -103,6 +119,7 @@ impl<T> Unpin for Sending<'_, T> {}
 impl<T> Future for Sending<'_, T> {
     type Output = Result<(), SendError<T>>;
 
+    #[inline]
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let Self {
             channel,
@@ -119,16 +136,7 @@ impl<T> Future for Sending<'_, T> {
             channel.wake_receiver();
             return Poll::Ready(Ok(()));
         }
-        let waker = context.waker().clone();
-        let place = ticket.and_then(|ticket| channel.sending.iter().position(|(other, _)| *other == ticket));
-        if let Some(place) = place {
-            channel.sending[place].1 = waker;
-        } else {
-            channel.next_ticket += 1;
-            *ticket = Some(channel.next_ticket);
-            let entry = (channel.next_ticket, waker);
-            channel.sending.push_back(entry);
-        }
+        channel.wait_for_room(ticket, context.waker());
         Poll::Pending
     }
 }
@@ -144,27 +152,30 @@ impl<T> Drop for Sending<'_, T> {
 }
 
 impl<T> openraft_rt::MpscReceiver<T> for MpscReceiver<T> {
-    async fn recv(&mut self) -> Option<T> {
+    #[inline]
+    fn recv(&mut self) -> impl Future<Output = Option<T>> {
         std::future::poll_fn(|context| {
             let mut channel = self.0.borrow_mut();
-            if let Some(value) = channel.pop() {
-                return Poll::Ready(Some(value));
+            if !channel.queue.is_empty() {
+                return Poll::Ready(channel.pop());
             }
             if channel.senders == 0 {
                 return Poll::Ready(None);
             }
-            channel.receiving = Some(context.waker().clone());
+            channel.receiving.clone_from(context.waker());
             Poll::Pending
         })
-        .await
     }
 
+    #[inline]
     fn try_recv(&mut self) -> Result<T, TryRecvError> {
         let mut channel = self.0.borrow_mut();
-        match channel.pop() {
-            Some(value) => Ok(value),
-            None if channel.senders == 0 => Err(TryRecvError::Disconnected),
-            None => Err(TryRecvError::Empty),
+        if !channel.queue.is_empty() {
+            channel.pop().ok_or(TryRecvError::Empty)
+        } else if channel.senders == 0 {
+            Err(TryRecvError::Disconnected)
+        } else {
+            Err(TryRecvError::Empty)
         }
     }
 }

@@ -63,8 +63,8 @@ impl<T> Drop for MutexGuard<'_, T> {
     fn drop(&mut self) {
         self.value = None;
         // All of them: one that has given up would swallow the only call.
-        for waker in self.waiting.take() {
-            waker.wake();
+        if !self.waiting.borrow().is_empty() {
+            self.waiting.take().into_iter().for_each(Waker::wake);
         }
     }
 }

@@ -86,7 +86,10 @@ impl<T> Future for OneshotReceiver<T> {
         if !channel.sender {
             return Poll::Ready(Err(SenderLost));
         }
-        channel.waker = Some(context.waker().clone());
+        match &mut channel.waker {
+            Some(known) => known.clone_from(context.waker()),
+            None => channel.waker = Some(context.waker().clone()),
+        }
         Poll::Pending
     }
 }

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
 
-use super::{Ambient, Driver, within};
+use super::{Ambient, Driver, Scheduler, Tasks, within};
 use crate::types::time::test_origin;
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
@@ -40,19 +40,29 @@ struct World {
 
 /// A core without a node.
 #[derive(Clone)]
-pub(crate) struct Bench(Rc<RefCell<World>>);
+pub(crate) struct Bench(Rc<RefCell<World>>, Option<Rc<Scheduler>>);
 
 impl Bench {
     pub(crate) fn new() -> Self {
         let start = test_origin();
-        Self(Rc::new(RefCell::new(World {
+        let world = World {
             now: start,
             start,
             dice: 1,
             spawned: Vec::new(),
             sequence: 0,
             timers: BTreeMap::new(),
-        })))
+        };
+        Self(Rc::new(RefCell::new(world)), None)
+    }
+
+    /// Tasks on this core's clock that a loop would poll.
+    pub(crate) fn tasks(&self) -> Tasks {
+        let scheduler = Scheduler::open();
+        Tasks::over(
+            Rc::new(Self(Rc::clone(&self.0), Some(Rc::clone(&scheduler)))),
+            scheduler,
+        )
     }
 
     pub(crate) fn ambient(&self) -> Rc<dyn Ambient> {
@@ -98,6 +108,10 @@ impl Ambient for Bench {
                 .wrapping_add(1_442_695_040_888_963_407);
             *byte = (world.dice >> 56) as u8;
         }
+    }
+
+    fn scheduler(&self) -> Option<&Scheduler> {
+        self.1.as_deref()
     }
 
     fn spawn(&self, task: Task) {

@@ -9,39 +9,68 @@ use std::time::{Duration, Instant};
 
 use pin_project_lite::pin_project;
 
-use super::ambient;
+use super::scheduler::{self, Task};
+use super::{ambient, instant};
 
 /// Sleeps at least this long end on the grid.
 const LONG: Duration = Duration::from_millis(15);
 
 /// Long sleeps of a core end together, so that it wakes once for the ticks of all its replicas: a tick costs far less than a wake-up.
 const GRID: Duration = Duration::from_millis(10);
+const _: () = assert!(1_000_000_000 % GRID.subsec_nanos() == 0);
 
-/// Completes at a deadline of the environment in which it was made; of a long sleep, up to 10 ms later.
-pub struct Sleep(Pin<Box<dyn Future<Output = ()>>>);
+/// Completes at a deadline of the environment in which it is polled; of a long sleep, up to 10 ms later.
+pub struct Sleep {
+    deadline: Instant,
+    /// The environment's timer, where the [task's own](scheduler) cannot be used.
+    timer: Option<Task>,
+}
 
 impl Sleep {
+    #[inline]
     pub(super) fn until(deadline: Instant) -> Self {
-        let ambient = ambient::current();
-        Self(ambient.sleep_until(aligned(ambient.now(), ambient.origin(), deadline)))
+        Self {
+            deadline: aligned(instant::now(), instant::origin(), deadline),
+            timer: None,
+        }
     }
 }
 
 /// The next line of the grid, which begins at `origin`, if `deadline` is far enough away.
 fn aligned(now: Instant, origin: Instant, deadline: Instant) -> Instant {
-    if deadline.saturating_duration_since(now) < LONG {
+    if deadline < now + LONG {
         return deadline;
     }
-    let grid = GRID.as_nanos();
-    let past = deadline.saturating_duration_since(origin).as_nanos() % grid;
-    deadline + Duration::from_nanos(((grid - past) % grid) as u64)
+    // The grid divides a second.
+    let grid = GRID.subsec_nanos();
+    let past = deadline.saturating_duration_since(origin).subsec_nanos() % grid;
+    deadline + Duration::new(0, (grid - past) % grid)
 }
 
 impl Future for Sleep {
     type Output = ();
 
+    #[inline]
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        self.0.as_mut().poll(context)
+        let deadline = self.deadline;
+        if instant::turn_time().is_some_and(|now| deadline <= now) {
+            return Poll::Ready(());
+        }
+        if scheduler::wake_at(context.waker(), deadline) {
+            return Poll::Pending;
+        }
+        let timer = self
+            .timer
+            .get_or_insert_with(|| ambient::current().sleep_until(deadline));
+        let poll = timer.as_mut().poll(context);
+        if poll.is_ready() {
+            self.timer = None;
+            // Whoever has slept must not see an earlier time.
+            if instant::turn_time().is_some() {
+                instant::CoreInstant::precise();
+            }
+        }
+        poll
     }
 }
 

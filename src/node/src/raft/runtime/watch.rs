@@ -1,12 +1,14 @@
 //! A value that many look at, and are told of when it changes.
 
 use std::cell::{Cell, Ref, RefCell};
-use std::future::poll_fn;
+use std::future::Future;
+use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Poll, Waker};
+use std::task::{Context, Poll, Waker};
 
 use openraft_rt::RecvError;
 use openraft_rt::watch::SendError;
+use slab::Slab;
 
 /// [`openraft_rt::Watch`] of one thread.
 #[derive(Debug)]
@@ -17,28 +19,42 @@ struct Channel<T> {
     value: RefCell<T>,
     version: Cell<u64>,
     senders: Cell<usize>,
-    receivers: Cell<usize>,
-    /// Receivers that wait, in the order in which they came. Woken in that order.
-    waiting: RefCell<Vec<(u64, Waker)>>,
-    next_receiver: Cell<u64>,
+    receivers: RefCell<Slab<Waiter>>,
+    /// How many of them wait.
+    waiting: Cell<usize>,
+}
+
+/// A receiver, as the senders see it.
+#[derive(Debug)]
+struct Waiter {
+    /// That of its last wait. Its next one mostly has the same.
+    waker: Waker,
+    is_waiting: bool,
 }
 
 impl<T> Channel<T> {
+    #[inline]
     fn changed(&self) {
         self.version.set(self.version.get() + 1);
-        self.wake();
+        if self.waiting.get() > 0 {
+            self.wake();
+        }
     }
 
     fn wake(&self) {
-        for (_, waker) in self.waiting.take() {
-            waker.wake();
+        self.waiting.set(0);
+        for (_, waiter) in &mut *self.receivers.borrow_mut() {
+            if std::mem::take(&mut waiter.is_waiting) {
+                waiter.waker.wake_by_ref();
+            }
         }
     }
 
     fn receiver(self: &Rc<Self>, seen: u64) -> WatchReceiver<T> {
-        let id = self.next_receiver.get();
-        self.next_receiver.set(id + 1);
-        self.receivers.set(self.receivers.get() + 1);
+        let id = self.receivers.borrow_mut().insert(Waiter {
+            waker: Waker::noop().clone(),
+            is_waiting: false,
+        });
         WatchReceiver {
             channel: Rc::clone(self),
             id,
@@ -55,7 +71,7 @@ pub struct WatchSender<T>(Rc<Channel<T>>);
 #[derive(Debug)]
 pub struct WatchReceiver<T> {
     channel: Rc<Channel<T>>,
-    id: u64,
+    id: usize,
     seen: u64,
 }
 
@@ -69,9 +85,8 @@ impl openraft_rt::Watch for LocalWatch {
             value: RefCell::new(value),
             version: Cell::new(0),
             senders: Cell::new(1),
-            receivers: Cell::new(0),
-            waiting: RefCell::default(),
-            next_receiver: Cell::new(0),
+            receivers: RefCell::default(),
+            waiting: Cell::new(0),
         });
         let receiver = channel.receiver(0);
         (WatchSender(channel), receiver)
@@ -79,15 +94,17 @@ impl openraft_rt::Watch for LocalWatch {
 }
 
 impl<T> openraft_rt::WatchSender<LocalWatch, T> for WatchSender<T> {
+    #[inline]
     fn send(&self, value: T) -> Result<(), SendError<T>> {
-        if self.0.receivers.get() == 0 {
+        if self.0.receivers.borrow().is_empty() {
             return Err(SendError(value));
         }
-        self.0.value.replace(value);
+        *self.0.value.borrow_mut() = value;
         self.0.changed();
         Ok(())
     }
 
+    #[inline]
     fn send_if_modified<F>(&self, modify: F) -> bool
     where
         F: FnOnce(&mut T) -> bool,
@@ -108,26 +125,54 @@ impl<T> openraft_rt::WatchSender<LocalWatch, T> for WatchSender<T> {
     }
 }
 
+/// The wait for a change. Once it is dropped, a change wakes nobody for it.
+struct Changed<'r, T> {
+    receiver: &'r mut WatchReceiver<T>,
+    has_waited: bool,
+}
+
+impl<T> Future for Changed<'_, T> {
+    type Output = Result<(), RecvError>;
+
+    #[inline]
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let Self { receiver, has_waited } = &mut *self;
+        let channel = &*receiver.channel;
+        let version = channel.version.get();
+        if receiver.seen != version {
+            receiver.seen = version;
+            return Poll::Ready(Ok(()));
+        }
+        if channel.senders.get() == 0 {
+            return Poll::Ready(Err(RecvError(())));
+        }
+        let waiter = &mut channel.receivers.borrow_mut()[receiver.id];
+        waiter.waker.clone_from(context.waker());
+        if !std::mem::replace(&mut waiter.is_waiting, true) {
+            channel.waiting.update(|count| count + 1);
+        }
+        *has_waited = true;
+        Poll::Pending
+    }
+}
+
+impl<T> Drop for Changed<'_, T> {
+    #[inline]
+    fn drop(&mut self) {
+        let channel = &*self.receiver.channel;
+        if self.has_waited && std::mem::take(&mut channel.receivers.borrow_mut()[self.receiver.id].is_waiting) {
+            channel.waiting.update(|count| count - 1);
+        }
+    }
+}
+
 impl<T> openraft_rt::WatchReceiver<LocalWatch, T> for WatchReceiver<T> {
-    async fn changed(&mut self) -> Result<(), RecvError> {
-        poll_fn(|context| {
-            let version = self.channel.version.get();
-            if self.seen != version {
-                self.seen = version;
-                return Poll::Ready(Ok(()));
-            }
-            if self.channel.senders.get() == 0 {
-                return Poll::Ready(Err(RecvError(())));
-            }
-            let mut waiting = self.channel.waiting.borrow_mut();
-            let waker = context.waker().clone();
-            match waiting.iter_mut().find(|(id, _)| *id == self.id) {
-                Some((_, known)) => *known = waker,
-                None => waiting.push((self.id, waker)),
-            }
-            Poll::Pending
-        })
-        .await
+    #[inline]
+    fn changed(&mut self) -> impl Future<Output = Result<(), RecvError>> {
+        Changed {
+            receiver: self,
+            has_waited: false,
+        }
     }
 
     fn borrow_watched(&self) -> Ref<'_, T> {
@@ -171,7 +216,7 @@ impl<T> Clone for WatchReceiver<T> {
 
 impl<T> Drop for WatchReceiver<T> {
     fn drop(&mut self) {
-        self.channel.receivers.set(self.channel.receivers.get() - 1);
-        self.channel.waiting.borrow_mut().retain(|(id, _)| *id != self.id);
+        let waiter = self.channel.receivers.borrow_mut().remove(self.id);
+        drop(waiter);
     }
 }

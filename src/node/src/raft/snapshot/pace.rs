@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use crate::raft::runtime::{CoreInstant, Runtime, yield_now};
 use crate::types::memory::Gauge;
-use openraft_rt::{AsyncRuntime as _, Instant as _};
+use openraft_rt::AsyncRuntime as _;
 
 /// How many times as long as it has worked the image rests: it takes a quarter of the core at most.
 const REST: u32 = 3;
@@ -97,7 +97,7 @@ impl<'a> Pace<'a> {
     pub(crate) fn new(hurries: &'a dyn Fn() -> bool) -> Self {
         Self {
             hurries,
-            began: CoreInstant::now(),
+            began: CoreInstant::precise(),
         }
     }
 
@@ -108,14 +108,14 @@ impl<'a> Pace<'a> {
 
     /// The same with a share of the usual rest, from 0 to 1.
     pub(crate) async fn rest_partly(&mut self, share: f64) {
-        let worked = CoreInstant::now().get().saturating_duration_since(self.began.get());
+        let worked = CoreInstant::precise().get().saturating_duration_since(self.began.get());
         let rest = (worked * REST).min(LONGEST_REST).mul_f64(share);
         if rest.is_zero() || (self.hurries)() {
             yield_now().await;
         } else {
             Runtime::sleep(rest).await;
         }
-        self.began = CoreInstant::now();
+        self.began = CoreInstant::precise();
     }
 }
 

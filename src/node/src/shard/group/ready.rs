@@ -3,6 +3,8 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
+use generation_engine::mutants::{Mutant, active};
+
 /// The shards that have work for the reactor, and its waker.
 pub(crate) struct ReadySet {
     shards: RefCell<Vec<u16>>,
@@ -63,6 +65,9 @@ impl ReadySet {
     /// Takes the ready shards.
     pub(crate) fn take(&self, into: &mut Vec<u16>) {
         into.append(&mut self.shards.borrow_mut());
+        if active(Mutant::ShardSkipped) && into.len() > 1 {
+            into.pop();
+        }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
