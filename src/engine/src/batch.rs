@@ -1,7 +1,7 @@
 //! The codec of one log entry: everything a shard received in one turn of its core.
 //!
 //! To replication an entry is opaque bytes; this module gives them their meaning. A [`BatchWriter`] copies each operation once,
-//! into the entry. A [`Batch`] is parsed whole before anything of it is applied, and then hands out operations that borrow from
+//! into the entry. A [`Batch`] is decoded once, and whole, before anything of it is applied. Its operations borrow from
 //! the entry's bytes, so that applying copies nothing but what the store keeps.
 //!
 //! # Format
@@ -61,7 +61,7 @@ mod decode;
 #[cfg(test)]
 mod tests;
 
-pub use decode::{Batch, BatchError, Operations};
+pub use decode::{Batch, BatchError, Spare};
 
 use crate::atomic::Atomic;
 use crate::codec::{code, put_at};
@@ -489,11 +489,12 @@ impl BatchWriter {
             return;
         };
         let key = write.share.map_or(0, |_| flag::KEY);
-        self.buffer.extend([code, flags | flag::SESSION | key]);
-        self.buffer.extend(write.session.to_le_bytes());
-        self.buffer.extend(write.seq.to_le_bytes());
-        self.buffer
-            .extend(((write.seq - write.first_unacked) as u16).to_le_bytes());
+        let mut head = [0; 28];
+        put_at(&mut head, 0, [code, flags | flag::SESSION | key]);
+        put_at(&mut head, 2, write.session.to_le_bytes());
+        put_at(&mut head, 18, write.seq.to_le_bytes());
+        put_at(&mut head, 26, ((write.seq - write.first_unacked) as u16).to_le_bytes());
+        self.buffer.extend_from_slice(&head);
         if let Some(share) = write.share {
             self.version = self.version.max(format::JOBS);
             share.encode(&mut self.buffer);
@@ -522,17 +523,24 @@ impl Configuration {
 
     /// Appends the encoding drawn at the head of this module.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        out.extend(self.to_bytes());
+    }
+
+    #[inline]
+    pub(crate) fn to_bytes(self) -> [u8; Self::BYTES] {
         let policy = match self.policy {
             Policy::Lru => 0,
             Policy::S3Fifo => 1,
             Policy::NoEvict => 2,
         };
-        out.extend([policy, u8::from(self.max_records.is_some())]);
-        out.extend(self.budget_bytes.to_le_bytes());
-        out.extend(self.max_records.unwrap_or(0).to_le_bytes());
-        out.extend(self.sessions.idle_ms.to_le_bytes());
-        out.extend(self.sessions.max_sessions.to_le_bytes());
-        out.extend(self.sessions.max_bytes.to_le_bytes());
+        let mut bytes = [0; Self::BYTES];
+        put_at(&mut bytes, 0, [policy, u8::from(self.max_records.is_some())]);
+        put_at(&mut bytes, 2, self.budget_bytes.to_le_bytes());
+        put_at(&mut bytes, 10, self.max_records.unwrap_or(0).to_le_bytes());
+        put_at(&mut bytes, 18, self.sessions.idle_ms.to_le_bytes());
+        put_at(&mut bytes, 26, self.sessions.max_sessions.to_le_bytes());
+        put_at(&mut bytes, 30, self.sessions.max_bytes.to_le_bytes());
+        bytes
     }
 }
 

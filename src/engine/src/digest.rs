@@ -1,6 +1,6 @@
 //! The digest of one entry, summed into the shard's state hash.
 
-use rapidhash::v3::{DEFAULT_RAPID_SECRETS, rapidhash_v3_seeded};
+use rapidhash::v3::{DEFAULT_RAPID_SECRETS, rapidhash_v3_nano_inline, rapidhash_v3_seeded};
 
 /// Four words in 128 bits: two products of 64 by 64 bits, of which the second takes in both halves of the first.
 const fn of_words([a, b, c, d]: [u64; 4]) -> u128 {
@@ -17,6 +17,14 @@ const fn of_words([a, b, c, d]: [u64; 4]) -> u128 {
 pub(crate) fn entry(key_hash: u64, value: &[u8], version: u64, expires_at_ms: u64) -> u128 {
     let value_hash = rapidhash_v3_seeded(value, &DEFAULT_RAPID_SECRETS);
     of_words([key_hash, value_hash, version, expires_at_ms])
+}
+
+/// [`entry`] for a value of a fixed length up to 48 bytes, whose hash needs no call and no branch.
+#[inline]
+pub(crate) const fn short_entry<const LEN: usize>(value: &[u8; LEN], version: u64, expires_at_ms: u64) -> u128 {
+    const { assert!(LEN <= 48, "the two hash functions differ for longer inputs") };
+    let value_hash = rapidhash_v3_nano_inline::<true, false>(value, &DEFAULT_RAPID_SECRETS);
+    of_words([0, value_hash, version, expires_at_ms])
 }
 
 /// What [`entry`] takes as the expiry. An expiry has 48 bits, which leaves one for the pin.
@@ -43,6 +51,14 @@ mod tests {
         assert_ne!(base, entry(5, b"value", 7, 8));
         assert_ne!(base, entry(7, b"value", 5, 9));
         assert_ne!(shard(base, 0), shard(base, 1));
+    }
+
+    #[test]
+    fn short_values_have_the_same_digest_either_way() {
+        let (id, reply): ([u8; 16], [u8; 33]) =
+            (std::array::from_fn(|at| at as u8), std::array::from_fn(|at| at as u8));
+        assert_eq!(short_entry(&id, 7, 9), entry(0, &id, 7, 9));
+        assert_eq!(short_entry(&reply, 7, 0), entry(0, &reply, 7, 0));
     }
 
     /// A state hash is a sum, so what differs in two entries must not cancel out.

@@ -33,7 +33,7 @@ mod tests;
 
 use crate::atomic::{Answer, Atomic, Effects, Request};
 use crate::batch::{Batch, Configuration, Operation};
-use crate::codec::Reader;
+use crate::codec::{Reader, put_at};
 use crate::command::{Command, Outcome};
 use crate::config::ShardConfig;
 use crate::digest;
@@ -50,6 +50,9 @@ const OFFSET_HEAD_VERSION: u8 = 3;
 
 /// The version byte of a head with an index offset.
 const RAISED_HEAD_VERSION: u8 = 4;
+
+/// The length of a head of the last version.
+const MAX_HEAD_BYTES: usize = 79;
 
 /// What an operation of a log entry answers. A function of the log alone.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -126,18 +129,22 @@ pub struct Head {
 impl Head {
     /// Appends the format drawn at the head of this module.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        let version = self.version();
-        out.push(version);
-        out.extend(self.index.to_le_bytes());
-        out.extend(self.time_ms.to_le_bytes());
-        out.extend(self.next_replica_id.to_le_bytes());
-        self.configuration.encode(out);
-        if version >= OFFSET_HEAD_VERSION {
-            out.extend(self.clock_offset_ms.to_le_bytes());
-        }
-        if version >= RAISED_HEAD_VERSION {
-            out.extend(self.index_offset.to_le_bytes());
-        }
+        let mut bytes = [0; MAX_HEAD_BYTES];
+        let len = self.put(&mut bytes);
+        out.extend_from_slice(&bytes[..len]);
+    }
+
+    /// Overwrites the first [`MAX_HEAD_BYTES`] of `out`, and returns how many of them are the encoding.
+    #[inline]
+    fn put(&self, out: &mut [u8]) -> usize {
+        out[0] = self.version();
+        put_at(out, 1, self.index.to_le_bytes());
+        put_at(out, 9, self.time_ms.to_le_bytes());
+        put_at(out, 17, self.next_replica_id.to_le_bytes());
+        put_at(out, 25, self.configuration.to_bytes());
+        put_at(out, 63, self.clock_offset_ms.to_le_bytes());
+        put_at(out, 71, self.index_offset.to_le_bytes());
+        MAX_HEAD_BYTES - 8 * usize::from(RAISED_HEAD_VERSION - out[0])
     }
 
     /// Reads what [`Head::encode`] wrote.
@@ -261,39 +268,10 @@ impl Machine {
             return self.apply_frozen(index, batch, &mut each);
         }
         self.shard.begin(index + self.index_offset, batch.time_ms());
-        let mut operations = batch.operations().peekable();
-        let mut ordinal = 0;
-        loop {
-            // Most operations are commands without a session, and what such a run touches can be fetched ahead.
-            let is_open = !self.shard.is_closed(0);
-            // The slots of a split shard, unless database 0 is unsharded, which its own path sees to.
-            let slots = self.shard.ownership().slots.filter(|_| !active(Mutant::RangeUnchecked));
-            let is_open = is_open && (slots.is_none() || !self.shard.rules()[0].database.is_unsharded);
-            let is_own = |next: &Operation<'_>| {
-                slots.is_none_or(|slots| {
-                    next.command()
-                        .and_then(Command::key)
-                        .is_none_or(|key| slots.contains(crate::slots::slot_of(key)))
-                })
-            };
-            // Every operation must belong to one of the two runs, or the loop would not advance.
-            let is_batched = |next: &Operation<'_>| is_open && is_plain(next) && is_own(next);
-            let run = std::iter::from_fn(|| operations.next_if(is_batched).and_then(plain));
-            let mut applied = 0;
-            self.shard.apply_batch(run, |number, outcome| {
-                applied = number + 1;
-                each(ordinal + number, Reply::Outcome(outcome));
-            });
-            ordinal += applied;
-            if operations.peek().is_none() {
-                return;
-            }
-            let run = std::iter::from_fn(|| operations.next_if(|next| !is_batched(next)));
-            self.prefetching(run, |this, operation| {
-                each(ordinal, this.apply_operation(operation));
-                ordinal += 1;
-            });
-        }
+        self.prefetching(batch.as_slice(), |this, ordinal, operation, hash| {
+            let apply = |shard: &mut Shard, command: &Command<'_>| shard.apply_hashed(command, hash);
+            each(ordinal, this.operate(operation, apply));
+        });
     }
 
     /// [`Machine::apply`], and `tell` is called with each change of an entry, in the order of their versions.
@@ -311,10 +289,8 @@ impl Machine {
             return self.apply_frozen(index, batch, &mut each);
         }
         self.shard.begin(index + self.index_offset, batch.time_ms());
-        let mut ordinal = 0;
-        self.prefetching(batch.operations(), |this, operation| {
+        self.prefetching(batch.as_slice(), |this, ordinal, operation, _| {
             each(ordinal, this.apply_operation_telling(operation, &mut tell));
-            ordinal += 1;
         });
     }
 
@@ -334,6 +310,7 @@ impl Machine {
     }
 
     /// Does what an operation says; `apply` applies its command, if it has one that is to be executed.
+    #[inline]
     fn operate(&mut self, operation: &Operation<'_>, apply: impl FnOnce(&mut Shard, &Command<'_>) -> Outcome) -> Reply {
         if self.is_foreign(operation) {
             return Reply::Splitting;
@@ -367,6 +344,16 @@ impl Machine {
                     Verdict::Busy => Reply::Busy,
                 }
             }
+            _ => self.operate_otherwise(operation),
+        }
+    }
+
+    /// Does what an operation other than a command says.
+    #[inline(never)]
+    fn operate_otherwise(&mut self, operation: &Operation<'_>) -> Reply {
+        let now_ms = self.shard.shard_time_ms();
+        match operation {
+            Operation::Command { .. } => unreachable!("invariant: the caller applies commands"),
             Operation::Atomic(atomic) => self.apply_atomic(atomic, |_| ()),
             Operation::OpenSession { session } => match self.sessions.open(now_ms, *session) {
                 Opening::Open => Reply::SessionOpened,
@@ -461,18 +448,20 @@ impl Machine {
     /// A digest of everything replicas must agree on: entries, sessions, shard time, configuration, replica ids. Not recency, not
     /// layout, not the index itself: compare at equal index. Before the first write the configuration is each replica's own.
     pub fn state_hash(&self) -> u128 {
-        let mut head = Vec::with_capacity(96);
-        if self.shard.shard_time_ms() == 0 {
-            head.extend(self.next_replica_id.to_le_bytes());
+        let mut bytes = [0; MAX_HEAD_BYTES + size_of::<u128>()];
+        let len = if self.shard.shard_time_ms() == 0 {
+            put_at(&mut bytes, 0, self.next_replica_id.to_le_bytes());
+            size_of::<u64>()
         } else {
             Head {
                 index: 0,
                 ..self.head()
             }
-            .encode(&mut head);
-        }
-        head.extend(self.sessions.digest().to_le_bytes());
-        self.shard.state_hash().wrapping_add(digest::entry(0, &head, 0, 0))
+            .put(&mut bytes)
+        };
+        put_at(&mut bytes, len, self.sessions.digest().to_le_bytes());
+        let head = &bytes[..len + size_of::<u128>()];
+        self.shard.state_hash().wrapping_add(digest::entry(0, head, 0, 0))
     }
 
     /// Validates the whole state. Takes time proportional to it.
@@ -572,27 +561,5 @@ impl Machine {
             .set_budget(configuration.budget_bytes, configuration.max_records);
         self.sessions.set_limits(configuration.sessions);
         Reply::Configured
-    }
-}
-
-fn is_plain(operation: &Operation<'_>) -> bool {
-    matches!(
-        operation,
-        Operation::Command {
-            session: None,
-            database: 0,
-            ..
-        }
-    )
-}
-
-fn plain(operation: Operation<'_>) -> Option<Command<'_>> {
-    match operation {
-        Operation::Command {
-            command,
-            session: None,
-            database: 0,
-        } => Some(command),
-        _ => None,
     }
 }

@@ -46,6 +46,7 @@ impl SessionWrite {
     }
 
     /// Whether the numbers are legal and within [`SESSION_WINDOW`]. The leader answers `Busy` otherwise and proposes nothing.
+    #[inline]
     pub fn in_window(&self) -> bool {
         self.first_unacked >= 1 && self.seq >= self.first_unacked && self.seq - self.first_unacked < SESSION_WINDOW
     }

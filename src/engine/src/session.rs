@@ -190,6 +190,8 @@ pub struct SessionTable {
     digest: u128,
     image: Image,
     keys: KeyTable,
+    /// The one session whose queue may be mostly empty. It has just acknowledged replies, and is likely to fill it again.
+    oversized: Option<u128>,
 }
 
 impl SessionTable {
@@ -204,6 +206,7 @@ impl SessionTable {
             digest: 0,
             image: Image::default(),
             keys: KeyTable::default(),
+            oversized: None,
         }
     }
 
@@ -368,6 +371,9 @@ impl SessionTable {
         replay: impl FnOnce(&Kept) -> Option<T>,
     ) -> Verdict<T> {
         let id = write.session;
+        if let Some(other) = self.oversized.take_if(|other| *other != id) {
+            self.shrink(other);
+        }
         let session_bytes = self.sessions.len() as u64 * SESSION_BYTES;
         let session = match self.sessions.get_mut(&id) {
             Some(session) if !session.lapsed(now_ms, self.limits.idle_ms) => session,
@@ -392,7 +398,7 @@ impl SessionTable {
                 self.answer_bytes -= outcome.bytes().len() as u64;
                 session.replies.pop_front();
             }
-            shrink(&mut session.replies);
+            self.oversized = Some(id);
         }
         if write.seq < session.acked {
             return Verdict::Acknowledged;
@@ -421,7 +427,11 @@ impl SessionTable {
         self.replies += 1;
         self.answer_bytes += kept.bytes().len() as u64;
         self.digest = self.digest.wrapping_add(reply_digest(id, write.seq, &kept));
-        session.replies.insert(at, (write.seq, kept));
+        if at == session.replies.len() {
+            session.replies.push_back((write.seq, kept));
+        } else {
+            session.replies.insert(at, (write.seq, kept));
+        }
         Verdict::Executed(result)
     }
 
@@ -494,6 +504,17 @@ impl SessionTable {
         self.keys.check();
     }
 
+    /// Gives back memory if a session's queue is mostly empty, so that the accounting stays true.
+    #[inline(never)]
+    fn shrink(&mut self, id: u128) {
+        if let Some(Session { replies, .. }) = self.sessions.get_mut(&id)
+            && replies.capacity() > 8
+            && replies.len() < replies.capacity() / 4
+        {
+            replies.shrink_to(replies.len() * 2);
+        }
+    }
+
     fn insert(&mut self, id: u128, session: Session) {
         self.by_activity.insert((session.active_ms, id));
         self.replies += session.replies.len() as u64;
@@ -531,13 +552,6 @@ fn touch(id: u128, session: &mut Session, now_ms: u64, by_activity: &mut BTreeSe
     session.active_ms = active_ms;
 }
 
-/// Gives back memory once a queue is mostly empty, so that the accounting stays true.
-fn shrink(replies: &mut VecDeque<(u64, Kept)>) {
-    if replies.capacity() > 8 && replies.len() < replies.capacity() / 4 {
-        replies.shrink_to(replies.len() * 2);
-    }
-}
-
 fn activity(now_ms: u64) -> u64 {
     now_ms | (ACTIVITY_STEP_MS - 1)
 }
@@ -551,7 +565,7 @@ fn session_digest(id: u128, session: &Session) -> u128 {
 }
 
 fn head_digest(id: u128, acked: u64, active_ms: u64) -> u128 {
-    digest::entry(0, &id.to_le_bytes(), acked, active_ms)
+    digest::short_entry(&id.to_le_bytes(), acked, active_ms)
 }
 
 fn reply_digest(id: u128, seq: u64, kept: &Kept) -> u128 {
@@ -565,5 +579,5 @@ fn reply_digest(id: u128, seq: u64, kept: &Kept) -> u128 {
     bytes[1..9].copy_from_slice(&version.to_le_bytes());
     bytes[9..17].copy_from_slice(&value.to_le_bytes());
     bytes[17..].copy_from_slice(&id.to_le_bytes());
-    digest::entry(0, &bytes, seq, 0)
+    digest::short_entry(&bytes, seq, 0)
 }

@@ -220,50 +220,7 @@ impl Shard {
     }
 
     /// [`Shard::apply`] for commands that follow one another in the log entry; `each` is called with their number and outcome, in
-    /// their order.
-    ///
-    /// What a command will touch is fetched while those before it are applied, so that their cache misses overlap, as those of
-    /// [`Shard::get_batch`] do.
-    ///
-    /// # Panics
-    /// As [`Shard::apply`].
-    pub fn apply_batch<'a>(
-        &mut self,
-        commands: impl IntoIterator<Item = Command<'a>>,
-        mut each: impl FnMut(usize, Outcome),
-    ) {
-        const NOTHING: Command<'_> = Command::Evict {
-            hash: 0,
-            version: Version::ABSENT,
-        };
-        let mut commands = commands.into_iter();
-        let mut first = 0;
-        loop {
-            let mut window = [(NOTHING, 0); BATCH];
-            let mut held = 0;
-            for (place, command) in window.iter_mut().zip(&mut commands) {
-                let hash = self.command_hash(&command);
-                self.store.prefetch_bucket(hash);
-                *place = (command, hash);
-                held += 1;
-            }
-            for &(_, hash) in &window[..held] {
-                self.store.prefetch_entry(hash);
-            }
-            for &(_, hash) in &window[..held] {
-                self.store.prefetch_neighbours(hash);
-            }
-            for (number, (command, hash)) in (first..).zip(&window[..held]) {
-                each(number, self.apply_hashed(command, *hash));
-            }
-            first += held;
-            if held < BATCH {
-                return;
-            }
-        }
-    }
-
-    /// [`Shard::apply_batch`] with the hash of each command ([`Shard::command_hash`]), which lets the misses of all of them overlap.
+    /// their order. With the hash of each ([`Shard::command_hash`]), the cache misses of all of them overlap.
     /// [`Shard::prefetch_index`] and [`Shard::prefetch_entries`] should have been called with them.
     ///
     /// # Panics
@@ -341,7 +298,8 @@ impl Shard {
         }
     }
 
-    fn apply_hashed(&mut self, command: &Command<'_>, hash: u64) -> Outcome {
+    /// [`Shard::apply`] with the [hash](Shard::command_hash) of the command.
+    pub(crate) fn apply_hashed(&mut self, command: &Command<'_>, hash: u64) -> Outcome {
         assert!(self.index > 0, "apply before begin");
         let position = u16::try_from(self.position).expect("a log entry holds at most 65,536 commands");
         self.position += u32::from(!active(Mutant::PositionStuck));

@@ -1,6 +1,6 @@
 //! Reading a log entry.
 
-use super::{Configuration, HEADER_BYTES, MAX_BATCH_BYTES, MAX_OPERATIONS, Operation, code, flag};
+use super::{Configuration, MAX_BATCH_BYTES, MAX_OPERATIONS, Operation, code, flag};
 use crate::atomic::Atomic;
 use crate::codec::Reader;
 use crate::command::{Command, Condition};
@@ -71,17 +71,28 @@ pub enum BatchError {
     },
 }
 
-/// A log entry that has been checked from end to end.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// Operations for which a [`Spare`] keeps memory.
+const SPARE_OPERATIONS: usize = 256;
+
+/// The memory of a [`Batch`] that has been applied, for the next one.
+#[derive(Debug, Default)]
+pub struct Spare(Vec<Operation<'static>>);
+
+/// A log entry that has been decoded from end to end.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Batch<'a> {
     time_ms: u64,
-    operations: u32,
-    bytes: &'a [u8],
+    operations: Vec<Operation<'a>>,
 }
 
 impl<'a> Batch<'a> {
-    /// Checks an entry. A follower does this before it stores the entry, so that one it cannot apply never enters its log.
+    /// Decodes and checks an entry.
     pub fn parse(bytes: &'a [u8]) -> Result<Self, BatchError> {
+        Self::parse_in(bytes, Spare::default())
+    }
+
+    /// [`Batch::parse`] into the memory of an earlier batch.
+    pub fn parse_in(bytes: &'a [u8], spare: Spare) -> Result<Self, BatchError> {
         if bytes.len() > MAX_BATCH_BYTES {
             return Err(BatchError::TooLong { len: bytes.len() });
         }
@@ -103,9 +114,22 @@ impl<'a> Batch<'a> {
             return Err(BatchError::TooManyOperations { count: operations });
         }
         let time_ms = reader.u64().ok_or(truncated)?;
-        let mut positions = 0;
+        let (mut decoded, mut positions): (Vec<Operation<'a>>, _) = (spare.0, 0);
+        // No operation is shorter than its code and its flags.
+        decoded.reserve((operations as usize).min(reader.remaining() / 2));
         for _ in 0..operations {
-            positions += next(&mut reader, bytes.len())?.positions();
+            if let Some((command, session)) = usual_put(&mut reader) {
+                decoded.push(Operation::Command {
+                    command,
+                    session,
+                    database: 0,
+                });
+                positions += 1;
+            } else {
+                let operation = next(&mut reader, bytes.len())?;
+                positions += operation.positions();
+                decoded.push(operation);
+            }
         }
         if positions > MAX_OPERATIONS {
             return Err(BatchError::TooManyOperations {
@@ -119,9 +143,18 @@ impl<'a> Batch<'a> {
         }
         Ok(Self {
             time_ms,
-            operations,
-            bytes,
+            operations: decoded,
         })
+    }
+
+    /// Gives up its memory, unless that is much.
+    pub fn into_spare(mut self) -> Spare {
+        if self.operations.capacity() > SPARE_OPERATIONS {
+            return Spare::default();
+        }
+        self.operations.clear();
+        // Collecting in place changes the lifetime and keeps the allocation.
+        Spare(self.operations.into_iter().map(|_| Operation::ExpireKeys).collect())
     }
 
     /// The leader's time stamp, in Unix milliseconds.
@@ -131,45 +164,45 @@ impl<'a> Batch<'a> {
 
     /// How many operations it holds.
     pub fn len(&self) -> usize {
-        self.operations as usize
+        self.operations.len()
     }
 
     /// Whether it holds no operation.
     pub fn is_empty(&self) -> bool {
-        self.operations == 0
+        self.operations.is_empty()
     }
 
     /// The operations in order.
-    pub fn operations(&self) -> Operations<'a> {
-        Operations {
-            reader: Reader::new(&self.bytes[HEADER_BYTES..]),
-            left: self.operations,
-        }
+    pub fn operations(&self) -> impl ExactSizeIterator<Item = Operation<'a>> + Clone {
+        self.operations.iter().copied()
+    }
+
+    pub(crate) fn as_slice(&self) -> &[Operation<'a>] {
+        &self.operations
     }
 }
 
-/// Iterates over the operations of a [`Batch`].
-#[derive(Debug, Clone)]
-pub struct Operations<'a> {
-    reader: Reader<'a>,
-    left: u32,
-}
-
-impl<'a> Iterator for Operations<'a> {
-    type Item = Operation<'a>;
-
-    fn next(&mut self) -> Option<Operation<'a>> {
-        self.left = self.left.checked_sub(1)?;
-        let operation = next(&mut self.reader, 0);
-        Some(operation.expect("invariant: Batch::parse has read every operation of these bytes"))
+/// Reads a valid `Put` in database 0 that has no idempotency key, which most operations are. Anything else is left to [`next`].
+#[inline]
+fn usual_put<'a>(reader: &mut Reader<'a>) -> Option<(Command<'a>, Option<SessionWrite>)> {
+    let mut ahead = reader.clone();
+    let (code, flags) = (ahead.u8()?, ahead.u8()?);
+    if code != code::PUT || flags & !(flag::SESSION | flag::EXPIRY) != 0 {
+        return None;
     }
-
-    fn size_hint(&self) -> (usize, Option<usize>) {
-        (self.left as usize, Some(self.left as usize))
-    }
+    let mut fields = Fields {
+        reader: &mut ahead,
+        offset: 0,
+    };
+    let session = if flags & flag::SESSION == 0 {
+        None
+    } else {
+        Some(fields.session(flag::SESSION).ok()?)
+    };
+    let command = fields.put(flags & flag::EXPIRY).ok()?;
+    *reader = ahead;
+    Some((command, session))
 }
-
-impl ExactSizeIterator for Operations<'_> {}
 
 /// Reads one operation with its database; `total` is the length of the entry, for error messages.
 #[inline]
@@ -312,11 +345,13 @@ struct Fields<'r, 'a> {
 }
 
 impl<'a> Fields<'_, 'a> {
+    #[inline]
     fn need<T>(&mut self, read: impl FnOnce(&mut Reader<'a>) -> Option<T>) -> Result<T, BatchError> {
         read(self.reader).ok_or(BatchError::Truncated { offset: self.offset })
     }
 
-    #[inline]
+    #[expect(clippy::inline_always, reason = "most operations of most entries")]
+    #[inline(always)]
     fn put(&mut self, flags: u8) -> Result<Command<'a>, BatchError> {
         let key_len = self.key_len()?;
         let value_len = self.need(Reader::u32)? as usize;
@@ -378,10 +413,12 @@ impl<'a> Fields<'_, 'a> {
         }
     }
 
+    #[inline]
     fn bytes(&mut self, len: usize) -> Result<&'a [u8], BatchError> {
         self.need(|reader| reader.take(len))
     }
 
+    #[inline]
     fn key_len(&mut self) -> Result<usize, BatchError> {
         match self.need(Reader::u16)? {
             0 => Err(self.invalid("key length")),
@@ -389,6 +426,7 @@ impl<'a> Fields<'_, 'a> {
         }
     }
 
+    #[inline]
     fn condition(&mut self, flags: u8) -> Result<Condition, BatchError> {
         Ok(match flags & flag::CONDITION {
             flag::IF_ABSENT => Condition::IfAbsent,
@@ -412,6 +450,8 @@ impl<'a> Fields<'_, 'a> {
         })
     }
 
+    #[expect(clippy::inline_always, reason = "most operations of most entries")]
+    #[inline(always)]
     fn session(&mut self, flags: u8) -> Result<SessionWrite, BatchError> {
         let session = self.need(Reader::u128)?;
         let seq = self.need(Reader::u64)?;

@@ -1,36 +1,30 @@
-//! Prefetching for the operations that [`Shard::apply_batch`](crate::Shard::apply_batch) does not take: writes in sessions, those of other
-//! databases, and all of a shard that is watched. It changes no result.
+//! Prefetching for the operations of a log entry. It changes no result.
 
 use super::Machine;
 use crate::batch::Operation;
 use crate::store::BATCH;
 
 impl Machine {
-    /// Calls `apply` with each operation, in order. The cache misses of a window of them overlap.
+    /// Calls `apply` with the ordinal of each operation, the operation and the hash of its command, in order. The cache misses of a window
+    /// of them overlap.
+    #[inline]
     pub(super) fn prefetching<'a>(
         &mut self,
-        mut operations: impl Iterator<Item = Operation<'a>>,
-        mut apply: impl FnMut(&mut Self, &Operation<'a>),
+        operations: &[Operation<'a>],
+        mut apply: impl FnMut(&mut Self, usize, &Operation<'a>, u64),
     ) {
-        loop {
-            let mut window = [const { None }; BATCH];
-            let (mut hashes, mut keyed, mut held) = ([0; BATCH], 0, 0);
-            for (place, operation) in window.iter_mut().zip(&mut operations) {
+        for (number, window) in operations.chunks(BATCH).enumerate() {
+            let mut hashes = [0; BATCH];
+            for (hash, operation) in hashes.iter_mut().zip(window) {
                 if let Some((database, command)) = operation.scoped_command() {
-                    hashes[keyed] = self.shard.in_database(database, |shard| shard.command_hash(command));
-                    keyed += 1;
+                    *hash = self.shard.in_database(database, |shard| shard.command_hash(command));
                 }
-                *place = Some(operation);
-                held += 1;
             }
-            if keyed > 1 {
-                self.shard.prefetch_for_writes(&hashes[..keyed]);
+            if window.len() > 1 {
+                self.shard.prefetch_for_writes(&hashes[..window.len()]);
             }
-            for operation in window[..held].iter().flatten() {
-                apply(self, operation);
-            }
-            if held < BATCH {
-                return;
+            for (place, (operation, hash)) in window.iter().zip(hashes).enumerate() {
+                apply(self, number * BATCH + place, operation, hash);
             }
         }
     }

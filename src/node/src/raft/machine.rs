@@ -21,7 +21,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use futures_util::{Stream, StreamExt as _};
-use generation_engine::batch::Batch;
+use generation_engine::batch::{Batch, Spare};
 use generation_engine::machine::{Head, Machine};
 pub use generation_engine::session::SessionLimits;
 use generation_engine::{Change, Progress, SnapshotHead};
@@ -132,6 +132,7 @@ struct State<D: Disk> {
     /// What has happened lately, while somebody may want to be told.
     history: Option<History>,
     samples: Samples,
+    spare: Spare,
 }
 
 impl<D: Disk> Clone for StateMachine<D> {
@@ -203,6 +204,7 @@ impl<D: Disk> StateMachine<D> {
             copied: Charge::default(),
             history: None,
             samples: Samples::default(),
+            spare: Spare::default(),
         };
         Ok(Self(Rc::new(Shared {
             ambient,
@@ -456,7 +458,7 @@ impl<D: Disk> StateMachine<D> {
         let follows = state.machine.replayed_index().is_some();
         match &entry.payload {
             Payload::Normal(commands) => {
-                let batch = Batch::parse(&commands.0).map_err(|error| {
+                let batch = Batch::parse_in(&commands.0, std::mem::take(&mut state.spare)).map_err(|error| {
                     let shard = self.0.config.shard;
                     let message = format!("log entry {index} of shard {shard} cannot be read: {error}");
                     io::Error::new(io::ErrorKind::InvalidData, message)
@@ -465,6 +467,7 @@ impl<D: Disk> StateMachine<D> {
                     state.machine.skip(index);
                     return Ok(Replies::default());
                 }
+                replies.reserve_exact(if wants_replies { batch.len() } else { 0 });
                 let each = |_, reply| {
                     if wants_replies {
                         replies.push(reply);
@@ -477,6 +480,7 @@ impl<D: Disk> StateMachine<D> {
                         state.machine.apply_telling(index, &batch, each, tell);
                     }
                 }
+                state.spare = batch.into_spare();
             }
             Payload::Blank => state.machine.skip(index),
             Payload::Membership(membership) => {
