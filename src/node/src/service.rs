@@ -1,4 +1,4 @@
-//! The request service of one core. It knows clients, channels and request frames, and no transport.
+//! The request service of one core. It knows clients, channels and requests, and no transport.
 //!
 //! A front end [connects](Service::connect) a client, [opens](Service::open) channels for it, submits requests through their
 //! [intake](Service::intake), takes the [output](Service::channels) after the [turn](Service::turn), follows
@@ -37,6 +37,7 @@ mod forward;
 mod inbox;
 mod jobs;
 mod keyspace;
+mod listener;
 mod map;
 mod messages;
 mod observe;
@@ -65,7 +66,7 @@ use generation_engine::settings::Key;
 use generation_proto::placement::Routing;
 use generation_proto::{Limits, Operation, Request, Status};
 use generation_redis::job::Runner;
-use generation_redis::{Wait, Wake};
+use generation_redis::{Chunks, Wait, Wake};
 
 use self::access::Access;
 pub(crate) use self::accounts::Account;
@@ -87,6 +88,7 @@ pub(crate) use self::forward::{KIND as FORWARD_KIND, Mailbox};
 use self::inbox::Inbox;
 pub(crate) use self::inbox::{Intake, Moment};
 use self::jobs::Jobs;
+pub(crate) use self::listener::Listener;
 use self::map::ShardMap;
 use self::observe::Observer;
 use self::principal::Principal;
@@ -108,7 +110,7 @@ use crate::types::identity::Credentials;
 use crate::types::mesh::{Agreed, Led, MeshMessage};
 use crate::types::origin::{ChannelRef, Origin};
 use crate::types::stats::NodeStats;
-use crate::types::time::{Reading, ShardTime};
+use crate::types::time::{Reading, ShardTime, earlier};
 use crate::types::view::View;
 
 /// Borrows the executor's fields, and leaves the shards and the batcher free.
@@ -172,6 +174,7 @@ pub(crate) struct Service<D: Disk> {
     counters: Counters,
     observer: Observer,
     scratch: Scratch,
+    chunks: Chunks,
     ready: Vec<u16>,
     /// The split that is not published, until this core knows of its commit.
     awaited_split: Option<generation_engine::cluster::splits::Pending>,
@@ -230,6 +233,36 @@ impl<D: Disk> Service<D> {
         self.replies
             .channels_mut()
             .open(client, frontend, self.clients.account(client))
+    }
+
+    /// Sets the listener that takes the replies of direct channels, and whose counters are reported.
+    pub(crate) fn set_listener(&mut self, listener: Rc<dyn Listener>) {
+        self.replies.channels_mut().set_listener(listener);
+    }
+
+    /// Opens a channel whose replies go straight to the [listener](Self::set_listener).
+    pub(crate) fn open_direct(&mut self, client: ClientId) -> ChannelRef {
+        self.replies
+            .channels_mut()
+            .open_direct(client, self.clients.account(client))
+    }
+
+    /// Whether a front end has channels to write or clients to close.
+    #[inline]
+    pub(crate) fn has_output(&self, frontend: Frontend) -> bool {
+        self.replies.channels().has_touched(frontend) || self.has_closing(frontend)
+    }
+
+    /// Whether a front end has clients to close.
+    #[inline]
+    pub(crate) fn has_closing(&self, frontend: Frontend) -> bool {
+        self.clients.has_closing_for(frontend)
+    }
+
+    /// Whether [`Service::exchange_blocked`] has clients to wake.
+    #[inline]
+    pub(crate) fn has_woken(&self) -> bool {
+        self.blocking.has_woken()
     }
 
     /// Drops a channel's output, its deferred requests and all later replies.
@@ -397,6 +430,7 @@ impl<D: Disk> Service<D> {
             databases,
             observer: Observer::new(core, &config.node_limits),
             scratch: Scratch::default(),
+            chunks: Chunks::default(),
             ready: Vec::new(),
             awaited_split: None,
         };
@@ -479,11 +513,21 @@ impl<D: Disk> Service<D> {
         if self.inbox.requests().is_empty() && !self.shards.has_ready() && !self.admin.has_completed() {
             return;
         }
+        self.resume(moment);
+        self.admin.reply_completed(&mut self.replies);
+        if !self.inbox.requests().is_empty() {
+            self.dispatch(moment);
+        }
+        self.shards.flush(moment.now, &moment.clock);
+        self.forward(moment.now, Forwarder::has_work, Forwarder::advance);
+    }
+
+    /// Executes the requests in the inbox.
+    #[inline(never)]
+    fn dispatch(&mut self, moment: Moment) {
         let stats = &mut self.counters.stats;
         (stats.requests, stats.streams_paused) = (self.inbox.submitted(), self.inbox.pauses());
         stats.streams = (self.replies.channels().len() - usize::from(self.forwarder.is_some())) as u64;
-        self.resume(moment);
-        self.admin.reply_completed(&mut self.replies);
         let (requests, channels) = (self.inbox.requests_mut(), self.replies.channels_mut());
         self.observer.begin(&moment, requests, channels, &self.limits);
         let dispatcher = Dispatcher {
@@ -505,6 +549,7 @@ impl<D: Disk> Service<D> {
             admin: &mut self.admin,
             counters: &mut self.counters,
             observer: &mut self.observer,
+            chunks: &mut self.chunks,
             deferred: &mut self.scratch.deferred,
         };
         let batcher = dispatcher.run(self.inbox.requests());
@@ -517,10 +562,8 @@ impl<D: Disk> Service<D> {
             executor.execute(shard, member, batch);
             self.shards.occupy(shard);
         });
-        self.shards.flush(moment.now, &moment.clock);
         self.observer.executed(&moment, self.inbox.requests(), &self.router);
         self.inbox.end(&mut self.scratch.deferred, self.replies.channels_mut());
-        self.forward(moment.now, Forwarder::has_work, Forwarder::advance);
     }
 
     #[inline(never)]
@@ -662,7 +705,11 @@ impl<D: Disk> Service<D> {
     }
 
     /// Sends subscribers the leader changes. Returns whether that made output.
+    #[inline]
     pub(crate) fn announce_leaders(&mut self) -> bool {
+        if !self.map.announcer().has_work(self.replies.channels()) {
+            return false;
+        }
         let meta = self.replies.meta(Status::Ok);
         let sent = self.map.announcer().publish(self.replies.channels_mut(), &meta);
         self.counters.stats.leaders_told += sent;
@@ -724,8 +771,9 @@ impl<D: Disk> Service<D> {
     }
 
     /// Advances the expiry sweep. Returns whether more is left.
+    #[inline]
     pub(crate) fn sweep(&mut self, now: Instant, reading: &Reading) -> bool {
-        self.sweeper.advance(&mut self.shards, now, reading)
+        self.sweeper.has_work() && self.sweeper.advance(&mut self.shards, now, reading)
     }
 
     /// Applies the cluster's settings. Returns the longest value, if one is set.
@@ -799,13 +847,11 @@ impl<D: Disk> Service<D> {
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        let deadlines = [
-            self.shards.next_deadline(),
-            self.throttle.next_deadline(),
-            self.jobs.next_deadline(),
-            self.blocking.next_deadline(),
-        ];
-        deadlines.into_iter().flatten().min()
+        let waiting = earlier(self.throttle.next_deadline(), self.jobs.next_deadline());
+        earlier(
+            earlier(self.shards.next_deadline(), self.blocking.next_deadline()),
+            waiting,
+        )
     }
 
     /// Orders every client closed.
@@ -848,6 +894,9 @@ impl<D: Disk> Service<D> {
 
     fn resume(&mut self, moment: Moment) {
         self.shards.take_ready(&mut self.ready);
+        if self.ready.is_empty() {
+            return;
+        }
         let mut executor = executor!(self, moment);
         for shard in self.ready.drain(..) {
             if let Some(group) = self.shards.member_mut(shard).group_mut() {

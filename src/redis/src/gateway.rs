@@ -5,6 +5,7 @@
 //!   database is one slot.
 //! - A write executes at most once. One whose outcome stays unknown ends its connection without a reply.
 //! - A connection is released only when no request is in flight on its behalf.
+//! - Neither a turn nor a tick visits an idle connection.
 
 mod backlog;
 mod blocked;
@@ -19,6 +20,7 @@ mod events;
 mod frames;
 mod gather;
 mod info;
+mod input;
 mod legacy;
 mod outbox;
 mod parts;
@@ -33,13 +35,13 @@ mod slowlog;
 mod split;
 mod tasks;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Instant;
 
 use generation_proto::placement::Routing;
-use generation_proto::{Frame, Limits, Reply};
+use generation_proto::{Limits, Reply};
 use slab::Slab;
 
 pub use self::blocked::Wake;
@@ -54,6 +56,7 @@ pub use self::shared::{CROWDED, Counters, Feed, Host, Leaders, Wait, WaitedKey};
 use crate::config::{Config, Node};
 use crate::job::Runner;
 use crate::script::{Clock, ScriptOwner};
+use crate::submission::Submission;
 use crate::topology::Topology;
 
 /// Commands that one turn starts.
@@ -102,6 +105,10 @@ pub struct Gateway {
     /// Connections that can start commands, and those whose output or state may have changed.
     runnable: VecDeque<ConnectionId>,
     changed: Vec<ConnectionId>,
+    /// Connections that a tick must visit. One leaves when it is idle, and comes back with its next change.
+    ticked: BTreeSet<ConnectionId>,
+    /// Commands that this turn has started.
+    commands: usize,
     /// The sum of what the connections last reported to hold, in bytes.
     buffered: usize,
 }
@@ -115,6 +122,8 @@ impl Gateway {
             shared: Shared::new(config, node, clock, moment.now, moment.unix_ms),
             runnable: VecDeque::new(),
             changed: Vec::new(),
+            ticked: BTreeSet::new(),
+            commands: 0,
             buffered: 0,
         };
         gateway.begin(moment);
@@ -122,7 +131,9 @@ impl Gateway {
     }
 
     /// Starts a turn.
+    #[inline]
     pub fn begin(&mut self, moment: Moment) {
+        self.commands = 0;
         (self.shared.context.limits, self.shared.context.unix_ms) = (moment.limits, moment.unix_ms);
         self.shared.calls.set_session_window(moment.session_window);
         self.shared.leaders = moment.leaders;
@@ -147,6 +158,11 @@ impl Gateway {
         entry.insert(Connection::new(id, number, remote, self.shared.now));
         self.touch(id);
         Some(id)
+    }
+
+    /// Counts a connection that the node has refused.
+    pub const fn count_refusal(&mut self) {
+        self.shared.counters.refused += 1;
     }
 
     /// Notes that a new connection is to the Redis Cluster port.
@@ -186,6 +202,18 @@ impl Gateway {
         self.touch(id);
     }
 
+    /// [`Gateway::received`], which starts the commands from `bytes` themselves if the turn has room and no other connection waits.
+    pub fn execute(&mut self, id: ConnectionId, bytes: &[u8], host: &mut dyn Host) {
+        if !self.runnable.is_empty() || !self.has_room() {
+            return self.received(id, bytes);
+        }
+        self.follow_session_reads();
+        self.shared.counters.received_bytes += bytes.len() as u64;
+        self.commands += self.connections[id].receive_and_run(bytes, &mut self.shared, host);
+        self.schedule(id);
+        self.touch(id);
+    }
+
     /// Notes that a client sends no more. Its complete commands are still executed. If the socket is broken, their replies are dropped.
     pub fn ended(&mut self, id: ConnectionId, is_broken: bool) {
         self.connections[id].end_input(is_broken);
@@ -207,31 +235,47 @@ impl Gateway {
 
     /// Notes progress of a connection's output, of which `left` bytes are not sent yet.
     pub fn sent(&mut self, id: ConnectionId, left: usize) {
-        self.connections[id].sent(left, self.shared.now);
+        let connection = &mut self.connections[id];
+        connection.sent(left, self.shared.now);
+        if connection.is_at_rest() {
+            connection.account(&mut self.buffered);
+        } else {
+            self.touch(id);
+        }
+    }
+
+    /// Has [`Gateway::poll_changed`] return a connection, whose socket has something of its own to send.
+    pub fn revisit(&mut self, id: ConnectionId) {
         self.touch(id);
     }
 
+    /// Whether a connection has output to [take](Self::take_output).
+    #[inline]
+    pub fn has_output(&self, id: ConnectionId) -> bool {
+        self.connections[id].has_output()
+    }
+
     /// Starts the commands, retries and scripts that are due, up to a turn's work.
+    #[inline]
     pub fn advance(&mut self, host: &mut dyn Host) {
-        if self.shared.session_reads != 0 {
-            // After the input was read, so that no command overtakes the message that it reacts to.
-            let databases = self.shared.session_reads & !self.shared.config.board.suspended_session_reads();
-            self.shared.context.routing.session_reads = databases;
-            self.shared.frames.routing.session_reads = databases;
+        self.follow_session_reads();
+        if self.has_work() || self.next_deadline().is_some_and(|deadline| deadline <= self.shared.now) {
+            self.start_due(host);
         }
+    }
+
+    fn start_due(&mut self, host: &mut dyn Host) {
         self.shared.calls.retry_due(self.shared.now);
         while let Some(id) = blocked::take_due(&mut self.shared.timers, self.shared.now) {
             self.touch(id);
         }
-        let mut commands = 0;
         for _ in 0..self.runnable.len() {
-            let has_room = commands < COMMANDS_PER_TURN && self.shared.calls.requests().len() < COMMANDS_PER_TURN;
-            let Some(id) = has_room.then(|| self.runnable.pop_front()).flatten() else {
+            let Some(id) = self.has_room().then(|| self.runnable.pop_front()).flatten() else {
                 break;
             };
             if let Some(connection) = self.connections.get_mut(id) {
                 connection.is_scheduled = false;
-                commands += connection.run(&mut self.shared, host);
+                self.commands += connection.run(&mut self.shared, host);
                 self.touch(id);
             }
         }
@@ -241,7 +285,8 @@ impl Gateway {
     }
 
     /// The requests to execute, each on its connection's channel. The caller removes those that it submits, in any order.
-    pub fn requests(&mut self) -> &mut Vec<(ConnectionId, Frame)> {
+    #[inline]
+    pub fn requests(&mut self) -> &mut Vec<(ConnectionId, Submission)> {
         self.shared.calls.requests()
     }
 
@@ -263,31 +308,28 @@ impl Gateway {
         }
     }
 
-    /// Handles the output of a channel.
+    /// Handles the reply to a request. Its body is copied only into the connection's output.
     ///
     /// # Panics
-    /// If it is anything but whole replies to this gateway's requests, one for each.
-    pub fn replies(&mut self, mut output: &[u8]) {
-        while !output.is_empty() {
-            let reply = Reply::decode_first(&mut output).expect("invariant: the service writes whole replies");
-            let is_abandoned = |id: ConnectionId| self.connections[id].is_abandoned();
-            let Some((call, ending)) = self.shared.calls.replied(&reply, self.shared.now, is_abandoned) else {
-                continue;
-            };
-            let id = call.connection;
-            self.connections[id].pending -= usize::from(!self.shared.calls.acknowledge(&call, self.shared.now));
-            if let Owner::Round(slot) = call.owner {
-                for id in self
-                    .rounds
-                    .ended(slot, &reply, ending, &mut self.shared, &mut self.connections)
-                {
-                    self.touch(id);
-                }
-            } else {
-                self.connections[id].call_ended(call, &reply, ending, &mut self.shared);
+    /// Unless it is the one reply to a request of this gateway.
+    pub fn replied(&mut self, reply: &Reply<'_>) {
+        let is_abandoned = |id: ConnectionId| self.connections[id].is_abandoned();
+        let Some((call, ending)) = self.shared.calls.replied(reply, self.shared.now, is_abandoned) else {
+            return;
+        };
+        let id = call.connection;
+        self.connections[id].pending -= usize::from(!self.shared.calls.acknowledge(&call, self.shared.now));
+        if let Owner::Round(slot) = call.owner {
+            for id in self
+                .rounds
+                .ended(slot, reply, ending, &mut self.shared, &mut self.connections)
+            {
+                self.touch(id);
             }
-            self.touch(id);
+        } else {
+            self.connections[id].call_ended(call, reply, ending, &mut self.shared);
         }
+        self.touch(id);
     }
 
     /// Takes the answers that have come to what a connection has [shared](Host::share).
@@ -301,7 +343,15 @@ impl Gateway {
     }
 
     /// The next connection that may have output or another [state](Self::state).
+    #[inline]
     pub fn poll_changed(&mut self) -> Option<ConnectionId> {
+        if self.changed.is_empty() && self.buffered <= self.shared.node.buffer_bytes {
+            return None;
+        }
+        self.settle_next()
+    }
+
+    fn settle_next(&mut self) -> Option<ConnectionId> {
         loop {
             if self.changed.is_empty() {
                 self.bound_buffers();
@@ -311,15 +361,18 @@ impl Gateway {
                 continue;
             };
             connection.is_changed = false;
+            if !std::mem::replace(&mut connection.is_ticked, true) {
+                self.ticked.insert(id);
+            }
             connection.settle(&mut self.shared);
-            let buffered = connection.buffered();
-            self.buffered = self.buffered + buffered - std::mem::replace(&mut connection.accounted, buffered);
+            connection.account(&mut self.buffered);
             self.schedule(id);
             return Some(id);
         }
     }
 
     /// What a connection needs of its socket.
+    #[inline]
     pub fn state(&self, id: ConnectionId) -> State {
         let connection = &self.connections[id];
         match (connection.is_over(), connection.pending) {
@@ -333,6 +386,7 @@ impl Gateway {
     /// Forgets a connection that is [`State::Closed`].
     pub fn release(&mut self, id: ConnectionId) {
         let connection = self.connections.remove(id);
+        self.ticked.remove(&id);
         self.buffered -= connection.accounted;
         if connection.client.subscription_bytes > 0 {
             self.shared.registry.forget(id);
@@ -345,16 +399,19 @@ impl Gateway {
         self.rounds.tick(self.shared.now);
         self.shared.report_usage();
         self.shared.config.board.resume_session_reads(self.shared.now);
-        let changed = self
-            .connections
-            .iter_mut()
-            .filter_map(|(id, connection)| connection.tick(&mut self.shared).then_some(id));
-        for id in changed.collect::<Vec<_>>() {
+        let mut changed = Vec::new();
+        self.ticked.retain(|&id| {
+            let connection = &mut self.connections[id];
+            changed.extend(connection.tick(&mut self.shared).then_some(id));
+            connection.is_ticked
+        });
+        for id in changed {
             self.touch(id);
         }
     }
 
     /// Whether [`Gateway::advance`] has something to do at once.
+    #[inline]
     pub fn has_work(&self) -> bool {
         !self.runnable.is_empty()
             || !self.shared.legacy_jobs.is_empty()
@@ -363,14 +420,14 @@ impl Gateway {
     }
 
     /// When [`Gateway::advance`] will have something to do.
+    #[inline]
     pub fn next_deadline(&self) -> Option<Instant> {
-        self.shared
-            .calls
-            .next_retry()
-            .into_iter()
-            .chain(self.rounds.next_deadline())
-            .chain(self.shared.timers.first().map(|(deadline, _)| *deadline))
-            .min()
+        let timer = self.shared.timers.first().map(|(deadline, _)| *deadline);
+        let earlier = |a: Option<Instant>, b: Option<Instant>| a.zip(b).map(|(a, b)| a.min(b)).or(a).or(b);
+        earlier(
+            earlier(self.shared.calls.next_retry(), self.rounds.next_deadline()),
+            timer,
+        )
     }
 
     /// This core's counters.
@@ -385,6 +442,23 @@ impl Gateway {
         }
     }
 
+    /// Whether this turn starts more commands.
+    #[inline]
+    fn has_room(&mut self) -> bool {
+        self.commands < COMMANDS_PER_TURN && self.shared.calls.requests().len() < COMMANDS_PER_TURN
+    }
+
+    /// Applies a suspension of session reads. It is called after the input was read, so that no command overtakes the message that it
+    /// reacts to.
+    #[inline]
+    fn follow_session_reads(&mut self) {
+        if self.shared.session_reads != 0 {
+            let databases = self.shared.session_reads & !self.shared.config.board.suspended_session_reads();
+            self.shared.context.routing.session_reads = databases;
+            self.shared.frames.routing.session_reads = databases;
+        }
+    }
+
     #[inline]
     fn touch(&mut self, id: ConnectionId) {
         if !std::mem::replace(&mut self.connections[id].is_changed, true) {
@@ -392,6 +466,7 @@ impl Gateway {
         }
     }
 
+    #[inline]
     fn schedule(&mut self, id: ConnectionId) {
         let connection = &mut self.connections[id];
         if connection.can_run(&self.shared) && !std::mem::replace(&mut connection.is_scheduled, true) {

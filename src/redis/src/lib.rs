@@ -7,7 +7,7 @@
 //! at a shard's leader:  job ─▶ script ─▶ plan ─▶ the node's draft
 //! ```
 //!
-//! Most commands are one native request, and a `MULTI` block is one transaction. Scripts, larger blocks and writes of collections are
+//! Most commands are one native request, which stays [decoded](Plain) if it is about one key, and a `MULTI` block is one transaction. Scripts, larger blocks and writes of collections are
 //! [jobs](job), which the shard's leader runs, and reads of collections are queries. No entry is kept or merged here. Nothing here decides access: every request passes the service's admission under its client's identity.
 
 #![forbid(unsafe_code)]
@@ -29,6 +29,7 @@ mod parser;
 mod plan;
 mod scan;
 mod script;
+mod submission;
 mod topology;
 mod usage;
 mod value;
@@ -41,4 +42,5 @@ pub use gateway::{Wait, WaitedKey, Wake};
 pub use notifications::KeyspaceEvents;
 pub use parser::{Args, ParseLimits, Parser, ProtocolError};
 pub use script::{Clock, ScriptCache, Sharing};
+pub use submission::{Chunks, Plain, Submission};
 pub use topology::{Endpoint, Endpoints, Topology};

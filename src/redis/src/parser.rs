@@ -152,6 +152,8 @@ pub struct Parser {
     missing: usize,
     /// Bytes of the current command that have been examined.
     at: usize,
+    /// The least length of the current command, if the input has ended inside an argument; otherwise 0.
+    awaited: usize,
     /// The unquoted arguments of an inline command.
     inline: Vec<u8>,
 }
@@ -198,8 +200,11 @@ impl Parser {
                 return Err(ProtocolError::TooLong(limits.bytes));
             }
             match input.get(end..end + 2) {
-                None => return Ok(None),
-                Some(b"\r\n") => {}
+                None => {
+                    self.awaited = end + 2;
+                    return Ok(None);
+                }
+                Some(b"\r\n") => self.awaited = 0,
                 Some(_) => return Err(ProtocolError::Terminator),
             }
             self.spans.push((start as u32, end as u32));
@@ -208,6 +213,11 @@ impl Parser {
         let len = std::mem::take(&mut self.at);
         let (bytes, spans) = (&input[..len], &self.spans[..]);
         Ok(Some((Args { bytes, spans }, len)))
+    }
+
+    /// The bytes that the unfinished command is known to have, if it has stopped inside an argument; otherwise 0.
+    pub(crate) const fn awaited(&self) -> usize {
+        self.awaited
     }
 
     fn parse_inline(&mut self, input: &[u8], limits: ParseLimits) -> Result<Option<(Args<'_>, usize)>, ProtocolError> {
@@ -246,6 +256,17 @@ fn length_line(input: &[u8], invalid: ProtocolError) -> Result<Option<(i64, usiz
         [_, only @ b'0'..=b'9', b'\r', b'\n', ..] => return Ok(Some((digit(only), 4))),
         [_, tens @ b'1'..=b'9', ones @ b'0'..=b'9', b'\r', b'\n', ..] => {
             return Ok(Some((digit(tens) * 10 + digit(ones), 5)));
+        }
+        [
+            _,
+            hundreds @ b'1'..=b'9',
+            tens @ b'0'..=b'9',
+            ones @ b'0'..=b'9',
+            b'\r',
+            b'\n',
+            ..,
+        ] => {
+            return Ok(Some((digit(hundreds) * 100 + digit(tens) * 10 + digit(ones), 6)));
         }
         _ => {}
     }

@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 use bytes::BytesMut;
 use generation_proto::txn::{Action, Outcome, Step, StepResult, Test, TxnReply};
 use generation_proto::{Frame, Limits, Operation, Reply, ReplyMeta, ReplyOptions, Request, Status};
-use generation_redis::{Config, ConnectionId, Gateway, Host, Leaders, Moment, Node, Sharing, State};
+use generation_redis::{
+    Chunks, Config, ConnectionId, Gateway, Host, Leaders, Moment, Node, Sharing, State, Submission,
+};
 
 struct Anyone;
 
@@ -212,14 +214,19 @@ impl Core {
                 self.gateway.sent(id, 0);
             }
         }
-        self.gateway.requests().drain(..).map(|(_, frame)| frame).collect()
+        let (requests, mut chunks) = (self.gateway.requests().drain(..), Chunks::default());
+        requests.map(|(_, request)| request.to_frame(&mut chunks)).collect()
+    }
+
+    fn reply(&mut self, mut encoded: &[u8]) {
+        self.gateway.replied(&Reply::decode_first(&mut encoded).unwrap());
     }
 
     /// Runs for a while, with `handle` as the service.
     fn run(&mut self, turns: usize, mut handle: impl FnMut(&Frame) -> BytesMut) {
         for _ in 0..turns {
             for frame in self.turn() {
-                self.gateway.replies(&handle(&frame));
+                self.reply(&handle(&frame));
             }
         }
     }
@@ -323,7 +330,7 @@ fn commands_take_effect_once_and_in_order_whatever_happens_to_their_requests() {
             if dice.roll(3) > 0
                 && let Some((core, reply)) = dice.take(&mut replies)
             {
-                cores[core].gateway.replies(&reply);
+                cores[core].reply(&reply);
             }
         }
         assert_eq!(cores[0].outputs[..3], expected, "seed {seed}");
@@ -375,5 +382,101 @@ fn at_its_deadline_a_write_fails_only_if_no_attempt_was_in_doubt() {
             (core.outputs[0].split(' ').next(), core.gateway.state(0)),
             (Some(expected), state)
         );
+    }
+}
+
+/// Feeds `input` in pieces, and returns the keys and values that are put, each with whether it has stayed in the input's own layout.
+fn puts_of(mut input: &[u8], mut piece_len: impl FnMut() -> usize) -> Vec<(Vec<u8>, Vec<u8>, bool)> {
+    let (mut core, mut puts, mut idle_turns) = (Core::new(0, &[""]), Vec::new(), 0);
+    core.moment.session_window = 1_024;
+    while idle_turns < 5 {
+        core.gateway.begin(core.moment);
+        match input.split_off(..piece_len().min(input.len())) {
+            Some(piece @ [_, ..]) => core.gateway.execute(0, piece, &mut Anyone),
+            _ => idle_turns += 1,
+        }
+        core.gateway.advance(&mut Anyone);
+        for (_, request) in std::mem::take(core.gateway.requests()) {
+            if let Submission::Plain(plain) = &request {
+                let has_gap = request.payload().len() > plain.key().len() + plain.value().len();
+                puts.push((plain.key().to_vec(), plain.value().to_vec(), has_gap));
+            }
+            core.reply(&answer(&request.to_frame(&mut Chunks::default()), Status::Ok, 1, &[]));
+        }
+        while core.gateway.poll_changed().is_some() {}
+    }
+    let mut output = Vec::new();
+    core.gateway.take_output(0, |bytes| output.append(bytes));
+    assert_eq!(output, b"+OK\r\n".repeat(puts.len()));
+    puts.sort();
+    puts
+}
+
+fn set(key: &[u8], value: &[u8], options: &[&[u8]]) -> Vec<u8> {
+    let mut command = format!("*{}\r\n", 3 + options.len()).into_bytes();
+    for word in [b"SET", key, value].iter().chain(options) {
+        command.extend([format!("${}\r\n", word.len()).as_bytes(), word, b"\r\n"].concat());
+    }
+    command
+}
+
+#[test]
+fn commands_are_the_same_however_their_bytes_are_cut() {
+    for seed in 0..60 {
+        let (mut dice, mut input, mut expected) = (Dice(seed), Vec::new(), Vec::new());
+        for number in 0..20 {
+            let most = [10, 300, 3_000, 70_000][dice.roll(4)];
+            let value: Vec<u8> = (0..dice.roll(most)).map(|at| (at + number) as u8).collect();
+            let key = format!("key{number:02}").into_bytes();
+            let options: [&[u8]; 2] = [b"EX", b"100"];
+            input.extend(set(&key, &value, &options[..2 * dice.roll(2)]));
+            expected.push((key, value));
+        }
+        let most = [40, 700, 9_000, 100_000][seed as usize % 4];
+        let puts = puts_of(&input, || 1 + dice.roll(most));
+        assert!(
+            puts.into_iter().map(|(key, value, _)| (key, value)).eq(expected),
+            "seed {seed}"
+        );
+    }
+}
+
+#[test]
+fn a_long_value_that_arrives_in_pieces_stays_where_they_were_joined() {
+    let value = vec![7; 300_000];
+    let puts = puts_of(&set(b"key", &value, &[b"NX"]), || 64 << 10);
+    assert!(puts == [(b"key".to_vec(), value, true)]);
+}
+
+#[test]
+fn a_connection_that_was_idle_still_times_out() {
+    let mut core = Core::new(0, &["PING\n"]);
+    let wait = |core: &mut Core| {
+        core.turn();
+        core.moment.now += Config::default().io_timeout + Duration::from_secs(2);
+        core.turn();
+        core.gateway.tick();
+        core.turn();
+        core.gateway.state(0)
+    };
+    assert_eq!(wait(&mut core), State::Reading);
+    core.gateway.execute(0, b"*1\r\n$4\r\nPI", &mut Anyone);
+    assert_eq!(wait(&mut core), State::Closed);
+    assert_eq!(core.gateway.counters().timed_out, 1);
+}
+
+#[test]
+fn a_command_that_arrives_during_a_barrier_waits_for_it() {
+    for pieces in [
+        ["DBSIZE\n", "GET a\n"],
+        ["DBS", &format!("IZE\n{}", "GET a\n".repeat(99))],
+    ] {
+        let mut core = Core::new(0, &[""]);
+        core.turn();
+        for piece in pieces {
+            core.gateway.execute(0, piece.as_bytes(), &mut Anyone);
+        }
+        let opcodes: Vec<u8> = core.turn().iter().map(|frame| frame.opcode).collect();
+        assert_eq!(opcodes, [generation_proto::Opcode::Count.code()]);
     }
 }

@@ -104,7 +104,14 @@ impl Pipes {
     }
 
     /// Sends the output that fits the pipes' windows, and closes the pipes that the service orders closed.
+    #[inline]
     pub(crate) fn write<D: Disk>(&mut self, service: &mut Service<D>) {
+        if service.has_output(Frontend::Bridge) || !self.outbound.is_empty() {
+            self.write_touched(service);
+        }
+    }
+
+    fn write_touched<D: Disk>(&mut self, service: &mut Service<D>) {
         let mut touched = std::mem::take(&mut self.touched);
         service.channels().take_touched(Frontend::Bridge, &mut touched);
         for &channel in &touched {

@@ -189,7 +189,14 @@ impl Connections {
     }
 
     /// Hands this turn's replies to the transport.
+    #[inline]
     pub(crate) fn write<D: Disk>(&mut self, cx: &mut Context<'_, D>) {
+        if cx.service.channels().has_touched(Frontend::Quic) {
+            self.write_touched(cx);
+        }
+    }
+
+    fn write_touched<D: Disk>(&mut self, cx: &mut Context<'_, D>) {
         let mut touched = std::mem::take(&mut self.touched);
         cx.service.channels().take_touched(Frontend::Quic, &mut touched);
         for &channel in &touched {
@@ -199,7 +206,21 @@ impl Connections {
     }
 
     /// Enforces time-outs and limits, and closes the connections that are due.
+    #[inline]
     pub(crate) fn tick<D: Disk>(&mut self, cx: &mut Context<'_, D>) {
+        let is_over_limit = self.unfinished > self.limits.unfinished_bytes
+            || cx.service.channels().unread() > self.limits.unread_bytes
+            || self.unread_since.is_some()
+            || self.unacknowledged.needs_tick();
+        let is_closing =
+            !self.closing.is_empty() || !self.draining.is_empty() || cx.service.has_closing(Frontend::Quic);
+        if is_over_limit || is_closing || self.timers.front().is_some_and(|&(at, _)| at <= cx.now) {
+            self.enforce(cx);
+        }
+        cx.service.stats().transport_bytes = (self.unfinished + self.unacknowledged.bytes()) as u64;
+    }
+
+    fn enforce<D: Disk>(&mut self, cx: &mut Context<'_, D>) {
         while let Some(&(at, timer)) = self.timers.front()
             && at <= cx.now
         {
@@ -211,7 +232,6 @@ impl Connections {
             let channel = self.slots.get(key.slot())?.as_ref()?.streams.first()?;
             Some(self.streams[channel.index as usize].as_ref()?.id)
         });
-        cx.service.stats().transport_bytes = (self.unfinished + self.unacknowledged.bytes()) as u64;
         let ordered = cx.service.take_closing(Frontend::Quic);
         for closing in ordered.into_iter().chain(std::mem::take(&mut self.closing)) {
             self.drain(cx, closing);
@@ -233,8 +253,12 @@ impl Connections {
     }
 
     /// When [`tick`](Self::tick) is due, at the latest.
+    #[inline]
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         let timer = self.timers.front().map(|&(at, _)| at);
+        if self.unread_since.is_none() && self.draining.is_empty() {
+            return timer;
+        }
         let unread = self.unread_since.map(|since| since + UNREAD_TIMEOUT);
         let draining = self.draining.iter().map(|&(at, ..)| at);
         draining.chain(timer).chain(unread).min()

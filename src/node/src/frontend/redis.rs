@@ -1,13 +1,14 @@
 //! The Redis front end: TCP sockets on one side of a [`Gateway`], and the service's channels on the other. Each authenticated connection
-//! is one client with one channel, whose output is always taken at once.
+//! is one client with one direct channel, whose replies reach the gateway while the service executes.
 
 pub(crate) mod broadcast;
 pub(crate) mod directory;
 mod feeds;
+mod listener;
 pub(crate) mod sharing;
 mod socket;
 
-use std::cell::OnceCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -28,7 +29,7 @@ use crate::env::disk::Disk;
 use crate::env::tcp::{Event, SocketId, Tcp};
 use crate::env::{CoreId, Env};
 use crate::raft::network::Transport as _;
-use crate::service::{ClientId, Frontend, Intake, Moment, Service};
+use crate::service::{ClientId, Frontend, Intake, Listener, Moment, Service};
 use crate::shard::group::GroupContext;
 use crate::types::config::{CoreConfig, Durability};
 use crate::types::identity::Credentials;
@@ -65,9 +66,8 @@ struct Peer {
 }
 
 struct Peers {
-    /// This core's part of the listener's connections, and how many of them were refused to a holder that had its share.
+    /// This core's part of the listener's connections.
     seats: Shares,
-    refused: u64,
     /// Connections to close, because their identities have their shares.
     crowded: Vec<ConnectionId>,
     connections: Vec<Peer>,
@@ -90,7 +90,8 @@ struct Cluster {
 pub(crate) struct RedisFrontend {
     tcp: Rc<dyn Tcp>,
     tls: Option<Arc<ServerConfig>>,
-    gateway: Gateway,
+    /// Shared with the service from the first connection on.
+    gateway: Rc<RefCell<Gateway>>,
     peers: Peers,
     cluster: Cluster,
     broadcasts: Broadcasts,
@@ -140,12 +141,16 @@ impl RedisFrontend {
         let env = env.clone();
         Self {
             broadcasts,
-            gateway: Gateway::new(listener.config, node, Rc::new(move || env.now()), moment),
+            gateway: Rc::new(RefCell::new(Gateway::new(
+                listener.config,
+                node,
+                Rc::new(move || env.now()),
+                moment,
+            ))),
             tcp: listener.tcp,
             tls: listener.tls,
             peers: Peers {
                 seats,
-                refused: 0,
                 crowded: Vec::new(),
                 connections: Vec::new(),
                 by_socket: Vec::new(),
@@ -167,9 +172,11 @@ impl RedisFrontend {
 
     /// Takes what has arrived, and submits requests while the turn has room.
     pub(crate) fn read<D: Disk>(&mut self, service: &mut Service<D>, moment: Moment) {
+        let gateway = Rc::clone(&self.gateway);
+        let gateway = &mut *gateway.borrow_mut();
         let (limits, session_window) = service.write_limits();
         let (now, unix_ms) = (moment.now, moment.clock.wall_ms);
-        self.gateway.begin(generation_redis::Moment {
+        gateway.begin(generation_redis::Moment {
             now,
             unix_ms,
             limits,
@@ -181,161 +188,185 @@ impl RedisFrontend {
                 Some(_) => Leaders::Unknown,
             },
         });
-        self.gateway.set_ranges(service.ranges());
+        gateway.set_ranges(service.ranges());
         self.cluster.now = now;
         for (connection, answers) in self.cluster.exchanges.take_ended() {
-            self.gateway
-                .shared(connection, answers.iter().map(|answer| &answer[..]));
+            gateway.shared(connection, answers.iter().map(|answer| &answer[..]));
         }
         if moment.stopping && !std::mem::replace(&mut self.is_stopping, true) {
             self.tcp.stop_accepting();
         }
         if self.broadcasts.has_work() {
-            self.exchange(service);
+            self.exchange(gateway, service);
         }
-        self.poll(service);
-        self.gateway.advance(&mut NodeHost {
+        self.poll(gateway, service);
+        gateway.advance(&mut NodeHost {
             service,
             peers: &mut self.peers,
             cluster: &mut self.cluster,
         });
-        while let Some(broadcast) = self.gateway.next_broadcast() {
-            self.broadcasts.start(broadcast, &mut self.gateway, service, now);
-            self.exchange(service);
+        while let Some(broadcast) = gateway.next_broadcast() {
+            self.broadcasts.start(broadcast, gateway, service, now);
+            self.exchange(gateway, service);
         }
-        self.dismiss_crowded();
-        self.stalled
-            .retain(|&channel| matches!(service.intake(channel), Intake::Retrying));
-        self.submit(service, now);
-        self.count(service);
+        self.dismiss_crowded(gateway);
+        if !self.stalled.is_empty() {
+            self.stalled
+                .retain(|&channel| matches!(service.intake(channel), Intake::Retrying));
+        }
+        self.paused = 0;
+        if !gateway.requests().is_empty() {
+            self.submit(gateway, service, now);
+        }
     }
 
     /// Handles a message of another core's front end.
     pub(crate) fn receive<D: Disk>(&mut self, service: &mut Service<D>, from: CoreId, mail: BroadcastMail) {
-        self.broadcasts.receive(from, mail, &mut self.gateway, service);
+        self.broadcasts
+            .receive(from, mail, &mut self.gateway.borrow_mut(), service);
     }
 
     /// Whether there is more to do at once.
+    #[inline]
     pub(crate) fn has_work(&mut self) -> bool {
-        self.gateway.has_work()
+        let mut gateway = self.gateway.borrow_mut();
+        gateway.has_work()
             || self.broadcasts.has_work()
-            || !self.gateway.waits().is_empty()
+            || !gateway.waits().is_empty()
             || !self.stalled.is_empty()
-            || self.gateway.requests().len() > self.paused
+            || gateway.requests().len() > self.paused
     }
 
+    #[inline]
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        self.gateway.next_deadline()
+        self.gateway.borrow().next_deadline()
     }
 
-    /// Gives the gateway its replies, and the sockets their output.
+    /// Gives the sockets their output.
     pub(crate) fn write<D: Disk>(&mut self, service: &mut Service<D>) {
+        let gateway = Rc::clone(&self.gateway);
+        let gateway = &mut *gateway.borrow_mut();
+        if service.has_output(Frontend::Redis) {
+            self.write_channels(gateway, service);
+        }
+        if service.has_woken() || !gateway.waits().is_empty() {
+            for (waiter, wake) in service.exchange_blocked(gateway.waits()) {
+                gateway.wake(waiter, wake);
+            }
+        }
+        self.update_sockets(gateway, service);
+        // Most sends complete at once. Taking their events here saves a turn.
+        if self.tcp.flush() {
+            self.poll(gateway, service);
+            self.update_sockets(gateway, service);
+            self.tcp.flush();
+        }
+    }
+
+    /// Announces what the feeds have brought, resumes the channels that were full, and follows the orders to close.
+    fn write_channels<D: Disk>(&mut self, gateway: &mut Gateway, service: &mut Service<D>) {
         let channels = service.channels();
         channels.take_touched(Frontend::Redis, &mut self.touched);
         let mut failed = Vec::new();
         for &channel in &self.touched {
-            let output = channels.get(channel).map_or(&[][..], |channel| channel.output());
-            let len = output.len();
-            match self.cluster.feeds.database_of(channel) {
-                None => self.gateway.replies(output),
-                Some(database) if self.cluster.feeds.announce(database, output, &mut self.gateway) => {}
-                Some(database) => failed.push(database),
+            if let Some(database) = self.cluster.feeds.database_of(channel) {
+                let output = channels.get(channel).map_or(&[][..], |channel| channel.output());
+                failed.extend((!self.cluster.feeds.announce(database, output, gateway)).then_some(database));
+                channels.consume(channel, output.len());
             }
-            channels.consume(channel, len);
             if channels.written(channel) {
                 self.stalled.push(channel);
             }
         }
         for database in failed {
-            self.cluster.feeds.fail(database, &mut self.gateway, service);
+            self.cluster.feeds.fail(database, gateway, service);
         }
         for closing in service.take_closing(Frontend::Redis) {
-            self.cluster.feeds.close(closing.client, &mut self.gateway, service);
+            self.cluster.feeds.close(closing.client, gateway, service);
             if let Some(&connection) = self.peers.by_client.get(&closing.client) {
-                self.gateway.halt(connection);
+                gateway.halt(connection);
             }
-        }
-        for (waiter, wake) in service.exchange_blocked(self.gateway.waits()) {
-            self.gateway.wake(waiter, wake);
-        }
-        self.update_sockets(service);
-        // Most sends complete at once. Taking their events here saves a turn.
-        if self.tcp.flush() {
-            self.poll(service);
-            self.update_sockets(service);
-            self.tcp.flush();
         }
     }
 
     /// The periodic work.
     pub(crate) fn tick<D: Disk>(&mut self, service: &mut Service<D>, now: Instant) {
-        self.cluster.feeds.tick(&mut self.gateway, service, now);
+        let gateway = Rc::clone(&self.gateway);
+        let gateway = &mut *gateway.borrow_mut();
+        self.cluster.feeds.tick(gateway, service, now);
         let groups = service.groups().map(Rc::as_ref);
-        if self.gateway.wants_topology()
+        if gateway.wants_topology()
             && let Some(topology) = self.cluster.directory.topology(service.map(), groups, now)
         {
-            self.gateway.set_topology(topology);
+            gateway.set_topology(topology);
         }
         if let Some(groups) = groups {
-            self.broadcasts.tick(&mut self.gateway, groups);
+            self.broadcasts.tick(gateway, groups);
             // The majority goes on publishing.
-            if self.gateway.counters().subscribers > 0 && lacks_majorities(groups) {
-                self.gateway.messages_missed();
+            if gateway.counters().subscribers > 0 && lacks_majorities(groups) {
+                gateway.messages_missed();
             }
         }
-        self.gateway.tick();
+        gateway.tick();
         self.tcp.resume();
     }
 
     /// Answers other nodes' broadcasts, and gives the gateway the answers to its own.
-    fn exchange<D: Disk>(&mut self, service: &mut Service<D>) {
-        self.broadcasts.poll(&mut self.gateway, service);
+    fn exchange<D: Disk>(&mut self, gateway: &mut Gateway, service: &mut Service<D>) {
+        self.broadcasts.poll(gateway, service);
         while let Some((id, answers)) = self.broadcasts.next_ended() {
             let mut host = NodeHost {
                 service,
                 peers: &mut self.peers,
                 cluster: &mut self.cluster,
             };
-            self.gateway.broadcast_ended(id, &answers, &mut host);
+            gateway.broadcast_ended(id, &answers, &mut host);
         }
     }
 
-    fn poll<D: Disk>(&mut self, service: &mut Service<D>) {
+    fn poll<D: Disk>(&mut self, gateway: &mut Gateway, service: &mut Service<D>) {
         let mut refused = Vec::new();
         Rc::clone(&self.tcp).poll(&mut |socket, event| {
             if let Event::Accepted(remote, listener) = event {
-                refused.extend(self.accept(socket, remote, listener).is_none().then_some(socket));
+                service.set_listener(Rc::clone(&self.gateway) as Rc<dyn Listener>);
+                refused.extend(
+                    self.accept(gateway, socket, remote, listener)
+                        .is_none()
+                        .then_some(socket),
+                );
             } else if let Some(&Some(connection)) = self.peers.by_socket.get(socket) {
-                self.handle(service, connection, &event);
+                self.handle(gateway, service, connection, &event);
             }
         });
-        self.dismiss_crowded();
+        self.dismiss_crowded(gateway);
         for socket in refused {
             let reply = self.tls.is_none().then(|| format!("-{CROWDED}\r\n"));
             self.tcp.close(socket, reply.unwrap_or_default().as_bytes());
         }
     }
 
-    fn dismiss_crowded(&mut self) {
+    #[inline]
+    fn dismiss_crowded(&mut self, gateway: &mut Gateway) {
         while let Some(connection) = self.peers.crowded.pop() {
-            self.gateway.halt(connection);
+            gateway.count_refusal();
+            gateway.halt(connection);
         }
     }
 
-    fn accept(&mut self, socket: SocketId, remote: SocketAddr, listener: usize) -> Option<()> {
+    fn accept(&mut self, gateway: &mut Gateway, socket: SocketId, remote: SocketAddr, listener: usize) -> Option<()> {
         let tls = self.tls.clone().map(ServerConnection::new).transpose().ok()?;
         // It may turn out to be an administrator's, so it can have a reserved seat until it authenticates.
         let holder = Holder::at(remote.ip());
         if !self.peers.seats.try_take(&holder, 1) {
-            self.peers.refused += 1;
+            gateway.count_refusal();
             return None;
         }
-        let Some(connection) = self.gateway.open(remote) else {
+        let Some(connection) = gateway.open(remote) else {
             self.peers.seats.give_back(&holder, 1);
             return None;
         };
         if listener == CLUSTER_PORT {
-            self.gateway.serve_as_cluster(connection);
+            gateway.serve_as_cluster(connection);
         }
         place(&mut self.peers.connections, connection).holder = Some(holder);
         *place(&mut self.peers.by_socket, socket) = Some(connection);
@@ -343,13 +374,27 @@ impl RedisFrontend {
         Some(())
     }
 
-    fn handle<D: Disk>(&mut self, service: &mut Service<D>, connection: ConnectionId, event: &Event<'_>) {
+    fn handle<D: Disk>(
+        &mut self,
+        gateway: &mut Gateway,
+        service: &mut Service<D>,
+        connection: ConnectionId,
+        event: &Event<'_>,
+    ) {
         let Some(socket) = &mut self.peers.connections[connection].socket else {
             return;
         };
         match *event {
             Event::Accepted(..) => {}
-            Event::Received(bytes) => match socket.received(bytes, connection, &mut self.gateway) {
+            Event::Received(bytes) if socket.is_plaintext() => {
+                let mut host = NodeHost {
+                    service,
+                    peers: &mut self.peers,
+                    cluster: &mut self.cluster,
+                };
+                gateway.execute(connection, bytes, &mut host);
+            }
+            Event::Received(bytes) => match socket.received(bytes, connection, gateway) {
                 Ok(false) => {}
                 Ok(true) => {
                     let mut host = NodeHost {
@@ -358,56 +403,62 @@ impl RedisFrontend {
                         cluster: &mut self.cluster,
                     };
                     if let Ok(identity) = host.authenticate(connection, None) {
-                        self.gateway.admit(connection, &identity);
+                        gateway.admit(connection, &identity);
                     }
                 }
                 Err(error) => {
                     tracing::debug!(remote = %socket.remote, %error, "TLS of a Redis connection failed");
                     service.stats().redis_tls_failures += 1;
-                    self.gateway.ended(connection, true);
+                    gateway.ended(connection, true);
                 }
             },
             Event::Sent(left) => {
                 socket.is_sending = left > 0;
-                self.gateway.sent(connection, left);
+                gateway.sent(connection, left);
+                if !socket.is_plaintext() {
+                    gateway.revisit(connection);
+                }
             }
-            Event::Ended => self.gateway.ended(connection, false),
-            Event::Broken => self.gateway.ended(connection, true),
+            Event::Ended => gateway.ended(connection, false),
+            Event::Broken => gateway.ended(connection, true),
         }
     }
 
     /// Submits the gateway's requests, which come in runs of one connection.
-    fn submit<D: Disk>(&mut self, service: &mut Service<D>, now: Instant) {
-        let requests = self.gateway.requests();
+    fn submit<D: Disk>(&mut self, gateway: &mut Gateway, service: &mut Service<D>, now: Instant) {
+        let requests = gateway.requests();
         let (mut paused, mut crowded) = (Vec::new(), Vec::new());
-        let mut rest = requests.drain(..).peekable();
-        while let Some(&(connection, _)) = rest.peek() {
-            let run = std::iter::from_fn(|| rest.next_if(|(next, _)| *next == connection));
-            let (_, channel) = self.peers.connections[connection]
+        let mut rest = requests.drain(..);
+        while let [(connection, _), others @ ..] = rest.as_slice() {
+            let len = 1 + others.iter().take_while(|(next, _)| next == connection).count();
+            let (_, channel) = self.peers.connections[*connection]
                 .client
                 .expect("invariant: it has authenticated");
+            let run = rest.by_ref().take(len);
             if !service.has_room() {
                 crowded.extend(run);
                 continue;
             }
             match service.intake(channel) {
-                Intake::Open(mut submitter) => run.for_each(|(_, frame)| submitter.submit(frame, now)),
+                Intake::Open(mut submitter) => run.for_each(|(_, request)| submitter.submit(request, now)),
                 Intake::Retrying => crowded.extend(run),
                 Intake::Paused => paused.extend(run),
             }
         }
         drop(rest);
         self.paused = paused.len();
-        requests.extend(paused.into_iter().chain(crowded));
+        if !paused.is_empty() || !crowded.is_empty() {
+            requests.extend(paused.into_iter().chain(crowded));
+        }
     }
 
-    fn update_sockets<D: Disk>(&mut self, service: &mut Service<D>) {
-        while let Some(connection) = self.gateway.poll_changed() {
+    fn update_sockets<D: Disk>(&mut self, gateway: &mut Gateway, service: &mut Service<D>) {
+        while let Some(connection) = gateway.poll_changed() {
             let slot = &mut self.peers.connections[connection].socket;
             if let Some(socket) = slot {
-                socket.send(connection, &mut self.gateway, &*self.tcp);
+                socket.send(connection, gateway, &*self.tcp);
             }
-            let state = self.gateway.state(connection);
+            let state = gateway.state(connection);
             if let (Some(socket), State::Reading) = (&slot, state) {
                 self.tcp.receive(socket.id);
             }
@@ -420,35 +471,9 @@ impl RedisFrontend {
                 if let Some(holder) = self.peers.connections[connection].holder.take() {
                     self.peers.seats.give_back(&holder, 1);
                 }
-                self.gateway.release(connection);
+                gateway.release(connection);
             }
         }
-    }
-
-    fn count<D: Disk>(&self, service: &mut Service<D>) {
-        let (counters, stats) = (self.gateway.counters(), service.stats());
-        stats.redis_connections = counters.connections;
-        stats.redis_blocked_clients = counters.blocked;
-        stats.redis_connections_accepted = counters.accepted;
-        stats.redis_connections_refused = counters.refused + self.peers.refused;
-        stats.redis_connections_malformed = counters.malformed;
-        stats.redis_connections_timed_out = counters.timed_out;
-        stats.redis_connections_overloading = counters.overloading;
-        stats.redis_connections_in_doubt = counters.in_doubt;
-        stats.redis_connections_missed = counters.missed;
-        stats.redis_subscribers = counters.subscribers;
-        stats.redis_channels = counters.channels;
-        stats.redis_patterns = counters.patterns;
-        stats.redis_published = counters.published;
-        stats.redis_delivered = counters.delivered;
-        stats.redis_commands = counters.commands;
-        stats.redis_unsupported = counters.unsupported;
-        stats.redis_retries = counters.retries;
-        stats.redis_redirects = counters.redirects;
-        stats.redis_scripts = counters.scripts;
-        stats.redis_conflicts = counters.conflicts;
-        stats.redis_received_bytes = counters.received_bytes;
-        stats.redis_sent_bytes = counters.sent_bytes;
     }
 }
 
@@ -471,7 +496,6 @@ impl Peers {
         if has_room {
             *holder = Some(identity);
         } else {
-            self.refused += 1;
             self.crowded.push(connection);
         }
         has_room
@@ -506,7 +530,7 @@ impl<D: Disk> Host for NodeHost<'_, D> {
             return Err(CROWDED.to_owned());
         }
         self.peers.disconnect(self.service, connection);
-        self.peers.connections[connection].client = Some((client, self.service.open(client, Frontend::Redis)));
+        self.peers.connections[connection].client = Some((client, self.service.open_direct(client)));
         self.peers.by_client.insert(client, connection);
         Ok(self.service.identity(client).unwrap_or_default().to_owned())
     }

@@ -88,6 +88,12 @@ impl Unacknowledged {
         self.bytes -= held.map_or(0, |held| held.counted());
     }
 
+    /// Whether [`Unacknowledged::tick`] may have something to do.
+    #[inline]
+    pub(super) fn needs_tick(&self) -> bool {
+        self.bytes > self.limit_bytes / 2 || self.has_narrow
+    }
+
     /// Lowers the estimates if they approach the limit, and widens the windows again once they are below it. `open_stream` gives a
     /// stream of a connection that can be written, for when the last one has ended.
     pub(super) fn tick(

@@ -39,14 +39,14 @@ pub(super) enum Verdict {
 }
 
 /// A channel whose `Get` and `Put` requests are admitted, but for their keys.
-pub(super) struct Plain {
+pub(super) struct Pass {
     pub(super) channel: ChannelRef,
     /// Only for shards that this node leads.
     pub(super) needs_leader: bool,
     restriction: Option<Rc<Grants>>,
 }
 
-impl Plain {
+impl Pass {
     #[inline]
     pub(super) fn allows(&self, key: &[u8], is_write: bool) -> bool {
         let permission = if is_write { Permission::Write } else { Permission::Read };
@@ -89,19 +89,15 @@ impl Admission {
     }
 
     /// Admits a channel's `Get` and `Put` requests for this turn, if they would be executed locally. It has no effects.
-    pub(super) fn admit_plain(
-        clients: &Clients,
-        replies: &Replies,
-        channel: ChannelRef,
-        stopping: bool,
-    ) -> Option<Plain> {
+    #[inline]
+    pub(super) fn pass(clients: &Clients, replies: &Replies, channel: ChannelRef, stopping: bool) -> Option<Pass> {
         let channels = replies.channels();
         let client = clients.get(channels.get(channel)?.client())?;
         let is_admitted = !stopping
             && !channels.is_full(channel)
             && client.is_greeted
             && (!client.forwards || client.frontend == Frontend::Redis);
-        is_admitted.then(|| Plain {
+        is_admitted.then(|| Pass {
             channel,
             needs_leader: client.forwards,
             restriction: client.principal.restriction(),

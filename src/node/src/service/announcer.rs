@@ -81,6 +81,12 @@ impl Announcer {
         }
     }
 
+    /// Whether [`Announcer::publish`] has something to do.
+    #[inline]
+    pub(super) fn has_work(&self, channels: &Channels) -> bool {
+        self.announced != self.changes || channels.has_caught_up()
+    }
+
     /// Notifies the subscribers that have room. Returns the number of replies.
     pub(super) fn publish(&mut self, channels: &mut Channels, meta: &ReplyMeta) -> u64 {
         let everyone = std::mem::replace(&mut self.announced, self.changes) != self.changes;

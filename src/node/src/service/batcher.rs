@@ -38,10 +38,15 @@ pub(super) struct Batch<'t> {
     pub(super) txns: Vec<(Reader, What)>,
     /// Reads of a replicated shard that have a deadline or a weaker consistency.
     pub(super) relaxed: Vec<Read>,
-    is_listed: bool,
+    shard: u16,
 }
 
 impl Batch<'_> {
+    #[inline]
+    pub(super) fn has_reads(&self) -> bool {
+        !(self.keys.is_empty() && self.pages.is_empty() && self.txns.is_empty() && self.relaxed.is_empty())
+    }
+
     /// Moves the plain writes in front of the other operations.
     pub(super) fn merge_writes(&mut self) {
         self.write_hashes.clear();
@@ -51,6 +56,7 @@ impl Batch<'_> {
     }
 
     /// Empties the batch and keeps its memory for another turn.
+    #[inline]
     fn recycle<'b>(mut self) -> Batch<'b> {
         self.hashes.clear();
         self.readers.clear();
@@ -73,13 +79,14 @@ impl Batch<'_> {
             }),
             txns: self.txns,
             relaxed: self.relaxed,
-            is_listed: false,
+            shard: self.shard,
         }
     }
 }
 
 /// Empties a vector and changes its element's lifetime. Collecting in place does not allocate when the sizes agree.
-fn recycle<A, B>(mut vec: Vec<A>, never: impl FnMut(A) -> B) -> Vec<B> {
+#[inline]
+pub(super) fn recycle<A, B>(mut vec: Vec<A>, never: impl FnMut(A) -> B) -> Vec<B> {
     vec.clear();
     vec.into_iter().map(never).collect()
 }
@@ -87,22 +94,27 @@ fn recycle<A, B>(mut vec: Vec<A>, never: impl FnMut(A) -> B) -> Vec<B> {
 /// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Batcher<'t> {
-    /// By shard.
-    batches: Vec<Batch<'t>>,
-    /// The shards whose batch is not empty.
-    listed: Vec<u16>,
+    /// The batches that are not empty.
+    open: Vec<Batch<'t>>,
+    /// By shard: the place of its open batch, or [`CLOSED`].
+    places: Vec<u16>,
+    /// Empty batches, with their memory.
+    spare: Vec<Batch<'static>>,
 }
+
+/// The place of a shard that has no open batch.
+const CLOSED: u16 = u16::MAX;
 
 impl<'t> Batcher<'t> {
     pub(super) fn new(shards: u16) -> Self {
         Self {
-            batches: (0..shards).map(|_| Batch::default()).collect(),
-            listed: Vec::new(),
+            places: vec![CLOSED; shards.into()],
+            ..Self::default()
         }
     }
 
     pub(super) fn grow(&mut self, shards: usize) {
-        self.batches.resize_with(shards, Batch::default);
+        self.places.resize(shards, CLOSED);
     }
 
     #[inline]
@@ -127,6 +139,7 @@ impl<'t> Batcher<'t> {
         batch.writes.push((origin, command));
     }
 
+    #[inline]
     pub(super) fn add_operation(&mut self, shard: u16, origin: Origin, operation: Operation<'t>) {
         self.batch(shard).operations.push((origin, operation));
     }
@@ -145,19 +158,21 @@ impl<'t> Batcher<'t> {
 
     /// Prefetches the index and then the entries for all batches, so that their cache misses overlap.
     pub(super) fn prefetch<D: Disk>(&self, shards: &LocalShards<D>) {
-        let standalone = |&shard: &u16| {
-            let Member::Standalone(standalone) = shards.member(shard) else {
-                return None;
-            };
-            let batch = &self.batches[usize::from(shard)];
-            Some((standalone.shard(), [&batch.write_hashes[..], &batch.hashes[..]]))
+        let standalone = |batch: &Batch<'_>| match shards.member(batch.shard) {
+            Member::Standalone(standalone) => Some(standalone.shard()),
+            Member::Group(_) | Member::Elsewhere => None,
         };
-        for (shard, hashes) in self.listed.iter().filter_map(standalone) {
+        let batches = || {
+            self.open
+                .iter()
+                .filter_map(|batch| Some((standalone(batch)?, [&batch.write_hashes, &batch.hashes])))
+        };
+        for (shard, hashes) in batches() {
             for hashes in hashes {
                 shard.prefetch_index(hashes);
             }
         }
-        for (shard, hashes) in self.listed.iter().filter_map(standalone) {
+        for (shard, hashes) in batches() {
             for hashes in hashes {
                 shard.prefetch_entries(hashes);
             }
@@ -166,22 +181,38 @@ impl<'t> Batcher<'t> {
 
     /// Hands each batch that is not empty to `execute`, and returns the memory for the next turn.
     pub(super) fn drain<'b>(mut self, mut execute: impl FnMut(u16, &mut Batch<'t>)) -> Batcher<'b> {
-        for shard in self.listed.drain(..) {
-            execute(shard, &mut self.batches[usize::from(shard)]);
+        for batch in &mut self.open {
+            self.places[usize::from(batch.shard)] = CLOSED;
+            execute(batch.shard, batch);
+        }
+        // In reverse, so that the next turn's batches get the memory that this one's have needed in the same order.
+        while let Some(batch) = self.open.pop() {
+            self.spare.push(batch.recycle());
         }
         Batcher {
-            batches: self.batches.into_iter().map(Batch::recycle).collect(),
-            listed: self.listed,
+            open: recycle(self.open, |_| Batch::default()),
+            places: self.places,
+            spare: self.spare,
         }
     }
 
     #[inline]
     fn batch(&mut self, shard: u16) -> &mut Batch<'t> {
-        let batch = &mut self.batches[usize::from(shard)];
-        if !batch.is_listed {
-            batch.is_listed = true;
-            self.listed.push(shard);
-        }
-        batch
+        let place = match self.places[usize::from(shard)] {
+            CLOSED => self.open_batch(shard),
+            place => place,
+        };
+        &mut self.open[usize::from(place)]
+    }
+
+    #[inline(never)]
+    fn open_batch(&mut self, shard: u16) -> u16 {
+        let place = self.open.len() as u16;
+        self.open.push(Batch {
+            shard,
+            ..self.spare.pop().unwrap_or_default()
+        });
+        self.places[usize::from(shard)] = place;
+        place
     }
 }

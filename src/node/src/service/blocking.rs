@@ -159,6 +159,12 @@ impl Blocking {
         std::mem::take(&mut self.woken)
     }
 
+    /// Whether [`Blocking::exchange`] has clients to wake.
+    #[inline]
+    pub(super) fn has_woken(&self) -> bool {
+        !self.woken.is_empty()
+    }
+
     pub(super) fn receive(&mut self, node: u64, message: Bytes) {
         self.mail.push((node, message));
     }

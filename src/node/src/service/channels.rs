@@ -1,18 +1,22 @@
 //! Channels: requests go in, and encoded replies come out in any order. A QUIC stream is one, and so is a pipe of the bridge.
 //!
 //! The replies of a turn collect in the channel's output, which its front end takes in one write. Output buffers come from a pool, so idle
-//! channels hold none.
+//! channels hold none. A *direct* channel has no output: each of its replies goes to the [`Listener`] at once, and is never encoded.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Instant;
 
 use bytes::{Buf, Bytes, BytesMut};
-use generation_proto::{Frame, Opcode};
+use generation_proto::frame::HEADER_LEN;
+use generation_proto::reply::META_LEN;
+use generation_proto::{Opcode, Reply};
+use generation_redis::Submission;
 use slab::Slab;
 
 use super::accounts::Account;
 use super::clients::{ClientId, Frontend};
+use super::listener::Listener;
 use super::tally::{Answered, Tally, Timers};
 use crate::types::mesh::Spent;
 use crate::types::origin::ChannelRef;
@@ -24,6 +28,9 @@ const POOL_BUFFER: usize = 64 << 10;
 /// Output of these sizes is handed to the transport with its memory. Less is copied, so that its buffer stays in the pool; more may be
 /// taken in many pieces, and the rest would have to be copied back.
 const HANDED_OVER: std::ops::RangeInclusive<usize> = 2 << 10..=64 << 10;
+
+/// A reply of a direct channel counts towards the channel's output of the turn if its body has at least so many bytes.
+const COUNTED_BYTES: usize = 4 << 10;
 
 /// Heavy requests that one channel executes at a time. The forwarder's channel serves many clients.
 const HEAVY: u32 = 4;
@@ -44,15 +51,73 @@ pub(crate) fn is_heavy(opcode: u8) -> bool {
 }
 
 /// A deferred request, with its arrival and its deadline.
-type Deferred = (Frame, Instant, Option<Instant>);
+type Deferred = (Submission, Instant, Option<Instant>);
 
-/// Where a reply can be encoded.
+/// Where a reply goes.
+#[must_use]
 pub(crate) enum Room<'a> {
     Here(&'a mut BytesMut),
+    Direct(&'a dyn Listener),
     /// Nowhere until earlier output is taken.
     Full,
     /// The channel is closed.
     Gone,
+}
+
+impl Room<'_> {
+    /// Delivers or encodes a reply. Returns `false` if the channel is full.
+    #[inline]
+    pub(super) fn put(self, reply: &Reply<'_>) -> bool {
+        match self {
+            Self::Here(output) => reply.encode(output),
+            Self::Direct(listener) => listener.deliver(reply),
+            Self::Full => return false,
+            Self::Gone => {}
+        }
+        true
+    }
+
+    /// Delivers a reply that is encoded already.
+    pub(super) fn put_encoded(self, mut encoded: &[u8]) {
+        match self {
+            Self::Here(output) => output.extend_from_slice(encoded),
+            Self::Direct(listener) => {
+                listener.deliver(&Reply::decode_first(&mut encoded).expect("invariant: a core encodes whole replies"));
+            }
+            Self::Full | Self::Gone => {}
+        }
+    }
+
+    /// Delivers the reply that `encode` appends.
+    pub(super) fn put_with(self, encode: impl FnOnce(&mut BytesMut)) {
+        match self {
+            Self::Here(output) => encode(output),
+            Self::Direct(_) => {
+                let mut encoded = BytesMut::new();
+                encode(&mut encoded);
+                self.put_encoded(&encoded);
+            }
+            Self::Full | Self::Gone => {}
+        }
+    }
+}
+
+/// The size of a reply.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Size {
+    pub(super) body_bytes: usize,
+    /// The bytes that count as unread at once.
+    pub(super) long_bytes: usize,
+}
+
+impl Size {
+    /// That of a reply which counts as unread only once its channel has been written.
+    pub(super) const fn of(body: &[u8]) -> Self {
+        Self {
+            body_bytes: body.len(),
+            long_bytes: 0,
+        }
+    }
 }
 
 /// A subscription to leader changes.
@@ -74,6 +139,9 @@ pub(crate) struct Channel {
     account: Rc<Account>,
     frontend: Frontend,
     output: BytesMut,
+    is_direct: bool,
+    /// Bytes of the [long replies](COUNTED_BYTES) that a direct channel has delivered since its last write.
+    delivered: usize,
     /// The size of the next output, if it is likely to be handed over; otherwise 0.
     expected: usize,
     /// Requests submitted and not answered, and how many of those being executed are [heavy](is_heavy).
@@ -117,6 +185,12 @@ impl Channel {
     /// Encoded replies that the front end has not taken.
     pub(crate) fn output(&self) -> &[u8] {
         &self.output
+    }
+
+    /// The bytes of replies since the front end last took all.
+    #[inline]
+    fn backlog(&self) -> usize {
+        self.output.len() + self.delivered
     }
 
     /// Whether every submitted request is answered, and the output taken.
@@ -176,9 +250,14 @@ impl Channel {
     #[cold]
     fn pay(&self) {
         if self.watcher.is_none() {
-            let bytes = self.output.len().saturating_sub(self.left) as u64;
-            self.account.allowance.spend(Spent { operations: 0, bytes });
+            self.pay_for(self.output.len().saturating_sub(self.left));
         }
+    }
+
+    #[cold]
+    fn pay_for(&self, bytes: usize) {
+        let bytes = bytes as u64;
+        self.account.allowance.spend(Spent { operations: 0, bytes });
     }
 
     #[cold]
@@ -208,6 +287,7 @@ pub(crate) struct Channels {
     drained_watchers: Vec<u64>,
     ended_watchers: Vec<u64>,
     pool: Vec<BytesMut>,
+    listener: Option<Rc<dyn Listener>>,
     tally: Tally,
 }
 
@@ -233,6 +313,27 @@ impl Channels {
     }
 
     pub(super) fn open(&mut self, client: ClientId, frontend: Frontend, account: Rc<Account>) -> ChannelRef {
+        self.insert(client, frontend, account, false)
+    }
+
+    /// Opens a direct channel.
+    ///
+    /// # Panics
+    /// If there is no listener.
+    pub(super) fn open_direct(&mut self, client: ClientId, account: Rc<Account>) -> ChannelRef {
+        assert!(self.listener.is_some(), "a direct channel needs a listener");
+        self.insert(client, Frontend::Redis, account, true)
+    }
+
+    pub(super) fn listener(&self) -> Option<&dyn Listener> {
+        self.listener.as_deref()
+    }
+
+    pub(super) fn set_listener(&mut self, listener: Rc<dyn Listener>) {
+        self.listener = Some(listener);
+    }
+
+    fn insert(&mut self, client: ClientId, frontend: Frontend, account: Rc<Account>, is_direct: bool) -> ChannelRef {
         self.serial = self.serial.wrapping_add(1);
         let serial = self.serial;
         let index = self.slab.insert(Channel {
@@ -241,6 +342,8 @@ impl Channels {
             account,
             frontend,
             output: BytesMut::new(),
+            is_direct,
+            delivered: 0,
             expected: 0,
             in_flight: 0,
             heavy: 0,
@@ -282,7 +385,7 @@ impl Channels {
     #[inline]
     pub(super) fn is_full(&self, channel: ChannelRef) -> bool {
         self.get(channel)
-            .is_some_and(|channel| channel.output.len() > self.output_limit)
+            .is_some_and(|channel| channel.backlog() > self.output_limit)
     }
 
     /// Whether every channel [is settled](Channel::is_settled).
@@ -314,14 +417,10 @@ impl Channels {
         }
     }
 
-    /// Where a reply is encoded, however much output waits. Counts the request as answered. `long` is the reply's length, if that is to count
-    /// at once.
+    /// Where a reply goes, however much output waits. Counts the request as answered.
     #[inline]
-    pub(super) fn reply(&mut self, channel: ChannelRef, answered: Answered, long: usize) -> Option<&mut BytesMut> {
-        match self.reply_within(channel, answered, usize::MAX, long) {
-            Room::Here(output) => Some(output),
-            Room::Full | Room::Gone => None,
-        }
+    pub(super) fn reply(&mut self, channel: ChannelRef, answered: Answered, size: Size) -> Room<'_> {
+        self.reply_within(channel, answered, usize::MAX, size)
     }
 
     /// As [`reply`](Self::reply), unless more than `limit` bytes are waiting.
@@ -335,16 +434,16 @@ impl Channels {
         channel: ChannelRef,
         answered: Answered,
         limit: usize,
-        long: usize,
+        size: Size,
     ) -> Room<'_> {
         let Some(found) = find(&mut self.slab, channel) else {
             return Room::Gone;
         };
-        if found.output.len() > limit {
+        if found.backlog() > limit {
             return Room::Full;
         }
-        if long > 0 {
-            found.set_unread(found.unread + long, &mut self.unread);
+        if size.long_bytes > 0 {
+            found.set_unread(found.unread + size.long_bytes, &mut self.unread);
         }
         debug_assert!(found.in_flight > 0, "a reply without a request");
         found.in_flight = found.in_flight.saturating_sub(1);
@@ -353,9 +452,20 @@ impl Channels {
         if is_heavy(answered.opcode) {
             found.undo_heavy();
         }
-        if !found.is_touched {
-            found.is_touched = true;
+        // Writing a direct channel only resets its counts and resumes its requests.
+        let needs_write =
+            !found.is_direct || size.body_bytes >= COUNTED_BYTES || size.long_bytes > 0 || found.is_stalled();
+        if needs_write && !std::mem::replace(&mut found.is_touched, true) {
             self.touched[found.frontend as usize].push(channel);
+        }
+        if found.is_direct
+            && let Some(listener) = &self.listener
+        {
+            found.delivered += if needs_write { size.body_bytes } else { 0 };
+            if found.account.allowance.is_limited() {
+                found.pay_for(HEADER_LEN + META_LEN + size.body_bytes);
+            }
+            return Room::Direct(&**listener);
         }
         if found.output.capacity() == 0 {
             found.take_buffer(&mut self.pool);
@@ -462,7 +572,7 @@ impl Channels {
             return false;
         };
         let left = found.output.len();
-        found.left = left;
+        (found.left, found.delivered) = (left, 0);
         if found.unread != left + found.in_transit {
             found.set_unread(left + found.in_transit, &mut self.unread);
         }
@@ -485,6 +595,12 @@ impl Channels {
             let is_behind = false;
             channel.subscription = Some(Subscription { id, sent, is_behind });
         }
+    }
+
+    /// Whether a subscriber that was behind has room again.
+    #[inline]
+    pub(super) fn has_caught_up(&self) -> bool {
+        !self.caught_up.is_empty()
     }
 
     /// Brings subscribers up to `changes` leader changes: `everyone`, or only those that have just caught up. `encode` appends a reply to a

@@ -174,6 +174,12 @@ impl Clients {
         self.closing.iter().any(|orders| !orders.is_empty())
     }
 
+    /// Whether this front end has orders to take.
+    #[inline]
+    pub(crate) fn has_closing_for(&self, frontend: Frontend) -> bool {
+        !self.closing[frontend as usize].is_empty()
+    }
+
     /// Notes that a client has sent `Hello`.
     pub(crate) fn greet(&mut self, id: ClientId, minor: u16) {
         if self.get(id).is_some() {

@@ -1,8 +1,9 @@
-//! Decodes each request of a turn and hands it to whoever executes it: a shard's batch, another core, the forwarder, or one of the service's
+//! Decodes each request of a turn, unless it is plain and so decoded already, and hands it to whoever executes it: a shard's batch, another core, the forwarder, or one of the service's
 //! parts. [`Dispatcher::execute`] is the one place that lists the operations, and translates them for the engine.
 //!
 //! Nothing here waits. A request is answered, batched, forwarded or deferred, and then forgotten.
 
+mod fast;
 mod jobs;
 mod keys;
 mod placement;
@@ -20,16 +21,18 @@ use generation_proto::access::Verb as AccessVerb;
 use generation_proto::backup::Backup;
 use generation_proto::diagnostics::Topic;
 use generation_proto::limits::SESSION_WINDOW;
-use generation_proto::request::{Scan, Scope, ShardSession, put_parts};
+use generation_proto::options::Idempotency;
+use generation_proto::request::{Scan, Scope, ShardSession};
 use generation_proto::trace::TraceContext;
 use generation_proto::{
-    Condition as WireCondition, Consistency, Frame, Limits, Opcode, Operation, Request, RequestOptions, Session, Side,
-    Status, Watch,
+    Condition as WireCondition, Consistency, Frame, Limits, Operation, Request, RequestOptions, Session, Side, Status,
+    Watch,
 };
+use generation_redis::{Chunks, Submission};
 
 use super::access::Access;
 use super::admin::{Admin, BackupContext, Backups};
-use super::admission::{self, Admission, Plain, Verdict};
+use super::admission::{self, Admission, Verdict};
 use super::atomic;
 use super::batcher::{Batcher, Reader};
 use super::channels::is_heavy;
@@ -70,6 +73,8 @@ struct Admitted<'t> {
     place: u32,
     incoming: &'t Incoming,
     request: Request<'t>,
+    /// The shard that its operation is about, if there is exactly one.
+    shard: Option<u16>,
     origin: Origin,
     deadline: Option<Instant>,
 }
@@ -94,6 +99,8 @@ pub(super) struct Dispatcher<'s, 't, D: Disk> {
     pub(super) admin: &'s mut Admin<D>,
     pub(super) counters: &'s mut Counters,
     pub(super) observer: &'s mut Observer,
+    /// Memory for the frames of plain requests that go to other nodes.
+    pub(super) chunks: &'s mut Chunks,
     /// The places of the requests to defer.
     pub(super) deferred: &'s mut Vec<u32>,
 }
@@ -103,91 +110,22 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
     pub(super) fn run(mut self, requests: &'t [Incoming]) -> Batcher<'t> {
         let mut admitted = None;
         for (place, incoming) in requests.iter().enumerate() {
-            if !self.plain(place as u32, incoming, &mut admitted) {
+            if !self.fast(place as u32, incoming, &mut admitted) {
                 self.decode(place as u32, incoming);
             }
         }
         self.batcher
     }
 
-    /// The fast path, for a `Get` or `Put` with no option but a deadline, on a shard of this core. Returns `false`, with nothing done, for any other.
-    /// `admitted` is the channel that last passed admission: requests come in runs, and the verdict holds while they are dispatched.
-    #[inline]
-    fn plain(&mut self, place: u32, incoming: &'t Incoming, admitted: &mut Option<Plain>) -> bool {
-        const GET: u8 = Opcode::Get.code();
-        const PUT: u8 = Opcode::Put.code();
-        let mut payload = &incoming.frame.payload[..];
-        if incoming.frame.options_len != 0 || incoming.deadline.is_some() {
-            let Some((options, body)) = payload.split_at_checked(incoming.frame.options_len.into()) else {
-                return false;
-            };
-            let has_others = !options.is_empty() && RequestOptions::lone_deadline(options).is_none();
-            if has_others || self.moment.is_past(incoming.lone_deadline()) {
-                return false;
-            }
-            payload = body;
-        }
-        let (key, value) = match incoming.frame.opcode {
-            GET => (payload, None),
-            PUT => match put_parts(payload) {
-                Some((key, value)) => (key, Some(value)),
-                None => return false,
-            },
-            _ => return false,
-        };
-        if key.is_empty()
-            || key.len() > self.limits.max_key_len
-            || value.is_some_and(|value| value.len() > self.limits.max_value_len)
-        {
-            return false;
-        }
-        let Some(shard) = self.router.plain_shard_of(key) else {
-            return false;
-        };
-        if let Source::Channel(channel) = incoming.source {
-            if admitted.as_ref().is_none_or(|plain| plain.channel != channel) {
-                *admitted = Admission::admit_plain(self.clients, self.replies, channel, self.moment.stopping);
-            }
-            if !admitted.as_ref().is_some_and(|plain| {
-                plain.allows(key, value.is_some())
-                    && (!(plain.needs_leader || self.router.is_split_off(shard)) || self.map.leads(shard))
-            }) {
-                return false;
-            }
-        }
-        if !self.router.is_local(shard) || matches!(incoming.source, Source::Mesh { may_leave: true, .. }) {
-            return false;
-        }
-        let (member, origin) = (self.shards.member(shard), incoming.origin());
-        if let Some(value) = value {
-            let command = Command::Put {
-                key,
-                value,
-                expires_at_ms: 0,
-                condition: Condition::None,
-            };
-            self.batcher.add_write(shard, member, origin, command);
-        } else {
-            let reader = Reader {
-                origin,
-                place,
-                consistency: 0,
-                database: 0,
-            };
-            self.batcher.add_lookup(shard, member, key, reader);
-        }
-        true
-    }
-
     #[inline(never)]
     fn decode(&mut self, place: u32, incoming: &'t Incoming) {
         let origin = incoming.origin();
-        let request = match Request::decode(&incoming.frame, &self.limits) {
+        let request = match incoming.request.decode(&self.limits) {
             Ok(request) => request,
             Err(error) => {
                 // The reply ends a heavy request, so one must begin.
                 if let Source::Channel(channel) = incoming.source
-                    && is_heavy(incoming.frame.opcode)
+                    && is_heavy(incoming.request.opcode())
                     && let Some(channel) = self.replies.channels_mut().get_mut(channel)
                 {
                     channel.begin_heavy();
@@ -220,6 +158,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
             place,
             incoming,
             request,
+            shard: self.shard_of(&incoming.request, &request),
             origin,
             deadline: incoming.deadline.or(timeout.map(|timeout| incoming.arrival + timeout)),
         };
@@ -243,7 +182,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         }
         match verdict {
             Verdict::Execute => self.execute(&admitted),
-            Verdict::ForwardUnlessLeading if self.shard_of(&request).is_some_and(|shard| self.map.leads(shard)) => {
+            Verdict::ForwardUnlessLeading if admitted.shard.is_some_and(|shard| self.map.leads(shard)) => {
                 self.execute(&admitted);
             }
             Verdict::Forward | Verdict::ForwardUnlessLeading => self.forward(&admitted),
@@ -259,7 +198,10 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         };
         let client = || self.clients.get(self.replies.channels().get(channel)?.client());
         self.forwarder.is_some()
-            && generation_proto::forward::is_asked(&incoming.frame)
+            && incoming
+                .request
+                .as_frame()
+                .is_some_and(generation_proto::forward::is_asked)
             && client().is_some_and(|client| client.frontend == Frontend::Quic)
             && !active(Mutant::ForwardIgnored)
     }
@@ -268,7 +210,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
     fn execute(&mut self, admitted: &Admitted<'t>) {
         let (origin, options) = (admitted.origin, &admitted.request.options);
         let condition = condition(options.condition);
-        let shard = self.shard_of(&admitted.request);
+        let shard = admitted.shard;
         if shard.is_some_and(|shard| !self.claim(admitted, shard)) {
             return;
         }
@@ -328,7 +270,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
             }
             Operation::Diagnostics(topic) => self.diagnostics(admitted, topic),
             Operation::Cluster { verb, body } => {
-                let body = admitted.incoming.frame.payload.slice_ref(body);
+                let body = admitted.incoming.request.payload().slice_ref(body);
                 self.admin.ask(
                     self.shards,
                     self.replies,
@@ -340,7 +282,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
             }
             // Admission answers the verbs that do not need the controller.
             Operation::Access { verb, body } => {
-                let body = admitted.incoming.frame.payload.slice_ref(body);
+                let body = admitted.incoming.request.payload().slice_ref(body);
                 let question = if verb == AccessVerb::Write {
                     Question::WritePolicy
                 } else {
@@ -367,7 +309,13 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
     }
 
     /// The shard that an operation is about, if there is exactly one.
-    fn shard_of(&self, request: &Request<'_>) -> Option<u16> {
+    fn shard_of(&self, submitted: &Submission, request: &Request<'_>) -> Option<u16> {
+        // The slot of an unsharded database may have changed since the gateway routed it.
+        if let Submission::Plain(plain) = submitted
+            && !submitted.is_unsharded()
+        {
+            return Some(self.router.shard_of_slot(plain.slot()));
+        }
         match request.operation.scope() {
             Scope::Key(key) => Some(self.router.shard_of(request.options.database, key)),
             Scope::Shard(shard) => Some(shard),
@@ -393,14 +341,14 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
 
     fn may_send_to(&self, core: CoreId, admitted: &Admitted<'_>) -> bool {
         self.replies
-            .may_forward(core, admitted.origin, admitted.incoming.frame.payload.len())
+            .may_forward(core, admitted.origin, admitted.incoming.request.payload().len())
     }
 
     fn send_to_core(&mut self, admitted: &Admitted<'_>, hop: Hop) {
         match admitted.incoming.source {
             Source::Channel(channel) if self.may_send_to(hop.core, admitted) => {
                 self.replies
-                    .forward(hop, channel, &admitted.incoming.frame, admitted.deadline);
+                    .forward(hop, channel, &admitted.incoming.request, admitted.deadline);
             }
             Source::Channel(_) => self.replies.busy(admitted.origin),
             Source::Mesh { .. } => self.replies.moving(admitted.origin),
@@ -413,10 +361,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         if let Scope::Multi(_) = operation.scope() {
             return self.multi(admitted, true);
         }
-        let Some(shard) = self
-            .shard_of(&admitted.request)
-            .filter(|_| is_forwardable(operation.opcode()))
-        else {
+        let Some(shard) = admitted.shard.filter(|_| is_forwardable(operation.opcode())) else {
             return self.execute(admitted);
         };
         let is_atomic = needs_atomic_format(operation.opcode());
@@ -435,7 +380,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         let request = Forward {
             origin: admitted.origin,
             shard,
-            frame: admitted.incoming.frame.clone(),
+            frame: admitted.incoming.request.to_frame(self.chunks),
             deadline: admitted.deadline,
         };
         self.submit(request, None);
@@ -470,7 +415,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
             _ => None,
         };
         let (is_late, is_misplaced) = (self.moment.is_past(deadline), self.is_misplaced(admitted));
-        let trace = self.observer.trace_of(&incoming.frame);
+        let trace = self.observer.trace_of(incoming.frame());
         let mut elsewhere: BTreeMap<CoreId, Vec<u32>> = BTreeMap::new();
         let mut latest: BTreeMap<&[u8], usize> = BTreeMap::new();
         parts.for_each(|position, key, part| {
@@ -502,7 +447,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
             } else if self.router.is_local(shard) {
                 if let Some(trace) = trace {
                     self.observer
-                        .follow(origin, trace, incoming.frame.opcode, self.moment.now);
+                        .follow(origin, trace, incoming.request.opcode(), self.moment.now);
                 }
                 self.execute_part(admitted, shard, origin, part);
             } else if gather.is_some() {
@@ -515,7 +460,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         for (core, positions) in elsewhere {
             if self.may_send_to(core, admitted) {
                 self.replies
-                    .forward_parts(Hop { core, may_leave }, gather, positions, &incoming.frame, deadline);
+                    .forward_parts(Hop { core, may_leave }, gather, positions, incoming.frame(), deadline);
             } else {
                 for position in positions {
                     self.replies.busy(Origin::Gather { gather, position });
@@ -559,7 +504,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
                 .batcher
                 .add_write(shard, self.shards.member(shard), origin, command);
         };
-        if let Some(session) = self.numbered(origin, session, options) {
+        if let Some(session) = self.numbered(origin, session, options.idempotency) {
             self.batcher.add_operation(shard, origin, operation(Some(session)));
         }
     }
@@ -569,7 +514,9 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         if !self.has_atomics(origin) {
             return;
         }
-        let session = options.session.map(|session| self.numbered(origin, session, options));
+        let session = options
+            .session
+            .map(|session| self.numbered(origin, session, options.idempotency));
         if session != Some(None) {
             let atomic = Atomic {
                 request,
@@ -583,7 +530,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
 
     /// Queues a read that is executed from its body.
     fn read_keys(&mut self, admitted: &Admitted<'t>, shard: u16, what: fn(Bytes) -> What) {
-        let frame = &admitted.incoming.frame;
+        let frame = admitted.incoming.frame();
         let what = || what(frame.payload.slice(usize::from(frame.options_len)..));
         if let Some(reader) = self.reader(admitted, shard, admitted.origin, |_| what()) {
             self.batcher.add_txn(shard, reader, what());
@@ -602,19 +549,19 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
     }
 
     /// A write's number in its session. `None`: it is outside the window, and has been refused.
-    fn numbered(&mut self, origin: Origin, session: Session, options: &RequestOptions) -> Option<SessionWrite> {
+    #[inline]
+    fn numbered(&mut self, origin: Origin, session: Session, key: Option<Idempotency>) -> Option<SessionWrite> {
         let session = SessionWrite {
             session: session.id,
             seq: session.seq,
             first_unacked: session.first_unacked,
-            share: options.idempotency.map(|option| self.key_share(option)),
+            share: key.map(|option| self.key_share(option)),
         };
         let window = self.session_window;
         if session.in_window() && session.seq - session.first_unacked < window {
             return Some(session);
         }
-        let message = format!("the session has {window} unacknowledged writes; wait for their replies");
-        self.replies.refuse(origin, Status::Busy, &message);
+        self.replies.window_full(origin, window);
         None
     }
 
@@ -673,7 +620,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         if is_replicated && (consistency != Consistency::Linearizable || deadline.is_some()) {
             let read = Read {
                 origin,
-                what: what(&admitted.incoming.frame.payload),
+                what: what(admitted.incoming.request.payload()),
                 database: admitted.request.options.database,
                 consistency,
                 deadline,
@@ -746,7 +693,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         );
         self.replies.channels_mut().watch(channel, number);
         for (core, shards) in elsewhere {
-            let frame = admitted.incoming.frame.clone();
+            let frame = admitted.incoming.frame().clone();
             let request = WatchRequest {
                 number,
                 shards,
@@ -779,6 +726,9 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
     fn stats(&mut self, admitted: &Admitted<'t>) {
         self.replies.copy_counters(&mut self.counters.stats);
         self.watches.copy_counters(&mut self.counters.stats);
+        if let Some(listener) = self.replies.channels().listener() {
+            listener.count(&mut self.counters.stats);
+        }
         let mut own = BytesMut::new();
         self.counters.encode(self.shards, &mut own);
         self.clients.encode_stats(self.router.core(), &mut own);
@@ -800,7 +750,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
 
     /// Answers a request of which every core answers a part, with `own` as this core's.
     fn gather_from_cores(&mut self, admitted: &Admitted<'t>, own: &[u8]) {
-        let (this, cores, frame) = (self.router.core(), self.router.cores(), &admitted.incoming.frame);
+        let (this, cores, frame) = (self.router.core(), self.router.cores(), admitted.incoming.frame());
         let position = u32::from(this);
         let origin = match admitted.incoming.source {
             Source::Mesh { core, ticket, .. } => Origin::MeshGather { core, ticket, position },

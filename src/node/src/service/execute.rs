@@ -20,14 +20,15 @@ use generation_proto::Limits;
 
 use self::lookups::Freshness;
 pub(super) use self::writes::BULK_BYTES;
-use super::batcher::Batch;
+use super::batcher::{Batch, Reader};
 use super::inbox::{Incoming, Moment};
 use super::observe::Observer;
 use super::replies::Replies;
 use crate::cluster::databases::KnownDatabases;
 use crate::env::disk::Disk;
-use crate::shard::group::Group;
+use crate::shard::group::{Group, Token};
 use crate::shard::local::Member;
+use crate::shard::proposer::{Answer, Write};
 use crate::shard::standalone::Standalone;
 use crate::types::config::NodeLimits;
 use crate::types::origin::Origin;
@@ -42,6 +43,11 @@ const NOT_A_STRING: &str = generation_proto::txn::Outcome::WrongType.message();
 pub(super) struct Scratch {
     page: BytesMut,
     query: Vec<u8>,
+    /// Empty between uses: the writes for a proposer, its answers, and the lookups of confirmed reads.
+    writes: Vec<Write<'static, Token>>,
+    answers: Vec<(Token, Answer)>,
+    keys: Vec<&'static [u8]>,
+    readers: Vec<Reader>,
     /// Lookups that met an entry past its time: place in the batch, and version.
     expired: Vec<(usize, Version)>,
     /// A turn, and the bytes that read-only transactions and queries have returned in it.
@@ -82,7 +88,9 @@ impl Executor<'_> {
                     group.throttle(this.moment.now);
                     this.propose(shard, group, batch);
                 }
-                this.start_reads(shard, group, batch);
+                if batch.has_reads() {
+                    this.start_reads(shard, group, batch);
+                }
                 group.confirm(this.moment.now);
                 this.settle(shard, group);
             }),

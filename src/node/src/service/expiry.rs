@@ -53,6 +53,12 @@ impl Sweeper {
         }
     }
 
+    /// Whether a step is unfinished.
+    #[inline]
+    pub(super) fn has_work(&self) -> bool {
+        !self.remaining.is_empty()
+    }
+
     /// Does one turn's part of the step. Returns whether more is left.
     pub(super) fn advance<D: Disk>(&mut self, shards: &mut LocalShards<D>, now: Instant, reading: &Reading) -> bool {
         let mut budget = SWEPT_PER_TURN;

@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use generation_proto::{Frame, RequestOptions};
+use generation_redis::Submission;
 
 use super::channels::{Channel, Channels, is_heavy};
 use crate::types::ids::CoreId;
@@ -48,7 +49,7 @@ pub(super) enum Source {
     },
 }
 
-/// A request that is not decoded yet.
+/// A request that is not admitted yet.
 #[derive(Debug)]
 pub(super) struct Incoming {
     pub(super) source: Source,
@@ -58,32 +59,41 @@ pub(super) struct Incoming {
     pub(super) deadline: Option<Instant>,
     /// For a multi-key request of another core: the positions of the keys that this core answers, ascending.
     pub(super) positions: Box<[u32]>,
-    pub(super) frame: Frame,
+    pub(super) request: Submission,
 }
 
 impl Incoming {
     #[inline]
-    fn new(channel: ChannelRef, frame: Frame, arrival: Instant, deadline: Option<Instant>) -> Self {
+    fn new(channel: ChannelRef, request: Submission, arrival: Instant, deadline: Option<Instant>) -> Self {
         Self {
             source: Source::Channel(channel),
             arrival,
             deadline,
             positions: Box::default(),
-            frame,
+            request,
         }
+    }
+
+    /// The frame of an operation that is never plain.
+    pub(super) fn frame(&self) -> &Frame {
+        let frame = self.request.as_frame();
+        frame.expect("invariant: only an operation on one string is plain")
     }
 
     /// The deadline of a request that has no other option.
     #[inline]
     pub(super) fn lone_deadline(&self) -> Option<Instant> {
-        let options = self.frame.payload.get(..self.frame.options_len.into())?;
+        let Some(frame) = self.request.as_frame() else {
+            return self.deadline;
+        };
+        let options = frame.payload.get(..frame.options_len.into())?;
         let timeout = RequestOptions::lone_deadline(options).map(|ms| Duration::from_millis(ms.into()));
         self.deadline.or(timeout.map(|timeout| self.arrival + timeout))
     }
 
     #[inline]
     pub(super) fn origin(&self) -> Origin {
-        let (id, opcode) = (self.frame.request_id, self.frame.opcode);
+        let (id, opcode) = (self.request.id(), self.request.opcode());
         match self.source {
             Source::Channel(channel) => Origin::Channel { channel, id, opcode },
             Source::Mesh { core, ticket, .. } => Origin::Mesh {
@@ -97,8 +107,8 @@ impl Incoming {
 
     #[inline]
     pub(super) fn work(&self) -> usize {
-        let bytes = self.frame.payload.len();
-        if is_heavy(self.frame.opcode) {
+        let bytes = self.request.payload().len();
+        if self.request.as_frame().is_some_and(|frame| is_heavy(frame.opcode)) {
             // A key takes as few as three bytes.
             PAGE_WORK + 16 * bytes
         } else {
@@ -128,12 +138,14 @@ pub(crate) struct Submitter<'a> {
 
 impl Submitter<'_> {
     #[inline]
-    pub(crate) fn submit(&mut self, frame: Frame, arrival: Instant) {
-        self.requests.push(Incoming::new(self.reference, frame, arrival, None));
+    pub(crate) fn submit(&mut self, request: impl Into<Submission>, arrival: Instant) {
+        self.requests
+            .push(Incoming::new(self.reference, request.into(), arrival, None));
     }
 }
 
 impl Drop for Submitter<'_> {
+    #[inline]
     fn drop(&mut self) {
         let count = self.requests.len() - self.before;
         self.channel.expect_replies(count as u32);
@@ -174,13 +186,13 @@ impl Inbox {
             arrival: now,
             deadline: request.deadline,
             positions: request.positions,
-            frame: request.frame,
+            request: request.request,
         }));
     }
 
     /// Adds a request whose deadline is known.
     pub(super) fn add(&mut self, channel: ChannelRef, frame: Frame, now: Instant, deadline: Option<Instant>) {
-        self.requests.push(Incoming::new(channel, frame, now, deadline));
+        self.requests.push(Incoming::new(channel, frame.into(), now, deadline));
     }
 
     /// Adds a request that has waited for its identity's limits.
@@ -207,7 +219,16 @@ impl Inbox {
     }
 
     /// Starts a turn of about `limit` requests. However much other cores have sent, half a turn is left for this core's channels.
+    #[inline]
     pub(super) fn begin(&mut self, limit: usize) {
+        if self.requests.is_empty() {
+            (self.work, self.counted, self.limit) = (0, 0, limit);
+        } else {
+            self.begin_with_backlog(limit);
+        }
+    }
+
+    fn begin_with_backlog(&mut self, limit: usize) {
         let mut work = 0;
         let cut = self.requests.iter().position(|request| {
             let is_full = work >= WORK;
@@ -222,6 +243,7 @@ impl Inbox {
     }
 
     /// Whether this turn takes more requests.
+    #[inline]
     pub(super) fn has_room(&mut self) -> bool {
         self.work += self.requests[self.counted..].iter().map(Incoming::work).sum::<usize>();
         self.counted = self.requests.len();
@@ -229,6 +251,7 @@ impl Inbox {
     }
 
     /// Retries a channel's deferred requests, or lets it submit new ones.
+    #[inline]
     pub(super) fn intake<'a>(&'a mut self, channels: &'a mut Channels, reference: ChannelRef) -> Intake<'a> {
         let is_full = channels.is_full(reference);
         let Some(channel) = channels.get_mut(reference) else {
@@ -242,8 +265,9 @@ impl Inbox {
         if !deferred.is_empty() {
             // Their replies may fill the output again, so few are retried at a time, and nothing newer joins them.
             let retried = deferred.drain(..deferred.len().min(RETRIED));
-            self.requests
-                .extend(retried.map(|(frame, arrival, deadline)| Incoming::new(reference, frame, arrival, deadline)));
+            self.requests.extend(
+                retried.map(|(request, arrival, deadline)| Incoming::new(reference, request, arrival, deadline)),
+            );
             return Intake::Retrying;
         }
         Intake::Open(Submitter {
@@ -273,11 +297,13 @@ impl Inbox {
             {
                 channel
                     .deferred()
-                    .push_front((request.frame.clone(), request.arrival, request.deadline));
+                    .push_front((request.request.clone(), request.arrival, request.deadline));
             }
         }
         self.requests.clear();
-        self.requests.append(&mut self.excess);
+        if !self.excess.is_empty() {
+            self.requests.append(&mut self.excess);
+        }
         self.counted = 0;
     }
 

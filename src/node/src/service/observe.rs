@@ -27,7 +27,8 @@ use std::time::{Duration, Instant};
 use bytes::BytesMut;
 use generation_proto::diagnostics::{Key, SlowRequest, Stage, Topic, operation_name};
 use generation_proto::trace::TraceContext;
-use generation_proto::{Class, Frame, Limits, Opcode, Request, Status};
+use generation_proto::{Class, Frame, Limits, Opcode, Status};
+use generation_redis::Submission;
 
 use self::hot::HotKeys;
 use self::large::LargeKeys;
@@ -130,7 +131,7 @@ impl Observer {
         let Some(channel) = channel.filter(|channel| channel.frontend() != Frontend::Forwarder) else {
             return;
         };
-        let Ok(request) = Request::decode(&incoming.frame, limits) else {
+        let Ok(request) = incoming.request.decode(limits) else {
             return;
         };
         channel.timers().weigh(request.id, incoming.arrival, weight);
@@ -212,7 +213,7 @@ impl Observer {
                 opcode: frame.opcode,
                 requests: 1,
                 forward_us: micros(since, now),
-                key: first_key(frame, |key| key.map(Key::new).unwrap_or_default()),
+                key: first_key(&frame.clone().into(), |_, key| key.map(Key::new).unwrap_or_default()),
                 ..SlowRequest::default()
             };
             self.slow.add(request, Some(origin));
@@ -236,15 +237,15 @@ impl Observer {
         let waiting = || requests.iter().filter(|request| request.arrival <= oldest.arrival);
         // The heaviest is the likeliest cause.
         let first = waiting().max_by_key(|request| request.work()).unwrap_or(oldest);
-        let (key, shard) = first_key(&first.frame, |key| {
+        let (key, shard) = first_key(&first.request, |database, key| {
             (
                 key.map(Key::new).unwrap_or_default(),
-                key.map(|key| router.shard_of(database_of(&first.frame), key)),
+                key.map(|key| router.shard_of(database, key)),
             )
         });
         let request = SlowRequest {
             shard,
-            opcode: first.frame.opcode,
+            opcode: first.request.opcode(),
             requests: waiting().count() as u32,
             queue_us: micros(first.arrival, moment.now),
             apply_us: micros(moment.now, now),
@@ -354,26 +355,17 @@ fn micros(from: Instant, to: Instant) -> u64 {
     Duration::as_micros(&to.saturating_duration_since(from)) as u64
 }
 
+/// Works with the database of a request, and its first key if it has one.
 #[cold]
-fn database_of(frame: &Frame) -> u8 {
+fn first_key<T>(request: &Submission, work: impl FnOnce(u8, Option<&[u8]>) -> T) -> T {
     let limits = Limits {
-        max_value_len: frame.payload.len(),
+        max_value_len: request.payload().len(),
         ..Limits::default()
     };
-    Request::decode(frame, &limits).map_or(0, |request| request.options.database)
-}
-
-/// Works with the first key of a request, if it has one.
-#[cold]
-fn first_key<T>(frame: &Frame, work: impl FnOnce(Option<&[u8]>) -> T) -> T {
-    let limits = Limits {
-        max_value_len: frame.payload.len(),
-        ..Limits::default()
-    };
-    let request = Request::decode(frame, &limits).ok();
+    let request = request.decode(&limits).ok();
     let mut key = request.and_then(|request| request.operation.key());
     if let Some(parts) = request.as_ref().and_then(Parts::of) {
         parts.for_each(|_, part, _| key = key.or(Some(part)));
     }
-    work(key)
+    work(request.map_or(0, |request| request.options.database), key)
 }

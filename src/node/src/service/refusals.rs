@@ -94,6 +94,13 @@ impl Replies {
         self.refuse(origin, Status::Busy, message);
     }
 
+    /// Refuses a write that is outside its session's window.
+    #[cold]
+    pub(super) fn window_full(&mut self, origin: Origin, window: u64) {
+        let message = format!("the session has {window} unacknowledged writes; wait for their replies");
+        self.refuse(origin, Status::Busy, &message);
+    }
+
     /// Refuses a job whose shard has changed since it ran.
     pub(super) fn outdated(&mut self, origin: Origin) {
         self.refuse(origin, Status::Busy, "the shard changed while the script or block ran");

@@ -9,13 +9,15 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use bytes::BytesMut;
+use generation_proto::frame::HEADER_LEN;
 use generation_proto::limits::FRAME_OVERHEAD;
-use generation_proto::reply::{MultiResult, ReplyTemplate, ReplyWriter, status_of};
+use generation_proto::reply::{META_LEN, MultiResult, ReplyTemplate, ReplyWriter, status_of};
 use generation_proto::{Frame, Opcode, Reply, ReplyMeta, ReplyOptions, Status, shares};
+use generation_redis::Submission;
 use slab::Slab;
 
 use super::accounts::{Account, Claim, Load};
-use super::channels::{Channels, Room};
+use super::channels::{Channels, Room, Size};
 use super::outcome;
 use super::tally::Answered;
 use crate::env::{CoreId, Env};
@@ -93,6 +95,8 @@ pub(super) struct Replies {
     gathered: usize,
     tickets: Slab<Ticket>,
     links: Vec<Link>,
+    /// Some link may have output.
+    has_mail: bool,
     /// Maximum bytes of values and results in one multi-key reply.
     reply_bytes: usize,
     stream_reply_bytes: usize,
@@ -141,6 +145,7 @@ impl Replies {
             gathered: 0,
             tickets: Slab::new(),
             links: (0..cores).map(|_| Link::default()).collect(),
+            has_mail: false,
             reply_bytes: config.limits.max_frame_len() - FRAME_OVERHEAD,
             stream_reply_bytes: limits.stream_reply_bytes,
             forwarded_reply_bytes: limits.forwarded_reply_bytes,
@@ -193,12 +198,12 @@ impl Replies {
             _ if long.is_none() && !is_write => self.refuse(origin, Status::Busy, UNREAD),
             Origin::Channel { channel, id, opcode } => {
                 let status = outcome::of_reply(opcode, reply.meta.status, reply.body);
-                if let Some(out) = self
-                    .channels
-                    .reply(channel, Answered { id, opcode, status }, long.unwrap_or(0))
-                {
-                    Reply { id, opcode, ..*reply }.encode(out);
-                }
+                let size = Size {
+                    body_bytes: reply.body.len(),
+                    long_bytes: long.unwrap_or(0),
+                };
+                let room = self.channels.reply(channel, Answered { id, opcode, status }, size);
+                room.put(&Reply { id, opcode, ..*reply });
             }
             Origin::Mesh { .. } | Origin::MeshGather { .. } if !is_write => {
                 self.reply_read(origin, &reply.meta, &reply.options, reply.body);
@@ -222,16 +227,16 @@ impl Replies {
         match origin {
             Origin::Channel { channel, id, opcode } => {
                 let status = outcome::of_reply(opcode, meta.status, body);
-                if let Some(out) = self.channels.reply(channel, Answered { id, opcode, status }, 0) {
-                    Reply {
-                        id,
-                        opcode,
-                        meta: *meta,
-                        options: *options,
-                        body,
-                    }
-                    .encode(out);
-                }
+                let room = self
+                    .channels
+                    .reply(channel, Answered { id, opcode, status }, Size::of(body));
+                room.put(&Reply {
+                    id,
+                    opcode,
+                    meta: *meta,
+                    options: *options,
+                    body,
+                });
             }
             Origin::Mesh {
                 core,
@@ -239,7 +244,7 @@ impl Replies {
                 id,
                 opcode,
             } => {
-                let link = &mut self.links[usize::from(core)];
+                let link = self.link(core);
                 let start = link.replies.len();
                 Reply {
                     id,
@@ -267,7 +272,7 @@ impl Replies {
                 });
             }
             Origin::MeshGather { core, ticket, position } => {
-                let link = &mut self.links[usize::from(core)];
+                let link = self.link(core);
                 let start = link.replies.len();
                 result(meta, options, body).encode(&mut link.replies);
                 let len = (link.replies.len() - start) as u32;
@@ -346,23 +351,21 @@ impl Replies {
                     return true;
                 };
                 let status = outcome::of_reply(opcode, meta.status, value);
-                match self.channels.reply_within(
-                    channel,
-                    Answered { id, opcode, status },
-                    self.stream_reply_bytes,
-                    long,
-                ) {
-                    Room::Here(out) => Reply {
-                        id,
-                        opcode,
-                        meta: *meta,
-                        options: *options,
-                        body: value,
-                    }
-                    .encode(out),
-                    Room::Full => return false,
-                    Room::Gone => {}
-                }
+                let size = Size {
+                    body_bytes: value.len(),
+                    long_bytes: long,
+                };
+                let answered = Answered { id, opcode, status };
+                let room = self
+                    .channels
+                    .reply_within(channel, answered, self.stream_reply_bytes, size);
+                return room.put(&Reply {
+                    id,
+                    opcode,
+                    meta: *meta,
+                    options: *options,
+                    body: value,
+                });
             }
             Origin::Mesh { core, .. } | Origin::MeshGather { core, .. }
                 if self.links[usize::from(core)].replies.len() > self.forwarded_reply_bytes =>
@@ -383,7 +386,7 @@ impl Replies {
     pub(super) fn reply_plainly(
         &mut self,
         (channel, id, opcode): (ChannelRef, u64, u8),
-        template: &mut ReplyTemplate,
+        (meta, template): (&ReplyMeta, &mut ReplyTemplate),
         (status, version): (Status, u64),
         value: &[u8],
     ) -> bool {
@@ -392,11 +395,26 @@ impl Replies {
             return true;
         };
         let status = status.code();
+        let size = Size {
+            body_bytes: value.len(),
+            long_bytes: long,
+        };
         match self
             .channels
-            .reply_within(channel, Answered { id, opcode, status }, self.stream_reply_bytes, long)
+            .reply_within(channel, Answered { id, opcode, status }, self.stream_reply_bytes, size)
         {
             Room::Here(out) => template.append(out, id, opcode, status, version, value),
+            Room::Direct(listener) => listener.deliver(&Reply {
+                id,
+                opcode,
+                meta: ReplyMeta {
+                    version,
+                    status,
+                    ..*meta
+                },
+                options: ReplyOptions::default(),
+                body: value,
+            }),
             Room::Full => return false,
             Room::Gone => {}
         }
@@ -410,7 +428,7 @@ impl Replies {
                 self.result(gather, position, 0, |out, _| out.extend_from_slice(part));
             }
             Origin::MeshGather { core, ticket, position } => {
-                let link = &mut self.links[usize::from(core)];
+                let link = self.link(core);
                 link.replies.extend_from_slice(part);
                 link.answers.push(ForwardedReply {
                     ticket,
@@ -482,13 +500,13 @@ impl Replies {
     }
 
     /// Forwards a request with one key, or one about a shard.
-    pub(super) fn forward(&mut self, hop: Hop, channel: ChannelRef, frame: &Frame, deadline: Option<Instant>) {
+    pub(super) fn forward(&mut self, hop: Hop, channel: ChannelRef, request: &Submission, deadline: Option<Instant>) {
         let ticket = Ticket::Whole {
             channel,
-            id: frame.request_id,
-            opcode: frame.opcode,
+            id: request.id(),
+            opcode: request.opcode(),
         };
-        self.send(hop, ticket, Box::default(), frame, deadline);
+        self.send(hop, ticket, Box::default(), request.clone(), deadline);
     }
 
     /// Forwards the keys at `positions` of a request whose results are gathered here.
@@ -505,14 +523,21 @@ impl Replies {
             positions: positions.clone(),
             left: positions.len() as u32,
         };
-        self.send(hop, ticket, positions.into(), frame, deadline);
+        self.send(hop, ticket, positions.into(), frame.clone().into(), deadline);
     }
 
-    fn send(&mut self, hop: Hop, ticket: Ticket, positions: Box<[u32]>, frame: &Frame, deadline: Option<Instant>) {
+    fn send(
+        &mut self,
+        hop: Hop,
+        ticket: Ticket,
+        positions: Box<[u32]>,
+        request: Submission,
+        deadline: Option<Instant>,
+    ) {
         let Hop { core, may_leave } = hop;
         // The parts of a multi-key request share its frame.
         let sharers = if positions.is_empty() { 1 } else { self.links.len() - 1 };
-        let (bytes, (limit, used)) = (frame.payload.len() / sharers.max(1), self.load(core));
+        let (bytes, (limit, used)) = (request.payload().len() / sharers.max(1), self.load(core));
         let claim = match ticket {
             _ if used.is_light(limit) => None,
             Ticket::Whole { channel, id, opcode } => self.claim(core, Origin::Channel { channel, id, opcode }, bytes),
@@ -525,14 +550,14 @@ impl Replies {
         self.ticket_bytes[ticket] = (bytes, claim);
         self.forwarded_bytes += bytes;
         let ticket = ticket as u32;
-        let link = &mut self.links[usize::from(core)];
+        let link = self.link(core);
         link.outstanding += 1;
         link.requests.push(ForwardedRequest {
             ticket,
             deadline,
             may_leave,
             positions,
-            frame: frame.clone(),
+            request,
         });
     }
 
@@ -552,9 +577,9 @@ impl Replies {
                         status_of(&encoded)
                     };
                     let status = status.unwrap_or(Status::Internal.code());
-                    if let Some(out) = self.channels.reply(channel, Answered { id, opcode, status }, 0) {
-                        out.extend_from_slice(&encoded);
-                    }
+                    let size = Size::of(encoded.get(HEADER_LEN + META_LEN..).unwrap_or_default());
+                    let room = self.channels.reply(channel, Answered { id, opcode, status }, size);
+                    room.put_encoded(&encoded);
                 }
                 (Some(Ticket::Parts { gather, left, .. }), Some(position)) => {
                     let gather = *gather;
@@ -577,7 +602,21 @@ impl Replies {
     }
 
     /// Sends this turn's output to the other cores.
+    #[inline]
     pub(super) fn flush<E: Env>(&mut self, env: &E, stats: &mut NodeStats) {
+        if self.has_mail {
+            self.send_mail(env, stats);
+        }
+    }
+
+    /// The link to a core, for adding output.
+    fn link(&mut self, core: CoreId) -> &mut Link {
+        self.has_mail = true;
+        &mut self.links[usize::from(core)]
+    }
+
+    fn send_mail<E: Env>(&mut self, env: &E, stats: &mut NodeStats) {
+        self.has_mail = false;
         for core in 0..self.links.len() as CoreId {
             let link = &mut self.links[usize::from(core)];
             if !link.answers.is_empty() {
@@ -589,6 +628,7 @@ impl Replies {
             while let Some(message) = link.outbox.pop_front() {
                 if let Err(message) = env.mesh_send(core, message) {
                     link.outbox.push_front(message);
+                    self.has_mail = true;
                     break;
                 }
             }
@@ -615,7 +655,7 @@ impl Replies {
 
     /// Queues a message that must reach `core`.
     pub(super) fn post(&mut self, core: CoreId, message: MeshMessage) {
-        self.links[usize::from(core)].outbox.push_back(message);
+        self.link(core).outbox.push_back(message);
     }
 
     /// Refuses requests that found the other core's queue full.
@@ -682,18 +722,21 @@ impl Replies {
             opcode: gather.opcode,
             status: outcome::of_reply(gather.opcode, meta.status, &gather.bytes),
         };
-        let Some(out) = self.channels.reply(gather.channel, answered, gather.bytes.len()) else {
-            return;
+        let size = Size {
+            body_bytes: gather.bytes.len(),
+            long_bytes: gather.bytes.len(),
         };
-        out.reserve(gather.bytes.len());
-        let writer = ReplyWriter::begin(out, gather.opcode, gather.id, &meta, &ReplyOptions::default());
-        if gather.opcode == Opcode::Stats.code() {
-            stats::encode_totals(&gather.bytes, out);
-        }
-        for (start, len) in gather.places {
-            out.extend_from_slice(&gather.bytes[start as usize..(start + len) as usize]);
-        }
-        writer.end(out);
+        self.channels.reply(gather.channel, answered, size).put_with(|out| {
+            out.reserve(gather.bytes.len());
+            let writer = ReplyWriter::begin(out, gather.opcode, gather.id, &meta, &ReplyOptions::default());
+            if gather.opcode == Opcode::Stats.code() {
+                stats::encode_totals(&gather.bytes, out);
+            }
+            for (start, len) in gather.places {
+                out.extend_from_slice(&gather.bytes[start as usize..(start + len) as usize]);
+            }
+            writer.end(out);
+        });
     }
 }
 

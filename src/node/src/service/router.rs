@@ -46,6 +46,7 @@ impl Router {
     }
 
     /// Catches up with the assignment. Returns whether a shard has moved.
+    #[inline]
     pub(super) fn refresh(&mut self) -> bool {
         let has_changed = self.moves != self.assignment.changes();
         if has_changed {
@@ -101,6 +102,12 @@ impl Router {
     #[inline]
     pub(super) fn plain_shard_of(&self, key: &[u8]) -> Option<u16> {
         self.is_plain.then(|| self.table.shard_of(key))
+    }
+
+    /// [`Router::plain_shard_of`] for a key whose slot is known.
+    #[inline]
+    pub(super) fn plain_shard_of_slot(&self, slot: u16) -> Option<u16> {
+        self.is_plain.then(|| self.table.shard_of_slot(slot))
     }
 
     pub(super) fn shard_of_slot(&self, slot: u16) -> u16 {

@@ -12,7 +12,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use generation_proto::request::Scope;
-use generation_proto::{Limits, Opcode, OpcodeKind, Operation, Request, shares};
+use generation_proto::{Limits, Opcode, OpcodeKind, Operation, shares};
 
 use super::accounts::Account;
 use super::channels::is_heavy;
@@ -111,7 +111,7 @@ impl Throttle {
             allowance.spend(cost);
             return Some(request);
         }
-        let len = request.frame.payload.len() + REQUEST_BYTES;
+        let len = request.request.payload().len() + REQUEST_BYTES;
         if wait > MAX_DELAY || !shares::admits(self.max_bytes, self.bytes, account.delayed.get(), len) {
             refuse(&request, account, wait.max(MIN_RETRY), cx);
             return None;
@@ -129,7 +129,7 @@ impl Throttle {
 fn refuse(request: &Incoming, account: &Account, wait: Duration, cx: &mut Context<'_>) {
     // The reply ends a heavy request, so one must begin.
     if let Source::Channel(channel) = request.source
-        && is_heavy(request.frame.opcode)
+        && is_heavy(request.request.opcode())
         && let Some(channel) = cx.replies.channels_mut().get_mut(channel)
     {
         channel.begin_heavy();
@@ -146,15 +146,18 @@ fn refuse(request: &Incoming, account: &Account, wait: Duration, cx: &mut Contex
 
 /// What a request takes of an allowance, beside its reply. `None` unless it reads or writes entries.
 fn cost(request: &Incoming, limits: &Limits) -> Option<Spent> {
-    let opcode = Opcode::from_code(request.frame.opcode)?;
+    let opcode = Opcode::from_code(request.request.opcode())?;
     let operations = match opcode.kind() {
         OpcodeKind::Node | OpcodeKind::Session | OpcodeKind::Admin => return None,
         _ if matches!(opcode, Opcode::Get | Opcode::Put) => 1,
-        _ => Request::decode(&request.frame, limits).map_or(1, |request| operations(&request.operation)),
+        _ => request
+            .request
+            .decode(limits)
+            .map_or(1, |request| operations(&request.operation)),
     };
     Some(Spent {
         operations: operations.max(1) as u64,
-        bytes: request.frame.payload.len() as u64,
+        bytes: request.request.payload().len() as u64,
     })
 }
 

@@ -71,7 +71,7 @@ use crate::raft::wire::{self, kind};
 use crate::shard::meter::Meter;
 use crate::shard::proposer::Proposer;
 use crate::types::origin::Origin;
-use crate::types::time::{Reading, ShardClock};
+use crate::types::time::{Reading, ShardClock, earlier};
 
 /// Timeout after which a proposal is in doubt. It is far longer than an election, to allow for disk stalls.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -203,14 +203,8 @@ impl<D: Disk> Group<D> {
 
     /// The earliest deadline of anything that waits.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        [
-            self.proposer.next_deadline(),
-            self.reads.next_deadline(),
-            self.gate.next_check(),
-        ]
-        .into_iter()
-        .flatten()
-        .min()
+        let others = earlier(self.reads.next_deadline(), self.gate.next_check());
+        earlier(self.proposer.next_deadline(), others)
     }
 
     /// Whether a write may be proposed.

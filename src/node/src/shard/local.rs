@@ -17,7 +17,7 @@ use crate::env::disk::Disk;
 use crate::raft::history::History;
 use crate::types::config::CoreConfig;
 use crate::types::origin::Origin;
-use crate::types::time::{Reading, ShardTime};
+use crate::types::time::{Reading, ShardTime, earlier};
 
 /// How far a shard has applied its log.
 #[derive(Debug, Clone, Copy)]
@@ -93,7 +93,7 @@ impl<D: Disk> Member<D> {
 pub(crate) struct LocalShards<D: Disk> {
     /// By shard.
     members: Vec<Member<D>>,
-    /// The groups that have requests waiting, or had until the last tick.
+    /// The groups that have requests waiting, or a deadline.
     occupied: Vec<u16>,
     /// The epoch of standalone shards.
     epoch: u32,
@@ -275,14 +275,16 @@ impl<D: Disk> LocalShards<D> {
         active
     }
 
-    /// Tracks a group, if requests wait for it.
+    /// Tracks a group for as long as something waits for it. Call it after working with the group.
     pub(crate) fn occupy(&mut self, shard: u16) {
-        if let Member::Group(group) = &mut self.members[usize::from(shard)]
-            && !group.is_occupied
-            && !group.is_idle()
-        {
-            group.is_occupied = true;
-            self.occupied.push(shard);
+        let Member::Group(group) = &mut self.members[usize::from(shard)] else {
+            return;
+        };
+        let is_occupied = is_awaited(group);
+        match (std::mem::replace(&mut group.is_occupied, is_occupied), is_occupied) {
+            (false, true) => self.occupied.push(shard),
+            (true, false) => self.occupied.retain(|other| *other != shard),
+            _ => {}
         }
     }
 
@@ -292,7 +294,7 @@ impl<D: Disk> LocalShards<D> {
             let Member::Group(group) = &mut self.members[usize::from(*shard)] else {
                 return false;
             };
-            group.is_occupied = !group.is_idle();
+            group.is_occupied = is_awaited(group);
             group.is_occupied
         });
     }
@@ -342,9 +344,7 @@ impl<D: Disk> LocalShards<D> {
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         let hedge = self.context.as_ref()?.confirmer.borrow().next_deadline();
         self.occupied()
-            .filter_map(|(_, group)| group.next_deadline())
-            .chain(hedge)
-            .min()
+            .fold(hedge, |first, (_, group)| earlier(first, group.next_deadline()))
     }
 
     /// Whether no request waits for a group.
@@ -362,4 +362,9 @@ impl<D: Disk> LocalShards<D> {
         let unserved = self.occupied().filter(|(_, group)| !group.postponed.is_empty());
         unserved.map(|(shard, _)| shard)
     }
+}
+
+/// Whether a request waits for a group, or the group for a deadline.
+fn is_awaited<D: Disk>(group: &Group<D>) -> bool {
+    !group.is_idle() || group.next_deadline().is_some()
 }

@@ -190,7 +190,7 @@ pub struct ForwardedRequest {
     /// For a multi-key request: the positions of the keys that the receiver is to answer, ascending.
     pub positions: Box<[u32]>,
     /// The request.
-    pub frame: Frame,
+    pub request: generation_redis::Submission,
 }
 
 /// Replies, concatenated in one buffer.

@@ -267,6 +267,15 @@ mod testing {
     }
 }
 
+/// The earlier of two deadlines.
+#[inline]
+pub(crate) fn earlier<T: Ord>(a: Option<T>, b: Option<T>) -> Option<T> {
+    match (a, b) {
+        (Some(a), Some(b)) => Some(a.min(b)),
+        (deadline, None) | (None, deadline) => deadline,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

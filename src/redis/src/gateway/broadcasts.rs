@@ -28,7 +28,7 @@ impl Gateway {
     /// The next request for other cores. Their answers must be given to [`Gateway::broadcast_ended`], in bounded time.
     #[inline]
     pub fn next_broadcast(&mut self) -> Option<Broadcast> {
-        self.shared.outbox.next()
+        self.shared.outbox.has_work().then(|| self.shared.outbox.next())?
     }
 
     /// Asks for a batch of messages, even an empty one.

@@ -10,13 +10,14 @@ use std::time::{Duration, Instant};
 use generation_proto::job::Job;
 use generation_proto::map::SlotRange;
 use generation_proto::retry::Attempt;
-use generation_proto::{Frame, Map, Opcode, Operation, Reply, Request, RequestOptions, ShardSession, Status};
+use generation_proto::{Map, Opcode, Operation, Reply, RequestOptions, ShardSession, Status};
 use slab::Slab;
 
-use super::frames::Frames;
+use super::frames::frame;
 use super::sessions::{Sessions, Ticket};
 use crate::config::Node;
 use crate::job::program::ProgramWriter;
+use crate::submission::{Chunks, Submission};
 use crate::value::{Error, Protocol};
 
 /// The first and the longest pause between attempts.
@@ -73,7 +74,7 @@ pub(super) enum Ending {
 pub(super) struct Call {
     pub(super) connection: ConnectionId,
     pub(super) owner: Owner,
-    pub(super) frame: Frame,
+    pub(super) request: Submission,
     deadline: Instant,
     /// The shard, if it needs a session there.
     shard: Option<u16>,
@@ -87,12 +88,12 @@ pub(super) struct Call {
 #[derive(Debug)]
 pub(super) struct Calls {
     slab: Slab<Call>,
-    requests: Vec<(ConnectionId, Frame)>,
+    requests: Vec<(ConnectionId, Submission)>,
     waiting: BinaryHeap<Reverse<(Instant, usize)>>,
     /// `None` on a standalone node, where no write is ever in doubt.
     sessions: Option<Sessions>,
     ranges: Vec<SlotRange>,
-    frames: Frames,
+    chunks: Chunks,
     retries: u64,
 }
 
@@ -104,7 +105,7 @@ impl Calls {
             waiting: BinaryHeap::new(),
             sessions: node.is_replicated.then(|| Sessions::new(node.shards, node.seed)),
             ranges: Map::even_ranges(node.shards),
-            frames: Frames::default(),
+            chunks: Chunks::default(),
             retries: 0,
         }
     }
@@ -115,7 +116,7 @@ impl Calls {
         }
     }
 
-    pub(super) fn requests(&mut self) -> &mut Vec<(ConnectionId, Frame)> {
+    pub(super) fn requests(&mut self) -> &mut Vec<(ConnectionId, Submission)> {
         &mut self.requests
     }
 
@@ -145,10 +146,10 @@ impl Calls {
         &mut self,
         (connection, owner): (ConnectionId, Owner),
         target: Target,
-        frame: Frame,
+        request: Submission,
         (now, deadline): (Instant, Instant),
     ) {
-        let shard = (self.sessions.is_some() && is_write(&frame)).then(|| match target {
+        let shard = (self.sessions.is_some() && request.is_write()).then(|| match target {
             Target::Shard(shard) => Some(shard),
             Target::Slot(slot) => Some(self.shard_of(slot)),
             Target::Node => None,
@@ -156,7 +157,7 @@ impl Calls {
         let call = Call {
             connection,
             owner,
-            frame,
+            request,
             deadline,
             shard: shard.flatten(),
             slot: if let Target::Slot(slot) = target {
@@ -183,7 +184,7 @@ impl Calls {
         let key = reply.id as usize;
         let is_executed =
             Attempt::of_status(reply.meta.status) == Attempt::Executed || reply.meta.status == Status::WrongType.code();
-        let ending = if is_executed && reply.opcode == self.slab[key].frame.opcode {
+        let ending = if is_executed && reply.opcode == self.slab[key].request.opcode() {
             Ending::Executed
         } else {
             let call = &self.slab[key];
@@ -204,7 +205,7 @@ impl Calls {
     /// session's next write, and refuse others for lack of room. Returns whether it has started such a call, on the same connection.
     #[inline]
     pub(super) fn acknowledge(&mut self, ended: &Call, now: Instant) -> bool {
-        ended.frame.opcode == Opcode::Job.code() && self.start_empty_job(ended, now).is_some()
+        ended.request.opcode() == Opcode::Job.code() && self.start_empty_job(ended, now).is_some()
     }
 
     fn start_empty_job(&mut self, ended: &Call, now: Instant) -> Option<()> {
@@ -212,7 +213,9 @@ impl Calls {
             .sessions
             .as_mut()?
             .acquire_if_burdened(ended.shard?, ended.ticket?)?;
-        let slot = match Request::decode(&ended.frame, &generation_proto::Limits::default())
+        let slot = match ended
+            .request
+            .decode(&generation_proto::Limits::default())
             .map(|request| request.operation)
         {
             Ok(Operation::Job(job)) => job.slot,
@@ -226,7 +229,7 @@ impl Calls {
         };
         let key = self.slab.insert(Call {
             owner: Owner::Nobody,
-            frame: self.frames.request(Operation::Job(job), RequestOptions::default()),
+            request: frame(&mut self.chunks, Operation::Job(job), RequestOptions::default()).into(),
             deadline: now + LONG_WAIT,
             ticket: Some(ticket),
             attempts: 0,
@@ -250,32 +253,31 @@ impl Calls {
 
     #[inline]
     fn attempt(&mut self, key: usize, now: Instant) {
-        let call = &mut self.slab[key];
-        let mut frame = match (&mut self.sessions, call.shard) {
-            (Some(sessions), Some(shard)) => {
-                let known = call.ticket.and_then(|ticket| sessions.option(shard, ticket));
-                let option = known.or_else(|| {
-                    call.ticket = sessions.acquire(shard);
-                    sessions.option(shard, call.ticket?)
-                });
-                match option {
-                    // The session that could tell has expired. A reply to anything ends the call.
-                    _ if known.is_none() && call.is_in_doubt => self
-                        .frames
-                        .request(Operation::Ping { payload: &[] }, RequestOptions::default()),
-                    Some((session, true)) => self.frames.in_session(&call.frame, &session),
-                    // Opening is idempotent, so each write that needs the session asks for it.
-                    Some((session, false)) => {
-                        let open = Operation::OpenSession(ShardSession { id: session.id, shard });
-                        self.frames.request(open, RequestOptions::default())
-                    }
-                    None => return self.waiting.push(Reverse((now + LONGEST_PAUSE, key))),
-                }
-            }
-            _ => call.frame.clone(),
+        let (call, id, chunks) = (&mut self.slab[key], key as u32, &mut self.chunks);
+        let (Some(sessions), Some(shard)) = (&mut self.sessions, call.shard) else {
+            return self
+                .requests
+                .push((call.connection, call.request.attempt(id, None, chunks)));
         };
-        frame.request_id = key as u64;
-        self.requests.push((call.connection, frame));
+        let known = call.ticket.and_then(|ticket| sessions.option(shard, ticket));
+        let option = known.or_else(|| {
+            call.ticket = sessions.acquire(shard);
+            sessions.option(shard, call.ticket?)
+        });
+        let instead = match option {
+            // The session that could tell has expired. A reply to anything ends the call.
+            _ if known.is_none() && call.is_in_doubt => Operation::Ping { payload: &[] },
+            Some((session, true)) => {
+                let request = call.request.attempt(id, Some(&session), chunks);
+                return self.requests.push((call.connection, request));
+            }
+            // Opening is idempotent, so each write that needs the session asks for it.
+            Some((session, false)) => Operation::OpenSession(ShardSession { id: session.id, shard }),
+            None => return self.waiting.push(Reverse((now + LONGEST_PAUSE, key))),
+        };
+        let mut frame = frame(chunks, instead, RequestOptions::default());
+        frame.request_id = id.into();
+        self.requests.push((call.connection, frame.into()));
     }
 
     /// Handles a reply that is not the call's result. Returns the ending, unless the call goes on.
@@ -309,7 +311,7 @@ impl Calls {
             }
             (_, session) => {
                 let attempt = Attempt::of_status(reply.meta.status);
-                let is_write = reply.opcode == call.frame.opcode && is_write(&call.frame);
+                let is_write = reply.opcode == call.request.opcode() && call.request.is_write();
                 call.is_in_doubt |= is_write && attempt == Attempt::InDoubt;
                 attempt.may_resend(is_write, session.is_some())
             }
@@ -345,9 +347,4 @@ impl Calls {
             _ => Ending::Refused(error("ERR")),
         })
     }
-}
-
-#[inline]
-pub(super) fn is_write(frame: &Frame) -> bool {
-    Opcode::from_code(frame.opcode).is_some_and(Opcode::is_write)
 }

@@ -4,13 +4,14 @@
 use bytes::BytesMut;
 use generation_proto::job::{Job, JobReply};
 use generation_proto::txn::{Outcome, Program};
-use generation_proto::{Frame, Operation, Reply, Request, RequestOptions};
+use generation_proto::{Frame, Operation, Reply, RequestOptions};
 
 use super::frames::plain_step;
 use super::pipeline::{Class, NO_SLOT, Pipeline, State};
 use super::shared::{Leaders, Shared};
 use crate::job::program::{ProgramWriter, UnitResult};
 use crate::plan::error_of;
+use crate::submission::Submission;
 use crate::value::Error;
 
 /// Units of a chain, and the bytes after which it takes no more.
@@ -34,8 +35,8 @@ pub(super) fn build(pipeline: &mut Pipeline, first: u64, shared: &mut Shared) ->
     {
         match (&entry.state, entry.class) {
             (State::HeldJob(unit), _) => program.add(unit, entry.resends > 0),
-            (State::Held(frame), Class::Write) if entry.size() <= MAX_BYTES => {
-                let Some(body) = transaction_of(frame, shared, &mut buffer) else {
+            (State::Held(request), Class::Write) if entry.size() <= MAX_BYTES => {
+                let Some(body) = transaction_of(request, shared, &mut buffer) else {
                     break;
                 };
                 program.add_transaction(entry.database, body);
@@ -67,9 +68,9 @@ pub(super) fn build(pipeline: &mut Pipeline, first: u64, shared: &mut Shared) ->
 
 /// The body of the transaction that does what a write does. `None` for one that may have to be [split](super::split), which later writes
 /// must not overtake.
-fn transaction_of<'a>(frame: &'a Frame, shared: &Shared, buffer: &'a mut BytesMut) -> Option<&'a [u8]> {
+fn transaction_of<'a>(request: &'a Submission, shared: &Shared, buffer: &'a mut BytesMut) -> Option<&'a [u8]> {
     let limits = &shared.context.limits;
-    let request = Request::decode(frame, limits).ok()?;
+    let request = request.decode(limits).ok()?;
     if let Operation::Txn(txn) = request.operation {
         return (txn.then().filter(|step| step.returns_value).count() < 2).then(|| txn.body());
     }

@@ -7,14 +7,15 @@ mod waits;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use generation_proto::Reply;
 use generation_proto::diagnostics::NODE_REMOVED;
 use generation_proto::txn::TxnReply;
-use generation_proto::{Frame, Reply};
 
 use super::backlog::Backlog;
 use super::calls::{Call, ConnectionId, Ending, Owner, Target};
 use super::chain::{self, Fate};
 use super::dispatch::{Client, Dispatcher, MAX_ARGUMENTS, Progress};
+use super::input::{BACKLOG_BYTES, Input, TAIL_BYTES};
 use super::parts::Parts;
 use super::pipeline::{Class, KEPT_BYTES, MAX_DEPTH, NO_SLOT, Pipeline, State};
 use super::render::{Render, transaction};
@@ -23,6 +24,7 @@ use super::split::Split;
 use super::tasks::Advance;
 use crate::job::program::UnitResult;
 use crate::parser::{ParseLimits, Parser};
+use crate::submission::Submission;
 use crate::value::{Error, Value};
 
 /// What a client may send in one command before it has authenticated.
@@ -34,8 +36,7 @@ const ANONYMOUS: ParseLimits = ParseLimits {
 /// Commands that one connection starts before the next has its turn.
 const COMMANDS_PER_RUN: usize = 256;
 
-/// Unparsed input at which no more is read, and bytes of unanswered commands at which no more are parsed.
-const BACKLOG_BYTES: usize = 64 << 10;
+/// Bytes of unanswered commands at which no more are parsed.
 const REQUEST_BYTES: usize = 4 << 20;
 
 /// How often an entry is sent again after a leader has run nothing of its chain.
@@ -67,9 +68,7 @@ pub(super) struct Connection {
     /// Messages that come before the pipeline's output. It is never empty.
     backlog: Option<Box<Backlog>>,
     parser: Parser,
-    input: Vec<u8>,
-    /// Bytes of `input` that have been executed.
-    parsed: usize,
+    input: Input,
     /// The rest of the input is not a whole command.
     is_starved: bool,
     phase: Phase,
@@ -86,6 +85,7 @@ pub(super) struct Connection {
     pub(super) accounted: usize,
     pub(super) is_scheduled: bool,
     pub(super) is_changed: bool,
+    pub(super) is_ticked: bool,
 }
 
 impl Connection {
@@ -95,8 +95,7 @@ impl Connection {
             pipeline: Pipeline::new(),
             backlog: None,
             parser: Parser::default(),
-            input: Vec::new(),
-            parsed: 0,
+            input: Input::default(),
             is_starved: true,
             phase: Phase::Open,
             is_broken: false,
@@ -107,13 +106,13 @@ impl Connection {
             accounted: 0,
             is_scheduled: false,
             is_changed: false,
+            is_ticked: false,
         }
     }
 
     pub(super) fn receive(&mut self, bytes: &[u8], now: Instant) {
         if self.phase == Phase::Open {
-            self.input.drain(..std::mem::take(&mut self.parsed));
-            self.input.extend_from_slice(bytes);
+            self.input.push(bytes, self.parser.awaited());
             (self.is_starved, self.received_at) = (false, now);
         }
     }
@@ -127,7 +126,7 @@ impl Connection {
 
     pub(super) fn halt(&mut self) {
         self.phase = self.phase.max(Phase::Halted);
-        (self.input, self.parsed, self.is_starved) = (Vec::new(), 0, true);
+        (self.input, self.is_starved) = (Input::default(), true);
     }
 
     /// Ends the connection at once, without its unsent replies.
@@ -162,6 +161,17 @@ impl Connection {
         (self.sending, self.sent_at) = (if self.is_broken { 0 } else { left }, now);
     }
 
+    /// Whether it only waits for its client's next command.
+    #[inline]
+    pub(super) fn is_at_rest(&self) -> bool {
+        self.phase == Phase::Open && self.is_starved && self.is_idle() && !self.client.is_busy() && self.unsent() == 0
+    }
+
+    #[inline]
+    pub(super) fn has_output(&self) -> bool {
+        !self.pipeline.output.is_empty() || self.backlog.is_some()
+    }
+
     pub(super) fn is_ended(&self) -> bool {
         self.phase == Phase::Ended
     }
@@ -178,12 +188,20 @@ impl Connection {
     }
 
     pub(super) fn wants_input(&self) -> bool {
-        self.phase == Phase::Open && (self.is_starved || self.input.len() - self.parsed < BACKLOG_BYTES)
+        self.phase == Phase::Open && (self.is_starved || self.input.rest().len() < BACKLOG_BYTES)
+    }
+
+    /// Updates its share of `total`, the memory that all connections hold.
+    #[inline]
+    pub(super) fn account(&mut self, total: &mut usize) {
+        let buffered = self.buffered();
+        *total = *total + buffered - std::mem::replace(&mut self.accounted, buffered);
     }
 
     /// The memory that its commands and replies hold, in bytes.
+    #[inline]
     pub(super) fn buffered(&self) -> usize {
-        self.input.len()
+        self.input.size()
             + self.pipeline.request_bytes()
             + self.pipeline.reply_bytes()
             + self.sending
@@ -194,8 +212,12 @@ impl Connection {
     /// Whether it may have a command to start.
     #[inline]
     pub(super) fn can_run(&self, shared: &Shared) -> bool {
-        !self.is_starved
-            && !self.client.is_busy()
+        !self.is_starved && self.takes_commands(shared)
+    }
+
+    #[inline]
+    fn takes_commands(&self, shared: &Shared) -> bool {
+        !self.client.is_busy()
             && !self.client.is_throttled
             && (!self.client.awaits_idle || self.is_idle())
             && self.pipeline.len() < MAX_DEPTH
@@ -203,10 +225,69 @@ impl Connection {
             && self.pipeline.reply_bytes() + self.sending <= shared.config.max_output_bytes
     }
 
+    /// Takes bytes, and starts their commands without copying them, unless earlier ones wait. Returns how many it has started.
+    #[inline]
+    pub(super) fn receive_and_run(&mut self, mut bytes: &[u8], shared: &mut Shared, host: &mut dyn Host) -> usize {
+        if self.phase != Phase::Open || !self.is_starved || !self.takes_commands(shared) {
+            self.receive(bytes, shared.now);
+            return 0;
+        }
+        let mut count = 0;
+        if !self.input.is_empty() {
+            // Only the command that has begun needs its bytes in one place.
+            let lacking = self.parser.awaited().saturating_sub(self.input.rest().len());
+            let (head, tail) = bytes.split_at((lacking + TAIL_BYTES).min(bytes.len()));
+            self.receive(head, shared.now);
+            count = self.run(shared, host);
+            let left = self.input.rest().len();
+            if tail.is_empty() || self.phase != Phase::Open {
+                return count;
+            }
+            if left > head.len() || !self.takes_commands(shared) {
+                self.receive(tail, shared.now);
+                return count;
+            }
+            self.input.consume(left);
+            bytes = &bytes[head.len() - left..];
+        }
+        (self.is_starved, self.received_at) = (false, shared.now);
+        let first = self.pipeline.seqs().end;
+        let (used, started) = self.start_commands(bytes, shared, host);
+        if used < bytes.len() && self.phase < Phase::Halted {
+            self.input.push(&bytes[used..], self.parser.awaited());
+        }
+        self.end_run(first, shared);
+        count + started
+    }
+
     /// Starts commands from the input. Returns how many.
     pub(super) fn run(&mut self, shared: &mut Shared, host: &mut dyn Host) -> usize {
-        let (first, mut count) = (self.pipeline.seqs().end, 0);
-        while count < COMMANDS_PER_RUN && self.can_run(shared) && (count == 0 || shared.has_budget()) {
+        let (first, mut input) = (self.pipeline.seqs().end, std::mem::take(&mut self.input));
+        let (used, count);
+        if let Some(taken) = input.take_if_long(self.parser.awaited()) {
+            shared.frames.input = Some(taken.clone());
+            (used, count) = self.start_commands(&taken, shared, host);
+            shared.frames.input = None;
+            input = Input::left_of(taken, used);
+        } else {
+            (used, count) = self.start_commands(input.rest(), shared, host);
+            input.consume(used);
+        }
+        if self.phase < Phase::Halted {
+            self.input = input;
+        }
+        self.end_run(first, shared);
+        count
+    }
+
+    /// Dispatches the commands at the start of `input`. Returns their bytes and their number.
+    fn start_commands(&mut self, input: &[u8], shared: &mut Shared, host: &mut dyn Host) -> (usize, usize) {
+        let (mut used, mut count) = (0, 0);
+        while used < input.len()
+            && count < COMMANDS_PER_RUN
+            && self.can_run(shared)
+            && (count == 0 || shared.has_budget())
+        {
             let trusted = ParseLimits {
                 arguments: MAX_ARGUMENTS,
                 bytes: shared.config.max_request_bytes,
@@ -217,7 +298,7 @@ impl Connection {
                 ANONYMOUS
             };
             let is_idle = self.is_idle();
-            let (args, len) = match self.parser.parse(&self.input[self.parsed..], limits) {
+            let (args, len) = match self.parser.parse(&input[used..], limits) {
                 Ok(Some(command)) => command,
                 Ok(None) => {
                     (self.is_starved, self.received_at) = (true, shared.now);
@@ -241,30 +322,34 @@ impl Connection {
             }
             .dispatch(args);
             if progress != Progress::Postponed {
-                (self.parsed, count) = (self.parsed + len, count + 1);
+                (used, count) = (used + len, count + 1);
             }
             if progress == Progress::Quit {
                 self.halt();
             }
         }
-        if self.parsed == self.input.len() {
-            self.input.clear();
-            self.input.shrink_to(BACKLOG_BYTES);
-            (self.parsed, self.is_starved) = (0, true);
-        }
+        self.is_starved |= used == input.len();
         shared.counters.commands += count as u64;
+        (used, count)
+    }
+
+    /// Starts what the commands of a run have added, from the entry `first` on.
+    #[inline]
+    fn end_run(&mut self, first: u64, shared: &mut Shared) {
         self.pending += usize::from(std::mem::take(&mut self.client.has_asked));
-        self.release_messages(shared);
+        if !self.client.publications.is_empty() {
+            self.release_messages(shared);
+        }
         self.start_from(first, shared);
         if let Some(task) = &mut self.client.task {
             let calls = task.begin(shared);
             self.advance_task(calls, shared);
         }
         self.advance_gather(shared);
-        count
     }
 
     /// Moves the replies that are due to the output, and starts what waited for that.
+    #[inline]
     pub(super) fn settle(&mut self, shared: &mut Shared) {
         self.advance_gather(shared);
         if self.client.blocked.is_some() {
@@ -285,7 +370,9 @@ impl Connection {
         if self.is_ended() {
             self.unblock(shared);
         }
-        self.release_messages(shared);
+        if !self.client.publications.is_empty() {
+            self.release_messages(shared);
+        }
         if let Some((command, end, since)) = self.client.timed
             && end <= first
             && !self.client.is_busy()
@@ -297,11 +384,11 @@ impl Connection {
         }
     }
 
-    /// Enforces the timeouts. Returns whether anything has changed.
+    /// Enforces the timeouts. Returns whether anything has changed. Clears `is_ticked` if nothing can fall due before its next change.
     pub(super) fn tick(&mut self, shared: &mut Shared) -> bool {
         let is_overdue = |since: Instant| since + shared.config.io_timeout <= shared.now;
         let is_stalled = (self.sending > 0 && is_overdue(self.sent_at))
-            || (self.is_starved && self.input.len() > self.parsed && is_overdue(self.received_at))
+            || (self.is_starved && !self.input.is_empty() && is_overdue(self.received_at))
             || (self.client.identity.is_none() && is_overdue(self.client.anonymous_since));
         if is_stalled && !(self.is_ended() && self.is_broken) {
             shared.counters.timed_out += 1;
@@ -309,8 +396,9 @@ impl Connection {
             return true;
         }
         if self.received_at + IDLE <= shared.now && self.input.is_empty() && self.is_idle() {
-            self.input.shrink_to_fit();
+            self.input.shrink();
             self.pipeline.shrink();
+            self.is_ticked = self.unsent() > 0 || self.client.identity.is_none() || self.client.masters.is_some();
         }
         let has_events = self.client.masters.is_some() && self.send_events(shared);
         std::mem::take(&mut self.client.is_throttled) || has_events
@@ -329,7 +417,7 @@ impl Connection {
             self.end_input(false);
         }
         match call.owner {
-            Owner::Entry(seq) => self.entry_ended(seq, call.frame, reply, ending, shared),
+            Owner::Entry(seq) => self.entry_ended(seq, call.request, reply, ending, shared),
             Owner::Chain(first, count) => self.chain_ended(first, count, reply, &ending, shared),
             Owner::Part(seq) => self.part_ended(seq, reply, ending, shared),
             Owner::Task(shard) => {
@@ -433,13 +521,15 @@ impl Connection {
                 } else {
                     Target::Slot(slot)
                 };
-                return shared.calls.start((id, Owner::Chain(seq, count)), target, frame, times);
+                return shared
+                    .calls
+                    .start((id, Owner::Chain(seq, count)), target, frame.into(), times);
             }
             match self.pipeline.begin(seq) {
-                Some(State::Held(frame)) => {
+                Some(State::Held(request)) => {
                     shared
                         .calls
-                        .start((id, Owner::Entry(seq)), Target::Slot(slot), frame, times);
+                        .start((id, Owner::Entry(seq)), Target::Slot(slot), request, times);
                 }
                 Some(State::HeldJob(unit)) => shared.legacy_jobs.push(LegacyJob {
                     unit,
@@ -456,7 +546,7 @@ impl Connection {
     }
 
     #[inline]
-    fn entry_ended(&mut self, seq: u64, frame: Frame, reply: &Reply<'_>, ending: Ending, shared: &mut Shared) {
+    fn entry_ended(&mut self, seq: u64, request: Submission, reply: &Reply<'_>, ending: Ending, shared: &mut Shared) {
         let Some(entry) = self.pipeline.get(seq) else { return };
         if let Class::Read(_) = entry.class {
             let limit = shared.config.max_output_bytes;
@@ -470,14 +560,18 @@ impl Connection {
                 <= limit;
             let is_stale = ending == Ending::Executed && reply.meta.index < entry.min_index;
             if !has_room || is_stale || self.pipeline.blocker(entry).is_some() {
-                return self.repeat(seq, frame, has_room, shared);
+                return self.repeat(seq, request, has_room, shared);
             }
-            if matches!(entry.render, Render::Query) && ending == Ending::Executed && Parts::has_more(reply) {
-                return self.begin_parts(seq, frame, reply, shared);
+            if matches!(entry.render, Render::Query)
+                && ending == Ending::Executed
+                && Parts::has_more(reply)
+                && let Submission::Frame(query) = request
+            {
+                return self.begin_parts(seq, query, reply, shared);
             }
         }
         if ending == Ending::Executed
-            && let Some(split) = Split::after(reply, &frame, shared)
+            && let Some(split) = Split::after(reply, &request, shared)
         {
             return self.advance_split(seq, split, reply, shared);
         }
@@ -511,9 +605,9 @@ impl Connection {
 
     /// Drops the reply of a read, to be read again. Without room, that waits until it is the first entry.
     #[cold]
-    fn repeat(&mut self, seq: u64, frame: Frame, has_room: bool, shared: &mut Shared) {
+    fn repeat(&mut self, seq: u64, request: Submission, has_room: bool, shared: &mut Shared) {
         if let Some(entry) = self.pipeline.get_mut(seq) {
-            (entry.state, entry.is_alone, entry.min_index) = (State::Held(frame), true, 0);
+            (entry.state, entry.is_alone, entry.min_index) = (State::Held(request), true, 0);
         }
         if has_room {
             self.start(seq, shared);
@@ -620,7 +714,7 @@ impl Connection {
                 entry.state = State::Split(split);
                 self.pending += 1;
                 let (owner, times) = ((self.client.id, Owner::Part(seq)), (shared.now, shared.deadline));
-                shared.calls.start(owner, Target::Slot(entry.slot), frame, times);
+                shared.calls.start(owner, Target::Slot(entry.slot), frame.into(), times);
             }
             Some(Err(error)) => self.fail(
                 seq,
@@ -635,7 +729,14 @@ impl Connection {
         }
     }
 
+    #[inline]
     fn advance_gather(&mut self, shared: &mut Shared) {
+        if self.client.gather.is_some() {
+            self.refill_gather(shared);
+        }
+    }
+
+    fn refill_gather(&mut self, shared: &mut Shared) {
         let Some(gather) = &mut self.client.gather else { return };
         let first = self.pipeline.seqs().end;
         self.pipeline.is_gathering = true;
@@ -653,7 +754,7 @@ impl Connection {
                     let owner = (self.client.id, Owner::Task(shard));
                     shared
                         .calls
-                        .start(owner, Target::Shard(shard), frame, (shared.now, deadline));
+                        .start(owner, Target::Shard(shard), frame.into(), (shared.now, deadline));
                 }
             }
             Advance::Done(value) => {

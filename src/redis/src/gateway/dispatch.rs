@@ -16,19 +16,18 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Instant;
 
-use generation_proto::Frame;
 use generation_proto::placement::Placement;
 use generation_proto::txn::{Compare, Test};
 
 use self::block::Block;
 use self::scripts::AfterSharing;
 use super::blocked::Blocked;
-use super::calls::{ConnectionId, is_write};
+use super::calls::ConnectionId;
 use super::events::Masters;
 use super::gather::Gather;
 use super::info;
 use super::outbox::Publication;
-use super::pipeline::{Class, Entry, NO_SLOT, Pipeline, State};
+use super::pipeline::{Entry, NO_SLOT, Pipeline};
 use super::queries;
 use super::render::Render;
 use super::shared::{Host, Shared};
@@ -38,6 +37,7 @@ use crate::job::program::{Unit, Watch};
 use crate::job::query::without_keys;
 use crate::parser::Args;
 use crate::plan::Plan;
+use crate::submission::Submission;
 use crate::value::{Error, Value};
 
 /// Arguments of one command, and of all commands of a block.
@@ -238,19 +238,13 @@ impl Dispatcher<'_> {
 
     /// Adds a request to the pipeline.
     #[inline]
-    pub(super) fn request(&mut self, frame: Frame, render: Render, slot: u16) -> Progress {
-        self.request_in(self.client.database, frame, render, slot)
+    pub(super) fn request(&mut self, request: Submission, render: Render, slot: u16) -> Progress {
+        self.request_in(self.client.database, request, render, slot)
     }
 
     #[inline]
-    pub(super) fn request_in(&mut self, database: u8, frame: Frame, render: Render, slot: u16) -> Progress {
-        let class = if is_write(&frame) {
-            Class::Write
-        } else {
-            Class::Read(frame.opcode)
-        };
-        self.pipeline
-            .push(Entry::new(State::Held(frame), class, render, (slot, database)));
+    pub(super) fn request_in(&mut self, database: u8, request: Submission, render: Render, slot: u16) -> Progress {
+        self.pipeline.push(Entry::of_request(request, render, (slot, database)));
         Progress::Taken
     }
 
@@ -386,16 +380,14 @@ impl Dispatcher<'_> {
                 if matches!(command, Command::Rename | Command::RenameNx) && slot_of(self, args.at(2)) != slot {
                     return Err(Error::CROSS_SLOT);
                 }
-                let frame = self
-                    .shared
-                    .frames
-                    .steps(database, std::slice::from_ref(&step), &limits)?;
-                Ok(self.request(frame, Render::Command(shape), slot))
+                let steps = std::slice::from_ref(&step);
+                let request = self.shared.frames.steps((slot, database), steps, &limits)?;
+                Ok(self.request(request, Render::Command(shape), slot))
             }
             Plan::Many(steps, shape) => {
                 let slot = self.common_slot(steps.iter().map(|step| step.key));
-                match slot.map(|slot| (slot, self.shared.frames.steps(database, &steps, &limits))) {
-                    Some((slot, Ok(frame))) => Ok(self.request(frame, Render::Command(shape), slot)),
+                match slot.map(|slot| (slot, self.shared.frames.steps((slot, database), &steps, &limits))) {
+                    Some((slot, Ok(request))) => Ok(self.request(request, Render::Command(shape), slot)),
                     Some((slot, Err(_))) if self.shared.context.routing.placement.home(database).is_some() => {
                         let mut unit = Unit::command(database);
                         unit.add_command(args);
@@ -420,7 +412,7 @@ impl Dispatcher<'_> {
                     })
                     .collect();
                 if let Ok(frame) = self.shared.frames.transaction(database, &absent, &steps, &limits) {
-                    return Ok(self.request(frame, Render::Succeeded, slot));
+                    return Ok(self.request(frame.into(), Render::Succeeded, slot));
                 }
                 let mut unit = Unit::command(database);
                 unit.add_command(args);

@@ -1,44 +1,28 @@
-//! Encodes native requests. Their payloads share chunks of memory, so that most need no allocation.
+//! Makes the requests for commands: plain ones, and native frames.
 
-use bytes::{Buf as _, BufMut as _, BytesMut};
+use bytes::{BufMut as _, Bytes, BytesMut};
 use generation_proto::collection::{Query, Resume};
-use generation_proto::frame::HEADER_LEN;
-use generation_proto::options::request_tag;
 use generation_proto::placement::Routing;
 use generation_proto::txn::{Action, Compare, ExpireIf, Expiry, Program, Step, Test, Txn};
-use generation_proto::{Condition, Frame, Limits, Operation, Request, RequestOptions, Session};
+use generation_proto::{Condition, Consistency, Frame, Limits, Operation, Request, RequestOptions};
 
+use crate::submission::{Chunks, Plain, Submission, Verb};
 use crate::value::{Error, PAGE};
 
-/// The size of a chunk, and the room below which the next one starts.
-const CHUNK_BYTES: usize = 16 << 10;
-const ROOM_BYTES: usize = 512;
-
-/// The session option with its tag and length.
-const SESSION_BYTES: u8 = 34;
-
-/// Where a frame's header has the length of the options.
-const OPTIONS_LEN_AT: usize = 6;
+/// The length from which a value is not copied out of an input that it has nearly to itself, in bytes.
+pub(super) const LONG_BYTES: usize = 16 << 10;
 
 #[derive(Debug, Default)]
 pub(super) struct Frames {
-    chunk: BytesMut,
+    chunks: Chunks,
     pub(super) routing: Routing,
+    /// The input whose commands are being started, if a plain request may keep it.
+    pub(super) input: Option<Bytes>,
 }
 
 impl Frames {
-    #[inline]
     pub(super) fn request(&mut self, operation: Operation<'_>, options: RequestOptions) -> Frame {
-        self.make_room();
-        Request {
-            id: 0,
-            options,
-            operation,
-        }
-        .encode(&mut self.chunk);
-        let options_len = u16::from_le_bytes([self.chunk[OPTIONS_LEN_AT], self.chunk[OPTIONS_LEN_AT + 1]]);
-        self.chunk.advance(HEADER_LEN);
-        self.finish(operation.opcode().code(), options_len)
+        frame(&mut self.chunks, operation, options)
     }
 
     pub(super) fn in_database(&mut self, database: u8, operation: Operation<'_>) -> Frame {
@@ -58,31 +42,75 @@ impl Frames {
             database: self.routing.placement.option(database),
             ..RequestOptions::default()
         };
-        if matches!(
-            operation,
-            Operation::Get { .. } | Operation::TxnRead(_) | Operation::Query(_)
-        ) {
+        if matches!(operation, Operation::TxnRead(_) | Operation::Query(_)) {
             options.consistency = self.routing.consistency(database);
         }
         options
     }
 
-    /// A request for some steps: a plain operation if there is one for them, which is cheaper, or else a transaction.
+    /// A request for some steps of one slot: a plain one if there is one for them, which is cheaper, or else a transaction.
     #[inline]
-    pub(super) fn steps(&mut self, database: u8, steps: &[Step<'_>], limits: &Limits) -> Result<Frame, Error> {
+    pub(super) fn steps(&mut self, place: (u16, u8), steps: &[Step<'_>], limits: &Limits) -> Result<Submission, Error> {
         if let [step] = steps
-            && let Some((operation, ttl_ms, condition)) = plain(step)
+            && let Some(plain) = self.plain(place, step)
         {
-            return Ok(self.request(
-                operation,
-                RequestOptions {
-                    ttl_ms,
-                    condition,
-                    ..self.options(database, &operation)
-                },
-            ));
+            return Ok(Submission::Plain(plain));
         }
-        self.transaction(database, &[], steps, limits)
+        self.transaction(place.1, &[], steps, limits).map(Submission::Frame)
+    }
+
+    /// The plain request that does what a step does.
+    #[inline]
+    fn plain(&mut self, (slot, database): (u16, u8), step: &Step<'_>) -> Option<Plain> {
+        let ttl_ms = |expiry| match expiry {
+            Expiry::Never => Some(0),
+            Expiry::After(ms) => Some(ms),
+            Expiry::Keep | Expiry::At(_) => None,
+        };
+        let (verb, argument, value) = match (step.action, step.condition, step.returns_value) {
+            (Action::Get, Test::Always, true) => match self.routing.consistency(database) {
+                Consistency::Linearizable => (Verb::Get, 0, &[][..]),
+                _ => (Verb::Get, self.routing.node, &[][..]),
+            },
+            (Action::Put { value, expiry, .. }, Test::Always, false) => (Verb::Put, ttl_ms(expiry)?, value),
+            (Action::Put { value, expiry, .. }, Test::Absent, false) => (Verb::PutIfAbsent, ttl_ms(expiry)?, value),
+            (Action::Delete, Test::Always, false) => (Verb::Delete, 0, &[][..]),
+            (Action::Incr { delta, .. }, Test::Always, false) => (Verb::Incr, delta.cast_unsigned(), &[][..]),
+            (
+                Action::Expire {
+                    expiry,
+                    only: ExpireIf::Always,
+                },
+                Test::Always,
+                false,
+            ) => (Verb::Touch, ttl_ms(expiry)?, &[][..]),
+            _ => return None,
+        };
+        let key = step.key;
+        let key_len = u16::try_from(key.len()).ok()?;
+        let kept = (value.len() >= LONG_BYTES).then(|| self.within_input(key, value));
+        let (bytes, gap) = kept.flatten().unwrap_or_else(|| {
+            let fill = |out: &mut BytesMut| {
+                out.extend_from_slice(key);
+                if !value.is_empty() {
+                    out.extend_from_slice(value);
+                }
+            };
+            (self.chunks.payload(key.len() + value.len(), fill), 0)
+        });
+        let place = (slot, self.routing.placement.option(database));
+        Some(Plain::new((verb, argument), (bytes, key_len, gap), place))
+    }
+
+    /// The input from a key to the end of its value, and the bytes between the two.
+    #[cold]
+    fn within_input(&self, key: &[u8], value: &[u8]) -> Option<(Bytes, u8)> {
+        let input = self.input.as_ref()?;
+        let offset = |part: &[u8]| part.as_ptr().addr().checked_sub(input.as_ptr().addr());
+        let (start, value_at) = (offset(key)?, offset(value)?);
+        let gap = u8::try_from(value_at.checked_sub(start + key.len())?).ok()?;
+        let end = value_at + value.len();
+        (end <= input.len()).then(|| (input.slice(start..end), gap))
     }
 
     /// A transaction in which, as in Redis, a step's error does not stop the others.
@@ -118,81 +146,28 @@ impl Frames {
     /// A copy of a query, for a later part. A body begins with its [`Resume`].
     pub(super) fn resumed(&mut self, frame: &Frame, resume: Resume) -> Frame {
         let (options, body) = frame.payload.split_at(frame.options_len.into());
-        self.make_room();
-        self.chunk.put_slice(options);
-        self.chunk.put_u64_le(resume.version);
-        self.chunk.put_u64_le(resume.skip);
-        self.chunk.put_slice(&body[size_of::<Resume>()..]);
-        self.finish(frame.opcode, frame.options_len)
-    }
-
-    /// A copy of a write, in a session.
-    pub(super) fn in_session(&mut self, frame: &Frame, session: &Session) -> Frame {
-        self.make_room();
-        self.chunk.put_slice(&[request_tag::SESSION, SESSION_BYTES - 2]);
-        self.chunk.put_u128_le(session.id);
-        self.chunk.put_u64_le(session.seq);
-        self.chunk.put_u64_le(session.first_unacked);
-        self.chunk.put_slice(&frame.payload);
-        self.finish(frame.opcode, frame.options_len + u16::from(SESSION_BYTES))
-    }
-
-    #[inline]
-    fn make_room(&mut self) {
-        if self.chunk.capacity() < ROOM_BYTES {
-            self.chunk = BytesMut::with_capacity(CHUNK_BYTES);
-        }
-    }
-
-    #[inline]
-    fn finish(&mut self, opcode: u8, options_len: u16) -> Frame {
-        // Later frames must not keep a long value's memory alive.
-        let is_long = self.chunk.len() > CHUNK_BYTES;
-        let payload = if is_long {
-            std::mem::take(&mut self.chunk)
-        } else {
-            self.chunk.split()
-        };
-        Frame {
-            opcode,
-            options_len,
-            request_id: 0,
-            payload: payload.freeze(),
-        }
+        let payload = self.chunks.payload(frame.payload.len(), |out| {
+            out.put_slice(options);
+            out.put_u64_le(resume.version);
+            out.put_u64_le(resume.skip);
+            out.put_slice(&body[size_of::<Resume>()..]);
+        });
+        Frame { payload, ..*frame }
     }
 }
 
-/// The plain operation that does what a step does, with its TTL and its condition.
-#[inline]
-fn plain<'a>(step: &Step<'a>) -> Option<(Operation<'a>, Option<u64>, Condition)> {
-    let key = step.key;
-    let (operation, expiry) = match (step.action, step.condition, step.returns_value) {
-        (Action::Get, Test::Always, true) => (Operation::Get { key }, Expiry::Never),
-        (Action::Put { value, expiry, .. }, Test::Always | Test::Absent, false) => {
-            (Operation::Put { key, value }, expiry)
-        }
-        (Action::Delete, Test::Always, false) => (Operation::Delete { key }, Expiry::Never),
-        (Action::Incr { delta, .. }, Test::Always, false) => (Operation::Incr { key, delta }, Expiry::Never),
-        (
-            Action::Expire {
-                expiry,
-                only: ExpireIf::Always,
-            },
-            Test::Always,
-            false,
-        ) => (Operation::Touch { key }, expiry),
-        _ => return None,
+/// Encodes a request that is not plain.
+pub(super) fn frame(chunks: &mut Chunks, operation: Operation<'_>, options: RequestOptions) -> Frame {
+    let len = match operation {
+        Operation::Txn(txn) | Operation::TxnRead(txn) => txn.body().len(),
+        Operation::Job(job) => job.program.len(),
+        Operation::Query(query) => query.program.len() + query.keys().map(|key| key.len() + 2).sum::<usize>(),
+        Operation::Keys(scan) | Operation::Scan(scan) => scan.prefix.len(),
+        Operation::DeletePrefix(step) => step.prefix.len(),
+        _ => 0,
     };
-    let condition = if step.condition == Test::Absent {
-        Condition::IfAbsent
-    } else {
-        Condition::None
-    };
-    match expiry {
-        Expiry::Never => Some((operation, None, condition)),
-        Expiry::After(ms) => Some((operation, Some(ms), condition)),
-        Expiry::Keep | Expiry::At(_) => None,
-    }
+    let id = 0;
+    chunks.frame(&Request { id, options, operation }, len)
 }
 
 /// The step that a plain write was made from.

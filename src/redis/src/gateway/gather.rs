@@ -2,21 +2,20 @@
 
 use std::collections::VecDeque;
 
-use generation_proto::Frame;
 use generation_proto::txn::Step;
 
-use super::calls::is_write;
 use super::frames::Frames;
-use super::pipeline::{Class, Entry, MAX_DEPTH, Pipeline, State};
+use super::pipeline::{Entry, MAX_DEPTH, Pipeline};
 use super::render::Render;
 use crate::number::parse_i64;
 use crate::plan::{Context, Plan, Shape};
+use crate::submission::Submission;
 use crate::value::{Error, Protocol, Value, put_length};
 
 #[derive(Debug)]
 enum Part {
     /// With its slot and its database.
-    Request(Frame, Shape, (u16, u8)),
+    Request(Submission, Shape, (u16, u8)),
     Reply(Value<'static>),
 }
 
@@ -65,18 +64,15 @@ impl Gather {
                 shape
             };
             for step in steps {
-                let frame = frames.steps(database, &[*step], &cx.limits);
-                gather.part_bytes += frame.as_ref().map_or(0, |frame| frame.payload.len());
-                let request = |frame| {
-                    Part::Request(
-                        frame,
-                        shape,
-                        (cx.routing.placement.slot_of(database, step.key), database),
-                    )
+                let place = (cx.routing.placement.slot_of(database, step.key), database);
+                let part = match frames.steps(place, &[*step], &cx.limits) {
+                    Ok(request) => {
+                        gather.part_bytes += request.payload().len();
+                        Part::Request(request, shape, place)
+                    }
+                    Err(error) => Part::Reply(error.into()),
                 };
-                gather
-                    .parts
-                    .push_back(frame.map_or_else(|error| Part::Reply(error.into()), request));
+                gather.parts.push_back(part);
             }
         }
         gather
@@ -98,14 +94,9 @@ impl Gather {
             for part in self.parts.drain(..room) {
                 match part {
                     Part::Reply(value) => pipeline.push_reply(&value),
-                    Part::Request(frame, shape, place) => {
-                        self.part_bytes -= frame.payload.len();
-                        let class = if is_write(&frame) {
-                            Class::Write
-                        } else {
-                            Class::Read(frame.opcode)
-                        };
-                        pipeline.push(Entry::new(State::Held(frame), class, Render::Command(shape), place));
+                    Part::Request(request, shape, place) => {
+                        self.part_bytes -= request.payload().len();
+                        pipeline.push(Entry::of_request(request, Render::Command(shape), place));
                     }
                 }
             }

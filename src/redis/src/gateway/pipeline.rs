@@ -9,13 +9,12 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use generation_proto::Frame;
-
 use super::parts::Parts;
 use super::render::Render;
 use super::split::Split;
 use crate::job::program::Unit;
 use crate::plan::Shape;
+use crate::submission::Submission;
 use crate::value::{Error, Protocol, Value};
 
 /// Entries of one pipeline.
@@ -43,7 +42,7 @@ pub(super) enum Class {
 
 #[derive(Debug)]
 pub(super) enum State {
-    Held(Frame),
+    Held(Submission),
     HeldJob(Box<Unit>),
     Started,
     /// In a chain, with the state that it returns to if the chain does not run it.
@@ -83,7 +82,7 @@ impl Entry {
     #[inline]
     pub(super) fn new(state: State, class: Class, render: Render, (slot, database): (u16, u8)) -> Self {
         let size = match &state {
-            State::Held(frame) => frame.payload.len(),
+            State::Held(request) => request.payload().len(),
             State::HeldJob(job) => job.len_bytes(),
             _ => 0,
         };
@@ -102,6 +101,16 @@ impl Entry {
             next: 0,
             in_bucket: 0,
         }
+    }
+
+    #[inline]
+    pub(super) fn of_request(request: Submission, render: Render, place: (u16, u8)) -> Self {
+        let class = if request.is_write() {
+            Class::Write
+        } else {
+            Class::Read(request.opcode())
+        };
+        Self::new(State::Held(request), class, render, place)
     }
 
     pub(super) fn of_job(unit: Unit, place: (u16, u8)) -> Result<Self, Error> {
@@ -274,7 +283,14 @@ impl Pipeline {
     }
 
     /// Frees the memory of the replies that have left.
+    #[inline]
     pub(super) fn compact(&mut self) {
+        if !self.parked.is_empty() {
+            self.compact_parked();
+        }
+    }
+
+    fn compact_parked(&mut self) {
         if self.parked_live == 0 {
             self.parked.clear();
             self.parked.shrink_to(KEPT_BYTES);

@@ -3,7 +3,7 @@
 use generation_proto::collection::Query;
 use generation_proto::limits::MAX_BATCH;
 
-use super::pipeline::{Class, Entry, State};
+use super::pipeline::Entry;
 use super::render::Render;
 use super::shared::{Leaders, Shared};
 use crate::command::{Command, Kind};
@@ -29,8 +29,7 @@ pub(super) fn entry(
             let frame = shared
                 .frames
                 .query(database, Query::new(command.keys(args), &program, &mut keys));
-            let class = Class::Read(frame.opcode);
-            return Ok(Entry::new(State::Held(frame), class, Render::Query, (slot, database)));
+            return Ok(Entry::of_request(frame.into(), Render::Query, (slot, database)));
         }
     }
     let mut unit = Unit::command(database);

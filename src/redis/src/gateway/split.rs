@@ -9,6 +9,7 @@ use super::render::Render;
 use super::shared::Shared;
 use crate::job::calls::without_value;
 use crate::plan::{error_of, is_plain};
+use crate::submission::Submission;
 use crate::value::{Error, Value};
 
 /// The length of the reply to a transaction that has aborted.
@@ -26,9 +27,10 @@ pub(super) struct Split {
 }
 
 impl Split {
-    /// A split of `frame`, if `reply` says that it was too large and it may run in parts.
+    /// A split of `request`, if `reply` says that it was too large and it may run in parts.
     #[inline]
-    pub(super) fn after(reply: &Reply<'_>, frame: &Frame, shared: &Shared) -> Option<Box<Self>> {
+    pub(super) fn after(reply: &Reply<'_>, request: &Submission, shared: &Shared) -> Option<Box<Self>> {
+        let frame = request.as_frame()?;
         if reply.body.len() != ABORT_LEN || !shared.config.cross_slot {
             return None;
         }

@@ -5,9 +5,8 @@
 use std::rc::Rc;
 use std::time::Instant;
 
-use bytes::BytesMut;
 use generation_proto::{Limits, Request, Status, reply};
-use generation_redis::{
+use generation_redis::{Chunks, 
     Config, ConnectionId, Gateway, Host, Leaders, Moment, Node, ParseLimits, Parser, ProtocolError, Sharing, State,
 };
 use libfuzzer_sys::fuzz_target;
@@ -93,12 +92,11 @@ fn serve(data: &[u8]) {
     for _ in 0..4 * data.len() + 4 {
         gateway.begin(moment);
         gateway.advance(&mut Anyone);
-        let mut replies = BytesMut::new();
-        for (_, frame) in gateway.requests().drain(..) {
-            Request::decode(&frame, &limits).unwrap();
-            reply::refusal(frame.opcode, frame.request_id, Status::PermissionDenied, "no").encode(&mut replies);
+        for (_, request) in std::mem::take(gateway.requests()) {
+            let frame = request.to_frame(&mut Chunks::default());
+            assert_eq!(Request::decode(&frame, &limits).unwrap(), request.decode(&limits).unwrap());
+            gateway.replied(&reply::refusal(frame.opcode, frame.request_id, Status::PermissionDenied, "no"));
         }
-        gateway.replies(&replies);
         gateway.tick();
         while gateway.poll_changed().is_some() {}
         if gateway.state(id) == State::Closed {

@@ -31,6 +31,11 @@ impl Socket {
         }
     }
 
+    /// Whether its bytes are RESP as they arrive.
+    pub(super) const fn is_plaintext(&self) -> bool {
+        self.tls.is_none()
+    }
+
     /// The certificate that the client has proved to own.
     pub(super) fn certificate(&self) -> Option<Credentials> {
         let chain = self
@@ -41,17 +46,17 @@ impl Socket {
         Some(Credentials::Certificates(chain.to_vec()))
     }
 
-    /// Gives the gateway what has arrived. Returns whether that has completed the TLS handshake.
+    /// Gives the gateway what has arrived over TLS. Returns whether that has completed the TLS handshake.
     pub(super) fn received(
         &mut self,
         mut bytes: &[u8],
         connection: ConnectionId,
         gateway: &mut Gateway,
     ) -> io::Result<bool> {
-        let Some(tls) = &mut self.tls else {
-            gateway.received(connection, bytes);
-            return Ok(false);
-        };
+        let tls = self
+            .tls
+            .as_mut()
+            .expect("invariant: plaintext goes straight to the gateway");
         let was_handshaking = tls.is_handshaking();
         // Also without plaintext, the socket needs its next operations.
         gateway.received(connection, &[]);
@@ -71,10 +76,14 @@ impl Socket {
     }
 
     /// Sends the connection's output, unless a send is in progress.
+    #[inline]
     pub(super) fn send(&mut self, connection: ConnectionId, gateway: &mut Gateway, tcp: &dyn Tcp) {
-        if self.is_sending {
-            return;
+        if !self.is_sending && (self.tls.is_some() || gateway.has_output(connection)) {
+            self.send_output(connection, gateway, tcp);
         }
+    }
+
+    fn send_output(&mut self, connection: ConnectionId, gateway: &mut Gateway, tcp: &dyn Tcp) {
         gateway.take_output(connection, |output| {
             if let Some(tls) = &mut self.tls {
                 tls.writer()
@@ -86,7 +95,8 @@ impl Socket {
                 self.is_sending = true;
             }
         });
-        if let mut records = self.records()
+        if self.tls.is_some()
+            && let mut records = self.records()
             && !records.is_empty()
         {
             tcp.send(self.id, &mut records);

@@ -18,7 +18,7 @@ use crate::types::origin::Origin;
 impl<D: Disk> Dispatcher<'_, '_, D> {
     /// Queues a job here, or sends it on. Unless it `may_forward`, it stays on this node.
     pub(super) fn job(&mut self, admitted: &Admitted<'_>, job: Job<'_>, may_forward: bool) {
-        let (origin, payload) = (admitted.origin, &admitted.incoming.frame.payload);
+        let (origin, payload) = (admitted.origin, admitted.incoming.request.payload());
         let own = self.caller(admitted.incoming.source, job.databases);
         let shard = job.slot.map(|slot| self.router.shard_of_slot(slot));
         if let Some(shard) = shard {
@@ -29,7 +29,7 @@ impl<D: Disk> Dispatcher<'_, '_, D> {
             if self.router.routing().changing & job.databases != 0 && job.databases != u16::MAX {
                 return self.replies.misplaced(origin);
             }
-            let mut frame = admitted.incoming.frame.clone();
+            let mut frame = admitted.incoming.frame().clone();
             if let Some(own) = own.as_ref().filter(|_| !is_here) {
                 frame.payload = [&payload[..payload.len() - job.caller.len()], own].concat().into();
             }
@@ -38,7 +38,7 @@ impl<D: Disk> Dispatcher<'_, '_, D> {
             }
         }
         let session = admitted.request.options.session;
-        let session = session.map(|session| self.numbered(origin, session, &admitted.request.options));
+        let session = session.map(|session| self.numbered(origin, session, admitted.request.options.idempotency));
         let caller = own.unwrap_or_else(|| payload.slice_ref(job.caller));
         let read = Caller::identity(&caller).and_then(|(name, is_restricted)| {
             let grants = if is_restricted {
@@ -69,7 +69,9 @@ impl<D: Disk> Dispatcher<'_, '_, D> {
     /// Queues the job that writes a part of a collection. Admission has checked its key.
     pub(super) fn load(&mut self, admitted: &Admitted<'_>, shard: u16, load: &Load<'_>) {
         let (origin, options) = (admitted.origin, &admitted.request.options);
-        let session = options.session.map(|session| self.numbered(origin, session, options));
+        let session = options
+            .session
+            .map(|session| self.numbered(origin, session, options.idempotency));
         if session != Some(None) {
             let account = self.replies.account_of(origin).cloned();
             let queued = Queued {
@@ -112,7 +114,7 @@ impl<D: Disk> Dispatcher<'_, '_, D> {
     /// Whether this core runs the job. If not, `frame` has been sent on or refused.
     fn claim_job(&mut self, admitted: &Admitted<'_>, shard: u16, frame: Frame, may_forward: bool) -> bool {
         let incoming = &Incoming {
-            frame,
+            request: frame.into(),
             positions: Box::default(),
             ..*admitted.incoming
         };

@@ -1,7 +1,6 @@
 //! Refuses a request that was routed otherwise than its database is placed on this node.
 
 use generation_proto::Status;
-use generation_proto::placement::is_marked;
 use generation_proto::request::Scope;
 use generation_proto::watch::Watch;
 
@@ -79,7 +78,7 @@ impl<D: Disk> Dispatcher<'_, '_, D> {
     pub(super) fn is_misplaced(&self, admitted: &Admitted<'_>) -> bool {
         let (routing, database) = (self.router.routing(), admitted.request.options.database);
         routing.changing >> database & 1 == 1
-            || routing.placement.home(database).is_some() != is_marked(&admitted.incoming.frame)
+            || routing.placement.home(database).is_some() != admitted.incoming.request.is_unsharded()
     }
 
     #[cold]

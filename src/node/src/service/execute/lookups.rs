@@ -77,7 +77,7 @@ impl Executor<'_> {
             let done = match reader.origin {
                 Origin::Channel { channel, id, opcode } if reader.consistency == 0 && expires_at_ms == 0 => {
                     let what = (status, version.get());
-                    replies.reply_plainly((channel, id, opcode), &mut template, what, value)
+                    replies.reply_plainly((channel, id, opcode), (&meta, &mut template), what, value)
                 }
                 origin => {
                     let options = ReplyOptions {

@@ -12,7 +12,7 @@ use super::lookups::Freshness;
 use crate::env::disk::Disk;
 use crate::raft::replica::ReadError;
 use crate::raft::runtime::current;
-use crate::service::batcher::{Batch, Reader};
+use crate::service::batcher::{Batch, Reader, recycle};
 use crate::service::inbox::{Incoming, PAGE_WORK, WORK};
 use crate::shard::group::{self, Group, Read, Readiness, Refused, Token, What};
 use crate::types::origin::Origin;
@@ -21,8 +21,8 @@ impl Executor<'_> {
     /// Serves the reads of a batch that need no confirmation, and queues the others in the group.
     pub(super) fn start_reads<D: Disk>(&mut self, shard: u16, group: &mut Group<D>, batch: &mut Batch<'_>) {
         let now = self.moment.now;
-        let alone = group.replica().filter(|replica| replica.alone().is_some());
-        if let Some(replica) = alone {
+        let replica = group.replica();
+        if let Some(replica) = replica.as_ref().filter(|replica| replica.alone().is_some()) {
             if !batch.keys.is_empty() {
                 replica.machine().with(|machine| {
                     let state = machine.shard_mut();
@@ -47,7 +47,7 @@ impl Executor<'_> {
                     });
                     let wake = group.wake();
                     let (proposer, now_ms) = (&mut group.proposer, self.time.now_ms);
-                    proposer.propose_expiry(&replica, now, now_ms, tokens.zip(expired), &wake);
+                    proposer.propose_expiry(replica, now, now_ms, tokens.zip(expired), &wake);
                 }
             }
             for (reader, kind, scan) in batch.pages.drain(..) {
@@ -59,11 +59,15 @@ impl Executor<'_> {
                 }
             }
         } else {
-            for (key, reader) in batch.keys.iter().zip(&batch.readers) {
-                batch.relaxed.push(lasting(self.requests, reader, key));
+            let lookups = batch.keys.iter().zip(&batch.readers);
+            let lookups = lookups.map(|(key, reader)| lasting(self.requests, reader, key));
+            if replica.is_some_and(|replica| group.takes_reads(&replica, lookups.len())) {
+                group.queue_all(lookups);
+            } else {
+                batch.relaxed.extend(lookups);
             }
             for (reader, kind, scan) in batch.pages.drain(..) {
-                let payload = &self.requests[reader.place as usize].frame.payload;
+                let payload = self.requests[reader.place as usize].request.payload();
                 batch.relaxed.push(Read {
                     origin: reader.origin,
                     what: What::page(&scan, kind, payload),
@@ -72,6 +76,9 @@ impl Executor<'_> {
                     deadline: self.requests[reader.place as usize].deadline,
                 });
             }
+        }
+        if batch.relaxed.is_empty() && batch.txns.is_empty() {
+            return;
         }
         batch.relaxed.extend(batch.txns.drain(..).map(|(reader, what)| Read {
             origin: reader.origin,
@@ -195,7 +202,10 @@ impl Executor<'_> {
         let decides_alone = |read: &Read| is_cut_off && is_stale(read);
         replica.machine().with(|machine| {
             let state = machine.shard_mut();
-            let (mut keys, mut readers): (Vec<&[u8]>, Vec<Reader>) = Default::default();
+            let (mut keys, mut readers): (Vec<&[u8]>, _) = (
+                std::mem::take(&mut self.scratch.keys),
+                std::mem::take(&mut self.scratch.readers),
+            );
             for (place, read) in reads.iter().enumerate() {
                 let reader = Reader {
                     origin: read.origin,
@@ -240,6 +250,8 @@ impl Executor<'_> {
             for (key, reader) in keys.iter().zip(&readers) {
                 group.samples.note(|| state.hash_in(reader.database, key));
             }
+            readers.clear();
+            (self.scratch.keys, self.scratch.readers) = (recycle(keys, |_| &[][..]), readers);
         });
         let mut left = std::mem::replace(&mut self.scratch.deferred, deferred);
         let unserved = left.drain(..).map(|place| (place, None));
@@ -362,11 +374,12 @@ impl Executor<'_> {
 }
 
 /// A linearizable read that outlives its turn.
+#[inline]
 fn lasting(incoming: &[Incoming], reader: &Reader, key: &[u8]) -> Read {
     let from = &incoming[reader.place as usize];
     Read {
         origin: reader.origin,
-        what: What::Entry(from.frame.payload.slice_ref(key)),
+        what: What::Entry(from.request.payload().slice_ref(key)),
         database: reader.database,
         consistency: Consistency::Linearizable,
         deadline: from.lone_deadline(),

@@ -12,7 +12,7 @@ use super::lookups::Freshness;
 use super::{Executor, NOT_A_STRING};
 use crate::env::disk::Disk;
 use crate::raft::replica::SnapshotError;
-use crate::service::batcher::Batch;
+use crate::service::batcher::{Batch, recycle};
 use crate::service::replies::Replies;
 use crate::shard::group::{Group, Refused, Token};
 use crate::shard::proposer::{Answer, Write};
@@ -39,23 +39,40 @@ impl Executor<'_> {
             }
         };
         self.stats.writes += (batch.writes.len() + batch.operations.len()) as u64;
-        let plain = batch.writes.drain(..);
-        let plain = plain.map(|(origin, command)| (origin, Operation::from(command)));
-        let writes = plain.chain(batch.operations.drain(..));
-        let writes = writes.map(|(origin, operation)| Write {
+        let mut writes: Vec<Write<'_, Token>> = std::mem::take(&mut self.scratch.writes);
+        if let Some(adjustment) = group.adjustment(&replica, &self.moment.clock) {
+            writes.push(adjustment);
+        }
+        let write = |origin, operation| Write {
             token: Token::Write(origin),
             operation,
-        });
-        let adjustment = group.adjustment(&replica, &self.moment.clock);
-        let mut writes: Vec<Write<'_, Token>> = adjustment.into_iter().chain(writes).collect();
+        };
+        writes.extend(
+            batch
+                .writes
+                .iter()
+                .map(|&(origin, command)| write(origin, command.into())),
+        );
+        writes.extend(
+            batch
+                .operations
+                .iter()
+                .map(|&(origin, operation)| write(origin, operation)),
+        );
+        batch.writes.clear();
+        batch.operations.clear();
         let wake = group.wake();
         let (now, now_ms) = (self.moment.now, self.time.now_ms);
         group.proposer.propose(&replica, now, now_ms, &mut writes, &wake);
+        self.scratch.writes = recycle(writes, |Write { token, .. }| Write {
+            token,
+            operation: Operation::ExpireKeys,
+        });
     }
 
     /// Answers the requests whose log entries have been applied or lost.
     pub(super) fn settle<D: Disk>(&mut self, shard: u16, group: &mut Group<D>) {
-        let mut answers = Vec::new();
+        let mut answers = std::mem::take(&mut self.scratch.answers);
         let (wake, now, now_ms) = (group.wake(), self.moment.now, self.time.now_ms);
         group.throttle(now);
         let note = |token, answer| answers.push((token, answer));
@@ -71,9 +88,10 @@ impl Executor<'_> {
             }
         }
         self.observe_entries(shard, group, &answers);
-        for (token, answer) in answers {
+        for (token, answer) in answers.drain(..) {
             self.settled(shard, group, token, answer);
         }
+        self.scratch.answers = answers;
     }
 
     fn settled<D: Disk>(&mut self, shard: u16, group: &mut Group<D>, token: Token, answer: Answer) {

@@ -11,6 +11,7 @@ use bytes::BytesMut;
 use generation_proto::Frame;
 use generation_proto::diagnostics::{Span, Stage};
 use generation_proto::trace::TraceContext;
+use generation_redis::Submission;
 
 use super::{micros, stages};
 use crate::raft::runtime::current;
@@ -79,16 +80,18 @@ impl Traces {
     pub(super) fn begin(&mut self, moment: &Moment, requests: &mut [Incoming], channels: &mut Channels) {
         self.set_clock(moment);
         for incoming in requests {
-            let Some(mut context) = self.context_of(&incoming.frame) else {
+            let origin = incoming.origin();
+            let Submission::Frame(frame) = &mut incoming.request else {
+                continue;
+            };
+            let Some(mut context) = self.context_of(frame) else {
                 continue;
             };
             if self.budget == 0 {
                 self.dropped += 1;
                 continue;
             }
-            self.budget = self
-                .budget
-                .saturating_sub(1 + incoming.frame.payload.len() / COPIED_BYTES);
+            self.budget = self.budget.saturating_sub(1 + frame.payload.len() / COPIED_BYTES);
             if let Source::Channel(channel) = incoming.source
                 && let Some(channel) = channels.get_mut(channel)
             {
@@ -96,16 +99,16 @@ impl Traces {
                     Frontend::Forwarder => Stage::Execute,
                     _ => Stage::Request,
                 };
-                let timed = channel.timers().entry(incoming.frame.request_id, incoming.arrival);
+                let timed = channel.timers().entry(frame.request_id, incoming.arrival);
                 // A deferred request has its span already.
                 if let Some(timed) = timed.filter(|timed| timed.span.is_none()) {
                     let (parent, id) = (context, span_id());
                     timed.span = Some(Box::new(OpenSpan { parent, id, stage }));
                     context.span_id = id;
-                    incoming.frame = context.attach(&incoming.frame);
+                    *frame = context.attach(frame);
                 }
             }
-            self.follow(incoming.origin(), context, incoming.frame.opcode, moment.now);
+            self.follow(origin, context, frame.opcode, moment.now);
         }
     }
 

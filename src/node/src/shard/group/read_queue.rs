@@ -121,8 +121,13 @@ impl ReadQueue {
         self.waiting.is_empty() && self.round.is_none() && self.lagging.is_empty()
     }
 
-    pub(super) fn is_full(&self) -> bool {
-        self.waiting.len() + self.lagging.len() >= READS_WAITING
+    pub(super) fn has_room(&self, count: usize) -> bool {
+        self.waiting.len() + self.lagging.len() + count <= READS_WAITING
+    }
+
+    /// Queues reads for the next round.
+    pub(super) fn extend(&mut self, reads: impl Iterator<Item = Read>) {
+        self.waiting.extend(reads);
     }
 
     /// Queues a read for the next round.
@@ -330,9 +335,9 @@ mod tests {
     fn both_kinds_of_waiting_read_count_towards_the_limit() {
         let mut queue = ReadQueue::new(SECOND);
         (1..READS_WAITING).for_each(|_| queue.push(read(0)));
-        assert!(!queue.is_full());
+        assert!(queue.has_room(1) && !queue.has_room(2));
         queue.push_lagging(test_origin(), 1, read(0));
-        assert!(queue.is_full());
+        assert!(!queue.has_room(1));
     }
 
     #[test]

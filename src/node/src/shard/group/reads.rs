@@ -40,7 +40,7 @@ impl<D: Disk> Group<D> {
         if !replica.is_sound() {
             return Readiness::Never(read.origin, self.redirector.to_other_replicas(&replica));
         }
-        if self.reads.is_full() {
+        if !self.reads.has_room(1) {
             return Readiness::Never(read.origin, Refused::Busy);
         }
         let applied = replica.machine().applied().map_or(0, |applied| applied.index);
@@ -107,6 +107,16 @@ impl<D: Disk> Group<D> {
             Consistency::Linearizable => return self.queue(now, &replica, read),
         }
         Readiness::Later
+    }
+
+    /// Whether [`Group::read_now`] would queue so many linearizable reads, at a replica that is not alone.
+    pub(crate) fn takes_reads(&self, replica: &Replica<D>, count: usize) -> bool {
+        replica.is_sound() && self.reads.has_room(count) && !self.cannot_catch_up(replica)
+    }
+
+    /// Queues linearizable reads that the group [takes](Self::takes_reads).
+    pub(crate) fn queue_all(&mut self, reads: impl Iterator<Item = Read>) {
+        self.reads.extend(reads);
     }
 
     /// Queues a read for the next `ReadIndex` round, unless the leader should serve it.

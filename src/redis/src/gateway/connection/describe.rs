@@ -19,7 +19,7 @@ impl Connection {
 
     pub(in crate::gateway) fn describe(&self, shared: &Shared) -> String {
         let idle = shared.now.saturating_duration_since(self.received_at);
-        let buffers = [self.input.len() - self.parsed, self.unsent()];
+        let buffers = [self.input.rest().len(), self.unsent()];
         self.client.describe(self.pipeline.protocol, idle, buffers, shared)
     }
 }

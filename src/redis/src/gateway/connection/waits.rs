@@ -19,7 +19,7 @@ impl Connection {
         if seq == self.pipeline.seqs().start {
             self.take_part((seq, Box::new(Parts::new(query))), reply, Ending::Executed, shared);
         } else {
-            self.repeat(seq, query, false, shared);
+            self.repeat(seq, query.into(), false, shared);
         }
     }
 
@@ -42,7 +42,7 @@ impl Connection {
         entry.resends += 1;
         match ending {
             _ if parts.has_begun => entry.state = State::Lost,
-            Ending::Executed if entry.resends <= MAX_RESENDS => self.repeat(seq, parts.query, true, shared),
+            Ending::Executed if entry.resends <= MAX_RESENDS => self.repeat(seq, parts.query.into(), true, shared),
             Ending::Executed => self.fail(seq, Ending::Refused(LOST), shared),
             _ => self.fail(seq, ending, shared),
         }
@@ -59,7 +59,7 @@ impl Connection {
         if let Some(frame) = parts.request(shared) {
             self.pending += 1;
             let (owner, times) = ((self.client.id, Owner::Part(seq)), (shared.now, shared.deadline));
-            shared.calls.start(owner, Target::Slot(entry.slot), frame, times);
+            shared.calls.start(owner, Target::Slot(entry.slot), frame.into(), times);
         }
         match part {
             Some((last, true)) => self.finish(seq, &Value::Encoded(last), shared),

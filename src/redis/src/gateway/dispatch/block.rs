@@ -161,7 +161,11 @@ impl Dispatcher<'_> {
             .transaction(client.database, &[], &steps, &cx.limits)?;
         // The next command may be the one that needs the versions.
         (client.watched_database, client.awaits_idle) = (client.database, true);
-        Ok(self.request(frame, Render::Watch(args.from(1).map(<[u8]>::to_vec).collect()), slot))
+        Ok(self.request(
+            frame.into(),
+            Render::Watch(args.from(1).map(<[u8]>::to_vec).collect()),
+            slot,
+        ))
     }
 
     pub(super) fn exec(&mut self) -> Result<Progress, Error> {
@@ -309,6 +313,6 @@ impl Dispatcher<'_> {
             .frames
             .transaction(database, &compares, &steps, &limits)
             .ok()?;
-        Some(self.request_in(database, frame, Render::Block(pieces), slot))
+        Some(self.request_in(database, frame.into(), Render::Block(pieces), slot))
     }
 }

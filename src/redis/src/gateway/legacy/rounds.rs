@@ -274,7 +274,7 @@ impl Round<'_> {
         let LegacyJob { connection, slot, .. } = self.queue.jobs[0];
         self.connections[connection].pending += 1;
         let (owner, times) = ((connection, Owner::Round(slot)), (self.shared.now, deadline));
-        self.shared.calls.start(owner, Target::Slot(slot), frame, times);
+        self.shared.calls.start(owner, Target::Slot(slot), frame.into(), times);
         self.queue.phase = phase;
     }
 

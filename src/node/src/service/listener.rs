@@ -1,0 +1,20 @@
+//! A front end that runs on the core, and takes each reply as a value instead of an encoded frame.
+
+use generation_proto::Reply;
+
+use crate::types::stats::NodeStats;
+
+/// The Redis listener, as the service sees it. Its methods are called from within the service, and must not call back into it.
+pub(crate) trait Listener {
+    /// Takes a reply of one of its direct channels. The body may lie in the arena, and lasts only for this call.
+    fn deliver(&self, reply: &Reply<'_>);
+
+    /// Copies its counters.
+    fn count(&self, stats: &mut NodeStats);
+}
+
+impl std::fmt::Debug for dyn Listener {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Listener").finish_non_exhaustive()
+    }
+}

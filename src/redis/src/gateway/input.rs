@@ -1,0 +1,89 @@
+//! The bytes of one connection that have arrived and are not executed yet.
+//!
+//! Most commands never get here, because they are executed from the socket's own buffer. What stays is the start of a command whose rest
+//! has not arrived, and the commands of a connection that has to wait.
+
+use bytes::Bytes;
+
+use super::frames::LONG_BYTES;
+
+/// Unparsed input at which no more is read. It is also the memory that is kept between commands.
+pub(super) const BACKLOG_BYTES: usize = 64 << 10;
+
+/// How many times as much as has arrived of a long command is reserved. Memory that nothing is written to costs next to nothing, and a
+/// buffer that grows is copied.
+const GROWTH: usize = 8;
+
+/// Room for the arguments that follow a long one, in bytes.
+pub(super) const TAIL_BYTES: usize = 256;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct Input {
+    bytes: Vec<u8>,
+    /// How many of them have been executed.
+    parsed: usize,
+}
+
+impl Input {
+    /// The bytes that are not executed.
+    #[inline]
+    pub(super) fn rest(&self) -> &[u8] {
+        &self.bytes[self.parsed..]
+    }
+
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.bytes.is_empty()
+    }
+
+    /// The memory that it uses, in bytes.
+    #[inline]
+    pub(super) fn size(&self) -> usize {
+        self.bytes.len()
+    }
+
+    /// Appends bytes. The first command is known to have `awaited` bytes.
+    pub(super) fn push(&mut self, bytes: &[u8], awaited: usize) {
+        self.bytes.drain(..std::mem::take(&mut self.parsed));
+        let len = self.bytes.len() + bytes.len();
+        if len > self.bytes.capacity() {
+            let wanted = len.max((awaited + TAIL_BYTES).min(GROWTH * len));
+            self.bytes.reserve(wanted - self.bytes.len());
+        }
+        self.bytes.extend_from_slice(bytes);
+    }
+
+    /// Drops bytes that have been executed.
+    pub(super) fn consume(&mut self, len: usize) {
+        self.parsed += len;
+        if self.parsed == self.bytes.len() {
+            self.bytes.clear();
+            self.bytes.shrink_to(BACKLOG_BYTES);
+            self.parsed = 0;
+        }
+    }
+
+    /// Takes the memory itself, if the first `awaited` bytes have arrived, are many, and fill a good part of it. A request can then keep
+    /// its value there.
+    pub(super) fn take_if_long(&mut self, awaited: usize) -> Option<Bytes> {
+        let is_long = awaited >= LONG_BYTES && awaited >= self.bytes.capacity() / 4;
+        (is_long && self.parsed == 0 && self.bytes.len() >= awaited).then(|| std::mem::take(&mut self.bytes).into())
+    }
+
+    /// The input that is left of memory that was [taken](Self::take_if_long), when its first `used` bytes have been executed.
+    pub(super) fn left_of(taken: Bytes, used: usize) -> Self {
+        // With nothing executed nobody shares the memory, and it comes back without a copy.
+        let bytes = if used == 0 {
+            taken.into()
+        } else {
+            taken[used..].to_vec()
+        };
+        Self { bytes, parsed: 0 }
+    }
+
+    /// Frees the memory that an idle connection does not need.
+    pub(super) fn shrink(&mut self) {
+        self.bytes.shrink_to_fit();
+    }
+}

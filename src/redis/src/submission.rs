@@ -1,0 +1,398 @@
+//! Requests as a gateway submits them. An operation on one key is [`Plain`]: it stays decoded all the way to its shard's batch, and becomes
+//! a frame only if another node must execute it. Everything else is a native frame.
+
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use generation_proto::frame::HEADER_LEN;
+use generation_proto::placement::{Routing, UNSHARDED, is_marked};
+use generation_proto::request::RequestError;
+use generation_proto::{Condition, Consistency, Frame, Limits, Opcode, Operation, Request, RequestOptions, Session};
+
+/// The size of a chunk, in bytes.
+const CHUNK_BYTES: usize = 16 << 10;
+
+/// A payload of more bytes gets memory of its own, which later requests must not keep alive.
+const SHARED_BYTES: usize = CHUNK_BYTES / 4;
+
+/// Bytes of a request's header and options, at most.
+const HEAD_BYTES: usize = 128;
+
+/// Where a frame's header has the length of the options.
+const OPTIONS_LEN_AT: usize = 6;
+
+/// Memory that the payloads of short requests share, so that most need no allocation.
+#[derive(Debug, Default)]
+pub struct Chunks(BytesMut);
+
+impl Chunks {
+    /// The bytes that `fill` appends, which are about `len`.
+    #[inline]
+    pub(crate) fn payload(&mut self, len: usize, fill: impl FnOnce(&mut BytesMut)) -> Bytes {
+        if len > SHARED_BYTES {
+            let mut own = BytesMut::with_capacity(len);
+            fill(&mut own);
+            return own.freeze();
+        }
+        if self.0.capacity() < len && !self.0.try_reclaim(len) {
+            self.0 = BytesMut::with_capacity(CHUNK_BYTES);
+        }
+        fill(&mut self.0);
+        self.0.split().freeze()
+    }
+
+    /// Encodes a request whose body has about `len` bytes.
+    pub(crate) fn frame(&mut self, request: &Request<'_>, len: usize) -> Frame {
+        let mut payload = self.payload(HEAD_BYTES + len, |out| request.encode(out));
+        let options_len = u16::from_le_bytes([payload[OPTIONS_LEN_AT], payload[OPTIONS_LEN_AT + 1]]);
+        payload.advance(HEADER_LEN);
+        Frame {
+            opcode: request.operation.opcode().code(),
+            options_len,
+            request_id: request.id,
+            payload,
+        }
+    }
+}
+
+/// What a plain request does with its key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Verb {
+    Get,
+    Put,
+    PutIfAbsent,
+    Delete,
+    Incr,
+    Touch,
+}
+
+/// A decoded `Get`, `Put`, `Delete`, `Incr` or `Touch`, whose key and value have been checked against the limits.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Plain {
+    /// The key, `gap` bytes that mean nothing, and the value.
+    bytes: Bytes,
+    /// By verb: the time to live in milliseconds, the delta, or the node in whose session it reads. 0: none.
+    argument: u64,
+    /// Its session's id. Bytes need no alignment, which keeps the request small.
+    session: [u8; 16],
+    /// Its number in the session; 0: it is in none.
+    seq: u64,
+    /// By how much that is above the first unacknowledged number.
+    unacked: u16,
+    id: u32,
+    key_len: u16,
+    gap: u8,
+    slot: u16,
+    /// With [`UNSHARDED`], if it was routed so.
+    database: u8,
+    verb: Verb,
+}
+
+impl Plain {
+    /// `bytes` are the key, `gap` others, and the value. `database` is as in [`RequestOptions::database`].
+    #[inline]
+    pub(crate) fn new(
+        (verb, argument): (Verb, u64),
+        (bytes, key_len, gap): (Bytes, u16, u8),
+        (slot, database): (u16, u8),
+    ) -> Self {
+        Self {
+            bytes,
+            argument,
+            session: [0; 16],
+            seq: 0,
+            unacked: 0,
+            id: 0,
+            key_len,
+            gap,
+            slot,
+            database,
+            verb,
+        }
+    }
+
+    /// Its operation's code.
+    #[inline]
+    pub const fn opcode(&self) -> Opcode {
+        match self.verb {
+            Verb::Get => Opcode::Get,
+            Verb::Put | Verb::PutIfAbsent => Opcode::Put,
+            Verb::Delete => Opcode::Delete,
+            Verb::Incr => Opcode::Incr,
+            Verb::Touch => Opcode::Touch,
+        }
+    }
+
+    /// The slot that the gateway has routed it by.
+    #[inline]
+    pub const fn slot(&self) -> u16 {
+        self.slot
+    }
+
+    /// Its key.
+    #[inline]
+    pub fn key(&self) -> &[u8] {
+        &self.bytes[..self.key_len.into()]
+    }
+
+    /// The value that it puts; empty for another operation.
+    #[inline]
+    pub fn value(&self) -> &[u8] {
+        &self.bytes[usize::from(self.key_len) + usize::from(self.gap)..]
+    }
+
+    /// Its number in a session, if it is to be executed exactly once.
+    #[inline]
+    pub fn session(&self) -> Option<Session> {
+        (self.seq != 0).then(|| Session {
+            id: u128::from_le_bytes(self.session),
+            seq: self.seq,
+            first_unacked: self.seq - u64::from(self.unacked),
+        })
+    }
+
+    /// Whether it has any option other than a session.
+    #[inline]
+    pub fn has_options(&self) -> bool {
+        self.database != 0 || self.verb == Verb::PutIfAbsent || (self.argument != 0 && self.verb != Verb::Incr)
+    }
+
+    /// The request that its frame would decode to.
+    #[inline]
+    pub fn request(&self) -> Request<'_> {
+        let (key, argument) = (self.key(), (self.argument != 0).then_some(self.argument));
+        let mut options = RequestOptions {
+            session: self.session(),
+            database: self.database & !UNSHARDED,
+            ..RequestOptions::default()
+        };
+        let operation = match self.verb {
+            Verb::Get => {
+                options.consistency = argument.map_or(Consistency::Linearizable, Routing::session_of);
+                Operation::Get { key }
+            }
+            Verb::Put | Verb::PutIfAbsent => {
+                options.ttl_ms = argument;
+                if self.verb == Verb::PutIfAbsent {
+                    options.condition = Condition::IfAbsent;
+                }
+                let value = self.value();
+                Operation::Put { key, value }
+            }
+            Verb::Delete => Operation::Delete { key },
+            Verb::Incr => {
+                let delta = self.argument.cast_signed();
+                Operation::Incr { key, delta }
+            }
+            Verb::Touch => {
+                options.ttl_ms = argument;
+                Operation::Touch { key }
+            }
+        };
+        Request {
+            id: self.id.into(),
+            options,
+            operation,
+        }
+    }
+
+    fn frame(&self, chunks: &mut Chunks) -> Frame {
+        if self.verb == Verb::Get && !self.has_options() {
+            // The body is the key.
+            return Frame {
+                opcode: Opcode::Get.code(),
+                options_len: 0,
+                request_id: self.id.into(),
+                payload: self.bytes.clone(),
+            };
+        }
+        let mut request = self.request();
+        request.options.database = self.database;
+        chunks.frame(&request, self.bytes.len())
+    }
+}
+
+/// A request in either form.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Submission {
+    /// It is decoded.
+    Plain(Plain),
+    /// It is encoded, and may be malformed.
+    Frame(Frame),
+}
+
+impl From<Frame> for Submission {
+    #[inline]
+    fn from(frame: Frame) -> Self {
+        Self::Frame(frame)
+    }
+}
+
+impl Submission {
+    /// The id that its reply repeats.
+    #[inline]
+    pub fn id(&self) -> u64 {
+        match self {
+            Self::Plain(plain) => plain.id.into(),
+            Self::Frame(frame) => frame.request_id,
+        }
+    }
+
+    /// Its operation's code.
+    #[inline]
+    pub const fn opcode(&self) -> u8 {
+        match self {
+            Self::Plain(plain) => plain.opcode().code(),
+            Self::Frame(frame) => frame.opcode,
+        }
+    }
+
+    /// Whether its operation changes entries.
+    #[inline]
+    pub fn is_write(&self) -> bool {
+        match self {
+            Self::Plain(plain) => plain.verb != Verb::Get,
+            Self::Frame(frame) => Opcode::from_code(frame.opcode).is_some_and(Opcode::is_write),
+        }
+    }
+
+    /// The memory that [`Self::decode`] borrows keys and values from.
+    #[inline]
+    pub const fn payload(&self) -> &Bytes {
+        match self {
+            Self::Plain(plain) => &plain.bytes,
+            Self::Frame(frame) => &frame.payload,
+        }
+    }
+
+    /// Whether it was routed by the slot of an unsharded database.
+    #[inline]
+    pub fn is_unsharded(&self) -> bool {
+        match self {
+            Self::Plain(plain) => plain.database & UNSHARDED != 0,
+            Self::Frame(frame) => is_marked(frame),
+        }
+    }
+
+    /// The request. Only a frame is checked against `limits`.
+    #[inline]
+    pub fn decode(&self, limits: &Limits) -> Result<Request<'_>, RequestError> {
+        match self {
+            Self::Plain(plain) => Ok(plain.request()),
+            Self::Frame(frame) => Request::decode(frame, limits),
+        }
+    }
+
+    /// Its frame, unless it is plain.
+    #[inline]
+    pub const fn as_frame(&self) -> Option<&Frame> {
+        match self {
+            Self::Plain(_) => None,
+            Self::Frame(frame) => Some(frame),
+        }
+    }
+
+    /// Its frame, for which a plain request is encoded.
+    pub fn to_frame(&self, chunks: &mut Chunks) -> Frame {
+        match self {
+            Self::Plain(plain) => plain.frame(chunks),
+            Self::Frame(frame) => frame.clone(),
+        }
+    }
+
+    /// A copy for one attempt, with an id and possibly a session. Only a frame in a session has its payload copied.
+    #[inline]
+    pub(crate) fn attempt(&self, id: u32, session: Option<&Session>, chunks: &mut Chunks) -> Self {
+        match (self, session) {
+            (Self::Plain(plain), None) => Self::Plain(Plain { id, ..plain.clone() }),
+            (Self::Plain(plain), Some(session)) => Self::Plain(Plain {
+                id,
+                session: session.id.to_le_bytes(),
+                seq: session.seq,
+                unacked: (session.seq - session.first_unacked) as u16,
+                ..plain.clone()
+            }),
+            (Self::Frame(frame), None) => Self::Frame(Frame {
+                request_id: id.into(),
+                ..frame.clone()
+            }),
+            (Self::Frame(frame), Some(session)) => Self::Frame(in_session(frame, id, session, chunks)),
+        }
+    }
+}
+
+const _: () = assert!(
+    generation_proto::limits::SESSION_WINDOW <= 1 << 16,
+    "the distance to the first unacknowledged number has 16 bits"
+);
+
+#[inline(never)]
+fn in_session(frame: &Frame, id: u32, session: &Session, chunks: &mut Chunks) -> Frame {
+    /// The session option with its tag and length.
+    const SESSION_BYTES: u8 = 34;
+    let payload = chunks.payload(usize::from(SESSION_BYTES) + frame.payload.len(), |out| {
+        out.put_slice(&[generation_proto::options::request_tag::SESSION, SESSION_BYTES - 2]);
+        out.put_u128_le(session.id);
+        out.put_u64_le(session.seq);
+        out.put_u64_le(session.first_unacked);
+        out.put_slice(&frame.payload);
+    });
+    Frame {
+        opcode: frame.opcode,
+        options_len: frame.options_len + u16::from(SESSION_BYTES),
+        request_id: id.into(),
+        payload,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_plain_request_and_its_frame_decode_alike() {
+        let session = Session {
+            id: 7 << 100,
+            seq: 2_000,
+            first_unacked: 1_500,
+        };
+        let (mut chunks, limits) = (Chunks::default(), Limits::default());
+        let long = [&b"key--"[..], &[b'v'; 2 * CHUNK_BYTES]].concat();
+        for (verb, argument, bytes, gap) in [
+            (Verb::Get, 0, &b"key"[..], 0),
+            (Verb::Get, 3, b"key", 0),
+            (Verb::Put, 0, b"keyvalue", 0),
+            (Verb::Put, 0, b"key", 0),
+            (Verb::PutIfAbsent, 500, &long, 2),
+            (Verb::Delete, 0, b"key", 0),
+            (Verb::Incr, u64::MAX, b"key", 0),
+            (Verb::Touch, 0, b"key", 0),
+            (Verb::Touch, 9, b"key", 0),
+        ] {
+            for database in [0, 5, UNSHARDED, 5 | UNSHARDED] {
+                let held = Plain::new((verb, argument), (bytes.to_vec().into(), 3, gap), (1, database));
+                let session = (verb != Verb::Get).then_some(&session);
+                let plain = Submission::Plain(held).attempt(41, session, &mut chunks);
+                let frame = Submission::Frame(plain.to_frame(&mut chunks));
+                let request = plain.decode(&limits).unwrap();
+                assert_eq!(frame.decode(&limits), Ok(request));
+                assert_eq!((request.id, request.options.session.as_ref()), (41, session));
+                assert_eq!(request.operation.key(), Some(&b"key"[..]));
+                assert_eq!(frame.is_unsharded(), database >= UNSHARDED);
+                assert_eq!(plain.is_unsharded(), database >= UNSHARDED);
+                assert_eq!((plain.opcode(), plain.is_write()), (frame.opcode(), frame.is_write()));
+            }
+        }
+    }
+
+    #[test]
+    fn a_chunk_is_used_again_only_when_its_payloads_are_gone() {
+        let mut chunks = Chunks::default();
+        let mut next = |byte| chunks.payload(SHARED_BYTES, |out| out.resize(SHARED_BYTES, byte));
+        let kept = next(1);
+        let second_chunk = [next(2), next(2), next(2), next(3)][3].as_ptr();
+        for _ in 0..3 {
+            next(4);
+        }
+        assert_eq!(next(5).as_ptr(), second_chunk);
+        assert_eq!(kept, [1; SHARED_BYTES][..]);
+    }
+}
