@@ -138,6 +138,14 @@ class Cluster:
                 path.write_text(head + found + "\n".join(lines) + "\n\n" + tail.partition("\n\n")[2])
         self.nodes[node] = json.loads(self.run("dev", "restart-node", str(node), "--json"))
 
+    def keep_leaders_spread(self) -> None:
+        """Restarts the nodes with leaders that do not follow their clients, and waits until each node leads."""
+        for node in list(self.nodes):
+            path = self.data / f"node-{node}.toml"
+            path.write_text(path.read_text().replace("[cluster]\n", "[cluster]\nleaders_follow_clients = false\n"))
+            self.restart(node)
+        wait_until("leaders on every node", lambda: set(self.leaders()) == set(self.nodes))
+
     def leaders(self) -> list[int]:
         """By shard."""
         command = [GENERATION, "status", "--json"]

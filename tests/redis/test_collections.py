@@ -114,7 +114,7 @@ class Blocking(Base):
 class Failover(Base):
     def test_every_element_is_popped_once_and_in_order_while_leaders_die(self) -> None:
         cluster = self.start("--nodes", "3", "--shards", "3")
-        wait_until("leaders on every node", lambda: set(cluster.leaders()) == {1, 2, 3})
+        cluster.keep_leaders_spread()
         keys, stop, popped = [f"queue:{n}" for n in range(6)], threading.Event(), [0]
 
         def padding(number: int) -> bytes:

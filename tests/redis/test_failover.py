@@ -100,6 +100,8 @@ class Failover(unittest.TestCase):
         return run
 
     def test_clients_see_only_a_delay(self) -> None:
+        # The node that fails must lead, although it has no clients.
+        self.cluster.keep_leaders_spread()
         workloads = [self.ordered(1), self.ordered(2), self.lock(1, 2), self.lock(2, 3)]
         workloads += [self.django(), self.fixed_window(), self.cli()]
         passes, stop = [0] * len(workloads), threading.Event()

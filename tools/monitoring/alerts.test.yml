@@ -146,6 +146,14 @@ tests:
       - {series: 'generation_shards_led{job="generation",instance="a"}', values: '4x40'}
     alert_rule_test:
       - {alertname: GenerationFrequentElections, eval_time: 30m}
+  - name: FrequentElections is silent while leaders follow their clients
+    interval: 1m
+    input_series:
+      - {series: 'generation_elections_total{job="generation",instance="a"}', values: '0+2x40'}
+      - {series: 'generation_transfers_to_clients_total{job="generation",instance="a"}', values: '0+1x40'}
+      - {series: 'generation_shards_led{job="generation",instance="a"}', values: '4x40'}
+    alert_rule_test:
+      - {alertname: GenerationFrequentElections, eval_time: 30m}
   - name: FrequentElections fires
     interval: 1m
     input_series:

@@ -64,9 +64,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The disk of {{ $labels.instance }} is {{ $labels.fault }}, so the node hands its leaderships over."
+      # A leader that follows its clients causes two elections, there and back.
       - alert: GenerationFrequentElections
         expr: >-
-          sum by (job) (increase(generation_elections_total[10m])) > 2 * sum by (job) (generation_shards_led)
+          sum by (job) (increase(generation_elections_total[10m]))
+          - 2 * (sum by (job) (increase(generation_transfers_to_clients_total[10m])) or 0 * sum by (job) (generation_shards_led))
+          > 2 * sum by (job) (generation_shards_led)
           and sum by (job) (increase(generation_elections_total[4m])) > 0
         for: 15m
         labels: {severity: warning}

@@ -51,6 +51,14 @@ impl Status {
             .sum()
     }
 
+    /// The shards that a node leads only because nearly all of their requests arrive through it.
+    fn led_for_clients(&self, node: u64) -> Vec<usize> {
+        let is_for_clients = |shard: &usize| {
+            self.shards[*shard].leader == Some(node) && self.shard(node, *shard, "leads_for_clients") == Some(1)
+        };
+        (0..self.shards.len()).filter(is_for_clients).collect()
+    }
+
     /// What a node is doing: as the map says, unless it did not answer.
     fn state(&self, node: &Node) -> &'static str {
         if self.survey.responds(node.id) {
@@ -129,6 +137,7 @@ impl Status {
                     "warnings": self.warnings(node.id),
                     "access_policy": self.policy(node.id).map(|(version, age_ms)| json!({ "version": version, "age_ms": age_ms })),
                     "cores": node.cores,
+                    "leads_for_clients": self.led_for_clients(node.id),
                     "records": sum("records"),
                     "used_bytes": sum("used_bytes"),
                     "budget_bytes": sum("budget_bytes"),
@@ -218,6 +227,13 @@ impl Status {
             let (id, address, cores, state) = (node.id, node.addr, node.cores, self.state(node));
             let led = views.iter().filter(|view| view.leader == Some(id)).count();
             let _ = writeln!(text, "node {id}  {address}  {state}  {cores} cores, leads {led} shards");
+            let for_clients = self.led_for_clients(id).len();
+            if for_clients > 0 {
+                let _ = writeln!(
+                    text,
+                    "  leads {for_clients} of them because their clients use this node"
+                );
+            }
             if self.survey.responds(id) {
                 let sum = |counter| self.sum(id, counter);
                 let _ = writeln!(

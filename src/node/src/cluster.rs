@@ -1,5 +1,7 @@
-//! What the nodes decide together: the controller, the agreed format and settings, fitness, leader placement, and the quiescing of idle groups.
+//! What the nodes decide together: the controller, the agreed format and settings, fitness, leader placement and affinity, and the quiescing of
+//! idle groups.
 
+pub(crate) mod affinity;
 pub(crate) mod agreement;
 pub(crate) mod budgets;
 pub(crate) mod controller;

@@ -49,6 +49,7 @@ mod refusals;
 mod replies;
 mod router;
 mod splits;
+mod sticky;
 mod tally;
 mod throttle;
 mod waiting;
@@ -96,11 +97,13 @@ use self::replies::Replies;
 use self::router::Router;
 use self::throttle::Throttle;
 use self::watches::{Sink, Watches};
+use crate::cluster::affinity;
 use crate::cluster::databases::KnownDatabases;
 use crate::env::disk::Disk;
 use crate::env::{CoreId, Env};
 use crate::peers::{PeerId, Peers};
 use crate::raft::history::Histories;
+use crate::raft::network::Transport as _;
 use crate::shard::assignment::Assignment;
 use crate::shard::group::GroupContext;
 use crate::shard::local::LocalShards;
@@ -192,6 +195,11 @@ impl<D: Disk> Service<D> {
         let principal = self.access.connect(credentials, remote, &mut self.counters.stats)?;
         self.clients.accounts.follow(self.access.policy());
         Ok(self.clients.connect(frontend, principal, remote))
+    }
+
+    /// Notes that a client finds the shards' leaders itself, as one of Redis Cluster does.
+    pub(crate) fn set_follows_leaders(&mut self, client: ClientId) {
+        self.clients.set_follows_leaders(client);
     }
 
     /// Forgets a client whose channels are closed.
@@ -633,6 +641,7 @@ impl<D: Disk> Service<D> {
             MeshMessage::Budget(mail) => self.budgets.receive(mail),
             MeshMessage::Blocking(node, message) => self.blocking.receive(node, message),
             MeshMessage::Spent(name, spent) => self.clients.accounts.of(&name).allowance.spent_elsewhere(spent, now),
+            MeshMessage::StickyRequests(counts) => self.count_sticky(&counts),
             MeshMessage::Hints(hints) => self.set_hints(&hints),
             MeshMessage::Watch(request) => {
                 if let Ok(decoded) = Request::decode(&request.frame, &self.limits)
@@ -746,6 +755,7 @@ impl<D: Disk> Service<D> {
                 }
             }
         }
+        self.tick_affinity(now);
         self.observer.tick(now, &mut self.shards, &active);
         self.sweeper.begin(&mut self.shards, &active, self.inbox.submitted());
         self.publish_shards();
@@ -754,6 +764,31 @@ impl<D: Disk> Service<D> {
         self.blocking
             .tick(blocking_context!(self, Moment { now, clock, stopping }));
         self.forward(now, |_, _| true, Forwarder::tick);
+    }
+
+    /// Passes the counts of sticky requests to their shards' cores, and advances the leader affinity of this core's shards.
+    fn tick_affinity(&mut self, now: Instant) {
+        for (core, counts) in self.clients.sticky.take(&self.router) {
+            if core == self.router.core() {
+                self.count_sticky(&counts);
+            } else {
+                self.post(core, MeshMessage::StickyRequests(counts));
+            }
+        }
+        let Some(context) = self.shards.context() else { return };
+        let role_of = |shard| {
+            let member = (usize::from(shard) < self.router.capacity()).then(|| self.shards.member(shard));
+            member?.group()?.role()
+        };
+        let send = |node, shard, report| context.transport.tell(node, shard, affinity::KIND, report);
+        context.leadership.affinity().tick(now, role_of, send);
+    }
+
+    fn count_sticky(&self, counts: &[(u16, u32)]) {
+        let Some(context) = self.shards.context() else { return };
+        for &(shard, requests) in counts {
+            context.leadership.affinity().count_own(shard, requests);
+        }
     }
 
     /// Transfers the leaderships that other nodes should have.

@@ -638,6 +638,7 @@ fn node_limits(config: &Config, cores: u16) -> NodeLimits {
         slow_request: config.monitoring.slow_request,
         trace_ratio: config.monitoring.tracing(),
         balance_cores: config.balance_cores,
+        leaders_follow_clients: config.cluster.leaders_follow_clients,
         ..config.memory_limits(cores)
     }
 }

@@ -313,6 +313,7 @@ impl World {
             MeshMessage::Budget(_) => (20, 0),
             MeshMessage::Broadcast(_) => (38, 0),
             MeshMessage::Split(..) => (42, 0),
+            MeshMessage::StickyRequests(counts) => (44, counts.len()),
         };
         self.note(&[u64::from(from), u64::from(to), kind, size as u64]);
     }

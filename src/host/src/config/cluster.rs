@@ -50,6 +50,8 @@ pub struct Cluster {
     pub heartbeat: Duration,
     /// Whether leaders answer reads on their leases.
     pub lease_reads: bool,
+    /// Whether a shard is led by the node through which nearly all of its requests arrive.
+    pub leaders_follow_clients: bool,
 }
 
 /// A node of the cluster.
@@ -96,6 +98,7 @@ impl Default for Cluster {
             zone: String::new(),
             heartbeat: Timing::default().heartbeat,
             lease_reads: false,
+            leaders_follow_clients: true,
         }
     }
 }
@@ -164,6 +167,7 @@ impl Cluster {
             zone,
             heartbeat,
             lease_reads: _,
+            leaders_follow_clients: _,
         } = self;
         if !(Duration::from_millis(50)..=Duration::from_secs(5)).contains(heartbeat) {
             return wrong("cluster.heartbeat", "must be \"50ms\" to \"5s\"");
@@ -533,7 +537,7 @@ mod tests {
             ),
             (
                 "[cluster]\nadr = 1\n",
-                "node.toml:2: unknown key `adr` in [cluster]; valid keys are `id`, `zone`, `heartbeat`, `lease_reads`, `epoch`, `nodes`",
+                "node.toml:2: unknown key `adr` in [cluster]; valid keys are `id`, `zone`, `heartbeat`, `lease_reads`, `leaders_follow_clients`, `epoch`, `nodes`",
             ),
             (
                 "addr = \"10.0.0.1:1\"\n",

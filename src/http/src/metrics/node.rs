@@ -16,6 +16,7 @@ const PLAIN: &[(&str, u64, MetricType, &str, &str)] = &[
     ("shards_leaderless", 1, Gauge, "shards_leaderless", "Replicas on this node that know no live leader with a majority."),
     ("shards_under_replicated", 1, Gauge, "shards_under_replicated", "Shards led by this node with fewer live voters than planned."),
     ("elections", 1, Counter, "elections", "Shard elections won by this node, including leadership transfers."),
+    ("transfers_to_clients", 1, Counter, "transfers_to_clients", "Leadership transfers that this node started, to the node through which a shard's requests arrive."),
     ("slow_requests", 1, Counter, "slow_requests", "Entries added to the slow-request log."),
     ("requests_to_other_nodes", 1, Counter, "forwarded_requests", "Attempts to execute a request on another node."),
     ("requests_delayed", 1, Counter, "rate_limit_delays", "Requests that waited for the limits of their client's roles."),

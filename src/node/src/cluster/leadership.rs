@@ -7,6 +7,9 @@
 //! once. The others keep their placement and only withhold transfers from it, as they do from a flapping node ([`super::fitness`]), so
 //! nodes need not agree on who yields.
 //!
+//! A fit node whose clients send nearly all of a shard's requests takes the place of that shard's preferred leader ([`super::affinity`]).
+//! Only the shard's leader knows of it, and the placement of the other shards stays as it is.
+//!
 //! # Invariants
 //! - No transfer starts until the fit nodes and the placement have been stable for [`SETTLED`], and this node has led the shard for as
 //!   long. A node that shuts down transfers its leaderships while it is still considered alive, and must not get them back. If no node was
@@ -18,7 +21,8 @@
 //!   transfers at a time.
 //! - The target must first append a probe entry. A node whose journal has failed is alive and may have the whole log, and a transfer to it
 //!   would leave the shard without a leader until an election.
-//! - **No flapping**: after a transfer, successful or not, a shard backs off exponentially.
+//! - **No flapping**: after a transfer, successful or not, a shard backs off exponentially, until it has been left alone for
+//!   [`FORGOTTEN`].
 //! - A node that yields or has a wrong clock does not campaign while others can be elected, and transfers to any fit node if the preferred
 //!   leader is unavailable.
 //!
@@ -32,6 +36,7 @@ use std::time::{Duration, Instant};
 use generation_engine::mutants::{Mutant, active};
 use openraft_rt::AsyncRuntime as _;
 
+use super::affinity::Affinity;
 use crate::env::disk::Disk;
 use crate::raft::runtime::Runtime;
 use crate::raft::transport::PeerReplica as Replica;
@@ -57,6 +62,9 @@ const REST: Duration = Duration::from_secs(10);
 
 /// How often the backoff doubles, which caps it at just over five minutes.
 const MOST_DOUBLINGS: u32 = 5;
+
+/// For how long after its backoff has ended a shard's transfers still count towards the next one.
+const FORGOTTEN: Duration = Duration::from_mins(10);
 
 /// The backoff of a node that yields.
 const YIELD_RETRY: Duration = Duration::from_secs(1);
@@ -85,6 +93,9 @@ struct Tried {
 pub(crate) struct Leadership {
     node: u64,
     views: Views,
+    affinity: Affinity,
+    /// Transfers that were started towards a shard's clients.
+    transfers_to_clients: Cell<u64>,
     clocks: RefCell<Clocks>,
     fitness: RefCell<Fitness>,
     is_stopping: Cell<bool>,
@@ -129,10 +140,12 @@ impl Drop for Ticket {
 }
 
 impl Leadership {
-    pub(crate) fn new(node: u64, views: Views, now: Instant) -> Self {
+    pub(crate) fn new(node: u64, views: Views, follows_clients: bool, now: Instant) -> Self {
         Self {
             node,
             views,
+            affinity: Affinity::new(node, follows_clients, now),
+            transfers_to_clients: Cell::new(0),
             clocks: RefCell::default(),
             fitness: RefCell::default(),
             is_stopping: Cell::new(false),
@@ -157,6 +170,36 @@ impl Leadership {
     /// Whether a node is fit to lead.
     pub(crate) fn is_fit(&self, node: u64) -> bool {
         self.fit.borrow().nodes.contains(&node) && self.fitness.borrow().is_able(node)
+    }
+
+    pub(crate) const fn affinity(&self) -> &Affinity {
+        &self.affinity
+    }
+
+    /// Whether this node leads a shard only because of its clients.
+    pub(crate) fn leads_for_clients(&self, shard: u16) -> bool {
+        let fit = self.fit.borrow();
+        self.affinity.retains(shard)
+            && self.may_attract(&fit, shard, self.node)
+            && self.placed_leaders(&fit).get(usize::from(shard)) != Some(&Some(self.node))
+    }
+
+    /// The number of transfers that were started towards a shard's clients.
+    pub(crate) fn transfers_to_clients(&self) -> u64 {
+        self.transfers_to_clients.get()
+    }
+
+    /// Whether a node's clients may decide that it leads a shard.
+    fn may_attract(&self, fit: &Fit, shard: u16, node: u64) -> bool {
+        fit.nodes.contains(&node)
+            && self.fitness.borrow().is_trusted(node)
+            && self.views.with(|view| view.targets(shard).contains(&node))
+    }
+
+    /// The preferred leader of each shard, whatever its clients.
+    fn placed_leaders<'f>(&self, fit: &'f Fit) -> &'f [Option<u64>] {
+        fit.leaders
+            .get_or_init(|| self.views.get().leaders_in(self.format.get(), &fit.nodes))
     }
 
     /// Whether this node hands over all its leaderships.
@@ -297,10 +340,10 @@ impl Leadership {
             *since = (term, now);
         }
         let fit = self.fit.borrow();
-        let leaders = fit
-            .leaders
-            .get_or_init(|| self.views.get().leaders_in(self.format.get(), &fit.nodes));
-        let home = *leaders.get(usize::from(shard))?;
+        let placed = *self.placed_leaders(&fit).get(usize::from(shard))?;
+        let may_attract = |node| self.may_attract(&fit, shard, node);
+        let near_clients = self.affinity.preferred_leader(shard, now, may_attract);
+        let home = near_clients.or(placed);
         if self.yields() {
             return self.successor(shard, replica, now, home);
         }
@@ -349,10 +392,15 @@ impl Leadership {
         choose(&|_| true)?;
         let after = self.probe(shard, replica, now);
         let transfer_target = choose(&|node| replica.has_appended(node, after))?;
-        let times = tried.get(&shard).map_or(0, |tried| tried.times);
+        let recent = tried.get(&shard).filter(|tried| now < tried.not_before + FORGOTTEN);
+        let times = recent.map_or(0, |tried| tried.times);
         let not_before = now + REST * (1 << times.min(MOST_DOUBLINGS));
         let times = times + 1;
         tried.insert(shard, Tried { not_before, times });
+        if let Some(node) = near_clients {
+            tracing::info!(shard, node, "most of the shard's requests arrive through another node");
+            self.transfers_to_clients.update(|count| count + 1);
+        }
         Some((transfer_target, self.ticket()))
     }
 

@@ -63,6 +63,8 @@ struct Peer {
     client: Option<(ClientId, ChannelRef)>,
     /// Whom it counts for: its address, until it has authenticated.
     holder: Option<Holder>,
+    /// It is to the Redis Cluster port.
+    is_cluster: bool,
 }
 
 struct Peers {
@@ -369,6 +371,7 @@ impl RedisFrontend {
             gateway.serve_as_cluster(connection);
         }
         place(&mut self.peers.connections, connection).holder = Some(holder);
+        self.peers.connections[connection].is_cluster = listener == CLUSTER_PORT;
         *place(&mut self.peers.by_socket, socket) = Some(connection);
         place(&mut self.peers.connections, connection).socket = Some(Socket::new(socket, remote, tls));
         Some(())
@@ -532,6 +535,9 @@ impl<D: Disk> Host for NodeHost<'_, D> {
         self.peers.disconnect(self.service, connection);
         self.peers.connections[connection].client = Some((client, self.service.open_direct(client)));
         self.peers.by_client.insert(client, connection);
+        if self.peers.connections[connection].is_cluster {
+            self.service.set_follows_leaders(client);
+        }
         Ok(self.service.identity(client).unwrap_or_default().to_owned())
     }
 

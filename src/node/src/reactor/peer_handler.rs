@@ -6,10 +6,12 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::yielding::SharedAssessor;
+use crate::cluster::affinity;
 use crate::cluster::agreement::{self, Agreement};
 use crate::cluster::budgets;
 use crate::cluster::controller::{self, Controller};
 use crate::cluster::fitness;
+use crate::cluster::leadership::Leadership;
 use crate::cluster::quiescer::{self, Quiescer};
 use crate::cluster::splitter::{self, Splitter};
 use crate::env::Env;
@@ -47,6 +49,7 @@ pub(super) struct PeerHandler<E: Env> {
     pub(super) splitter: Rc<Splitter<E::Disk>>,
     pub(super) agreement: Rc<Agreement>,
     pub(super) assessor: SharedAssessor,
+    pub(super) leadership: Rc<Leadership>,
     pub(super) mailbox: Rc<Mailbox>,
     pub(super) listener: SharedListener,
 }
@@ -255,6 +258,10 @@ impl<E: Env> Handler for PeerHandler<E> {
                 });
             }
             audit::ROLLED_BACK => self.shards.rolled_back(shard, payload),
+            affinity::KIND => {
+                let affinity = self.leadership.affinity();
+                affinity.receive(shard, from.node, &payload, self.env.now());
+            }
             wire::kind::USES => self.shards.used(shard, payload),
             _ => {}
         }

@@ -167,7 +167,8 @@ pub(super) async fn open_groups<E: Env>(
         send: Box::new(move |to, message| mesh.mesh_send(to, message)),
         wake: Box::new(tasks.turn_waker()),
     });
-    let leadership = Rc::new(Leadership::new(config.node, views.clone(), env.now()));
+    let follows_clients = config.node_limits.leaders_follow_clients;
+    let leadership = Rc::new(Leadership::new(config.node, views.clone(), follows_clients, env.now()));
     let fit = Rc::clone(&leadership);
     shards.prefer(move |node| fit.is_fit(node));
     let quiescer = Quiescer::new(
@@ -229,6 +230,7 @@ pub(super) async fn open_groups<E: Env>(
     let assessor = assessor.map(|assessor| Rc::new(RefCell::new(assessor)));
     peers.set_handler(Rc::new(PeerHandler {
         assessor: assessor.clone(),
+        leadership: Rc::clone(&leadership),
         mailbox: Rc::clone(&mailbox),
         listener: Rc::clone(&listener),
         env: env.clone(),

@@ -43,6 +43,7 @@ pub(super) struct Pass {
     pub(super) channel: ChannelRef,
     /// Only for shards that this node leads.
     pub(super) needs_leader: bool,
+    pub(super) is_sticky: bool,
     restriction: Option<Rc<Grants>>,
 }
 
@@ -100,6 +101,7 @@ impl Admission {
         is_admitted.then(|| Pass {
             channel,
             needs_leader: client.forwards,
+            is_sticky: client.is_sticky,
             restriction: client.principal.restriction(),
         })
     }

@@ -10,6 +10,7 @@ use slab::Slab;
 use super::accounts::{Account, Accounts};
 use super::openings::Openings;
 use super::principal::Principal;
+use super::sticky::StickyRequests;
 use crate::types::config::CoreConfig;
 use crate::types::ids::CoreId;
 use crate::types::splits::{OldClient, SplitSignals};
@@ -51,6 +52,8 @@ pub(crate) struct Client {
     pub(crate) is_greeted: bool,
     /// Its requests are forwarded instead of answered `Moved`.
     pub(crate) forwards: bool,
+    /// It stays with this node whichever node leads, so its requests count towards the shards' leader affinity.
+    pub(super) is_sticky: bool,
     /// Set if it does not follow splits.
     old: Option<OldClient>,
 }
@@ -81,10 +84,12 @@ pub(crate) struct Clients {
     /// Whether there are other nodes to forward to, and whether native clients' requests go there too.
     is_replicated: bool,
     forward_native: bool,
+    tracks_affinity: bool,
     splits: SplitSignals,
     closing: [Vec<Closing>; Frontend::COUNT],
     pub(super) accounts: Accounts,
     pub(super) openings: Openings,
+    pub(super) sticky: StickyRequests,
 }
 
 impl Clients {
@@ -94,10 +99,12 @@ impl Clients {
             serial: 0,
             is_replicated: config.replication.is_some(),
             forward_native: config.forward_native,
+            tracks_affinity: config.node_limits.leaders_follow_clients,
             splits: config.splits.clone(),
             closing: Default::default(),
             accounts: Accounts::default(),
             openings: Openings::new(&config.node_limits.sessions()),
+            sticky: StickyRequests::default(),
         }
     }
 
@@ -118,9 +125,17 @@ impl Clients {
             remote,
             is_greeted: frontend != Frontend::Quic,
             forwards: forwards && self.is_replicated,
+            is_sticky: forwards && self.is_replicated && self.tracks_affinity,
             old: None,
         }) as u32;
         ClientId { index, serial }
+    }
+
+    /// Notes that a client sends each request to its shard's leader, although this node would forward it.
+    pub(super) fn set_follows_leaders(&mut self, id: ClientId) {
+        if self.get(id).is_some() {
+            self.slab[id.index as usize].is_sticky = false;
+        }
     }
 
     pub(crate) fn disconnect(&mut self, id: ClientId) {

@@ -7,6 +7,7 @@ mod fast;
 mod jobs;
 mod keys;
 mod placement;
+mod sticky;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -162,6 +163,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
             origin,
             deadline: incoming.deadline.or(timeout.map(|timeout| incoming.arrival + timeout)),
         };
+        self.count_if_sticky(&admitted, verdict);
         if let (Operation::Job(job), Verdict::Execute | Verdict::ForwardUnlessLeading) = (request.operation, verdict) {
             return self.job(&admitted, job, verdict == Verdict::ForwardUnlessLeading);
         }

@@ -387,12 +387,15 @@ impl<D: Disk> Forwarder<D> {
         let (from, shard) = (request.from, request.shard);
         let (payload, answer) = request.into_answer();
         if let Some(request) = wire::read_request(payload.clone()) {
+            self.context.leadership.affinity().count_forwarded(shard, from.node, 1);
             return self.execute_for_peer(cx, Recipient::Peer(from, answer), shard, request);
         }
         let decode = |part| wire::read_request(part).filter(|(_, frame, _)| bundle::Limits::NEWEST.accepts(frame));
         let writes =
             bundle::split(&payload).and_then(|parts| parts.into_iter().map(decode).collect::<Option<Vec<_>>>());
         if let Some(writes) = writes.filter(|writes| !writes.is_empty()) {
+            let affinity = self.context.leadership.affinity();
+            affinity.count_forwarded(shard, from.node, writes.len());
             let bundle = self.bundles.insert(Bundle::new(answer, writes.len()));
             for (position, write) in writes.into_iter().enumerate() {
                 self.execute_for_peer(cx, Recipient::Bundle(bundle, position), shard, write);

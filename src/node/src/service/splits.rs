@@ -48,6 +48,7 @@ impl<D: Disk> Service<D> {
         let count = self.router.capacity();
         self.shards.reassign(count, |shard| self.router.is_local(shard));
         self.batcher.grow(count);
+        self.clients.sticky.grow(count);
         self.watches.grow(count);
         self.map.grow(count);
     }

@@ -28,8 +28,10 @@ const UNIT: u64 = 256;
 /// The load of one shard.
 #[derive(Debug, Default)]
 pub(crate) struct Meter {
-    /// Operations since the last sample.
-    served: u64,
+    /// Operations so far, as the leader or as a follower.
+    operations: u64,
+    /// Their number at the last sample.
+    sampled_operations: u64,
     sampled: Option<Instant>,
     samples: u64,
     quick: u64,
@@ -40,7 +42,12 @@ pub(crate) struct Meter {
 impl Meter {
     /// Counts operations.
     pub(crate) fn count(&mut self, operations: u64) {
-        self.served += operations;
+        self.operations += operations;
+    }
+
+    /// The operations that were counted so far.
+    pub(crate) const fn operations(&self) -> u64 {
+        self.operations
     }
 
     /// The last result of [`Meter::load`].
@@ -51,19 +58,23 @@ impl Meter {
     /// Operations per second, if known. Call it periodically. `leads`: whether this node leads the shard.
     pub(crate) fn load(&mut self, now: Instant, leads: bool) -> Option<u64> {
         if !leads {
-            *self = Self::default();
+            *self = Self {
+                operations: self.operations,
+                ..Self::default()
+            };
             return None;
         }
         let Some(sampled) = self.sampled else {
             // Operations from before this leadership do not count.
-            (self.sampled, self.served) = (Some(now), 0);
+            (self.sampled, self.sampled_operations) = (Some(now), self.operations);
             return None;
         };
         let passed = now.saturating_duration_since(sampled);
         if passed < SAMPLE {
             return self.told;
         }
-        let served = u128::from(std::mem::take(&mut self.served)) * u128::from(UNIT);
+        let served = self.operations - std::mem::replace(&mut self.sampled_operations, self.operations);
+        let served = u128::from(served) * u128::from(UNIT);
         let rate = (served * 1_000_000 / passed.as_micros()) as u64;
         self.sampled = Some(now);
         self.samples += 1;

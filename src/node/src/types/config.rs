@@ -61,6 +61,8 @@ pub struct NodeLimits {
     pub process_times: Option<fn() -> [Duration; 2]>,
     /// Whether shards move from busy cores to idle ones.
     pub balance_cores: bool,
+    /// Whether a shard is led by the node through which nearly all of its requests arrive.
+    pub leaders_follow_clients: bool,
     /// Requests of this core in flight to one other core.
     pub forwarded: usize,
     /// Reply bytes produced for one other core in one turn, above which its reads are answered `Busy`.
@@ -123,6 +125,7 @@ impl Default for NodeLimits {
             resident_bytes: None,
             process_times: None,
             balance_cores: false,
+            leaders_follow_clients: false,
             forwarded: 16_384,
             forwarded_reply_bytes: 16 << 20,
             page_bytes: 256 << 10,

@@ -77,6 +77,8 @@ pub enum MeshMessage {
     Disk(DiskState),
     /// From core 0: which nodes are fit to lead.
     Fitness(Box<Fitness>),
+    /// Shards of the receiver, each with the requests that the sender's sticky clients have sent to it.
+    StickyRequests(Vec<(u16, u32)>),
     /// From core 0: whether the peers say that this node was removed from the cluster.
     Removed(bool),
     /// Between the Redis front ends.

@@ -16,6 +16,7 @@
 //!   `replica` (its id), `term`, `leads` (0 or 1), `votes` (0 or 1), `log_index` (the last entry of its log), `snapshot_index` (the last
 //!   entry in its newest snapshot), `journal_bytes` (of the files with live entries of its log), `quiesced` (0 or 1),
 //!   `snapshotting` (0 or 1), `recency_pending` (1 until it has fetched its eviction order),
+//!   `leads_for_clients` (1 if it leads only because nearly all requests arrive through its node),
 //!   `damaged_snapshots` (found since the start), `ended` (0: it works; otherwise the code of
 //!   [`crate::raft::replica::Ended`]).
 //! - `core.N.durability_sync` and `core.N.journal_failed` (0 or 1), `core.N.clock_skew_ms` (how far the node's clock is off the median of
@@ -26,9 +27,9 @@
 //! - `node.disk_full`, `node.disk_hung` and `node.disk_slow` (0 or 1: why the node hands its leaderships over), `node.flapping_peers` (nodes
 //!   that it gives no leaderships because they keep failing), and the same on each core.
 //! - Of each core, and summed for the node: `requests.OPERATION.OUTCOME`, the histograms `latency.OPERATION` and `journal_sync`,
-//!   `slow_requests`, `spans_dropped`, `elections`, `snapshots`, `snapshot_failures`, `shards_led`, `shards_leaderless` and
-//!   `shards_under_replicated`. A histogram is `sum_us` and one `le_MICROSECONDS` for each bucket, not cumulative. Outcomes and buckets
-//!   that count 0 are left out. A request that was not executed has no latency.
+//!   `slow_requests`, `spans_dropped`, `elections`, `transfers_to_clients`, `snapshots`, `snapshot_failures`, `shards_led`,
+//!   `shards_leaderless` and `shards_under_replicated`. A histogram is `sum_us` and one `le_MICROSECONDS` for each bucket, not
+//!   cumulative. Outcomes and buckets that count 0 are left out. A request that was not executed has no latency.
 //! - `node.memory.PART.limit_bytes`: the parts of the node's memory bound. `core.N.memory.PART.used_bytes`, summed for the node: what the
 //!   measured ones hold. `node.memory.resident_bytes`: of the process.
 //! - `core.N.clients.native`, `.http` and `.redis`, summed for the node: authenticated connections, apart from those of nodes.
@@ -302,6 +303,7 @@ const SUMMED: &[&str] = &[
     "slow_requests",
     "spans_dropped",
     "elections",
+    "transfers_to_clients",
     "snapshots",
     "snapshot_failures",
     "shards_led",

@@ -59,6 +59,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
             Source::Mesh { may_leave: true, .. } => return false,
             Source::Mesh { .. } => {}
         }
+        self.count_fast_if_sticky(incoming, pass.as_ref(), shard);
         let origin = incoming.origin();
         let Some(value) = value else {
             let reader = Reader {

@@ -35,6 +35,7 @@ pub(super) fn encode<D: Disk>(context: &GroupContext<D>, out: &mut BytesMut) {
         ("shards_leaderless", leaderless),
         ("shards_under_replicated", under_replicated),
         ("elections", context.ready.elections()),
+        ("transfers_to_clients", context.leadership.transfers_to_clients()),
         ("snapshots", snapshots),
         ("snapshot_failures", snapshot_failures),
     ] {

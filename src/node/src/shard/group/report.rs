@@ -6,6 +6,7 @@ use bytes::BytesMut;
 use generation_proto::map::{Replica as MapReplica, Shard as MapShard};
 
 use super::{Group, Replica};
+use crate::cluster::affinity::Role;
 use crate::cluster::controller::led_by;
 use crate::cluster::controller::report::Led;
 use crate::env::disk::Disk;
@@ -39,6 +40,19 @@ impl<D: Disk> Group<D> {
         // A quiesced group sends no heartbeats, and so renews no lease.
         let lacks_quorum = |replica: Replica<D>| !replica.is_confirmed() && !self.context.quiescer.is_still(self.shard);
         self.quorum_loss.observe(now, replica.is_some_and(lacks_quorum));
+    }
+
+    /// The replica's part in the shard's leader affinity.
+    pub(crate) fn role(&self) -> Option<Role> {
+        let replica = self.replica()?;
+        if replica.leads() {
+            let (term, operations) = (replica.term(), self.meter.operations());
+            return Some(Role::Leader { term, operations });
+        }
+        let could_lead = self.context.leadership.is_fit(self.context.node) && replica.votes_for_good();
+        let leader = replica.leader().map(|leader| leader.place.node);
+        let report_to = leader.filter(|node| could_lead && *node != self.context.node);
+        Some(Role::Follower { report_to })
     }
 
     /// The leader's report, if this node leads the shard and a majority follows.
@@ -106,6 +120,10 @@ impl<D: Disk> Group<D> {
             ("replica", status.id),
             ("term", status.term),
             ("leads", u64::from(status.leads)),
+            (
+                "leads_for_clients",
+                u64::from(status.leads && self.context.leadership.leads_for_clients(self.shard)),
+            ),
             ("votes", u64::from(replica.votes_for_good())),
             ("voters", replica.voters() as u64),
             ("log_index", replica.last_index()),

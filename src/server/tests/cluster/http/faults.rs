@@ -88,7 +88,15 @@ pub(super) fn a_lost_majority_is_reported(cluster: &Cluster, nodes: &[Api]) {
 /// A busy test machine can cause an election by itself, so one quiet round in three passes.
 #[test]
 fn a_flood_causes_no_election() {
-    let cluster = Cluster::start(&["--nodes", "3", "--shards", "4"]);
+    let mut cluster = Cluster::start(&["--nodes", "3", "--shards", "4"]);
+    // On a busy machine one node's clients can outrun the others, and attract the leaders.
+    for id in 1..=3 {
+        let path = cluster.data().join(format!("node-{id}.toml"));
+        let text = std::fs::read_to_string(&path).unwrap();
+        let setting = "[cluster]\nleaders_follow_clients = false\n";
+        std::fs::write(path, text.replace("[cluster]\n", setting)).unwrap();
+        cluster.restart_well(id);
+    }
     let terms = || -> Vec<Value> {
         let status = cluster.status();
         status["shards"]
