@@ -33,6 +33,7 @@ mod replica_state;
 mod resp;
 pub mod runner;
 pub mod scenario;
+pub mod shifts;
 mod sim;
 mod sleep;
 mod sockets;

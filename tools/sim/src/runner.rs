@@ -22,6 +22,7 @@ use crate::points::{Ambush, Kill};
 use crate::queues::Queues;
 use crate::removals;
 use crate::scenario::{Incident, IncidentKind, Plan, Removals, Scenario};
+use crate::shifts::Shifts;
 use crate::sim::{Replicas, Sim};
 use crate::tenants::Tenants;
 use crate::workload::{Clients, Counts, Workload};
@@ -139,6 +140,10 @@ pub fn run(scenario: &Scenario, seed: u64, omission: &Omission) -> Run {
         let patience = redis.timeout + Duration::from_secs(1);
         Queues::new(&mut sim, (plan.nodes, plan.setup.cores), patience, !workload_seed)
     });
+    course.shifts = (!plan.workload.shifts.is_empty()).then(|| {
+        let shape = (plan.nodes, plan.setup.cores, plan.setup.shards);
+        Shifts::new(&mut sim, &plan.workload.shifts, shape, !workload_seed)
+    });
     let outcome = catch_panic(|| course.drive(&mut sim, &mut *workload));
     let (operations, counters) = (workload.counts(), sim.counters());
     let history = workload.take_history();
@@ -158,6 +163,10 @@ pub fn run(scenario: &Scenario, seed: u64, omission: &Omission) -> Run {
     if let Some((found, counts)) = course.queues.as_ref().map(Queues::judge) {
         violations.extend(found);
         judged.extend(counts);
+    }
+    if let Some(shifts) = course.shifts.take() {
+        violations.extend(shifts.violation);
+        judged.insert("affinity", shifts.judged);
     }
     if convergence::rolls_back(&plan) {
         let applies = |property: &str| property == "panic" || convergence::DESPITE_ROLLBACK.contains(&property);
@@ -315,6 +324,7 @@ struct Course<'a> {
     administrator: Option<Administrator>,
     tenants: Option<Tenants>,
     queues: Option<Queues>,
+    shifts: Option<Shifts>,
     /// Everything was looked at again once nothing moved any more, or should not have.
     audited_again: bool,
     unsettled: Option<String>,
@@ -353,6 +363,7 @@ impl<'a> Course<'a> {
             administrator: None,
             tenants: None,
             queues: None,
+            shifts: None,
             audited_again: false,
             unsettled: None,
             unconverged: None,
@@ -496,6 +507,9 @@ impl<'a> Course<'a> {
         }
         if let Some(queues) = &mut self.queues {
             queues.turn(sim);
+        }
+        if let Some(shifts) = &mut self.shifts {
+            shifts.turn(sim);
         }
     }
 

@@ -12,6 +12,7 @@ mod links;
 mod managed;
 mod mistakes;
 mod redis;
+mod shifting;
 mod single;
 mod splits;
 mod storage;
@@ -116,6 +117,8 @@ pub const SCENARIOS: &[Scenario] = &[
     splits::REDIS,
     splits::QUEUES,
     splits::BUDGETS,
+    shifting::CALM,
+    shifting::FAULTS,
 ];
 
 impl Scenario {

@@ -23,6 +23,7 @@ pub use self::txns::Transactions;
 use self::watcher::Watcher;
 use crate::dice::Dice;
 use crate::history::{Event, Header, History, Op, Outcome, database_of};
+use crate::shifts::Phase;
 use crate::sim::Sim;
 
 /// The slots that keys and counters are spread over where there are Redis clients, whose blocks and scripts need keys of one slot.
@@ -100,6 +101,8 @@ pub struct WorkloadSetup {
     pub has_tenants: bool,
     /// Whether Redis clients also push and pop jobs.
     pub has_queues: bool,
+    /// The phases of further Redis clients that shift between nodes, in order.
+    pub shifts: Vec<Phase>,
 }
 
 impl WorkloadSetup {
@@ -148,6 +151,7 @@ impl Default for WorkloadSetup {
             is_unsharded: false,
             has_tenants: false,
             has_queues: false,
+            shifts: Vec::new(),
         }
     }
 }

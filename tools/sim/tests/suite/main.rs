@@ -1,5 +1,6 @@
 //! Tests of whole nodes in the simulator. They are one binary, because each binary compiles and links the node again.
 
+mod affinity;
 mod backups;
 mod bad_input;
 mod bad_peers;
