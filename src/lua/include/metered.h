@@ -1,12 +1,14 @@
 /*
  * Compiled in front of every file of Lua 5.1.5. It redefines macros, so that every long loop of the interpreter, the collector, the
- * compiler and the libraries charges the meter, and so that errors unwind instead of jumping over Rust frames.
+ * compiler and the libraries charges the meter, so that errors unwind instead of jumping over Rust frames, and so that long strings are
+ * hashed whole.
  *
  * A charge may switch stacks, and may never return. That is safe at any point: nothing touches a paused state, and a stopped one is
  * freed without being read.
  */
 #if __has_include("lobject.h") /* not in the compiler's feature probes */
 
+#include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -17,9 +19,11 @@
 
 #include "lua.h"
 #include "lgc.h"
+#include "lmem.h"
 #include "lobject.h"
 #include "lopcodes.h"
 #include "lstate.h"
+#include "lstring.h"
 #include "ltable.h"
 
 #if LUA_VERSION_NUM != 501
@@ -172,5 +176,69 @@ static inline unsigned long meter_strtoul(const char *text, char **end, int base
 #define strtoul meter_strtoul
 #undef sprintf
 #define sprintf(...) (meter_charge(24), sprintf(__VA_ARGS__))
+
+/*
+ * Interning. From 32 bytes on Lua hashes only a sample of a string, so strings that differ in a few bytes share one chain, and making them
+ * takes quadratic time. Shorter ones keep Lua's hash, and with it their order in `pairs`.
+ */
+
+#define HASH_BLOCK ((size_t)32)
+
+METERED uint64_t hash_mix(uint64_t state, uint64_t word) {
+  state = (state ^ word) * 0x9e3779b97f4a7c15u;
+  return state ^ (state >> 32);
+}
+
+/* Hashes at least one block, in four independent lanes. The last block may overlap the one before it. */
+static inline unsigned int hash_whole(const char *text, size_t len) {
+  uint64_t lanes[4] = {len, 1, 2, 3}, words[4], hash = 0;
+  for (size_t done = 0; done < len; done += HASH_BLOCK) {
+    if (done % METER_PIECE == 0) meter_charge((len - done < METER_PIECE ? len - done : METER_PIECE) / METER_BYTES_PER_STEP);
+    __builtin_memcpy(words, text + (len - done < HASH_BLOCK ? len - HASH_BLOCK : done), HASH_BLOCK);
+    lanes[0] = hash_mix(lanes[0], words[0]);
+    lanes[1] = hash_mix(lanes[1], words[1]);
+    lanes[2] = hash_mix(lanes[2], words[2]);
+    lanes[3] = hash_mix(lanes[3], words[3]);
+  }
+  for (int lane = 0; lane < 4; lane++) hash = hash_mix(hash, lanes[lane]);
+  return (unsigned int)hash;
+}
+
+/* luaS_newlstr with that hash. The allocator neither fails nor collects, and no string is long enough to overflow its size. */
+__attribute__((weak)) TString *generation_lua_intern_long(lua_State *L, const char *text, size_t len) {
+  stringtable *table = &G(L)->strt;
+  unsigned int hash = hash_whole(text, len);
+  GCObject **chain = &table->hash[lmod(hash, table->size)];
+  for (GCObject *object = *chain; object != NULL; object = object->gch.next) {
+    TString *known = rawgco2ts(object);
+    if (known->tsv.hash == hash && known->tsv.len == len && memcmp(text, getstr(known), len) == 0) {
+      if (isdead(G(L), object)) changewhite(object);
+      return known;
+    }
+  }
+  TString *string = (TString *)luaM_malloc(L, sizeof(TString) + len + 1);
+  memcpy(string + 1, text, len);
+  ((char *)(string + 1))[len] = '\0';
+  string->tsv.tt = LUA_TSTRING;
+  string->tsv.marked = luaC_white(G(L));
+  string->tsv.reserved = 0;
+  string->tsv.hash = hash;
+  string->tsv.len = len;
+  string->tsv.next = *chain;
+  *chain = obj2gco(string);
+  if (++table->nuse > (lu_int32)table->size) luaS_resize(L, table->size * 2);
+  return string;
+}
+
+METERED TString *intern(lua_State *L, const char *text, size_t len) {
+  return len < HASH_BLOCK ? luaS_newlstr(L, text, len) : generation_lua_intern_long(L, text, len);
+}
+
+/* Every file calls `intern` instead of luaS_newlstr, except lstring.c, which defines that function and an empty macro `lstring_c`. */
+#define INTERN_ luaS_newlstr
+#define INTERN_lstring_c intern
+#define INTERN_PASTE(file) INTERN_##file
+#define INTERN_IN(file) INTERN_PASTE(file)
+#define luaS_newlstr INTERN_IN(lstring_c)
 
 #endif

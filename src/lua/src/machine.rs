@@ -237,8 +237,9 @@ impl Context {
         fuel
     }
 
+    /// Reads the clock, and pauses or stops the machine if it is over a limit.
     #[cold]
-    fn refuel(&self) {
+    pub(crate) fn refuel(&self) {
         self.count();
         self.granted.set(Self::FULL);
         // SAFETY: as in `charge`.

@@ -118,6 +118,11 @@ impl<'a> Stack<'a> {
         self.context.suspend(Event::Waiting);
     }
 
+    /// Reads the clock at once, after work whose time the charged steps do not bound. It may pause or stop the machine.
+    pub fn check_limits(&self) {
+        self.context.refuel();
+    }
+
     /// Stops the machine. No script can catch that.
     pub fn stop(&self, reason: String) -> ! {
         self.context.stop(reason)

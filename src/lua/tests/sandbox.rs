@@ -180,6 +180,55 @@ fn single_instructions_are_paused() {
 }
 
 #[test]
+fn strings_that_differ_in_a_few_bytes_at_any_place_do_not_collide() {
+    // Around the ends of the hash's words, blocks and pieces.
+    for (before, after) in [
+        (0, 26),
+        (0, 27),
+        (27, 0),
+        (1, 994),
+        (29, 966),
+        (500, 495),
+        (995, 0),
+        (16_382, 9),
+    ] {
+        let source = format!(
+            "local before, after, seen = ('x'):rep({before}), ('y'):rep({after}), {{}}
+            for i = 1, 1500 do seen[before .. (10000 + i) .. after] = i end
+            for i = 1, 1500 do assert(seen[before .. (10000 + i) .. after] == i) end
+            return 'done'"
+        );
+        let mut sandbox = Sandbox::new();
+        let (mut event, mut steps) = (sandbox.start(&source), 0);
+        while event == Event::Paused {
+            steps += sandbox.machine.slice().0;
+            event = sandbox.machine.resume();
+        }
+        steps += sandbox.machine.slice().0;
+        assert_eq!((event, sandbox.text.take()), (Event::Done, "done".to_owned()));
+        // One chain would add over a million links to each loop.
+        let linear = 3_000 * (250 + (before + after) / 16);
+        assert!(steps < linear, "{before} and {after} bytes around: {steps} steps");
+    }
+}
+
+#[test]
+fn a_long_string_is_one_value_however_it_is_made_and_whenever_it_is_collected() {
+    let source = format!(
+        "local t = {{{long} = 1}}
+        for i = 1, 2000 do
+          local made = {{('k'):rep(40), ('k'):rep(20) .. ('k'):rep(20), ('K'):rep(41):lower():sub(2), cjson.decode('\"{long}\"')}}
+          for _, key in ipairs(made) do assert(t[key] == 1 and key == '{long}') end
+          assert((i .. made[1]):sub(-40) == made[1])
+          if i % 100 == 0 then collectgarbage() end
+        end
+        return 'done'",
+        long = "k".repeat(40)
+    );
+    assert_ends(&[(&source, "done")]);
+}
+
+#[test]
 fn time_bounds_slow_steps_and_pauses_do_not_count() {
     let elapsed = Rc::new(Cell::new(Duration::ZERO));
     let read = Rc::clone(&elapsed);

@@ -183,8 +183,9 @@ fn stopped(reason: &str) -> Error {
 /// The interpreter's contract with its caller. `generation-lua` tests the limits of the language, and `tests/redis` its answers.
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
     use std::collections::BTreeSet;
-    use std::time::Instant;
+    use std::time::{Duration, Instant};
 
     use super::*;
     use crate::parser::OwnedArgs;
@@ -289,7 +290,42 @@ mod tests {
         assert_eq!(fixture.run(source).unwrap(), "+OK");
         assert_eq!(fixture.recorder.commands[2..], ["incr k", "pexpire k 60000 v"]);
         assert_eq!(fixture.pauses, 0);
-        assert!((200..300).contains(&(fixture.interpreter.instructions() - before)));
+        assert!((20..100).contains(&(fixture.interpreter.instructions() - before)));
+    }
+
+    #[test]
+    fn the_steps_of_a_script_suffice_for_200_000_calls() {
+        let mut fixture = Fixture::new();
+        fixture.recorder.reply = Value::bulk("value");
+        let reply = fixture.run("for i = 1, 2e5 do redis.call('get', KEYS[1]) end return 1");
+        assert_eq!((reply.as_deref(), fixture.recorder.commands.len()), (Ok(":1"), 200_000));
+        assert!(fixture.pauses > 10);
+    }
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "an instant cannot be made otherwise")]
+    fn the_clock_is_read_after_every_call() {
+        let (mut fixture, start, readings) = (Fixture::new(), Instant::now(), Cell::new(0));
+        // Each reading is a slice later than the last.
+        let clock = move || start + Duration::from_millis(2) * readings.replace(readings.get() + 1);
+        fixture.interpreter = Interpreter::new(Rc::new(clock));
+        let mut progress = fixture.start("for i = 1, 20 do redis.call('a') end");
+        let mut executed = 0;
+        while let Progress::Paused(execution) = progress {
+            progress = fixture.interpreter.resume(execution, &mut fixture.recorder);
+            let before = std::mem::replace(&mut executed, fixture.recorder.commands.len());
+            assert!(executed <= before + 1, "{before} to {executed} in one slice");
+        }
+        assert_eq!(executed, 20);
+    }
+
+    #[test]
+    fn a_reply_of_similar_values_takes_steps_in_proportion_to_its_size() {
+        let mut fixture = Fixture::new();
+        let job = |number| Value::bulk(format!(r#"{{"id":"{number:08}","data":"{}"}}"#, "x".repeat(970)));
+        fixture.recorder.reply = Value::Array((0..5_000).map(job).collect());
+        assert_eq!(fixture.run("return #redis.call('lrange')").unwrap(), ":5000");
+        assert!(fixture.pauses <= 1, "{} pauses", fixture.pauses);
     }
 
     #[test]

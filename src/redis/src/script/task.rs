@@ -12,8 +12,9 @@ use crate::command::counted_keys;
 use crate::parser::OwnedArgs;
 use crate::value::{Error, Protocol, Value};
 
-/// What a command counts as, in steps, beside its arguments and its reply. It is enough for the clock to be read after each.
-const COMMAND_STEPS: usize = 1_025;
+/// Steps of a call beside its arguments and its reply: two switches of stacks, finding the command, and a reading of the clock. The command's
+/// own work counts as time.
+const COMMAND_STEPS: usize = 64;
 
 /// The memory for a command that is kept for the next, in bytes.
 const KEPT_COMMAND_BYTES: usize = 4 << 10;
@@ -131,6 +132,7 @@ pub(super) fn request(stack: &Stack<'_>, request: Request) -> Value<'static> {
     stack.wait();
     let reply = host.take_reply();
     stack.charge(COMMAND_STEPS);
+    stack.check_limits();
     reply
 }
 
