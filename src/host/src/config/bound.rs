@@ -192,6 +192,16 @@ mod tests {
     }
 
     #[test]
+    fn the_manual_gives_the_bound_of_its_example() {
+        let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/memory.md")).unwrap();
+        let (_, rest) = page.split_once("These settings give ").unwrap();
+        let (mib, rest) = rest.split_once(" MiB").unwrap();
+        let example = rest.split_once("```toml").unwrap().1.split_once("```").unwrap().0;
+        let bound = parse(example).memory_bound(1).total_bytes();
+        assert_eq!(bound.div_ceil(MIB).to_string(), mib.replace(',', ""));
+    }
+
+    #[test]
     fn the_default_holds_2000_idempotency_keys_a_second_on_one_counter() {
         let mut config = parse("");
         let keys = 2_000 * (config.sessions.idle_timeout.as_secs() + 2);
