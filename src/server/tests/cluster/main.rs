@@ -5,6 +5,7 @@ use generation_testkit::{processes, site};
 
 mod access;
 mod addresses;
+mod affinity;
 mod atomic;
 mod backups;
 mod budgets;
