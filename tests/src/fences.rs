@@ -15,7 +15,11 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
     ("generation-access", &[]),
     ("generation-quic", &[]),
     ("generation-lua", &[]),
-    ("generation-redis", &["generation-lua", "generation-proto"]),
+    ("generation-rdb", &["generation-proto"]),
+    (
+        "generation-redis",
+        &["generation-lua", "generation-proto", "generation-rdb"],
+    ),
     (
         "generation-node",
         &[
@@ -62,6 +66,8 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
             "generation-http",
             "generation-node",
             "generation-proto",
+            "generation-rdb",
+            "generation-redis",
         ],
     ),
     (
@@ -137,6 +143,7 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
             "generation-engine",
             "generation-lua",
             "generation-proto",
+            "generation-rdb",
             "generation-redis",
             "generation-sim",
         ],
@@ -177,6 +184,7 @@ const UNREACHABLE: &[(&str, &[&[&str]])] = &[
     ("generation-quic", &[WORLD, &["openraft"]]),
     ("generation-node", &[WORLD]),
     ("generation-lua", &[WORLD, BEYOND_PURE]),
+    ("generation-rdb", &[WORLD, BEYOND_PURE]),
     ("generation-redis", &[WORLD, BEYOND_PURE]),
 ];
 

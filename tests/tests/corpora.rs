@@ -43,6 +43,7 @@ targets! {
     gossip_message: "../fuzz/src/bin/gossip_message.rs", ".peer.hex";
     lua_libraries: "../fuzz/src/bin/lua_libraries.rs", ".lua.hex";
     peer_decoder: "../fuzz/src/bin/peer_decoder.rs", ".peer.hex";
+    rdb_reader: "../fuzz/src/bin/rdb_reader.rs", ".rdb.hex";
     reply_decoder: "../fuzz/src/bin/reply_decoder.rs", ".reply.hex";
     request_decoder: "../fuzz/src/bin/request_decoder.rs", ".request.hex";
     resp_parser: "../fuzz/src/bin/resp_parser.rs", ".resp.hex";

@@ -87,6 +87,7 @@ fn pure_crates_touch_no_clock_thread_socket_or_file() {
         "src/engine/src",
         "src/quic/src",
         "src/lua/src",
+        "src/rdb/src",
         "src/redis/src",
         "src/node/src",
     ] {
@@ -104,6 +105,7 @@ fn pure_crates_have_lints_that_ban_effects() {
         "src/engine",
         "src/quic",
         "src/lua",
+        "src/rdb",
         "src/redis",
         "src/node",
     ] {

@@ -1,0 +1,59 @@
+//! One value, as `DUMP` returns it and `RESTORE` takes it.
+
+use std::collections::BTreeMap;
+
+use crate::decoder::{Decoder, Encoding, Loss, Shape, Visit};
+use crate::encoder::Head;
+use crate::error::{Error, Problem};
+use crate::format::{CRC, is_known};
+use crate::input::Input;
+
+/// What a payload held.
+#[derive(Debug)]
+pub struct Decoded {
+    /// Its type.
+    pub shape: Shape,
+    /// The length of a string above the limit. The items are then incomplete.
+    pub too_long: Option<u64>,
+    /// What the items lack.
+    pub losses: BTreeMap<Loss, u64>,
+}
+
+/// The payload of a value.
+pub fn encode(head: Head, body: &[u8]) -> Vec<u8> {
+    let mut payload = Vec::with_capacity(body.len() + 20);
+    payload.push(head.code);
+    head.put_count(&mut payload);
+    payload.extend_from_slice(body);
+    payload.extend(head.version.to_le_bytes());
+    payload.extend(CRC.checksum(&payload).to_le_bytes());
+    payload
+}
+
+/// Checks a payload's version and checksum, and then passes its items to `visit`. The other arguments are those of [`crate::Reader::new`].
+pub fn decode(payload: &[u8], max_string_bytes: usize, now_ms: u64, visit: Visit<'_>) -> Result<Decoded, Error> {
+    let refusal = |problem| Error {
+        offset: payload.len() as u64,
+        problem,
+    };
+    let (summed, checksum) = payload.split_last_chunk().ok_or_else(|| refusal(Problem::Checksum))?;
+    let is_intact = CRC.checksum(summed) == u64::from_le_bytes(*checksum);
+    let parts = summed.split_last_chunk().filter(|_| is_intact);
+    let (value, version) = parts.ok_or_else(|| refusal(Problem::Checksum))?;
+    let version = u16::from_le_bytes(*version);
+    if !is_known(version) {
+        return Err(refusal(Problem::Version(version)));
+    }
+    let mut decoder = Decoder::new(Input::new(value, max_string_bytes), now_ms);
+    let code = decoder.input.byte()?;
+    let encoding = Encoding::of(code, version).ok_or_else(|| decoder.input.error(Problem::Unknown(code)))?;
+    decoder.value(encoding, visit)?;
+    if decoder.input.offset() != value.len() as u64 {
+        return Err(decoder.input.damaged("bytes follow the value"));
+    }
+    Ok(Decoded {
+        shape: encoding.shape(),
+        too_long: decoder.input.too_long,
+        losses: decoder.losses,
+    })
+}
