@@ -8,6 +8,7 @@
 //! - Its work is O(log n) for each argument and for each element of its reply, or it is *linear* and bounded by the limits here.
 
 pub(crate) mod bits;
+pub(crate) mod dump;
 pub(crate) mod hash;
 pub(crate) mod keys;
 pub(crate) mod list;

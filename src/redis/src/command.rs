@@ -7,7 +7,7 @@ use crate::collections::stream::read::Reading;
 use crate::collections::waiting::Blocking::{self, Move, Pop, PopMany, Streams};
 use crate::collections::zset::combine::combined;
 use crate::collections::zset::range;
-use crate::collections::{Access, Handler, bits, hash, keys, list, set, stream, zset};
+use crate::collections::{Access, Handler, bits, dump, hash, keys, list, set, stream, zset};
 use crate::parser::{Args, OwnedArgs};
 use crate::value::{Error, PAGE, shown};
 use crate::word::database;
@@ -288,6 +288,8 @@ commands! {
     BitFieldRo "bitfield_ro" -2 Read First => bits::fields,
     Copy "copy" -3 Copy Two => keys::copy,
     Move "move" 3 Move First => keys::copy,
+    Dump "dump" 2 Read First => dump::dump,
+    Restore "restore" -4 Write First => dump::restore,
     Object "object" -2 Read Second => keys::object,
     Memory "memory" -2 Read Second => keys::memory,
     Eval "eval" -3 Script Counted,
@@ -441,6 +443,13 @@ impl Command {
             (if place == 0 { database } else { target }, key, access)
         })
     }
+}
+
+/// The keys of a write that a script can make, or `None` if `args` are not one. For a tool that repeats another server's writes.
+pub fn written_keys(args: Args<'_>) -> Option<impl Iterator<Item = &[u8]>> {
+    let command = Command::find(args.get(0)?).filter(|command| command.takes(args.len()))?;
+    let stays_in_database = keys::target_database(args).is_none() && command != Command::Move;
+    (command.spec().kind == Kind::Write && stays_in_database).then(|| command.keys(args))
 }
 
 /// The number of keys that a script declares.

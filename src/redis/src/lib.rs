@@ -36,6 +36,7 @@ mod value;
 mod word;
 
 pub use board::Board;
+pub use command::written_keys;
 pub use config::{Config, Node};
 pub use gateway::{Broadcast, CROWDED, ConnectionId, Counters, Feed, Gateway, Host, Leaders, Moment, Scope, State};
 pub use gateway::{Wait, WaitedKey, Wake};

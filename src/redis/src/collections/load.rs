@@ -33,17 +33,23 @@ pub(crate) fn load(call: &mut Call<'_>, load: &Load<'_>) -> Outcome {
     match load.kind {
         Kind::List if len == load.offset.saturating_add(items.len() as u64) => {}
         Kind::List if len != load.offset => return Err(OUT_OF_TURN),
-        Kind::List => {
-            items.iter().try_for_each(|(_, value)| call.check_len(value.len()))?;
-            let values: Vec<Element<'_>> = items.iter().map(|(_, value)| (&[][..], *value)).collect();
-            call.splice(0, Kind::List, len..len, &values)?;
-        }
-        kind => items.into_iter().try_for_each(|item| add(call, kind, item))?,
+        kind => extend(call, kind, &items)?,
     }
     if load.expires_at_ms != 0 {
         call.edit(|keys| keys.expire(0, load.expires_at_ms))?;
     }
     count(1)
+}
+
+/// Adds items to the first key, which is absent or of this kind.
+pub(super) fn extend(call: &mut Call<'_>, kind: Kind, items: &[Element<'_>]) -> Result<(), Error> {
+    if kind != Kind::List {
+        return items.iter().try_for_each(|item| add(call, kind, *item));
+    }
+    items.iter().try_for_each(|(_, value)| call.check_len(value.len()))?;
+    let values: Vec<Element<'_>> = items.iter().map(|(_, value)| (&[][..], *value)).collect();
+    let len = call.count(0, kind)?;
+    call.splice(0, kind, len..len, &values)
 }
 
 fn add(call: &mut Call<'_>, kind: Kind, (name, value): Element<'_>) -> Result<(), Error> {

@@ -91,15 +91,25 @@ impl Span {
     }
 }
 
+/// How many of the first key's `count` stored elements are items. Those come first, and its index after them.
+pub(super) fn item_count(call: &Call<'_>, kind: Kind, count: u64) -> u64 {
+    match kind {
+        Kind::SortedSet => count / 2,
+        Kind::Stream => call.search(0, &[BY_CONSUMER]).0,
+        _ => count,
+    }
+}
+
 /// Appends a page of up to `limit` items of the first key, which is a collection. Returns what the next page must skip, if there is one.
 pub(crate) fn write_items(call: &Call<'_>, (skip, limit): (u64, u32), out: &mut Vec<u8>) -> Option<u64> {
     let Held::Collection(kind, count) = call.keys.held(0) else {
         return None;
     };
-    let (total, len) = match kind {
-        Kind::SortedSet => (count / 2, count / 2),
-        Kind::Stream => (call.search(0, &[BY_CONSUMER]).0, Head::of(call, 0).ok()??.len),
-        _ => (count, count),
+    let total = item_count(call, kind, count);
+    let len = if kind == Kind::Stream {
+        Head::of(call, 0).ok()??.len
+    } else {
+        total
     };
     let items = Items::default();
     ItemPage {
