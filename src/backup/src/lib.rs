@@ -30,6 +30,7 @@ mod restore;
 pub mod schedule;
 mod snapshot;
 mod source;
+mod staging;
 mod survey;
 
 pub use access::{PolicyChoice, PolicyOutcome};
@@ -41,5 +42,6 @@ pub use id::BackupId;
 pub use incarnation::Incarnation;
 pub use manifest::Manifest;
 pub use progress::{Observer, Progress, Stage};
-pub use restore::{Existing, RestoreError, RestoreOptions, Restored, restore};
+pub use restore::{Existing, OneDatabase, RestoreError, RestoreOptions, Restored, occupied_databases, restore};
 pub use source::Source;
+pub use staging::Staging;

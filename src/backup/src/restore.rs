@@ -3,7 +3,7 @@
 //! ```text
 //! read and check everything ─▶ check capacity ─▶ apply the policy ─▶ raise versions ─▶ delete what is replaced ─▶ set databases ─▶ write
 //! ```
-//! Nothing is changed before the third step. Strings are written as ordinary puts and collections in parts. Both can be repeated, so a restore that was
+//! Nothing is changed before the third step. Strings are written as ordinary puts and large collections through a [`crate::Staging`] key. Both can be repeated, so a restore that was
 //! interrupted continues with the shards of the source that it had not finished.
 
 mod capacity;
@@ -25,7 +25,8 @@ use serde::{Deserialize, Serialize};
 
 use self::capacity::Demand;
 use self::checkpoint::Checkpoint;
-use self::databases::{Rounds, occupied};
+pub use self::databases::occupied_databases;
+use self::databases::{Rounds, covered, occupied};
 use self::writer::Writer;
 use crate::access::{Plan, PolicyChoice, PolicyOutcome};
 use crate::cluster::{REQUEST_TIMEOUT, RETRY_PAUSE, Shard, named, persist};
@@ -50,12 +51,23 @@ pub enum Existing {
     Replace,
 }
 
+/// A database of a backup, and the database of the cluster that receives it. Both are from 0 to 15.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OneDatabase {
+    /// Its number in the backup.
+    pub from: u8,
+    /// Its number in the cluster.
+    pub into: u8,
+}
+
 /// How a backup is restored.
 #[derive(Debug, Clone)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub struct RestoreOptions {
-    /// Only keys that begin with it are restored, in every database.
+    /// Only keys that begin with it are restored.
     pub prefix: Vec<u8>,
+    /// The one database that is restored. The others are neither written nor deleted from.
+    pub database: Option<OneDatabase>,
     /// What becomes of the cluster's entries.
     pub existing: Existing,
     /// What becomes of the cluster's access policy.
@@ -74,6 +86,13 @@ pub struct RestoreOptions {
     pub rate: Option<NonZeroU64>,
     /// How long a shard may be unavailable before the restore fails.
     pub patience: Duration,
+}
+
+impl RestoreOptions {
+    /// Whether the restore may change this database of the cluster.
+    fn covers(&self, database: u8) -> bool {
+        self.database.is_none_or(|one| one.into == database)
+    }
 }
 
 /// What a restore did, or would do.
@@ -130,11 +149,23 @@ pub async fn restore(
     let resumed = options.resume.then(|| Checkpoint::load(source, options, &target));
     let resumed = resumed.transpose()?;
     if resumed.is_none() && options.existing == Existing::Refuse && count_keys(client, &[], 1, options).await? > 0 {
-        let message = "the cluster is not empty: pass --merge to keep its entries and overwrite those that the backup has, \
-            --replace to delete them first, or --resume to continue an interrupted restore";
-        return Err(Error::Usage(message.to_owned()).into());
+        let what = options
+            .database
+            .map_or("the cluster".to_owned(), |one| format!("database {}", one.into));
+        return Err(Error::Usage(format!(
+            "{what} is not empty: pass --merge to keep its entries and overwrite those that the backup has, \
+             --replace to delete them first, or --resume to continue an interrupted restore"
+        ))
+        .into());
     }
-    let policy = Plan::new(client, source, options.policy, options.patience).await?;
+    // The policy is about every database.
+    let keeps_policy = options.database.is_some() && options.policy == PolicyChoice::Auto;
+    let choice = if keeps_policy {
+        PolicyChoice::Keep
+    } else {
+        options.policy
+    };
+    let policy = Plan::new(client, source, choice, options.patience).await?;
     let mut shards = source.shards();
     shards.retain(|shard| resumed.as_ref().is_none_or(|resumed| !resumed.done.contains(shard)));
     let deletes = resumed
@@ -146,7 +177,7 @@ pub async fn restore(
     let only_deletes = deletes && resumed.is_none() && demand.entries() == 0;
     if only_deletes && !options.allow_emptying && count_keys(client, &options.prefix, 1, options).await? > 0 {
         return Err(Error::Usage(format!(
-            "{source} has no entry to restore, so --replace would only delete. Check the backup and --prefix; if that is \
+            "{source} has no entry to restore, so --replace would only delete. Check the backup, --prefix and --database; if that is \
              intended, name the backup with --id"
         ))
         .into());
@@ -232,11 +263,11 @@ async fn await_features(client: &Client, demand: &Demand, patience: Duration) ->
     )))
 }
 
-/// Counts the cluster's keys with a prefix in all databases, until there are `enough`.
+/// Counts the cluster's keys with a prefix in the databases that are restored, until there are `enough`.
 async fn count_keys(client: &Client, prefix: &[u8], enough: u64, options: &RestoreOptions) -> Result<u64, Error> {
     let (mut count, mut rounds) = (0, Rounds::default());
     while let Some(shards) = rounds.next(client)? {
-        for (shard, database) in occupied(client, shards, options.patience).await? {
+        for (shard, database) in covered(client, shards, options).await? {
             let scan = client.keys().prefix(prefix).shard(shard).database(database);
             let mut cursor = Some(scan.first());
             while let Some(at) = cursor.filter(|_| count < enough) {

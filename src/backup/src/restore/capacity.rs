@@ -13,7 +13,7 @@ use generation_proto::placement::Placement;
 use generation_proto::{Map, SlotTable};
 
 use super::collections::{self, Costs, cost_of_existing};
-use super::databases::{occupied, slot_table};
+use super::databases::{covered, slot_table};
 use super::settings::Plan;
 use super::{Existing, RestoreOptions};
 use crate::cluster::{Shard, persist, quota_parts, shard_count};
@@ -76,7 +76,7 @@ pub(super) async fn measure(
     };
     let mut costs = Costs::default();
     let visit = async |mut batch: Vec<Entry>| {
-        demand.expired += select(&mut batch, &options.prefix, target[0].clock.now_ms());
+        demand.expired += select(&mut batch, options, target[0].clock.now_ms());
         for entry in batch {
             let longest = entry.part().map_or(entry.value.len(), collections::max_value);
             demand.longest_value = demand.longest_value.max(longest);
@@ -101,9 +101,20 @@ pub(super) async fn measure(
     Ok(demand)
 }
 
-/// Keeps the entries that are to be restored. Returns how many of those with the prefix have expired.
-pub(super) fn select(batch: &mut Vec<Entry>, prefix: &[u8], now_ms: u64) -> u64 {
-    batch.retain(|entry| entry.key.starts_with(prefix));
+/// Keeps the entries that are to be restored, each with its database in the cluster. Returns how many of them have expired.
+pub(super) fn select(batch: &mut Vec<Entry>, options: &RestoreOptions, now_ms: u64) -> u64 {
+    batch.retain(|entry| entry.key.starts_with(&options.prefix));
+    if let Some(one) = options.database {
+        batch.retain(|entry| entry.database_number() == one.from);
+        for entry in &mut *batch {
+            entry.database = entry.database & Entry::PART | one.into;
+        }
+    }
+    drop_expired(batch, now_ms)
+}
+
+/// Returns how many keys have expired.
+pub(super) fn drop_expired(batch: &mut Vec<Entry>, now_ms: u64) -> u64 {
     let selected = count_keys(batch);
     batch.retain(|entry| entry.expires_at_ms.is_none_or(|at_ms| at_ms > now_ms));
     selected - count_keys(batch)
@@ -152,7 +163,10 @@ impl Demand {
         // It takes another pass to count what the restore deletes or overwrites, so that is done only if it matters.
         match options.existing {
             Existing::Merge => freed.add_overwritten(client, source, options, target, observer).await?,
-            Existing::Replace if !options.prefix.is_empty() => freed.add_existing(client, options).await?,
+            Existing::Refuse if options.database.is_some() => {}
+            Existing::Replace if !options.prefix.is_empty() || options.database.is_some() => {
+                freed.add_existing(client, options).await?;
+            }
             Existing::Replace | Existing::Refuse => freed.shards = target.iter().map(Load::of).collect(),
         }
         let Some(excess) = self.incoming.excess(target, &nodes, &freed) else {
@@ -361,9 +375,9 @@ impl Loads {
         shard
     }
 
-    /// Adds the cluster's entries with the prefix.
+    /// Adds the cluster's entries that `--replace` deletes.
     async fn add_existing(&mut self, client: &Client, options: &RestoreOptions) -> Result<(), Error> {
-        for (shard, database) in occupied(client, 0..shard_count(client)?, options.patience).await? {
+        for (shard, database) in covered(client, 0..shard_count(client)?, options).await? {
             let scan = client.entries().prefix(&options.prefix).shard(shard).database(database);
             let mut cursor = Some(scan.first());
             while let Some(at) = cursor {
@@ -393,7 +407,7 @@ impl Loads {
         /// Keys that are read at once. Their values may be long.
         const KEYS: usize = 256;
         let visit = async |mut batch: Vec<Entry>| {
-            select(&mut batch, &options.prefix, target[0].clock.now_ms());
+            select(&mut batch, options, target[0].clock.now_ms());
             batch.retain(Entry::begins_key);
             batch.sort_by_key(Entry::database_number);
             for entries in batch

@@ -9,7 +9,7 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Existing, RestoreOptions};
+use super::{Existing, OneDatabase, RestoreOptions};
 use crate::cluster::Shard;
 use crate::{Error, Source};
 
@@ -20,6 +20,9 @@ pub(super) struct Checkpoint {
     source: String,
     source_indexes: BTreeMap<u16, u64>,
     prefix: Vec<u8>,
+    /// Absent in the checkpoints of earlier releases.
+    #[serde(default)]
+    database: Option<OneDatabase>,
     existing: Existing,
     /// The epoch and index offset of each shard of the cluster.
     target: Vec<(u32, u64)>,
@@ -36,6 +39,7 @@ impl Checkpoint {
             source: source.to_string(),
             source_indexes: source.indexes(),
             prefix: options.prefix.clone(),
+            database: options.database,
             existing: options.existing,
             target: target.iter().map(|shard| (shard.epoch, shard.index_offset)).collect(),
             has_to_delete: options.existing == Existing::Replace,
@@ -53,6 +57,9 @@ impl Checkpoint {
                 format!("it is of {}, not of {source}; choose that one with --id", found.source)
             }
             Ok(found) if found.prefix != expected.prefix => "it was started with another --prefix".to_owned(),
+            Ok(found) if found.database != expected.database => {
+                "it was started with another --database or --into-database".to_owned()
+            }
             Ok(found) if ![found.existing, Existing::Refuse].contains(&expected.existing) => {
                 "it was started with another choice of --merge and --replace".to_owned()
             }

@@ -9,7 +9,7 @@ use generation_engine::collection::{Size, element};
 use generation_proto::collection::{Kind, POSITION_LEN, stream};
 
 use super::databases::is_unsupported;
-use crate::cluster::persist;
+use crate::cluster::{REQUEST_TIMEOUT, persist};
 use crate::entry::Part;
 use crate::{Entry, Error};
 
@@ -44,32 +44,25 @@ pub(super) fn max_value(part: Part<'_>) -> usize {
     items.map(len).max().unwrap_or(0)
 }
 
-/// Writes items of an entry's collection, after `offset` others.
-pub(super) async fn load(
-    client: &Client,
-    (entry, kind): (&Entry, Kind),
-    (offset, items): (u64, &[CollectionItem]),
-    timeout: Duration,
-) -> Result<(), ClientError> {
-    let client = client.in_database(entry.database_number());
+/// Writes a [small](is_small) collection.
+pub(super) async fn load(client: &Client, entry: &Entry, part: Part<'_>) -> Result<(), ClientError> {
+    let (client, items) = (client.in_database(entry.database_number()), items(part));
     let mut request = client
-        .load_collection(&entry.key, kind, items)
-        .after(offset)
-        .timeout(timeout);
+        .load_collection(&entry.key, part.kind, &items)
+        .timeout(REQUEST_TIMEOUT);
     if let Some(at_ms) = entry.expires_at_ms {
         request = request.expires_at(UNIX_EPOCH + Duration::from_millis(at_ms));
     }
-    match request.await {
-        Err(ClientError::Rejected(Rejected::InvalidArgument(reason))) => {
-            let problem = format!(
-                "cannot restore the {} \"{}\": {reason}",
-                kind.name(),
-                entry.key.escape_ascii()
-            );
-            Err(Rejected::InvalidArgument(problem).into())
-        }
-        result => result.map(drop),
-    }
+    request.await.map(drop).map_err(|error| named(error, entry, part.kind))
+}
+
+/// Adds the key to a refusal of its items.
+pub(super) fn named(error: ClientError, entry: &Entry, kind: Kind) -> ClientError {
+    let ClientError::Rejected(Rejected::InvalidArgument(reason)) = error else {
+        return error;
+    };
+    let key = entry.key.escape_ascii();
+    Rejected::InvalidArgument(format!("cannot restore the {} \"{key}\": {reason}", kind.name())).into()
 }
 
 /// Adds up the parts of one collection after another.

@@ -1,5 +1,6 @@
 //! What a restore asks the cluster about its shards and numbered databases.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -7,6 +8,7 @@ use generation_client::{Client, Error as ClientError, Rejected};
 use generation_proto::keyspace::KeyCounts;
 use generation_proto::{Condition, Map, Operation, RequestOptions, SlotTable};
 
+use super::RestoreOptions;
 use crate::Error;
 use crate::cluster::{malformed, persist, shard_count};
 
@@ -40,6 +42,31 @@ pub(super) async fn occupied(client: &Client, shards: Range<u16>, patience: Dura
                 .map(|(database, _)| (shard, database)),
         );
     }
+    Ok(occupied)
+}
+
+/// The databases that have keys. It needs the permission to read all of them.
+pub async fn occupied_databases(client: &Client, patience: Duration) -> Result<BTreeSet<u8>, Error> {
+    let (mut databases, mut rounds) = (BTreeSet::new(), Rounds::default());
+    while let Some(shards) = rounds.next(client)? {
+        databases.extend(
+            occupied(client, shards, patience)
+                .await?
+                .into_iter()
+                .map(|(_, database)| database),
+        );
+    }
+    Ok(databases)
+}
+
+/// Those of [`occupied`] that the restore may change.
+pub(super) async fn covered(
+    client: &Client,
+    shards: Range<u16>,
+    options: &RestoreOptions,
+) -> Result<Vec<(u16, u8)>, Error> {
+    let mut occupied = occupied(client, shards, options.patience).await?;
+    occupied.retain(|(_, database)| options.covers(*database));
     Ok(occupied)
 }
 

@@ -9,6 +9,7 @@ use generation_client::Client;
 use generation_engine::cluster::databases::setting_name;
 use generation_engine::databases::{self, Database, Databases, Setting};
 use generation_proto::cluster::Verb;
+use generation_proto::keyspace::DATABASES;
 use generation_proto::placement::Placement;
 
 use super::databases::occupied;
@@ -109,7 +110,8 @@ impl Plan {
             let occupied = occupied(client, 0..shards, options.patience).await?;
             fixed.retain(|number| !is_emptied && occupied.iter().any(|(_, database)| database == number));
         }
-        for (number, database) in (0..).zip(theirs) {
+        for number in (0..DATABASES).filter(|number| options.covers(*number)) {
+            let database = theirs[usize::from(options.database.map_or(number, |one| one.from))];
             let ours = plan.after[usize::from(number)].settings();
             for ((theirs, ours), default) in database
                 .settings()

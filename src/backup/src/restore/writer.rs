@@ -6,20 +6,20 @@ use std::time::Duration;
 use bytes::BytesMut;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use generation_client::core::collection::parts;
-use generation_client::{Client, Item, Rejected};
+use generation_client::{Client, Error as ClientError, Item, Rejected};
 use generation_proto::txn::{Action, Expiry, Program, Step, TxnReply};
 use generation_proto::{Limits, RequestOptions, SlotTable};
 use tokio::time::Instant;
 
-use super::capacity::select;
+use super::capacity::{drop_expired, select};
 use super::collections;
-use super::databases::{Rounds, occupied, slot_table};
+use super::databases::{Rounds, covered, slot_table};
 use super::{RestoreOptions, Restored};
-use crate::cluster::{Clock, REQUEST_TIMEOUT, RETRY_PAUSE, persist};
+use crate::cluster::{Clock, RETRY_PAUSE, persist};
 use crate::destination::Batches;
 use crate::entry::Part;
 use crate::progress::{Limiter, Observer, Progress, Stage, wait_for};
-use crate::{Entry, Error};
+use crate::{Entry, Error, Staging};
 
 /// The most bytes of keys and values in one write, unless it has one entry.
 const WRITE_BYTES: u64 = 256 << 10;
@@ -34,11 +34,11 @@ const DELETING_SHARDS: usize = 8;
 const SINGLES_IN_FLIGHT: usize = 64;
 
 /// The result of storing or deleting one entry.
-type Outcome = Result<(), generation_client::Error>;
+type Outcome = Result<(), ClientError>;
 
 pub(super) struct Writer<'a> {
     client: &'a Client,
-    /// For the parts of large collections. In a session, a delayed copy of a part cannot undo the parts after it.
+    /// For the parts of large collections.
     ordered: Client,
     options: &'a RestoreOptions,
     clock: Clock,
@@ -81,7 +81,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Deletes the cluster's entries with the prefix, in all databases.
+    /// Deletes the cluster's entries with the prefix, in the databases that are restored.
     pub(super) async fn delete_existing(&self) -> Result<(), Error> {
         let delete = async |(shard, database)| {
             let scan = self
@@ -108,7 +108,7 @@ impl<'a> Writer<'a> {
         };
         let mut rounds = Rounds::default();
         while let Some(shards) = rounds.next(self.client)? {
-            let parts = stream::iter(occupied(self.client, shards, self.options.patience).await?).map(Ok::<_, Error>);
+            let parts = stream::iter(covered(self.client, shards, self.options).await?).map(Ok::<_, Error>);
             parts.try_for_each_concurrent(DELETING_SHARDS, &delete).await?;
         }
         Ok(())
@@ -117,13 +117,13 @@ impl<'a> Writer<'a> {
     /// Writes the entries of one shard of the source.
     pub(super) async fn write(&self, batches: Batches<'_>) -> Result<(), Error> {
         let limit_bytes = WRITE_BYTES.min(self.limiter.borrow().burst_bytes());
-        let loaded = &Cell::new(0);
+        let staging = &Cell::new(None);
         let writes = batches.and_then(|mut batch| async move {
-            let expired = select(&mut batch, &self.options.prefix, self.clock.now_ms());
+            let expired = select(&mut batch, self.options, self.clock.now_ms());
             self.expired.update(|count| count + expired);
             for entry in &batch {
                 if let Some(part) = entry.part().filter(|part| !collections::is_small(*part)) {
-                    self.load_part(entry, part, loaded).await?;
+                    self.load_part(entry, part, staging).await?;
                 }
             }
             batch.retain(|entry| entry.part().is_none_or(collections::is_small));
@@ -143,20 +143,40 @@ impl<'a> Writer<'a> {
         writes.try_flatten().try_for_each_concurrent(WINDOW, put).await
     }
 
-    /// Writes a part of a large collection, of which `loaded` items are written.
-    async fn load_part(&self, entry: &Entry, part: Part<'_>, loaded: &Cell<u64>) -> Result<(), Error> {
-        if part.number == 0 {
-            loaded.set(0);
-        }
+    /// Writes a part of a large collection. `unfinished` holds that from its first part to its last.
+    async fn load_part(&self, entry: &Entry, part: Part<'_>, unfinished: &Cell<Option<Staging>>) -> Result<(), Error> {
         let start = self.limiter.borrow_mut().reserve(entry.len_bytes());
         wait_for(start).await;
-        let patience = self.options.patience;
+        let (client, patience) = (self.ordered.in_database(entry.database_number()), self.options.patience);
+        let staging = unfinished.take().filter(|_| part.number > 0);
+        let staging = staging.unwrap_or_else(|| Staging::new(client.clone(), &entry.key, part.kind, patience));
         for items in parts(&collections::items(part)) {
-            let load = || collections::load(&self.ordered, (entry, part.kind), (loaded.get(), items), patience);
-            persist(patience, load).await?;
-            loaded.update(|count| count + items.len() as u64);
+            let add = async || match staging.add(items, self.clock.now_ms()).await {
+                // The check of capacity has counted on the room of what is overwritten.
+                Err(ClientError::Rejected(Rejected::OutOfMemory)) => {
+                    client.delete(&entry.key).await?;
+                    staging.add(items, self.clock.now_ms()).await
+                }
+                result => result.map_err(|error| collections::named(error, entry, part.kind)),
+            };
+            persist(patience, add).await?;
         }
-        self.report(Stage::Restoring, &self.written, part.is_last.into(), self.total);
+        if !part.is_last {
+            unfinished.set(Some(staging));
+            return Ok(());
+        }
+        let mut attempts = 0;
+        let publish = || {
+            attempts += 1;
+            staging.publish(entry.expires_at_ms, false)
+        };
+        if !persist(patience, publish).await? && attempts == 1 {
+            let key = entry.key.escape_ascii();
+            return Err(Error::Refused(format!(
+                "the parts of \"{key}\" were evicted or deleted while it was written"
+            )));
+        }
+        self.report(Stage::Restoring, &self.written, 1, self.total);
         Ok(())
     }
 
@@ -165,14 +185,13 @@ impl<'a> Writer<'a> {
         let part = entry
             .part()
             .expect("invariant: the entry is marked as a part, and was checked");
-        let items = collections::items(part);
-        collections::load(self.client, (entry, part.kind), (0, &items), REQUEST_TIMEOUT).await
+        collections::load(self.client, entry, part).await
     }
 
     /// Sends entries of one [`kind`] with what is left of their time. One that has expired meanwhile is left out, and the others' results are returned.
     async fn put(&self, entries: &mut Vec<Entry>) -> Vec<Outcome> {
         let now_ms = self.clock.now_ms();
-        select(entries, &[], now_ms);
+        drop_expired(entries, now_ms);
         let (database, is_pinned) = entries.first().map(kind).unwrap_or_default();
         if database & Entry::PART != 0 {
             let loads = stream::iter(&*entries).map(|entry| self.load_whole(entry));

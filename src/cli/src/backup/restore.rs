@@ -7,8 +7,9 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use generation_backup::{
-    BackupId, Existing, PolicyChoice, PolicyOutcome, RestoreError, RestoreOptions, Restored, Source,
+    BackupId, Existing, OneDatabase, PolicyChoice, PolicyOutcome, RestoreError, RestoreOptions, Restored, Source,
 };
+use generation_proto::keyspace::DATABASES;
 use serde_json::{Value, json};
 
 use super::{Address, Bar, Choice, Transfer, id_of, print};
@@ -32,10 +33,16 @@ pub(super) struct Restore {
     /// Restore only keys that start with this prefix.
     #[arg(long)]
     prefix: Option<OsString>,
+    /// Restore only this database of the backup, and leave the cluster's other databases as they are.
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u8).range(..i64::from(DATABASES)))]
+    database: Option<u8>,
+    /// Restore that database under another number.
+    #[arg(long, value_name = "NUMBER", requires = "database", value_parser = clap::value_parser!(u8).range(..i64::from(DATABASES)))]
+    into_database: Option<u8>,
     /// Keep the cluster's entries, except those whose key the backup has.
     #[arg(long, conflicts_with = "replace")]
     merge: bool,
-    /// Delete the cluster's entries first; with --prefix, only those with the prefix.
+    /// Delete the cluster's entries first; with --prefix or --database, only those that they select.
     #[arg(long)]
     replace: bool,
     /// What to do with the backup's access policy: apply it unless the cluster has its own (auto), apply it (replace),
@@ -79,6 +86,10 @@ impl Restore {
                 .as_ref()
                 .map(|prefix| prefix.as_bytes().to_vec())
                 .unwrap_or_default(),
+            database: self.database.map(|from| OneDatabase {
+                from,
+                into: self.into_database.unwrap_or(from),
+            }),
             existing: match (self.merge, self.replace) {
                 (true, _) => Existing::Merge,
                 (_, true) => Existing::Replace,
@@ -126,7 +137,7 @@ impl Restore {
             PolicyOutcome::Applied => "applied",
             PolicyOutcome::Kept => "kept",
         };
-        if restored.policy == PolicyOutcome::Kept {
+        if restored.policy == PolicyOutcome::Kept && self.database.is_none() {
             warnings.push("the backup's access policy is not applied; --policy replace applies it".to_owned());
         }
         if !restored.new_tokens.is_empty() {

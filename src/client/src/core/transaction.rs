@@ -58,6 +58,7 @@ enum Verb {
     Delete,
     Incr(i64),
     Touch,
+    Rename(Vec<u8>),
 }
 
 /// One operation of a [`Transaction`]. It sees the effects of those before it.
@@ -113,6 +114,12 @@ impl Op {
     /// Sets an entry's expiry, or removes it unless an option gives one.
     pub fn touch(key: impl AsRef<[u8]>) -> Self {
         Self::new(key.as_ref(), Verb::Touch)
+    }
+
+    /// Moves an entry of any type to another key. It is for Generation's own tools, and is not part of the stable interface.
+    #[doc(hidden)]
+    pub fn rename(key: impl AsRef<[u8]>, to: impl AsRef<[u8]>) -> Self {
+        Self::new(key.as_ref(), Verb::Rename(to.as_ref().to_vec()))
     }
 
     /// The time to live, in whole milliseconds and at least one. An increment sets it only on a counter that it creates.
@@ -220,7 +227,7 @@ impl Op {
 
     fn step(&self) -> Result<Step<'_>, Rejected> {
         let is_put = matches!(self.verb, Verb::Put(_));
-        let takes_expiry = !matches!(self.verb, Verb::Get | Verb::Delete);
+        let takes_expiry = !matches!(self.verb, Verb::Get | Verb::Delete | Verb::Rename(_));
         let is_bounded = self.min.is_some() || self.max.is_some();
         let mistakes = [
             (
@@ -250,6 +257,7 @@ impl Op {
                 pin: self.pin,
             },
             Verb::Delete => Action::Delete,
+            Verb::Rename(to) => Action::Rename { to, if_absent: false },
             Verb::Incr(delta) => Action::Incr {
                 delta: *delta,
                 min: self.min.unwrap_or(i64::MIN),

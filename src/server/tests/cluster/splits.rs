@@ -332,6 +332,7 @@ fn a_restore_is_whole_although_shards_are_split_in_each_of_its_stages() {
     let source = Source::Snapshots(DataDirectory::open(&origin.node(1)).unwrap());
     let options = RestoreOptions {
         prefix: Vec::new(),
+        database: None,
         existing: Existing::Replace,
         policy: PolicyChoice::Keep,
         allow_eviction: false,
