@@ -86,6 +86,26 @@ find_valkey() {
     export VALKEY_SERVER
 }
 
+# Sets REDIS_SERVERS to the releases of Redis that imports and exports are tested with beside Valkey, with colons between them.
+find_redis_servers() {
+    local release prefix found=
+    [ -z "${REDIS_SERVERS:-}" ] || return 0
+    command -v micromamba >/dev/null || return 1
+    for release in 6.2 7.4 8.8; do
+        prefix=$(realpath "$logs")/redis-$release
+        if [ ! -x "$prefix/bin/redis-server" ]; then
+            echo "installing redis-server $release"
+            rm -rf "$prefix"
+            timeout 600 micromamba create -y -p "$prefix" -c conda-forge "redis-server=$release" >"$logs/micromamba.log" 2>&1 || {
+                tail -n 20 "$logs/micromamba.log" >&2
+                return 1
+            }
+        fi
+        found+=${found:+:}$prefix/bin/redis-server
+    done
+    export REDIS_SERVERS=$found
+}
+
 # Sets PGBOUNCER. Debian's package is only unpacked, because installing it starts a system service.
 find_pgbouncer() {
     local prefix

@@ -8,10 +8,11 @@ use std::io::{self, Read as _, Seek as _};
 use futures_util::{Stream, StreamExt as _, stream};
 use generation_client::stream::Record;
 use generation_client::{
-    Client, Collection, CollectionItem, CollectionKind, Consistency, Error, GetReply, ListedCollection, NotSent,
+    Client, Collection, CollectionItem, CollectionKind, Consistency, Error, GetReply, ListedCollection, Meta, NotSent,
     Rejected,
 };
 use generation_http::JsonItem;
+use generation_rdb::{Encoder, Head};
 use serde::ser::{Error as _, SerializeMap as _};
 use serde::{Serialize, Serializer};
 use tempfile::SpooledTempFile;
@@ -42,12 +43,14 @@ pub(crate) enum Style {
     Items,
     /// The same, after the key and the type.
     KeyedItems,
+    /// The body of a value in Redis's dump format, in a version up to this one.
+    Dump { newest: u16 },
 }
 
 /// What a key holds that was seen with a collection.
 pub(crate) enum Found {
     /// The lines of a collection.
-    Collection(Lines),
+    Collection(Box<Lines>),
     /// The key has a string by now, or is absent.
     Other(GetReply),
 }
@@ -57,12 +60,21 @@ pub(crate) struct Lines {
     spool: SpooledTempFile,
     /// The bytes of its items' names and values.
     pub(crate) item_bytes: u64,
+    /// For [`Style::Dump`], until the last page.
+    encoder: Option<Encoder>,
+    /// For that style, after the last page: the value's head, its expiry time, and the reply's metadata.
+    pub(crate) dumped: Option<(Head, Option<u64>, Meta)>,
 }
 
 impl Lines {
     fn new() -> Self {
         let spool = SpooledTempFile::new(SPOOL_BYTES);
-        Self { spool, item_bytes: 0 }
+        Self {
+            spool,
+            item_bytes: 0,
+            encoder: None,
+            dumped: None,
+        }
     }
 
     /// Passes the lines to `write`, in pieces.
@@ -87,9 +99,10 @@ impl Lines {
         let text = match style {
             Style::Export | Style::Json => serde_json::to_string(&Line { key, page, style })
                 .ok()
-                .map(|line| line + "\n"),
+                .map(|line| (line + "\n").into_bytes()),
             Style::Items => text_lines("", page),
             Style::KeyedItems => text_lines(&format!("{}\t{}\t", escape(key), page.kind.name()), page),
+            Style::Dump { newest } => self.dump(page, newest),
         };
         let unreadable = || {
             Failure::new(
@@ -100,8 +113,23 @@ impl Lines {
                 ),
             )
         };
-        io::Write::write_all(&mut self.spool, text.ok_or_else(unreadable)?.as_bytes())
+        io::Write::write_all(&mut self.spool, &text.ok_or_else(unreadable)?)
             .map_err(|error| spool_failed(&error).into())
+    }
+
+    fn dump(&mut self, page: &Collection, newest: u16) -> Option<Vec<u8>> {
+        let (mut encoder, mut body) = (
+            self.encoder.take().unwrap_or_else(|| Encoder::new(page.kind)),
+            Vec::new(),
+        );
+        for item in &page.items {
+            encoder.push(&item.name, &item.value, &mut body)?;
+        }
+        match page.next {
+            Some(_) => self.encoder = Some(encoder),
+            None => self.dumped = Some((encoder.finish(newest, &mut body), page.expires_at_ms, page.meta)),
+        }
+        Some(body)
     }
 }
 
@@ -122,7 +150,7 @@ impl<'a> Printer<'a> {
                 self.client.collection(key).consistency(self.consistency.clone()),
             );
             match read.for_each_page(|page| lines.add(key, page, self.style)).await {
-                Ok(Some(_)) => return Ok(Found::Collection(lines)),
+                Ok(Some(_)) => return Ok(Found::Collection(Box::new(lines))),
                 Ok(None) => {}
                 Err(Stop::Failure(failure)) if failure.code == Error::from(Rejected::WrongType).code() => {}
                 Err(stop) => return Err(stop),
@@ -154,7 +182,7 @@ impl<'a> Printer<'a> {
                 Ok(Some(page)) if page.next.is_none() => {
                     let mut lines = Lines::new();
                     lines.add(key, &page, self.style)?;
-                    Found::Collection(lines)
+                    Found::Collection(Box::new(lines))
                 }
                 Ok(_) | Err(Error::Rejected(Rejected::WrongType)) => self.read(key).await?,
                 Err(error) => return Err(error.into()),
@@ -197,7 +225,7 @@ impl Serialize for Line<'_> {
 }
 
 /// The lines of a page for people. Of a stream they show the entries.
-fn text_lines(start: &str, page: &Collection) -> Option<String> {
+fn text_lines(start: &str, page: &Collection) -> Option<Vec<u8>> {
     let mut text = String::new();
     for item in &page.items {
         let columns = columns(page.kind, item)?;
@@ -205,7 +233,7 @@ fn text_lines(start: &str, page: &Collection) -> Option<String> {
             text.extend([start, &columns.join("\t"), "\n"]);
         }
     }
-    Some(text)
+    Some(text.into_bytes())
 }
 
 fn columns(kind: CollectionKind, item: &CollectionItem) -> Option<Vec<String>> {

@@ -3,23 +3,31 @@
 //! Pages are written as they come, and the next one travels meanwhile, so memory is bounded by two pages and what
 //! [collections](super::collection) take. A file appears under its name when it is complete, never before: until then it is
 //! `FILE.partial`, cut at a page's end, from which a failed export goes on.
+//!
+//! [`dump`] and [`mod@redis`] write for Redis instead, and take all databases.
+
+mod dump;
+mod redis;
+mod values;
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufWriter, IsTerminal as _, Write};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::TryStreamExt as _;
-use generation_client::{Cursor, GetReply, ListedCollection, Listing, Meta, Scan};
+use generation_client::{Client, Cursor, GetReply, ListedCollection, Listing, Meta, Scan};
+use generation_rdb::NEWEST_WRITTEN;
 use indicatif::HumanCount;
 use serde::Serialize;
 
 use super::bulk::Bulk;
 use super::collection::{Found, Printer, Style};
-use super::output::{Output, Stop, escape};
+use super::output::{Output, Stop, escape, millis, spool_failed, warn};
 use super::progress::{Progress, per_second};
 use super::records::Format;
+use super::remote::{self, Role, Server, TlsOptions};
 use super::write::{Lifetime, Writer};
 use super::{Prefix, ReadOptions};
 use crate::connection::Connection;
@@ -32,23 +40,70 @@ const PAGE_ENTRIES: u32 = 2048;
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = EXPORT_HELP)]
 pub(crate) struct Args {
-    /// File to write; `-` is standard output.
+    /// File to write, `-` for standard output, or the URL of a Redis or Valkey server.
     file: PathBuf,
     #[command(flatten)]
     prefix: Prefix,
-    /// Format [default: csv for *.csv, tsv for *.tsv, else ndjson].
+    /// Format [default: csv for *.csv, tsv for *.tsv, rdb for *.rdb, else ndjson].
     #[arg(long)]
-    format: Option<Format>,
+    format: Option<FileFormat>,
+    /// The value of `--database`.
+    #[arg(from_global)]
+    database: Option<u8>,
     /// Resume a failed export from the cursor it printed.
     #[arg(long, value_name = "CURSOR")]
     resume_from: Option<Cursor>,
     /// Export only strings, and count the collections that are left out.
     #[arg(long)]
     skip_collections: bool,
+    /// Dump file: its highest version: 9 for Redis 6, 10 for Redis 7.0, 11 for later ones and Valkey [default: 11].
+    #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u16).range(9..=i64::from(NEWEST_WRITTEN)))]
+    rdb_version: Option<u16>,
+    /// Redis: keep the server's keys, except those that the export has.
+    #[arg(long, conflicts_with = "replace")]
+    merge: bool,
+    /// Redis: first delete all keys in the server's databases that are written.
+    #[arg(long)]
+    replace: bool,
+    #[command(flatten)]
+    tls: TlsOptions,
     #[command(flatten)]
     read: ReadOptions,
     #[command(flatten)]
     bulk: Bulk,
+}
+
+/// The format of an exported file.
+#[derive(Debug, Clone, Copy, clap::ValueEnum)]
+enum FileFormat {
+    /// One JSON object per line.
+    Ndjson,
+    /// Comma-separated values with a header.
+    Csv,
+    /// CSV with tabs as separators.
+    Tsv,
+    /// A dump file of Redis and Valkey.
+    Rdb,
+}
+
+impl Args {
+    /// `None` for a dump file.
+    fn text_format(&self) -> Option<Format> {
+        match self.format {
+            Some(FileFormat::Ndjson) => Some(Format::Ndjson),
+            Some(FileFormat::Csv) => Some(Format::Csv),
+            Some(FileFormat::Tsv) => Some(Format::Tsv),
+            Some(FileFormat::Rdb) => None,
+            None if self
+                .file
+                .extension()
+                .is_some_and(|extension| extension.eq_ignore_ascii_case("rdb")) =>
+            {
+                None
+            }
+            None => Some(Format::of_path(&self.file)),
+        }
+    }
 }
 
 const EXPORT_HELP: &str = "\
@@ -63,7 +118,13 @@ export to CSV that meets a collection fails, unless --skip-collections is given.
 In CSV, bytes that are not UTF-8 and text that a spreadsheet would run as a formula are written to
 the key_b64 and value_b64 columns.
 
+NDJSON and CSV hold one database, and a warning names the others that have keys. A dump file (RDB) and
+redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE] take every database unless --database or the URL
+names one. The server's databases must be empty, or --merge or --replace be given.
+
 Examples:
+  generation kv export dump.rdb
+  generation kv export redis://old:6379/0 --database 1 --replace
   generation kv export all.ndjson
   generation kv export users.csv --prefix user:
   generation kv export - | gzip > dump.ndjson.gz";
@@ -96,14 +157,128 @@ enum Target {
     },
 }
 
+impl Target {
+    /// Gives a complete file its name.
+    fn complete(&self, path: &Path) -> Result<(), Failure> {
+        let Self::Renamed { partial, file } = self else {
+            return Ok(());
+        };
+        // An older export is replaced by a whole one or not at all, whatever happens to the machine.
+        let renamed = file.sync_all().and_then(|()| std::fs::rename(partial, path));
+        renamed.map_err(|error| file_failure(path, &error))
+    }
+
+    fn discard(&self) {
+        if let Self::Renamed { partial, .. } = self {
+            // The failure to report is the export's.
+            let _ = std::fs::remove_file(partial);
+        }
+    }
+}
+
 /// Runs `kv export`.
 pub(crate) async fn run(args: &Args, connection: &Connection, globals: &Globals) -> Result<Exit, Failure> {
+    args.read.consistency()?;
+    let url = remote::url(&args.file);
+    let format = args.text_format();
+    let misplaced = [
+        (
+            url.is_none() && (args.merge || args.replace || args.tls.is_given()),
+            "--merge, --replace and the --redis options need a redis:// URL",
+        ),
+        (url.is_some() && args.format.is_some(), "--format is for files"),
+        (
+            (url.is_some() || format.is_some()) && args.rdb_version.is_some(),
+            "--rdb-version is for dump files",
+        ),
+        (
+            (url.is_some() || format.is_none()) && args.resume_from.is_some(),
+            "--resume-from is for NDJSON and CSV",
+        ),
+    ];
+    if let Some((_, message)) = misplaced.iter().find(|(is_misplaced, _)| *is_misplaced) {
+        return Err(Failure::usage(*message));
+    }
+    match (url, format) {
+        (Some(url), _) => to_server(&url, args, connection, globals).await,
+        (None, None) => to_dump(args, connection, globals).await,
+        (None, Some(format)) => to_text(format, args, connection, globals).await,
+    }
+}
+
+async fn to_server(url: &str, args: &Args, connection: &Connection, globals: &Globals) -> Result<Exit, Failure> {
+    let server = Server::new(url, Role::Target, &args.tls, args.bulk.timeout)?;
+    let (client, start) = (args.bulk.connect(connection).await?, Instant::now());
+    let result = redis::write(&client, args, &server).await;
+    client.close().await;
+    conclude(result, start, false, globals)
+}
+
+async fn to_dump(args: &Args, connection: &Connection, globals: &Globals) -> Result<Exit, Failure> {
+    let (target, out) = open(&args.file, false)?;
+    let start = Instant::now();
+    let write = async {
+        // Where there is room for the file, there is most likely room for its copy.
+        let beside = args.file.parent().filter(|_| matches!(target, Target::Renamed { .. }));
+        let spool = beside.map_or_else(tempfile::tempfile, |directory| {
+            tempfile::tempfile_in(Path::new(".").join(directory))
+        });
+        let spool = spool.map_err(|error| spool_failed(&error))?;
+        let client = args.bulk.connect(connection).await?;
+        let result = dump::write(&client, args, spool, out, globals.json).await;
+        client.close().await;
+        let summary = result?;
+        target.complete(&args.file)?;
+        Ok(summary)
+    };
+    let result = write.await.inspect_err(|_| target.discard());
+    conclude(result, start, matches!(target, Target::Stdout), globals)
+}
+
+fn conclude(
+    result: Result<Summary, Stop>,
+    start: Instant,
+    to_stderr: bool,
+    globals: &Globals,
+) -> Result<Exit, Failure> {
+    match result {
+        Ok(mut summary) => {
+            summary.elapsed_ms = millis(start.elapsed());
+            summary.per_second = per_second(summary.exported, start.elapsed());
+            report(&summary, to_stderr, globals).map(|()| Exit::Ok)
+        }
+        Err(Stop::Closed) => Ok(Exit::Ok),
+        Err(Stop::Failure(failure)) => Err(failure),
+    }
+}
+
+/// Warns if databases other than the default have keys, or may have.
+async fn warn_of_other_databases(client: &Client, args: &Args, json: bool) {
+    let others = match generation_backup::occupied_databases(client, Duration::ZERO).await {
+        Ok(occupied) if occupied.iter().all(|database| *database == 0) => return,
+        Ok(occupied) => {
+            let others: Vec<String> = occupied.range(1..).map(u8::to_string).collect();
+            format!("there are keys in database {} too", others.join(", "))
+        }
+        Err(error) => format!("the others could not be looked at ({error})"),
+    };
+    let message = format!(
+        "{} has only database 0, and {others}: export each with --database, or all into a dump file (--format rdb)",
+        if args.file == Path::new("-") {
+            "the output"
+        } else {
+            "the file"
+        }
+    );
+    warn("other_databases", &message, json);
+}
+
+async fn to_text(format: Format, args: &Args, connection: &Connection, globals: &Globals) -> Result<Exit, Failure> {
     let consistency = args.read.consistency()?;
     let (target, file) = open(&args.file, args.resume_from.is_some())?;
     let discard = || {
-        if let (Target::Renamed { partial, .. }, None) = (&target, args.resume_from) {
-            // The failure to report is the export's.
-            let _ = std::fs::remove_file(partial);
+        if args.resume_from.is_none() {
+            target.discard();
         }
     };
     let client = args.bulk.connect(connection).await.inspect_err(|_| discard())?;
@@ -124,7 +299,6 @@ pub(crate) async fn run(args: &Args, connection: &Connection, globals: &Globals)
     };
     let start = Instant::now();
     let mut summary = Summary::default();
-    let format = args.format.unwrap_or_else(|| Format::of_path(&args.file));
     let partial = match &target {
         Target::Renamed { file, .. } => Some(file),
         Target::Stdout | Target::Direct => None,
@@ -140,18 +314,14 @@ pub(crate) async fn run(args: &Args, connection: &Connection, globals: &Globals)
         // A page that was cut by a full disk must not stay; if that fails too, the failure to report is the first.
         let _ = file.set_len(complete_len);
     }
-    summary.elapsed_ms = start.elapsed().as_millis() as u64;
-    summary.per_second = per_second(summary.exported, start.elapsed());
+    if result.is_ok() && args.database.is_none() {
+        warn_of_other_databases(&client, args, globals.json).await;
+    }
     client.close().await;
     match result {
         Ok(()) => {
-            if let Target::Renamed { partial, file } = &target {
-                // An older export is replaced by a whole one or not at all, whatever happens to the machine.
-                let renamed = file.sync_all().and_then(|()| std::fs::rename(partial, &args.file));
-                renamed.map_err(|error| file_failure(&args.file, &error))?;
-            }
-            report(&summary, matches!(target, Target::Stdout), globals)?;
-            Ok(Exit::Ok)
+            target.complete(&args.file)?;
+            conclude(Ok(summary), start, matches!(target, Target::Stdout), globals)
         }
         Err(Stop::Closed) => Ok(Exit::Ok),
         Err(Stop::Failure(mut failure)) => {
@@ -326,10 +496,7 @@ fn write_string<W: Write>(
     meta: &Meta,
     added: &mut Summary,
 ) -> Result<(), Stop> {
-    let lifetime = expires_at_ms.map(|expires_at_ms| Lifetime {
-        ttl_ms: expires_at_ms.saturating_sub(meta.server_time_ms),
-        expires_at_ms,
-    });
+    let lifetime = expires_at_ms.map(|at_ms| Lifetime::new(at_ms, meta));
     // Skip an entry that has expired by the node's clock but has not been removed yet.
     if lifetime.is_none_or(|lifetime| lifetime.ttl_ms > 0) {
         writer

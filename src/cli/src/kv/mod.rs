@@ -12,6 +12,7 @@ mod list;
 mod output;
 pub(crate) mod progress;
 mod records;
+mod remote;
 mod txn;
 mod watch;
 mod write;
@@ -76,9 +77,9 @@ enum KvCommand {
     Entries(Entries),
     /// Stream changes to keys as they happen.
     Watch(watch::Args),
-    /// Import entries from a file (NDJSON or CSV).
+    /// Import entries from a file (NDJSON, CSV or Redis's dump) or from a running Redis.
     Import(import::Args),
-    /// Export entries to a file (NDJSON or CSV).
+    /// Export entries to a file (NDJSON, CSV or Redis's dump) or to a running Redis.
     Export(export::Args),
 }
 

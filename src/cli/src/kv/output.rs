@@ -1,7 +1,8 @@
 //! What `kv` prints: one JSON object a key, or text for people and pipes.
 
+use std::fmt::Display;
 use std::io::{self, IsTerminal as _, StdoutLock, Write};
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -153,10 +154,49 @@ impl<E: Into<Failure>> From<E> for Stop {
     }
 }
 
-/// The failure of the temporary file that holds a large collection.
+/// Writes a warning to standard error.
+pub(crate) fn warn(code: impl Serialize, message: &str, json: bool) {
+    let text = if json {
+        serde_json::json!({ "warning": { "code": code, "message": message } }).to_string()
+    } else {
+        format!("generation: warning: {message}")
+    };
+    // A closed standard error must not stop the import.
+    drop(writeln!(io::stderr(), "{text}"));
+}
+
+/// Prints a result as JSON or as text. A reader that has gone away is no failure.
+pub(crate) fn print(result: &(impl Serialize + Display), json: bool) -> Result<(), Failure> {
+    let mut out = Output::new();
+    let printed = if json {
+        out.json(result)
+    } else {
+        out.line(&result.to_string())
+    };
+    match printed.and_then(|()| out.flush()) {
+        Ok(()) | Err(Stop::Closed) => Ok(()),
+        Err(Stop::Failure(failure)) => Err(failure),
+    }
+}
+
+/// A key as a message shows it: in quotes, and at most 64 bytes of it.
+pub(crate) fn quoted(key: &[u8]) -> String {
+    let shown = &key[..key.len().min(64)];
+    format!(
+        "\"{}{}\"",
+        shown.escape_ascii(),
+        if shown.len() < key.len() { "..." } else { "" }
+    )
+}
+
+/// This machine's wall clock, in milliseconds since the Unix epoch.
+pub(crate) fn now_ms() -> u64 {
+    millis(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
+}
+
+/// The failure of a temporary file, such as one that holds a large collection.
 pub(crate) fn spool_failed(error: &io::Error) -> Failure {
-    let message =
-        format!("cannot keep a collection in a temporary file: {error}; set TMPDIR to a directory with room for it");
+    let message = format!("cannot use a temporary file: {error}; set TMPDIR to a directory with enough room");
     Failure::new(Exit::Rejected, message)
 }
 

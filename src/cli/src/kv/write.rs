@@ -4,6 +4,7 @@ use std::io::{self, Write};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use generation_client::Meta;
 use serde::ser::SerializeMap as _;
 use serde::{Serialize, Serializer};
 
@@ -21,6 +22,16 @@ const FORMULA_STARTS: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠
 pub(crate) struct Lifetime {
     pub(crate) ttl_ms: u64,
     pub(crate) expires_at_ms: u64,
+}
+
+impl Lifetime {
+    /// That of an entry in a reply. Its time to live is 0 if it has expired, and has not been removed yet.
+    pub(crate) const fn new(expires_at_ms: u64, meta: &Meta) -> Self {
+        Self {
+            ttl_ms: expires_at_ms.saturating_sub(meta.server_time_ms),
+            expires_at_ms,
+        }
+    }
 }
 
 /// Writes entries in one of the formats.

@@ -6,7 +6,7 @@ use generation_backup::databases::Report;
 use generation_client::Client;
 use indicatif::HumanCount;
 
-use super::warn;
+use crate::kv::output::warn;
 
 /// The longest wait for the nodes' counters.
 const TIMEOUT: Duration = Duration::from_secs(1);

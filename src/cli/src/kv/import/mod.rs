@@ -6,16 +6,21 @@
 //! An import stops at the first write that fails for a reason other than its own content. It keeps no state file: it prints the
 //! line to resume from, and every earlier line was stored or reported.
 //!
-//! [`mod@redis`] imports from a running Redis or Valkey instead.
+//! The keys of a running Redis ([`mod@redis`]) and of its dump file ([`dump`]) take another way: [`keys`] stores them, or [`verify`] compares
+//! them. [`follow`] goes on with the server's later writes.
 
+mod dump;
 mod evictions;
+mod follow;
+mod keys;
 mod queue;
 mod redis;
 mod store;
+mod verify;
 
 use std::fmt::Write as _;
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read, Write as _};
+use std::io::{self, BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,6 +30,7 @@ use encoding_rs::Encoding;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use generation_client::{Error, Rejected};
+use generation_proto::keyspace::DATABASES;
 use serde::Serialize;
 use tokio::sync::mpsc;
 
@@ -33,9 +39,10 @@ use self::queue::{Queue, Write};
 use self::store::{Outcome, Store};
 use super::WriteOptions;
 use super::bulk::Bulk;
-use super::output::{Output, Stop, millis};
+use super::output::{millis, print, warn};
 use super::progress::{Progress, per_second};
 use super::records::{BadLine, Batch, Format, Options, Reader, Step, Warning, WarningKind, parse_encoding};
+use super::remote::{self, Role, Server, TlsOptions};
 use crate::connection::Connection;
 use crate::{Exit, Failure, Globals, State};
 
@@ -53,10 +60,11 @@ const REPORTED: u64 = 100;
 /// Options of `kv import`.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = IMPORT_HELP)]
+#[expect(clippy::struct_excessive_bools, reason = "they are flags of the command line")]
 pub(crate) struct Args {
     /// File to read, `-` for standard input, or the URL of a Redis or Valkey server.
     file: PathBuf,
-    /// Format [default: csv for *.csv, tsv for *.tsv, else ndjson].
+    /// Format [default: csv for *.csv, tsv for *.tsv, else ndjson]. A dump file is recognised by its content.
     #[arg(long)]
     format: Option<Format>,
     /// Character encoding to convert from, such as windows-1252 [default: UTF-8, or UTF-16 if detected].
@@ -77,12 +85,53 @@ pub(crate) struct Args {
     /// Print every bad line, not just the first 100.
     #[arg(long)]
     all_bad_lines: bool,
+    /// Redis: store the keys of one database in this database [default: the same number].
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u8).range(..i64::from(DATABASES)))]
+    into_database: Option<u8>,
+    /// The value of `--database`, which means the same.
+    #[arg(from_global)]
+    database: Option<u8>,
+    /// Redis: import only this database of a dump file.
+    #[arg(long, value_name = "NUMBER")]
+    from_database: Option<u32>,
+    /// Redis: copy only strings, and count the keys of other types.
+    #[arg(long)]
+    skip_collections: bool,
+    /// Redis: import a dump without what Generation cannot hold, such as modules' keys, functions and the expiry of fields.
+    #[arg(long)]
+    allow_loss: bool,
+    /// Redis: copy nothing, but compare both sides and list the keys that differ.
+    #[arg(long, conflicts_with_all = ["follow", "ttl", "if_absent"])]
+    verify: bool,
     #[command(flatten)]
-    redis: redis::Options,
+    follow: follow::Options,
+    #[command(flatten)]
+    tls: TlsOptions,
     #[command(flatten)]
     write: WriteOptions,
     #[command(flatten)]
     bulk: Bulk,
+}
+
+impl Args {
+    /// The database that Redis's keys are stored in, if one is named.
+    fn destination(&self) -> Result<Option<u8>, Failure> {
+        match (self.into_database, self.database) {
+            (Some(one), Some(other)) if one != other => Err(Failure::usage(
+                "--into-database and --database both name the destination; give one of them",
+            )),
+            (one, other) => Ok(one.or(other)),
+        }
+    }
+
+    fn refuse_text_options(&self) -> Result<(), Failure> {
+        if self.format.is_some() || self.encoding.is_some() || !self.ignore.is_empty() || self.resume_from != 1 {
+            return Err(Failure::usage(
+                "--format, --encoding, --ignore and --resume-from are for NDJSON and CSV, not for a Redis URL or a dump file",
+            ));
+        }
+        Ok(())
+    }
 }
 
 const IMPORT_HELP: &str = "\
@@ -110,13 +159,23 @@ sets, sorted sets, lists and streams of a running Redis or Valkey are copied wit
 keys of other types are counted. The server may be any node of a cluster. Without /DATABASE every
 database is copied. REDISCLI_AUTH can hold the password.
 
+With --follow, the import attaches as a replica, and applies the server's later writes in order through
+the Redis listener that --via names. Stop the application, then end the import with Ctrl-C or SIGTERM:
+exit code 0 means that it is safe to switch. After any other end, the same command resumes.
+
+A dump file (RDB) of Redis or Valkey, plain or compressed with gzip or zstd, is checked whole before
+anything is written. Each of its databases keeps its number, unless --into-database names another.
+
 Examples:
   generation kv import airports.ndjson
   generation kv import users.csv --ttl 24h
   generation kv import users.csv --encoding windows-1252 --ignore comment
   zcat dump.ndjson.gz | generation kv import - --if-absent
   generation kv import big.ndjson --resume-from 250001
-  generation kv import redis://cache.example.com:6379";
+  generation kv import dump.rdb
+  generation kv import redis://cache.example.com:6379
+  generation kv import redis://old:6379/0 --into-database 1 --follow --via redis://node1:6379
+  generation kv import redis://old:6379/0 --into-database 1 --verify";
 
 /// The result of an import.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -151,17 +210,86 @@ struct Chunk {
 
 /// Runs `kv import`.
 pub(crate) async fn run(args: &Args, connection: &Connection, globals: &Globals) -> Result<Exit, Failure> {
-    if let Some(url) = redis::url(&args.file) {
-        return redis::run(&url, args, connection, globals).await;
+    if let Some(url) = remote::url(&args.file) {
+        return run_from_server(&url, args, connection, globals.json).await;
     }
-    args.redis.refuse_for_file()?;
+    if args.follow.is_given() || args.tls.is_given() {
+        return Err(Failure::usage(
+            "--follow and the --redis options need a redis:// URL, not a file",
+        ));
+    }
+    let (input, len_bytes) = open(&args.file)?;
+    match dump::recognise(input, &args.file)? {
+        dump::Input::Text(input) => run_from_text((input, len_bytes), args, connection, globals).await,
+        dump::Input::Dump(unchecked) => {
+            args.refuse_text_options()?;
+            let dump = unchecked.check(len_bytes, args, globals.json)?;
+            let (databases, len_bytes) = (dump.destinations(), dump.len_bytes());
+            let read = move |sender: &keys::Sender| dump.read(sender);
+            run_from_keys((read, Some(len_bytes)), &databases, args, connection, globals.json).await
+        }
+    }
+}
+
+async fn run_from_server(url: &str, args: &Args, connection: &Connection, json: bool) -> Result<Exit, Failure> {
+    args.refuse_text_options()?;
+    let server = Server::new(url, Role::Source, &args.tls, args.bulk.timeout)?;
+    if args.from_database.is_some() || (args.destination()?.is_some() && server.database.is_none()) {
+        return Err(Failure::usage(
+            "name the server's database with a /DATABASE at the end of the URL: --database and --into-database need it, and \
+             --from-database is for dump files",
+        ));
+    }
+    let mapping = keys::Mapping::new(server.database, args.destination()?)?;
+    if args.follow.is_given() {
+        return follow::run(server, mapping, args, connection, json).await;
+    }
+    let skips_collections = args.skip_collections;
+    let read = move |sender: &keys::Sender| redis::read(&server, mapping, skips_collections, sender);
+    run_from_keys((read, None), &mapping.destinations(), args, connection, json).await
+}
+
+/// Stores or verifies the keys that `read` sends. They are all of `databases`, and of a dump of `len_bytes` if that is given.
+async fn run_from_keys(
+    (read, len_bytes): (
+        impl FnOnce(&keys::Sender) -> Result<(), Failure> + Send + 'static,
+        Option<u64>,
+    ),
+    databases: &[u8],
+    args: &Args,
+    connection: &Connection,
+    json: bool,
+) -> Result<Exit, Failure> {
+    let client = args.write.of(args.bulk.connect(connection).await?);
+    let (receiver, progress) = (keys::spawn(read), Progress::new(len_bytes));
+    let result = if args.verify {
+        verify::run(&client, receiver, databases, progress, args, json).await
+    } else {
+        let (summary, failure) = keys::store(&client, receiver, progress, args, json).await;
+        print(&summary, json).and_then(|()| summary.outcome(failure))
+    };
+    client.close().await;
+    result
+}
+
+async fn run_from_text(
+    (input, len_bytes): (Box<dyn BufRead + Send>, Option<u64>),
+    args: &Args,
+    connection: &Connection,
+    globals: &Globals,
+) -> Result<Exit, Failure> {
+    let numbers = (args.into_database, args.from_database);
+    if numbers != (None, None) || args.skip_collections || args.allow_loss || args.verify {
+        return Err(Failure::usage(
+            "--into-database, --from-database, --skip-collections, --allow-loss and --verify need a redis:// URL or a dump file",
+        ));
+    }
     let options = Options {
         format: args.format.unwrap_or_else(|| Format::of_path(&args.file)),
         encoding: args.encoding,
         ignored: args.ignore.clone(),
         first_line: args.resume_from,
     };
-    let (input, len_bytes) = open(&args.file)?;
     let client = args.write.of(args.bulk.connect(connection).await?);
     let evictions = Evictions::before(&client).await;
     let read_bytes = Arc::new(AtomicU64::new(0));
@@ -188,21 +316,11 @@ pub(crate) async fn run(args: &Args, connection: &Connection, globals: &Globals)
         read_error: None,
         failure: None,
     };
-    import.pump(&Store::new(&client, args, globals.json), receiver).await;
+    import.pump(&Store::new(&client, args), receiver).await;
     let (summary, failure) = import.finish();
     evictions.report(&client, globals.json).await;
     client.close().await;
     report(args, &summary, failure, globals)
-}
-
-fn warn(code: impl Serialize, message: &str, json: bool) {
-    let text = if json {
-        serde_json::json!({ "warning": { "code": code, "message": message } }).to_string()
-    } else {
-        format!("generation: warning: {message}")
-    };
-    // A closed standard error must not stop the import.
-    drop(writeln!(io::stderr(), "{text}"));
 }
 
 /// Opens the input; its length where it has one.
@@ -211,7 +329,7 @@ fn open(path: &Path) -> Result<(Box<dyn BufRead + Send>, Option<u64>), Failure> 
         return Ok((Box::new(BufReader::with_capacity(256 << 10, io::stdin())), None));
     }
     let failure = |error: io::Error| Failure::usage(format!("{}: {error}", path.display()));
-    let file = File::open(path).map_err(|error| redis::without_scheme(path).unwrap_or_else(|| failure(error)))?;
+    let file = File::open(path).map_err(|error| without_scheme(path).unwrap_or_else(|| failure(error)))?;
     let metadata = file.metadata().map_err(failure)?;
     if metadata.is_dir() {
         return Err(Failure::usage(format!(
@@ -221,6 +339,14 @@ fn open(path: &Path) -> Result<(Box<dyn BufRead + Send>, Option<u64>), Failure> 
     }
     let len_bytes = metadata.is_file().then_some(metadata.len());
     Ok((Box::new(BufReader::with_capacity(256 << 10, file)), len_bytes))
+}
+
+/// The failure for a file that is missing and looks like `HOST:PORT`. It omits the argument, which may hold a password.
+fn without_scheme(argument: &Path) -> Option<Failure> {
+    let (_, rest) = argument.to_str()?.rsplit_once(':')?;
+    rest.split('/').next()?.parse::<u16>().ok()?;
+    let message = "there is no such file; to import from a server, begin its address with redis:// or rediss://";
+    (!argument.exists()).then(|| Failure::usage(message))
 }
 
 /// Counts the bytes consumed, for the progress bar.
@@ -379,12 +505,12 @@ impl Import<'_> {
         for (write, outcome) in writes.into_iter().zip(outcomes) {
             self.queue.release(&write.entry.key);
             match outcome {
-                Ok(_) if self.args.if_absent => {
+                Ok(()) if self.args.if_absent => {
                     self.summary.imported += 1;
                     self.summary.kept += write.lines - 1;
                     self.summary.bytes += queue::len_bytes(&write.entry) as u64;
                 }
-                Ok(_) => {
+                Ok(()) => {
                     self.summary.imported += write.lines;
                     self.summary.bytes += write.lines_bytes;
                 }
@@ -478,16 +604,7 @@ impl Import<'_> {
 }
 
 fn report(args: &Args, summary: &Summary, failure: Option<Failure>, globals: &Globals) -> Result<Exit, Failure> {
-    let mut out = Output::new();
-    let printed = if globals.json {
-        out.json(summary)
-    } else {
-        out.line(&summary.to_string())
-    };
-    match printed.and_then(|()| out.flush()) {
-        Ok(()) | Err(Stop::Closed) => {}
-        Err(Stop::Failure(failure)) => return Err(failure),
-    }
+    print(summary, globals.json)?;
     match failure {
         Some(mut failure) => {
             // Without progress there is nothing to resume.

@@ -7,15 +7,15 @@ use std::cell::{Cell, OnceCell};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use futures_util::{StreamExt as _, stream};
-use generation_client::{Client, Error, Item, Rejected, WriteReply};
+use generation_backup::Staging;
+use generation_client::{Client, Error, Item, Rejected};
 use generation_proto::{Operation, RequestOptions};
 use tokio::sync::Mutex;
 
 use super::Args;
 use super::queue::Write;
-use crate::kv::output::{escape, millis};
+use crate::kv::output::millis;
 use crate::kv::records::{Collected, Entry, Expiry};
-use crate::{Exit, Failure, State};
 
 /// Pause before each resend, which bounds the rate of resends.
 const RESEND_PAUSE: Duration = Duration::from_millis(50);
@@ -24,7 +24,7 @@ const RESEND_PAUSE: Duration = Duration::from_millis(50);
 const LOADS_IN_FLIGHT: usize = 32;
 
 /// The result of one write.
-pub(super) type Outcome = Result<WriteReply, Error>;
+pub(super) type Outcome = Result<(), Error>;
 
 /// The destination of an import.
 pub(super) struct Store<'a> {
@@ -34,20 +34,18 @@ pub(super) struct Store<'a> {
     /// Held while one of those is written. A scan of Redis may return a key twice.
     loading: Mutex<()>,
     args: &'a Args,
-    json: bool,
     resends: Cell<bool>,
     /// A reading of the cluster's wall clock in milliseconds, and when it arrived. The clock of this machine may differ.
     clock: OnceCell<(u64, Instant)>,
 }
 
 impl<'a> Store<'a> {
-    pub(super) fn new(client: &'a Client, args: &'a Args, json: bool) -> Self {
+    pub(super) fn new(client: &'a Client, args: &'a Args) -> Self {
         Self {
             client,
             ordered: client.exactly_once(),
             loading: Mutex::new(()),
             args,
-            json,
             // A session has already retried the write; resending it under a new number could apply it twice.
             resends: Cell::new(!args.write.exactly_once),
             clock: OnceCell::new(),
@@ -129,57 +127,53 @@ impl<'a> Store<'a> {
         entries().filter_map(next).collect()
     }
 
-    /// Writes a collection. One of several parts is written in a session, where a delayed copy of a part cannot undo those after it.
+    /// Writes a collection, which appears whole or not at all.
     async fn load(&self, database: u8, entry: &Entry, collection: &Collected, timeout: Duration) -> Outcome {
-        let (client, _alone) = if collection.is_one_part() {
-            (self.client, None)
-        } else {
-            (&self.ordered, Some(self.loading.lock().await))
-        };
         let expires_at_ms = match entry.expiry.or(self.args.ttl.map(|ttl| Expiry::After(millis(ttl)))) {
             Some(Expiry::After(ttl_ms)) => Some(self.read_clock().await?.saturating_add(ttl_ms)),
             Some(Expiry::At(at_ms)) => Some(at_ms),
             None => None,
         };
-        let (client, mut offset, mut last) = (client.in_database(database), 0, None);
-        for items in collection.parts() {
-            let sent = async {
-                let items = items.map_err(|failure| Rejected::InvalidArgument(failure.message))?;
-                let mut request = client
-                    .load_collection(&entry.key, collection.kind, &items)
-                    .after(offset)
-                    .timeout(timeout);
-                if let Some(at_ms) = expires_at_ms {
-                    request = request.expires_at(UNIX_EPOCH + Duration::from_millis(at_ms));
-                }
-                let request = if self.args.if_absent {
-                    request.if_absent()
-                } else {
-                    request
-                };
-                request.send().await.map(|reply| (reply, items.len() as u64))
-            };
-            let (reply, count) = sent.await.inspect_err(|error| {
-                if offset > 0 || (!collection.is_one_part() && matches!(error, Error::InDoubt(_))) {
-                    self.report_incomplete(&entry.key);
-                }
-            })?;
-            (offset, last) = (offset + count, Some(reply));
+        let unreadable = |failure: crate::Failure| Error::from(Rejected::InvalidArgument(failure.message));
+        let mut parts = collection.parts().map(|items| items.map_err(unreadable));
+        if collection.is_one_part() {
+            let items = parts.next().expect("invariant: a collection has a part")?;
+            let client = self.client.in_database(database);
+            let mut request = client
+                .load_collection(&entry.key, collection.kind, &items)
+                .timeout(timeout);
+            if let Some(at_ms) = expires_at_ms {
+                request = request.expires_at(UNIX_EPOCH + Duration::from_millis(at_ms));
+            }
+            if self.args.if_absent {
+                request = request.if_absent();
+            }
+            return request.await.map(drop);
         }
-        Ok(last.expect("invariant: a collection has a last part"))
-    }
-
-    fn report_incomplete(&self, key: &[u8]) {
-        let message = format!(
-            "the key {} may hold only a part of its collection: import it again, and delete it first if you pass --if-absent",
-            escape(key)
-        );
-        let failure = Failure::new(Exit::Rejected, message).with_code("incomplete_collection");
-        failure.with_state(State::InDoubt).report(self.json);
+        let (_alone, client) = (self.loading.lock().await, self.ordered.in_database(database));
+        // A key that stays needs no room for a second collection.
+        if self.args.if_absent && is_present(&client, &entry.key).await {
+            return Err(Rejected::Present.into());
+        }
+        let staging = Staging::new(client, &entry.key, collection.kind, timeout);
+        let staged = async {
+            for items in parts {
+                staging.add(&items?, self.read_clock().await?).await?;
+            }
+            let is_published = staging.publish(expires_at_ms, self.args.if_absent).await?;
+            let lost =
+                || Rejected::InvalidArgument("its parts were evicted or deleted while it was written".to_owned());
+            is_published.then_some(()).ok_or_else(|| lost().into())
+        };
+        let outcome = staged.await;
+        if matches!(outcome, Err(Error::Rejected(_))) {
+            staging.abandon().await;
+        }
+        outcome
     }
 
     /// The cluster's wall clock. The first call costs a request, for the time in its reply.
-    async fn read_clock(&self) -> Result<u64, Error> {
+    pub(super) async fn read_clock(&self) -> Result<u64, Error> {
         if self.clock.get().is_none() {
             let ping = Operation::Ping { payload: &[] };
             let (meta, _) = self.client.ask_shard(0, ping, RequestOptions::default()).await?;
@@ -204,7 +198,7 @@ impl<'a> Store<'a> {
         } else {
             request
         };
-        request.send().await
+        request.await.into_iter().map(|result| result.map(drop)).collect()
     }
 
     fn now_ms(&self) -> u64 {
@@ -213,11 +207,17 @@ impl<'a> Store<'a> {
     }
 }
 
+/// Whether a key is known to be present.
+async fn is_present(client: &Client, key: &[u8]) -> bool {
+    let page = client.collection(key).page(0, 1).await;
+    matches!(page, Ok(Some(_)) | Err(Error::Rejected(Rejected::WrongType)))
+}
+
 /// Whether the result of a resend replaces the earlier one. A write stays in doubt until the key is known to be stored.
 fn replaces(resent: &Outcome, earlier: &Outcome) -> bool {
     let is_stored = matches!(
         resent,
-        Ok(_) | Err(Error::Rejected(Rejected::ConditionFailed { .. } | Rejected::Present))
+        Ok(()) | Err(Error::Rejected(Rejected::ConditionFailed { .. } | Rejected::Present))
     );
     is_stored || !matches!(earlier, Err(Error::InDoubt(_)))
 }

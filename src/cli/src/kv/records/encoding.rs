@@ -40,6 +40,9 @@ impl<'a> Text<'a> {
                 return refuse("the file is a spreadsheet workbook or a zip archive; save the sheet as CSV");
             }
             [0x1f, 0x8b, ..] => return refuse("the file is compressed; pipe it through `zcat` and import `-`"),
+            [0x28, 0xb5, 0x2f, 0xfd] => {
+                return refuse("the file is compressed; pipe it through `zstdcat` and import `-`");
+            }
             [0xef, 0xbb, 0xbf, ..] => (Some(UTF_8), 3),
             [0xff, 0xfe, ..] => (Some(UTF_16LE), 2),
             [0xfe, 0xff, ..] => (Some(UTF_16BE), 2),

@@ -3,6 +3,10 @@
 
 mod commands;
 mod configuration;
+mod dumps;
 mod files;
+mod follow;
+mod mistakes;
 mod node;
 mod redis;
+mod valkey;

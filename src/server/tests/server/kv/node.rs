@@ -43,6 +43,44 @@ impl Node {
         &self.config
     }
 
+    pub(crate) const fn cluster(&self) -> &Cluster {
+        &self.cluster
+    }
+
+    /// The URL of a node's Redis listener.
+    pub(crate) fn url(&self, id: usize) -> String {
+        format!("redis://:{}@{}", self.cluster.token(), self.cluster.redis(id))
+    }
+
+    /// A connection to that listener.
+    pub(crate) fn redis(&self, id: usize, database: u8) -> redis::Connection {
+        let client = redis::Client::open(format!("{}/{database}", self.url(id)));
+        client.unwrap().get_connection().unwrap()
+    }
+
+    /// `generation` with the words of `line`, on this node.
+    pub(crate) fn run(&self, line: &str) -> Run {
+        let mut command = generation(self.directory());
+        command
+            .env("GENERATION_CONFIG", &self.config)
+            .env("XDG_STATE_HOME", self.directory());
+        Run::new(
+            command
+                .args(line.split(' '))
+                .args(["--timeout", "60s"])
+                .output()
+                .unwrap(),
+        )
+    }
+
+    /// The same, which must succeed.
+    #[track_caller]
+    pub(crate) fn must(&self, line: &str) -> Run {
+        let run = self.run(line);
+        assert_eq!(run.code, 0, "{line}: {run:?}");
+        run
+    }
+
     /// Sends the serving process a signal.
     pub(crate) fn signal(&self, signal: rustix::process::Signal) {
         rustix::process::kill_process(self.cluster.pid(1), signal).unwrap();

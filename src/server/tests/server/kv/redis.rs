@@ -1,86 +1,13 @@
-//! `kv import redis://` from a real Valkey, whose binary `VALKEY_SERVER` names. Without it those tests are skipped.
-//! `tests/run` sets it.
+//! `kv import redis://` from a real Valkey.
 
 use std::fs;
 use std::net::TcpListener;
-use std::path::Path;
-use std::process::Command;
 
 use generation_client::{Client, ClientConfig, ScanEntry};
-use generation_testkit::ports::free_ports;
-use generation_testkit::{Process, skip};
 use serde_json::{Value, json};
 
-use super::node::{Node, PATIENCE, Run, generation, wait_until};
-
-const PASSWORD: &str = "s3cr3t/#";
-const ENCODED: &str = "s3cr3t%2F%23";
-
-/// A server on loopback that ends with this value.
-struct Valkey {
-    _process: Process,
-    port: u16,
-    bus_port: u16,
-    tls_port: u16,
-}
-
-impl Valkey {
-    /// `options` may hold `TLS_PORT`.
-    fn start(directory: &Path, options: &str) -> Option<Self> {
-        let Some(binary) = std::env::var_os("VALKEY_SERVER") else {
-            skip("VALKEY_SERVER is not set");
-            return None;
-        };
-        let [port, bus_port, tls_port] = free_ports();
-        let options = options.replace("TLS_PORT", &tls_port.to_string());
-        let options = format!(
-            "--bind 127.0.0.1 --port {port} --cluster-port {bus_port} --cluster-config-file {port}.conf --requirepass {PASSWORD} {options}"
-        );
-        let mut command = Command::new(binary);
-        command
-            .current_dir(directory)
-            .args(["--save", "", "--logfile", "/dev/stderr"])
-            .args(options.split_whitespace());
-        let valkey = Self {
-            _process: Process::start(&mut command),
-            port,
-            bus_port,
-            tls_port,
-        };
-        wait_until("Valkey to listen", || valkey.connect(0).is_ok());
-        Some(valkey)
-    }
-
-    fn url(&self) -> String {
-        format!("redis://:{ENCODED}@127.0.0.1:{}", self.port)
-    }
-
-    fn connect(&self, database: u8) -> redis::RedisResult<redis::Connection> {
-        redis::Client::open(format!("{}/{database}", self.url()))?.get_connection()
-    }
-
-    /// Runs commands that are separated by semicolons, and returns the last reply.
-    fn ask<T: redis::FromRedisValue>(&self, commands: &str) -> T {
-        let (mut connection, mut reply) = (self.connect(0).unwrap(), redis::Value::Nil);
-        for command in commands.split(';') {
-            let words: Vec<&str> = command.split_whitespace().collect();
-            reply = redis::cmd(words[0]).arg(&words[1..]).query(&mut connection).unwrap();
-        }
-        T::from_redis_value(reply).unwrap()
-    }
-}
-
-/// Runs an import, which must exit with `code` and never show the password.
-#[track_caller]
-fn import(node: &Node, url: &str, options: &[&str], code: i32) -> Run {
-    let run = node.kv(&[&["import", url, "--json", "--timeout", "60s"], options].concat());
-    assert_eq!(run.code, code, "{run:?}");
-    assert!(
-        !run.stderr.contains("s3cr3t") && !run.text().contains("s3cr3t"),
-        "{run:?}"
-    );
-    run
-}
+use super::node::{Node, PATIENCE, Run, generation};
+use super::valkey::{ENCODED, PASSWORD, Valkey, import};
 
 /// The entries of a database in the order of their keys.
 fn entries(node: &Node, database: u8) -> Vec<ScanEntry> {
@@ -278,17 +205,8 @@ fn a_cluster_is_copied_from_any_of_its_nodes_over_tls_too() {
     let [Some(first), Some(second)] = [(); 2].map(|()| Valkey::start(directory.path(), options)) else {
         return;
     };
-    second.ask::<()>("CLUSTER ADDSLOTSRANGE 8192 16383");
-    first.ask::<()>(&format!(
-        "CLUSTER ADDSLOTSRANGE 0 8191; CLUSTER MEET 127.0.0.1 {} {}",
-        second.port, second.bus_port
-    ));
+    first.form_cluster(&second);
     let node = Node::start(&["--shards", "2"]);
-    for valkey in [&first, &second] {
-        wait_until("the cluster to form", || {
-            valkey.ask::<String>("CLUSTER INFO").contains("cluster_state:ok")
-        });
-    }
     first.ask::<()>("SET b 1; SET {b}2 2; HSET {b}h f v");
     second.ask::<()>("SET a 3 EX 3600");
 

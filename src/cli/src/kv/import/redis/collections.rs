@@ -5,14 +5,14 @@
 
 use std::time::Instant;
 
-use bytes::Bytes;
 use generation_client::{CollectionItem, CollectionKind as Kind};
 use redis::{Cmd, FromRedisValue, RedisResult, Value};
 
-use super::server::Link;
 use super::stream;
+use crate::Failure;
+use crate::kv::import::keys::{BAD_KEY, bad_key};
 use crate::kv::records::Collected;
-use crate::{Exit, Failure};
+use crate::kv::remote::Link;
 
 /// Keys whose first pages are asked for together.
 const KEYS: usize = 64;
@@ -20,44 +20,50 @@ const KEYS: usize = 64;
 /// The items that a page is asked for.
 const PAGE_ITEMS: usize = 512;
 
-/// A collection of the source.
-pub(super) struct Fetched {
-    pub(super) key: Bytes,
-    pub(super) items: Collected,
-    /// The time to live in milliseconds at `read_at`.
-    pub(super) ttl_ms: Option<u64>,
-    pub(super) read_at: Instant,
+/// What became of a collection of the source.
+pub(super) enum Fetched {
+    Whole {
+        items: Collected,
+        /// The time to live in milliseconds at `read_at`.
+        ttl_ms: Option<u64>,
+        read_at: Instant,
+    },
+    Gone,
+    /// It cannot be stored, for this reason.
+    Unfit(String),
 }
 
-/// Passes each key's collection to `visit`, or `None` if it is gone.
+/// Passes each key with its collection to `visit`.
 pub(super) fn read_all(
-    link: &mut Link<'_>,
+    link: &mut Link,
     keys: &[(Vec<u8>, Kind)],
-    mut visit: impl FnMut(Option<Fetched>) -> Result<(), Failure>,
+    mut visit: impl FnMut(&[u8], Fetched) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     for keys in keys.chunks(KEYS) {
         let mut pipeline = redis::Pipeline::with_capacity(2 * keys.len());
         for (key, kind) in keys {
             pipeline.add_command(first_page(key, *kind)).cmd("PTTL").arg(&key[..]);
         }
-        let mut replies = link.ask_all::<Value>("reading collections", &mut pipeline)?.into_iter();
         let read_at = Instant::now();
+        let mut replies = link.ask_all::<Value>("reading collections", &mut pipeline)?.into_iter();
         let pairs = std::iter::from_fn(|| replies.next().zip(replies.next()));
         for ((key, kind), (first, ttl_ms)) in keys.iter().zip(pairs) {
             let ttl_ms: i64 = convert(ttl_ms).map_err(|error| link.failure("PTTL", &error))?;
             let items = match kind {
                 // -1 is no expiry, and -2 no key.
-                _ if ttl_ms < -1 => None,
-                Kind::Stream => stream::read(link, key)?,
-                Kind::List => read_list(link, key, first)?,
-                _ => scan(link, key, *kind, first)?,
+                _ if ttl_ms < -1 => Ok(None),
+                Kind::Stream => stream::read(link, key),
+                Kind::List => read_list(link, key, first),
+                _ => scan(link, key, *kind, first),
             };
-            visit(items.filter(|items| items.count > 0).map(|items| Fetched {
-                key: Bytes::copy_from_slice(key),
-                items,
-                ttl_ms: ttl_ms.try_into().ok(),
-                read_at,
-            }))?;
+            let ttl_ms = ttl_ms.try_into().ok();
+            let fetched = match items {
+                Ok(Some(items)) if items.count > 0 => Fetched::Whole { items, ttl_ms, read_at },
+                Ok(_) => Fetched::Gone,
+                Err(failure) if failure.code == BAD_KEY => Fetched::Unfit(failure.message),
+                Err(failure) => return Err(failure),
+            };
+            visit(key, fetched)?;
         }
     }
     Ok(())
@@ -93,7 +99,7 @@ fn convert<T: FromRedisValue>(reply: RedisResult<Value>) -> RedisResult<T> {
     Ok(T::from_redis_value(reply?)?)
 }
 
-fn read_list(link: &mut Link<'_>, key: &[u8], first: RedisResult<Value>) -> Result<Option<Collected>, Failure> {
+fn read_list(link: &mut Link, key: &[u8], first: RedisResult<Value>) -> Result<Option<Collected>, Failure> {
     let mut elements: Option<Vec<Vec<u8>>> = link.unless_gone("LRANGE", convert(first))?;
     if elements.as_ref().is_some_and(|elements| elements.len() > PAGE_ITEMS) {
         elements = link.ask_key("LRANGE", redis::cmd("LRANGE").arg(key).arg(0).arg(-1))?;
@@ -105,7 +111,7 @@ fn read_list(link: &mut Link<'_>, key: &[u8], first: RedisResult<Value>) -> Resu
     Ok(Some(items))
 }
 
-fn scan(link: &mut Link<'_>, key: &[u8], kind: Kind, first: RedisResult<Value>) -> Result<Option<Collected>, Failure> {
+fn scan(link: &mut Link, key: &[u8], kind: Kind, first: RedisResult<Value>) -> Result<Option<Collected>, Failure> {
     let (what, mut items) = (scan_name(kind), Collected::new(kind));
     let mut page: Option<(String, Vec<Vec<u8>>)> = link.unless_gone(what, convert(first))?;
     while let Some((cursor, texts)) = page {
@@ -116,7 +122,7 @@ fn scan(link: &mut Link<'_>, key: &[u8], kind: Kind, first: RedisResult<Value>) 
                 Kind::Hash => CollectionItem::new(name, texts.next().unwrap_or_default()),
                 _ => {
                     let score = texts.next().and_then(|text| str::from_utf8(&text).ok()?.parse().ok());
-                    let no_number = || Failure::new(Exit::Unavailable, "ZSCAN returned a score that is not a number");
+                    let no_number = || bad_key("a score is not a number");
                     CollectionItem::scored(name, score.ok_or_else(no_number)?)
                 }
             })?;

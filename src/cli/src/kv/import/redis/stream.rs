@@ -4,16 +4,16 @@
 //! and none is lost to its group.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use generation_client::CollectionKind;
 use generation_client::stream::{Consumer, Fields, Group, Id, MAX_NAME_LEN, Pending, Record, State};
 use redis::{FromRedisValue, Value};
 
-use super::server::Link;
-use crate::kv::output::{escape, millis};
+use crate::Failure;
+use crate::kv::import::keys::bad_key;
+use crate::kv::output::now_ms;
 use crate::kv::records::Collected;
-use crate::{Exit, Failure};
+use crate::kv::remote::Link;
 
 /// The entries that a page is asked for.
 const PAGE_ENTRIES: usize = 512;
@@ -22,11 +22,11 @@ const PAGE_ENTRIES: usize = 512;
 type Info = BTreeMap<String, Value>;
 
 /// `None`: the key is gone.
-pub(super) fn read(link: &mut Link<'_>, key: &[u8]) -> Result<Option<Collected>, Failure> {
+pub(super) fn read(link: &mut Link, key: &[u8]) -> Result<Option<Collected>, Failure> {
     let mut items = Collected::new(CollectionKind::Stream);
     let groups: Option<Vec<Info>> = link.ask_key("XINFO", redis::cmd("XINFO").arg("GROUPS").arg(key))?;
     for mut info in groups.into_iter().flatten() {
-        let name = name(&mut info, key)?;
+        let name = name(&mut info)?;
         let group = Group {
             last_id: id(field(&mut info, "last-delivered-id"))?,
             entries_read: field(&mut info, "entries-read"),
@@ -48,7 +48,7 @@ pub(super) fn read(link: &mut Link<'_>, key: &[u8]) -> Result<Option<Collected>,
         let (is_full, mut last) = (page.len() == PAGE_ENTRIES, from);
         for entry in page {
             let entry = <(String, Vec<Vec<u8>>)>::from_redis_value(entry);
-            let (text, texts) = entry.map_err(|error| link.failure("XRANGE", &error.into()))?;
+            let (text, texts) = entry.map_err(|error| bad_key(format!("an entry cannot be read: {error}")))?;
             let mut fields = Vec::new();
             for text in texts {
                 Fields::put(&mut fields, &text);
@@ -72,12 +72,12 @@ pub(super) fn read(link: &mut Link<'_>, key: &[u8]) -> Result<Option<Collected>,
 }
 
 /// Adds a group's consumers and pending entries.
-fn read_group(link: &mut Link<'_>, key: &[u8], group: &[u8], items: &mut Collected) -> Result<(), Failure> {
+fn read_group(link: &mut Link, key: &[u8], group: &[u8], items: &mut Collected) -> Result<(), Failure> {
     let consumers: Option<Vec<Info>> =
         link.ask_key("XINFO", redis::cmd("XINFO").arg("CONSUMERS").arg(key).arg(group))?;
     let mut known = BTreeSet::new();
     for mut info in consumers.into_iter().flatten() {
-        let (name, idle_ms) = (name(&mut info, key)?, field(&mut info, "idle").unwrap_or(0));
+        let (name, idle_ms) = (name(&mut info)?, field(&mut info, "idle").unwrap_or(0));
         // -1 stands for never.
         let inactive_ms = field::<i64>(&mut info, "inactive").map_or(Some(idle_ms), |ms| ms.try_into().ok());
         let times = Consumer {
@@ -99,10 +99,14 @@ fn read_group(link: &mut Link<'_>, key: &[u8], group: &[u8], items: &mut Collect
         let page: Vec<Value> = link.ask_key("XPENDING", &range)?.unwrap_or_default();
         let (is_full, mut last) = (page.len() == PAGE_ENTRIES, from);
         for entry in page {
-            let entry = <(String, Vec<u8>, u64, u64)>::from_redis_value(entry);
+            let entry = <(String, Option<Vec<u8>>, i64, u64)>::from_redis_value(entry);
             let (text, consumer, idle_ms, deliveries) =
-                entry.map_err(|error| link.failure("XPENDING", &error.into()))?;
-            let (consumer, delivered_at_ms) = (&consumer[..], ago(idle_ms));
+                entry.map_err(|error| bad_key(format!("a pending entry cannot be read: {error}")))?;
+            // An entry that was released (`XNACK`) has no consumer and an idle time of -1. Any consumer may claim it at once.
+            let (consumer, delivered_at_ms) = (
+                consumer.as_deref().unwrap_or_default(),
+                idle_ms.try_into().map_or(0, ago),
+            );
             if known.insert(consumer.to_vec()) {
                 let (seen_at_ms, active_at_ms) = (delivered_at_ms, delivered_at_ms);
                 items.push(
@@ -140,20 +144,18 @@ fn field<T: FromRedisValue>(info: &mut Info, name: &str) -> Option<T> {
     T::from_redis_value(info.remove(name)?).ok()
 }
 
-fn name(info: &mut Info, key: &[u8]) -> Result<Vec<u8>, Failure> {
+fn name(info: &mut Info) -> Result<Vec<u8>, Failure> {
     let name = field(info, "name").filter(|name: &Vec<u8>| name.len() <= MAX_NAME_LEN);
     name.ok_or_else(|| {
-        let message = format!(
-            "the stream {} has a group or a consumer without a name of at most {MAX_NAME_LEN} bytes",
-            escape(key)
-        );
-        Failure::new(Exit::Rejected, message)
+        bad_key(format!(
+            "a group or a consumer has no name of at most {MAX_NAME_LEN} bytes"
+        ))
     })
 }
 
 fn id(text: Option<String>) -> Result<Id, Failure> {
     let id = text.and_then(|text| text.parse().ok());
-    id.ok_or_else(|| Failure::new(Exit::Unavailable, "Redis returned a stream id that cannot be read"))
+    id.ok_or_else(|| bad_key("the id of an entry cannot be read"))
 }
 
 fn after(id: Id) -> Option<Id> {
@@ -162,7 +164,5 @@ fn after(id: Id) -> Option<Id> {
 
 /// The time that lies so many milliseconds back, by this machine's clock.
 fn ago(ms: u64) -> u64 {
-    millis(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
-        .saturating_sub(ms)
-        .max(1)
+    now_ms().saturating_sub(ms).max(1)
 }

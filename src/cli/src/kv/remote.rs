@@ -1,8 +1,13 @@
-//! The Redis server of an import: its URL, its connections, and the primaries of its cluster.
+//! A server that speaks Redis's protocol: its URL, its connections, and the primaries of its cluster.
 //!
 //! No message made here holds the URL or its password. A server is named by host and port.
 
-use std::collections::BTreeMap;
+mod tls;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Read, Write};
+use std::net::TcpStream;
+use std::path::Path;
 use std::time::Duration;
 
 use redis::{
@@ -10,38 +15,84 @@ use redis::{
     ProtocolVersion, RedisError, RedisResult, Value,
 };
 
-use super::Options;
-use super::tls::Tls;
+use self::tls::Tls;
+pub(crate) use self::tls::TlsOptions;
 use crate::{Exit, Failure};
-
-/// The variable from which `redis-cli` takes its password.
-const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
 
 const URL_FORM: &str = "expected redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE], or rediss:// for TLS; percent-encode `/`, `?` and `#` in a password";
 
 /// A host and a port.
-pub(super) type Address = (String, u16);
+pub(crate) type Address = (String, u16);
 
 /// The primary of each range of slots, by its first and last slot.
-pub(super) type Slots = BTreeMap<(u16, u16), Address>;
+pub(crate) type Slots = BTreeMap<(u16, u16), Address>;
 
 /// The databases that have keys, each with its number of hashes whose fields expire.
-pub(super) type Keyspace = BTreeMap<u32, u64>;
+pub(crate) type Keyspace = BTreeMap<u32, u64>;
+
+/// What a server is to the command.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Role {
+    /// A Redis that is read.
+    Source,
+    /// A Redis that is written.
+    Target,
+    /// A Redis listener of this cluster.
+    Listener,
+}
+
+impl Role {
+    /// The variable that may hold its password.
+    const fn password_variable(self) -> &'static str {
+        match self {
+            Self::Source | Self::Target => "REDISCLI_AUTH",
+            Self::Listener => "GENERATION_TOKEN",
+        }
+    }
+
+    const fn password_advice(self) -> &'static str {
+        match self {
+            Self::Source | Self::Target => {
+                "; put the user and password into the URL, or the password into REDISCLI_AUTH"
+            }
+            Self::Listener => "; put a token into GENERATION_TOKEN, or into the URL as its password",
+        }
+    }
+
+    const fn permission_advice(self) -> &'static str {
+        match self {
+            Self::Source => {
+                "; the user needs every key, and the commands CLUSTER, INFO, SELECT, SCAN, STRLEN, TYPE, GET and PTTL; without \
+                 --skip-collections also HSCAN, SSCAN, ZSCAN, LRANGE, XRANGE, XINFO and XPENDING"
+            }
+            Self::Target => "; the user needs every key, and the commands CLUSTER, INFO, SELECT, RESTORE and FLUSHDB",
+            Self::Listener => "; the token needs to read and write every key",
+        }
+    }
+}
+
+/// The argument, if it is meant as a URL. One with an unknown scheme is too, so that no error about a file shows its password.
+pub(crate) fn url(argument: &Path) -> Option<String> {
+    let text = argument.to_string_lossy();
+    (text.contains("://") && !argument.exists()).then(|| text.into_owned())
+}
 
 /// How to reach the server and the other nodes of its cluster.
-pub(super) struct Server {
+#[derive(Clone)]
+pub(crate) struct Server {
     info: ConnectionInfo,
+    role: Role,
     /// The address in the URL.
-    pub(super) address: Address,
+    pub(crate) address: Address,
     /// The database in the URL.
-    pub(super) database: Option<u32>,
+    pub(crate) database: Option<u32>,
     tls: Option<Tls>,
     timeout: Duration,
 }
 
 impl Server {
     /// Checks the URL and reads the files. It does not connect.
-    pub(super) fn new(url: &str, options: &Options, timeout: Duration) -> Result<Self, Failure> {
+    pub(crate) fn new(url: &str, role: Role, options: &TlsOptions, timeout: Duration) -> Result<Self, Failure> {
         let invalid = || Failure::usage(format!("the URL is not valid: {URL_FORM}"));
         let parsed = redis::parse_redis_url(url).ok_or_else(invalid)?;
         // With one of these, a part of the password may have been taken for the address.
@@ -50,14 +101,9 @@ impl Server {
         }
         let database = Some(parsed.path().trim_matches('/')).filter(|path| !path.is_empty());
         let database = database.map(str::parse).transpose().map_err(|_| invalid())?;
-        if options.destination()?.is_some() && database.is_none() {
-            return Err(Failure::usage(
-                "--database and --into-database need a /DATABASE at the end of the URL",
-            ));
-        }
         let info = parsed.into_connection_info().map_err(|_| invalid())?;
         let (address, tls) = match info.addr() {
-            ConnectionAddr::Tcp(..) if options.needs_tls() => {
+            ConnectionAddr::Tcp(..) if options.is_given() && role != Role::Listener => {
                 return Err(Failure::usage(
                     "certificates need a rediss:// URL: redis:// does not use TLS",
                 ));
@@ -71,7 +117,7 @@ impl Server {
             .clone()
             .set_protocol(ProtocolVersion::RESP2)
             .set_skip_set_lib_name();
-        if let Ok(password) = std::env::var(PASSWORD_VARIABLE)
+        if let Ok(password) = std::env::var(role.password_variable())
             && settings.password().is_none()
             && !password.is_empty()
         {
@@ -79,6 +125,7 @@ impl Server {
         }
         Ok(Self {
             info: info.set_redis_settings(settings),
+            role,
             address,
             database,
             tls,
@@ -87,16 +134,45 @@ impl Server {
     }
 
     /// Connects to a node, with a database selected.
-    pub(super) fn connect(&self, address: &Address, database: u32) -> Result<Link<'_>, Failure> {
+    pub(crate) fn connect(&self, address: &Address, database: u32) -> Result<Link, Failure> {
         let connected = self.open(address, database);
         Ok(Link {
-            server: self,
+            server: self.clone(),
             address: address.clone(),
             connection: connected.map_err(|error| self.failure(address, "connecting", &error))?,
         })
     }
 
-    fn open(&self, (host, port): &Address, database: u32) -> RedisResult<Box<dyn ConnectionLike>> {
+    /// The slots of the server's cluster, if it is in one, and every primary.
+    pub(crate) fn primaries(&self) -> Result<(Option<Slots>, BTreeSet<Address>), Failure> {
+        let slots = self.connect(&self.address, 0)?.slots()?;
+        let primaries = match &slots {
+            Some(slots) => slots.values().cloned().collect(),
+            None => [self.address.clone()].into(),
+        };
+        Ok((slots, primaries))
+    }
+
+    /// Opens a stream of bytes to a node. Nothing has been sent on it.
+    pub(crate) fn dial(&self, (host, port): &Address) -> io::Result<Box<dyn Socket>> {
+        Ok(match &self.tls {
+            Some(tls) => Box::new(tls.verified((host, *port), self.timeout)?),
+            None => Box::new(tls::dial((host, *port), self.timeout)?),
+        })
+    }
+
+    /// The `AUTH` of the URL's user, if there is a password.
+    pub(crate) fn authentication(&self) -> Option<redis::Cmd> {
+        let settings = self.info.redis_settings();
+        Some(
+            redis::cmd("AUTH")
+                .arg(settings.username())
+                .arg(settings.password()?)
+                .clone(),
+        )
+    }
+
+    fn open(&self, (host, port): &Address, database: u32) -> RedisResult<Box<dyn ConnectionLike + Send>> {
         let settings = self.info.redis_settings().clone().set_db(database.into());
         if let Some(tls) = &self.tls {
             return Ok(Box::new(tls.connect((host, *port), &settings, self.timeout)?));
@@ -109,7 +185,8 @@ impl Server {
         Ok(Box::new(connection))
     }
 
-    fn failure(&self, address: &Address, what: &str, error: &RedisError) -> Failure {
+    /// The failure of a step, which messages call `what`.
+    pub(crate) fn failure(&self, address: &Address, what: &str, error: &RedisError) -> Failure {
         let mut text = error.to_string();
         // A server may repeat the arguments of a command that it refuses.
         if let Some(password) = self
@@ -121,18 +198,13 @@ impl Server {
             text = text.replace(password, "***");
         }
         let (exit, advice) = match (error.kind(), error.code()) {
-            (ErrorKind::AuthenticationFailed, _) | (_, Some("NOAUTH" | "WRONGPASS")) => (
-                Exit::Rejected,
-                "; put the user and password into the URL, or the password into REDISCLI_AUTH",
-            ),
-            (_, Some("NOPERM")) => (
-                Exit::Rejected,
-                "; the user needs every key, and the commands CLUSTER, INFO, SELECT, SCAN, STRLEN, TYPE, GET and PTTL; without \
-                 --skip-collections also HSCAN, SSCAN, ZSCAN, LRANGE, XRANGE, XINFO and XPENDING",
-            ),
+            (ErrorKind::AuthenticationFailed, _) | (_, Some("NOAUTH" | "WRONGPASS")) => {
+                (Exit::Rejected, self.role.password_advice())
+            }
+            (_, Some("NOPERM")) => (Exit::Rejected, self.role.permission_advice()),
             (_, Some("MOVED" | "ASK")) => (
                 Exit::Unavailable,
-                "; slots are moving: run the import when that has ended",
+                "; slots are moving: run the command when that has ended",
             ),
             (ErrorKind::InvalidClientConfig, _) => (Exit::Usage, ""),
             _ if text.contains("UnknownIssuer") => (
@@ -154,30 +226,58 @@ impl Server {
             _ => (Exit::Unavailable, ""),
         };
         let text: String = text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
-        refusal(exit, address, &format!("{what} failed: {text}{advice}"))
+        let failure = refusal(exit, address, &format!("{what} failed: {text}{advice}"));
+        match self.role {
+            Role::Source | Role::Target => failure,
+            Role::Listener => {
+                Failure::new(exit, failure.message.replacen("Redis", "--via: the node", 1)).with_code("via")
+            }
+        }
     }
 }
 
+/// A connection's bytes, with or without TLS.
+pub(crate) trait Socket: Read + Write + Send {
+    fn tcp(&self) -> &TcpStream;
+}
+
+impl Socket for TcpStream {
+    fn tcp(&self) -> &TcpStream {
+        self
+    }
+}
+
+impl Socket for tls::Stream {
+    fn tcp(&self) -> &TcpStream {
+        &self.sock
+    }
+}
+
+/// The value of a field in a reply to `INFO`.
+pub(crate) fn info_field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
+    info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
+}
+
 /// A failure that is about the node at `address`.
-pub(super) fn refusal(exit: Exit, (host, port): &Address, problem: &str) -> Failure {
+pub(crate) fn refusal(exit: Exit, (host, port): &Address, problem: &str) -> Failure {
     Failure::new(exit, format!("Redis at {}:{port}: {problem}", host.escape_debug())).with_code("redis")
 }
 
 /// A connection to one node.
-pub(super) struct Link<'s> {
-    server: &'s Server,
+pub(crate) struct Link {
+    server: Server,
     address: Address,
-    connection: Box<dyn ConnectionLike>,
+    connection: Box<dyn ConnectionLike + Send>,
 }
 
-impl Link<'_> {
+impl Link {
     /// Sends one command, which is its words.
-    pub(super) fn ask<T: FromRedisValue>(&mut self, words: &[&str]) -> Result<T, Failure> {
+    pub(crate) fn ask<T: FromRedisValue>(&mut self, words: &[&str]) -> Result<T, Failure> {
         self.try_ask(words).map_err(|error| self.failure(words[0], &error))
     }
 
     /// Sends `commands`, which messages call `what`, and returns each one's result.
-    pub(super) fn ask_all<T: FromRedisValue>(
+    pub(crate) fn ask_all<T: FromRedisValue>(
         &mut self,
         what: &str,
         commands: &mut Pipeline,
@@ -190,7 +290,7 @@ impl Link<'_> {
     }
 
     /// Sends a command about one key, which messages call `what`. `None`: the key or its group is gone, or it has another type by now.
-    pub(super) fn ask_key<T: FromRedisValue>(
+    pub(crate) fn ask_key<T: FromRedisValue>(
         &mut self,
         what: &str,
         command: &redis::Cmd,
@@ -200,7 +300,7 @@ impl Link<'_> {
     }
 
     /// As [`Link::ask_key`], for a reply that has come.
-    pub(super) fn unless_gone<T>(&self, what: &str, reply: RedisResult<T>) -> Result<Option<T>, Failure> {
+    pub(crate) fn unless_gone<T>(&self, what: &str, reply: RedisResult<T>) -> Result<Option<T>, Failure> {
         match reply {
             Ok(reply) => Ok(Some(reply)),
             Err(error)
@@ -212,12 +312,12 @@ impl Link<'_> {
         }
     }
 
-    pub(super) fn failure(&self, what: &str, error: &RedisError) -> Failure {
+    pub(crate) fn failure(&self, what: &str, error: &RedisError) -> Failure {
         self.server.failure(&self.address, what, error)
     }
 
     /// The slots of the node's cluster. `None`: it is a standalone server.
-    pub(super) fn slots(&mut self) -> Result<Option<Slots>, Failure> {
+    pub(crate) fn slots(&mut self) -> Result<Option<Slots>, Failure> {
         let error = match self.try_ask::<Vec<Vec<Value>>>(&["CLUSTER", "SLOTS"]) {
             Ok(ranges) => {
                 let slots: Option<Slots> = ranges.into_iter().map(|range| self.parse_range(range)).collect();
@@ -247,20 +347,22 @@ impl Link<'_> {
         }
     }
 
-    /// Fails if this node of a cluster is handing slots over. Their keys could be missed by the scans of both nodes.
-    pub(super) fn check_settled(&mut self) -> Result<(), Failure> {
-        if self.ask::<String>(&["CLUSTER", "NODES"])?.contains("->-") {
-            let problem = "slots are moving: run the import when that has ended";
+    /// Whether this node of a cluster is handing slots over.
+    pub(crate) fn is_migrating(&mut self) -> Result<bool, Failure> {
+        Ok(self.ask::<String>(&["CLUSTER", "NODES"])?.contains("->-"))
+    }
+
+    /// Fails if it [is migrating](Self::is_migrating) slots. Their keys could be missed by the scans of both nodes.
+    pub(crate) fn check_settled(&mut self) -> Result<(), Failure> {
+        if self.is_migrating()? {
+            let problem = "slots are moving: run the command when that has ended";
             return Err(refusal(Exit::Unavailable, &self.address, problem));
         }
         Ok(())
     }
 
-    pub(super) fn keyspace(&mut self) -> Result<Keyspace, Failure> {
-        let info: String = self.ask(&["INFO", "keyspace"]).map_err(|mut failure| {
-            failure.message += "; a /DATABASE at the end of the URL makes INFO unnecessary";
-            failure
-        })?;
+    pub(crate) fn keyspace(&mut self) -> Result<Keyspace, Failure> {
+        let info: String = self.ask(&["INFO", "keyspace"])?;
         let database = |line: &str| {
             let (number, fields) = line.strip_prefix("db")?.split_once(':')?;
             let mut fields = fields.split(',').filter_map(|field| field.split_once('='));

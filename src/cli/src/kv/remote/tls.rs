@@ -5,23 +5,61 @@
 
 use std::io::{self, Write as _};
 use std::net::{TcpStream, ToSocketAddrs as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use generation_client::ClientConfig;
 use redis::{ConnectionLike, Parser, RedisConnectionInfo, RedisResult, Value};
-use rustls::{CertificateError, ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use rustls::{CertificateError, ClientConnection, RootCertStore, StreamOwned};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 
-use super::Options;
 use crate::Failure;
 
-type Stream = StreamOwned<ClientConnection, TcpStream>;
+pub(super) type Stream = StreamOwned<ClientConnection, TcpStream>;
+
+/// The options for a `rediss://` URL.
+#[derive(Debug, clap::Args)]
+pub(crate) struct TlsOptions {
+    /// Redis: the certificate authority of a rediss:// server [default: the system's].
+    #[arg(long = "redis-ca", value_name = "FILE")]
+    ca: Option<PathBuf>,
+    /// Redis: accept certificates for this name, instead of the address of each node (repeatable).
+    #[arg(long = "redis-server-name", value_name = "NAME")]
+    server_names: Vec<String>,
+    /// Redis: a client certificate for a rediss:// server.
+    #[arg(long = "redis-cert", value_name = "FILE", requires = "private_key")]
+    certificate: Option<PathBuf>,
+    /// Redis: the private key of that certificate.
+    #[arg(long = "redis-key", value_name = "FILE", requires = "certificate")]
+    private_key: Option<PathBuf>,
+    /// Whether the system's authorities are trusted beside that of `ca`.
+    #[arg(skip)]
+    also_trusts_system: bool,
+}
+
+impl TlsOptions {
+    /// The options for a listener of the cluster, whose certificate is the node's or one of its own.
+    pub(crate) fn of_cluster(config: ClientConfig) -> Self {
+        Self {
+            ca: Some(config.ca),
+            server_names: Vec::new(),
+            certificate: Some(config.certificate),
+            private_key: Some(config.key),
+            also_trusts_system: true,
+        }
+    }
+
+    pub(crate) fn is_given(&self) -> bool {
+        self.ca.is_some() || self.certificate.is_some() || !self.server_names.is_empty()
+    }
+}
 
 /// Whom to trust, and who this client is.
+#[derive(Clone)]
 pub(super) struct Tls {
-    config: Arc<ClientConfig>,
+    config: Arc<rustls::ClientConfig>,
     /// The host in the URL.
     host: String,
     /// `--redis-server-name`.
@@ -30,17 +68,19 @@ pub(super) struct Tls {
 
 impl Tls {
     /// Reads the files. `host` is that of the URL.
-    pub(super) fn new(host: &str, options: &Options) -> Result<Self, Failure> {
+    pub(super) fn new(host: &str, options: &TlsOptions) -> Result<Self, Failure> {
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(match &options.redis_ca {
-            Some(path) => read_all(path, "certificate")?,
-            None => rustls_native_certs::load_native_certs().certs,
-        });
-        let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        if let Some(path) = &options.ca {
+            roots.add_parsable_certificates(read_all(path, "certificate")?);
+        }
+        if options.ca.is_none() || options.also_trusts_system {
+            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        }
+        let builder = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .with_safe_default_protocol_versions()
             .expect("invariant: ring supports the default versions")
             .with_root_certificates(roots);
-        let config = match options.redis_cert.as_deref().zip(options.redis_key.as_deref()) {
+        let config = match options.certificate.as_deref().zip(options.private_key.as_deref()) {
             Some((certificate, key)) => {
                 let chain: Vec<CertificateDer<'_>> = read_all(certificate, "certificate")?;
                 let mut keys: Vec<PrivateKeyDer<'_>> = read_all(key, "private key")?;
@@ -49,7 +89,7 @@ impl Tls {
             }
             None => builder.with_no_client_auth(),
         };
-        let names = options.redis_server_name.iter().map(|name| {
+        let names = options.server_names.iter().map(|name| {
             let invalid = |_| Failure::usage(format!("--redis-server-name: {name:?} is not a host name"));
             ServerName::try_from(name.clone()).map_err(invalid)
         });
@@ -83,7 +123,7 @@ impl Tls {
     }
 
     /// A stream to a node whose certificate has one of the given names. Without any, those are the node's host and that of the URL.
-    fn verified(&self, (host, port): (&str, u16), timeout: Duration) -> io::Result<Stream> {
+    pub(super) fn verified(&self, (host, port): (&str, u16), timeout: Duration) -> io::Result<Stream> {
         let mut names = self.names.clone();
         if names.is_empty() {
             let hosts = [host, &self.host].map(|host| ServerName::try_from(host.to_owned()));
@@ -150,7 +190,7 @@ fn read_all<T: PemObject>(path: &Path, what: &str) -> Result<Vec<T>, Failure> {
     items.ok_or_else(|| Failure::usage(format!("{}: it contains no {what} in PEM form", path.display())))
 }
 
-fn dial(address: (&str, u16), timeout: Duration) -> io::Result<TcpStream> {
+pub(super) fn dial(address: (&str, u16), timeout: Duration) -> io::Result<TcpStream> {
     let mut last = io::Error::other("its name has no address");
     for address in address.to_socket_addrs()? {
         match TcpStream::connect_timeout(&address, timeout) {

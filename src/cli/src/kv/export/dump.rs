@@ -1,0 +1,68 @@
+//! `kv export FILE.rdb`: a dump file that Redis and Valkey load.
+//!
+//! The file's header has the version that its values need, so they are gathered in a temporary file first.
+
+use std::collections::HashSet;
+use std::fs::File;
+use std::hash::{BuildHasher as _, RandomState};
+use std::io::{self, BufReader, BufWriter, Seek as _, Write};
+
+use generation_client::Client;
+use generation_rdb::{NEWEST_WRITTEN, OLDEST_WRITTEN, put_database, put_key, write_file};
+
+use super::{Args, Summary, output_failed, values};
+use crate::kv::output::{Stop, spool_failed, warn};
+
+const BUFFER_BYTES: usize = 256 << 10;
+
+/// Writes the file to `out`. `spool` is an empty temporary file.
+pub(super) async fn write(
+    client: &Client,
+    args: &Args,
+    spool: File,
+    out: impl Write,
+    json: bool,
+) -> Result<Summary, Stop> {
+    let failed = |error: io::Error| Stop::from(spool_failed(&error));
+    let mut spool = BufWriter::with_capacity(BUFFER_BYTES, spool);
+    let (mut version, mut selected, mut start) = (OLDEST_WRITTEN, None, Vec::new());
+    // A scan may return a key twice, and a server refuses a file that has one twice.
+    let (mut written, hashers) = (HashSet::new(), [RandomState::new(), RandomState::new()]);
+    let add = |value: values::Value<'_>| {
+        start.clear();
+        if selected.replace(value.database) != Some(value.database) {
+            put_database(&mut start, value.database);
+            written.clear();
+        }
+        if !written.insert(hashers.each_ref().map(|hasher| hasher.hash_one(value.key))) {
+            return Ok(false);
+        }
+        if let Some(message) = value.incompatibility() {
+            warn("needs_recent_server", &message, json);
+        }
+        version = version.max(value.head.version);
+        put_key(
+            &mut start,
+            value.key,
+            value.lifetime.map(|lifetime| lifetime.expires_at_ms),
+            value.head,
+        );
+        spool.write_all(&start).map_err(failed)?;
+        value
+            .body
+            .copy(|piece| spool.write_all(piece).map_err(failed))
+            .map(|()| true)
+    };
+    let databases = values::databases(client, args).await?;
+    let summary = values::read(
+        client,
+        args,
+        (&databases, args.rdb_version.unwrap_or(NEWEST_WRITTEN)),
+        add,
+    )
+    .await?;
+    let mut spool = spool.into_inner().map_err(|error| failed(error.into_error()))?;
+    spool.rewind().map_err(failed)?;
+    write_file(version, BufReader::with_capacity(BUFFER_BYTES, spool), out).map_err(|error| output_failed(&error))?;
+    Ok(summary)
+}
