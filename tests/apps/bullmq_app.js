@@ -26,7 +26,7 @@ function work() {
 
 async function produce() {
   const queue = new Queue("trial", { connection }).on("error", report);
-  for (let number = 0; number < trial.count; number++) {
+  for (let number = trial.first ?? 0; number < trial.count; number++) {
     await queue
       .add("recorded", number, { delay: number % 10 === 9 ? 100 : 0, removeOnComplete: 100 })
       .then(() => appendFileSync(trial.acknowledged, `${number}\n`), report);
