@@ -103,6 +103,9 @@ pub(crate) struct Args {
     /// Redis: copy nothing, but compare both sides and list the keys that differ.
     #[arg(long, conflicts_with_all = ["follow", "ttl", "if_absent"])]
     verify: bool,
+    /// With --verify: by how much the expiry times of a key may differ [default: 2s].
+    #[arg(long, value_name = "DURATION", requires = "verify", value_parser = crate::connection::positive_duration)]
+    expiry_tolerance: Option<Duration>,
     #[command(flatten)]
     follow: follow::Options,
     #[command(flatten)]

@@ -6,7 +6,7 @@
 use std::collections::HashSet;
 use std::fmt;
 use std::hash::{BuildHasher as _, RandomState};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use generation_client::stream::Record;
@@ -18,13 +18,13 @@ use serde::{Serialize, Serializer};
 use super::Args;
 use super::follow::STATE_PREFIX;
 use super::keys::{Chunk, Receiver, expires_at_ms};
-use crate::kv::output::{escape, print, put_bytes, warn};
+use crate::kv::output::{escape, millis, print, put_bytes, warn};
 use crate::kv::progress::Progress;
-use crate::kv::records::{Collected, Entry};
+use crate::kv::records::{Collected, Entry, Expiry};
 use crate::{Exit, Failure, State};
 
-/// By how much two expiry times may differ. Each side's is taken with the delay of a request.
-const EXPIRY_TOLERANCE_MS: u64 = 2_000;
+/// By how much two expiry times may differ, unless the user says otherwise. An import sets each with the delay of a request.
+const EXPIRY_TOLERANCE: Duration = Duration::from_secs(2);
 
 /// Collections that are compared at once.
 const IN_FLIGHT: usize = 16;
@@ -111,6 +111,7 @@ pub(super) async fn run(
     let mut verifier = Verifier {
         hasher: RandomState::new(),
         seen: HashSet::new(),
+        tolerance_ms: millis(args.expiry_tolerance.unwrap_or(EXPIRY_TOLERANCE)),
         summary: Summary::default(),
         progress: progress.labelled("comparing"),
         json,
@@ -144,6 +145,7 @@ struct Verifier {
     hasher: RandomState,
     /// The hash of each key of the source, with its database.
     seen: HashSet<u64>,
+    tolerance_ms: u64,
     summary: Summary,
     progress: Progress,
     json: bool,
@@ -163,6 +165,7 @@ impl Verifier {
         for (code, message) in &chunk.warnings {
             self.progress.suspend(|| warn(code, message, self.json));
         }
+        let tolerance_ms = self.tolerance_ms;
         self.summary.skipped += chunk.other_types.len() as u64;
         for (key, _) in &chunk.bad {
             self.judge(chunk.database, key, Some(Difference::Missing))?;
@@ -176,14 +179,18 @@ impl Verifier {
                 Some(here) if here.value == entry.value => Found::Same(reply.meta, here.expires_at_ms),
                 Some(_) => Found::OtherValue,
             });
-            self.judge(chunk.database, &entry.key, difference(entry, *read_at, found)?)?;
+            self.judge(
+                chunk.database,
+                &entry.key,
+                difference(entry, *read_at, found, tolerance_ms)?,
+            )?;
         }
         let hasher = &self.hasher.clone();
         let compared = stream::iter(collections).map(|(entry, read_at)| async move {
             let items = entry.collection.as_deref().expect("invariant: these are collections");
             let theirs = digest_of(hasher, items)?;
             let found = look_up(client, hasher, &entry.key, (items.kind, &theirs)).await;
-            Ok::<_, Failure>((&entry.key, difference(entry, *read_at, found)?))
+            Ok::<_, Failure>((&entry.key, difference(entry, *read_at, found, tolerance_ms)?))
         });
         for (key, difference) in compared.buffered(IN_FLIGHT).try_collect::<Vec<_>>().await? {
             self.judge(chunk.database, key, difference)?;
@@ -223,7 +230,8 @@ impl Verifier {
             let strings = page.strings.iter().map(|entry| (&entry.key, entry.expires_at_ms));
             let collections = page.collections.iter().filter(|_| !skips_collections);
             for (key, expires_at_ms) in strings.chain(collections.map(|listed| (&listed.key, listed.expires_at_ms))) {
-                let is_ignored = key.starts_with(STATE_PREFIX.as_bytes()) || is_ending(expires_at_ms, &page.meta);
+                let is_ignored =
+                    key.starts_with(STATE_PREFIX.as_bytes()) || is_ending(expires_at_ms, &page.meta, self.tolerance_ms);
                 if !is_ignored && self.seen.insert(self.hasher.hash_one((database, &key[..]))) {
                     self.list(database, key, Difference::Extra)?;
                 }
@@ -235,19 +243,26 @@ impl Verifier {
 }
 
 /// Whether a key is so near its expiry that one side may have removed it.
-fn is_ending(expires_at_ms: Option<u64>, meta: &Meta) -> bool {
-    expires_at_ms.is_some_and(|at_ms| at_ms <= meta.server_time_ms + EXPIRY_TOLERANCE_MS)
+fn is_ending(expires_at_ms: Option<u64>, meta: &Meta, tolerance_ms: u64) -> bool {
+    expires_at_ms.is_some_and(|at_ms| at_ms <= meta.server_time_ms.saturating_add(tolerance_ms))
 }
 
-fn difference(entry: &Entry, read_at: Instant, found: Result<Found, Error>) -> Result<Option<Difference>, Failure> {
+fn difference(
+    entry: &Entry,
+    read_at: Instant,
+    found: Result<Found, Error>,
+    tolerance_ms: u64,
+) -> Result<Option<Difference>, Failure> {
     let theirs = |meta: &Meta| expires_at_ms(entry, read_at, meta.server_time_ms);
     Ok(match found {
-        Ok(Found::Nothing(meta)) => (!is_ending(theirs(&meta), &meta)).then_some(Difference::Missing),
+        Ok(Found::Nothing(meta)) => (!is_ending(theirs(&meta), &meta, tolerance_ms)).then_some(Difference::Missing),
         Ok(Found::OtherType) | Err(Error::Rejected(Rejected::WrongType)) => Some(Difference::Type),
         Ok(Found::OtherValue) => Some(Difference::Value),
         Ok(Found::Same(meta, ours)) => {
             let distance_ms = theirs(&meta).unwrap_or(u64::MAX).abs_diff(ours.unwrap_or(u64::MAX));
-            (distance_ms > EXPIRY_TOLERANCE_MS).then_some(Difference::Expiry)
+            // A time to live was read at some moment since then.
+            let unknown_ms = matches!(entry.expiry, Some(Expiry::After(_))).then(|| millis(read_at.elapsed()));
+            (distance_ms.saturating_sub(unknown_ms.unwrap_or(0)) > tolerance_ms).then_some(Difference::Expiry)
         }
         Err(Error::Rejected(Rejected::EmptyKey | Rejected::KeyTooLarge { .. })) => Some(Difference::Missing),
         Err(error) => return Err(error.into()),

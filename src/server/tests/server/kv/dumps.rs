@@ -18,7 +18,8 @@ const SMALL_NODES: &str = "--list-max-ziplist-size 16 --list-compress-depth 1 --
 /// The keys that `--verify` lists, in order.
 #[track_caller]
 pub(super) fn differences(node: &Node, source: &str, options: &[&str]) -> Vec<String> {
-    let run = node.kv(&[&["import", source, "--verify", "--json", "--timeout", "60s"], options].concat());
+    let patient = ["--timeout", "60s", "--expiry-tolerance", "10m"];
+    let run = node.kv(&[&["import", source, "--verify", "--json"], &patient[..], options].concat());
     let mut lines = run.json_lines();
     let summary = lines.pop().unwrap_or_else(|| panic!("{run:?}"));
     assert!(
@@ -97,13 +98,14 @@ fn a_round_trip_through_dump_files_changes_nothing() {
     );
 
     old.ask::<()>(
-        "SET text other; DEL set:short; SET hash:small v; PERSIST lasting; SADD new a; LSET large:list 19999 0; ZADD zset:small 2 a;
+        "SET text other; DEL set:short; SET hash:small v; PERSIST lasting; EXPIRE list:nodes 9000; SADD new a; LSET large:list 19999 0; ZADD zset:small 2 a;
          XACK stream workers 1-5; SELECT 5; EXPIRE list 100",
     );
     let wanted = [
         "0 hash:small type",
         "0 large:list value",
         "0 lasting expiry",
+        "0 list:nodes expiry",
         "0 new missing",
         "0 set:short extra",
         "0 stream value",
@@ -218,10 +220,9 @@ fn values_are_exchanged_with_dump_and_restore() {
             copy(&key, &mut theirs, &mut ours);
             copy(&key, &mut ours, &mut back);
         }
-        // A time to live passes while it is carried.
         let differing = |database: u8| {
             let mut lines = differences(&node, &format!("{}/{database}", server.url()), &["--database", "0"]);
-            lines.retain(|line| !(line.ends_with("expiry") || is_old && line.starts_with("0 stream")));
+            lines.retain(|line| !(is_old && line.starts_with("0 stream")));
             lines
         };
         assert_eq!([differing(0), differing(1)], [NONE, NONE]);

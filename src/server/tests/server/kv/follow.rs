@@ -77,6 +77,15 @@ impl Follower {
     }
 }
 
+/// Ends a thread that a scope would wait for, also when the test fails.
+struct SetOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for SetOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::SeqCst);
+    }
+}
+
 /// Waits until a key of the cluster has this value.
 fn await_value(node: &Node, database: u8, key: &str, value: &str) {
     wait_until("a write to arrive", || {
@@ -152,15 +161,21 @@ fn nothing_is_applied_twice_or_in_part_through_broken_connections_restarts_and_a
     let follower = std::thread::scope(|scope| {
         scope.spawn(|| {
             let mut connection = valkey.connect(0).unwrap();
-            // It ends by itself if the test fails, and waits for the follower so as not to outrun it.
-            for n in (0..20_000).take_while(|_| !is_ending.load(Ordering::SeqCst)) {
-                let commands = format!(
-                    "SELECT 0; INCR spread:{}; SELECT 1; MULTI; INCR count; RPUSH list {n}; EXEC; WAIT 2 3",
-                    n % 50
+            for n in (0..).take_while(|_| !is_ending.load(Ordering::SeqCst)) {
+                ask::<()>(
+                    &mut connection,
+                    &format!(
+                        "SELECT 0; INCR spread:{}; SELECT 1; MULTI; INCR count; RPUSH list {n}; EXEC",
+                        n % 50
+                    ),
                 );
-                ask::<()>(&mut connection, &commands);
+                // It must not outrun the follower.
+                if n % 5 == 0 {
+                    ask::<()>(&mut connection, "WAIT 1 500");
+                }
             }
         });
+        let _writing = SetOnDrop(&is_ending);
         let mut follower = Follower::start(&node, &url, "");
         follower.await_state(&["behind", "caught_up"]);
         goes_on();
@@ -175,7 +190,6 @@ fn nothing_is_applied_twice_or_in_part_through_broken_connections_restarts_and_a
         // It is the node of `--via`.
         node.kill(1);
         goes_on();
-        is_ending.store(true, Ordering::SeqCst);
         follower
     });
     follower.finish();

@@ -224,11 +224,18 @@ impl Translator {
     }
 
     fn add_write(&mut self, args: Args<'_>, name: &[u8], database: u8) -> Result<(), Failure> {
-        let keys: Vec<&[u8]> = written_keys(args).into_iter().flatten().collect();
+        let mut words: Vec<&[u8]> = args.iter().collect();
+        let (name, keys): (&[u8], Vec<&[u8]>) = match words[..] {
+            // Redis 8 sends this for HINCRBYFLOAT. No field expires here, so there is no expiry to keep.
+            [_, key, b"KEEPTTL", b"FIELDS", _, _, _, ..] if name == b"hsetex" => {
+                words.splice(..5, [b"HSET", key]);
+                (b"hset", vec![key])
+            }
+            _ => (name, written_keys(args).into_iter().flatten().collect()),
+        };
         let Some(first) = keys.first() else {
             return Err(refusal(name, "because Generation does not have this command"));
         };
-        let words: Vec<&[u8]> = args.iter().collect();
         let lane_of = |key| lane_of(&self.rules.placement, database, key);
         let (lane, effect) = (lane_of(first), effect_of(name));
         let is_in_one_lane = keys[1..].iter().all(|key| lane_of(key) == lane);
@@ -367,6 +374,14 @@ mod tests {
         );
         assert_eq!(writes[3].words[..5].concat(), b"ZADDzGTCH1");
         assert!(writes.is_sorted_by(|one, next| one.offset < next.offset));
+    }
+
+    #[test]
+    fn a_write_that_only_keeps_the_expiry_of_fields_is_a_plain_one() {
+        let mut translator = translator();
+        add(&mut translator, "HSETEX h KEEPTTL FIELDS 1 f 1.25").unwrap();
+        assert_eq!(translator.take(None).writes[0].words.join(&b' '), b"HSET h f 1.25");
+        assert!(add(&mut translator, "HSETEX h PXAT 1 FIELDS 1 f v").is_err());
     }
 
     #[test]
