@@ -42,7 +42,7 @@ use crate::service::{Moment, Service};
 use crate::shard::relocator::Relocator;
 use crate::types::config::CoreConfig;
 use crate::types::mesh::{Agreed, MeshMessage};
-use crate::types::time::{NodeClock, Verdict, earliest};
+use crate::types::time::{NodeClock, Verdict, earlier};
 
 /// Messages taken from the mesh in one turn.
 const MESSAGES_PER_TURN: usize = 256;
@@ -439,14 +439,14 @@ impl<E: Env> Core<E> {
     }
 
     fn next_deadline(&self) -> Option<Instant> {
-        let mut next = earliest(Some(self.next_tick), self.tasks.next_deadline());
-        next = earliest(next, self.socket.driver.next_timeout());
-        next = earliest(next, self.peers.next_deadline());
-        next = earliest(next, self.connections.next_deadline());
-        next = earliest(next, self.redis.as_deref().and_then(RedisFrontend::next_deadline));
-        next = earliest(next, self.service.next_deadline());
-        next = earliest(next, self.control.as_ref().and_then(Control::next_deadline));
-        earliest(next, self.stop.next_deadline())
+        let mut next = earlier(Some(self.next_tick), self.tasks.next_deadline());
+        next = earlier(next, self.socket.driver.next_timeout());
+        next = earlier(next, self.peers.next_deadline());
+        next = earlier(next, self.connections.next_deadline());
+        next = earlier(next, self.redis.as_deref().and_then(RedisFrontend::next_deadline));
+        next = earlier(next, self.service.next_deadline());
+        next = earlier(next, self.control.as_ref().and_then(Control::next_deadline));
+        earlier(next, self.stop.next_deadline())
     }
 
     /// Closes what is left, and sends the closing packets.

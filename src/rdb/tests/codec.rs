@@ -28,7 +28,9 @@ fn file_of(kind: Kind, items: &Items) -> Vec<u8> {
 }
 
 /// Each key with its items, or with the length of its string that is too long.
-fn read(file: &[u8]) -> Result<Vec<(Key, Result<Items, u64>)>, Error> {
+type Contents = Vec<(Key, Result<Items, u64>)>;
+
+fn read(file: &[u8]) -> Result<Contents, Error> {
     let (mut reader, mut keys) = (Reader::new(file, LIMIT, 1_000)?, Vec::new());
     while let Some(key) = reader.next_key(&mut Vec::new())? {
         let mut items = Items::new();

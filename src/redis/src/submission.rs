@@ -355,7 +355,7 @@ mod tests {
             first_unacked: 1_500,
         };
         let (mut chunks, limits) = (Chunks::default(), Limits::default());
-        let long = [&b"key--"[..], &[b'v'; 2 * CHUNK_BYTES]].concat();
+        let long = [&b"key--"[..], &vec![b'v'; 2 * CHUNK_BYTES]].concat();
         for (verb, argument, bytes, gap) in [
             (Verb::Get, 0, &b"key"[..], 0),
             (Verb::Get, 3, b"key", 0),

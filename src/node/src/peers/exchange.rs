@@ -67,7 +67,7 @@ use crate::env::CoreId;
 use crate::types::config::{CoreConfig, Timing};
 use crate::types::mesh::PeerLiveness;
 use crate::types::peers::PeersConfig;
-use crate::types::time::earliest;
+use crate::types::time::earlier;
 
 /// Where the reply to a request goes.
 #[derive(Debug)]
@@ -395,8 +395,8 @@ impl Exchange {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        let timers = earliest(self.timers.next_tick(), self.linger.deadline());
-        earliest(timers, self.calls.next_deadline())
+        let timers = earlier(self.timers.next_tick(), self.linger.deadline());
+        earlier(timers, self.calls.next_deadline())
     }
 
     /// Takes back the emptied buffer of deliveries.

@@ -59,6 +59,9 @@ const CHOSEN: Duration = Duration::from_millis(100);
 /// Where a round leaves its result.
 pub(super) type Confirmed = Rc<RefCell<Option<(Result<LogId, ReadError>, Timeline)>>>;
 
+/// The encoded rounds of a request.
+type Request = SmallVec<[[u8; ROUND_BYTES]; 4]>;
+
 /// The reads of one shard that wait for a confirmation.
 pub(super) struct Reads<D: Disk> {
     pub(super) shard: u16,
@@ -120,7 +123,7 @@ pub(crate) struct Confirmer<D: Disk> {
     peers: Peers,
     transport: PeerTransport,
     shards: Shards<D, PeerTransport>,
-    unsent: Vec<(Batch<D>, SmallVec<[[u8; ROUND_BYTES]; 4]>)>,
+    unsent: Vec<(Batch<D>, Request)>,
     /// Where requests are encoded.
     buffer: BytesMut,
     sent: Vec<(Batch<D>, Call)>,

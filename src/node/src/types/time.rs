@@ -9,8 +9,6 @@
 //!
 //! Pure: clock readings come in as arguments. Not here: comparing the nodes' clocks (`types::clocks`).
 
-use std::time::Instant;
-
 /// The largest change of the wall clock, relative to elapsed time, that is followed at once.
 const STEP_MS: u64 = 1_000;
 
@@ -25,15 +23,6 @@ const LOGGED_OFFSET_MS: u64 = 2_000;
 
 /// A shard clock that leads the wall clock by at most this is not converted, so that all replicas report the same expiry times.
 const UNCONVERTED_MS: i64 = 100;
-
-/// The earlier of two deadlines, of which each may be absent.
-#[inline]
-pub(crate) fn earliest(one: Option<Instant>, other: Option<Instant>) -> Option<Instant> {
-    match (one, other) {
-        (Some(one), Some(other)) => Some(if other < one { other } else { one }),
-        _ => one.or(other),
-    }
-}
 
 /// How this node's wall clock compares with the other nodes'.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -328,7 +328,7 @@ impl Scheduler {
     }
 
     fn poll(&self, index: u32) {
-        let (parts, wakes) = {
+        let (parts, mode) = {
             let slot = &mut self.table.borrow_mut().slots[index as usize];
             slot.status = Status::Polled;
             (slot.parts.take(), std::mem::take(&mut slot.wakes))
@@ -339,7 +339,7 @@ impl Scheduler {
         POLLED.set(Polled {
             waker: waker.data().addr(),
             wake_at: None,
-            wakes,
+            wakes: mode,
         });
         let polling = Polling;
         let is_pending = task.as_mut().poll(&mut Context::from_waker(&waker)).is_pending();

@@ -43,7 +43,9 @@ impl Server {
     /// Takes turns, in which the `reading` connections ask for more, until a condition holds.
     fn until(&mut self, reading: &[SocketId], holds: impl Fn(&Self) -> bool) {
         while !holds(self) {
-            reading.iter().for_each(|id| self.ring.receive(*id));
+            for id in reading {
+                self.ring.receive(*id);
+            }
             self.ring.flush();
             while !self.ring.has_work() {
                 let mut descriptors = [PollFd::from_borrowed_fd(self.ring.descriptor(), PollFlags::IN)];
@@ -133,6 +135,8 @@ fn paused_connections_that_hold_the_whole_pool_stop_nobody_and_give_it_back() {
         server.receiving(id)
     };
     assert_eq!(exchange(&mut server), Receiving::No);
-    paused.iter().for_each(|(_, id)| server.ring.close(*id, &[]));
+    for (_, id) in &paused {
+        server.ring.close(*id, &[]);
+    }
     assert_eq!(exchange(&mut server), Receiving::Multishot);
 }

@@ -141,17 +141,22 @@ fn nothing_is_applied_twice_or_in_part_through_broken_connections_restarts_and_a
         return;
     };
     let node = Node::start(&["--nodes", "3", "--shards", "2"]);
-    node.must("database set 1 --unsharded");
+    // It is refused until every shard answers.
+    wait_until("the database", || node.run("database set 1 --unsharded").code == 0);
     let (url, is_ending) = (valkey.url(), AtomicBool::new(false));
     // Returns once the follower has gone on, and checks that blocks are whole.
     let goes_on = || {
-        let (then, mut ours) = (valkey.ask::<Option<u64>>("SELECT 1; GET count"), node.redis(2, 1));
+        let then: Option<u64> = valkey.ask("SELECT 1; GET count");
+        let ours = redis::Client::open(format!("{}/1", node.url(2))).unwrap();
         wait_until("more writes to arrive", || {
-            let read = redis::pipe()
-                .atomic()
-                .get("count")
-                .llen("list")
-                .query::<(Option<u64>, u64)>(&mut ours);
+            // A node may close a connection during a failover.
+            let read = ours.get_connection().and_then(|mut connection| {
+                redis::pipe()
+                    .atomic()
+                    .get("count")
+                    .llen("list")
+                    .query::<(Option<u64>, u64)>(&mut connection)
+            });
             read.is_ok_and(|(count, len)| {
                 assert_eq!(count.unwrap_or(0), len);
                 count > then
