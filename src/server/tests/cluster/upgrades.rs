@@ -1,6 +1,8 @@
 //! Data directories of each release.
 
 use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::process::Command;
 
 use generation_testkit::scratch_directory;
@@ -165,4 +167,23 @@ fn a_cluster_of_format_5_opens_whole_and_runs_scripts_before_and_after_its_upgra
     assert_eq!(output(&site, "kv get counter").trim(), "4");
     assert_eq!(increment(&http(3), "old", 1), (200, "1".into()));
     assert_eq!(increment(&http(2), "new", 1), (200, "4".into()));
+}
+
+#[test]
+fn a_cluster_of_format_6_opens_whole_with_its_collections() {
+    let (mut site, expected) = unpack(6);
+    let fixture = |name: &str| fs::read_to_string(format!("{DATA}/format-6/{name}")).unwrap();
+    site.start(1);
+    site.start(2);
+    assert_eq!(entries(&output(&site, "kv entries --json")), expected);
+
+    let mut socket = TcpStream::connect("127.54.6.1:7379").unwrap();
+    let commands = format!("AUTH secret\n{}QUIT\n", fixture("queries.redis"));
+    socket.write_all(commands.replace('\n', "\r\n").as_bytes()).unwrap();
+    let mut replies = String::new();
+    socket.read_to_string(&mut replies).unwrap();
+    assert_eq!(
+        replies.replace('\r', ""),
+        format!("+OK\n{}+OK\n", fixture("replies.txt"))
+    );
 }
