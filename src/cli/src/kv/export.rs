@@ -186,6 +186,10 @@ pub(crate) async fn run(args: &Args, connection: &Connection, globals: &Globals)
             url.is_none() && (args.merge || args.replace || args.tls.is_given()),
             "--merge, --replace and the --redis options need a redis:// URL",
         ),
+        (
+            args.replace && !args.prefix.bytes().is_empty(),
+            "--replace would also delete the server's keys outside --prefix: use --merge",
+        ),
         (url.is_some() && args.format.is_some(), "--format is for files"),
         (
             (url.is_some() || format.is_some()) && args.rdb_version.is_some(),

@@ -52,9 +52,7 @@ impl Role {
 
     const fn password_advice(self) -> &'static str {
         match self {
-            Self::Source | Self::Target => {
-                "; put the user and password into the URL, or the password into REDISCLI_AUTH"
-            }
+            Self::Source | Self::Target => "; check the user and password in the URL, or the password in REDISCLI_AUTH",
             Self::Listener => "; put a token into GENERATION_TOKEN, or into the URL as its password",
         }
     }

@@ -297,6 +297,8 @@ fn an_export_fills_a_server_and_leaves_out_no_database_silently() {
             "{run:?}"
         );
         assert_eq!(node.run(&format!("kv export {url}/9 --replace")).code, 2);
+        let run = node.run(&format!("kv export {url} --prefix s --replace"));
+        assert!(run.code == 2 && run.stderr.contains("outside --prefix"), "{run:?}");
         node.must(&format!("kv export {url} --merge"));
         assert_eq!(differences(&node, &url, &[]), ["0 stale missing", "9 other missing"]);
         node.must(&format!("kv export {url} --replace"));

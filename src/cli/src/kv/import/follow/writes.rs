@@ -247,7 +247,8 @@ impl Translator {
             }
             if !is_in_one_lane {
                 let reason = format!(
-                    "its keys are in different slots; start anew after `generation database set {database} --unsharded`"
+                    "its keys are in different slots. To apply such writes, empty database {database}, make it unsharded \
+                     (`generation database set {database} --unsharded`), and start anew with --replace"
                 );
                 return Err(write.refusal(&reason));
             }
