@@ -120,13 +120,17 @@ impl Ambient for Bench {
 
     fn sleep_until(&self, deadline: Instant) -> Task {
         let bench = self.clone();
+        // One timer, however often it is polled.
+        let mut key = None;
         Box::pin(std::future::poll_fn(move |context| {
             let mut world = bench.0.borrow_mut();
             if world.now >= deadline {
                 return Poll::Ready(());
             }
-            world.sequence += 1;
-            let key = (deadline, world.sequence);
+            let key = *key.get_or_insert_with(|| {
+                world.sequence += 1;
+                (deadline, world.sequence)
+            });
             world.timers.insert(key, context.waker().clone());
             Poll::Pending
         }))
