@@ -25,6 +25,7 @@ pub(super) mod testing;
 #[cfg(test)]
 mod tests;
 mod timeout;
+mod turn;
 mod watch;
 
 pub use ambient::{Ambient, Driver, Within, ambient, current, pass, with_driver, within};

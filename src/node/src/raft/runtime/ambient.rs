@@ -8,8 +8,8 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use super::instant;
 use super::scheduler::{Scheduler, Stage, Task};
+use super::turn;
 use crate::env::Env;
 
 /// What openraft needs of an [`Env`], without its type.
@@ -136,14 +136,14 @@ pub fn pass(point: &'static str) {
 /// Makes an environment current while it lives.
 pub(super) struct Entered {
     before: Option<Rc<dyn Ambient>>,
-    times_before: instant::Times,
+    times_before: turn::Times,
 }
 
 impl Entered {
     pub(super) fn new(ambient: &Rc<dyn Ambient>) -> Self {
         Self {
             before: CURRENT.replace(Some(Rc::clone(ambient))),
-            times_before: instant::Times::of(ambient.origin()).install(),
+            times_before: turn::Times::of(ambient.origin()).install(),
         }
     }
 }

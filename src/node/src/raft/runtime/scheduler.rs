@@ -10,7 +10,7 @@
 //! - A task that is not woken costs a turn nothing.
 //! - A task has one timer: the earliest deadline of the [sleeps](super::Sleep) that its last poll has left pending. So a timeout that is
 //!   dropped has nothing to cancel, and wakes nobody.
-//! - Tasks see the [time of the turn](super::instant), and read no clock.
+//! - Tasks see the [time of the turn](super::turn), and read no clock.
 //! - A waker works on its scheduler's thread only. It may outlive its task, and then causes a needless poll at most.
 
 use std::cell::{Cell, RefCell};
@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 
 use generation_quic::Timers;
 
-use super::instant;
+use super::turn;
 
 /// Polls in one step, after which the turn goes on although tasks are ready.
 const POLLS_PER_STEP: usize = 1_024;
@@ -300,12 +300,15 @@ impl Scheduler {
             Status::Queued if wakes == Wakes::Prompt => slot.wakes = Wakes::Prompt,
             Status::Free | Status::Queued | Status::Yielding => {}
             Status::Polled => slot.status = Status::Yielding,
-            Status::Waiting if wakes == Wakes::Deferred => {
-                let at = instant::now() + DEFERRAL;
-                let at = slot.wake_at.map_or(at, |own| own.min(at));
-                table.set_timer(index, Some(at));
-            }
             Status::Waiting => {
+                if wakes == Wakes::Deferred
+                    && let Some(now) = turn::time()
+                {
+                    let at = now + DEFERRAL;
+                    let at = slot.wake_at.map_or(at, |own| own.min(at));
+                    table.set_timer(index, Some(at));
+                    return;
+                }
                 slot.wakes = if wakes == Wakes::Relayed {
                     Wakes::Deferred
                 } else {

@@ -8,8 +8,8 @@ use std::task::Poll;
 use std::time::Instant;
 
 use super::ambient::{self, Ambient, Entered, within};
-use super::instant;
 use super::scheduler::{Scheduler, Stage, Task};
+use super::turn;
 use crate::env::Env;
 
 /// The tasks of a core. They end when this is dropped.
@@ -52,7 +52,7 @@ impl Tasks {
     #[inline]
     pub(crate) fn begin(&self, now: Instant) {
         self.scheduler.unpark();
-        instant::begin_turn(now);
+        turn::begin(now);
         self.scheduler.fire(now);
     }
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use pin_project_lite::pin_project;
 
 use super::scheduler::{self, Task};
-use super::{ambient, instant};
+use super::{ambient, instant, turn};
 
 /// Sleeps at least this long end on the grid.
 const LONG: Duration = Duration::from_millis(15);
@@ -30,7 +30,7 @@ impl Sleep {
     #[inline]
     pub(super) fn until(deadline: Instant) -> Self {
         Self {
-            deadline: aligned(instant::now(), instant::origin(), deadline),
+            deadline: aligned(instant::now(), turn::origin(), deadline),
             timer: None,
         }
     }
@@ -53,7 +53,7 @@ impl Future for Sleep {
     #[inline]
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
         let deadline = self.deadline;
-        if instant::turn_time().is_some_and(|now| deadline <= now) {
+        if turn::time().is_some_and(|now| deadline <= now) {
             return Poll::Ready(());
         }
         if scheduler::wake_at(context.waker(), deadline) {
@@ -66,7 +66,7 @@ impl Future for Sleep {
         if poll.is_ready() {
             self.timer = None;
             // Whoever has slept must not see an earlier time.
-            if instant::turn_time().is_some() {
+            if turn::time().is_some() {
                 instant::CoreInstant::precise();
             }
         }
