@@ -554,6 +554,7 @@ mod tests {
     use futures_util::StreamExt as _;
 
     use super::*;
+    use crate::raft::journal::LogObserver as _;
     use crate::raft::testing::{Bench, MemoryDisk};
     use crate::raft::types::{Entry, LogId, Payload};
 
@@ -604,6 +605,7 @@ mod tests {
             let mut network =
                 Network::<_, MemoryDisk>::new(transport.clone(), 3, 1, Rc::clone(&committed), Rc::new(|| false));
             let mut target = network.new_client(2, &Place { node: 2 }).await;
+            network.followers.appended(at(7));
             // The first asks where the follower is, whatever it holds; the fourth lies behind what it has confirmed.
             let requests = [
                 append(4, 0, 3),
