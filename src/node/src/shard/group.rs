@@ -104,6 +104,8 @@ pub(crate) struct Group<D: Disk> {
     allotment: TermAllotment,
     /// The replica and the term in which an adjustment is under way.
     adjusting: Option<(ReplicaId, u64)>,
+    /// The end of the pause after an adjustment that has failed.
+    adjusts_from: Option<Instant>,
     /// The replica whose leader changes are reported to the reactor.
     watched: Option<ReplicaId>,
     quorum_loss: QuorumLoss,
@@ -142,6 +144,7 @@ impl<D: Disk> Group<D> {
             snapshots: SnapshotRequests::default(),
             allotment: TermAllotment::default(),
             adjusting: None,
+            adjusts_from: None,
             watched: None,
             quorum_loss: QuorumLoss::default(),
             clock: ShardClock::default(),

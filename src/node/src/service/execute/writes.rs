@@ -96,7 +96,7 @@ impl Executor<'_> {
 
     fn settled<D: Disk>(&mut self, shard: u16, group: &mut Group<D>, token: Token, answer: Answer) {
         let (origin, is_write) = match token {
-            Token::Configured => return group.adjusted(),
+            Token::Configured => return group.adjusted(&answer, self.moment.now),
             Token::Write(origin) => (origin, true),
             Token::Job(job) => {
                 if let Answer::Applied { index, reply } = answer {

@@ -2,7 +2,7 @@
 //!
 //! A leader never imposes its own configuration file: a shard keeps its configuration until the cluster has decided on another.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use generation_engine::batch::Operation;
 use generation_engine::settings::Key;
@@ -10,8 +10,12 @@ use generation_engine::{Policy, Rule, format};
 
 use super::{Group, Replica, Token};
 use crate::env::disk::Disk;
-use crate::shard::proposer::Write;
+use crate::shard::proposer::{Answer, Write};
 use crate::types::time::{Reading, ShardTime};
+
+/// The least time between an adjustment that openraft has refused and the next. It refuses at once, for as long as a transfer of the
+/// leadership lasts, so without a pause the core would do nothing else.
+const REFUSED_PAUSE: Duration = Duration::from_millis(2);
 
 impl<D: Disk> Group<D> {
     /// The shard's time.
@@ -41,13 +45,17 @@ impl<D: Disk> Group<D> {
     }
 
     /// An adjustment was applied, or lost.
-    pub(crate) fn adjusted(&mut self) {
+    pub(crate) fn adjusted(&mut self, answer: &Answer, now: Instant) {
         self.adjusting = None;
+        self.adjusts_from = (!matches!(answer, Answer::Applied { .. })).then(|| now + REFUSED_PAUSE);
     }
 
     /// Proposes an adjustment without waiting for a write. Call it periodically, after [`Group::time`].
     pub(crate) fn adjust(&mut self, now: Instant, reading: &Reading) {
         let has_data = |replica: &Replica<D>| replica.machine().with(|machine| machine.shard().shard_time_ms() > 0);
+        if self.adjusts_from.is_some_and(|from| now < from) {
+            return;
+        }
         let Some(replica) = self.leading() else { return };
         let is_wanted = self.allotment.current().is_active() || self.next_rule(&replica).is_some();
         if !has_data(&replica) && (!is_wanted || self.awaits_settings(&replica)) {
