@@ -22,5 +22,8 @@ pub const ATOMIC: u8 = 5;
 /// Also the settings of databases, collections, and splits of shards.
 pub const JOBS: u8 = 6;
 
+/// Adds what `docs/compatibility.md` lists for format 7, most of it for job queues with a backlog.
+pub const QUEUES: u8 = 7;
+
 /// The newest format that this release supports.
-pub const NEWEST: u8 = JOBS;
+pub const NEWEST: u8 = QUEUES;
