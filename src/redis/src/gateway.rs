@@ -8,6 +8,7 @@
 //! - Neither a turn nor a tick visits an idle connection.
 
 mod backlog;
+mod barrier;
 mod blocked;
 mod broadcasts;
 mod calls;
@@ -33,6 +34,7 @@ mod settings;
 mod shared;
 mod slowlog;
 mod split;
+mod subscriber;
 mod tasks;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -44,6 +46,7 @@ use generation_proto::placement::Routing;
 use generation_proto::{Limits, Reply};
 use slab::Slab;
 
+use self::barrier::Barrier;
 pub use self::blocked::Wake;
 pub use self::calls::ConnectionId;
 use self::calls::Owner;
@@ -298,11 +301,7 @@ impl Gateway {
     /// Lets a blocked client go on, if it still waits.
     pub fn wake(&mut self, waiter: u64, wake: Wake) {
         let id = blocked::connection_of(waiter);
-        if let Some(blocked) = self
-            .connections
-            .get_mut(id)
-            .and_then(|found| found.client.blocked.as_mut())
-        {
+        if let Some(Barrier::Blocked(blocked)) = self.connections.get_mut(id).map(|found| &mut found.client.barrier) {
             blocked.wake(waiter, wake);
             self.touch(id);
         }
@@ -388,7 +387,7 @@ impl Gateway {
         let connection = self.connections.remove(id);
         self.ticked.remove(&id);
         self.buffered -= connection.accounted;
-        if connection.client.subscription_bytes > 0 {
+        if connection.client.subscriptions.any() {
             self.shared.registry.forget(id);
             self.shared.show_subscribers();
         }

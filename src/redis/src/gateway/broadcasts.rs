@@ -144,14 +144,15 @@ impl Gateway {
                     continue;
                 }
                 let protocol = connection.protocol();
-                let head = heads[usize::from(protocol == Protocol::Resp3)]
-                    .get_or_insert_with(|| Chunk::new(head(protocol, found, channel, is_sharded), &shared.held));
+                let head = heads[usize::from(protocol == Protocol::Resp3)].get_or_insert_with(|| {
+                    Chunk::new(head(protocol, found, channel, is_sharded), shared.registry.held())
+                });
                 let body = body.get_or_insert_with(|| {
                     let mut bytes = Vec::new();
                     put_bulk(&mut bytes, payload);
-                    Chunk::new(bytes, &shared.held)
+                    Chunk::new(bytes, shared.registry.held())
                 });
-                if connection.deliver([head, body], shared.config.max_output_bytes, &shared.held) {
+                if connection.deliver([head, body], shared.config.max_output_bytes, shared.registry.held()) {
                     receivers += 1;
                 } else {
                     shared.counters.overloading += 1;
@@ -165,7 +166,7 @@ impl Gateway {
     /// Closes the subscribers that are furthest behind, while all backlogs together hold too much.
     fn bound_backlogs(&mut self) {
         let limit = self.shared.node.buffer_bytes / 2;
-        if self.shared.held.get() <= limit {
+        if self.shared.registry.held().get() <= limit {
             return;
         }
         let behind = self
@@ -174,7 +175,7 @@ impl Gateway {
             .map(|(id, connection)| (connection.backlog_len(), id));
         let mut behind: Vec<_> = behind.filter(|(len, _)| *len > 0).collect();
         behind.sort_unstable();
-        while let Some((_, id)) = behind.pop().filter(|_| self.shared.held.get() > limit) {
+        while let Some((_, id)) = behind.pop().filter(|_| self.shared.registry.held().get() > limit) {
             self.connections[id].abort();
             self.shared.counters.overloading += 1;
             self.touch(id);

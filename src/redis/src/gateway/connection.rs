@@ -12,6 +12,7 @@ use generation_proto::diagnostics::NODE_REMOVED;
 use generation_proto::txn::TxnReply;
 
 use super::backlog::Backlog;
+use super::barrier::Barrier;
 use super::calls::{Call, ConnectionId, Ending, Owner, Target};
 use super::chain::{self, Fate};
 use super::dispatch::{Client, Dispatcher, MAX_ARGUMENTS, Progress};
@@ -178,7 +179,7 @@ impl Connection {
 
     /// Whether its requests are not to be sent again. A pop that outlasts a failover would take an element for a client that has gone.
     pub(super) fn is_abandoned(&self) -> bool {
-        self.is_ended() || (self.phase == Phase::Draining && self.client.blocked.is_some())
+        self.is_ended() || (self.phase == Phase::Draining && self.client.barrier.is_blocked())
     }
 
     /// Whether its socket can be closed.
@@ -341,7 +342,7 @@ impl Connection {
             self.release_messages(shared);
         }
         self.start_from(first, shared);
-        if let Some(task) = &mut self.client.task {
+        if let Barrier::Task(task) = &mut self.client.barrier {
             let calls = task.begin(shared);
             self.advance_task(calls, shared);
         }
@@ -352,7 +353,7 @@ impl Connection {
     #[inline]
     pub(super) fn settle(&mut self, shared: &mut Shared) {
         self.advance_gather(shared);
-        if self.client.blocked.is_some() {
+        if self.client.barrier.is_blocked() {
             self.advance_blocked(shared);
         }
         if self.is_broken {
@@ -398,9 +399,10 @@ impl Connection {
         if self.received_at + IDLE <= shared.now && self.input.is_empty() && self.is_idle() {
             self.input.shrink();
             self.pipeline.shrink();
-            self.is_ticked = self.unsent() > 0 || self.client.identity.is_none() || self.client.masters.is_some();
+            self.is_ticked =
+                self.unsent() > 0 || self.client.identity.is_none() || self.client.subscriptions.follows_masters();
         }
-        let has_events = self.client.masters.is_some() && self.send_events(shared);
+        let has_events = self.client.subscriptions.follows_masters() && self.send_events(shared);
         std::mem::take(&mut self.client.is_throttled) || has_events
     }
 
@@ -424,7 +426,7 @@ impl Connection {
                 shared.counters.in_doubt += u64::from(ending == Ending::InDoubt && !self.is_ended());
                 if matches!(ending, Ending::InDoubt | Ending::Stopping) {
                     self.end();
-                } else if let Some(task) = &mut self.client.task {
+                } else if let Barrier::Task(task) = &mut self.client.barrier {
                     let advance = task.ended(shard, reply, ending, shared);
                     self.advance_task(advance, shared);
                 }
@@ -437,8 +439,11 @@ impl Connection {
     /// Answers an entry, and starts its successor.
     #[inline]
     pub(super) fn finish(&mut self, seq: u64, value: &Value<'_>, shared: &mut Shared) {
-        if self.client.selecting.is_some() && seq + 1 == self.pipeline.seqs().end {
-            self.client.end_selecting(value);
+        if self.client.transaction.is_selecting()
+            && seq + 1 == self.pipeline.seqs().end
+            && let Some(database) = self.client.transaction.end_selecting(value)
+        {
+            self.client.database = database;
         }
         let next = self.pipeline.finish(seq, value);
         if next != 0 {
@@ -448,10 +453,10 @@ impl Connection {
 
     /// Goes on after other nodes have answered a message about scripts.
     pub(super) fn end_sharing(&mut self) {
-        match self.client.sharing.take().and_then(|after| after.reply) {
-            Some(reply) if !self.is_ended() => self.pipeline.push_reply(&reply),
-            Some(_) => {}
-            None => self.client.has_fetched = true,
+        match self.client.barrier.take() {
+            _ if self.is_ended() => {}
+            Barrier::Sharing(Some(reply)) => self.pipeline.push_reply(&reply),
+            _ => self.client.has_fetched = true,
         }
     }
 
@@ -491,7 +496,8 @@ impl Connection {
         self.halt();
         self.phase = Phase::Ended;
         self.pipeline.clear();
-        self.client.clear();
+        self.client.transaction.clear();
+        self.client.barrier.cancel();
     }
 
     fn start_from(&mut self, first: u64, shared: &mut Shared) {
@@ -585,6 +591,7 @@ impl Connection {
             && let Ok(txn) = transaction(reply)
         {
             self.client
+                .transaction
                 .watch(keys.iter().zip(txn.results.iter().map(|result| result.version)));
         }
         if let (Class::Read(_), next) = (entry.class, entry.next) {
@@ -731,17 +738,19 @@ impl Connection {
 
     #[inline]
     fn advance_gather(&mut self, shared: &mut Shared) {
-        if self.client.gather.is_some() {
+        if matches!(self.client.barrier, Barrier::Gather(_)) {
             self.refill_gather(shared);
         }
     }
 
     fn refill_gather(&mut self, shared: &mut Shared) {
-        let Some(gather) = &mut self.client.gather else { return };
+        let Barrier::Gather(gather) = &mut self.client.barrier else {
+            return;
+        };
         let first = self.pipeline.seqs().end;
         self.pipeline.is_gathering = true;
         if gather.advance(&mut self.pipeline, shared.config.max_output_bytes) {
-            (self.client.gather, self.pipeline.is_gathering) = (None, false);
+            (self.client.barrier, self.pipeline.is_gathering) = (Barrier::None, false);
         }
         self.start_from(first, shared);
     }
@@ -758,7 +767,7 @@ impl Connection {
                 }
             }
             Advance::Done(value) => {
-                self.client.task = None;
+                self.client.barrier = Barrier::None;
                 self.pipeline.push_reply(&value);
             }
         }

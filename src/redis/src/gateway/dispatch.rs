@@ -4,36 +4,30 @@
 //! key by key, what spans shards, and what changes the identity or the protocol.
 
 mod block;
+mod client;
 mod cluster;
 mod handshake;
 mod pubsub;
 mod scripts;
 mod sentinel;
 mod tools;
-
-use std::collections::VecDeque;
-use std::net::SocketAddr;
-use std::rc::Rc;
-use std::time::Instant;
+mod transaction;
 
 use generation_proto::placement::Placement;
 use generation_proto::txn::{Compare, Test};
 
-use self::block::Block;
-use self::scripts::AfterSharing;
+pub(super) use self::client::Client;
+use super::barrier::Barrier;
 use super::blocked::Blocked;
-use super::calls::ConnectionId;
-use super::events::Masters;
 use super::gather::Gather;
 use super::info;
-use super::outbox::Publication;
 use super::pipeline::{Entry, NO_SLOT, Pipeline};
 use super::queries;
 use super::render::Render;
 use super::shared::{Host, Shared};
 use super::tasks::Task;
 use crate::command::{Command, Kind, Word, selected};
-use crate::job::program::{Unit, Watch};
+use crate::job::program::Unit;
 use crate::job::query::without_keys;
 use crate::parser::Args;
 use crate::plan::Plan;
@@ -46,140 +40,6 @@ pub(super) const MAX_ARGUMENTS: usize = 1 << 18;
 const CHANGING: Error = Error::new("TRYAGAIN The command was not executed: the placement of its database is changing");
 
 const CUT_OFF: Error = Error::new("MASTERDOWN This node cannot reach a majority of most shards: use another node");
-
-/// The state that a client's commands build.
-#[derive(Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
-pub(super) struct Client {
-    pub(super) id: ConnectionId,
-    /// Its id in replies, which is unique on the node.
-    pub(super) number: u64,
-    pub(super) remote: SocketAddr,
-    pub(super) since: Instant,
-    /// It is connected to the Redis Cluster port.
-    pub(super) is_cluster: bool,
-    /// It has sent `READONLY`, so its reads are not redirected.
-    reads_anywhere: bool,
-    /// It has authenticated under the user name `sentinel`.
-    is_sentinel: bool,
-    /// The memory of its subscriptions; 0 if it has none.
-    pub(super) subscription_bytes: usize,
-    /// `Some` if it subscribes to a Sentinel's events.
-    pub(super) masters: Option<Box<Masters>>,
-    /// Its messages that wait for earlier commands, in order, and the first entry that is not known to be out of their way.
-    pub(super) publications: VecDeque<Publication>,
-    pub(super) released: u64,
-    /// The end of the entries that are messages for it. They wait there behind a reply that goes out in parts.
-    pub(super) parked_end: u64,
-    /// Its last command has asked other cores, which its connection has yet to count.
-    pub(super) has_asked: bool,
-    pub(super) last_command: Option<Command>,
-    /// The command that is being timed, the end of its entries, and its start.
-    pub(super) timed: Option<(Command, u64, Instant)>,
-    pub(super) identity: Option<Rc<str>>,
-    pub(super) anonymous_since: Instant,
-    pub(super) database: u8,
-    /// What `CLIENT SETNAME` and `CLIENT SETINFO` set: its name, and its library's name and version.
-    pub(super) labels: [String; 3],
-    pub(super) block: Option<Block>,
-    /// The watched keys, which are all in one slot of one database.
-    pub(super) watches: Vec<Watch>,
-    pub(super) watched_database: u8,
-    pub(super) gather: Option<Box<Gather>>,
-    pub(super) task: Option<Box<Task>>,
-    pub(super) blocked: Option<Box<Blocked>>,
-    /// It waits for other nodes' script caches. That outlasts the connection.
-    pub(super) sharing: Option<Box<AfterSharing>>,
-    /// Other nodes have been asked for the scripts of its next command.
-    pub(super) has_fetched: bool,
-    /// The database that its last entry, a block, selects if it is executed.
-    pub(super) selecting: Option<u8>,
-    /// Its next command waits until all earlier ones are answered.
-    pub(super) awaits_idle: bool,
-    /// Its next command waits for the next tick: its credentials were refused, its database's placement is changing, or the nodes'
-    /// addresses are not known yet.
-    pub(super) is_throttled: bool,
-    /// Since when its next command has waited for its database's placement to change.
-    awaits_placement_since: Option<Instant>,
-}
-
-impl Client {
-    pub(super) fn new(id: ConnectionId, number: u64, remote: SocketAddr, now: Instant) -> Self {
-        Self {
-            id,
-            number,
-            remote,
-            since: now,
-            is_cluster: false,
-            reads_anywhere: false,
-            is_sentinel: false,
-            subscription_bytes: 0,
-            masters: None,
-            publications: VecDeque::new(),
-            released: 0,
-            parked_end: 0,
-            has_asked: false,
-            last_command: None,
-            timed: None,
-            identity: None,
-            anonymous_since: now,
-            database: 0,
-            labels: Default::default(),
-            block: None,
-            watches: Vec::new(),
-            watched_database: 0,
-            gather: None,
-            task: None,
-            blocked: None,
-            sharing: None,
-            has_fetched: false,
-            selecting: None,
-            awaits_idle: false,
-            is_throttled: false,
-            awaits_placement_since: None,
-        }
-    }
-
-    /// Whether a barrier is running.
-    #[inline]
-    pub(super) fn is_busy(&self) -> bool {
-        self.gather.is_some() || self.task.is_some() || self.blocked.is_some() || self.sharing.is_some()
-    }
-
-    /// The memory that it holds, in bytes.
-    pub(super) fn size(&self) -> usize {
-        self.block.as_ref().map_or(0, Block::size)
-            + self.gather.as_ref().map_or(0, |gather| gather.size())
-            + self.task.as_ref().map_or(0, |task| task.size())
-            + self.blocked.as_ref().map_or(0, |blocked| blocked.size())
-            + self.watches.iter().map(|(key, _)| key.len()).sum::<usize>()
-            + self.subscription_bytes
-    }
-
-    /// Drops its block, its watches and its barrier.
-    pub(super) fn clear(&mut self) {
-        (self.block, self.watches, self.gather, self.task) = Default::default();
-    }
-
-    /// Takes the reply to the block that is [selecting](Self::selecting) a database.
-    #[cold]
-    pub(super) fn end_selecting(&mut self, reply: &Value<'_>) {
-        let was_executed = match reply {
-            Value::Encoded(bytes) => matches!(bytes[..], [b'*', b'0'..=b'9', ..]),
-            other => matches!(other, Value::Array(_)),
-        };
-        self.database = self.selecting.take().filter(|_| was_executed).unwrap_or(self.database);
-    }
-
-    /// Notes the versions of watched keys. The first `WATCH` of a key counts.
-    pub(super) fn watch<'k>(&mut self, versions: impl Iterator<Item = (&'k Vec<u8>, u64)>) {
-        for (key, version) in versions {
-            if self.watches.iter().all(|(watched, _)| watched != key) {
-                self.watches.push((key.clone(), version));
-            }
-        }
-    }
-}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Progress {
@@ -268,7 +128,7 @@ impl Dispatcher<'_> {
             return Ok(Progress::Postponed);
         }
         let Shared { frames, context, .. } = self.shared;
-        self.client.gather = Some(Box::new(Gather::new(plans, is_block, frames, *context)));
+        self.client.barrier = Barrier::Gather(Box::new(Gather::new(plans, is_block, frames, *context)));
         Ok(Progress::Taken)
     }
 
@@ -280,7 +140,7 @@ impl Dispatcher<'_> {
             return Ok(Progress::Quit);
         }
         self.shared.counters.unsupported += u64::from(Command::find(args.at(0)).is_none());
-        self.client.block.iter_mut().for_each(Block::spoil);
+        self.client.transaction.spoil();
         Err(error)
     }
 
@@ -291,7 +151,7 @@ impl Dispatcher<'_> {
         {
             return Err(Error::new("NOAUTH Authentication required."));
         }
-        if self.client.subscription_bytes > 0
+        if self.client.subscriptions.any()
             && let Some(value) = self.while_subscribed(command, args)
         {
             return Ok(self.reply(&value));
@@ -305,7 +165,7 @@ impl Dispatcher<'_> {
         if (routing.changing != 0 || self.client.awaits_placement_since.is_some()) && self.awaits_placement(command)? {
             return Ok(Progress::Postponed);
         }
-        if let Some(block) = &mut self.client.block
+        if let Some(block) = self.client.transaction.block_mut()
             && !matches!(
                 command,
                 Command::Exec | Command::Discard | Command::Quit | Command::Reset
@@ -345,9 +205,9 @@ impl Dispatcher<'_> {
             return Ok(false);
         }
         if since + self.shared.config.request_timeout <= self.shared.now {
-            self.client.block.iter_mut().for_each(Block::spoil);
+            self.client.transaction.spoil();
             if command == Command::Exec {
-                self.client.clear();
+                self.client.transaction.clear();
             }
             return Err(CHANGING);
         }
@@ -446,7 +306,8 @@ impl Dispatcher<'_> {
                 return Ok(Progress::Postponed);
             }
             let owner = (self.client.id, database);
-            self.client.blocked = Some(Blocked::new((command, blocking), args, owner, timeout, self.shared)?);
+            self.client.barrier =
+                Barrier::Blocked(Blocked::new((command, blocking), args, owner, timeout, self.shared)?);
             return Ok(Progress::Taken);
         }
         if slots.any(|other| other != slot) {
@@ -465,14 +326,16 @@ impl Dispatcher<'_> {
     fn server(&mut self, command: Command, args: Args<'_>) -> Result<Progress, Error> {
         let value = match command {
             Command::Multi => {
-                self.client.block = Some(Block::default());
+                self.client.transaction.begin();
                 Value::OK
             }
             Command::Exec => return self.exec(),
             Command::Watch => return self.watch(args),
-            Command::Discard if self.client.block.is_none() => return Err(Error::new("ERR DISCARD without MULTI")),
+            Command::Discard if self.client.transaction.block().is_none() => {
+                return Err(Error::new("ERR DISCARD without MULTI"));
+            }
             Command::Discard | Command::Unwatch => {
-                self.client.clear();
+                self.client.transaction.clear();
                 Value::OK
             }
             Command::Select => {
@@ -509,7 +372,7 @@ impl Dispatcher<'_> {
             _ => {
                 let (database, policy) = (self.client.database, self.host.eviction_policy(self.client.database));
                 let task = Task::new(command, args, (database, self.client.is_cluster), policy, self.shared)?;
-                self.client.task = Some(Box::new(task));
+                self.client.barrier = Barrier::Task(Box::new(task));
                 return Ok(Progress::Taken);
             }
         };

@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use generation_proto::glob::Glob;
 
+use super::backlog::Held;
 use super::calls::ConnectionId;
 use crate::value::Error;
 
@@ -95,9 +96,15 @@ pub(super) struct Registry {
     audiences: [BTreeMap<Rc<[u8]>, Audience>; 3],
     /// By identity.
     patterns: BTreeMap<Rc<str>, usize>,
+    held: Held,
 }
 
 impl Registry {
+    /// The memory of the messages that subscribers have not been sent.
+    pub(super) const fn held(&self) -> &Held {
+        &self.held
+    }
+
     pub(super) const fn subscribers(&self) -> &BTreeMap<ConnectionId, Subscriber> {
         &self.subscribers
     }

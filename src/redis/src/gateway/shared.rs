@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Instant;
 
-use super::backlog::Held;
 use super::calls::{Calls, ConnectionId};
 use super::discovery::Discovery;
 use super::frames::Frames;
@@ -208,7 +207,6 @@ pub(super) struct Shared {
     pub(super) clock: Clock,
     pub(super) registry: Registry,
     pub(super) outbox: Outbox,
-    pub(super) held: Held,
     /// The databases that have session reads, suspended or not, a bit for each.
     pub(super) session_reads: u16,
     /// The interpreter's count at the start of this turn, and the turn's other work on jobs.
@@ -240,7 +238,6 @@ impl Shared {
             clock,
             registry: Registry::default(),
             outbox: Outbox::default(),
-            held: Held::default(),
             session_reads: 0,
             counters: Counters::default(),
             instructions: 0,

@@ -12,7 +12,7 @@ impl Connection {
             number: self.client.number,
             address: self.client.remote.to_string(),
             identity: self.client.identity.as_deref().unwrap_or_default(),
-            is_subscriber: self.client.subscription_bytes > 0,
+            is_subscriber: self.client.subscriptions.any(),
             age_s: now.saturating_duration_since(self.client.since).as_secs(),
         }
     }

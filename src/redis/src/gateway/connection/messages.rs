@@ -66,7 +66,8 @@ impl Connection {
     fn is_amid_reply(&self) -> bool {
         let first = self.pipeline.seqs().start;
         let state = self.pipeline.get(first).map(|entry| &entry.state);
-        self.client.parked_end > first || matches!(state, Some(State::Parts(parts)) if parts.has_begun)
+        self.client.subscriptions.has_parked(&self.pipeline)
+            || matches!(state, Some(State::Parts(parts)) if parts.has_begun)
     }
 
     /// Queues a message behind the replies that are due.
@@ -74,19 +75,19 @@ impl Connection {
     fn park(&mut self, message: Vec<u8>, limit: usize) -> bool {
         let waiting = self.pipeline.reply_bytes() - self.pipeline.output.len();
         // A block that selects a database must stay the last entry.
-        if waiting + self.pipeline.len() * size_of::<Entry>() > limit || self.client.selecting.is_some() {
+        if waiting + self.pipeline.len() * size_of::<Entry>() > limit || self.client.transaction.is_selecting() {
             self.abort();
             return false;
         }
         self.pipeline.push_reply(&Value::Encoded(message));
-        self.client.parked_end = self.pipeline.seqs().end;
+        self.client.subscriptions.note_parked(&self.pipeline);
         true
     }
 
     /// Gives a subscriber that has read everything the Sentinel's events that it lacks. Returns whether there were any.
     pub(super) fn send_events(&mut self, shared: &Shared) -> bool {
         let is_ready = self.is_open() && self.is_idle() && !self.client.is_busy() && self.unsent() == 0;
-        let masters = self.client.masters.as_mut().filter(|_| is_ready);
+        let masters = self.client.subscriptions.masters().filter(|_| is_ready);
         for (channel, text) in masters.map_or_else(Vec::new, |masters| masters.catch_up(shared)) {
             let matching = shared.registry.matching(channel.as_bytes(), false);
             for (found, _) in matching.filter(|(_, audience)| audience.members.contains_key(&self.client.id)) {
@@ -112,8 +113,7 @@ impl Connection {
             count: Message::decode_all(messages).count(),
             reply: Some(reply.to_vec()),
         };
-        let waiting = &mut self.client.publications;
-        waiting.insert(waiting.partition_point(|other| other.seq <= seq), publication);
+        self.client.publications.add(publication);
     }
 
     /// Keeps the messages of a chain that nobody is answered for any more. Returns `false` if some are not known.
@@ -133,23 +133,9 @@ impl Connection {
     /// Hands the publications that are due to the outbox.
     #[inline]
     pub(super) fn release_messages(&mut self, shared: &mut Shared) {
-        let client = &mut self.client;
-        while let Some(next) = client.publications.front() {
-            client.released = client.released.max(self.pipeline.seqs().start);
-            if next.seq > client.released {
-                if !matches!(
-                    self.pipeline.get(client.released).map(|entry| &entry.state),
-                    Some(State::Done(_))
-                ) {
-                    return;
-                }
-                client.released += 1;
-                continue;
-            }
-            client.released = client.released.max(next.seq + 1);
+        while let Some(publication) = self.client.publications.next_due(&self.pipeline) {
             // A command whose connection has ended is not executed. What is committed must be published.
-            let publication = client.publications.pop_front();
-            if let Some(publication) = publication.filter(|next| next.reply.is_some() || self.phase != Phase::Ended) {
+            if publication.reply.is_some() || self.phase != Phase::Ended {
                 self.pending += 1;
                 shared.outbox.publish(publication);
             }

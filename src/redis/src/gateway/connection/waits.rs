@@ -3,6 +3,7 @@
 use generation_proto::{Frame, Reply};
 
 use super::{Connection, MAX_RESENDS, Phase};
+use crate::gateway::barrier::Barrier;
 use crate::gateway::calls::{Ending, Owner, Target};
 use crate::gateway::parts::Parts;
 use crate::gateway::pipeline::State;
@@ -71,7 +72,7 @@ impl Connection {
     /// A client that closes its connection while it waits is gone, with the commands that it has sent after that one.
     pub(super) fn advance_blocked(&mut self, shared: &mut Shared) {
         let (first, is_gone) = (self.pipeline.seqs().end, self.phase != Phase::Open);
-        let Some(blocked) = self.client.blocked.as_mut().filter(|_| self.phase != Phase::Ended) else {
+        let (Barrier::Blocked(blocked), false) = (&mut self.client.barrier, self.phase == Phase::Ended) else {
             return;
         };
         self.pipeline.is_gathering = true;
@@ -85,8 +86,9 @@ impl Connection {
     }
 
     pub(super) fn unblock(&mut self, shared: &mut Shared) {
-        if let Some(blocked) = self.client.blocked.take() {
+        if let Barrier::Blocked(blocked) = &self.client.barrier {
             blocked.leave(shared);
+            self.client.barrier = Barrier::None;
             self.pipeline.is_gathering = false;
         }
     }

@@ -82,7 +82,7 @@ impl<'a> Part<'a> {
 
 /// The commands between `MULTI` and `EXEC`.
 #[derive(Debug, Default)]
-pub(in crate::gateway) struct Block {
+pub(super) struct Block {
     commands: Vec<Stored>,
     arguments: usize,
     bytes: usize,
@@ -144,13 +144,13 @@ impl Block {
 
 impl Dispatcher<'_> {
     pub(super) fn watch(&mut self, args: Args<'_>) -> Result<Progress, Error> {
-        let watched = self.client.watches.iter().map(|(key, _)| key.as_slice());
+        let watched = self.client.transaction.watches().iter().map(|(key, _)| key.as_slice());
         let slot = self.common_slot(watched.chain(args.from(1))).ok_or(Error::CROSS_SLOT)?;
         let (client, cx) = (&mut *self.client, self.shared.context);
-        if !client.watches.is_empty() && client.watched_database != client.database {
+        if !client.transaction.watch_in(client.database) {
             return Err(ONE_DATABASE);
         }
-        if client.watches.len() + args.len() - 1 > MAX_WATCHES {
+        if client.transaction.watches().len() + args.len() - 1 > MAX_WATCHES {
             return Err(format!("ERR a connection may watch {MAX_WATCHES} keys").into());
         }
         let steps = args.from(1).map(|key| Ok(Step::new(cx.key(key)?, Action::Get)));
@@ -160,7 +160,7 @@ impl Dispatcher<'_> {
             .frames
             .transaction(client.database, &[], &steps, &cx.limits)?;
         // The next command may be the one that needs the versions.
-        (client.watched_database, client.awaits_idle) = (client.database, true);
+        client.awaits_idle = true;
         Ok(self.request(
             frame.into(),
             Render::Watch(args.from(1).map(<[u8]>::to_vec).collect()),
@@ -169,8 +169,11 @@ impl Dispatcher<'_> {
     }
 
     pub(super) fn exec(&mut self) -> Result<Progress, Error> {
-        let block = self.client.block.take().ok_or(Error::new("ERR EXEC without MULTI"))?;
-        let watches = std::mem::take(&mut self.client.watches);
+        let (block, watches) = self
+            .client
+            .transaction
+            .take()
+            .ok_or(Error::new("ERR EXEC without MULTI"))?;
         if block.is_spoiled {
             return Err(Error::new(
                 "EXECABORT Transaction discarded because of previous errors.",
@@ -183,7 +186,7 @@ impl Dispatcher<'_> {
             self.run_block(&block.commands, &watches)?
         };
         if progress == Progress::Postponed {
-            (self.client.block, self.client.watches) = (Some(block), watches);
+            self.client.transaction.restore(block, watches);
         }
         Ok(progress)
     }
@@ -197,7 +200,8 @@ impl Dispatcher<'_> {
             let added = self.pipeline.get(entries).map(|entry| &entry.state);
             if matches!(added, Some(State::Held(_) | State::HeldJob(_))) {
                 // A block that is aborted selects nothing.
-                (self.client.selecting, self.client.awaits_idle) = (Some(database), true);
+                self.client.transaction.begin_selecting(database);
+                self.client.awaits_idle = true;
             } else {
                 self.client.database = database;
             }
@@ -210,7 +214,7 @@ impl Dispatcher<'_> {
         let (placement, mut database) = (&self.shared.context.routing.placement, self.client.database);
         let watched = watches
             .iter()
-            .map(|(key, _)| placement.slot_of(self.client.watched_database, key));
+            .map(|(key, _)| placement.slot_of(self.client.transaction.watched_database(), key));
         let of_commands = commands.iter().filter_map(|Stored { command, args }| {
             if *command == Command::Select {
                 database = selected(args.args()).unwrap_or(database);
@@ -262,7 +266,7 @@ impl Dispatcher<'_> {
             Part::Command(_, database, _) if !part.steps().is_empty() => Some(*database),
             _ => None,
         });
-        let watched = watches.first().map(|_| self.client.watched_database);
+        let watched = watches.first().map(|_| self.client.transaction.watched_database());
         let database = watched.or_else(|| databases.next()).unwrap_or_default();
         let is_in_one_database = databases.all(|other| other == database);
         if is_steps
@@ -284,7 +288,11 @@ impl Dispatcher<'_> {
     }
 
     fn unit(&self, parts: &[Part<'_>], watches: &[Watch]) -> Unit {
-        let mut unit = Unit::block(self.client.database, self.client.watched_database, watches);
+        let mut unit = Unit::block(
+            self.client.database,
+            self.client.transaction.watched_database(),
+            watches,
+        );
         for part in parts {
             match part {
                 Part::Command(stored, ..) | Part::Keyspace(stored) => unit.add_command(stored.args.args()),

@@ -9,7 +9,7 @@ use std::fmt::Write as _;
 use generation_proto::limits::SLOTS;
 use generation_proto::slot::slot_of;
 
-use super::{Block, Dispatcher, Progress, only_slot};
+use super::{Dispatcher, Progress, only_slot};
 use crate::command::{Command, Kind, Word};
 use crate::gateway::discovery::run_id;
 use crate::gateway::shared::Shared;
@@ -66,7 +66,7 @@ impl Dispatcher<'_> {
     /// Redirects a cluster client's command, if another node leads its slot.
     pub(super) fn redirect(&mut self, command: Command, args: Args<'_>) -> Option<Progress> {
         // The keys that it watches are known only here.
-        if !self.shared.discovery.is_known() || !self.client.watches.is_empty() {
+        if !self.shared.discovery.is_known() || !self.client.transaction.watches().is_empty() {
             return None;
         }
         if (self.client.reads_anywhere && command.spec().kind == Kind::Read)
@@ -84,7 +84,7 @@ impl Dispatcher<'_> {
         }
         let moved = Error::from(format!("MOVED {slot} {endpoint}"));
         self.shared.counters.redirects += 1;
-        self.client.block.iter_mut().for_each(Block::spoil);
+        self.client.transaction.spoil();
         Some(self.reply(&moved.into()))
     }
 }

@@ -76,7 +76,7 @@ pub(super) fn auth(cx: &mut Dispatcher<'_>, args: Args<'_>) -> Result<Value<'sta
 }
 
 pub(super) fn reset(cx: &mut Dispatcher<'_>) -> Value<'static> {
-    cx.client.clear();
+    cx.client.transaction.clear();
     if cx.client.identity.is_some() {
         cx.client.anonymous_since = cx.shared.now;
         cx.client.identity = cx.host.authenticate(cx.client.id, None).ok().map(Into::into);

@@ -45,7 +45,7 @@ impl Dispatcher<'_> {
         let mut messages = Vec::with_capacity(len + 16);
         message.encode(&mut messages);
         let seq = self.open_entry(len);
-        self.client.publications.push_back(Publication {
+        self.client.publications.add(Publication {
             connection: id,
             seq,
             messages,
@@ -174,8 +174,8 @@ impl Dispatcher<'_> {
         if self.awaits_feeds(notified)? || (wants_events && self.awaits_topology()) {
             return Ok(Progress::Postponed);
         }
-        if wants_events && self.client.masters.is_none() {
-            self.client.masters = Some(Box::new(Masters::new(self.shared)));
+        if wants_events {
+            self.client.subscriptions.follow_masters(|| Masters::new(self.shared));
         }
         for (name, reach) in args.from(1).zip(reaches) {
             self.shared.registry.add((id, &identity), topic, name, reach);
@@ -266,8 +266,7 @@ impl Dispatcher<'_> {
 
     fn note_subscriptions(&mut self) {
         let own = self.shared.registry.subscribers().get(&self.client.id);
-        self.client.subscription_bytes = own.map_or(0, |own| own.bytes);
-        self.client.masters.take_if(|_| own.is_none());
+        self.client.subscriptions.resize(own.map_or(0, |own| own.bytes));
         self.shared.show_subscribers();
     }
 }

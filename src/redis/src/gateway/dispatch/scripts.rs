@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use super::{Dispatcher, Progress};
 use crate::command::{Command, Word, counted_keys};
+use crate::gateway::barrier::Barrier;
 use crate::parser::Args;
 use crate::script::{Script, ScriptOwner, Sharing};
 use crate::value::{Error, Value};
@@ -102,7 +103,7 @@ impl Dispatcher<'_> {
     fn share(&mut self, message: &Sharing, reply: Option<Value<'static>>) -> bool {
         let is_sent = self.host.share(self.client.id, message);
         if is_sent {
-            self.client.sharing = Some(Box::new(AfterSharing { reply }));
+            self.client.barrier = Barrier::Sharing(reply.map(Box::new));
         }
         is_sent
     }
@@ -119,11 +120,4 @@ impl Dispatcher<'_> {
     fn owner(&self) -> ScriptOwner {
         ScriptOwner::of(self.client.identity.as_deref())
     }
-}
-
-/// What a connection does when the other nodes have answered.
-#[derive(Debug)]
-pub(in crate::gateway) struct AfterSharing {
-    /// `None`: its command is offered again.
-    pub(in crate::gateway) reply: Option<Value<'static>>,
 }

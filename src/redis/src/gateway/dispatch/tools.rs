@@ -73,9 +73,9 @@ impl Client {
         let [name, library, version] = &self.labels;
         let [channels, patterns, shard_channels] = Topic::ALL.map(|topic| shared.registry.count(self.id, topic));
         let flags = [
-            (self.subscription_bytes > 0, "P"),
-            (self.block.is_some(), "x"),
-            (self.blocked.is_some(), "b"),
+            (self.subscriptions.any(), "P"),
+            (self.transaction.block().is_some(), "x"),
+            (self.barrier.is_blocked(), "b"),
         ];
         let flags: String = flags
             .iter()
@@ -91,8 +91,8 @@ impl Client {
             idle.as_secs(),
             if flags.is_empty() { "N" } else { &flags },
             self.database,
-            self.block.as_ref().map_or(-1, |block| block.len().cast_signed()),
-            self.watches.len(),
+            self.transaction.block().map_or(-1, |block| block.len().cast_signed()),
+            self.transaction.watches().len(),
             self.last_command.map_or("NULL", |command| command.spec().name),
             self.identity.as_deref().unwrap_or_default(),
             protocol as u8,

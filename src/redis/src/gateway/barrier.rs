@@ -1,0 +1,49 @@
+//! The command that a connection's later commands wait for.
+
+use super::blocked::Blocked;
+use super::gather::Gather;
+use super::tasks::Task;
+use crate::value::Value;
+
+/// See the module.
+#[derive(Debug)]
+pub(super) enum Barrier {
+    None,
+    /// It runs key by key.
+    Gather(Box<Gather>),
+    /// It visits many shards.
+    Task(Box<Task>),
+    Blocked(Box<Blocked>),
+    /// It waits for other nodes' script caches, and then gets this reply. Without one, it is offered again.
+    Sharing(Option<Box<Value<'static>>>),
+}
+
+impl Barrier {
+    /// The memory that it holds, in bytes.
+    #[inline]
+    pub(super) fn size(&self) -> usize {
+        match self {
+            Self::None | Self::Sharing(_) => 0,
+            Self::Gather(gather) => gather.size(),
+            Self::Task(task) => task.size(),
+            Self::Blocked(blocked) => blocked.size(),
+        }
+    }
+
+    #[inline]
+    pub(super) const fn is_blocked(&self) -> bool {
+        matches!(self, Self::Blocked(_))
+    }
+
+    /// Ends it, and returns what it was.
+    pub(super) const fn take(&mut self) -> Self {
+        std::mem::replace(self, Self::None)
+    }
+
+    /// Ends it because its connection has ended, unless others must be told of that or still answer it.
+    pub(super) fn cancel(&mut self) {
+        if matches!(self, Self::Gather(_) | Self::Task(_)) {
+            *self = Self::None;
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! The state that a client's commands build.
+
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::time::Instant;
+
+use super::transaction::Transaction;
+use crate::command::Command;
+use crate::gateway::barrier::Barrier;
+use crate::gateway::calls::ConnectionId;
+use crate::gateway::subscriber::{Publications, Subscriptions};
+
+/// See the module.
+#[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
+pub(in crate::gateway) struct Client {
+    pub(in crate::gateway) id: ConnectionId,
+    /// Its id in replies, which is unique on the node.
+    pub(in crate::gateway) number: u64,
+    pub(in crate::gateway) remote: SocketAddr,
+    pub(in crate::gateway) since: Instant,
+    /// It is connected to the Redis Cluster port.
+    pub(in crate::gateway) is_cluster: bool,
+    pub(in crate::gateway) identity: Option<Rc<str>>,
+    pub(in crate::gateway) anonymous_since: Instant,
+    pub(in crate::gateway) subscriptions: Subscriptions,
+    pub(in crate::gateway) publications: Publications,
+    pub(in crate::gateway) transaction: Transaction,
+    pub(in crate::gateway) barrier: Barrier,
+    pub(in crate::gateway) database: u8,
+    /// The command that is being timed, the end of its entries, and its start.
+    pub(in crate::gateway) timed: Option<(Command, u64, Instant)>,
+    /// A broadcast has started and is not yet in its connection's `pending`.
+    pub(in crate::gateway) has_asked: bool,
+    /// Other nodes have been asked for the scripts of its next command.
+    pub(in crate::gateway) has_fetched: bool,
+    /// Its next command waits until all earlier ones are answered.
+    pub(in crate::gateway) awaits_idle: bool,
+    /// Its next command waits for the next tick: its credentials were refused, its database's placement is changing, or the nodes'
+    /// addresses are not known yet.
+    pub(in crate::gateway) is_throttled: bool,
+    /// Since when its next command has waited for its database's placement to change.
+    pub(super) awaits_placement_since: Option<Instant>,
+    /// It has sent `READONLY`, so its reads are not redirected.
+    pub(super) reads_anywhere: bool,
+    /// It has authenticated under the user name `sentinel`.
+    pub(super) is_sentinel: bool,
+    pub(super) last_command: Option<Command>,
+    /// What `CLIENT SETNAME` and `CLIENT SETINFO` set: its name, and its library's name and version.
+    pub(super) labels: [String; 3],
+}
+
+impl Client {
+    pub(in crate::gateway) fn new(id: ConnectionId, number: u64, remote: SocketAddr, now: Instant) -> Self {
+        Self {
+            id,
+            number,
+            remote,
+            since: now,
+            is_cluster: false,
+            identity: None,
+            anonymous_since: now,
+            subscriptions: Subscriptions::default(),
+            publications: Publications::default(),
+            transaction: Transaction::default(),
+            barrier: Barrier::None,
+            database: 0,
+            timed: None,
+            has_asked: false,
+            has_fetched: false,
+            awaits_idle: false,
+            is_throttled: false,
+            awaits_placement_since: None,
+            reads_anywhere: false,
+            is_sentinel: false,
+            last_command: None,
+            labels: Default::default(),
+        }
+    }
+
+    /// Whether a barrier is running.
+    #[inline]
+    pub(in crate::gateway) const fn is_busy(&self) -> bool {
+        !matches!(self.barrier, Barrier::None)
+    }
+
+    /// The memory that it holds, in bytes.
+    #[inline]
+    pub(in crate::gateway) fn size(&self) -> usize {
+        self.transaction.size() + self.barrier.size() + self.subscriptions.size()
+    }
+}

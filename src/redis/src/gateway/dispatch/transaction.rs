@@ -1,0 +1,104 @@
+//! What `WATCH` and `MULTI` build up until `EXEC`.
+
+use super::block::Block;
+use crate::job::program::Watch;
+use crate::value::Value;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(in crate::gateway) struct Transaction {
+    block: Option<Block>,
+    /// The watched keys, which are all in one slot of one database.
+    watches: Vec<Watch>,
+    watched_database: u8,
+    /// The database that the connection's last entry, a block, selects if it is executed.
+    selecting: Option<u8>,
+}
+
+impl Transaction {
+    /// Starts a block.
+    pub(super) fn begin(&mut self) {
+        self.block = Some(Block::default());
+    }
+
+    /// The commands since `MULTI`.
+    pub(super) const fn block(&self) -> Option<&Block> {
+        self.block.as_ref()
+    }
+
+    #[inline]
+    pub(super) const fn block_mut(&mut self) -> Option<&mut Block> {
+        self.block.as_mut()
+    }
+
+    /// Makes `EXEC` refuse the block, if there is one.
+    pub(super) fn spoil(&mut self) {
+        self.block.iter_mut().for_each(Block::spoil);
+    }
+
+    /// Takes the block and the watches for `EXEC`. Without a block, the watches stay.
+    pub(super) fn take(&mut self) -> Option<(Block, Vec<Watch>)> {
+        Some((self.block.take()?, std::mem::take(&mut self.watches)))
+    }
+
+    /// Undoes [`Transaction::take`] for an `EXEC` that is offered again.
+    pub(super) fn restore(&mut self, block: Block, watches: Vec<Watch>) {
+        (self.block, self.watches) = (Some(block), watches);
+    }
+
+    /// Drops the block and the watches.
+    pub(in crate::gateway) fn clear(&mut self) {
+        (self.block, self.watches) = Default::default();
+    }
+
+    pub(super) fn watches(&self) -> &[Watch] {
+        &self.watches
+    }
+
+    pub(super) const fn watched_database(&self) -> u8 {
+        self.watched_database
+    }
+
+    /// Chooses the database of the next watches. Returns `false` if keys of another one are watched.
+    pub(super) const fn watch_in(&mut self, database: u8) -> bool {
+        if self.watches.is_empty() {
+            self.watched_database = database;
+        }
+        self.watched_database == database
+    }
+
+    /// Notes the versions of watched keys. The first `WATCH` of a key counts.
+    pub(in crate::gateway) fn watch<'k>(&mut self, versions: impl Iterator<Item = (&'k Vec<u8>, u64)>) {
+        for (key, version) in versions {
+            if self.watches.iter().all(|(watched, _)| watched != key) {
+                self.watches.push((key.clone(), version));
+            }
+        }
+    }
+
+    /// Notes that the block which has just started selects a database.
+    pub(super) const fn begin_selecting(&mut self, database: u8) {
+        self.selecting = Some(database);
+    }
+
+    #[inline]
+    pub(in crate::gateway) const fn is_selecting(&self) -> bool {
+        self.selecting.is_some()
+    }
+
+    /// Takes the reply to that block. Returns its database, unless it was aborted.
+    #[cold]
+    pub(in crate::gateway) fn end_selecting(&mut self, reply: &Value<'_>) -> Option<u8> {
+        let was_executed = match reply {
+            Value::Encoded(bytes) => matches!(bytes[..], [b'*', b'0'..=b'9', ..]),
+            other => matches!(other, Value::Array(_)),
+        };
+        self.selecting.take().filter(|_| was_executed)
+    }
+
+    /// The memory that it holds, in bytes.
+    #[inline]
+    pub(super) fn size(&self) -> usize {
+        self.block.as_ref().map_or(0, Block::size) + self.watches.iter().map(|(key, _)| key.len()).sum::<usize>()
+    }
+}

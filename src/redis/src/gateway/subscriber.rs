@@ -1,0 +1,95 @@
+//! What a connection keeps as a subscriber and as a publisher. The names that it subscribes to are in the [registry](super::registry).
+
+use std::collections::VecDeque;
+
+use super::events::Masters;
+use super::outbox::Publication;
+use super::pipeline::{Pipeline, State};
+
+/// A connection as a subscriber.
+#[derive(Debug, Default)]
+pub(super) struct Subscriptions {
+    /// Their memory; 0 if there are none.
+    bytes: usize,
+    /// `Some` if it subscribes to a Sentinel's events.
+    masters: Option<Box<Masters>>,
+    /// The end of the entries that are messages. They wait there behind a reply that must come first.
+    parked_end: u64,
+}
+
+impl Subscriptions {
+    #[inline]
+    pub(super) const fn any(&self) -> bool {
+        self.bytes > 0
+    }
+
+    /// Their memory, in bytes.
+    #[inline]
+    pub(super) const fn size(&self) -> usize {
+        self.bytes
+    }
+
+    /// Takes over the registry's figure after a change.
+    pub(super) fn resize(&mut self, bytes: usize) {
+        self.bytes = bytes;
+        self.masters.take_if(|_| bytes == 0);
+    }
+
+    /// Starts to follow a Sentinel's events, unless it does.
+    pub(super) fn follow_masters(&mut self, current: impl FnOnce() -> Masters) {
+        self.masters.get_or_insert_with(|| Box::new(current()));
+    }
+
+    pub(super) fn masters(&mut self) -> Option<&mut Masters> {
+        self.masters.as_deref_mut()
+    }
+
+    pub(super) const fn follows_masters(&self) -> bool {
+        self.masters.is_some()
+    }
+
+    /// Notes that the pipeline's last entry is a message.
+    pub(super) fn note_parked(&mut self, pipeline: &Pipeline) {
+        self.parked_end = pipeline.seqs().end;
+    }
+
+    /// Whether messages wait in the pipeline.
+    pub(super) fn has_parked(&self, pipeline: &Pipeline) -> bool {
+        self.parked_end > pipeline.seqs().start
+    }
+}
+
+/// A connection's messages that wait for its earlier commands.
+#[derive(Debug, Default)]
+pub(super) struct Publications {
+    /// In the order of their entries.
+    waiting: VecDeque<Publication>,
+    /// The first entry that is not known to be out of their way.
+    released: u64,
+}
+
+impl Publications {
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    pub(super) fn add(&mut self, publication: Publication) {
+        let place = self.waiting.partition_point(|other| other.seq <= publication.seq);
+        self.waiting.insert(place, publication);
+    }
+
+    /// Takes the first publication, if every earlier entry is answered or has left as one.
+    pub(super) fn next_due(&mut self, pipeline: &Pipeline) -> Option<Publication> {
+        let seq = self.waiting.front()?.seq;
+        self.released = self.released.max(pipeline.seqs().start);
+        while self.released < seq {
+            if !matches!(pipeline.get(self.released)?.state, State::Done(_)) {
+                return None;
+            }
+            self.released += 1;
+        }
+        self.released = self.released.max(seq + 1);
+        self.waiting.pop_front()
+    }
+}
