@@ -111,6 +111,21 @@ pub trait Keyspace {
     fn copy(&mut self, from: usize, to: usize, is_move: bool) -> Result<(), String>;
 }
 
+/// An end of a collection: the left one of a list, the lowest scores and the oldest entries are its front.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum End {
+    Front,
+    Back,
+}
+
+/// How sets or sorted sets are combined.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Operation {
+    Union,
+    Intersection,
+    Difference,
+}
+
 /// A command's function.
 pub(crate) type Handler = fn(&mut Call<'_>) -> Outcome;
 
@@ -157,22 +172,33 @@ pub struct Setting {
 /// One command while it runs.
 pub(crate) struct Call<'a> {
     keys: &'a mut dyn Keyspace,
+    /// The command's name, for errors.
+    name: &'static str,
     args: Args<'a>,
     setting: Setting,
     /// In Lua instructions.
     pub(crate) work: Cell<usize>,
     pub(crate) has_edited: bool,
+    /// The keys on which it has had its optional effect, which has an event of its own: a trim by `XADD`, or a new consumer.
+    pub(crate) noted: Vec<usize>,
 }
 
 impl<'a> Call<'a> {
-    pub(crate) fn new(keys: &'a mut dyn Keyspace, args: Args<'a>, setting: Setting) -> Self {
+    pub(crate) fn new(keys: &'a mut dyn Keyspace, name: &'static str, args: Args<'a>, setting: Setting) -> Self {
         Self {
             keys,
+            name,
             args,
             setting,
             work: Cell::new(0),
             has_edited: false,
+            noted: Vec::new(),
         }
+    }
+
+    /// A call that is no command's.
+    pub(crate) fn bare(keys: &'a mut dyn Keyspace, setting: Setting) -> Self {
+        Self::new(keys, "", Args::new(&[], &[]), setting)
     }
 
     /// The stored elements of a key that must be of this kind, or absent.
@@ -310,19 +336,24 @@ impl<'a> Call<'a> {
     }
 
     fn arity(&self) -> Error {
-        Error::arity(self.word(0).as_str())
+        Error::arity(self.name)
     }
 
-    /// The arguments of `LMPOP`, `ZMPOP` and their blocking forms, whose two ends are called so. Returns the number of keys, whether the
-    /// second end is meant, and the count.
-    fn multi_pop(&self, ends: [&str; 2]) -> Result<(usize, bool, u64), Error> {
-        let at = if self.word(0).as_str().starts_with('b') { 2 } else { 1 };
+    /// The end that an argument names, if the two are called so.
+    fn end(&self, index: usize, [front, back]: [&str; 2]) -> Result<End, Error> {
+        match self.word(index).as_str() {
+            word if word == front => Ok(End::Front),
+            word if word == back => Ok(End::Back),
+            _ => Err(Error::SYNTAX),
+        }
+    }
+
+    /// The arguments of `LMPOP`, `ZMPOP` and their blocking forms, whose two ends are called so. Returns the positions of the keys, the
+    /// end and the count.
+    fn multi_pop(&self, ends: [&str; 2], has_timeout: bool) -> Result<(Range<usize>, End, u64), Error> {
+        let at = 1 + usize::from(has_timeout);
         let keys = at_least(1, self.args.at(at), "ERR numkeys should be greater than 0")? as usize;
-        let end = self.word((at + 1).saturating_add(keys));
-        let end = ends
-            .iter()
-            .position(|name| *name == end.as_str())
-            .ok_or(Error::SYNTAX)?;
+        let end = self.end((at + 1).saturating_add(keys), ends)?;
         let (mut count, mut rest) = (None, self.args.from(at + keys + 2));
         while let Some(option) = rest.next() {
             let value = rest
@@ -334,10 +365,10 @@ impl<'a> Call<'a> {
                 "ERR count should be greater than 0",
             )?);
         }
-        if at == 2 {
+        if has_timeout {
             timeout(self.args.at(1))?;
         }
-        Ok((keys, end == 1, count.unwrap_or(1)))
+        Ok((at + 1..at + 1 + keys, end, count.unwrap_or(1)))
     }
 }
 

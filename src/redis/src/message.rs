@@ -30,25 +30,6 @@ pub(crate) struct Message<'a> {
     pub(crate) payload: &'a [u8],
 }
 
-impl Command {
-    pub(crate) const fn publishes(self) -> bool {
-        matches!(self, Self::Publish | Self::Spublish)
-    }
-
-    /// Whether it changes a connection's subscriptions.
-    pub(crate) const fn subscribes(self) -> bool {
-        matches!(
-            self,
-            Self::Subscribe
-                | Self::Psubscribe
-                | Self::Ssubscribe
-                | Self::Unsubscribe
-                | Self::Punsubscribe
-                | Self::Sunsubscribe
-        )
-    }
-}
-
 impl<'a> Message<'a> {
     /// The message of `PUBLISH` or `SPUBLISH`.
     pub(crate) fn new(command: Command, args: Args<'a>, database: u8, max_bytes: usize) -> Result<Self, Error> {

@@ -95,6 +95,11 @@ impl<'a> Args<'a> {
         (index..self.len()).map(move |index| self.at(index))
     }
 
+    /// All but the first `count`.
+    pub(crate) fn without(self, count: usize) -> Self {
+        Self::new(self.bytes, &self.spans[count..])
+    }
+
     pub(crate) fn owned(self) -> OwnedArgs {
         OwnedArgs {
             bytes: self.bytes.to_vec(),

@@ -267,9 +267,9 @@ impl Field {
 }
 
 /// `BITFIELD` and `BITFIELD_RO`.
-pub(crate) fn fields(call: &mut Call<'_>) -> Outcome {
+pub(crate) fn fields(call: &mut Call<'_>, may_write: bool) -> Outcome {
     let fields = Field::all(call)?;
-    if call.word(0).as_str() == "bitfield_ro" && fields.iter().any(|field| field.change.is_some()) {
+    if !may_write && fields.iter().any(|field| field.change.is_some()) {
         return Err(Error::new("ERR BITFIELD_RO only supports the GET subcommand"));
     }
     let string = string(call, 0)?.unwrap_or_default();

@@ -11,11 +11,8 @@ use crate::word::{Word, database, integer};
 /// The longest string that Redis keeps with its header.
 const EMBEDDED_BYTES: usize = 44;
 
-/// The database that a `COPY` or a `MOVE` names, and whether it replaces what is there.
-fn options(args: Args<'_>, is_move: bool) -> Result<(Option<u8>, bool), Error> {
-    if is_move {
-        return Ok((Some(database(args.get(2).unwrap_or_default())?), false));
-    }
+/// The database that a `COPY` names, and whether it replaces what is there.
+fn options(args: Args<'_>) -> Result<(Option<u8>, bool), Error> {
     let (mut options, mut rest) = ((None, false), args.from(3));
     while let Some(option) = rest.next() {
         match Word::new(option).as_str() {
@@ -27,17 +24,25 @@ fn options(args: Args<'_>, is_move: bool) -> Result<(Option<u8>, bool), Error> {
     Ok(options)
 }
 
-/// The database that a command writes to, if it is a `COPY` or a `MOVE` that names one.
-#[inline]
-pub(crate) fn target_database(args: Args<'_>) -> Option<u8> {
-    let is_move = args.at(0).eq_ignore_ascii_case(b"move");
-    (is_move || args.at(0).eq_ignore_ascii_case(b"copy")).then(|| options(args, is_move).ok()?.0)?
+pub(crate) fn database_of_copy(args: Args<'_>) -> Option<u8> {
+    options(args).ok()?.0
 }
 
-/// `COPY` and `MOVE`.
+pub(crate) fn database_of_move(args: Args<'_>) -> Option<u8> {
+    database(args.at(2)).ok()
+}
+
 pub(crate) fn copy(call: &mut Call<'_>) -> Outcome {
-    let (args, is_move) = (call.args, call.word(0).as_str() == "move");
-    let (target, replaces) = options(args, is_move)?;
+    transfer(call, options(call.args)?, false)
+}
+
+/// `MOVE`.
+pub(crate) fn relocate(call: &mut Call<'_>) -> Outcome {
+    transfer(call, (Some(database(call.args.at(2))?), false), true)
+}
+
+fn transfer(call: &mut Call<'_>, (target, replaces): (Option<u8>, bool), is_move: bool) -> Outcome {
+    let args = call.args;
     if target.is_none_or(|target| target == call.setting.database) && (is_move || args.at(1) == args.at(2)) {
         return Err(Error::new("ERR source and destination objects are the same"));
     }

@@ -3,29 +3,29 @@
 use generation_proto::collection::Kind::List;
 
 use super::{
-    Call, Element, MAX_SCANNED, Outcome, Shape, at_least, count, end_of, handled, indexes, positive, ranged, ranks,
-    reply, timeout, too_many,
+    Call, Element, End, MAX_SCANNED, Outcome, Shape, at_least, count, end_of, handled, indexes, positive, ranged,
+    ranks, reply, timeout, too_many,
 };
 use crate::value::{Error, Value};
 use crate::word::{Word, integer};
 
 const ENDS: [&str; 2] = ["left", "right"];
 
-/// Whether a command's name, without the `B` of a blocking form, is that of the right end.
-fn is_right(call: &Call<'_>) -> bool {
-    call.word(0).as_str().trim_start_matches('b').starts_with('r')
+/// `LPUSHX` and `RPUSHX`.
+pub(crate) fn push_if_present(call: &mut Call<'_>, end: End) -> Outcome {
+    if call.count(0, List)? == 0 {
+        count(0)
+    } else {
+        push(call, end)
+    }
 }
 
-/// `LPUSH`, `RPUSH`, and their forms that need a list to be there.
-pub(crate) fn push(call: &mut Call<'_>) -> Outcome {
+pub(crate) fn push(call: &mut Call<'_>, end: End) -> Outcome {
     let len = call.count(0, List)?;
-    if len == 0 && call.word(0).as_str().ends_with('x') {
-        return count(0);
-    }
     let mut added: Vec<Element<'_>> = call.args.from(2).map(|value| (&[][..], value)).collect();
     added.iter().try_for_each(|(_, value)| call.check_len(value.len()))?;
-    let at = if is_right(call) { len } else { 0 };
-    if !is_right(call) {
+    let at = if end == End::Back { len } else { 0 };
+    if end == End::Front {
         added.reverse();
     }
     call.splice(0, List, at..at, &added)?;
@@ -46,11 +46,11 @@ fn take(
     Ok(values)
 }
 
-pub(crate) fn pop(call: &mut Call<'_>) -> Outcome {
+pub(crate) fn pop(call: &mut Call<'_>, end: End) -> Outcome {
     if call.args.len() > 3 {
         return Err(call.arity());
     }
-    let (wanted, is_right) = (call.args.get(2).map(positive).transpose()?, is_right(call));
+    let (wanted, is_right) = (call.args.get(2).map(positive).transpose()?, end == End::Back);
     reply(match (call.count(0, List)?, wanted) {
         (0, Some(_)) => Value::NilArray,
         (len, Some(wanted)) => Value::Array(take(call, (0, len), wanted, is_right)?),
@@ -65,8 +65,8 @@ fn first_list(call: &Call<'_>, keys: usize) -> Result<Option<(usize, u64)>, Erro
 }
 
 /// `BLPOP` and `BRPOP`.
-pub(crate) fn pop_any(call: &mut Call<'_>) -> Outcome {
-    let (args, is_right) = (call.args, is_right(call));
+pub(crate) fn pop_any(call: &mut Call<'_>, end: End) -> Outcome {
+    let (args, is_right) = (call.args, end == End::Back);
     timeout(args.at(args.len() - 1))?;
     let Some(list) = first_list(call, args.len() - 2)? else {
         return reply(Value::NilArray);
@@ -77,35 +77,27 @@ pub(crate) fn pop_any(call: &mut Call<'_>) -> Outcome {
 }
 
 /// `LMPOP` and `BLMPOP`.
-pub(crate) fn pop_many(call: &mut Call<'_>) -> Outcome {
-    let (keys, is_right, wanted) = call.multi_pop(ENDS)?;
-    let Some(list) = first_list(call, keys)? else {
+pub(crate) fn pop_many(call: &mut Call<'_>, has_timeout: bool) -> Outcome {
+    let (keys, end, wanted) = call.multi_pop(ENDS, has_timeout)?;
+    let Some(list) = first_list(call, keys.len())? else {
         return reply(Value::NilArray);
     };
-    let key = call
-        .args
-        .at(list.0 + if call.word(0).as_str() == "lmpop" { 2 } else { 3 });
+    let key = Value::bulk(call.args.at(keys.start + list.0));
     reply(Value::Array(vec![
-        Value::bulk(key),
-        Value::Array(take(call, list, wanted, is_right)?),
+        key,
+        Value::Array(take(call, list, wanted, end == End::Back)?),
     ]))
 }
 
-/// `LMOVE`, `RPOPLPUSH` and their blocking forms.
-pub(crate) fn transfer(call: &mut Call<'_>) -> Outcome {
-    let (args, name) = (call.args, call.word(0));
-    let end = |at| {
-        ENDS.iter()
-            .position(|end| *end == call.word(at).as_str())
-            .map(|end| end == 1)
+/// `LMOVE`, `RPOPLPUSH` and their blocking forms. Without `ends`, the arguments name them.
+pub(crate) fn transfer(call: &mut Call<'_>, ends: Option<(End, End)>, has_timeout: bool) -> Outcome {
+    let args = call.args;
+    let (from, to) = match ends {
+        Some(ends) => ends,
+        None => (call.end(3, ENDS)?, call.end(4, ENDS)?),
     };
-    let ends = if name.as_str().ends_with("move") {
-        end(3).zip(end(4))
-    } else {
-        Some((true, false))
-    };
-    let (from_right, to_right) = ends.ok_or(Error::SYNTAX)?;
-    if name.as_str().starts_with('b') {
+    let (from_right, to_right) = (from == End::Back, to == End::Back);
+    if has_timeout {
         timeout(args.at(args.len() - 1))?;
     }
     if call.count(0, List)? == 0 {

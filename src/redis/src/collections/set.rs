@@ -3,19 +3,14 @@
 use generation_proto::collection::Kind::Set;
 
 use super::members::{self, Scanned, member_of, name_of};
-use super::{Call, MAX_HANDLED, Outcome, Shape, at_least, count, handled, positive, ranged, reply, too_many};
+use super::{
+    Call, MAX_HANDLED, Operation, Outcome, Shape, at_least, count, handled, positive, ranged, reply, too_many,
+};
 use crate::value::{Error, Value};
 use crate::word::{Word, integer};
 
 /// Searches of one intersection or difference.
 const MAX_SEARCHES: u64 = 4 * MAX_HANDLED;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Operation {
-    Union,
-    Intersection,
-    Difference,
-}
 
 fn has(call: &Call<'_>, key: usize, member: &[u8]) -> bool {
     call.search(key, &name_of(&[], member)).1.is_some()
@@ -166,20 +161,12 @@ fn combine<'s>(
         .ok_or_else(|| too_many(MAX_SEARCHES))
 }
 
-fn operation(call: &Call<'_>) -> Operation {
-    match call.word(0).as_str() {
-        "sunion" | "sunionstore" => Operation::Union,
-        "sinter" | "sinterstore" => Operation::Intersection,
-        _ => Operation::Difference,
-    }
-}
-
 /// `SUNION`, `SINTER` and `SDIFF`.
-pub(crate) fn combined(call: &mut Call<'_>) -> Outcome {
+pub(crate) fn combined(call: &mut Call<'_>, operation: Operation) -> Outcome {
     if call.args.len() == 2 {
         return all(call);
     }
-    let names = combine(call, 0..call.args.len() - 1, operation(call), u64::MAX)?;
+    let names = combine(call, 0..call.args.len() - 1, operation, u64::MAX)?;
     call.admit(names.iter().map(|name| name.len()))?;
     reply(Value::Set(
         names.into_iter().map(|name| Value::bulk(member_of(name))).collect(),
@@ -187,8 +174,8 @@ pub(crate) fn combined(call: &mut Call<'_>) -> Outcome {
 }
 
 /// Their forms that store.
-pub(crate) fn store(call: &mut Call<'_>) -> Outcome {
-    let names = combine(call, 1..call.args.len() - 1, operation(call), u64::MAX)?;
+pub(crate) fn store(call: &mut Call<'_>, operation: Operation) -> Outcome {
+    let names = combine(call, 1..call.args.len() - 1, operation, u64::MAX)?;
     call.admit(names.iter().map(|name| name.len()))?;
     let elements: Vec<_> = names.into_iter().map(|name| (name.to_vec(), Vec::new())).collect();
     call.store(0, Set, &elements)?;

@@ -11,7 +11,7 @@ use std::ops::Range;
 use generation_proto::collection::Kind::Stream;
 use generation_proto::collection::stream::{Fields, Id, Record, STATE, State, entry_name};
 
-use super::{Call, Outcome, Shape, count, ranged, reply};
+use super::{Call, End, Outcome, Shape, count, ranged, reply};
 use crate::value::{Error, Value};
 use crate::word::integer;
 
@@ -220,7 +220,9 @@ pub(crate) fn add(call: &mut Call<'_>) -> Outcome {
     let (name, value) = Record::State(state).encode();
     let added = [(&entry_name(id)[..], &fields[..]), (&name[..], &value[..])];
     call.splice(0, Stream, len..len + u64::from(head.is_some()), &added)?;
-    options.apply(call, len + 1)?;
+    if options.apply(call, len + 1)? > 0 {
+        call.noted.push(0);
+    }
     reply(shown(id))
 }
 
@@ -234,8 +236,8 @@ pub(crate) fn len(call: &mut Call<'_>) -> Outcome {
 }
 
 /// `XRANGE` and `XREVRANGE`.
-pub(crate) fn range(call: &mut Call<'_>) -> Outcome {
-    let (args, is_backwards) = (call.args, call.word(0).as_str() == "xrevrange");
+pub(crate) fn range(call: &mut Call<'_>, from: End) -> Outcome {
+    let (args, is_backwards) = (call.args, from == End::Back);
     let (first, last) = if is_backwards { (3, 2) } else { (2, 3) };
     let (bounds, mut most) = (
         (parse_bound(args.at(first), false)?, parse_bound(args.at(last), true)?),

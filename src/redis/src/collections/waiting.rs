@@ -72,7 +72,7 @@ pub fn is_shared(condition: &[u8]) -> bool {
 
 /// Whether a condition holds for the first key. One that cannot be read does, so that its client learns why.
 pub fn holds(condition: &[u8], keys: &mut dyn Keyspace, setting: Setting) -> bool {
-    let call = Call::new(keys, Args::new(&[], &[]), setting);
+    let call = Call::bare(keys, setting);
     let has_entry_after = |id: Id| matches!(Head::of(&call, 0), Ok(Some(head)) if head.top_id(&call, 0) > id);
     match condition {
         [LIST] => matches!(call.keys.held(0), Held::Collection(Kind::List, _)),

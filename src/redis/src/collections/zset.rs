@@ -10,7 +10,7 @@ use generation_proto::collection::Kind::SortedSet;
 use generation_proto::collection::{BY_MEMBER, BY_SCORE, score_of, sortable};
 
 use super::members::{self, Scanned, name_of};
-use super::{Call, Outcome, count, end_of, positive, reply, timeout};
+use super::{Call, End, Outcome, count, end_of, positive, reply, timeout};
 use crate::number::{format_f64, parse_f64};
 use crate::value::{Error, Value};
 
@@ -104,8 +104,8 @@ fn flat(members: Vec<Scored>) -> Vec<Value<'static>> {
 }
 
 #[expect(clippy::float_cmp, reason = "a score has changed unless it is the same number")]
-pub(crate) fn add(call: &mut Call<'_>) -> Outcome {
-    let (args, is_incrby) = (call.args, call.word(0).as_str() == "zincrby");
+pub(crate) fn add(call: &mut Call<'_>, is_incrby: bool) -> Outcome {
+    let args = call.args;
     let (mut flags, mut at) = ([false, false, false, false, false, is_incrby], 2);
     while let Some(flag) = ["nx", "xx", "gt", "lt", "ch", "incr"]
         .iter()
@@ -188,7 +188,7 @@ pub(crate) fn get_many(call: &mut Call<'_>) -> Outcome {
 }
 
 /// `ZRANK` and `ZREVRANK`.
-pub(crate) fn rank(call: &mut Call<'_>) -> Outcome {
+pub(crate) fn rank(call: &mut Call<'_>, from: End) -> Outcome {
     let with_score = match call.args.len() {
         3 => false,
         4 if call.word(3).as_str() == "withscore" => true,
@@ -200,7 +200,7 @@ pub(crate) fn rank(call: &mut Call<'_>) -> Outcome {
         return reply(if with_score { Value::NilArray } else { Value::Nil });
     };
     let (rank, _) = call.search(0, &ranked_name(sortable(score), member));
-    let rank = Value::count(if call.word(0).as_str() == "zrank" {
+    let rank = Value::count(if from == End::Front {
         rank
     } else {
         len.saturating_sub(rank + 1)
@@ -227,16 +227,12 @@ fn pop_first(
     Ok(None)
 }
 
-fn is_max(call: &Call<'_>) -> bool {
-    call.word(0).as_str().ends_with("max")
-}
-
 /// `ZPOPMIN` and `ZPOPMAX`.
-pub(crate) fn pop(call: &mut Call<'_>) -> Outcome {
+pub(crate) fn pop(call: &mut Call<'_>, end: End) -> Outcome {
     if call.args.len() > 3 {
         return Err(Error::SYNTAX);
     }
-    let (wanted, is_max) = (call.args.get(2).map(positive).transpose()?, is_max(call));
+    let (wanted, is_max) = (call.args.get(2).map(positive).transpose()?, end == End::Back);
     let popped = flat(pop_first(call, 1, wanted.unwrap_or(1), is_max)?.unwrap_or_default().1);
     reply(if wanted.is_some() {
         Value::Pairs(popped)
@@ -246,8 +242,8 @@ pub(crate) fn pop(call: &mut Call<'_>) -> Outcome {
 }
 
 /// `BZPOPMIN` and `BZPOPMAX`.
-pub(crate) fn pop_any(call: &mut Call<'_>) -> Outcome {
-    let (args, is_max) = (call.args, is_max(call));
+pub(crate) fn pop_any(call: &mut Call<'_>, end: End) -> Outcome {
+    let (args, is_max) = (call.args, end == End::Back);
     timeout(args.at(args.len() - 1))?;
     reply(
         pop_first(call, args.len() - 2, 1, is_max)?.map_or(Value::NilArray, |(key, popped)| {
@@ -261,11 +257,11 @@ pub(crate) fn pop_any(call: &mut Call<'_>) -> Outcome {
 }
 
 /// `ZMPOP` and `BZMPOP`.
-pub(crate) fn pop_many(call: &mut Call<'_>) -> Outcome {
-    let (keys, is_max, wanted) = call.multi_pop(["min", "max"])?;
-    let (args, first) = (call.args, if call.word(0).as_str() == "zmpop" { 2 } else { 3 });
+pub(crate) fn pop_many(call: &mut Call<'_>, has_timeout: bool) -> Outcome {
+    let (keys, end, wanted) = call.multi_pop(["min", "max"], has_timeout)?;
+    let (args, first) = (call.args, keys.start);
     reply(
-        pop_first(call, keys, wanted, is_max)?.map_or(Value::NilArray, |(key, popped)| {
+        pop_first(call, keys.len(), wanted, end == End::Back)?.map_or(Value::NilArray, |(key, popped)| {
             let pairs = popped.into_iter().map(|member| Value::Array(flat(vec![member])));
             Value::Array(vec![Value::bulk(args.at(first + key)), Value::Array(pairs.collect())])
         }),

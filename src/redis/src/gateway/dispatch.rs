@@ -20,13 +20,12 @@ pub(super) use self::client::Client;
 use super::barrier::Barrier;
 use super::blocked::Blocked;
 use super::gather::Gather;
-use super::info;
 use super::pipeline::{Entry, NO_SLOT, Pipeline};
 use super::queries;
 use super::render::Render;
 use super::shared::{Host, Shared};
 use super::tasks::Task;
-use crate::command::{Command, Kind, Word, selected};
+use crate::command::{Command, Flags, Kind, Word, describe, selected};
 use crate::job::program::Unit;
 use crate::job::query::without_keys;
 use crate::parser::Args;
@@ -146,9 +145,7 @@ impl Dispatcher<'_> {
 
     #[inline]
     fn command(&mut self, command: Command, args: Args<'_>) -> Result<Progress, Error> {
-        if self.client.identity.is_none()
-            && !matches!(command, Command::Auth | Command::Hello | Command::Quit | Command::Reset)
-        {
+        if self.client.identity.is_none() && !command.has(Flags::ANONYMOUS) {
             return Err(Error::new("NOAUTH Authentication required."));
         }
         if self.client.subscriptions.any()
@@ -166,10 +163,7 @@ impl Dispatcher<'_> {
             return Ok(Progress::Postponed);
         }
         if let Some(block) = self.client.transaction.block_mut()
-            && !matches!(
-                command,
-                Command::Exec | Command::Discard | Command::Quit | Command::Reset
-            )
+            && !command.has(Flags::ENDS_BLOCK)
         {
             let is_unsharded = self
                 .shared
@@ -250,7 +244,7 @@ impl Dispatcher<'_> {
                     Some((slot, Ok(request))) => Ok(self.request(request, Render::Command(shape), slot)),
                     Some((slot, Err(_))) if self.shared.context.routing.placement.home(database).is_some() => {
                         let mut unit = Unit::command(database);
-                        unit.add_command(args);
+                        unit.add_command(command, args);
                         if self.exceeds_job(&unit, steps.len()) && self.shared.config.cross_slot {
                             return self.gather(vec![(database, Plan::Many(steps, shape))], false);
                         }
@@ -275,12 +269,12 @@ impl Dispatcher<'_> {
                     return Ok(self.request(frame.into(), Render::Succeeded, slot));
                 }
                 let mut unit = Unit::command(database);
-                unit.add_command(args);
+                unit.add_command(command, args);
                 self.job(unit, slot)
             }
             Plan::AddFloat(key, _) => {
                 let mut unit = Unit::command(database);
-                unit.add_command(args);
+                unit.add_command(command, args);
                 self.job(unit, slot_of(self, key))
             }
             Plan::Call(_) => self.call(command, args),
@@ -352,7 +346,7 @@ impl Dispatcher<'_> {
             Command::Client if !matches!(Word::new(args.at(1)).as_str(), "list" | "kill") => {
                 handshake::client(self, args)?
             }
-            Command::Describe => info::commands(args)?,
+            Command::Describe => describe(args)?,
             Command::Role => sentinel::role(self.client.is_sentinel, self.shared),
             Command::Sentinel => return self.sentinel(args),
             Command::Cluster | Command::Asking | Command::ReadOnly | Command::ReadWrite => {

@@ -1,4 +1,4 @@
-//! The replies to `INFO` and `COMMAND`. A figure that Generation does not have is left out.
+//! The reply to `INFO`. A figure that Generation does not have is left out.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -8,9 +8,9 @@ use generation_proto::reply::Stat;
 
 use super::discovery::run_id;
 use super::shared::Shared;
-use crate::command::{Command, Keys, Kind, Word};
-use crate::parser::{Args, OwnedArgs};
-use crate::value::{Error, Value};
+use crate::command::Word;
+use crate::parser::Args;
+use crate::value::Value;
 
 /// The version of Redis whose string commands are served. Libraries choose their commands by it.
 pub(super) const REDIS_VERSION: &str = "7.2.4";
@@ -198,70 +198,4 @@ fn human(bytes: u64) -> String {
             char::from(b" KMGTPE"[power as usize])
         ),
     }
-}
-
-/// `COMMAND` and its subcommands.
-pub(super) fn commands(args: Args<'_>) -> Result<Value<'static>, Error> {
-    let all = Command::ALL.iter().copied();
-    match (Word::new(args.get(1).unwrap_or(b"info")).as_str(), args.len()) {
-        ("info", ..=2) => Ok(Value::Array(all.map(describe).collect())),
-        ("info", ..=1_024) => Ok(Value::Array(
-            args.from(2)
-                .map(|name| Command::find(name).map_or(Value::Nil, describe))
-                .collect(),
-        )),
-        ("count", 2) => Ok(Value::count(all.len())),
-        ("list", 2) => Ok(Value::Array(
-            all.map(|command| Value::bulk(command.spec().name)).collect(),
-        )),
-        ("getkeys", 3..) => {
-            let mut inner = OwnedArgs::default();
-            args.from(2).for_each(|argument| inner.push(argument));
-            let command = Command::find(args.at(2)).ok_or(Error::new("ERR Invalid command specified"))?;
-            if command.spec().keys == Keys::None {
-                return Err(Error::new("ERR The command has no key arguments"));
-            }
-            if !command.takes(args.len() - 2) {
-                return Err(Error::new("ERR Invalid number of arguments specified for command"));
-            }
-            Ok(Value::Array(command.keys(inner.args()).map(Value::bulk).collect()))
-        }
-        (name @ ("info" | "count" | "list" | "getkeys"), _) => Err(Error::arity(&format!("command|{name}"))),
-        // Also `DOCS`: `redis-cli` then uses the help that it was built with.
-        _ => Err(Error::subcommand(args.at(1))),
-    }
-}
-
-fn describe(command: Command) -> Value<'static> {
-    let spec = command.spec();
-    let (first, last, step) = match spec.keys {
-        Keys::None | Keys::Counted | Keys::CountedFirst | Keys::Streams => (0, 0, 0),
-        Keys::First | Keys::FirstAndCounted => (1, 1, 1),
-        Keys::Second => (2, 2, 1),
-        Keys::FromSecond => (2, -1, 1),
-        Keys::AllButLast => (1, -2, 1),
-        Keys::Two => (1, 2, 1),
-        Keys::All => (1, -1, 1),
-        Keys::Pairs => (1, -1, 2),
-    };
-    let (flags, categories): (&[_], &[_]) = match spec.kind {
-        Kind::Read => (&["readonly"], &["@read"]),
-        Kind::Write => (&["write"], &["@write"]),
-        Kind::Script => (&["noscript"], &["@scripting"]),
-        Kind::Constant => (&["fast"], &["@fast"]),
-        Kind::Server if command.publishes() || command.subscribes() => (&["pubsub"], &["@pubsub"]),
-        Kind::Server => (&["noscript"], &[]),
-    };
-    let set = |words: &[&'static str]| Value::Set(words.iter().copied().map(Value::status).collect());
-    let is_movable = matches!(
-        spec.keys,
-        Keys::Counted | Keys::CountedFirst | Keys::FirstAndCounted | Keys::Streams
-    );
-    let more = [spec.blocking.map(|_| "blocking"), is_movable.then_some("movablekeys")];
-    let flags: Vec<_> = flags.iter().copied().chain(more.into_iter().flatten()).collect();
-    let mut fields = vec![Value::bulk(spec.name), Value::Integer(spec.arity.into()), set(&flags)];
-    fields.extend([first, last, step].map(Value::Integer));
-    // Tips, key specifications and subcommands are not described.
-    fields.extend([set(categories), set(&[]), set(&[]), set(&[])]);
-    Value::Array(fields)
 }

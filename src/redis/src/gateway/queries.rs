@@ -33,6 +33,6 @@ pub(super) fn entry(
         }
     }
     let mut unit = Unit::command(database);
-    unit.add_command(args);
+    unit.add_command(command, args);
     Entry::of_job(unit, (slot, database))
 }

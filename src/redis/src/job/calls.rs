@@ -6,7 +6,7 @@ use generation_proto::txn::{Action, Expiry, Outcome, Program, Step, StepResult, 
 
 use super::{Draft, stopped};
 use crate::collections::{self, Access, Call, load};
-use crate::command::{Command, Kind, selected, unknown};
+use crate::command::{Command, Flags, Kind, selected, unknown};
 use crate::number::{Decimal, add_decimals};
 use crate::parser::Args;
 use crate::plan::{Context, Plan, Shape, error_of};
@@ -84,8 +84,8 @@ impl Calls<'_> {
                         return Err(Halt::NeedsFullJob);
                     }
                 }
-                let reply = self.call(&keys, args, &handler);
-                if command.takes_jobs() {
+                let reply = self.call(&keys, (command.spec().name, args), &handler);
+                if command.has(Flags::TAKES_JOBS) {
                     self.draft.admit_to_reserve();
                 }
                 reply
@@ -97,7 +97,7 @@ impl Calls<'_> {
     pub(super) fn load(&mut self, body: &[u8]) -> Result<Value<'static>, Halt> {
         let part = Load::decode(body, &self.context.limits).map_err(|_| Halt::malformed())?;
         let keys = [(self.database, part.key, Access::Write)];
-        let reply = self.call(&keys, Args::new(&[], &[]), &|call| load::load(call, &part));
+        let reply = self.call(&keys, ("", Args::new(&[], &[])), &|call| load::load(call, &part));
         // What fitted a quota is restored into it.
         self.draft.admit_to_reserve();
         reply
@@ -107,12 +107,12 @@ impl Calls<'_> {
     fn call(
         &mut self,
         keys: &[(u8, &[u8], Access)],
-        args: Args<'_>,
+        (name, args): (&'static str, Args<'_>),
         handler: &dyn Fn(&mut Call<'_>) -> collections::Outcome,
     ) -> Result<Value<'static>, Halt> {
         let (setting, mut result) = (self.context.setting(self.database, self.draw_seed()), Ok(Value::Nil));
         let mut run = |keys: &mut dyn collections::Keyspace| {
-            let mut call = Call::new(keys, args, setting);
+            let mut call = Call::new(keys, name, args, setting);
             result = match handler(&mut call).and_then(|reply| reply.into_value(&call)) {
                 Err(error) if call.has_edited => Err(Halt::Failed(error)),
                 result => Ok(result.unwrap_or_else(Value::Error)),
@@ -340,19 +340,13 @@ impl ScriptCalls<'_, '_> {
         if !command.takes(args.len()) {
             return Err(Error::new("ERR Wrong number of args calling command from script"));
         }
-        match command.spec().kind {
-            _ if self.is_read_only
-                && (command == Command::FlushDb || command.publishes() || command.spec().kind == Kind::Write) =>
-            {
-                Err(Error::new("ERR Write commands are not allowed from read-only scripts."))
-            }
-            Kind::Server if command == Command::Select || command.is_keyspace() || command.publishes() => Ok(command),
-            Kind::Script | Kind::Server => Err(format!(
-                "ERR This command is not allowed from script: '{}', see {PAGE}",
-                command.spec().name
-            )
-            .into()),
-            Kind::Read | Kind::Write | Kind::Constant => Ok(command),
+        if self.is_read_only && command.has_effects() {
+            return Err(Error::new("ERR Write commands are not allowed from read-only scripts."));
         }
+        if !command.has(Flags::IN_SCRIPTS) {
+            let name = command.spec().name;
+            return Err(format!("ERR This command is not allowed from script: '{name}', see {PAGE}").into());
+        }
+        Ok(command)
     }
 }

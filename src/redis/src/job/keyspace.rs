@@ -16,16 +16,6 @@ const ENTRY_WORK: usize = 10;
 /// Keys that one `SCAN` asks for, at most.
 const PAGE_KEYS: usize = 1_024;
 
-impl Command {
-    /// Whether it is about all keys of the selected database.
-    pub(crate) const fn is_keyspace(self) -> bool {
-        matches!(
-            self,
-            Self::Keys | Self::Scan | Self::DbSize | Self::FlushDb | Self::RandomKey
-        )
-    }
-}
-
 impl Calls<'_> {
     /// Executes a [keyspace](Command::is_keyspace) command. Its own errors are its reply.
     pub(super) fn keyspace(&mut self, command: Command, args: Args<'_>) -> Result<Value<'static>, Halt> {

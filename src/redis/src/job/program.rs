@@ -23,7 +23,6 @@ use std::sync::Arc;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use generation_proto::collection::Load;
 
-use crate::collections::keys::target_database;
 use crate::command::Command;
 use crate::parser::{Args, Span};
 use crate::script::Script;
@@ -75,9 +74,9 @@ impl Unit {
         unit
     }
 
-    pub(crate) fn add_command(&mut self, args: Args<'_>) {
+    pub(crate) fn add_command(&mut self, command: Command, args: Args<'_>) {
         put_command(&mut self.bytes, args.len(), args.iter());
-        self.databases |= target_database(args).map_or(0, |database| 1 << database);
+        self.databases |= command.target(args).map_or(0, |database| 1 << database);
     }
 
     /// Adds `EVAL` or one of its variants.

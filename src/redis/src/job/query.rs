@@ -45,7 +45,7 @@ pub fn answer(
             Held::String(_) => return Err(Status::WrongType),
             Held::Collection(..) => {}
         }
-        let call = Call::new(keys, Args::new(&[], &[]), setting);
+        let call = Call::bare(keys, setting);
         let next = span::write_items(&call, (query.resume.skip, limit), body);
         (next, limit == u32::MAX, call.work.get())
     } else {
@@ -73,7 +73,7 @@ fn command(
     };
     let spec = Command::of(args).ok()?.spec();
     let handler = spec.handler.filter(|_| spec.kind == Kind::Read)?;
-    let (mut call, mut next) = (Call::new(keys, args, setting), None);
+    let (mut call, mut next) = (Call::new(keys, spec.name, args, setting), None);
     match handler(&mut call).unwrap_or_else(|error| Reply::Value(error.into())) {
         Reply::Span(span) => next = span.write(&call, query.resume.skip, protocol, body),
         Reply::Value(value) => value.encode(protocol, body),
@@ -93,7 +93,7 @@ fn command(
 /// The reply to a command whose arguments name no key.
 pub(crate) fn without_keys(command: Command, args: Args<'_>, setting: Setting) -> Value<'static> {
     let mut keys = NoKeys;
-    let mut call = Call::new(&mut keys, args, setting);
+    let mut call = Call::new(&mut keys, command.spec().name, args, setting);
     let reply = command
         .spec()
         .handler

@@ -110,12 +110,7 @@ enum Claimed {
 
 impl<'a> Claim<'a> {
     fn new(call: &Call<'a>) -> Result<Self, Error> {
-        let invalid = || {
-            format!(
-                "ERR Invalid min-idle-time argument for {}",
-                call.word(0).as_str().to_uppercase()
-            )
-        };
+        let invalid = || format!("ERR Invalid min-idle-time argument for {}", call.name.to_uppercase());
         Ok(Self {
             group: group_of(call),
             consumer: checked(call.args.at(3))?,

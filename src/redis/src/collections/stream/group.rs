@@ -131,7 +131,9 @@ impl GroupOf<'_> {
         consumer: &[u8],
         has_got_entries: bool,
     ) -> Result<(), Error> {
-        let (earlier, now_ms) = (self.consumer(call, consumer).unwrap_or_default(), call.setting.unix_ms);
+        let (earlier, now_ms) = (self.consumer(call, consumer), call.setting.unix_ms);
+        call.noted.extend(earlier.is_none().then_some(self.key));
+        let earlier = earlier.unwrap_or_default();
         let times = Consumer {
             seen_at_ms: now_ms,
             active_at_ms: if has_got_entries { now_ms } else { earlier.active_at_ms },

@@ -31,8 +31,12 @@ pub(crate) struct Reading<'a> {
 }
 
 impl<'a> Reading<'a> {
+    /// Reads the arguments of either command, for those who need only its keys and how it waits.
     pub(crate) fn new(args: Args<'a>) -> Result<Self, Error> {
-        let is_grouped = Word::new(args.at(0)).as_str() == "xreadgroup";
+        Self::parse(args, true)
+    }
+
+    fn parse(args: Args<'a>, is_grouped: bool) -> Result<Self, Error> {
         let (mut at, mut reader, mut block, mut count, mut is_unacknowledged) = (1, None, None, 0, false);
         let only_grouped =
             |name| format!("ERR The {name} option is only supported by XREADGROUP. You called XREAD instead.");
@@ -75,9 +79,6 @@ impl<'a> Reading<'a> {
                 }
                 _ => return Err(Error::SYNTAX),
             };
-        }
-        if is_grouped && reader.is_none() {
-            return Err(Error::new("ERR Missing GROUP option for XREADGROUP"));
         }
         Ok(Self {
             keys: at + 1..at + 1 + (args.len() - at) / 2,
@@ -223,8 +224,11 @@ fn repeat(
     group.see(call, consumer, false).map(|()| found)
 }
 
-pub(crate) fn read(call: &mut Call<'_>) -> Outcome {
-    let reading = Reading::new(call.args)?;
+pub(crate) fn read(call: &mut Call<'_>, is_grouped: bool) -> Outcome {
+    let reading = Reading::parse(call.args, is_grouped)?;
+    if is_grouped && reading.reader.is_none() {
+        return Err(Error::new("ERR Missing GROUP option for XREADGROUP"));
+    }
     let starts: Vec<_> = (0..reading.keys.len())
         .map(|key| reading.start(call, key))
         .collect::<Result<_, _>>()?;

@@ -6,13 +6,21 @@ use generation_proto::collection::Kind;
 
 use super::{Scored, flat, ranked, score, store};
 use crate::collections::members::{member_of, name_of};
-use crate::collections::{Call, Held, MAX_HANDLED, Outcome, at_least, count, handled, reply, too_many};
+use crate::collections::{Call, Held, MAX_HANDLED, Operation, Outcome, at_least, count, handled, reply, too_many};
 use crate::number::parse_f64;
 use crate::value::{Error, Value};
 use crate::word::integer;
 
 /// Searches of one intersection or difference.
 const MAX_SEARCHES: u64 = 4 * MAX_HANDLED;
+
+/// What becomes of the result.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Output {
+    Members,
+    Count,
+    Stored,
+}
 
 #[derive(Debug, Clone, Copy)]
 struct Input {
@@ -73,8 +81,8 @@ struct Options {
 }
 
 impl Options {
-    fn new(call: &Call<'_>, name: &str) -> Result<Self, Error> {
-        let (args, first) = (call.args, usize::from(name.ends_with("store")));
+    fn new(call: &Call<'_>, operation: Operation, output: Output) -> Result<Self, Error> {
+        let (args, name, first) = (call.args, call.name, usize::from(output == Output::Stored));
         let keys = usize::try_from(integer(args.at(1 + first))?)
             .ok()
             .filter(|keys| *keys > 0);
@@ -90,7 +98,10 @@ impl Options {
             with_scores: false,
             limit: 0,
         };
-        let (is_counted, is_weighted) = (name == "zintercard", name != "zintercard" && !name.starts_with("zdiff"));
+        let (is_counted, is_weighted) = (
+            output == Output::Count,
+            output != Output::Count && operation != Operation::Difference,
+        );
         while at < args.len() {
             at += match call.word(at).as_str() {
                 "weights" if is_weighted && at + keys < args.len() => {
@@ -156,20 +167,18 @@ impl Options {
 }
 
 /// `ZUNION`, `ZINTER`, `ZDIFF`, their forms that store, and `ZINTERCARD`.
-pub(crate) fn combined(call: &mut Call<'_>) -> Outcome {
-    let word = call.word(0);
-    let name = word.as_str();
-    let mut options = Options::new(call, name)?;
-    if !name.starts_with("zdiff") {
+pub(crate) fn combined(call: &mut Call<'_>, operation: Operation, output: Output) -> Outcome {
+    let mut options = Options::new(call, operation, output)?;
+    if operation != Operation::Difference {
         // Sums are made in this order in Redis too, so they round alike.
         options.inputs.sort_by_key(|input| input.len);
     }
-    let mut found = if name.starts_with("zunion") {
+    let mut found = if operation == Operation::Union {
         options.union(call)?
     } else {
-        options.filter(call, name.starts_with("zinter"))?
+        options.filter(call, operation == Operation::Intersection)?
     };
-    if name == "zintercard" {
+    if output == Output::Count {
         return count(found.len());
     }
     call.admit(found.iter().map(|(member, _)| member.len()))?;
@@ -178,7 +187,7 @@ pub(crate) fn combined(call: &mut Call<'_>) -> Outcome {
         .into_iter()
         .map(|(member, score)| (member.to_vec(), score))
         .collect();
-    match (name.ends_with("store"), options.with_scores) {
+    match (output == Output::Stored, options.with_scores) {
         (true, _) => store(call, &members),
         (false, true) => reply(Value::Pairs(flat(members))),
         (false, false) => reply(Value::Array(

@@ -5,13 +5,13 @@ use std::ops::Range;
 use generation_proto::collection::sortable;
 
 use super::{len_of, ranked, ranked_name, scored, store, take};
-use crate::collections::{Call, Outcome, Shape, count, indexes, ranged, ranks};
+use crate::collections::{Call, End, Outcome, Shape, count, indexes, ranged, ranks};
 use crate::number::parse_f64;
 use crate::value::Error;
 use crate::word::integer;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum By {
+pub(crate) enum By {
     Rank,
     Score,
     Member,
@@ -35,15 +35,6 @@ enum Bounds<'a> {
 }
 
 impl By {
-    /// What a command's name says.
-    fn of(call: &Call<'_>) -> Self {
-        match call.word(0).as_str() {
-            name if name.ends_with("score") || name == "zcount" => Self::Score,
-            name if name.contains("lex") => Self::Member,
-            _ => Self::Rank,
-        }
-    }
-
     fn edge(self, text: &[u8], is_upper: bool) -> Result<Edge<'_>, Error> {
         let open = text.strip_prefix(b"(");
         let is_after = open.is_some() != is_upper;
@@ -98,14 +89,14 @@ impl Bounds<'_> {
 }
 
 /// The ranks that `ZRANGE` or one of its kin asks for in a key whose bounds are the arguments from `at` on; whether it goes backwards;
-/// and whether it wants scores.
-fn select(call: &Call<'_>, key: usize, at: usize) -> Result<(Range<u64>, bool, bool), Error> {
-    let name = call.word(0);
-    let is_general = matches!(name.as_str(), "zrange" | "zrangestore");
-    let (mut by, mut is_backwards) = (
-        if is_general { By::Rank } else { By::of(call) },
-        name.as_str().starts_with("zrev"),
-    );
+/// and whether it wants scores. Without a `form`, its options choose one.
+fn select(
+    call: &Call<'_>,
+    (key, at): (usize, usize),
+    form: Option<(By, End)>,
+) -> Result<(Range<u64>, bool, bool), Error> {
+    let is_general = form.is_none();
+    let (mut by, mut is_backwards) = form.map_or((By::Rank, false), |(by, from)| (by, from == End::Back));
     let (mut with_scores, mut limit, mut next) = (false, (0, -1), at + 2);
     while next < call.args.len() {
         match call.word(next).as_str() {
@@ -143,24 +134,24 @@ fn select(call: &Call<'_>, key: usize, at: usize) -> Result<(Range<u64>, bool, b
     Ok((start..start + len, is_backwards, with_scores))
 }
 
-pub(crate) fn read(call: &mut Call<'_>) -> Outcome {
-    let (ranks, is_backwards, with_scores) = select(call, 0, 2)?;
+pub(crate) fn read(call: &mut Call<'_>, form: Option<(By, End)>) -> Outcome {
+    let (ranks, is_backwards, with_scores) = select(call, (0, 2), form)?;
     ranged(ranks, is_backwards, Shape::Ranked { with_scores })
 }
 
 pub(crate) fn copy(call: &mut Call<'_>) -> Outcome {
-    let members = scored(call, 1, select(call, 1, 3)?.0, false)?;
+    let members = scored(call, 1, select(call, (1, 3), None)?.0, false)?;
     store(call, &members)
 }
 
 /// `ZCOUNT` and `ZLEXCOUNT`.
-pub(crate) fn len(call: &mut Call<'_>) -> Outcome {
-    let ranks = By::of(call).bounds(call, 2, false)?.ranks(call, 0, false)?;
+pub(crate) fn len(call: &mut Call<'_>, by: By) -> Outcome {
+    let ranks = by.bounds(call, 2, false)?.ranks(call, 0, false)?;
     count(ranks.end - ranks.start)
 }
 
-pub(crate) fn remove(call: &mut Call<'_>) -> Outcome {
-    let ranks = By::of(call).bounds(call, 2, false)?.ranks(call, 0, false)?;
+pub(crate) fn remove(call: &mut Call<'_>, by: By) -> Outcome {
+    let ranks = by.bounds(call, 2, false)?.ranks(call, 0, false)?;
     let removed = ranks.end - ranks.start;
     if removed > 0 && removed == len_of(call, 0)? {
         call.edit(|keys| keys.remove(0))?;

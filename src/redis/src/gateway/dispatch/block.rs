@@ -8,8 +8,7 @@ use generation_proto::txn::{Action, Compare, Relation, Step, Test};
 
 use super::handshake;
 use super::{Dispatcher, MAX_ARGUMENTS, Progress, only_slot, slots};
-use crate::command::{Command, Kind, Stored, selected};
-use crate::gateway::info;
+use crate::command::{Command, Flags, Kind, Stored, describe, selected};
 use crate::gateway::pipeline::State;
 use crate::gateway::render::{Piece, Render, render_block};
 use crate::gateway::shared::Leaders;
@@ -113,12 +112,7 @@ impl Block {
         is_unsharded: bool,
         max_bytes: usize,
     ) -> Result<(), Error> {
-        let is_local = matches!(
-            command,
-            Command::Unwatch | Command::Select | Command::Client | Command::Describe | Command::Script
-        );
-        let is_allowed = is_local || command.publishes();
-        if command.spec().kind == Kind::Server && !is_allowed && !(is_unsharded && command.is_keyspace()) {
+        if !command.has(Flags::IN_BLOCKS) || (command.is_keyspace() && !is_unsharded) {
             self.spoil();
             let cure = if command.is_keyspace() {
                 " of a sharded database: see `generation database set N --unsharded`"
@@ -237,7 +231,7 @@ impl Dispatcher<'_> {
                 .inspect(|selected| *database = *selected)
                 .map(Part::Select),
             Command::Client => handshake::client(self, args).map(Part::Reply),
-            Command::Describe => info::commands(args).map(Part::Reply),
+            Command::Describe => describe(args).map(Part::Reply),
             Command::Script => self.local_script_command(args).map(Part::Reply),
             Command::Unwatch => Ok(Part::Reply(Value::OK)),
             _ if command.is_keyspace() || command.publishes() => Ok(Part::Keyspace(stored)),
@@ -295,7 +289,9 @@ impl Dispatcher<'_> {
         );
         for part in parts {
             match part {
-                Part::Command(stored, ..) | Part::Keyspace(stored) => unit.add_command(stored.args.args()),
+                Part::Command(stored, ..) | Part::Keyspace(stored) => {
+                    unit.add_command(stored.command, stored.args.args())
+                }
                 Part::Script(stored, script) => unit.add_script(stored.command, stored.args.args(), Arc::clone(script)),
                 Part::Select(database) => unit.add_select(*database),
                 Part::Reply(value) => unit.add_reply(value, self.pipeline.protocol),

@@ -1,0 +1,96 @@
+//! Which arguments of a command are keys, and what it needs of each.
+
+use std::ops::Range;
+
+use crate::collections::Access;
+use crate::collections::stream::read::Reading;
+use crate::parser::Args;
+use crate::word::integer;
+
+/// What a command needs of its keys, or where it runs if that says it all.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Permission {
+    Read,
+    /// Its steps may need more.
+    Write,
+    /// To read and write them.
+    Update,
+    /// To write the first, and read the others.
+    Store,
+    /// To read the first, and write the second.
+    Copy,
+    /// To read and write the first, and write the second.
+    Move,
+    Script,
+    Constant,
+    Server,
+}
+
+impl Permission {
+    pub(super) const fn of_key(self, is_first: bool) -> Access {
+        match (self, is_first) {
+            (Self::Read | Self::Server, _) | (Self::Store, false) | (Self::Copy, true) => Access::Read,
+            (Self::Write, _) | (Self::Store, true) | (Self::Copy | Self::Move, false) => Access::Write,
+            _ => Access::Update,
+        }
+    }
+}
+
+/// Which arguments are keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Keys {
+    None,
+    First,
+    /// The first argument, in two databases.
+    FirstTwice,
+    Two,
+    All,
+    /// Each is followed by its value.
+    Pairs,
+    /// Their number is the second argument.
+    Counted,
+    /// Their number is the first argument.
+    CountedFirst,
+    /// The first argument, and as many more as the second says.
+    FirstAndCounted,
+    /// The argument after a subcommand.
+    Second,
+    FromSecond,
+    AllButLast,
+    /// Half of what follows `STREAMS`.
+    Streams,
+}
+
+impl Keys {
+    /// Whether their positions depend on other arguments.
+    pub(super) const fn are_movable(self) -> bool {
+        matches!(
+            self,
+            Self::Counted | Self::CountedFirst | Self::FirstAndCounted | Self::Streams
+        )
+    }
+
+    /// Their positions. A command with an invalid number of keys has none.
+    #[inline]
+    pub(super) fn positions(self, args: Args<'_>) -> impl Iterator<Item = usize> + use<> {
+        let counted = |at: usize| -> Range<usize> {
+            let count = integer(args.at(at)).ok().and_then(|count| usize::try_from(count).ok());
+            at + 1..at + 1 + count.filter(|count| *count < args.len() - at).unwrap_or(0)
+        };
+        let (indexes, step) = match self {
+            Self::None => (0..0, 1),
+            Self::First | Self::FirstTwice => (1..2, 1),
+            Self::Two => (1..3, 1),
+            Self::All => (1..args.len(), 1),
+            Self::Pairs => (1..args.len(), 2),
+            Self::Counted | Self::FirstAndCounted => (counted(2), 1),
+            Self::CountedFirst => (counted(1), 1),
+            Self::Second => (2..args.len().min(3), 1),
+            Self::FromSecond => (2..args.len(), 1),
+            Self::AllButLast => (1..args.len() - 1, 1),
+            Self::Streams => (Reading::new(args).map_or(0..0, |reading| reading.keys), 1),
+        };
+        let first = (self == Self::FirstAndCounted && !indexes.is_empty()).then_some(1);
+        first.into_iter().chain(indexes.step_by(step))
+    }
+}
