@@ -199,19 +199,19 @@ class Sizes(Base):
         self.assertEqual([reader.read().rstrip(b".") for _ in range(count)], [b"m%d" % n for n in range(count)])
         self.assertEqual(reader.read(), NIL)
 
-    def test_a_linear_command_past_its_limit_changes_nothing(self) -> None:
+    def test_no_command_is_refused_for_the_size_of_its_collection(self) -> None:
         wire, count = self.start("--durability", "memory").connect(), 140_000
         fill(wire, "RPUSH", "{t}list", count)
         fill(wire, "SADD", "{t}set", count)
-        for command in (
-            ["LPOP", "{t}list", count],
-            ["SPOP", "{t}set", count],
-            ["SRANDMEMBER", "{t}set", -(10**12)],
-            ["SUNIONSTORE", "{t}list", "{t}set", "{t}none"],
-            ["ZUNIONSTORE", "{t}list", 1, "{t}set"],
-            ["EVAL", "return redis.call('lrange', KEYS[1], 0, -1)", 1, "{t}list"],
-        ):
-            self.assertIn("more than 131072 elements", wire.pipeline([command])[0], command)  # type: ignore[list-item]
+        self.assertIn("MiB of memory", wire("SRANDMEMBER", "{t}set", -(10**12)))
+        block: Any = wire.pipeline([["MULTI"], ["LRANGE", "{t}list", 0, -1], ["EXEC"]])[-1]
+        self.assertEqual(len(block[0]), count)
+        # A long read goes to the leader, and keeps its place among the others.
+        reads: Any = [["SINTERCARD", 2, "{t}set", "{t}set"], ["SCARD", "{t}set"], ["LPOS", "{t}list", "none"]]
+        replies = wire.pipeline([*reads, ["SADD", "{t}set", "new"], reads[0], ["SREM", "{t}set", "new"]])
+        self.assertEqual(replies, [count, count, NIL, 1, count + 1, 1])
+        self.assertEqual(wire("COPY", "{t}list", "{t}popped"), 1)
+        self.assertEqual(len(wire("LPOP", "{t}popped", count)), count)
         self.assertIn("exceeds maximum", wire("RPUSH", "{t}list", "a", b"x" * (9 << 20)))
         self.assertIn("may block on", wire("BLPOP", *range(2_000), 0))
         self.assertEqual([wire("LLEN", "{t}list"), wire("SCARD", "{t}set")], [count, count])

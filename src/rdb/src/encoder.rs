@@ -6,7 +6,7 @@
 use generation_proto::collection::Kind;
 use generation_proto::collection::stream::Record;
 
-use crate::format::{OLDEST_WRITTEN, SCORE_INFINITE, SCORE_MINUS_INFINITE, code, put_length, put_string};
+use crate::format::{OLDEST_WRITTEN, Progress, SCORE_INFINITE, SCORE_MINUS_INFINITE, code, put_length, put_string};
 use crate::stream::StreamWriter;
 
 /// The type and the version of each revision of a stream.
@@ -84,6 +84,11 @@ impl Encoder {
     /// Appends the end of the body. A stream that needs a version above `newest` loses the counters and times which that lacks, down to
     /// version 9.
     pub fn finish(self, newest: u16, body: &mut Vec<u8>) -> Head {
+        self.finish_in_steps(newest, body, &mut |_| {})
+    }
+
+    /// As [`Encoder::finish`], with a report for each consumer and each pending entry of a stream.
+    pub fn finish_in_steps(self, newest: u16, body: &mut Vec<u8>, progress: Progress<'_>) -> Head {
         let (count, version, needs_recent_server) = (self.count, OLDEST_WRITTEN, self.stream.is_disputed);
         let code = match self.kind {
             Kind::List => code::LIST,
@@ -94,7 +99,7 @@ impl Encoder {
                 let allowed = STREAMS.iter().filter(|(_, version)| *version <= newest).count();
                 let revision = self.stream.revision().min(allowed.max(1) as u8);
                 let (code, version) = STREAMS[usize::from(revision) - 1];
-                let count = self.stream.finish(revision, body);
+                let count = self.stream.finish(revision, body, progress);
                 return Head {
                     code,
                     count,

@@ -9,6 +9,9 @@ use crc::{CRC_64_REDIS, Crc, Table};
 
 pub(crate) static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
 
+/// Is told of long work as it goes on, with the bytes since the last report. A caller that must not block can pause there.
+pub type Progress<'a> = &'a mut dyn FnMut(usize);
+
 /// The length of a file's signature and version.
 pub const HEADER_LEN: usize = 9;
 

@@ -18,7 +18,7 @@ use std::io::Read;
 use generation_proto::collection::stream::{Consumer, Fields, Group, Id, MAX_NAME_LEN, Pending, Record, State};
 
 use crate::error::{Error, Problem};
-use crate::format::{put_length, put_string};
+use crate::format::{Progress, put_length, put_string};
 use crate::input::Input;
 use crate::packed::{Element, Elements, Listpack, Packing, is_disputed};
 
@@ -293,7 +293,7 @@ impl StreamWriter {
     }
 
     /// Appends the rest, and returns the count of nodes that must precede it all.
-    pub(crate) fn finish(mut self, revision: u8, out: &mut Vec<u8>) -> u64 {
+    pub(crate) fn finish(mut self, revision: u8, out: &mut Vec<u8>, progress: Progress<'_>) -> u64 {
         self.end_node(out);
         put_length(out, self.len);
         put_id(out, self.state.last_id);
@@ -305,6 +305,7 @@ impl StreamWriter {
         put_length(out, self.groups.len() as u64);
         for (name, parts) in self.groups {
             put_string(out, &name);
+            progress(name.len());
             put_id(out, parts.group.last_id);
             if revision >= 2 {
                 put_length(out, parts.group.entries_read.unwrap_or(u64::MAX));
@@ -314,6 +315,7 @@ impl StreamWriter {
                 out.extend(id.0.to_be_bytes());
                 out.extend(delivered_at_ms.to_le_bytes());
                 put_length(out, deliveries);
+                progress(size_of::<(Id, u64, u64)>());
             }
             put_length(out, parts.consumers.len() as u64);
             for (name, (times, ids)) in parts.consumers {
@@ -324,7 +326,11 @@ impl StreamWriter {
                     out.extend(active_at_ms.unwrap_or(u64::MAX).to_le_bytes());
                 }
                 put_length(out, ids.len() as u64);
-                out.extend(ids.iter().flat_map(|id| id.0.to_be_bytes()));
+                progress(name.len());
+                for id in ids {
+                    out.extend(id.0.to_be_bytes());
+                    progress(size_of::<Id>());
+                }
             }
         }
         self.nodes

@@ -5,15 +5,19 @@
 //!
 //! # Invariants
 //! - A command fails before its first edit. If it fails later, at a limit, its whole unit is discarded.
-//! - Its work is O(log n) for each argument and for each element of its reply, or it is *linear* and bounded by the limits here.
+//! - Between two calls of [`Call::pace`] it handles one batch of elements, or reads its arguments once. Work is counted in bytes too.
 
+mod algebra;
 pub(crate) mod bits;
 pub(crate) mod dump;
+pub(crate) mod fiber;
 pub(crate) mod hash;
 pub(crate) mod keys;
 pub(crate) mod list;
 pub(crate) mod load;
 mod members;
+pub(crate) mod pace;
+mod pile;
 pub(crate) mod set;
 pub(crate) mod span;
 pub(crate) mod stream;
@@ -27,16 +31,12 @@ use std::time::Duration;
 use generation_proto::Limits;
 use generation_proto::collection::Kind;
 
+use self::pace::Keys;
 use crate::number::{parse_f64, parse_i64};
 use crate::parser::Args;
-use crate::value::{Error, PAGE, Value};
+use crate::rows::Rows;
+use crate::value::{Error, Protocol, Value};
 use crate::word::{Word, integer};
-
-/// Elements that one command may build, remove one by one, or return from a script or a block.
-pub(crate) const MAX_HANDLED: u64 = 1 << 17;
-
-/// Elements that one command may compare in search of some.
-pub(crate) const MAX_SCANNED: u64 = 1 << 21;
 
 /// What a search, an edit, an element that is visited and one that is copied count as, in Lua instructions.
 const SEARCH_WORK: usize = 60;
@@ -171,39 +171,65 @@ pub struct Setting {
 
 /// One command while it runs.
 pub(crate) struct Call<'a> {
-    keys: &'a mut dyn Keyspace,
+    keys: Keys<'a>,
+    /// The keys between the first and the open window.
+    skipped: usize,
     /// The command's name, for errors.
     name: &'static str,
     args: Args<'a>,
     setting: Setting,
-    /// In Lua instructions.
+    /// That of its reply's reader.
+    protocol: Protocol,
+    /// Since it last paused, in Lua instructions.
     pub(crate) work: Cell<usize>,
+    /// The work at which it pauses.
+    budget: usize,
     pub(crate) has_edited: bool,
     /// The keys on which it has had its optional effect, which has an event of its own: a trim by `XADD`, or a new consumer.
     pub(crate) noted: Vec<usize>,
 }
 
 impl<'a> Call<'a> {
-    pub(crate) fn new(keys: &'a mut dyn Keyspace, name: &'static str, args: Args<'a>, setting: Setting) -> Self {
+    /// A call of a command, by its name and arguments, that may work so much before it first [pauses](pace).
+    #[inline]
+    pub(crate) fn new(
+        keys: Keys<'a>,
+        (name, args): (&'static str, Args<'a>),
+        (setting, protocol): (Setting, Protocol),
+        budget: usize,
+    ) -> Self {
         Self {
             keys,
+            skipped: 0,
             name,
             args,
             setting,
+            protocol,
             work: Cell::new(0),
+            budget,
             has_edited: false,
             noted: Vec::new(),
         }
     }
 
-    /// A call that is no command's.
+    /// A short call that is no command's.
     pub(crate) fn bare(keys: &'a mut dyn Keyspace, setting: Setting) -> Self {
-        Self::new(keys, "", Args::new(&[], &[]), setting)
+        Self::new(
+            Keys::Whole(keys),
+            ("", Args::new(&[], &[])),
+            (setting, Protocol::Resp2),
+            usize::MAX,
+        )
+    }
+
+    fn held(&self, key: usize) -> Held<'_> {
+        self.spend(VISIT_WORK);
+        self.keys.get().held(self.place(key))
     }
 
     /// The stored elements of a key that must be of this kind, or absent.
     fn count(&self, key: usize, kind: Kind) -> Result<u64, Error> {
-        match self.keys.held(key) {
+        match self.held(key) {
             Held::Absent => Ok(0),
             Held::Collection(own, count) if own == kind => Ok(count),
             Held::Collection(..) | Held::String(_) => Err(Error::WRONG_TYPE),
@@ -212,7 +238,7 @@ impl<'a> Call<'a> {
 
     fn search(&self, key: usize, name: &[u8]) -> (u64, Option<&[u8]>) {
         self.spend(SEARCH_WORK + name.len() / BYTES_PER_WORK);
-        self.keys.search(key, name)
+        self.keys.get().search(self.place(key), name)
     }
 
     /// The ranks of the elements whose names begin so.
@@ -230,12 +256,13 @@ impl<'a> Call<'a> {
         is_backwards: bool,
         mut visit: impl FnMut(&'s [u8], &'s [u8]) -> bool,
     ) {
-        let mut work = SEARCH_WORK;
-        self.keys.visit(key, ranks, is_backwards, &mut |name, value| {
-            work += VISIT_WORK;
-            visit(name, value)
-        });
-        self.spend(work);
+        self.spend(SEARCH_WORK);
+        self.keys
+            .get()
+            .visit(self.place(key), ranks, is_backwards, &mut |name, value| {
+                self.spend(VISIT_WORK);
+                visit(name, value)
+            });
     }
 
     /// The element of a rank; empty if there is none.
@@ -248,29 +275,30 @@ impl<'a> Call<'a> {
         found
     }
 
-    /// The elements of some ranks, if they are few enough to be handled one by one.
-    fn elements(&self, key: usize, ranks: Range<u64>, is_backwards: bool) -> Result<Vec<Element<'_>>, Error> {
-        let mut found = Vec::with_capacity(handled(ranks.end.saturating_sub(ranks.start))?);
-        self.visit(key, ranks, is_backwards, |name, value| {
-            found.push((name, value));
-            true
-        });
-        self.admit(found.iter().map(|(name, value)| name.len() + value.len()))?;
-        Ok(found)
+    /// An empty reply.
+    const fn rows(&self) -> Rows {
+        Rows::new(self.protocol, self.setting.limits)
     }
 
-    /// Counts strings of these lengths that are about to be copied, unless they are too long for a reply.
-    fn admit(&self, lens: impl ExactSizeIterator<Item = usize>) -> Result<(), Error> {
-        let (count, limit) = (lens.len(), self.setting.limits.max_txn_len());
-        let bytes = lens.sum::<usize>();
-        self.spend(count * COPY_WORK + bytes.min(limit) / BYTES_PER_WORK);
-        if bytes + count * REPLY_OVERHEAD > limit {
-            return Err(format!(
-                "ERR the command would handle more than {limit} bytes of elements and has changed nothing: take fewer at a time, see {PAGE}"
-            )
-            .into());
+    /// Adds a value to a reply.
+    fn show(&self, rows: &mut Rows, value: &Value<'_>) -> Result<(), Error> {
+        rows.push(value).map(|work| self.spend(work))
+    }
+
+    /// The reply with one value for each argument from `first` on.
+    fn each(&mut self, first: usize, value: impl for<'s> Fn(&'s Self, &[u8]) -> Value<'s>) -> Outcome {
+        let mut rows = self.rows();
+        for argument in self.args.from(first) {
+            self.pace()?;
+            self.show(&mut rows, &value(self, argument))?;
         }
-        Ok(())
+        reply(rows.array())
+    }
+
+    /// A copy of stored bytes, for a reply.
+    fn copied(&self, bytes: &[u8]) -> Value<'static> {
+        self.spend_bytes(bytes.len());
+        Value::bulk(bytes)
     }
 
     /// Checks the length of what the client wants stored as one element.
@@ -285,6 +313,7 @@ impl<'a> Call<'a> {
         }
         let bytes: usize = added.iter().map(|(name, value)| name.len() + value.len()).sum();
         self.spend(added.len() * COPY_WORK + bytes / BYTES_PER_WORK);
+        let key = self.place(key);
         self.edit(|keys| keys.splice(key, kind, ranks, added))
     }
 
@@ -304,17 +333,16 @@ impl<'a> Call<'a> {
         Ok(is_there)
     }
 
-    /// Replaces whatever a key holds by a collection of these elements.
-    fn store(&mut self, key: usize, kind: Kind, elements: &[(Vec<u8>, Vec<u8>)]) -> Result<(), Error> {
-        let elements: Vec<Element<'_>> = elements.iter().map(|(name, value)| (&name[..], &value[..])).collect();
-        self.edit(|keys| keys.remove(key))?;
-        self.splice(key, kind, 0..0, &elements)
+    /// Deletes a key.
+    fn remove(&mut self, key: usize) -> Result<(), Error> {
+        let key = self.place(key);
+        self.edit(|keys| keys.remove(key))
     }
 
     fn edit(&mut self, edit: impl FnOnce(&mut dyn Keyspace) -> Result<(), String>) -> Result<(), Error> {
         self.has_edited = true;
         self.spend(EDIT_WORK);
-        edit(self.keys).map_err(Error::from)
+        edit(self.keys.get_mut()).map_err(Error::from)
     }
 
     fn spend(&self, work: usize) {
@@ -323,6 +351,7 @@ impl<'a> Call<'a> {
 
     /// A number below `bound`, by `SplitMix64` (Steele, Lea and Flood, OOPSLA 2014).
     fn draw(&mut self, bound: u64) -> u64 {
+        self.spend(1);
         self.setting.seed = self.setting.seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut bits = self.setting.seed;
         bits = (bits ^ bits >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -337,6 +366,17 @@ impl<'a> Call<'a> {
 
     fn arity(&self) -> Error {
         Error::arity(self.name)
+    }
+
+    /// The first of some keys that is present, with its stored elements.
+    fn first_present(&mut self, keys: usize, kind: Kind) -> Result<Option<(usize, u64)>, Error> {
+        for key in 0..keys {
+            self.open(key)?;
+            if let count @ 1.. = self.count(key, kind)? {
+                return Ok(Some((key, count)));
+            }
+        }
+        Ok(None)
     }
 
     /// The end that an argument names, if the two are called so.
@@ -388,18 +428,6 @@ fn ranged(ranks: Range<u64>, is_backwards: bool, shape: Shape) -> Outcome {
         is_backwards,
         shape,
     }))
-}
-
-/// Checks the number of elements of a linear command.
-fn handled(count: u64) -> Result<usize, Error> {
-    if count > MAX_HANDLED {
-        return Err(too_many(MAX_HANDLED));
-    }
-    Ok(count as usize)
-}
-
-fn too_many(limit: u64) -> Error {
-    format!("ERR the command would handle more than {limit} elements and has changed nothing: take fewer at a time, see {PAGE}").into()
 }
 
 /// An integer of at least `least`, or this error.

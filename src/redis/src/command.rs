@@ -5,6 +5,7 @@ mod describe;
 mod events;
 mod keys;
 mod spec;
+pub(crate) mod syntax;
 mod table;
 
 pub(crate) use self::describe::describe;

@@ -6,11 +6,12 @@
 //! Not here: when a job runs, how its effects are logged, and who may use which key. Those are the node's, behind [`Draft`].
 
 pub(crate) mod calls;
-mod keyspace;
 pub(crate) mod program;
 mod publish;
 pub(crate) mod query;
 mod run;
+#[cfg(test)]
+mod tests;
 
 use generation_proto::Status;
 use generation_proto::txn::{Txn, TxnReply};

@@ -10,7 +10,7 @@
 //! Most commands are one native request, which stays [decoded](Plain) if it is about one key, and a `MULTI` block is one transaction. Scripts, larger blocks and writes of collections are
 //! [jobs](job), which the shard's leader runs, and reads of collections are queries. No entry is kept or merged here. Nothing here decides access: every request passes the service's admission under its client's identity.
 
-#![forbid(unsafe_code)]
+#![deny(unsafe_code)]
 #![expect(
     clippy::similar_names,
     reason = "`shard` and `shared`, or `expire` and `expiry`, are distinct terms"
@@ -27,6 +27,7 @@ mod notifications;
 mod number;
 mod parser;
 mod plan;
+mod rows;
 mod scan;
 mod script;
 mod submission;

@@ -91,8 +91,15 @@ impl<'a> Args<'a> {
     }
 
     /// Those from an index on.
-    pub(crate) fn from(self, index: usize) -> impl Iterator<Item = &'a [u8]> {
+    pub(crate) fn from(self, index: usize) -> impl DoubleEndedIterator<Item = &'a [u8]> {
         (index..self.len()).map(move |index| self.at(index))
+    }
+
+    /// The bytes from the start of the first to the end of the last.
+    #[inline]
+    pub(crate) fn len_bytes(self) -> usize {
+        let ends = self.spans.first().zip(self.spans.last());
+        ends.map_or(0, |(first, last)| (last.1 - first.0) as usize)
     }
 
     /// All but the first `count`.

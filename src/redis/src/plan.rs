@@ -18,8 +18,8 @@ pub(crate) enum Plan<'a> {
     One(Step<'a>, Shape),
     /// One step for each key.
     Many(Vec<Step<'a>>, Shape),
-    /// `MSETNX`: all of the puts if none of their keys is present.
-    IfAllAbsent(Vec<Step<'a>>),
+    /// All of the puts if each of their keys passes the test. The reply says whether they did.
+    IfAll(Test<'static>, Vec<Step<'a>>),
     /// `INCRBYFLOAT`, for which there is no step.
     AddFloat(&'a [u8], Box<Decimal>),
     /// It runs as a function on its keys, which have been checked.
@@ -150,25 +150,15 @@ impl<'a> Plan<'a> {
                     parts.map(|part| Value::bulk(part.to_string())).into(),
                 )))
             }
-            Command::Mget => each(args, cx, Shape::Values, Step::get),
-            Command::Exists | Command::Touch => each(args, cx, Shape::Count, |key| Step::new(key, Action::Get)),
-            Command::Del | Command::Unlink => each(args, cx, Shape::Count, |key| Step::new(key, Action::Delete)),
-            Command::Mset | Command::MsetNx if args.len().is_multiple_of(2) => Err(Error::arity(command.spec().name)),
-            Command::Mset | Command::MsetNx => {
-                let put = |at| cx.put(args.at(at), args.at(at + 1), Expiry::Never);
-                let steps = (1..args.len()).step_by(2).map(put).collect::<Result<_, _>>()?;
-                Ok(if command == Command::Mset {
-                    Self::Many(steps, Shape::Ok)
-                } else {
-                    Self::IfAllAbsent(steps)
-                })
-            }
             Command::IncrByFloat => {
                 let delta = Box::new(Decimal::parse(args.at(2)).ok_or(Error::NOT_A_FLOAT)?);
                 Ok(Self::AddFloat(cx.key(args.at(1))?, delta))
             }
             _ => match command.spec().handler {
-                None => single(command, args, cx).map(|(step, shape)| Self::One(step, shape)),
+                None => match Each::new(command, args, cx) {
+                    Some(each) => each.map(|each| each.plan(args)),
+                    None => single(command, args, cx).map(|(step, shape)| Self::One(step, shape)),
+                },
                 Some(handler) => command
                     .keys(args)
                     .try_for_each(|key| cx.key(key).map(drop))
@@ -182,7 +172,7 @@ impl<'a> Plan<'a> {
         match self {
             Self::One(step, shape) => Some((std::slice::from_ref(step), *shape)),
             Self::Many(steps, shape) => Some((steps, *shape)),
-            Self::IfAllAbsent(_) | Self::AddFloat(..) | Self::Call(_) | Self::Reply(_) => None,
+            Self::IfAll(..) | Self::AddFloat(..) | Self::Call(_) | Self::Reply(_) => None,
         }
     }
 }
@@ -198,12 +188,83 @@ pub(crate) fn is_plain(step: &Step<'_>) -> bool {
     is_blind && step.condition == Test::Always && !step.returns_value
 }
 
-fn each<'a>(args: Args<'a>, cx: Context, shape: Shape, step: fn(&'a [u8]) -> Step<'a>) -> Result<Plan<'a>, Error> {
-    if args.len() == 2 {
-        return Ok(Plan::One(step(cx.key(args.at(1))?), shape));
+/// A command that has the same step for each of its keys.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Each {
+    /// The position of its first key, and the number of its keys.
+    first: usize,
+    pub(crate) len: usize,
+    /// A put takes the argument after its key.
+    action: Action<'static>,
+    pub(crate) shape: Shape,
+    /// As in [`Plan::IfAll`].
+    pub(crate) condition: Option<Test<'static>>,
+}
+
+impl Each {
+    /// `None` for any other command.
+    #[inline]
+    pub(crate) fn new(command: Command, args: Args<'_>, cx: Context) -> Option<Result<Self, Error>> {
+        let keys = |action, shape| Self {
+            first: 1,
+            len: args.len() - 1,
+            action,
+            shape,
+            condition: None,
+        };
+        let each = match command {
+            Command::Mget => Ok(keys(Action::Get, Shape::Values)),
+            Command::Exists | Command::Touch => Ok(keys(Action::Get, Shape::Count)),
+            Command::Del | Command::Unlink => Ok(keys(Action::Delete, Shape::Count)),
+            Command::Mset | Command::MsetNx if args.len().is_multiple_of(2) => Err(Error::arity(command.spec().name)),
+            Command::Mset => Ok(Self::puts(1, args.len() / 2, Expiry::Never, None)),
+            Command::MsetNx => Ok(Self::puts(1, args.len() / 2, Expiry::Never, Some(Test::Absent))),
+            _ => return None,
+        };
+        Some(each.and_then(|each| each.checked(args, cx)))
     }
-    let steps = args.from(1).map(|key| cx.key(key).map(step));
-    Ok(Plan::Many(steps.collect::<Result<_, _>>()?, shape))
+
+    const fn puts(first: usize, len: usize, expiry: Expiry, condition: Option<Test<'static>>) -> Self {
+        let (value, pin) = (&[], false);
+        Self {
+            first,
+            len,
+            action: Action::Put { value, expiry, pin },
+            shape: Shape::Ok,
+            condition,
+        }
+    }
+
+    fn checked(self, args: Args<'_>, cx: Context) -> Result<Self, Error> {
+        for step in (0..self.len).map(|index| self.step(args, index)) {
+            if let Action::Put { value, .. } = step.action {
+                cx.value(value)?;
+            }
+            cx.key(step.key)?;
+        }
+        Ok(self)
+    }
+
+    #[inline]
+    pub(crate) fn step(self, args: Args<'_>, index: usize) -> Step<'_> {
+        match self.action {
+            Action::Put { expiry, pin, .. } => {
+                let (key, value) = (args.at(self.first + 2 * index), args.at(self.first + 2 * index + 1));
+                Step::new(key, Action::Put { value, expiry, pin })
+            }
+            _ if self.shape == Shape::Values => Step::get(args.at(self.first + index)),
+            action => Step::new(args.at(self.first + index), action),
+        }
+    }
+
+    fn plan(self, args: Args<'_>) -> Plan<'_> {
+        let steps = (0..self.len).map(|index| self.step(args, index));
+        match self.condition {
+            Some(test) => Plan::IfAll(test, steps.collect()),
+            None if args.len() == 2 => Plan::One(self.step(args, 0), self.shape),
+            None => Plan::Many(steps.collect(), self.shape),
+        }
+    }
 }
 
 fn single(command: Command, args: Args<'_>, cx: Context) -> Result<(Step<'_>, Shape), Error> {

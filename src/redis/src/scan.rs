@@ -7,8 +7,11 @@ use crate::parser::Args;
 use crate::value::{Error, shown};
 use crate::word::{Word, integer};
 
-/// Steps of matching for one page of keys.
+/// Steps of matching that may be taken in one piece: for a page of keys, or where a command can pause, for one key or member.
 pub(crate) const GLOB_STEPS: usize = 8 << 20;
+
+/// The steps that count as one Lua instruction.
+const STEPS_PER_WORK: usize = 8;
 
 pub(crate) const INVALID_CURSOR: Error = Error::new("ERR invalid cursor");
 
@@ -56,6 +59,14 @@ impl ScanArgs {
         }
         Ok(scan)
     }
+}
+
+/// Whether a text matches a pattern. `spend` gets the work, in Lua instructions, also if that was too much.
+pub(crate) fn matches(glob: &Glob, text: &[u8], spend: impl FnOnce(usize)) -> Result<bool, Error> {
+    let mut steps = GLOB_STEPS;
+    let is_match = glob.matches(text, &mut steps);
+    spend(1 + (GLOB_STEPS - steps) / STEPS_PER_WORK);
+    Ok(is_match?)
 }
 
 /// Checks the arguments of `FLUSHDB` or `FLUSHALL`.

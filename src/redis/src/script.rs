@@ -37,8 +37,12 @@ pub(crate) const INSTRUCTIONS_PER_MICROSECOND: usize = 50;
 
 /// Executes a script's commands. The implementer checks command names, arity, keys, permissions and read-only-ness.
 pub(crate) trait Commands {
-    /// An error reply is `Ok`. `Err` stops the script at once, as if it had exceeded one of its own limits.
-    fn call(&mut self, args: Args<'_>) -> Result<Value<'static>, Error>;
+    /// An error reply is `Ok`. `Err` stops the script at once, as if it had exceeded one of its own limits. `None`: the command has paused,
+    /// and with it the script. The reply may be encoded in no other protocol than this.
+    fn call(&mut self, args: Args<'_>, protocol: Protocol) -> Result<Option<Value<'static>>, Error>;
+
+    /// Runs another slice of the command that has paused.
+    fn resume(&mut self) -> Result<Option<Value<'static>>, Error>;
 
     /// For `redis.acl_check_cmd`: whether the caller may run a command, which is not executed. The error is raised in the script.
     fn permits(&mut self, args: Args<'_>) -> Result<bool, Error>;
@@ -66,7 +70,11 @@ pub(crate) enum Progress {
 }
 
 /// A paused script. Dropping it cancels the script.
-pub(crate) struct Execution(Sandbox);
+pub(crate) struct Execution {
+    sandbox: Sandbox,
+    /// It is one of its commands that has paused.
+    is_waiting: bool,
+}
 
 /// Runs one script at a time. Its sandbox is made for the first, and again after one was stopped or cancelled.
 pub(crate) struct Interpreter {
@@ -124,7 +132,15 @@ impl Interpreter {
     }
 
     /// Runs another slice of a paused script.
-    pub(crate) fn resume(&mut self, Execution(mut sandbox): Execution, commands: &mut dyn Commands) -> Progress {
+    pub(crate) fn resume(&mut self, execution: Execution, commands: &mut dyn Commands) -> Progress {
+        if execution.is_waiting {
+            match commands.resume() {
+                Ok(Some(reply)) => execution.sandbox.host.set_reply(reply),
+                Ok(None) => return Progress::Paused(execution),
+                Err(limit) => return Progress::Stopped(limit),
+            }
+        }
+        let mut sandbox = execution.sandbox;
         let event = sandbox.machine.resume();
         self.serve(sandbox, event, commands)
     }
@@ -142,11 +158,14 @@ impl Interpreter {
     /// Executes the script's commands until its slice ends.
     fn serve(&mut self, mut sandbox: Sandbox, mut event: Event, commands: &mut dyn Commands) -> Progress {
         while event == Event::Waiting {
-            if let Err(limit) = sandbox.host.answer(commands) {
-                self.count(&sandbox);
-                return Progress::Stopped(limit);
+            match sandbox.host.answer(commands) {
+                Ok(true) => event = sandbox.machine.proceed(),
+                Ok(false) => break,
+                Err(limit) => {
+                    self.count(&sandbox);
+                    return Progress::Stopped(limit);
+                }
             }
-            event = sandbox.machine.proceed();
         }
         self.settle(sandbox, event)
     }
@@ -154,7 +173,10 @@ impl Interpreter {
     fn settle(&mut self, sandbox: Sandbox, event: Event) -> Progress {
         self.count(&sandbox);
         match event {
-            Event::Paused | Event::Waiting => Progress::Paused(Execution(sandbox)),
+            Event::Paused | Event::Waiting => Progress::Paused(Execution {
+                sandbox,
+                is_waiting: event == Event::Waiting,
+            }),
             Event::Stopped(reason) => Progress::Stopped(stopped(&reason)),
             Event::Done => {
                 let reply = sandbox.host.take_reply();
@@ -197,14 +219,18 @@ mod tests {
     }
 
     impl Commands for Recorder {
-        fn call(&mut self, args: Args<'_>) -> Result<Value<'static>, Error> {
+        fn call(&mut self, args: Args<'_>, _: Protocol) -> Result<Option<Value<'static>>, Error> {
             let words: Vec<_> = args.iter().map(String::from_utf8_lossy).collect();
             self.commands.push(words.join(" "));
             match args.at(0) {
-                b"fail" => Ok(Error::new("MY fault").into()),
+                b"fail" => Ok(Some(Error::new("MY fault").into())),
                 b"limit" => Err(Error::new("ERR the caller's limit")),
-                _ => Ok(self.reply.clone()),
+                _ => Ok(Some(self.reply.clone())),
             }
+        }
+
+        fn resume(&mut self) -> Result<Option<Value<'static>>, Error> {
+            unreachable!("no command pauses")
         }
 
         fn permits(&mut self, args: Args<'_>) -> Result<bool, Error> {

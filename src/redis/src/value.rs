@@ -135,13 +135,9 @@ pub(crate) enum Value<'a> {
     Set(Vec<Value<'a>>),
     /// Keys and values in turn.
     Map(Vec<Value<'a>>),
-    /// Pairs in turn. RESP3 has an array for each, and RESP2 one for all.
-    Pairs(Vec<Value<'a>>),
-    /// Keys and values in turn. RESP3 has a map, and RESP2 an array for each pair.
-    Keyed(Vec<Value<'a>>),
     /// A message to a subscriber.
     Push(Vec<Value<'a>>),
-    /// A script's reply, already in its client's protocol.
+    /// A reply that is already in its reader's protocol.
     Encoded(Vec<u8>),
 }
 
@@ -174,8 +170,6 @@ impl Value<'_> {
             Self::Array(values) => Value::Array(all(values)),
             Self::Set(values) => Value::Set(all(values)),
             Self::Map(values) => Value::Map(all(values)),
-            Self::Pairs(values) => Value::Pairs(all(values)),
-            Self::Keyed(values) => Value::Keyed(all(values)),
             Self::Push(values) => Value::Push(all(values)),
             Self::Encoded(bytes) => Value::Encoded(bytes),
         }
@@ -199,21 +193,9 @@ impl Value<'_> {
         };
         match (self, protocol) {
             (Self::Set(values), Protocol::Resp3) => aggregate(b'~', values.len(), values),
-            (Self::Pairs(values), Protocol::Resp3) | (Self::Keyed(values), Protocol::Resp2) => {
-                put_length(out, b'*', values.len() / 2);
-                for pair in values.chunks(2) {
-                    put_length(out, b'*', 2);
-                    for value in pair {
-                        value.encode(protocol, out);
-                    }
-                }
-            }
-            (Self::Map(values) | Self::Keyed(values), Protocol::Resp3) => aggregate(b'%', values.len() / 2, values),
+            (Self::Map(values), Protocol::Resp3) => aggregate(b'%', values.len() / 2, values),
             (Self::Push(values), Protocol::Resp3) => aggregate(b'>', values.len(), values),
-            (
-                Self::Array(values) | Self::Set(values) | Self::Map(values) | Self::Pairs(values) | Self::Push(values),
-                _,
-            ) => {
+            (Self::Array(values) | Self::Set(values) | Self::Map(values) | Self::Push(values), _) => {
                 aggregate(b'*', values.len(), values);
             }
             (Self::Nil | Self::NilArray, Protocol::Resp3) => out.extend_from_slice(b"_\r\n"),

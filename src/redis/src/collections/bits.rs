@@ -8,11 +8,14 @@ use crate::number::parse_i64;
 use crate::value::{Error, Value};
 use crate::word::integer;
 
-/// Bytes that one `BITOP` may read.
-const MAX_COMBINED_BYTES: usize = 128 << 20;
+/// The bytes of a string that are read in one piece.
+const PIECE_BYTES: usize = 64 << 10;
+
+/// What one operation of `BITFIELD` counts as, in Lua instructions.
+const FIELD_WORK: usize = 200;
 
 fn string<'s>(call: &'s Call<'_>, key: usize) -> Result<Option<&'s [u8]>, Error> {
-    match call.keys.held(key) {
+    match call.held(key) {
         Held::Absent => Ok(None),
         Held::String(string) => Ok(Some(string)),
         Held::Collection(..) => Err(Error::WRONG_TYPE),
@@ -80,23 +83,31 @@ fn bits((start, end, unit): (i64, i64, u64), string: &[u8]) -> Range<u64> {
     place(start).min(len) * unit..(place(end) + 1).min(len) * unit
 }
 
-/// The bytes that hold some bits, each with its position, after `flip` and without the bits outside.
-fn within(string: &[u8], bits: Range<u64>, flip: u8) -> impl Iterator<Item = (u64, u8)> {
-    let (first, last) = (bits.start / 8, bits.end.saturating_sub(1) / 8);
-    let bytes = string.get(first as usize..=last as usize).filter(|_| !bits.is_empty());
-    (first..).zip(bytes.unwrap_or_default()).map(move |(at, byte)| {
-        let front = if at == first {
-            u8::MAX >> (bits.start % 8)
-        } else {
-            u8::MAX
-        };
-        let back = if at == last {
-            u8::MAX << (7 - (bits.end - 1) % 8)
-        } else {
-            u8::MAX
-        };
-        (at, (byte ^ flip) & front & back)
-    })
+/// Gives `take` the bytes of the first key that hold some bits, piece by piece, until it returns `false`. They come with the position of
+/// the first, and the bits outside are those of `fill`.
+fn within(
+    call: &mut Call<'_>,
+    bits: Range<u64>,
+    fill: u8,
+    mut take: impl FnMut(u64, &[u8]) -> bool,
+) -> Result<(), Error> {
+    let (first, end) = ((bits.start / 8) as usize, bits.end.div_ceil(8) as usize);
+    let filled = |byte: &mut u8, inside: u8| *byte = *byte & inside | fill & !inside;
+    for start in (first..end).step_by(PIECE_BYTES).take_while(|_| !bits.is_empty()) {
+        call.pace()?;
+        let mut piece = string(call, 0)?.unwrap_or_default()[start..end.min(start + PIECE_BYTES)].to_vec();
+        call.spend_bytes(piece.len());
+        if start == first {
+            filled(&mut piece[0], u8::MAX >> (bits.start % 8));
+        }
+        if start + piece.len() == end {
+            filled(&mut piece[end - 1 - start], u8::MAX << (7 - (bits.end - 1) % 8));
+        }
+        if !take(start as u64, &piece) {
+            break;
+        }
+    }
+    Ok(())
 }
 
 pub(crate) fn count_ones(call: &mut Call<'_>) -> Outcome {
@@ -104,12 +115,19 @@ pub(crate) fn count_ones(call: &mut Call<'_>) -> Outcome {
     if bounds.1 < bounds.0 && bounds.0 < 0 {
         return count(0);
     }
-    call.spend(string.len() / 4);
-    count(
-        within(string, bits(bounds, string), 0)
-            .map(|(_, byte)| u64::from(byte.count_ones()))
-            .sum::<u64>(),
-    )
+    let (bits, mut ones) = (bits(bounds, string), 0);
+    within(call, bits, 0, |_, piece| {
+        let (words, rest) = piece.as_chunks();
+        ones += u64::from(
+            words
+                .iter()
+                .map(|word| u128::from_ne_bytes(*word).count_ones())
+                .sum::<u32>(),
+        );
+        ones += u64::from(rest.iter().map(|byte| byte.count_ones()).sum::<u32>());
+        true
+    })?;
+    count(ones)
 }
 
 pub(crate) fn position(call: &mut Call<'_>) -> Outcome {
@@ -121,47 +139,77 @@ pub(crate) fn position(call: &mut Call<'_>) -> Outcome {
     let (bounds, Some(string)) = (bounds(call, 3)?, string(call, 0)?) else {
         return count(if flip == 0 { -1 } else { 0 });
     };
-    let bits = bits(bounds, string);
-    call.spend(string.len() / 4);
-    match within(string, bits.clone(), flip).find(|(_, byte)| *byte != 0) {
-        Some((at, byte)) => count(at * 8 + u64::from(byte.leading_zeros())),
+    let (bits, mut found) = (bits(bounds, string), None);
+    within(call, bits.clone(), flip, |start, piece| {
+        let skipped = 16
+            * piece
+                .as_chunks()
+                .0
+                .iter()
+                .take_while(|word| **word == [flip; 16])
+                .count();
+        let at = (skipped..piece.len()).find(|at| piece[*at] != flip);
+        found = at.map(|at| (start + at as u64) * 8 + u64::from((piece[at] ^ flip).leading_zeros()));
+        found.is_none()
+    })?;
+    match found {
+        Some(bit) => count(bit),
         // Without an end, zeros follow the string.
         None if flip != 0 && call.args.len() < 5 && !bits.is_empty() => count(bits.end),
         None => count(-1),
     }
 }
 
+/// Combines `other` into as many bytes.
+fn merge(bytes: &mut [u8], other: &[u8], operation: impl Fn(u128, u128) -> u128) {
+    let ((words, rest), (other_words, other_rest)) = (bytes.as_chunks_mut(), other.as_chunks());
+    for (word, other) in words.iter_mut().zip(other_words) {
+        *word = operation(u128::from_ne_bytes(*word), u128::from_ne_bytes(*other)).to_ne_bytes();
+    }
+    for (byte, other) in rest.iter_mut().zip(other_rest) {
+        *byte = operation((*byte).into(), (*other).into()) as u8;
+    }
+}
+
 /// `BITOP`.
 pub(crate) fn combine(call: &mut Call<'_>) -> Outcome {
-    let operation: fn(u8, u8) -> u8 = match call.word(1).as_str() {
-        "and" => |left, right| left & right,
-        "or" => |left, right| left | right,
-        "xor" => |left, right| left ^ right,
-        "not" if call.args.len() == 4 => |left, _| left,
+    let word = call.word(1);
+    let operation: fn(&mut [u8], &[u8]) = match word.as_str() {
+        "and" => |bytes, other| merge(bytes, other, |left, right| left & right),
+        "or" => |bytes, other| merge(bytes, other, |left, right| left | right),
+        "xor" => |bytes, other| merge(bytes, other, |left, right| left ^ right),
+        "not" if call.args.len() == 4 => |bytes, other| merge(bytes, other, |_, right| !right),
         "not" => return Err(Error::new("ERR BITOP NOT must be called with a single source key.")),
         _ => return Err(Error::SYNTAX),
     };
-    let sources = (1..call.args.len() - 2).map(|key| string(call, key).map(Option::unwrap_or_default));
-    let sources: Vec<_> = sources.collect::<Result<_, _>>()?;
-    let len = sources.iter().map(|source| source.len()).max().unwrap_or(0);
-    if len * sources.len() > MAX_COMBINED_BYTES {
-        return Err(format!("ERR BITOP may combine {MAX_COMBINED_BYTES} bytes: take fewer keys at a time").into());
+    let (sources, mut shortest, mut len) = (1..call.args.len() - 2, usize::MAX, 0);
+    for key in sources.clone() {
+        call.open(key)?;
+        let own = string(call, key)?.map_or(0, <[u8]>::len);
+        (shortest, len) = (shortest.min(own), len.max(own));
     }
-    call.spend(len * sources.len() / 4);
-    let mut result = sources[0].to_vec();
-    result.resize(len, 0);
-    if call.word(1).as_str() == "not" {
-        for byte in &mut result {
-            *byte = !*byte;
+    // Zeros follow each source.
+    let (is_and, mut result) = (word.as_str() == "and", vec![0; len]);
+    for key in sources {
+        call.open(key)?;
+        let end = if is_and {
+            shortest
+        } else {
+            string(call, key)?.map_or(0, <[u8]>::len)
+        };
+        for (piece, start) in result[..end].chunks_mut(PIECE_BYTES).zip((0..).step_by(PIECE_BYTES)) {
+            call.pace()?;
+            let other = &string(call, key)?.unwrap_or_default()[start..start + piece.len()];
+            call.spend_bytes(other.len());
+            if is_and && key == 1 {
+                piece.copy_from_slice(other);
+            } else {
+                operation(piece, other);
+            }
         }
     }
-    for source in &sources[1..] {
-        let padded = source.iter().copied().chain(std::iter::repeat(0));
-        result
-            .iter_mut()
-            .zip(padded)
-            .for_each(|(byte, other)| *byte = operation(*byte, other));
-    }
+    call.pace()?;
+    call.spend_bytes(len);
     call.edit(|keys| {
         if result.is_empty() {
             keys.remove(0)
@@ -191,9 +239,10 @@ struct Field {
 }
 
 impl Field {
-    fn all(call: &Call<'_>) -> Result<Vec<Self>, Error> {
+    fn all(call: &mut Call<'_>) -> Result<Vec<Self>, Error> {
         let (args, mut fields, mut overflow, mut at) = (call.args, Vec::new(), Overflow::Wrap, 2);
         while at < args.len() {
+            call.proceed(10);
             let word = call.word(at);
             let operands = match (word.as_str(), args.len() - at - 1) {
                 ("get", 2..) => 2,
@@ -272,10 +321,12 @@ pub(crate) fn fields(call: &mut Call<'_>, may_write: bool) -> Outcome {
     if !may_write && fields.iter().any(|field| field.change.is_some()) {
         return Err(Error::new("ERR BITFIELD_RO only supports the GET subcommand"));
     }
-    let string = string(call, 0)?.unwrap_or_default();
-    let (mut patches, mut results) = (BTreeMap::new(), Vec::new());
-    call.spend(fields.len() * 200);
+    string(call, 0)?;
+    let (mut patches, mut results) = (BTreeMap::new(), call.rows());
     for field in fields {
+        call.pace()?;
+        call.spend(FIELD_WORK);
+        let string = string(call, 0)?.unwrap_or_default();
         let byte = |bit: u64| patches.get(&(bit / 8)).copied().unwrap_or_else(|| byte_at(string, bit));
         let old = field.wrap(
             field
@@ -283,7 +334,7 @@ pub(crate) fn fields(call: &mut Call<'_>, may_write: bool) -> Outcome {
                 .fold(0, |number, bit| number << 1 | i128::from(byte(bit) & mask(bit) != 0)),
         );
         let Some(change) = field.change else {
-            results.push(Value::count(old));
+            call.show(&mut results, &Value::count(old))?;
             continue;
         };
         // A write that fails still makes the string long enough.
@@ -297,14 +348,24 @@ pub(crate) fn fields(call: &mut Call<'_>, may_write: bool) -> Outcome {
                     0
                 };
         }
-        results.push(new.map_or(Value::Nil, |new| Value::count(if change.1 { new } else { old })));
+        call.show(
+            &mut results,
+            &new.map_or(Value::Nil, |new| Value::count(if change.1 { new } else { old })),
+        )?;
     }
     if let Some((&first, &last)) = patches.keys().next().zip(patches.keys().next_back()) {
         call.check_len(last as usize + 1)?;
-        let bytes: Vec<_> = (first..=last)
-            .map(|at| patches.get(&at).copied().unwrap_or_else(|| byte_at(string, at * 8)))
-            .collect();
+        let mut bytes = vec![0; (last - first) as usize + 1];
+        let old = string(call, 0)?
+            .and_then(|string| string.get(first as usize..))
+            .unwrap_or_default();
+        let kept = old.len().min(bytes.len());
+        bytes[..kept].copy_from_slice(&old[..kept]);
+        for (at, byte) in patches {
+            call.proceed(1);
+            bytes[(at - first) as usize] = byte;
+        }
         write(call, first as usize, &bytes)?;
     }
-    reply(Value::Array(results))
+    reply(results.array())
 }

@@ -1,53 +1,83 @@
-//! `DUMP` and `RESTORE`, which exchange a value in [Redis's dump format](generation_rdb). Both are linear, and bounded like other such commands.
+//! `DUMP` and `RESTORE`, which exchange a value in [Redis's dump format](generation_rdb).
 
-use generation_proto::collection::Items;
+use std::cell::RefCell;
+
 use generation_rdb::{Encoder, Head, NEWEST_WRITTEN, Problem, Shape, payload};
 
-use super::{BYTES_PER_WORK, Call, Element, Held, MAX_HANDLED, Outcome, load, reply, span};
+use super::pile::Pile;
+use super::{BYTES_PER_WORK, COPY_WORK, Call, Held, Outcome, load, reply, span};
+use crate::rows::check_room;
 use crate::value::{Error, PAGE, Value};
 use crate::word::integer;
 
 const BAD_DATA: Error = Error::new("ERR Bad data format");
 
+/// The bytes of a payload that count as one Lua instruction while it is decoded. They may be compressed.
+const DECODED_BYTES_PER_WORK: usize = 4;
+
+/// Items, each as its name and its value with the length of the name.
+type Items = Pile<u32>;
+
 pub(crate) fn dump(call: &mut Call<'_>) -> Outcome {
-    let payload = match call.keys.held(0) {
+    let mut body = Vec::new();
+    let head = match call.held(0) {
         Held::Absent => return reply(Value::Nil),
-        Held::String(string) => payload::encode(Head::of_string(string), string),
+        Held::String(string) => {
+            call.expect(string.len() / BYTES_PER_WORK)?;
+            call.spend_bytes(string.len());
+            body.extend_from_slice(string);
+            Head::of_string(&body)
+        }
         Held::Collection(kind, count) => {
-            let (mut encoder, mut body) = (Encoder::new(kind), Vec::new());
-            let elements = call.elements(0, 0..span::item_count(call, kind, count), false);
-            for (name, value) in elements.map_err(|_| too_large(call, "export"))? {
-                let (name, value) = kind.item(name, value).ok_or(BAD_DATA)?;
-                encoder.push(name, &value, &mut body).ok_or(BAD_DATA)?;
-            }
-            payload::encode(encoder.finish(NEWEST_WRITTEN, &mut body), &body)
+            let (mut encoder, mut kept) = (Encoder::new(kind), 0);
+            call.walk(
+                0,
+                0..span::item_count(call, kind, count),
+                false,
+                |call, (name, value)| {
+                    let (name, value) = kind.item(name, value).ok_or(BAD_DATA)?;
+                    encoder.push(name, &value, &mut body).ok_or(BAD_DATA)?;
+                    call.spend(COPY_WORK);
+                    call.spend_bytes(2 * (name.len() + value.len()));
+                    // A stream's groups wait in the encoder.
+                    kept += name.len() + value.len();
+                    check_room(kept.max(body.len()), call.setting.limits).map_err(|_| too_large("export"))?;
+                    Ok(true)
+                },
+            )?;
+            encoder.finish_in_steps(NEWEST_WRITTEN, &mut body, &mut |len| {
+                call.proceed(1 + len / BYTES_PER_WORK)
+            })
         }
     };
-    call.spend(payload.len() / BYTES_PER_WORK);
-    reply(Value::bulk(payload))
+    call.expect(body.len() / BYTES_PER_WORK)?;
+    reply(Value::bulk(payload::encode_in_steps(head, &body, &mut |len| {
+        call.proceed(len / BYTES_PER_WORK)
+    })))
 }
 
 pub(crate) fn restore(call: &mut Call<'_>) -> Outcome {
     let (replaces, is_absolute) = options(call)?;
-    if !replaces && !matches!(call.keys.held(0), Held::Absent) {
+    if !replaces && !matches!(call.held(0), Held::Absent) {
         return Err(Error::new("BUSYKEY Target key name already exists."));
     }
     let time_ms = u64::try_from(integer(call.args.at(2))?);
     let time_ms = time_ms.map_err(|_| Error::new("ERR Invalid TTL value, must be >= 0"))?;
-    let (now_ms, mut encoded) = (call.setting.unix_ms, Vec::new());
+    let (now_ms, mut items) = (call.setting.unix_ms, Items::new());
     let expires_at_ms = (time_ms > 0).then(|| time_ms.saturating_add(if is_absolute { 0 } else { now_ms }));
-    let shape = decode(call, &mut encoded)?;
-    let items: Vec<Element<'_>> = Items::new(&encoded).ok_or(BAD_DATA)?.iter().collect();
-    let &(_, string) = items.first().ok_or(BAD_DATA)?;
+    let shape = decode(call, &mut items)?;
+    let items = || items.iter().map(|(item, name_len)| item.split_at(*name_len as usize));
+    let (_, string) = items().next().ok_or(BAD_DATA)?;
     if shape == Shape::String {
         call.check_len(string.len())?;
+        call.spend_bytes(string.len());
     }
-    call.edit(|keys| keys.remove(0))?;
+    call.remove(0)?;
     if expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms) {
         return reply(Value::OK);
     }
     match shape {
-        Shape::Collection(kind) => load::extend(call, kind, &items)?,
+        Shape::Collection(kind) => load::extend(call, kind, items())?,
         _ => call.edit(|keys| keys.write(0, None, string))?,
     }
     if let Some(at_ms) = expires_at_ms {
@@ -81,32 +111,31 @@ fn options(call: &Call<'_>) -> Result<(bool, bool), Error> {
     Ok((replaces, is_absolute))
 }
 
-/// Appends the payload's [`Items`] to `encoded`.
-fn decode(call: &Call<'_>, encoded: &mut Vec<u8>) -> Result<Shape, Error> {
-    let (bytes, limit, mut count) = (call.args.at(3), call.setting.limits.max_txn_len(), 0);
-    let decoded = payload::decode(bytes, limit, call.setting.unix_ms, &mut |name, value| {
-        Items::put(encoded, name, value);
-        count += 1;
-        count <= MAX_HANDLED && encoded.len() <= limit
-    });
-    call.spend((bytes.len() + encoded.len()) / BYTES_PER_WORK);
+/// Adds the payload's items to `items`.
+fn decode(call: &mut Call<'_>, items: &mut Items) -> Result<Shape, Error> {
+    let (bytes, setting, call) = (call.args.at(3), call.setting, RefCell::new(call));
+    let decoded = payload::decode_in_steps(
+        bytes,
+        (setting.limits.max_txn_len(), setting.unix_ms),
+        &mut |name, value| {
+            let mut call = call.borrow_mut();
+            call.pace()
+                .and_then(|()| items.push(&call, &[name, value], name.len() as u32))
+                .is_ok()
+        },
+        &mut |len| call.borrow_mut().proceed(1 + len / DECODED_BYTES_PER_WORK),
+    );
     let decoded = decoded.map_err(|error| match error.problem {
         Problem::Checksum | Problem::Version(_) => Error::new("ERR DUMP payload version or checksum are wrong"),
-        Problem::Stopped => too_large(call, "import"),
+        Problem::Stopped => too_large("import"),
         _ => BAD_DATA,
     })?;
     if let Some(loss) = decoded.losses.keys().next() {
         return Err(format!("ERR Bad data format: {loss} are not supported, see {PAGE}").into());
     }
-    decoded
-        .too_long
-        .map_or(Ok(decoded.shape), |_| Err(too_large(call, "import")))
+    decoded.too_long.map_or(Ok(decoded.shape), |_| Err(too_large("import")))
 }
 
-fn too_large(call: &Call<'_>, tool: &str) -> Error {
-    let limit = call.setting.limits.max_txn_len();
-    format!(
-        "ERR the value has more than {MAX_HANDLED} elements or {limit} bytes: use `generation kv {tool}`, see {PAGE}"
-    )
-    .into()
+fn too_large(tool: &str) -> Error {
+    format!("ERR the value needs more memory than one command has: use `generation kv {tool}`, see {PAGE}").into()
 }

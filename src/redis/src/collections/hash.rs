@@ -31,6 +31,7 @@ fn put_all(call: &mut Call<'_>) -> Result<usize, Error> {
     let pairs = || (2..args.len()).step_by(2).map(|at| (args.at(at), args.at(at + 1)));
     pairs().try_for_each(|(field, value)| call.check_len(field.len() + value.len()))?;
     for (field, value) in pairs() {
+        call.pace()?;
         added += usize::from(put(call, field, value)?);
     }
     Ok(added)
@@ -51,25 +52,22 @@ pub(crate) fn set_if_absent(call: &mut Call<'_>) -> Outcome {
 
 pub(crate) fn get(call: &mut Call<'_>) -> Outcome {
     let value = field(call, call.args.at(2))?;
-    call.admit(value.iter().map(|value| value.len()))?;
-    reply(value.map_or(Value::Nil, Value::bulk))
+    reply(value.map_or(Value::Nil, |value| call.copied(value)))
 }
 
 pub(crate) fn get_many(call: &mut Call<'_>) -> Outcome {
-    let values: Vec<_> = call
-        .args
-        .from(2)
-        .map(|name| field(call, name))
-        .collect::<Result<_, _>>()?;
-    call.admit(values.iter().map(|value| value.map_or(0, <[u8]>::len)))?;
-    let values = values.into_iter().map(|value| value.map_or(Value::Nil, Value::bulk));
-    reply(Value::Array(values.collect()))
+    call.count(0, Hash)?;
+    call.each(2, |call, field| {
+        let value = call.search(0, &name_of(&[], field)).1;
+        value.map_or(Value::Nil, |value| Value::Bulk(value.into()))
+    })
 }
 
 pub(crate) fn delete(call: &mut Call<'_>) -> Outcome {
     call.count(0, Hash)?;
     let mut removed = 0_usize;
     for field in call.args.from(2) {
+        call.pace()?;
         removed += usize::from(call.delete(0, Hash, &name_of(&[], field))?);
     }
     count(removed)
@@ -126,11 +124,10 @@ pub(crate) fn add_float(call: &mut Call<'_>) -> Outcome {
 
 pub(crate) fn draw(call: &mut Call<'_>) -> Outcome {
     let options = members::draw_options(call, "withvalues")?;
-    let ranks = members::draw_ranks(call, call.count(0, Hash)?, options.0.unwrap_or(1))?;
-    let shown = members::at_ranks(call, &ranks)?
-        .into_iter()
-        .flat_map(|(name, value)| [Some(member_of(name)), options.1.then_some(value)]);
-    members::drawn(shown.flatten().map(Value::bulk).collect(), options)
+    let len = call.count(0, Hash)?;
+    members::draw(call, len, options, |(name, value)| {
+        (member_of(name), Value::Bulk(value.into()))
+    })
 }
 
 pub(crate) fn scan(call: &mut Call<'_>) -> Outcome {

@@ -46,9 +46,12 @@ fn transfer(call: &mut Call<'_>, (target, replaces): (Option<u8>, bool), is_move
     if target.is_none_or(|target| target == call.setting.database) && (is_move || args.at(1) == args.at(2)) {
         return Err(Error::new("ERR source and destination objects are the same"));
     }
-    let is_there = |key| !matches!(call.keys.held(key), Held::Absent);
+    let is_there = |key| !matches!(call.held(key), Held::Absent);
     let is_copied = is_there(0) && (replaces || !is_there(1));
     if is_copied {
+        if let Held::String(string) = call.held(0) {
+            call.spend_bytes(string.len());
+        }
         call.edit(|keys| keys.copy(0, 1, is_move))?;
     }
     count(is_copied)
@@ -64,7 +67,7 @@ pub(crate) fn object(call: &mut Call<'_>) -> Outcome {
         _ => return Err(Error::subcommand(call.args.at(1))),
     }
     // These are Redis's names for its small and its large forms.
-    let encoding = match (call.keys.held(0), call.keys.footprint(0).1) {
+    let encoding = match (call.held(0), call.keys.get().footprint(0).1) {
         (Held::Absent, _) => return reply(Value::Nil),
         (Held::String(string), _) if parse_i64(string).is_some() => "int",
         (Held::String(string), _) if string.len() <= EMBEDDED_BYTES => "embstr",
@@ -91,8 +94,8 @@ pub(crate) fn memory(call: &mut Call<'_>) -> Outcome {
         ("usage", ..) => return Err(Error::SYNTAX),
         _ => return Err(Error::subcommand(call.args.at(1))),
     }
-    match call.keys.held(0) {
+    match call.held(0) {
         Held::Absent => reply(Value::Nil),
-        Held::String(_) | Held::Collection(..) => count(call.keys.footprint(0).0),
+        Held::String(_) | Held::Collection(..) => count(call.keys.get().footprint(0).0),
     }
 }

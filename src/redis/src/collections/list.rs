@@ -1,15 +1,19 @@
 //! The commands of lists. The blocking ones find nothing and say so; the gateway does the waiting.
 
+use std::ops::Range;
+
 use generation_proto::collection::Kind::List;
 
 use super::{
-    Call, Element, End, MAX_SCANNED, Outcome, Shape, at_least, count, end_of, handled, indexes, positive, ranged,
-    ranks, reply, timeout, too_many,
+    Call, End, Outcome, Shape, at_least, count, end_of, indexes, positive, ranged, ranks, reply, span, timeout,
 };
 use crate::value::{Error, Value};
 use crate::word::{Word, integer};
 
 const ENDS: [&str; 2] = ["left", "right"];
+
+/// The matches that `LREM` collects before it removes them.
+const REMOVED_AT_ONCE: u64 = 1_024;
 
 /// `LPUSHX` and `RPUSHX`.
 pub(crate) fn push_if_present(call: &mut Call<'_>, end: End) -> Outcome {
@@ -22,71 +26,64 @@ pub(crate) fn push_if_present(call: &mut Call<'_>, end: End) -> Outcome {
 
 pub(crate) fn push(call: &mut Call<'_>, end: End) -> Outcome {
     let len = call.count(0, List)?;
-    let mut added: Vec<Element<'_>> = call.args.from(2).map(|value| (&[][..], value)).collect();
-    added.iter().try_for_each(|(_, value)| call.check_len(value.len()))?;
-    let at = if end == End::Back { len } else { 0 };
-    if end == End::Front {
-        added.reverse();
+    let args = call.args;
+    args.from(2).try_for_each(|value| call.check_len(value.len()))?;
+    let added = args.from(2).map(|value| (&[][..], value));
+    match end {
+        End::Front => call.insert((0, List), 0, added.rev())?,
+        End::Back => call.insert((0, List), len, added)?,
     }
-    call.splice(0, List, at..at, &added)?;
-    count(len + added.len() as u64)
+    count(len + args.len() as u64 - 2)
+}
+
+/// Removes the element at an end of a list of `len`, which is not empty.
+fn take_one(call: &mut Call<'_>, (key, len): (usize, u64), end: End) -> Result<Value<'static>, Error> {
+    let ranks = end_of(len, 1, end == End::Back);
+    let value = call.copied(call.element(key, ranks.start).1);
+    call.splice(key, List, ranks, &[]).map(|()| value)
 }
 
 /// Removes up to `count` elements from an end of a list of `len`.
-fn take(
-    call: &mut Call<'_>,
-    (key, len): (usize, u64),
-    count: u64,
-    is_right: bool,
-) -> Result<Vec<Value<'static>>, Error> {
-    let ranks = end_of(len, count, is_right);
-    let elements = call.elements(key, ranks.clone(), is_right)?;
-    let values = elements.into_iter().map(|(_, value)| Value::bulk(value)).collect();
-    call.splice(key, List, ranks, &[])?;
-    Ok(values)
+fn take(call: &mut Call<'_>, (key, len): (usize, u64), count: u64, end: End) -> Result<Value<'static>, Error> {
+    let ranks = end_of(len, count, end == End::Back);
+    let values = span::whole(call, key, ranks.clone(), end == End::Back, Shape::Values)?;
+    call.splice(key, List, ranks, &[]).map(|()| values)
 }
 
 pub(crate) fn pop(call: &mut Call<'_>, end: End) -> Outcome {
     if call.args.len() > 3 {
         return Err(call.arity());
     }
-    let (wanted, is_right) = (call.args.get(2).map(positive).transpose()?, end == End::Back);
+    let wanted = call.args.get(2).map(positive).transpose()?;
     reply(match (call.count(0, List)?, wanted) {
         (0, Some(_)) => Value::NilArray,
-        (len, Some(wanted)) => Value::Array(take(call, (0, len), wanted, is_right)?),
-        (len, None) => take(call, (0, len), 1, is_right)?.pop().unwrap_or(Value::Nil),
+        (0, None) => Value::Nil,
+        (len, Some(wanted)) => take(call, (0, len), wanted, end)?,
+        (len, None) => take_one(call, (0, len), end)?,
     })
-}
-
-/// The first of some keys that has a list, with its length.
-fn first_list(call: &Call<'_>, keys: usize) -> Result<Option<(usize, u64)>, Error> {
-    let mut lens = (0..keys).map(|key| Ok((key, call.count(key, List)?)));
-    lens.find(|found| !matches!(found, Ok((_, 0)))).transpose()
 }
 
 /// `BLPOP` and `BRPOP`.
 pub(crate) fn pop_any(call: &mut Call<'_>, end: End) -> Outcome {
-    let (args, is_right) = (call.args, end == End::Back);
+    let args = call.args;
     timeout(args.at(args.len() - 1))?;
-    let Some(list) = first_list(call, args.len() - 2)? else {
+    let Some(list) = call.first_present(args.len() - 2, List)? else {
         return reply(Value::NilArray);
     };
-    let mut popped = take(call, list, 1, is_right)?;
-    popped.insert(0, Value::bulk(args.at(1 + list.0)));
-    reply(Value::Array(popped))
+    reply(Value::Array(vec![
+        Value::bulk(args.at(1 + list.0)),
+        take_one(call, list, end)?,
+    ]))
 }
 
 /// `LMPOP` and `BLMPOP`.
 pub(crate) fn pop_many(call: &mut Call<'_>, has_timeout: bool) -> Outcome {
     let (keys, end, wanted) = call.multi_pop(ENDS, has_timeout)?;
-    let Some(list) = first_list(call, keys.len())? else {
+    let Some(list) = call.first_present(keys.len(), List)? else {
         return reply(Value::NilArray);
     };
     let key = Value::bulk(call.args.at(keys.start + list.0));
-    reply(Value::Array(vec![
-        key,
-        Value::Array(take(call, list, wanted, end == End::Back)?),
-    ]))
+    reply(Value::Array(vec![key, take(call, list, wanted, end)?]))
 }
 
 /// `LMOVE`, `RPOPLPUSH` and their blocking forms. Without `ends`, the arguments name them.
@@ -137,7 +134,7 @@ pub(crate) fn get(call: &mut Call<'_>) -> Outcome {
         0 => None,
         len => indexed(call, len)?,
     };
-    reply(rank.map_or(Value::Nil, |rank| Value::bulk(call.element(0, rank).1)))
+    reply(rank.map_or(Value::Nil, |rank| call.copied(call.element(0, rank).1)))
 }
 
 pub(crate) fn set(call: &mut Call<'_>) -> Outcome {
@@ -156,33 +153,31 @@ pub(crate) fn trim(call: &mut Call<'_>) -> Outcome {
     reply(Value::OK)
 }
 
-/// The ranks of up to `most` elements that equal `wanted`, among the `within` nearest to an end, after `skipped` such.
+/// Gives `found` the ranks of the elements that equal `wanted`, among some and from one end, until it returns `false`.
 fn find(
-    call: &Call<'_>,
+    call: &mut Call<'_>,
     wanted: &[u8],
-    (within, is_right): (u64, bool),
-    (mut skipped, most): (u64, u64),
-) -> Result<Vec<u64>, Error> {
-    let len = call.count(0, List)?;
-    let (mut found, mut seen) = (Vec::new(), 0);
-    call.visit(
-        0,
-        end_of(len, within.min(MAX_SCANNED), is_right),
-        is_right,
-        |_, value| {
-            match skipped.checked_sub(1) {
-                _ if value != wanted => {}
-                Some(left) => skipped = left,
-                None => found.push(if is_right { len - 1 - seen } else { seen }),
-            }
-            seen += 1;
-            (found.len() as u64) < most
-        },
-    );
-    if (found.len() as u64) < most && within.min(len) > MAX_SCANNED {
-        return Err(too_many(MAX_SCANNED));
-    }
-    handled(found.len() as u64).map(|_| found)
+    (ranks, is_backwards): (Range<u64>, bool),
+    mut found: impl FnMut(&Call<'_>, u64) -> Result<bool, Error>,
+) -> Result<(), Error> {
+    let mut seen = 0;
+    call.walk(0, ranks.clone(), is_backwards, |call, (_, value)| {
+        seen += 1;
+        if value.len() == wanted.len() {
+            call.spend_bytes(value.len());
+        }
+        if value != wanted {
+            return Ok(true);
+        }
+        found(
+            call,
+            if is_backwards {
+                ranks.end - seen
+            } else {
+                ranks.start + seen - 1
+            },
+        )
+    })
 }
 
 pub(crate) fn insert(call: &mut Call<'_>) -> Outcome {
@@ -195,7 +190,11 @@ pub(crate) fn insert(call: &mut Call<'_>) -> Outcome {
         call.args.at(4),
     );
     call.check_len(value.len())?;
-    let Some(pivot) = find(call, call.args.at(3), (len, false), (0, 1))?.pop() else {
+    let mut pivot = None;
+    find(call, call.args.at(3), (0..len, false), |_, rank| {
+        Ok(pivot.replace(rank).is_some())
+    })?;
+    let Some(pivot) = pivot else {
         return count(if len == 0 { 0 } else { -1 });
     };
     call.splice(0, List, pivot + is_after..pivot + is_after, &[(&[], value)])?;
@@ -205,12 +204,24 @@ pub(crate) fn insert(call: &mut Call<'_>) -> Outcome {
 pub(crate) fn remove(call: &mut Call<'_>) -> Outcome {
     let wanted = integer(call.args.at(2))?;
     let most = if wanted == 0 { u64::MAX } else { wanted.unsigned_abs() };
-    let mut found = find(call, call.args.at(3), (u64::MAX, wanted < 0), (0, most))?;
-    found.sort_unstable();
-    for run in found.chunk_by(|rank, next| rank + 1 == *next).rev() {
-        call.splice(0, List, run[0]..run[0] + run.len() as u64, &[])?;
+    let (mut unseen, mut removed) = (0..call.count(0, List)?, 0);
+    while removed < most && !unseen.is_empty() {
+        let (mut found, batch) = (Vec::new(), REMOVED_AT_ONCE.min(most - removed));
+        find(call, call.args.at(3), (unseen.clone(), wanted < 0), |_, rank| {
+            found.push(rank);
+            Ok((found.len() as u64) < batch)
+        })?;
+        let len = found.len() as u64;
+        unseen = match found.last() {
+            Some(&last) if len == batch && wanted < 0 => 0..last,
+            Some(&last) if len == batch => last + 1 - len..unseen.end - len,
+            _ => 0..0,
+        };
+        found.sort_unstable();
+        call.cut(0, List, &found)?;
+        removed += len;
     }
-    count(found.len())
+    count(removed)
 }
 
 pub(crate) fn position(call: &mut Call<'_>) -> Outcome {
@@ -231,12 +242,16 @@ pub(crate) fn position(call: &mut Call<'_>) -> Outcome {
         }
     }
     let unless_zero = |limit| if limit == 0 { u64::MAX } else { limit };
-    let limits = (rank.unsigned_abs() - 1, most.map_or(1, unless_zero));
-    let mut found = find(call, call.args.at(2), (unless_zero(within), rank < 0), limits)?
-        .into_iter()
-        .map(Value::count);
-    reply(match most {
-        Some(_) => Value::Array(found.collect()),
-        None => found.next().unwrap_or(Value::Nil),
-    })
+    let ranks = end_of(call.count(0, List)?, unless_zero(within), rank < 0);
+    let (mut skipped, mut left) = (rank.unsigned_abs() - 1, most.map_or(1, unless_zero));
+    let (mut rows, mut last) = (call.rows(), Value::Nil);
+    find(call, call.args.at(2), (ranks, rank < 0), |call, rank| {
+        if skipped > 0 {
+            skipped -= 1;
+            return Ok(true);
+        }
+        (last, left) = (Value::count(rank), left - 1);
+        call.show(&mut rows, &last).map(|()| left > 0)
+    })?;
+    reply(if most.is_some() { rows.array() } else { last })
 }

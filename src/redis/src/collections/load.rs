@@ -11,9 +11,10 @@ use crate::value::Error;
 
 const OUT_OF_TURN: Error = Error::new("ERR the key does not hold the earlier parts of this collection: start it again");
 
-/// Replies 1, or 0 if the key is present and was to be absent.
-pub(crate) fn load(call: &mut Call<'_>, load: &Load<'_>) -> Outcome {
-    let (is_first, held) = (load.offset == 0, call.keys.held(0));
+/// The arguments are the key and the part. Replies 1, or 0 if the key is present and was to be absent.
+pub(crate) fn load(call: &mut Call<'_>) -> Outcome {
+    let load = Load::decode(call.args.at(1), &call.setting.limits).map_err(|_| Error::SYNTAX)?;
+    let (is_first, held) = (load.offset == 0, call.held(0));
     if is_first && load.if_absent && !matches!(held, Held::Absent) {
         return count(0);
     }
@@ -24,16 +25,15 @@ pub(crate) fn load(call: &mut Call<'_>, load: &Load<'_>) -> Outcome {
         _ => return Err(OUT_OF_TURN),
     };
     if len == 0 {
-        call.edit(|keys| keys.remove(0))?;
+        call.remove(0)?;
     }
     if is_over {
         return count(1);
     }
-    let items: Vec<Element<'_>> = load.items.iter().collect();
     match load.kind {
-        Kind::List if len == load.offset.saturating_add(items.len() as u64) => {}
+        Kind::List if len == load.offset.saturating_add(load.items.iter().count() as u64) => {}
         Kind::List if len != load.offset => return Err(OUT_OF_TURN),
-        kind => extend(call, kind, &items)?,
+        kind => extend(call, kind, load.items.iter())?,
     }
     if load.expires_at_ms != 0 {
         call.edit(|keys| keys.expire(0, load.expires_at_ms))?;
@@ -42,14 +42,21 @@ pub(crate) fn load(call: &mut Call<'_>, load: &Load<'_>) -> Outcome {
 }
 
 /// Adds items to the first key, which is absent or of this kind.
-pub(super) fn extend(call: &mut Call<'_>, kind: Kind, items: &[Element<'_>]) -> Result<(), Error> {
+pub(super) fn extend<'e>(
+    call: &mut Call<'_>,
+    kind: Kind,
+    mut items: impl Iterator<Item = Element<'e>>,
+) -> Result<(), Error> {
     if kind != Kind::List {
-        return items.iter().try_for_each(|item| add(call, kind, *item));
+        return items.try_for_each(|item| call.pace().and_then(|()| add(call, kind, item)));
     }
-    items.iter().try_for_each(|(_, value)| call.check_len(value.len()))?;
-    let values: Vec<Element<'_>> = items.iter().map(|(_, value)| (&[][..], *value)).collect();
-    let len = call.count(0, kind)?;
-    call.splice(0, kind, len..len, &values)
+    let (limit, len, mut longest) = (call.setting.limits.max_value_len, call.count(0, kind)?, 0);
+    let values = items.map(|(_, value)| (&[][..], value)).take_while(|(_, value)| {
+        longest = longest.max(value.len());
+        longest <= limit
+    });
+    call.insert((0, kind), len, values)?;
+    call.check_len(longest)
 }
 
 fn add(call: &mut Call<'_>, kind: Kind, (name, value): Element<'_>) -> Result<(), Error> {

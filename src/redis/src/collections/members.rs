@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use generation_proto::collection::POSITION_LEN;
+use generation_proto::collection::{POSITION_LEN, score_of};
 use generation_proto::glob::Glob;
 use siphasher::sip::SipHasher13;
 
-use super::{Call, Element, Outcome, handled, reply};
-use crate::scan::{GLOB_STEPS, INVALID_CURSOR};
+use super::{Call, Element, Outcome, reply};
+use crate::rows::check_room;
+use crate::scan::{INVALID_CURSOR, matches};
 use crate::value::{Error, Value};
 use crate::word::{Word, integer};
 
@@ -18,6 +19,12 @@ const SMALL: u64 = 128;
 /// Members and bytes after which a call of a scan ends, whatever its count.
 const PAGE_MEMBERS: u64 = 16 << 10;
 const PAGE_BYTES: usize = 1 << 20;
+
+/// Distinct members that are drawn without passing all others.
+const FEW: u64 = 16 << 10;
+
+/// The least that a member takes in a reply.
+const EMPTY_MEMBER_BYTES: usize = 6;
 
 /// The stored name of a member, after `head`.
 ///
@@ -30,6 +37,12 @@ pub(super) fn name_of(head: &[u8], member: &[u8]) -> Vec<u8> {
 /// The member of a stored name without a head.
 pub(super) fn member_of(name: &[u8]) -> &[u8] {
     name.get(POSITION_LEN..).unwrap_or_default()
+}
+
+/// The member and the score of an element of a sorted set's first half.
+pub(super) fn ranked(name: &[u8]) -> (&[u8], f64) {
+    let parts = name.get(1..).and_then(<[u8]>::split_first_chunk);
+    parts.map_or((name, 0.0), |(score, member)| (member, score_of(*score)))
 }
 
 /// Turns a stored value into what a client sees.
@@ -51,7 +64,7 @@ pub(super) fn cursor(call: &Call<'_>) -> Result<u64, Error> {
 }
 
 /// One call of a scan. A cursor is a position, and members of one position come together.
-pub(super) fn scan(call: &Call<'_>, cursor: u64, mut scanned: Scanned) -> Outcome {
+pub(super) fn scan(call: &mut Call<'_>, cursor: u64, mut scanned: Scanned) -> Outcome {
     let (mut glob, mut count) = (None, 10);
     let mut options = call.args.from(3).filter(|_| !scanned.ranks.is_empty());
     while let Some(option) = options.next() {
@@ -74,32 +87,29 @@ pub(super) fn scan(call: &Call<'_>, cursor: u64, mut scanned: Scanned) -> Outcom
     let from = u32::try_from(cursor).map_or(end, |cursor| {
         call.search(0, &[scanned.head, &cursor.to_be_bytes()].concat()).0
     });
-    let (mut page, mut bytes, mut last, mut next): (Vec<Element<'_>>, _, _, _) = (Vec::new(), 0, 0, 0);
-    call.visit(0, from..end, false, |name, value| {
+    let (mut found, mut seen, mut bytes, mut last, mut next) = (call.rows(), 0, 0, 0, 0);
+    call.walk(0, from..end, false, |call, (name, value)| {
         let name = name.get(scanned.head.len()..).unwrap_or_default();
         let position = name.first_chunk().copied().map_or(0, u32::from_be_bytes);
         bytes += name.len() + value.len();
-        if !page.is_empty() && (page.len() as u64 >= count || bytes > PAGE_BYTES) && position != last {
+        if seen > 0 && (seen >= count || bytes > PAGE_BYTES) && position != last {
             next = position;
-            return false;
+            return Ok(false);
         }
-        last = position;
-        page.push((member_of(name), value));
-        true
-    });
-    call.admit(page.iter().map(|(member, value)| member.len() + value.len()))?;
-    let (mut found, mut steps) = (Vec::new(), GLOB_STEPS);
-    for (member, value) in page {
+        (seen, last) = (seen + 1, position);
+        let member = member_of(name);
         if glob
             .as_ref()
-            .map_or(Ok(true), |glob| glob.matches(member, &mut steps))?
+            .map_or(Ok(true), |glob| matches(glob, member, |work| call.spend(work)))?
         {
-            found.push(Value::bulk(member));
-            found.extend(scanned.values.map(|(_, show)| Value::bulk(show(value))));
+            call.show(&mut found, &Value::Bulk(member.into()))?;
+            if let Some((_, show)) = scanned.values {
+                call.show(&mut found, &Value::bulk(show(value)))?;
+            }
         }
-    }
-    call.spend(GLOB_STEPS - steps);
-    reply(Value::Array(vec![Value::bulk(next.to_string()), Value::Array(found)]))
+        Ok(true)
+    })?;
+    reply(Value::Array(vec![Value::bulk(next.to_string()), found.array()]))
 }
 
 /// The count of `HRANDFIELD` or `ZRANDMEMBER`, if it has one, and whether it has the option that may follow.
@@ -112,39 +122,62 @@ pub(super) fn draw_options(call: &Call<'_>, option: &str) -> Result<(Option<i64>
     }
 }
 
-/// Ranks below `len` at random: up to `count` distinct ones in ascending order, or with a negative count that many of any.
-pub(super) fn draw_ranks(call: &mut Call<'_>, len: u64, count: i64) -> Result<Vec<u64>, Error> {
-    let wanted = if count < 0 && len > 0 {
-        count.unsigned_abs()
-    } else {
-        count.unsigned_abs().min(len)
+/// The reply to a draw among the first `len` elements of the first key: without a count one member, and otherwise up to that many
+/// distinct ones, or with a negative count that many of any. `show` gives a member and the value that may be paired with it.
+pub(super) fn draw(
+    call: &mut Call<'_>,
+    len: u64,
+    (count, is_paired): (Option<i64>, bool),
+    show: for<'e> fn(Element<'e>) -> (&'e [u8], Value<'e>),
+) -> Outcome {
+    let Some(count) = count else {
+        let rank = call.draw(len);
+        return reply(if len == 0 {
+            Value::Nil
+        } else {
+            call.copied(show(call.element(0, rank)).0)
+        });
     };
-    handled(wanted)?;
-    if count < 0 {
-        return Ok((0..wanted).map(|_| call.draw(len)).collect());
-    }
-    // Floyd's algorithm (Bentley, CACM 30(9), 1987).
-    let mut ranks = BTreeSet::new();
-    for bound in len - wanted..len {
-        if !ranks.insert(call.draw(bound + 1)) {
-            ranks.insert(bound);
+    let mut rows = call.rows();
+    let mut add = |call: &mut Call<'_>, rank| {
+        call.pace()?;
+        let (member, value) = show(call.element(0, rank));
+        let member = Value::Bulk(member.into());
+        let work = if is_paired {
+            rows.push_pair(&member, &value)
+        } else {
+            rows.push(&member)
+        };
+        work.map(|work| call.spend(work))
+    };
+    let mut wanted = count.unsigned_abs().min(len);
+    if count < 0 && len > 0 {
+        check_room(
+            (count.unsigned_abs() as usize).saturating_mul(EMPTY_MEMBER_BYTES),
+            call.setting.limits,
+        )?;
+        for _ in count..0 {
+            let rank = call.draw(len);
+            add(call, rank)?;
+        }
+    } else if wanted <= FEW {
+        // Floyd's algorithm (Bentley, CACM 30(9), 1987).
+        let mut ranks = BTreeSet::new();
+        for bound in len - wanted..len {
+            let rank = call.draw(bound + 1);
+            let rank = if ranks.contains(&rank) { bound } else { rank };
+            ranks.insert(rank);
+            add(call, rank)?;
+        }
+    } else {
+        // Selection sampling (Knuth, TAOCP 3.4.2, algorithm S) needs no memory.
+        for rank in 0..len {
+            call.pace()?;
+            if call.draw(len - rank) < wanted {
+                wanted -= 1;
+                add(call, rank)?;
+            }
         }
     }
-    Ok(ranks.into_iter().collect())
-}
-
-/// The elements of the first key at these ranks.
-pub(super) fn at_ranks<'s>(call: &'s Call<'_>, ranks: &[u64]) -> Result<Vec<Element<'s>>, Error> {
-    let elements: Vec<_> = ranks.iter().map(|rank| call.element(0, *rank)).collect();
-    call.admit(elements.iter().map(|(name, value)| name.len() + value.len()))?;
-    Ok(elements)
-}
-
-/// The reply to a draw: without a count its one member, and otherwise all, or pairs of them and their values.
-pub(super) fn drawn(mut values: Vec<Value<'static>>, (count, is_paired): (Option<i64>, bool)) -> Outcome {
-    reply(match count {
-        None => values.pop().unwrap_or(Value::Nil),
-        Some(_) if is_paired => Value::Pairs(values),
-        Some(_) => Value::Array(values),
-    })
+    reply(rows.array())
 }

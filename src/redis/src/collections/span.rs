@@ -1,13 +1,13 @@
-//! Replies that are a range of a collection. A job takes one whole. A query writes it in parts, each short enough for one turn.
+//! Replies that are a range of a collection. A job builds one in slices. A query writes it in parts, each short enough for one turn.
 
 use std::borrow::Cow;
+use std::ops::Range;
 
 use generation_proto::collection::stream::BY_CONSUMER;
 use generation_proto::collection::{ItemPage, Items, Kind};
 
-use super::members::member_of;
+use super::members::{member_of, ranked};
 use super::stream::{Head, entry};
-use super::zset::ranked;
 use super::{Call, Element, Held, REPLY_OVERHEAD, Reply, Shape, Span};
 use crate::value::{Error, Protocol, Value, put_length};
 
@@ -32,23 +32,37 @@ impl Shape {
 
 impl Reply {
     /// The whole reply.
-    pub(crate) fn into_value(self, call: &Call<'_>) -> Result<Value<'static>, Error> {
-        let span = match self {
-            Self::Value(value) => return Ok(value),
-            Self::Span(span) => span,
-        };
-        let elements = call.elements(0, span.ranks, span.is_backwards)?.into_iter();
-        let shown = elements
-            .map(|element| span.shape.show(element))
-            .flat_map(|(first, second)| [Some(first), second]);
-        let values = shown.flatten().map(Value::into_owned).collect();
-        Ok(match span.shape {
-            Shape::Members => Value::Set(values),
-            Shape::Fields => Value::Map(values),
-            Shape::Ranked { with_scores: true } => Value::Pairs(values),
-            _ => Value::Array(values),
-        })
+    #[inline]
+    pub(crate) fn into_value(self, call: &mut Call<'_>) -> Result<Value<'static>, Error> {
+        match self {
+            Self::Value(value) => Ok(value),
+            Self::Span(span) => whole(call, 0, span.ranks, span.is_backwards, span.shape),
+        }
     }
+}
+
+/// The reply that shows the elements of some ranks.
+pub(super) fn whole(
+    call: &mut Call<'_>,
+    key: usize,
+    ranks: Range<u64>,
+    is_backwards: bool,
+    shape: Shape,
+) -> Result<Value<'static>, Error> {
+    let mut rows = call.rows();
+    call.walk(key, ranks, is_backwards, |call, element| {
+        call.spend(match shape.show(element) {
+            (name, Some(value)) if shape == Shape::Fields => rows.push(&name)? + rows.push(&value)?,
+            (member, Some(score)) => rows.push_pair(&member, &score)?,
+            (only, None) => rows.push(&only)?,
+        });
+        Ok(true)
+    })?;
+    Ok(match shape {
+        Shape::Members => rows.set(),
+        Shape::Fields => rows.map(),
+        _ => rows.array(),
+    })
 }
 
 impl Span {
@@ -102,7 +116,7 @@ pub(super) fn item_count(call: &Call<'_>, kind: Kind, count: u64) -> u64 {
 
 /// Appends a page of up to `limit` items of the first key, which is a collection. Returns what the next page must skip, if there is one.
 pub(crate) fn write_items(call: &Call<'_>, (skip, limit): (u64, u32), out: &mut Vec<u8>) -> Option<u64> {
-    let Held::Collection(kind, count) = call.keys.held(0) else {
+    let Held::Collection(kind, count) = call.held(0) else {
         return None;
     };
     let total = item_count(call, kind, count);

@@ -18,6 +18,12 @@ use crate::word::integer;
 const INVALID_ID: Error = Error::new("ERR Invalid stream ID specified as stream command argument");
 const LAST_ID: Id = Id(u128::MAX);
 
+/// The entries after which a read or a claim takes no more, whatever its count. The client's next call gets the others.
+const MOST_ENTRIES: u64 = 16 << 10;
+
+/// What reading or printing an id counts as, in Lua instructions.
+const ID_WORK: usize = 5;
+
 /// A stream's state, and its number of entries.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Head {
@@ -107,10 +113,19 @@ pub(super) fn entry<'a>(name: &[u8], value: &'a [u8]) -> Value<'a> {
     Value::Array(vec![shown(Id::ending(name)), Value::Array(fields.collect())])
 }
 
-/// The entry of an id, if it is there.
-fn find(call: &Call<'_>, key: usize, id: Id) -> Option<Value<'static>> {
-    let name = entry_name(id);
-    call.search(key, &name).1.map(|value| entry(&name, value).into_owned())
+/// The stored fields of an id's entry, if it is there.
+fn find<'s>(call: &'s Call<'_>, key: usize, id: Id) -> Option<&'s [u8]> {
+    call.search(key, &entry_name(id)).1
+}
+
+/// Reads the arguments from `first` on as ids.
+fn parse_ids(call: &mut Call<'_>, first: usize) -> Result<Vec<Id>, Error> {
+    let args = call.args;
+    let parse = |id| {
+        call.proceed(ID_WORK);
+        parse_id(id, 0)
+    };
+    args.from(first).map(parse).collect()
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -263,14 +278,9 @@ pub(crate) fn delete(call: &mut Call<'_>) -> Outcome {
     let Some(Head { mut state, .. }) = Head::of(call, 0)? else {
         return count(0);
     };
-    let (ids, mut removed) = (
-        call.args
-            .from(2)
-            .map(|id| parse_id(id, 0))
-            .collect::<Result<Vec<_>, _>>()?,
-        0_usize,
-    );
-    for id in ids {
+    let mut removed = 0_usize;
+    for id in parse_ids(call, 2)? {
+        call.pace()?;
         if call.delete(0, Stream, &entry_name(id))? {
             (state.max_deleted_id, removed) = (state.max_deleted_id.max(id), removed + 1);
         }

@@ -75,12 +75,13 @@ pub fn holds(condition: &[u8], keys: &mut dyn Keyspace, setting: Setting) -> boo
     let call = Call::bare(keys, setting);
     let has_entry_after = |id: Id| matches!(Head::of(&call, 0), Ok(Some(head)) if head.top_id(&call, 0) > id);
     match condition {
-        [LIST] => matches!(call.keys.held(0), Held::Collection(Kind::List, _)),
-        [SORTED_SET] => matches!(call.keys.held(0), Held::Collection(Kind::SortedSet, _)),
+        [LIST] => matches!(call.held(0), Held::Collection(Kind::List, _)),
+        [SORTED_SET] => matches!(call.held(0), Held::Collection(Kind::SortedSet, _)),
         [GROUP, name @ ..] => {
             let progress = GroupOf { key: 0, name }.progress(&call).ok().flatten();
             progress.is_none_or(|group| has_entry_after(group.last_id))
         }
+        [READER, b'+'] => has_entry_after(Id(0)),
         [READER, id @ ..] => str::from_utf8(id)
             .ok()
             .and_then(|id| id.parse().ok())

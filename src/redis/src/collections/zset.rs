@@ -9,13 +9,12 @@ use std::ops::Range;
 use generation_proto::collection::Kind::SortedSet;
 use generation_proto::collection::{BY_MEMBER, BY_SCORE, score_of, sortable};
 
-use super::members::{self, Scanned, name_of};
-use super::{Call, End, Outcome, count, end_of, positive, reply, timeout};
+use super::algebra::Members;
+use super::members::{self, Scanned, member_of, name_of, ranked};
+use super::pile::Pile;
+use super::{Call, End, Outcome, Shape, count, end_of, positive, reply, span, timeout};
 use crate::number::{format_f64, parse_f64};
 use crate::value::{Error, Value};
-
-/// A member with its score.
-type Scored = (Vec<u8>, f64);
 
 /// The number of members.
 fn len_of(call: &Call<'_>, key: usize) -> Result<u64, Error> {
@@ -24,12 +23,6 @@ fn len_of(call: &Call<'_>, key: usize) -> Result<u64, Error> {
 
 fn ranked_name(score: [u8; 8], member: &[u8]) -> Vec<u8> {
     [&[BY_SCORE][..], &score, member].concat()
-}
-
-/// The member and the score of an element of the first half.
-pub(super) fn ranked(name: &[u8]) -> (&[u8], f64) {
-    let parts = name.get(1..).and_then(<[u8]>::split_first_chunk);
-    parts.map_or((name, 0.0), |(score, member)| (member, score_of(*score)))
 }
 
 /// The score in an element of the index.
@@ -61,46 +54,79 @@ pub(super) fn put(
     Ok((old, new))
 }
 
-/// The members of some ranks.
-fn scored(call: &Call<'_>, key: usize, ranks: Range<u64>, is_backwards: bool) -> Result<Vec<Scored>, Error> {
-    let elements = call.elements(key, ranks, is_backwards)?.into_iter();
-    Ok(elements
-        .map(|(name, _)| ranked(name))
-        .map(|(member, score)| (member.to_vec(), score))
-        .collect())
-}
-
-/// Removes the members of some ranks, and returns them.
-fn take(call: &mut Call<'_>, key: usize, ranks: Range<u64>, is_backwards: bool) -> Result<Vec<Scored>, Error> {
-    let taken = scored(call, key, ranks.clone(), is_backwards)?;
-    call.splice(key, SortedSet, ranks, &[])?;
-    for (member, _) in &taken {
-        call.delete(key, SortedSet, &name_of(&[BY_MEMBER], member))?;
+/// Removes the members of some ranks that `is_taken` chooses. Returns their number.
+fn take(
+    call: &mut Call<'_>,
+    key: usize,
+    mut ranks: Range<u64>,
+    is_taken: impl Fn(&[u8]) -> bool,
+) -> Result<u64, Error> {
+    let mut removed = 0;
+    while !ranks.is_empty() {
+        let (mut batch, mut taken) = (Pile::new(), Vec::new());
+        call.walk(key, ranks.clone(), true, |call, (name, _)| {
+            ranks.end -= 1;
+            call.spend_bytes(name.len());
+            if is_taken(ranked(name).0) {
+                taken.push(ranks.end);
+                batch.push(call, &[ranked(name).0], ())?;
+            }
+            Ok(batch.has_room())
+        })?;
+        taken.reverse();
+        call.cut(key, SortedSet, &taken)?;
+        for (member, ()) in batch.iter() {
+            call.pace()?;
+            call.delete(key, SortedSet, &name_of(&[BY_MEMBER], member))?;
+        }
+        removed += taken.len() as u64;
     }
-    Ok(taken)
+    Ok(removed)
 }
 
-/// Replaces whatever the first key holds by these members, which are distinct.
-fn store(call: &mut Call<'_>, members: &[Scored]) -> Outcome {
-    let both = members.iter().flat_map(|(member, score)| {
-        let score = sortable(*score);
-        [
-            (ranked_name(score, member), Vec::new()),
-            (name_of(&[BY_MEMBER], member), score.to_vec()),
-        ]
-    });
-    let mut elements: Vec<_> = both.collect();
-    elements.sort_unstable();
-    call.store(0, SortedSet, &elements)?;
+/// Removes all members of some ranks.
+fn take_all(call: &mut Call<'_>, key: usize, ranks: Range<u64>) -> Result<u64, Error> {
+    match len_of(call, key)? {
+        len @ 1.. if ranks == (0..len) => call.splice(key, SortedSet, 0..2 * len, &[]).map(|()| len),
+        _ => take(call, key, ranks, |_| true),
+    }
+}
+
+/// Adds a member that is new to them.
+pub(super) fn collect(call: &Call<'_>, members: &mut Members, (member, score): (&[u8], f64)) -> Result<(), Error> {
+    call.spend_bytes(member.len());
+    members.push(call, &[&name_of(&[BY_MEMBER], member)], sortable(score))
+}
+
+/// Puts members into the order of their ranks.
+fn sort_by_score(call: &mut Call<'_>, members: &mut Members) -> Result<(), Error> {
+    members.sort(call, |left, right| {
+        (left.1, member_of(&left.0[1..])).cmp(&(right.1, member_of(&right.0[1..])))
+    })
+}
+
+/// Replaces whatever a key holds by these members, which are distinct.
+pub(super) fn store(call: &mut Call<'_>, key: usize, mut members: Members) -> Outcome {
+    members.sort(call, |left, right| left.0.cmp(right.0))?;
+    call.open(key)?;
+    call.remove(key)?;
+    call.insert(
+        (key, SortedSet),
+        0,
+        members.iter().map(|(name, score)| (name, &score[..])),
+    )?;
+    sort_by_score(call, &mut members)?;
+    let (mut rest, mut rank) = (members.iter(), 0);
+    while rest.len() > 0 {
+        let mut batch = Pile::new();
+        while let Some((name, score)) = batch.has_room().then(|| rest.next()).flatten() {
+            batch.push(call, &[&[BY_SCORE], score, member_of(&name[1..])], ())?;
+        }
+        call.insert((key, SortedSet), rank, batch.iter().map(|(name, ())| (name, &[][..])))?;
+        call.pace()?;
+        rank += batch.len() as u64;
+    }
     count(members.len())
-}
-
-/// Members and scores in turn.
-fn flat(members: Vec<Scored>) -> Vec<Value<'static>> {
-    let pairs = members
-        .into_iter()
-        .map(|(member, score)| [Value::bulk(member), Value::Double(score)]);
-    pairs.flatten().collect()
 }
 
 #[expect(clippy::float_cmp, reason = "a score has changed unless it is the same number")]
@@ -130,12 +156,14 @@ pub(crate) fn add(call: &mut Call<'_>, is_incrby: bool) -> Outcome {
             .map(|at| (parse_f64(args.at(at)), args.at(at + 1)))
     };
     for (score, member) in pairs() {
+        call.proceed(4);
         score.ok_or(Error::NOT_A_FLOAT)?;
         call.check_len(member.len())?;
     }
     len_of(call, 0)?;
     let (mut counted, mut last) = (0_usize, None);
     for (score, member) in pairs() {
+        call.proceed(4);
         let decide = |old: Option<f64>| {
             let new = score.unwrap_or_default() + old.filter(|_| is_added).unwrap_or_default();
             match old {
@@ -160,6 +188,7 @@ pub(crate) fn remove(call: &mut Call<'_>) -> Outcome {
     len_of(call, 0)?;
     let mut removed = 0_usize;
     for member in call.args.from(2) {
+        call.pace()?;
         if let (rank, Some(value)) = call.search(0, &name_of(&[BY_MEMBER], member)) {
             let name = ranked_name(sortable(indexed(value)), member);
             call.splice(0, SortedSet, rank..rank + 1, &[])?;
@@ -180,11 +209,9 @@ pub(crate) fn get(call: &mut Call<'_>) -> Outcome {
 
 pub(crate) fn get_many(call: &mut Call<'_>) -> Outcome {
     len_of(call, 0)?;
-    let scores = call
-        .args
-        .from(2)
-        .map(|member| score(call, 0, member).map_or(Value::Nil, Value::Double));
-    reply(Value::Array(scores.collect()))
+    call.each(2, |call, member| {
+        score(call, 0, member).map_or(Value::Nil, Value::Double)
+    })
 }
 
 /// `ZRANK` and `ZREVRANK`.
@@ -212,19 +239,16 @@ pub(crate) fn rank(call: &mut Call<'_>, from: End) -> Outcome {
     })
 }
 
-/// Pops from the first of some keys that has members. Returns that key's position.
-fn pop_first(
-    call: &mut Call<'_>,
-    keys: usize,
-    wanted: u64,
-    is_max: bool,
-) -> Result<Option<(usize, Vec<Scored>)>, Error> {
-    for key in 0..keys {
-        if let len @ 1.. = len_of(call, key)? {
-            return Ok(Some((key, take(call, key, end_of(len, wanted, is_max), is_max)?)));
-        }
-    }
-    Ok(None)
+/// Removes the member at an end of a sorted set of `len`, which is not empty. Returns it and its score.
+fn pop_one(call: &mut Call<'_>, (key, len): (usize, u64), end: End) -> Result<[Value<'static>; 2], Error> {
+    let ranks = end_of(len, 1, end == End::Back);
+    let (member, score) = ranked(call.element(key, ranks.start).0);
+    let (name, popped) = (
+        name_of(&[BY_MEMBER], member),
+        [call.copied(member), Value::Double(score)],
+    );
+    call.splice(key, SortedSet, ranks, &[])?;
+    call.delete(key, SortedSet, &name).map(|_| popped)
 }
 
 /// `ZPOPMIN` and `ZPOPMAX`.
@@ -232,50 +256,59 @@ pub(crate) fn pop(call: &mut Call<'_>, end: End) -> Outcome {
     if call.args.len() > 3 {
         return Err(Error::SYNTAX);
     }
-    let (wanted, is_max) = (call.args.get(2).map(positive).transpose()?, end == End::Back);
-    let popped = flat(pop_first(call, 1, wanted.unwrap_or(1), is_max)?.unwrap_or_default().1);
-    reply(if wanted.is_some() {
-        Value::Pairs(popped)
-    } else {
-        Value::Array(popped)
+    let wanted = call.args.get(2).map(positive).transpose()?;
+    reply(match (len_of(call, 0)?, wanted) {
+        (0, _) => Value::Array(Vec::new()),
+        (len, None) => Value::Array(pop_one(call, (0, len), end)?.into()),
+        (len, Some(wanted)) => {
+            let ranks = end_of(len, wanted, end == End::Back);
+            let popped = span::whole(
+                call,
+                0,
+                ranks.clone(),
+                end == End::Back,
+                Shape::Ranked { with_scores: true },
+            )?;
+            take_all(call, 0, ranks).map(|_| popped)?
+        }
     })
 }
 
 /// `BZPOPMIN` and `BZPOPMAX`.
 pub(crate) fn pop_any(call: &mut Call<'_>, end: End) -> Outcome {
-    let (args, is_max) = (call.args, end == End::Back);
+    let args = call.args;
     timeout(args.at(args.len() - 1))?;
-    reply(
-        pop_first(call, args.len() - 2, 1, is_max)?.map_or(Value::NilArray, |(key, popped)| {
-            Value::Array(
-                std::iter::once(Value::bulk(args.at(1 + key)))
-                    .chain(flat(popped))
-                    .collect(),
-            )
-        }),
-    )
+    let Some((key, stored)) = call.first_present(args.len() - 2, SortedSet)? else {
+        return reply(Value::NilArray);
+    };
+    let [member, score] = pop_one(call, (key, stored / 2), end)?;
+    reply(Value::Array(vec![Value::bulk(args.at(1 + key)), member, score]))
 }
 
 /// `ZMPOP` and `BZMPOP`.
 pub(crate) fn pop_many(call: &mut Call<'_>, has_timeout: bool) -> Outcome {
     let (keys, end, wanted) = call.multi_pop(["min", "max"], has_timeout)?;
-    let (args, first) = (call.args, keys.start);
-    reply(
-        pop_first(call, keys.len(), wanted, end == End::Back)?.map_or(Value::NilArray, |(key, popped)| {
-            let pairs = popped.into_iter().map(|member| Value::Array(flat(vec![member])));
-            Value::Array(vec![Value::bulk(args.at(first + key)), Value::Array(pairs.collect())])
-        }),
-    )
+    let Some((key, stored)) = call.first_present(keys.len(), SortedSet)? else {
+        return reply(Value::NilArray);
+    };
+    let (ranks, mut rows) = (end_of(stored / 2, wanted, end == End::Back), call.rows());
+    call.walk(key, ranks.clone(), end == End::Back, |call, (name, _)| {
+        let (member, score) = ranked(name);
+        let pair = Value::Array(vec![Value::Bulk(member.into()), Value::Double(score)]);
+        call.show(&mut rows, &pair).map(|()| true)
+    })?;
+    take_all(call, key, ranks)?;
+    reply(Value::Array(vec![
+        Value::bulk(call.args.at(keys.start + key)),
+        rows.array(),
+    ]))
 }
 
 pub(crate) fn draw(call: &mut Call<'_>) -> Outcome {
-    let options = members::draw_options(call, "withscores")?;
-    let ranks = members::draw_ranks(call, len_of(call, 0)?, options.0.unwrap_or(1))?;
-    let shown = members::at_ranks(call, &ranks)?.into_iter().flat_map(|(name, _)| {
-        let (member, score) = ranked(name);
-        [Some(Value::bulk(member)), options.1.then_some(Value::Double(score))]
-    });
-    members::drawn(shown.flatten().collect(), options)
+    let (options, len) = (members::draw_options(call, "withscores")?, len_of(call, 0)?);
+    members::draw(call, len, options, |(name, _)| {
+        (ranked(name).0, Value::Double(ranked(name).1))
+    })
 }
 
 pub(crate) fn scan(call: &mut Call<'_>) -> Outcome {

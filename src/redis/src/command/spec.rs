@@ -71,7 +71,7 @@ pub(crate) struct Spec {
     /// In the order in which Redis sends them.
     pub(super) events: &'static [Event],
     /// Redis's name for its family.
-    pub(super) group: &'static str,
+    pub(crate) group: &'static str,
     /// Its syntax and its summary.
     pub(super) manual: &'static str,
     flags: Flags,

@@ -1,7 +1,7 @@
 //! The rows of all commands.
 //!
 //! ```text
-//! /// syntax: summary                                            for COMMAND DOCS; `describe` has the notation
+//! /// syntax: summary                                            for COMMAND DOCS; `syntax` has the notation
 //! Variant "name" arity Permission Keys Price [FLAGS] .rule(…)…;  the rules are the methods of `Spec`
 //! ```
 //! A data command without a function is a transaction's [steps](crate::plan). The gateway executes the other ones.
@@ -102,7 +102,7 @@ commands! {
     /// <AND|OR|XOR|NOT> $destination $key...: Combines strings bit by bit, and stores the result.
     BitOp "bitop" -4 Store FromSecond Long [GROWS] .runs(bits::combine) .emits(&[strings("set").if_present(), DELETED]);
     /// $key [GET encoding offset|SET encoding offset #value|INCRBY encoding offset #increment|OVERFLOW <WRAP|SAT|FAIL>]...: Reads and writes integers inside a string.
-    BitField "bitfield" -2 Update First Long [GROWS] .runs(|call| bits::fields(call, true)) .emits(&[strings("setbit")]);
+    BitField "bitfield" -2 Update First Short [GROWS] .runs(|call| bits::fields(call, true)) .emits(&[strings("setbit")]);
     /// $key [GET encoding offset]...: Reads integers inside a string.
     BitFieldRo "bitfield_ro" -2 Read First Short [] .runs(|call| bits::fields(call, false));
 }

@@ -19,11 +19,13 @@ use super::dispatch::{Client, Dispatcher, MAX_ARGUMENTS, Progress};
 use super::input::{BACKLOG_BYTES, Input, TAIL_BYTES};
 use super::parts::Parts;
 use super::pipeline::{Class, KEPT_BYTES, MAX_DEPTH, NO_SLOT, Pipeline, State};
+use super::queries;
 use super::render::{Render, transaction};
 use super::shared::{Host, LegacyJob, Shared};
 use super::split::Split;
 use super::tasks::Advance;
 use crate::job::program::UnitResult;
+use crate::job::query::is_long;
 use crate::parser::{ParseLimits, Parser};
 use crate::submission::Submission;
 use crate::value::{Error, Value};
@@ -567,6 +569,10 @@ impl Connection {
             let is_stale = ending == Ending::Executed && reply.meta.index < entry.min_index;
             if !has_room || is_stale || self.pipeline.blocker(entry).is_some() {
                 return self.repeat(seq, request, has_room, shared);
+            }
+            if matches!(entry.render, Render::Query) && ending == Ending::Executed && is_long(reply.body) {
+                queries::make_job(&mut self.pipeline, seq, &request, shared);
+                return self.start(seq, shared);
             }
             if matches!(entry.render, Render::Query)
                 && ending == Ending::Executed

@@ -14,7 +14,7 @@ mod tools;
 mod transaction;
 
 use generation_proto::placement::Placement;
-use generation_proto::txn::{Compare, Test};
+use generation_proto::txn::Compare;
 
 pub(super) use self::client::Client;
 use super::barrier::Barrier;
@@ -254,18 +254,12 @@ impl Dispatcher<'_> {
                     _ => self.gather(vec![(database, Plan::Many(steps, shape))], false),
                 }
             }
-            Plan::IfAllAbsent(steps) => {
+            Plan::IfAll(test, steps) => {
                 let slot = self
                     .common_slot(steps.iter().map(|step| step.key))
                     .ok_or(Error::CROSS_SLOT)?;
-                let absent: Vec<_> = steps
-                    .iter()
-                    .map(|step| Compare {
-                        key: step.key,
-                        test: Test::Absent,
-                    })
-                    .collect();
-                if let Ok(frame) = self.shared.frames.transaction(database, &absent, &steps, &limits) {
+                let compares: Vec<_> = steps.iter().map(|step| Compare { key: step.key, test }).collect();
+                if let Ok(frame) = self.shared.frames.transaction(database, &compares, &steps, &limits) {
                     return Ok(self.request(frame.into(), Render::Succeeded, slot));
                 }
                 let mut unit = Unit::command(database);

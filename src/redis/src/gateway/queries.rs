@@ -1,16 +1,39 @@
 //! The request of a command that runs as a function on its keys: a query if it only reads, and otherwise a job.
 
+use generation_proto::Operation;
 use generation_proto::collection::Query;
-use generation_proto::limits::MAX_BATCH;
 
-use super::pipeline::Entry;
+use super::pipeline::{Class, Entry, Pipeline, State};
 use super::render::Render;
 use super::shared::{Leaders, Shared};
 use crate::command::{Command, Kind};
 use crate::job::program::Unit;
 use crate::job::{NEEDS_UPGRADE, query};
 use crate::parser::Args;
+use crate::submission::Submission;
 use crate::value::{Error, Protocol};
+
+/// The arguments of a query. Its replica opens all keys in one piece.
+const MAX_ARGUMENTS: usize = 1_024;
+
+/// Makes a job of a query that was [too long](query::is_long) for one.
+#[cold]
+pub(super) fn make_job(pipeline: &mut Pipeline, seq: u64, request: &Submission, shared: &Shared) {
+    let operation = request.decode(&shared.context.limits).map(|request| request.operation);
+    let (Some(entry), Ok(Operation::Query(read))) = (pipeline.get_mut(seq), operation) else {
+        unreachable!("invariant: the entry is a query that was encoded here");
+    };
+    entry.state = State::HeldJob(Box::new(query::unit_of(read.program, entry.database)));
+    (entry.class, entry.is_alone) = (Class::Write, true);
+    // A read that overlaps it would see an earlier state, so it is repeated.
+    let next = entry.next;
+    if let Some(next) = pipeline
+        .get_mut(next)
+        .filter(|next| matches!(next.state, State::Started))
+    {
+        next.min_index = u64::MAX;
+    }
+}
 
 /// The entry for a command whose keys have been checked, and are in this slot of this database.
 pub(super) fn entry(
@@ -22,7 +45,7 @@ pub(super) fn entry(
     if shared.leaders == Leaders::RunTransactions {
         return Err(Error::new(NEEDS_UPGRADE));
     }
-    if command.spec().kind == Kind::Read && args.len() <= MAX_BATCH {
+    if command.spec().kind == Kind::Read && args.len() <= MAX_ARGUMENTS {
         let (program, mut keys) = (query::program(args, protocol), Vec::new());
         // Its keys are in it twice.
         if 2 * program.len() < shared.context.limits.max_txn_len() {

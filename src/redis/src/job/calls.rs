@@ -1,17 +1,26 @@
 //! Executes the data commands of a unit on its [`Draft`]. They become the same steps as when they are sent by themselves.
 
+mod each;
+mod function;
+mod keyspace;
+
 use bytes::BytesMut;
 use generation_proto::collection::Load;
 use generation_proto::txn::{Action, Expiry, Outcome, Program, Step, StepResult, Txn, TxnReply};
 
+use self::each::Steps;
+use self::function::{Function, Sliced};
+use self::keyspace::Walk;
 use super::{Draft, stopped};
-use crate::collections::{self, Access, Call, load};
+use crate::collections::fiber::SpareStack;
+use crate::collections::pace::SLICE_WORK;
+use crate::collections::{Access, load};
 use crate::command::{Command, Flags, Kind, selected, unknown};
 use crate::number::{Decimal, add_decimals};
-use crate::parser::Args;
-use crate::plan::{Context, Plan, Shape, error_of};
+use crate::parser::{Args, OwnedArgs};
+use crate::plan::{Context, Each, Plan, Shape, error_of};
 use crate::script::Commands;
-use crate::value::{Error, PAGE, Value, shown};
+use crate::value::{Error, PAGE, Protocol, Value, shown};
 
 /// What a step counts as, in Lua instructions, and the bytes that count as one.
 const STEP_WORK: usize = 100;
@@ -41,10 +50,23 @@ impl From<String> for Halt {
     }
 }
 
+/// A command's reply, unless it has paused.
+pub(super) type Started = Result<Option<Value<'static>>, Halt>;
+
+/// A command between two slices. It holds ranks, cursors and copies, which stay true because nobody else writes to its slot.
+pub(super) enum Pending {
+    Function(Sliced),
+    Steps(Steps, OwnedArgs),
+    Walk(Walk),
+}
+
 /// The draft of one job, as commands use it.
 pub(super) struct Calls<'a> {
     pub(super) draft: &'a mut dyn Draft,
     pub(super) buffer: &'a mut BytesMut,
+    pub(super) stack: &'a mut SpareStack,
+    /// The command that has paused.
+    pub(super) pending: Option<Box<Pending>>,
     pub(super) context: Context,
     pub(super) slot: Option<u16>,
     pub(super) database: u8,
@@ -57,74 +79,78 @@ pub(super) struct Calls<'a> {
 }
 
 impl Calls<'_> {
-    /// Executes a read, a write or a constant. Its own errors are its reply.
-    pub(super) fn command(&mut self, command: Command, args: Args<'_>) -> Result<Value<'static>, Halt> {
-        command.keys(args).try_for_each(|key| self.check_slot(key))?;
-        match Plan::new(command, args, self.context) {
-            Err(error) => Ok(error.into()),
-            Ok(Plan::Reply(value)) => Ok(value.into_owned()),
-            Ok(Plan::One(step, shape)) => self.rendered(step, shape),
-            Ok(Plan::Many(steps, shape)) => self.many(&steps, shape),
-            Ok(Plan::IfAllAbsent(steps)) => {
-                for step in &steps {
-                    if self.version(step.key)? != 0 {
-                        return Ok(Value::Integer(0));
-                    }
-                }
-                self.many(&steps, Shape::Ok).map(|_| Value::Integer(1))
-            }
-            Ok(Plan::AddFloat(key, delta)) => self.add_float(key, &delta),
+    /// Starts a read, a write or a constant. Its own errors are its reply, which may be encoded in no other protocol than this.
+    pub(super) fn command(&mut self, command: Command, args: Args<'_>, protocol: Protocol) -> Started {
+        self.work += args.len() + args.len_bytes() / BYTES_PER_WORK;
+        match (args.len() > 2)
+            .then(|| Each::new(command, args, self.context))
+            .flatten()
+        {
+            Some(Ok(each)) => return self.each(each, args, protocol),
+            Some(Err(error)) => return Ok(Some(error.into())),
+            None => {}
+        }
+        let plan = Plan::new(command, args, self.context);
+        if matches!(plan, Ok(Plan::One(..) | Plan::AddFloat(..))) {
+            command.keys(args).try_for_each(|key| self.check_slot(key))?;
+        }
+        Ok(Some(match plan {
+            Err(error) => error.into(),
+            Ok(Plan::Reply(value)) => value.into_owned(),
+            Ok(Plan::One(step, shape)) => self.rendered(step, shape)?,
+            Ok(Plan::AddFloat(key, delta)) => self.add_float(key, &delta)?,
             Ok(Plan::Call(handler)) => {
-                let keys: Vec<_> = command.uses(args, self.database).collect();
-                for &(database, key, _) in keys.iter().filter(|(database, ..)| *database != self.database) {
-                    if self.slot != Some(self.context.routing.placement.slot_of(database, key)) {
-                        return Ok(Error::OTHER_PLACEMENT.into());
-                    }
-                    if !self.draft.covers(database)? {
-                        return Err(Halt::NeedsFullJob);
-                    }
-                }
-                let reply = self.call(&keys, (command.spec().name, args), &handler);
-                if command.has(Flags::TAKES_JOBS) {
-                    self.draft.admit_to_reserve();
-                }
-                reply
+                let command = Some(command);
+                return self.start(
+                    Function {
+                        handler,
+                        command,
+                        protocol,
+                    },
+                    args,
+                );
             }
-        }
+            Ok(Plan::Many(..) | Plan::IfAll(..)) => unreachable!("invariant: those have a step for each key"),
+        }))
     }
 
-    /// Writes a part of a collection.
-    pub(super) fn load(&mut self, body: &[u8]) -> Result<Value<'static>, Halt> {
+    /// Starts to write a part of a collection.
+    pub(super) fn load(&mut self, body: &[u8], protocol: Protocol) -> Started {
         let part = Load::decode(body, &self.context.limits).map_err(|_| Halt::malformed())?;
-        let keys = [(self.database, part.key, Access::Write)];
-        let reply = self.call(&keys, ("", Args::new(&[], &[])), &|call| load::load(call, &part));
-        // What fitted a quota is restored into it.
-        self.draft.admit_to_reserve();
-        reply
+        let (args, handler, command) = (OwnedArgs::from_iter([part.key, body]), load::load, None);
+        self.work += body.len() / BYTES_PER_WORK;
+        self.start(
+            Function {
+                handler,
+                command,
+                protocol,
+            },
+            args.args(),
+        )
     }
 
-    /// Runs a function on some keys. An error after its first edit ends the unit.
-    fn call(
-        &mut self,
-        keys: &[(u8, &[u8], Access)],
-        (name, args): (&'static str, Args<'_>),
-        handler: &dyn Fn(&mut Call<'_>) -> collections::Outcome,
-    ) -> Result<Value<'static>, Halt> {
-        let (setting, mut result) = (self.context.setting(self.database, self.draw_seed()), Ok(Value::Nil));
-        let mut run = |keys: &mut dyn collections::Keyspace| {
-            let mut call = Call::new(keys, name, args, setting);
-            result = match handler(&mut call).and_then(|reply| reply.into_value(&call)) {
-                Err(error) if call.has_edited => Err(Halt::Failed(error)),
-                result => Ok(result.unwrap_or_else(Value::Error)),
-            };
-            self.work += STEP_WORK + call.work.get();
-        };
-        if keys.is_empty() {
-            run(&mut collections::NoKeys);
-        } else {
-            self.draft.with_keys(keys, &mut run)?;
+    /// Goes on with the command that has paused.
+    pub(super) fn resume(&mut self) -> Started {
+        match *self.pending.take().expect("invariant: a command has paused") {
+            Pending::Function(sliced) => self.advance(sliced),
+            Pending::Walk(walk) => self.walk(walk),
+            Pending::Steps(mut steps, args) => match self.run_steps(&mut steps, args.args())? {
+                None => self.postpone(Pending::Steps(steps, args)),
+                reply => Ok(reply),
+            },
         }
-        result
+    }
+
+    /// Keeps a command for the next slice.
+    #[expect(clippy::unnecessary_wraps, reason = "it ends a command's slice")]
+    pub(super) fn postpone(&mut self, pending: Pending) -> Started {
+        self.pending = Some(Box::new(pending));
+        Ok(None)
+    }
+
+    /// The work at which a command that starts or goes on now pauses. A short one ends also at the end of a slice.
+    pub(super) fn end_of_slice(&self) -> usize {
+        SLICE_WORK.max(self.work + SLICE_WORK / 8)
     }
 
     pub(super) const fn draw_seed(&mut self) -> u64 {
@@ -145,8 +171,9 @@ impl Calls<'_> {
         if txn.spans_slots() && self.context.routing.placement.home(self.database).is_none() {
             return Err(Halt::Failed(Error::CROSS_SLOT));
         }
+        self.work += STEP_WORK * txn.steps().count() + body.len() / BYTES_PER_WORK;
         let reply = self.draft.execute(self.database, txn)?;
-        self.work += STEP_WORK * txn.steps().count() + (body.len() + reply.len()) / BYTES_PER_WORK;
+        self.work += reply.len() / BYTES_PER_WORK;
         Ok(reply)
     }
 
@@ -218,8 +245,9 @@ impl Calls<'_> {
         // The slots of a command's keys have been checked.
         let txn = program.build_spanning(&self.context.limits, self.buffer);
         let txn = txn.map_err(|error| stopped(&error))?;
+        self.work += STEP_WORK + txn.body().len() / BYTES_PER_WORK;
         let body = self.draft.execute(self.database, txn)?;
-        self.work += STEP_WORK + (txn.body().len() + body.len()) / BYTES_PER_WORK;
+        self.work += body.len() / BYTES_PER_WORK;
         let reply = TxnReply::decode(body).map_err(|_| Halt::malformed())?;
         let result = reply.results.first().copied();
         // A write into a long value copies it.
@@ -233,18 +261,6 @@ impl Calls<'_> {
     fn rendered(&mut self, step: Step<'_>, shape: Shape) -> Result<Value<'static>, Halt> {
         let unix_ms = self.context.unix_ms;
         self.step(step, |result| shape.render(&[result], unix_ms).into_owned())
-    }
-
-    fn many(&mut self, steps: &[Step<'_>], shape: Shape) -> Result<Value<'static>, Halt> {
-        if shape == Shape::Values {
-            let values = steps.iter().map(|step| self.rendered(*step, Shape::ValueOrNil));
-            return values.collect::<Result<_, _>>().map(Value::Array);
-        }
-        let results = steps
-            .iter()
-            .map(|step| self.step(*step, |result| without_value(&result)));
-        let results = results.collect::<Result<Vec<_>, _>>()?;
-        Ok(shape.render(&results, self.context.unix_ms))
     }
 
     fn add_float(&mut self, key: &[u8], delta: &Decimal) -> Result<Value<'static>, Halt> {
@@ -297,25 +313,23 @@ pub(super) struct ScriptCalls<'c, 'a> {
 }
 
 impl Commands for ScriptCalls<'_, '_> {
-    fn call(&mut self, args: Args<'_>) -> Result<Value<'static>, Error> {
+    fn call(&mut self, args: Args<'_>, protocol: Protocol) -> Result<Option<Value<'static>>, Error> {
         let command = match self.admit(args) {
             Ok(command) => command,
-            Err(error) => return Ok(error.into()),
+            Err(error) => return Ok(Some(error.into())),
         };
-        let result = match command {
-            Command::Select => self.calls.select(args),
-            _ if command.publishes() => self.calls.publish(command, args, None),
-            _ if command.is_keyspace() => self.calls.keyspace(command, args),
-            _ => self.calls.command(command, args),
+        let started = match command.spec().kind {
+            Kind::Server if command.publishes() => self.calls.publish(command, args, None).map(Some),
+            Kind::Server if command.is_keyspace() => self.calls.keyspace(command, args, protocol),
+            Kind::Server => self.calls.select(args).map(Some),
+            _ => self.calls.command(command, args, protocol),
         };
-        let halt = match result {
-            // The script would end halfway, with its earlier writes in place.
-            Ok(Value::Error(error)) if error.is_about_length() => stopped(&error.0.trim_start_matches("ERR ")).into(),
-            Ok(value) => return Ok(value),
-            Err(halt) => halt,
-        };
-        self.halt = Some(halt);
-        Err(Error::new("ERR halted"))
+        self.settle(started)
+    }
+
+    fn resume(&mut self) -> Result<Option<Value<'static>>, Error> {
+        let started = self.calls.resume();
+        self.settle(started)
     }
 
     fn permits(&mut self, args: Args<'_>) -> Result<bool, Error> {
@@ -332,6 +346,19 @@ impl Commands for ScriptCalls<'_, '_> {
 }
 
 impl ScriptCalls<'_, '_> {
+    fn settle(&mut self, started: Started) -> Result<Option<Value<'static>>, Error> {
+        let halt = match started {
+            // The script would end halfway, with its earlier writes in place.
+            Ok(Some(Value::Error(error))) if error.is_about_length() => {
+                stopped(&error.0.trim_start_matches("ERR ")).into()
+            }
+            Ok(value) => return Ok(value),
+            Err(halt) => halt,
+        };
+        self.halt = Some(halt);
+        Err(Error::new("ERR halted"))
+    }
+
     fn admit(&self, args: Args<'_>) -> Result<Command, Error> {
         let name = args
             .get(0)

@@ -79,6 +79,11 @@ impl Unit {
         self.databases |= command.target(args).map_or(0, |database| 1 << database);
     }
 
+    /// Adds a command that is encoded already, and stays in its database.
+    pub(crate) fn add_item(&mut self, item: &[u8]) {
+        self.bytes.extend_from_slice(item);
+    }
+
     /// Adds `EVAL` or one of its variants.
     pub(crate) fn add_script(&mut self, command: Command, args: Args<'_>, script: Arc<Script>) {
         let name = match command {
@@ -311,7 +316,7 @@ impl<'a> Item<'a> {
                     let end = u32::try_from(whole.len() - rest.len()).ok()?;
                     spans.push((end - len as u32, end));
                 }
-                Some(Self::Command(Args::new(whole, spans)))
+                Some(Self::Command(Args::new(&whole[..whole.len() - rest.len()], spans)))
             }
             _ => None,
         }

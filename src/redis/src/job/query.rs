@@ -1,17 +1,27 @@
 //! A *query* is a read of collections outside a job. It runs at any replica that may serve a `Get`, and leaves nothing in the log.
 //!
 //! ```text
-//! program  u8 RESP version and one item (`program`), or `Query::items`
+//! program  u8 RESP version, one item (`program`) and u8 1, or `Query::items`
 //! ```
+//!
+//! It runs in one piece. One that turns out to be [long](is_long) says so, and its gateway sends it again as a job. Gateways of format 6
+//! cannot do that. They leave out the last byte, and get more time.
 
 use generation_proto::Status;
 use generation_proto::collection::{Query, QueryReply};
 
-use super::program::{Item, put_command};
+use super::program::{Item, Unit, put_command};
+use crate::collections::pace::{Keys, LONG, SLICE_WORK};
 use crate::collections::{Call, Held, Keyspace, NoKeys, Reply, Setting, span};
 use crate::command::{Command, Kind};
 use crate::parser::Args;
 use crate::value::{Error, Protocol, Value};
+
+/// Ends the program of a gateway that can send it again as a job.
+const MAY_BE_JOB: u8 = 1;
+
+/// The work that a query of any other gateway may take, in Lua instructions.
+const LEGACY_WORK: usize = 16 * SLICE_WORK;
 
 /// What a query has done.
 #[derive(Debug, Clone, Copy)]
@@ -27,7 +37,21 @@ pub(crate) fn program(args: Args<'_>, protocol: Protocol) -> Vec<u8> {
     let mut program = Vec::with_capacity(64);
     program.push(protocol as u8);
     put_command(&mut program, args.len(), args.iter());
+    program.push(MAY_BE_JOB);
     program
+}
+
+/// Whether the body of a reply asks for the query to be sent again as a job.
+#[inline]
+pub(crate) fn is_long(body: &[u8]) -> bool {
+    matches!(body.get(QueryReply::HEAD_LEN..), Some([b'-', text @ .., b'\r', b'\n']) if text == LONG.0.as_bytes())
+}
+
+/// The unit that does what a [`program`] does.
+pub(crate) fn unit_of(program: &[u8], database: u8) -> Unit {
+    let mut unit = Unit::command(database);
+    unit.add_item(&program[1..program.len() - 1]);
+    unit
 }
 
 /// Runs a query on its keys, and puts the body of its reply into `body`. The error is the status of a reply without one.
@@ -73,7 +97,11 @@ fn command(
     };
     let spec = Command::of(args).ok()?.spec();
     let handler = spec.handler.filter(|_| spec.kind == Kind::Read)?;
-    let (mut call, mut next) = (Call::new(keys, spec.name, args, setting), None);
+    let budget = if rest == [MAY_BE_JOB] { SLICE_WORK } else { LEGACY_WORK };
+    let (mut call, mut next) = (
+        Call::new(Keys::Whole(keys), (spec.name, args), (setting, protocol), budget),
+        None,
+    );
     match handler(&mut call).unwrap_or_else(|error| Reply::Value(error.into())) {
         Reply::Span(span) => next = span.write(&call, query.resume.skip, protocol, body),
         Reply::Value(value) => value.encode(protocol, body),
@@ -87,18 +115,23 @@ fn command(
         .encode(protocol, body);
         next = None;
     }
-    Some((next, call.work.get()))
+    Some((next, call.work.get() + args.len() + args.len_bytes() / 16))
 }
 
 /// The reply to a command whose arguments name no key.
 pub(crate) fn without_keys(command: Command, args: Args<'_>, setting: Setting) -> Value<'static> {
     let mut keys = NoKeys;
-    let mut call = Call::new(&mut keys, command.spec().name, args, setting);
+    let mut call = Call::new(
+        Keys::Whole(&mut keys),
+        (command.spec().name, args),
+        (setting, Protocol::Resp2),
+        usize::MAX,
+    );
     let reply = command
         .spec()
         .handler
         .map_or(Err(Error::SYNTAX), |handler| handler(&mut call));
     reply
-        .and_then(|reply| reply.into_value(&call))
+        .and_then(|reply| reply.into_value(&mut call))
         .unwrap_or_else(Value::Error)
 }

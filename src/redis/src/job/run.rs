@@ -9,9 +9,10 @@ use generation_proto::Limits;
 use generation_proto::placement::Routing;
 use siphasher::sip128::SipHasher13;
 
-use super::calls::{Calls, Halt, ScriptCalls};
+use super::calls::{Calls, Halt, Pending, ScriptCalls};
 use super::program::{Item, Kind, Parsed, Program, UnitResult, Watches, take_string};
 use super::{Draft, stopped};
+use crate::collections::fiber::SpareStack;
 use crate::command::{self, Command, counted_keys};
 use crate::parser::{Args, Span};
 use crate::plan::Context;
@@ -48,6 +49,7 @@ pub struct Runner {
     work: usize,
     buffer: BytesMut,
     spans: Vec<Span>,
+    stack: SpareStack,
 }
 
 /// A job under way. Dropping it cancels it.
@@ -59,6 +61,8 @@ pub struct Run {
     left: Option<usize>,
     unit: Option<Underway>,
     script: Option<Paused>,
+    /// The command of that unit or script that has paused.
+    command: Option<Box<Pending>>,
     interpreter: Option<Interpreter>,
     finished: Finished,
     work: usize,
@@ -112,6 +116,7 @@ impl Runner {
             work: 0,
             buffer: BytesMut::new(),
             spans: Vec::new(),
+            stack: SpareStack::default(),
         }
     }
 
@@ -149,6 +154,7 @@ impl Runner {
             left: None,
             unit: None,
             script: None,
+            command: None,
             interpreter: None,
             finished: Finished::default(),
             work: 0,
@@ -163,10 +169,13 @@ impl Runner {
         let Some(program) = Program::parse(&bytes) else {
             return Some(Finished::default());
         };
+        let mut stack = std::mem::take(&mut self.stack);
         let mut slice = Slice {
             calls: Calls {
                 draft,
                 buffer: &mut buffer,
+                stack: &mut stack,
+                pending: run.command.take(),
                 context: run.context,
                 slot: run.slot,
                 database: 0,
@@ -181,7 +190,8 @@ impl Runner {
         };
         let has_ended = slice.units();
         let work = slice.calls.work;
-        run.messages = slice.calls.messages;
+        (run.messages, run.command) = (slice.calls.messages, slice.calls.pending);
+        self.stack = stack;
         (run.work, self.work) = (run.work + work, self.work.wrapping_add(work));
         if buffer.capacity() <= FULL_RESULT_BYTES {
             self.buffer = buffer;
@@ -228,6 +238,7 @@ impl Slice<'_> {
             };
             self.calls.draft.discard();
             self.calls.messages.clear();
+            self.calls.pending = None;
             let result = match halt {
                 Halt::NeedsFullJob => UnitResult::NeedsFullJob,
                 Halt::NeedsSlot(slot) => UnitResult::NeedsSlot(slot),
@@ -267,8 +278,11 @@ impl Slice<'_> {
                 return self.end(UnitResult::Transaction(&body), body.len());
             }
             Kind::Load => {
-                let value = self.calls.load(parsed.rest)?;
-                return self.answer(&value);
+                if let Some(value) = self.calls.load(parsed.rest, self.program.protocol)? {
+                    return self.answer(&value);
+                }
+                self.run.unit = Some(Underway::new(Bytes::new(), parsed.database, false, self.work()));
+                return Ok(false);
             }
             Kind::Block(watches) => {
                 if !self.is_unchanged(watches)? {
@@ -278,14 +292,12 @@ impl Slice<'_> {
             }
             Kind::Command => false,
         };
-        self.items(Underway {
-            items: unit.slice_ref(parsed.rest),
-            database: parsed.database,
+        self.items(Underway::new(
+            unit.slice_ref(parsed.rest),
+            parsed.database,
             is_block,
-            replies: Vec::new(),
-            count: 0,
-            work: self.work(),
-        })
+            self.work(),
+        ))
     }
 
     fn is_unchanged(&mut self, watches: Watches<'_>) -> Result<bool, Halt> {
@@ -301,7 +313,7 @@ impl Slice<'_> {
     /// Runs a unit's items. Returns whether it has ended.
     fn items(&mut self, mut unit: Underway) -> Result<bool, Halt> {
         let most_bytes = self.run.context.limits.max_txn_len();
-        while self.run.script.is_some() || !unit.items.is_empty() {
+        while self.run.script.is_some() || self.calls.pending.is_some() || !unit.items.is_empty() {
             self.calls.database = unit.database;
             let has_ended = match self.run.script.take() {
                 Some(paused) => {
@@ -309,6 +321,7 @@ impl Slice<'_> {
                     let value = self.lua(paused.is_read_only, |lua, calls| lua.resume(paused.execution, calls))?;
                     unit.add(value, self.program.protocol)
                 }
+                None if self.calls.pending.is_some() => unit.add(self.calls.resume()?, self.program.protocol),
                 None if self.calls.work >= SLICE_WORK => false,
                 None if self.work() - unit.work > BLOCK_WORK => {
                     return Err(stopped(&format_args!("its commands exceeded {BLOCK_WORK} instructions")).into());
@@ -350,13 +363,15 @@ impl Slice<'_> {
                 let command = Command::of(args).map_err(Halt::Failed)?;
                 match command.spec().kind {
                     command::Kind::Script => self.script(command, args)?,
-                    command::Kind::Server if command.is_keyspace() => Some(self.calls.keyspace(command, args)?),
+                    command::Kind::Server if command.is_keyspace() => {
+                        self.calls.keyspace(command, args, self.program.protocol)?
+                    }
                     command::Kind::Server if command.publishes() => {
                         Some(self.calls.publish(command, args, Some(unit.replies.len() as u32))?)
                     }
                     command::Kind::Server => return Err(Halt::malformed()),
                     command::Kind::Read | command::Kind::Write | command::Kind::Constant => {
-                        Some(self.calls.command(command, args)?)
+                        self.calls.command(command, args, self.program.protocol)?
                     }
                 }
             }
@@ -452,6 +467,17 @@ impl Slice<'_> {
 }
 
 impl Underway {
+    const fn new(items: Bytes, database: u8, is_block: bool, work: usize) -> Self {
+        Self {
+            items,
+            database,
+            is_block,
+            replies: Vec::new(),
+            count: 0,
+            work,
+        }
+    }
+
     /// Takes an item's reply, and returns whether there was one.
     fn add(&mut self, value: Option<Value<'_>>, protocol: Protocol) -> bool {
         let Some(value) = value else { return false };

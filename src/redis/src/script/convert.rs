@@ -2,7 +2,7 @@
 
 use generation_lua::{Index, Stack, Type};
 
-use crate::number::format_f64;
+use crate::number::{format_f64, parse_f64, parse_i64};
 use crate::parser::OwnedArgs;
 use crate::value::{Error, Protocol, Value};
 
@@ -42,18 +42,14 @@ pub(super) fn to_command(stack: &Stack<'_>, command: &mut OwnedArgs) -> Result<(
 /// Pushes the reply to a command, as a script that has chosen a protocol sees it.
 pub(super) fn push_reply(stack: &Stack<'_>, reply: &Value<'_>, protocol: Protocol) {
     let field = match (reply, protocol) {
-        (Value::Nil | Value::NilArray | Value::Encoded(_), Protocol::Resp2) => return stack.push_boolean(false),
-        (Value::Nil | Value::NilArray | Value::Encoded(_), Protocol::Resp3) => return stack.push_nil(),
+        (Value::Nil | Value::NilArray, Protocol::Resp2) => return stack.push_boolean(false),
+        (Value::Nil | Value::NilArray, Protocol::Resp3) => return stack.push_nil(),
+        (Value::Encoded(bytes), _) => return push_encoded(stack, &mut &bytes[..], protocol),
         (Value::Integer(number), _) => return stack.push_number(*number as f64),
         (Value::Bulk(bytes), _) => return stack.push_string(bytes),
         (Value::Double(number), Protocol::Resp2) => return stack.push_string(format_f64(*number)),
         (Value::Verbatim(text), Protocol::Resp2) => return stack.push_string(text),
-        (Value::Pairs(items), Protocol::Resp3) | (Value::Keyed(items), Protocol::Resp2) => {
-            let pairs = items.chunks(2).map(|pair| Value::Array(pair.to_vec()));
-            return push_reply(stack, &Value::Array(pairs.collect()), protocol);
-        }
-        (Value::Array(items) | Value::Push(items), _)
-        | (Value::Set(items) | Value::Map(items) | Value::Pairs(items), Protocol::Resp2) => {
+        (Value::Array(items) | Value::Push(items), _) | (Value::Set(items) | Value::Map(items), Protocol::Resp2) => {
             stack.push_table(items.len());
             for (position, item) in (1..).zip(items) {
                 push_reply(stack, item, protocol);
@@ -89,7 +85,7 @@ pub(super) fn push_reply(stack: &Stack<'_>, reply: &Value<'_>, protocol: Protoco
             }
             "set"
         }
-        (Value::Map(items) | Value::Keyed(items), Protocol::Resp3) => {
+        (Value::Map(items), Protocol::Resp3) => {
             stack.push_table(0);
             for [key, value] in items.as_chunks().0 {
                 push_reply(stack, key, protocol);
@@ -100,6 +96,42 @@ pub(super) fn push_reply(stack: &Stack<'_>, reply: &Value<'_>, protocol: Protoco
         }
     };
     wrap(stack, field);
+}
+
+/// Likewise for the first value of a reply that a command has encoded.
+fn push_encoded(stack: &Stack<'_>, rest: &mut &[u8], protocol: Protocol) {
+    const WHOLE: &str = "invariant: a command encodes whole values";
+    let end = rest.iter().position(|byte| *byte == b'\r').expect(WHOLE);
+    let line = rest.split_off(..end + 2).expect(WHOLE);
+    let (marker, text) = (line[0], &line[1..end]);
+    let number = parse_i64(text).unwrap_or(-1);
+    stack.charge(4);
+    match (marker, usize::try_from(number)) {
+        (b':', _) => stack.push_number(number as f64),
+        (b',', _) => push_reply(stack, &Value::Double(parse_f64(text).unwrap_or_default()), protocol),
+        (b'$', Ok(len)) => stack.push_string(&rest.split_off(..len + 2).expect(WHOLE)[..len]),
+        (b'*', Ok(len)) => {
+            stack.push_table(len);
+            for position in (1..).take(len) {
+                push_encoded(stack, rest, protocol);
+                stack.set_item(-2, position);
+            }
+        }
+        (b'~' | b'%', Ok(len)) => {
+            stack.push_table(0);
+            for _ in 0..len {
+                push_encoded(stack, rest, protocol);
+                if marker == b'%' {
+                    push_encoded(stack, rest, protocol);
+                } else {
+                    stack.push_boolean(true);
+                }
+                stack.set(-3);
+            }
+            wrap(stack, if marker == b'%' { "map" } else { "set" });
+        }
+        _ => push_reply(stack, &Value::Nil, protocol),
+    }
 }
 
 /// Replaces the value at the top by a table that has it as its only field.

@@ -61,21 +61,27 @@ impl Host {
         self.script_protocol.set(Protocol::Resp2);
     }
 
-    /// Answers the command for which the script is waiting.
-    pub(super) fn answer(&self, commands: &mut dyn Commands) -> Result<(), Error> {
+    /// Starts the command for which the script is waiting. Returns whether it is answered.
+    pub(super) fn answer(&self, commands: &mut dyn Commands) -> Result<bool, Error> {
         let (request, mut command) = self.command.take();
-        self.reply.set(Some(match request {
-            Request::Execute => commands.call(command.args())?,
-            Request::Authorize => match commands.permits(command.args()) {
+        let reply = match request {
+            Request::Execute => commands.call(command.args(), self.script_protocol.get())?,
+            Request::Authorize => Some(match commands.permits(command.args()) {
                 Ok(is_permitted) => Value::Integer(is_permitted.into()),
                 Err(error) => error.into(),
-            },
-        }));
+            }),
+        };
         if command.size() <= KEPT_COMMAND_BYTES {
             command.clear();
             self.command.set((request, command));
         }
-        Ok(())
+        let is_answered = reply.is_some();
+        self.reply.set(reply);
+        Ok(is_answered)
+    }
+
+    pub(super) fn set_reply(&self, reply: Value<'static>) {
+        self.reply.set(Some(reply));
     }
 
     pub(super) fn take_reply(&self) -> Value<'static> {

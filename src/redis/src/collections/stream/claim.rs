@@ -3,9 +3,10 @@
 use generation_proto::collection::stream::{CONSUMER, Group, Id, PENDING, Pending, Record, entry_name};
 
 use super::group::{GroupOf, checked};
-use super::{LAST_ID, find, parse_bound, parse_id, put, shown};
-use crate::collections::{Call, MAX_HANDLED, Outcome, at_least, reply, too_many};
+use super::{ID_WORK, LAST_ID, MOST_ENTRIES, entry, find, parse_bound, parse_id, put, shown};
+use crate::collections::{Call, Outcome, at_least, reply};
 use crate::number::parse_i64;
+use crate::rows::Rows;
 use crate::value::{self, Error, Value};
 use crate::word::integer;
 
@@ -38,30 +39,27 @@ pub(crate) fn pending(call: &mut Call<'_>) -> Outcome {
     let bounds = (parse_bound(args.at(at), false)?, parse_bound(args.at(at + 1), true)?);
     let consumer = args.get(at + 3).map(checked).transpose()?;
     group.require(call)?;
-    let (ranks, mut found, mut seen) = (group.pending_ranks(call, consumer, bounds), Vec::new(), 0);
-    call.visit(0, if most == 0 { 0..0 } else { ranks }, false, |name, _| {
+    let (ranks, mut rows, mut left) = (group.pending_ranks(call, consumer, bounds), call.rows(), most);
+    call.walk(0, if most == 0 { 0..0 } else { ranks }, false, |call, (name, _)| {
         let id = Id::ending(name);
         let (owner, delivered_at_ms, deliveries) = group.pending(call, id).unwrap_or_default();
         let idle_ms = call.setting.unix_ms.saturating_sub(delivered_at_ms);
-        let row = || {
-            Value::Array(vec![
+        if idle_ms >= least_idle_ms {
+            let row = vec![
                 shown(id),
                 Value::bulk(owner),
                 Value::count(idle_ms),
                 Value::count(deliveries),
-            ])
-        };
-        found.extend((idle_ms >= least_idle_ms).then(row));
-        seen += 1;
-        seen <= MAX_HANDLED && (found.len() as u64) < most
-    });
-    if seen > MAX_HANDLED {
-        return Err(too_many(MAX_HANDLED));
-    }
-    reply(Value::Array(found))
+            ];
+            call.show(&mut rows, &Value::Array(row))?;
+            left -= 1;
+        }
+        Ok(left > 0)
+    })?;
+    reply(rows.array())
 }
 
-fn summary(call: &Call<'_>, group: GroupOf<'_>) -> Outcome {
+fn summary(call: &mut Call<'_>, group: GroupOf<'_>) -> Outcome {
     group.require(call)?;
     let ranks = group.ranks(call, PENDING);
     if ranks.is_empty() {
@@ -72,21 +70,25 @@ fn summary(call: &Call<'_>, group: GroupOf<'_>) -> Outcome {
             Value::NilArray,
         ]));
     }
-    let mut consumers = Vec::new();
-    for (name, value) in call.elements(0, group.ranks(call, CONSUMER), false)? {
+    let mut consumers = call.rows();
+    call.walk(0, group.ranks(call, CONSUMER), false, |call, (name, value)| {
         if let Some(Record::Consumer(_, name, _)) = Record::decode(name, value)
             && let held @ 1.. = group.pending_ranks(call, Some(name), (Id(0), LAST_ID)).count()
         {
-            consumers.push(Value::Array(vec![Value::bulk(name), Value::bulk(held.to_string())]));
+            call.show(
+                &mut consumers,
+                &Value::Array(vec![Value::bulk(name), Value::bulk(held.to_string())]),
+            )?;
         }
-    }
+        Ok(true)
+    })?;
     let id = |rank| shown(Id::ending(call.element(0, rank).0));
     let (first, last) = (id(ranks.start), id(ranks.end - 1));
     reply(Value::Array(vec![
         Value::count(ranks.end - ranks.start),
         first,
         last,
-        Value::Array(consumers),
+        consumers.array(),
     ]))
 }
 
@@ -101,8 +103,9 @@ struct Claim<'a> {
     wants_ids: bool,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Claimed {
-    Taken(Value<'static>),
+    Taken,
     /// The entry was deleted, and is pending no more.
     Gone,
     Left,
@@ -122,14 +125,10 @@ impl<'a> Claim<'a> {
         })
     }
 
-    /// Checks that the entries of these ids fit a reply.
-    fn admit(&self, call: &Call<'_>, ids: &[Id]) -> Result<(), Error> {
-        let len = |id: &Id| call.search(0, &entry_name(*id)).1.map_or(0, <[u8]>::len);
-        call.admit(ids.iter().map(|id| if self.wants_ids { 0 } else { len(id) }))
-    }
-
-    fn take(&self, call: &mut Call<'_>, id: Id) -> Result<Claimed, Error> {
-        if call.search(0, &entry_name(id)).1.is_none() {
+    /// Claims an entry, and adds it to `taken` if it is given.
+    fn take(&self, call: &mut Call<'_>, id: Id, taken: &mut Rows) -> Result<Claimed, Error> {
+        call.pace()?;
+        if find(call, 0, id).is_none() {
             return self.group.acknowledge(call, id).map(|_| Claimed::Gone);
         }
         let deliveries = match self.group.pending(call, id) {
@@ -147,8 +146,12 @@ impl<'a> Claim<'a> {
                 .unwrap_or(deliveries.saturating_add((!self.wants_ids).into())),
         };
         self.group.assign(call, id, pending)?;
-        let entry = (!self.wants_ids).then(|| find(call, 0, id)).flatten();
-        Ok(Claimed::Taken(entry.unwrap_or_else(|| shown(id))))
+        let fields = (!self.wants_ids).then(|| find(call, 0, id)).flatten();
+        call.show(
+            taken,
+            &fields.map_or_else(|| shown(id), |fields| entry(&entry_name(id), fields)),
+        )?;
+        Ok(Claimed::Taken)
     }
 }
 
@@ -156,7 +159,11 @@ impl<'a> Claim<'a> {
 pub(crate) fn claim(call: &mut Call<'_>) -> Outcome {
     let (args, progress) = (call.args, group_of(call).require(call)?);
     let (mut claim, now_ms, mut last_id) = (Claim::new(call)?, call.setting.unix_ms, Id(0));
-    let ids: Vec<_> = args.from(5).map_while(|id| parse_id(id, 0).ok()).collect();
+    let ids: Vec<_> = args
+        .from(5)
+        .inspect(|_| call.proceed(ID_WORK))
+        .map_while(|id| parse_id(id, 0).ok())
+        .collect();
     let mut at = 5 + ids.len();
     while at < args.len() {
         let (option, value) = (call.word(at), args.get(at + 1));
@@ -184,18 +191,15 @@ pub(crate) fn claim(call: &mut Call<'_>) -> Outcome {
             _ => return Err(format!("ERR Unrecognized XCLAIM option '{}'", value::shown(args.at(at - 2))).into()),
         }
     }
-    claim.admit(call, &ids)?;
     if last_id > progress.last_id {
         put(call, 0, &Record::Group(claim.group.name, Group { last_id, ..progress }))?;
     }
-    let mut taken = Vec::new();
+    let mut taken = call.rows();
     for id in ids {
-        if let Claimed::Taken(entry) = claim.take(call, id)? {
-            taken.push(entry);
-        }
+        claim.take(call, id, &mut taken)?;
     }
     claim.group.see(call, claim.consumer, !taken.is_empty())?;
-    reply(Value::Array(taken))
+    reply(taken.array())
 }
 
 /// `XAUTOCLAIM`.
@@ -210,34 +214,30 @@ pub(crate) fn claim_idle(call: &mut Call<'_>) -> Outcome {
         }
     }
     claim.group.require(call)?;
-    let attempts = most.saturating_mul(ATTEMPTS).min(MAX_HANDLED - 1);
-    let ranks = claim.group.pending_ranks(call, None, (first, LAST_ID));
-    let mut ids = claim.group.ids(call, ranks, attempts + 1)?.into_iter();
-    let (mut taken, mut gone, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let next_from = |call: &Call<'_>, id: Id| {
+        let rank = claim.group.pending_ranks(call, None, (id, LAST_ID)).next();
+        rank.map(|rank| claim.group.id_at(call, rank))
+    };
+    let (mut taken, mut gone, mut next) = (call.rows(), call.rows(), next_from(call, first));
+    let mut attempts = most.saturating_mul(ATTEMPTS);
     // The cursor lets a call end early.
-    let most_bytes = call.setting.limits.max_txn_len() / 2;
-    for _ in 0..attempts {
-        let Some(id) = ids.as_slice().first().copied() else {
-            break;
-        };
-        let len = call.search(0, &entry_name(id)).1.map_or(0, <[u8]>::len);
-        if (taken.len() + gone.len()) as u64 >= most || (bytes > 0 && bytes + len > most_bytes) {
+    let (most_bytes, mut left) = (call.setting.limits.max_txn_len() / 2, most.min(MOST_ENTRIES));
+    while let Some(id) = next.filter(|_| attempts > 0 && left > 0) {
+        let bytes = taken.len_bytes() + gone.len_bytes();
+        if bytes > 0 && bytes + find(call, 0, id).map_or(0, <[u8]>::len) > most_bytes {
             break;
         }
-        ids.next();
-        match claim.take(call, id)? {
-            Claimed::Taken(entry) => {
-                bytes += len;
-                taken.push(entry);
-            }
-            Claimed::Gone => gone.push(shown(id)),
-            Claimed::Left => {}
+        let claimed = claim.take(call, id, &mut taken)?;
+        if claimed == Claimed::Gone {
+            call.show(&mut gone, &shown(id))?;
         }
+        (attempts, left) = (attempts - 1, left - u64::from(claimed != Claimed::Left));
+        next = id.0.checked_add(1).and_then(|after| next_from(call, Id(after)));
     }
     claim.group.see(call, claim.consumer, !taken.is_empty())?;
     reply(Value::Array(vec![
-        shown(ids.next().unwrap_or_default()),
-        Value::Array(taken),
-        Value::Array(gone),
+        shown(next.unwrap_or_default()),
+        taken.array(),
+        gone.array(),
     ]))
 }

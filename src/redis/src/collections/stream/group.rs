@@ -7,7 +7,7 @@ use generation_proto::collection::stream::{
     BY_CONSUMER, CONSUMER, Consumer, GROUP, Group, Id, MAX_NAME_LEN, PENDING, Pending, Record, name_in_group,
 };
 
-use super::{Head, parse_bound, parse_id, put};
+use super::{Head, parse_bound, parse_id, parse_ids, put};
 use crate::collections::{Call, Outcome, count, reply};
 use crate::value::{Error, Value, shown};
 use crate::word::integer;
@@ -73,14 +73,9 @@ impl GroupOf<'_> {
         start..(end + u64::from(found.is_some())).max(start)
     }
 
-    /// The ids of the first `most` of these ranks.
-    pub(super) fn ids(self, call: &Call<'_>, ranks: Range<u64>, most: u64) -> Result<Vec<Id>, Error> {
-        let elements = call.elements(
-            self.key,
-            ranks.start..ranks.end.min(ranks.start.saturating_add(most)),
-            false,
-        )?;
-        Ok(elements.into_iter().map(|(name, _)| Id::ending(name)).collect())
+    /// The id of the pending entry at a rank.
+    pub(super) fn id_at(self, call: &Call<'_>, rank: u64) -> Id {
+        Id::ending(call.element(self.key, rank).0)
     }
 
     /// An entry's owner, when it was last delivered, and how often.
@@ -88,6 +83,7 @@ impl GroupOf<'_> {
         let name = self.pending_name(None, id);
         match Record::decode(&name, call.search(self.key, &name).1?)? {
             Record::Pending(_, _, pending) => {
+                call.spend_bytes(pending.consumer.len());
                 Some((pending.consumer.to_vec(), pending.delivered_at_ms, pending.deliveries))
             }
             _ => None,
@@ -174,14 +170,9 @@ pub(crate) fn acknowledge(call: &mut Call<'_>) -> Outcome {
     if group.progress(call)?.is_none() {
         return count(0);
     }
-    let (ids, mut done) = (
-        call.args
-            .from(3)
-            .map(|id| parse_id(id, 0))
-            .collect::<Result<Vec<_>, _>>()?,
-        0_usize,
-    );
-    for id in ids {
+    let mut done = 0_usize;
+    for id in parse_ids(call, 3)? {
+        call.pace()?;
         done += usize::from(group.acknowledge(call, id)?);
     }
     count(done)
@@ -270,10 +261,13 @@ fn destroy(call: &mut Call<'_>, group: GroupOf<'_>) -> Outcome {
 }
 
 fn remove_consumer(call: &mut Call<'_>, group: GroupOf<'_>, consumer: &[u8]) -> Outcome {
-    let ids = group.ids(call, call.prefixed(0, &group.pending_prefix(Some(consumer))), u64::MAX)?;
-    for id in &ids {
-        group.acknowledge(call, *id)?;
+    let (prefix, mut removed) = (group.pending_prefix(Some(consumer)), 0_u64);
+    while let Some(rank) = call.prefixed(0, &prefix).next()
+        && group.acknowledge(call, group.id_at(call, rank))?
+    {
+        call.pace()?;
+        removed += 1;
     }
     call.delete(0, Stream, &name_in_group(CONSUMER, group.name, consumer))?;
-    count(ids.len())
+    count(removed)
 }

@@ -1,5 +1,7 @@
 //! `XINFO`.
 
+use std::ops::Range;
+
 use generation_proto::collection::stream::{CONSUMER, Consumer, GROUP, Group, Id, PENDING, Record};
 
 use super::group::{GroupOf, no_group};
@@ -29,12 +31,9 @@ pub(crate) fn info(call: &mut Call<'_>) -> Outcome {
     let head = Head::of(call, 0)?.ok_or(Error::NO_SUCH_KEY)?;
     reply(
         match (word.as_str(), args.len(), call.word(3).as_str(), call.word(4).as_str()) {
-            ("groups", ..) => Value::Array(
-                groups(call)?
-                    .into_iter()
-                    .map(|group| group_summary(call, head, group))
-                    .collect(),
-            ),
+            ("groups", ..) => groups(call, |call, group, reached| {
+                Ok(group_summary(call, head, (group, reached)))
+            })?,
             ("consumers", ..) => consumer_summaries(call)?,
             (_, 3, ..) => summary(call, head),
             (_, 4, "full", _) => full(call, head, 10)?,
@@ -47,22 +46,45 @@ pub(crate) fn info(call: &mut Call<'_>) -> Outcome {
     )
 }
 
-fn groups<'s>(call: &'s Call<'_>) -> Result<Vec<(GroupOf<'s>, Group)>, Error> {
-    let elements = call.elements(0, call.prefixed(0, &[GROUP]), false)?.into_iter();
-    let groups = elements.filter_map(|(name, value)| match Record::decode(name, value)? {
-        Record::Group(name, progress) => Some((GroupOf { key: 0, name }, progress)),
-        _ => None,
-    });
-    Ok(groups.collect())
+/// The array of what `show` makes of the record at each of some ranks.
+fn records(
+    call: &mut Call<'_>,
+    ranks: Range<u64>,
+    mut show: impl FnMut(&mut Call<'_>, Record<'_>) -> Result<Option<Value<'static>>, Error>,
+) -> Result<Value<'static>, Error> {
+    let mut rows = call.rows();
+    for rank in ranks {
+        call.pace()?;
+        let (name, value) = call.element(0, rank);
+        let (name, value) = (name.to_vec(), value.to_vec());
+        if let Some(record) = Record::decode(&name, &value)
+            && let Some(value) = show(call, record)?
+        {
+            call.show(&mut rows, &value)?;
+        }
+    }
+    Ok(rows.array())
 }
 
-fn consumers<'s>(call: &'s Call<'_>, group: GroupOf<'_>) -> Result<Vec<(&'s [u8], Consumer)>, Error> {
-    let elements = call.elements(0, group.ranks(call, CONSUMER), false)?.into_iter();
-    let consumers = elements.filter_map(|(name, value)| match Record::decode(name, value)? {
-        Record::Consumer(_, name, times) => Some((name, times)),
-        _ => None,
-    });
-    Ok(consumers.collect())
+fn groups(
+    call: &mut Call<'_>,
+    show: impl Fn(&mut Call<'_>, GroupOf<'_>, Group) -> Result<Value<'static>, Error>,
+) -> Result<Value<'static>, Error> {
+    records(call, call.prefixed(0, &[GROUP]), |call, record| match record {
+        Record::Group(name, reached) => show(call, GroupOf { key: 0, name }, reached).map(Some),
+        _ => Ok(None),
+    })
+}
+
+fn consumers(
+    call: &mut Call<'_>,
+    group: GroupOf<'_>,
+    show: impl Fn(&mut Call<'_>, &[u8], Consumer) -> Result<Value<'static>, Error>,
+) -> Result<Value<'static>, Error> {
+    records(call, group.ranks(call, CONSUMER), |call, record| match record {
+        Record::Consumer(_, name, times) => show(call, name, times).map(Some),
+        _ => Ok(None),
+    })
 }
 
 /// What both forms of `XINFO STREAM` begin with. There is no radix tree, but clients expect its fields.
@@ -101,6 +123,7 @@ fn progress(call: &Call<'_>, head: Head, group: Group) -> Fields {
 fn summary(call: &Call<'_>, head: Head) -> Value<'static> {
     let at = |rank: Option<u64>| {
         let element = rank.filter(|_| head.len > 0).map(|rank| call.element(0, rank));
+        call.spend_bytes(element.map_or(0, |(_, value)| value.len()));
         element.map_or(Value::Nil, |(name, value)| entry(name, value).into_owned())
     };
     let mut fields = state(call, head);
@@ -122,7 +145,7 @@ fn group_summary(call: &Call<'_>, head: Head, (group, reached): (GroupOf<'_>, Gr
     map(fields)
 }
 
-fn consumer_summaries(call: &Call<'_>) -> Result<Value<'static>, Error> {
+fn consumer_summaries(call: &mut Call<'_>) -> Result<Value<'static>, Error> {
     let group = GroupOf {
         key: 0,
         name: call.args.at(3),
@@ -130,80 +153,74 @@ fn consumer_summaries(call: &Call<'_>) -> Result<Value<'static>, Error> {
     group
         .progress(call)?
         .ok_or_else(|| no_group(group.name, call.args.at(2)))?;
+    let now_ms = call.setting.unix_ms;
     let since = |ms: u64| {
         if ms == 0 {
             Value::Integer(-1)
         } else {
-            Value::count(call.setting.unix_ms.saturating_sub(ms))
+            Value::count(now_ms.saturating_sub(ms))
         }
     };
-    let each = consumers(call, group)?.into_iter().map(|(name, times)| {
-        map(vec![
+    consumers(call, group, |call, name, times| {
+        let pending = group.pending_ranks(call, Some(name), (Id(0), LAST_ID));
+        Ok(map(vec![
             ("name", Value::bulk(name)),
-            (
-                "pending",
-                Value::count(group.pending_ranks(call, Some(name), (Id(0), LAST_ID)).count()),
-            ),
+            ("pending", Value::count(pending.count())),
             ("idle", since(times.seen_at_ms)),
             ("inactive", since(times.active_at_ms)),
-        ])
-    });
-    Ok(Value::Array(each.collect()))
+        ]))
+    })
 }
 
 /// The number of pending entries of a group or of one consumer, and the first `most` of them.
-fn pending(call: &Call<'_>, group: GroupOf<'_>, consumer: Option<&[u8]>, most: u64) -> Result<Fields, Error> {
-    let ranks = group.pending_ranks(call, consumer, (Id(0), LAST_ID));
-    let rows = group.ids(call, ranks.clone(), most)?.into_iter().map(|id| {
-        let (owner, delivered_at_ms, deliveries) = group.pending(call, id).unwrap_or_default();
-        let owner = consumer.is_none().then(|| Value::bulk(owner));
-        let numbers = [delivered_at_ms, deliveries].map(Value::count);
-        Value::Array(std::iter::once(shown(id)).chain(owner).chain(numbers).collect())
-    });
+fn pending(call: &mut Call<'_>, group: GroupOf<'_>, consumer: Option<&[u8]>, most: u64) -> Result<Fields, Error> {
+    let (Range { start, end }, mut rows) = (group.pending_ranks(call, consumer, (Id(0), LAST_ID)), call.rows());
+    call.walk(
+        0,
+        start..end.min(start.saturating_add(most)),
+        false,
+        |call, (name, _)| {
+            let id = Id::ending(name);
+            let (owner, delivered_at_ms, deliveries) = group.pending(call, id).unwrap_or_default();
+            let owner = consumer.is_none().then(|| Value::bulk(owner));
+            let numbers = [delivered_at_ms, deliveries].map(Value::count);
+            let row = Value::Array(std::iter::once(shown(id)).chain(owner).chain(numbers).collect());
+            call.show(&mut rows, &row).map(|()| true)
+        },
+    )?;
     Ok(vec![
-        ("pel-count", Value::count(ranks.end - ranks.start)),
-        ("pending", Value::Array(rows.collect())),
+        ("pel-count", Value::count(end - start)),
+        ("pending", rows.array()),
     ])
 }
 
-fn full(call: &Call<'_>, head: Head, most: u64) -> Result<Value<'static>, Error> {
-    if most > 10 {
-        // Each list is bounded by itself, but there may be many.
-        crate::collections::handled(call.count(0, generation_proto::collection::Kind::Stream)? - head.len)?;
-    }
-    let entries = call.elements(0, 0..head.len.min(most), false)?.into_iter();
-    let entries = entries.map(|(name, value)| entry(name, value).into_owned()).collect();
-    let mut shown_groups = Vec::new();
-    for (group, reached) in groups(call)? {
-        let mut shown_consumers = Vec::new();
-        for (name, times) in consumers(call, group)? {
+fn full(call: &mut Call<'_>, head: Head, most: u64) -> Result<Value<'static>, Error> {
+    let mut entries = call.rows();
+    call.walk(0, 0..head.len.min(most), false, |call, (name, value)| {
+        call.show(&mut entries, &entry(name, value)).map(|()| true)
+    })?;
+    let groups = groups(call, |call, group, reached| {
+        let consumers = consumers(call, group, |call, name, times| {
             let active = if times.active_at_ms == 0 {
                 Value::Integer(-1)
             } else {
                 Value::count(times.active_at_ms)
             };
-            let own = vec![
+            let mut fields = vec![
                 ("name", Value::bulk(name)),
                 ("seen-time", Value::count(times.seen_at_ms)),
                 ("active-time", active),
             ];
-            shown_consumers.push(map([own, pending(call, group, Some(name), most)?].concat()));
-        }
-        let (name, last) = (
-            vec![("name", Value::bulk(group.name))],
-            vec![("consumers", Value::Array(shown_consumers))],
-        );
-        shown_groups.push(map([
-            name,
-            progress(call, head, reached),
-            pending(call, group, None, most)?,
-            last,
-        ]
-        .concat()));
-    }
-    let lists = vec![
-        ("entries", Value::Array(entries)),
-        ("groups", Value::Array(shown_groups)),
-    ];
-    Ok(map([state(call, head), lists].concat()))
+            fields.extend(pending(call, group, Some(name), most)?);
+            Ok(map(fields))
+        })?;
+        let mut fields = vec![("name", Value::bulk(group.name))];
+        fields.extend(progress(call, head, reached));
+        fields.extend(pending(call, group, None, most)?);
+        fields.push(("consumers", consumers));
+        Ok(map(fields))
+    })?;
+    let mut fields = state(call, head);
+    fields.extend([("entries", entries.array()), ("groups", groups)]);
+    Ok(map(fields))
 }

@@ -6,16 +6,16 @@ use std::time::Duration;
 use generation_proto::collection::stream::{Group, Id, Pending, Record, entry_name};
 
 use super::group::{GroupOf, checked};
-use super::{Head, LAST_ID, between, entry, find, parse_id, put, shown};
+use super::{Head, LAST_ID, MOST_ENTRIES, between, entry, find, parse_id, put, shown};
 use crate::collections::{Call, Outcome, reply};
 use crate::number::parse_i64;
 use crate::parser::Args;
+use crate::rows::{Rows, check_room};
 use crate::value::{self, Error, Value};
 use crate::word::{Word, integer};
 
-/// Entries and bytes of one reply after which it takes no more, whatever its count. The client's next call gets the others.
-const MOST_ENTRIES: u64 = 16 << 10;
-const MOST_BYTES: usize = 1 << 20;
+/// The bytes of entries that the streams of one reply share.
+const MOST_BYTES: usize = 3 << 20;
 
 /// The arguments of both commands.
 #[derive(Debug)]
@@ -84,13 +84,21 @@ impl<'a> Reading<'a> {
             keys: at + 1..at + 1 + (args.len() - at) / 2,
             reader,
             block,
-            count: if count == 0 {
-                MOST_ENTRIES
-            } else {
-                count.min(MOST_ENTRIES)
-            },
+            count: if count == 0 { u64::MAX } else { count },
             is_unacknowledged,
         })
+    }
+
+    /// The length of the first entry that a key has for the reader, if it has one.
+    fn first_len(&self, call: &Call<'_>, key: usize, start: Option<Id>) -> Option<usize> {
+        let group = self.reader.map(|(name, consumer)| (GroupOf { key, name }, consumer));
+        let last = start.or_else(|| Some(group?.0.progress(call).ok()??.last_id))?;
+        let later = (Id(last.0.checked_add(1)?), LAST_ID);
+        if let Some((group, consumer)) = group.filter(|_| start.is_some()) {
+            let id = group.id_at(call, group.pending_ranks(call, Some(consumer), later).next()?);
+            return Some(find(call, key, id).map_or(0, <[u8]>::len));
+        }
+        Some(call.element(key, between(call, key, later).next()?).1.len())
     }
 
     /// Where a key is read from; `None`: after what its group has been given.
@@ -107,7 +115,12 @@ impl<'a> Reading<'a> {
         }
         match (id, self.reader) {
             (b"$", None) => Ok(Some(head.unwrap_or_default().state.last_id)),
+            (b"+", None) => Ok(Some(Id(head.unwrap_or_default().top_id(call, key).0.saturating_sub(1)))),
             (b">", Some(_)) => Ok(None),
+            (b"+", Some(_)) => Err(Error::new(
+                "ERR The + ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by specifying a \
+                 proper ID, or use the > ID to get new messages. The + ID would just return an empty result set.",
+            )),
             (b"$", Some(_)) => Err(Error::new(
                 "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by specifying a \
                  proper ID, or use the > ID to get new messages. The $ ID would just return an empty result set.",
@@ -120,65 +133,79 @@ impl<'a> Reading<'a> {
     }
 }
 
-/// What is left of one reply's room.
-struct Room {
+/// What one stream may add to a reply.
+#[derive(Debug, Clone, Copy)]
+struct Share {
     entries: u64,
     bytes: usize,
-    is_untouched: bool,
+    /// The longest entry that it may have as its only one.
+    only_bytes: usize,
 }
 
-impl Room {
-    /// Takes room for an entry of this length. The first always has it.
-    fn take(&mut self, len: usize) -> bool {
-        let has_room = std::mem::take(&mut self.is_untouched) || (self.entries > 0 && len <= self.bytes);
-        if has_room {
-            (self.entries, self.bytes) = (self.entries.saturating_sub(1), self.bytes.saturating_sub(len));
+impl Share {
+    /// Whether an entry of this length may follow some.
+    const fn admits(self, earlier: &Taken, len: usize) -> bool {
+        if earlier.count == 0 {
+            len <= self.only_bytes
+        } else {
+            earlier.count < self.entries && earlier.rows.len_bytes() + len <= self.bytes
         }
-        has_room
     }
 }
 
-/// The entries after an id.
-fn after(call: &Call<'_>, key: usize, id: Id, most: u64, room: &mut Room) -> Vec<(Id, Value<'static>)> {
-    let mut found = Vec::new();
+/// The entries of one stream in a reply.
+struct Taken {
+    rows: Rows,
+    count: u64,
+}
+
+impl Taken {
+    fn add(&mut self, call: &Call<'_>, entry: &Value<'_>) -> Result<(), Error> {
+        self.count += 1;
+        call.show(&mut self.rows, entry)
+    }
+}
+
+/// Takes the entries after an id, and returns their ranks.
+fn after(call: &mut Call<'_>, (key, id): (usize, Id), share: Share, taken: &mut Taken) -> Result<Range<u64>, Error> {
     let ranks =
         id.0.checked_add(1)
             .map_or(0..0, |next| between(call, key, (Id(next), LAST_ID)));
-    call.visit(
-        key,
-        ranks.start..ranks.end.min(ranks.start + most),
-        false,
-        |name, value| {
-            let has_room = room.take(value.len());
-            found.extend(has_room.then(|| (Id::ending(name), entry(name, value).into_owned())));
-            has_room
-        },
-    );
-    found
+    call.walk(key, ranks.clone(), false, |call, (name, value)| {
+        if !share.admits(taken, value.len()) {
+            return Ok(false);
+        }
+        taken.add(call, &entry(name, value)).map(|()| true)
+    })?;
+    Ok(ranks.start..ranks.start + taken.count)
 }
 
 /// Gives a consumer the entries that its group has not had.
 fn deliver(
     call: &mut Call<'_>,
-    group: GroupOf<'_>,
-    consumer: &[u8],
-    reading: &Reading<'_>,
-    room: &mut Room,
-) -> Result<Vec<Value<'static>>, Error> {
+    (group, consumer): (GroupOf<'_>, &[u8]),
+    is_unacknowledged: bool,
+    share: Share,
+    taken: &mut Taken,
+) -> Result<(), Error> {
     let head = Head::of(call, group.key)?.unwrap_or_default();
     let (mut progress, first) = (
         group.progress(call)?.unwrap_or_default(),
         head.first_id(call, group.key),
     );
-    let found = after(call, group.key, progress.last_id, reading.count, room);
-    for &(id, _) in &found {
+    for rank in after(call, (group.key, progress.last_id), share, taken)? {
+        call.pace()?;
+        let id = Id::ending(call.element(group.key, rank).0);
         let is_counted = progress.last_id >= first && !head.has_gaps_from(progress.last_id);
-        let counted = progress.entries_read.filter(|_| is_counted).map(|read| read + 1);
+        let counted = progress
+            .entries_read
+            .filter(|_| is_counted)
+            .map(|read| read.saturating_add(1));
         progress = Group {
             last_id: id,
             entries_read: counted.or_else(|| head.entries_up_to(id, first)),
         };
-        if !reading.is_unacknowledged {
+        if !is_unacknowledged {
             let pending = Pending {
                 consumer,
                 delivered_at_ms: call.setting.unix_ms,
@@ -187,31 +214,36 @@ fn deliver(
             group.assign(call, id, pending)?;
         }
     }
-    if !found.is_empty() {
+    if taken.count > 0 {
         put(call, group.key, &Record::Group(group.name, progress))?;
     }
-    group.see(call, consumer, !found.is_empty() && !reading.is_unacknowledged)?;
-    Ok(found.into_iter().map(|(_, entry)| entry).collect())
+    group.see(call, consumer, taken.count > 0 && !is_unacknowledged)
 }
 
-/// Gives a consumer its pending entries after an id again.
+/// Gives a consumer its pending entries after an id again. It gets the first of any length, since none would say that it has none.
 fn repeat(
     call: &mut Call<'_>,
-    group: GroupOf<'_>,
-    consumer: &[u8],
-    (id, most): (Id, u64),
-    room: &mut Room,
-) -> Result<Vec<Value<'static>>, Error> {
+    (group, consumer): (GroupOf<'_>, &[u8]),
+    id: Id,
+    share: Share,
+    taken: &mut Taken,
+) -> Result<(), Error> {
     let ranks = id.0.checked_add(1).map_or(0..0, |next| {
         group.pending_ranks(call, Some(consumer), (Id(next), LAST_ID))
     });
-    let mut found = Vec::new();
-    for id in group.ids(call, ranks, most)? {
-        if !room.take(call.search(group.key, &entry_name(id)).1.map_or(0, <[u8]>::len)) {
+    for rank in ranks {
+        call.pace()?;
+        let id = group.id_at(call, rank);
+        let fields = find(call, group.key, id);
+        if taken.count > 0 && !share.admits(taken, fields.map_or(0, <[u8]>::len)) {
             break;
         }
-        let entry = find(call, group.key, id);
-        if let Some((_, _, deliveries)) = group.pending(call, id).filter(|_| entry.is_some()) {
+        let Some(fields) = fields else {
+            taken.add(call, &Value::Array(vec![shown(id), Value::NilArray]))?;
+            continue;
+        };
+        taken.add(call, &entry(&entry_name(id), fields))?;
+        if let Some((_, _, deliveries)) = group.pending(call, id) {
             let pending = Pending {
                 consumer,
                 delivered_at_ms: call.setting.unix_ms,
@@ -219,47 +251,75 @@ fn repeat(
             };
             group.assign(call, id, pending)?;
         }
-        found.push(entry.unwrap_or_else(|| Value::Array(vec![shown(id), Value::NilArray])));
     }
-    group.see(call, consumer, false).map(|()| found)
+    group.see(call, consumer, false)
 }
 
+/// Each stream that has entries for the reader gets an equal share of the reply, and at least one entry. Where even those are too long
+/// for one reply, the streams take turns: each call begins with one at random.
 pub(crate) fn read(call: &mut Call<'_>, is_grouped: bool) -> Outcome {
     let reading = Reading::parse(call.args, is_grouped)?;
     if is_grouped && reading.reader.is_none() {
         return Err(Error::new("ERR Missing GROUP option for XREADGROUP"));
     }
-    let starts: Vec<_> = (0..reading.keys.len())
-        .map(|key| reading.start(call, key))
-        .collect::<Result<_, _>>()?;
-    let mut room = Room {
-        entries: MOST_ENTRIES,
-        bytes: MOST_BYTES,
-        is_untouched: true,
+    let (mut starts, mut ready, mut first_bytes) = (Vec::new(), 0, 0);
+    for key in 0..reading.keys.len() {
+        call.open(key)?;
+        let start = reading.start(call, key)?;
+        if let Some(len) = (reading.keys.len() > 1)
+            .then(|| reading.first_len(call, key, start))
+            .flatten()
+        {
+            (ready, first_bytes) = (ready + 1, first_bytes + len);
+        }
+        starts.push(start);
+    }
+    let (limit, ready) = (call.setting.limits.max_txn_len() / 2, ready.max(1));
+    let first = if first_bytes > limit {
+        call.draw(starts.len() as u64) as usize
+    } else {
+        0
     };
-    let mut streams = Vec::new();
-    for (key, start) in starts.into_iter().enumerate() {
-        let entries = match (reading.reader, start) {
-            (Some((name, consumer)), None) => deliver(call, GroupOf { key, name }, consumer, &reading, &mut room)?,
-            (Some((name, consumer)), Some(id)) => {
-                repeat(call, GroupOf { key, name }, consumer, (id, reading.count), &mut room)?
-            }
-            (None, id) => {
-                let found = after(call, key, id.unwrap_or(LAST_ID), reading.count, &mut room);
-                found.into_iter().map(|(_, entry)| entry).collect()
-            }
+    let (mut streams, mut bytes) = (Vec::new(), 0);
+    for key in (first..starts.len()).chain(0..first) {
+        call.open(key)?;
+        let share = Share {
+            entries: reading.count.min(MOST_ENTRIES / ready as u64),
+            bytes: MOST_BYTES.min(limit) / ready,
+            only_bytes: if bytes == 0 || first_bytes <= limit {
+                usize::MAX
+            } else {
+                limit.saturating_sub(bytes)
+            },
         };
+        let (mut taken, start) = (
+            Taken {
+                rows: call.rows(),
+                count: 0,
+            },
+            starts[key],
+        );
+        match (
+            reading.reader.map(|(name, consumer)| (GroupOf { key, name }, consumer)),
+            start,
+        ) {
+            (Some(reader), None) => deliver(call, reader, reading.is_unacknowledged, share, &mut taken)?,
+            (Some(reader), Some(id)) => repeat(call, reader, id, share, &mut taken)?,
+            (None, id) => drop(after(call, (key, id.unwrap_or(LAST_ID)), share, &mut taken)?),
+        }
+        bytes += taken.rows.len_bytes();
+        check_room(bytes, call.setting.limits)?;
         // A consumer's history is an answer also if it is empty.
-        if !entries.is_empty() || (reading.reader.is_some() && start.is_some()) {
-            streams.extend([
-                Value::bulk(call.args.at(reading.keys.start + key)),
-                Value::Array(entries),
-            ]);
+        if taken.count > 0 || (reading.reader.is_some() && start.is_some()) {
+            streams.push((key, taken.rows.array()));
         }
     }
-    reply(if streams.is_empty() {
-        Value::NilArray
-    } else {
-        Value::Keyed(streams)
-    })
+    let wrapped = streams.iter().filter(|(key, _)| *key < first).count();
+    streams.rotate_right(wrapped);
+    let mut rows = call.rows();
+    for (key, entries) in streams {
+        call.pace()?;
+        call.spend(rows.push_keyed(&Value::Bulk(call.args.at(reading.keys.start + key).into()), &entries)?);
+    }
+    reply(if rows.is_empty() { Value::NilArray } else { rows.map() })
 }

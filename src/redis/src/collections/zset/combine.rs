@@ -1,18 +1,15 @@
-//! Unions, intersections and differences of sorted sets. A plain set takes part with scores of 1.
+//! The commands that [combine](crate::collections::algebra) sorted sets.
 
-use std::collections::BTreeMap;
+use generation_proto::collection::Kind::SortedSet;
+use generation_proto::collection::score_of;
 
-use generation_proto::collection::Kind;
-
-use super::{Scored, flat, ranked, score, store};
-use crate::collections::members::{member_of, name_of};
-use crate::collections::{Call, Held, MAX_HANDLED, Operation, Outcome, at_least, count, handled, reply, too_many};
+use super::{sort_by_score, store};
+use crate::collections::algebra::{Combination, number};
+use crate::collections::members::member_of;
+use crate::collections::{Call, Operation, Outcome, at_least, count, reply};
 use crate::number::parse_f64;
 use crate::value::{Error, Value};
 use crate::word::integer;
-
-/// Searches of one intersection or difference.
-const MAX_SEARCHES: u64 = 4 * MAX_HANDLED;
 
 /// What becomes of the result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,66 +19,14 @@ pub(crate) enum Output {
     Stored,
 }
 
-#[derive(Debug, Clone, Copy)]
-struct Input {
-    key: usize,
-    is_plain: bool,
-    len: u64,
-    weight: f64,
-}
-
-impl Input {
-    fn new(call: &Call<'_>, key: usize) -> Result<Self, Error> {
-        let is_plain = matches!(call.keys.held(key), Held::Collection(Kind::Set, _));
-        let len = if is_plain {
-            call.count(key, Kind::Set)?
-        } else {
-            super::len_of(call, key)?
-        };
-        Ok(Self {
-            key,
-            is_plain,
-            len,
-            weight: 1.0,
-        })
-    }
-
-    /// Visits its members with their weighted scores until `visit` returns `false`.
-    fn visit<'s>(self, call: &'s Call<'_>, mut visit: impl FnMut(&'s [u8], f64) -> bool) {
-        call.visit(self.key, 0..self.len, false, |name, _| {
-            let (member, score) = if self.is_plain {
-                (member_of(name), 1.0)
-            } else {
-                ranked(name)
-            };
-            visit(member, number(score * self.weight))
-        });
-    }
-
-    fn weighted(self, call: &Call<'_>, member: &[u8]) -> Option<f64> {
-        let own = if self.is_plain {
-            call.search(self.key, &name_of(&[], member)).1.map(|_| 1.0)
-        } else {
-            score(call, self.key, member)
-        };
-        own.map(|score| score * self.weight)
-    }
-}
-
-/// Infinities that cancel give 0.
-fn number(score: f64) -> f64 {
-    if score.is_nan() { 0.0 } else { score + 0.0 }
-}
-
 struct Options {
-    inputs: Vec<Input>,
-    aggregate: fn(f64, f64) -> f64,
+    combination: Combination,
     with_scores: bool,
     limit: u64,
 }
 
 impl Options {
-    fn new(call: &Call<'_>, operation: Operation, output: Output) -> Result<Self, Error> {
+    fn new(call: &mut Call<'_>, operation: Operation, output: Output) -> Result<Self, Error> {
         let (args, name, first) = (call.args, call.name, usize::from(output == Output::Stored));
         let keys = usize::try_from(integer(args.at(1 + first))?)
             .ok()
@@ -91,10 +36,7 @@ impl Options {
             .filter(|at| *at <= args.len())
             .ok_or(Error::SYNTAX)?;
         let mut options = Self {
-            inputs: (first..first + keys)
-                .map(|key| Input::new(call, key))
-                .collect::<Result<_, _>>()?,
-            aggregate: |sum, score| number(sum + score),
+            combination: Combination::new(call, first..first + keys, SortedSet, operation)?,
             with_scores: false,
             limit: 0,
         };
@@ -105,13 +47,13 @@ impl Options {
         while at < args.len() {
             at += match call.word(at).as_str() {
                 "weights" if is_weighted && at + keys < args.len() => {
-                    for (input, weight) in options.inputs.iter_mut().zip(args.from(at + 1)) {
+                    for (input, weight) in options.combination.inputs.iter_mut().zip(args.from(at + 1)) {
                         input.weight = parse_f64(weight).ok_or(Error::new("ERR weight value is not a float"))?;
                     }
                     1 + keys
                 }
                 "aggregate" if is_weighted => {
-                    options.aggregate = match call.word(at + 1).as_str() {
+                    options.combination.aggregate = match call.word(at + 1).as_str() {
                         "sum" => |sum, score| number(sum + score),
                         "min" => f64::min,
                         "max" => f64::max,
@@ -132,66 +74,28 @@ impl Options {
         }
         Ok(options)
     }
-
-    fn union<'s>(&self, call: &'s Call<'_>) -> Result<Vec<(&'s [u8], f64)>, Error> {
-        handled(self.inputs.iter().map(|input| input.len).sum())?;
-        let mut scores = BTreeMap::new();
-        for input in &self.inputs {
-            input.visit(call, |member, score| {
-                let aggregate = |sum: &mut f64| *sum = (self.aggregate)(*sum, score);
-                scores.entry(member).and_modify(aggregate).or_insert(score);
-                true
-            });
-        }
-        Ok(scores.into_iter().collect())
-    }
-
-    /// The members of the first input that are in all others, or in none.
-    fn filter<'s>(&self, call: &'s Call<'_>, is_common: bool) -> Result<Vec<(&'s [u8], f64)>, Error> {
-        let most = if self.limit == 0 { u64::MAX } else { self.limit };
-        let (mut found, mut searches) = (Vec::new(), 0);
-        handled(self.inputs[0].len.min(most))?;
-        self.inputs[0].visit(call, |member, score| {
-            let mut others = self.inputs[1..].iter().inspect(|_| searches += 1);
-            let score = others.try_fold(score, |sum, other| match other.weighted(call, member) {
-                Some(score) => is_common.then(|| (self.aggregate)(sum, score)),
-                None => (!is_common).then_some(sum),
-            });
-            found.extend(score.map(|score| (member, score)));
-            searches <= MAX_SEARCHES && (found.len() as u64) < most
-        });
-        (searches <= MAX_SEARCHES)
-            .then_some(found)
-            .ok_or_else(|| too_many(MAX_SEARCHES))
-    }
 }
 
 /// `ZUNION`, `ZINTER`, `ZDIFF`, their forms that store, and `ZINTERCARD`.
 pub(crate) fn combined(call: &mut Call<'_>, operation: Operation, output: Output) -> Outcome {
-    let mut options = Options::new(call, operation, output)?;
-    if operation != Operation::Difference {
-        // Sums are made in this order in Redis too, so they round alike.
-        options.inputs.sort_by_key(|input| input.len);
-    }
-    let mut found = if operation == Operation::Union {
-        options.union(call)?
-    } else {
-        options.filter(call, operation == Operation::Intersection)?
-    };
+    let options = Options::new(call, operation, output)?;
     if output == Output::Count {
-        return count(found.len());
+        return count(options.combination.count(call, options.limit)?);
     }
-    call.admit(found.iter().map(|(member, _)| member.len()))?;
-    found.sort_unstable_by(|left, right| left.1.total_cmp(&right.1).then(left.0.cmp(right.0)));
-    let members: Vec<Scored> = found
-        .into_iter()
-        .map(|(member, score)| (member.to_vec(), score))
-        .collect();
-    match (output == Output::Stored, options.with_scores) {
-        (true, _) => store(call, &members),
-        (false, true) => reply(Value::Pairs(flat(members))),
-        (false, false) => reply(Value::Array(
-            members.into_iter().map(|(member, _)| Value::bulk(member)).collect(),
-        )),
+    let mut found = options.combination.members(call)?;
+    if output == Output::Stored {
+        return store(call, 0, found);
     }
+    sort_by_score(call, &mut found)?;
+    let mut rows = call.rows();
+    for (name, score) in found.iter() {
+        call.pace()?;
+        let member = Value::Bulk(member_of(&name[1..]).into());
+        call.spend(if options.with_scores {
+            rows.push_pair(&member, &Value::Double(score_of(*score)))?
+        } else {
+            rows.push(&member)?
+        });
+    }
+    reply(rows.array())
 }

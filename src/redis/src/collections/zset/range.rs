@@ -1,10 +1,11 @@
-//! The commands on a range of a sorted set: by rank, by score, or by member where all scores are equal.
+//! The commands on a range of a sorted set: by rank, by score, or by member.
 
 use std::ops::Range;
 
 use generation_proto::collection::sortable;
 
-use super::{len_of, ranked, ranked_name, scored, store, take};
+use super::{collect, len_of, ranked, ranked_name, store, take, take_all};
+use crate::collections::algebra::Members;
 use crate::collections::{Call, End, Outcome, Shape, count, indexes, ranged, ranks};
 use crate::number::parse_f64;
 use crate::value::Error;
@@ -63,6 +64,21 @@ impl By {
     }
 }
 
+impl Edge<'_> {
+    /// Whether it is after a member in lexical order.
+    fn follows(self, member: &[u8]) -> bool {
+        match self {
+            Self::Member(own, is_after) => member < own || (is_after && member == own),
+            _ => matches!(self, Self::Last),
+        }
+    }
+}
+
+fn has_one_score(call: &Call<'_>, key: usize, len: u64) -> bool {
+    let score = |rank| sortable(ranked(call.element(key, rank).0).1);
+    len == 0 || score(0) == score(len - 1)
+}
+
 impl Bounds<'_> {
     /// The ranks within them, ascending.
     fn ranks(self, call: &Call<'_>, key: usize, is_backwards: bool) -> Result<Range<u64>, Error> {
@@ -71,6 +87,19 @@ impl Bounds<'_> {
             Edge::First => 0,
             Edge::Last => len,
             Edge::Score(score) => call.search(key, &ranked_name(score.to_be_bytes(), &[])).0,
+            // As in Redis, this finds the members if their scores rise with them.
+            Edge::Member(..) if !has_one_score(call, key, len) => {
+                let mut ranks = 0..len;
+                while !ranks.is_empty() {
+                    let middle = ranks.start.midpoint(ranks.end);
+                    if edge.follows(ranked(call.element(key, middle).0).0) {
+                        ranks.start = middle + 1;
+                    } else {
+                        ranks.end = middle;
+                    }
+                }
+                ranks.start
+            }
             Edge::Member(member, is_after) => {
                 let (_, score) = ranked(call.element(key, 0).0);
                 let (rank, found) = call.search(key, &ranked_name(sortable(score), member));
@@ -140,8 +169,11 @@ pub(crate) fn read(call: &mut Call<'_>, form: Option<(By, End)>) -> Outcome {
 }
 
 pub(crate) fn copy(call: &mut Call<'_>) -> Outcome {
-    let members = scored(call, 1, select(call, (1, 3), None)?.0, false)?;
-    store(call, &members)
+    let (ranks, mut members) = (select(call, (1, 3), None)?.0, Members::new());
+    call.walk(1, ranks, false, |call, (name, _)| {
+        collect(call, &mut members, ranked(name)).map(|()| true)
+    })?;
+    store(call, 0, members)
 }
 
 /// `ZCOUNT` and `ZLEXCOUNT`.
@@ -151,12 +183,13 @@ pub(crate) fn len(call: &mut Call<'_>, by: By) -> Outcome {
 }
 
 pub(crate) fn remove(call: &mut Call<'_>, by: By) -> Outcome {
-    let ranks = by.bounds(call, 2, false)?.ranks(call, 0, false)?;
-    let removed = ranks.end - ranks.start;
-    if removed > 0 && removed == len_of(call, 0)? {
-        call.edit(|keys| keys.remove(0))?;
-    } else {
-        take(call, 0, ranks, false)?;
-    }
-    count(removed)
+    let bounds = by.bounds(call, 2, false)?;
+    let ranks = bounds.ranks(call, 0, false)?;
+    count(match bounds {
+        // Members of different scores may be in any order.
+        Bounds::Edges(lower, upper) if by == By::Member && !has_one_score(call, 0, len_of(call, 0)?) => {
+            take(call, 0, ranks, |member| !lower.follows(member) && upper.follows(member))?
+        }
+        _ => take_all(call, 0, ranks)?,
+    })
 }

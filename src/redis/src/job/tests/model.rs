@@ -1,0 +1,209 @@
+//! A draft in memory that measures what it is asked to do, by prices of its own.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::rc::Rc;
+
+use bytes::BytesMut;
+use generation_proto::collection::Kind;
+use generation_proto::txn::{Action, Outcome, StepResult, Txn, TxnReply};
+
+use crate::job::{Access, Draft, Element, Held, Keyspace, Listing};
+
+/// The most that one edit may add, unless it is one element or a stream's entry with its state.
+const EDIT_BYTES: usize = 256 << 10;
+
+#[derive(Clone)]
+enum Stored {
+    String(Vec<u8>),
+    Collection(Kind, VecDeque<(Rc<[u8]>, Rc<[u8]>)>),
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Model {
+    entries: BTreeMap<Vec<u8>, Rc<Stored>>,
+    /// The keys of the current call.
+    open: Vec<Vec<u8>>,
+    /// The keys as a listing found them at its first page.
+    listed: Vec<Vec<u8>>,
+    reply: BytesMut,
+    /// In Lua instructions.
+    pub(super) work: Cell<usize>,
+}
+
+impl Model {
+    fn spend(&self, work: usize, bytes: usize) {
+        self.work.set(self.work.get() + work + bytes / 16);
+    }
+
+    fn stored(&self, key: usize) -> Option<&Stored> {
+        self.entries.get(&self.open[key]).map(Rc::as_ref)
+    }
+}
+
+impl Draft for Model {
+    /// Steps other than reads, puts and deletions change nothing.
+    fn execute(&mut self, _: u8, txn: Txn<'_>) -> Result<&[u8], String> {
+        let step = txn.then().next().unwrap();
+        let before = match step.action {
+            Action::Put { value, .. } => self
+                .entries
+                .insert(step.key.to_vec(), Rc::new(Stored::String(value.to_vec()))),
+            Action::Delete => self.entries.remove(step.key),
+            _ => self.entries.get(step.key).cloned(),
+        };
+        let is_done = before.is_some() || matches!(step.action, Action::Put { .. });
+        let result = StepResult {
+            outcome: if is_done { Outcome::Done } else { Outcome::NotFound },
+            version: is_done.into(),
+            value: match before.as_deref() {
+                Some(Stored::String(value)) if step.returns_value => Some(value),
+                _ => None,
+            },
+            ..StepResult::default()
+        };
+        self.reply.clear();
+        let results = vec![result];
+        TxnReply {
+            succeeded: true,
+            results,
+            ..TxnReply::default()
+        }
+        .encode(&mut self.reply);
+        self.spend(60, txn.body().len() + self.reply.len());
+        Ok(&self.reply)
+    }
+
+    fn with_keys(
+        &mut self,
+        keys: &[(u8, &[u8], Access)],
+        run: &mut dyn FnMut(&mut dyn Keyspace),
+    ) -> Result<(), String> {
+        self.open = keys.iter().map(|(_, key, _)| key.to_vec()).collect();
+        self.spend(20 * keys.len(), self.open.iter().map(Vec::len).sum());
+        run(self);
+        Ok(())
+    }
+
+    fn list(&mut self, listing: Listing<'_>, visit: &mut dyn FnMut(&[u8], u8)) -> Result<(u32, usize), String> {
+        let (cursor, len) = listing.page.expect("a listing has pages");
+        if cursor == 0 {
+            self.listed = self.entries.keys().cloned().collect();
+        }
+        let page = self.listed.iter().skip(cursor as usize).take(len);
+        let seen = page.inspect(|key| visit(key, 0)).count();
+        self.spend(10 * seen, 0);
+        Ok((if seen < len { 0 } else { cursor + seen as u32 }, seen))
+    }
+
+    fn permits(&self, _: u8, _: Txn<'_>) -> bool {
+        true
+    }
+
+    fn covers(&self, _: u8) -> Result<bool, String> {
+        Ok(true)
+    }
+
+    fn keep(&mut self) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn discard(&mut self) {}
+
+    fn is_full(&self) -> bool {
+        false
+    }
+}
+
+impl Keyspace for Model {
+    fn held(&self, key: usize) -> Held<'_> {
+        match self.open.get(key).and_then(|_| self.stored(key)) {
+            None => Held::Absent,
+            Some(Stored::String(string)) => Held::String(string),
+            Some(Stored::Collection(kind, elements)) => Held::Collection(*kind, elements.len() as u64),
+        }
+    }
+
+    fn footprint(&self, _: usize) -> (u64, bool) {
+        (0, false)
+    }
+
+    fn search(&self, key: usize, name: &[u8]) -> (u64, Option<&[u8]>) {
+        self.spend(60, name.len());
+        let Some(Stored::Collection(_, elements)) = self.stored(key) else {
+            return (0, None);
+        };
+        match elements.binary_search_by(|(own, _)| own[..].cmp(name)) {
+            Ok(rank) => (rank as u64, Some(&elements[rank].1)),
+            Err(rank) => (rank as u64, None),
+        }
+    }
+
+    fn visit<'s>(
+        &'s self,
+        key: usize,
+        ranks: Range<u64>,
+        is_backwards: bool,
+        visit: &mut dyn FnMut(&'s [u8], &'s [u8]) -> bool,
+    ) {
+        self.spend(60, 0);
+        if let Some(Stored::Collection(_, elements)) = self.stored(key) {
+            let mut ranks = ranks.start as usize..elements.len().min(ranks.end as usize);
+            while let Some(rank) = if is_backwards { ranks.next_back() } else { ranks.next() } {
+                self.spend(2, 0);
+                if !visit(&elements[rank].0, &elements[rank].1) {
+                    break;
+                }
+            }
+        }
+    }
+
+    fn splice(&mut self, key: usize, kind: Kind, ranks: Range<u64>, added: &[Element<'_>]) -> Result<(), String> {
+        let bytes = added.iter().map(|(name, value)| name.len() + value.len()).sum();
+        assert!(added.len() <= 2 || bytes <= EDIT_BYTES, "one edit adds {bytes} bytes");
+        self.spend(100 + 10 * added.len(), bytes);
+        let empty = || Rc::new(Stored::Collection(kind, VecDeque::new()));
+        let stored = self.entries.entry(self.open[key].clone()).or_insert_with(empty);
+        let Stored::Collection(own, elements) = Rc::make_mut(stored) else {
+            panic!("an edit of a string");
+        };
+        assert_eq!(*own, kind);
+        elements.drain(ranks.start as usize..ranks.end as usize);
+        for (rank, (name, value)) in (ranks.start as usize..).zip(added) {
+            let is_in_order =
+                (rank == 0 || *elements[rank - 1].0 < **name) && elements.get(rank).is_none_or(|next| **name < *next.0);
+            assert!(kind == Kind::List || is_in_order, "an edit breaks the order");
+            elements.insert(rank, ((*name).into(), (*value).into()));
+        }
+        if elements.is_empty() { self.remove(key) } else { Ok(()) }
+    }
+
+    fn write(&mut self, key: usize, offset: Option<u32>, bytes: &[u8]) -> Result<(), String> {
+        let (mut string, at) = match (self.held(key), offset) {
+            (Held::String(string), Some(at)) => (string.to_vec(), at as usize),
+            (_, at) => (Vec::new(), at.unwrap_or(0) as usize),
+        };
+        string.resize(string.len().max(at + bytes.len()), 0);
+        string[at..at + bytes.len()].copy_from_slice(bytes);
+        self.spend(100, string.len());
+        self.entries
+            .insert(self.open[key].clone(), Rc::new(Stored::String(string)));
+        Ok(())
+    }
+
+    fn expire(&mut self, _: usize, _: u64) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn remove(&mut self, key: usize) -> Result<(), String> {
+        self.entries.remove(&self.open[key]);
+        Ok(())
+    }
+
+    fn copy(&mut self, from: usize, to: usize, _: bool) -> Result<(), String> {
+        let stored = Rc::clone(&self.entries[&self.open[from]]);
+        self.entries.insert(self.open[to].clone(), stored);
+        Ok(())
+    }
+}

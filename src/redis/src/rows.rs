@@ -1,0 +1,116 @@
+//! A reply of any length. Its values are encoded as they come, so that it can be built in slices, and is one allocation.
+
+use generation_proto::Limits;
+
+use crate::value::{Error, PAGE, Protocol, Value, put_length};
+
+/// The memory for a command's reply, and for each sequence of elements that it keeps, unless two of the longest values need more.
+const ROOM_BYTES: usize = 128 << 20;
+
+/// What encoding a value counts as, in Lua instructions, and the bytes that count as one.
+const VALUE_WORK: usize = 6;
+const BYTES_PER_WORK: usize = 16;
+
+/// Checks the size of what a command keeps in memory.
+pub(crate) fn check_room(len_bytes: usize, limits: Limits) -> Result<(), Error> {
+    let limit = ROOM_BYTES.max(2 * limits.max_txn_len());
+    if len_bytes <= limit {
+        return Ok(());
+    }
+    let limit = limit >> 20;
+    Err(format!("ERR the command needs more than {limit} MiB of memory and has changed nothing: take fewer elements at a time, see {PAGE}").into())
+}
+
+/// See the module.
+#[derive(Debug)]
+pub(crate) struct Rows {
+    out: Vec<u8>,
+    count: usize,
+    protocol: Protocol,
+    limits: Limits,
+}
+
+impl Rows {
+    pub(crate) const fn new(protocol: Protocol, limits: Limits) -> Self {
+        Self {
+            out: Vec::new(),
+            count: 0,
+            protocol,
+            limits,
+        }
+    }
+
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+
+    pub(crate) const fn len_bytes(&self) -> usize {
+        self.out.len()
+    }
+
+    /// Adds a value. Returns the work, in Lua instructions.
+    pub(crate) fn push(&mut self, value: &Value<'_>) -> Result<usize, Error> {
+        let before = self.out.len();
+        value.encode(self.protocol, &mut self.out);
+        self.count += 1;
+        check_room(self.out.len(), self.limits)?;
+        let work = match value {
+            // Printing takes the time.
+            Value::Double(_) => 4 * VALUE_WORK,
+            Value::Array(values) | Value::Map(values) => (1 + values.len()) * VALUE_WORK,
+            _ => VALUE_WORK,
+        };
+        Ok(work + (self.out.len() - before) / BYTES_PER_WORK)
+    }
+
+    /// Adds two values, which RESP3 has as an array.
+    pub(crate) fn push_pair(&mut self, first: &Value<'_>, second: &Value<'_>) -> Result<usize, Error> {
+        self.push_both(first, second, self.protocol == Protocol::Resp3)
+    }
+
+    /// Adds a name and a value of a map, which RESP2 has as an array.
+    pub(crate) fn push_keyed(&mut self, name: &Value<'_>, value: &Value<'_>) -> Result<usize, Error> {
+        self.push_both(name, value, self.protocol == Protocol::Resp2)
+    }
+
+    fn push_both(&mut self, first: &Value<'_>, second: &Value<'_>, is_nested: bool) -> Result<usize, Error> {
+        if is_nested {
+            put_length(&mut self.out, b'*', 2);
+        }
+        let work = self.push(first)? + self.push(second)?;
+        self.count -= usize::from(is_nested);
+        Ok(work)
+    }
+
+    /// Moves its values out.
+    pub(crate) const fn take(&mut self) -> Self {
+        let empty = Self::new(self.protocol, self.limits);
+        std::mem::replace(self, empty)
+    }
+
+    pub(crate) fn array(self) -> Value<'static> {
+        self.finish(b'*', 1)
+    }
+
+    pub(crate) fn set(self) -> Value<'static> {
+        self.finish(b'~', 1)
+    }
+
+    /// Its values are names and values in turn.
+    pub(crate) fn map(self) -> Value<'static> {
+        self.finish(b'%', 2)
+    }
+
+    fn finish(mut self, marker: u8, width: usize) -> Value<'static> {
+        let mut head = Vec::new();
+        match self.protocol {
+            Protocol::Resp2 => put_length(&mut head, b'*', self.count),
+            Protocol::Resp3 => put_length(&mut head, marker, self.count / width),
+        }
+        let len = self.out.len();
+        self.out.extend_from_slice(&head);
+        self.out.copy_within(..len, head.len());
+        self.out[..head.len()].copy_from_slice(&head);
+        Value::Encoded(self.out)
+    }
+}
