@@ -69,14 +69,21 @@ async fn databases(
     let databases = query.and_then(|query| query.strip_prefix("mask=")?.parse().ok());
     let databases =
         databases.ok_or_else(|| ApiError::invalid("the only parameter is `mask`, with a bit for each database"))?;
-    let shards = state.routes(&caller, 0).await?.map.shards.len() as u16;
     let count = |shard| caller.ask(Operation::Count { shard, databases });
-    let mut answers = stream::iter(0..shards).map(count).buffer_unordered(COUNTED_SHARDS);
-    let mut totals = [0; DATABASES as usize];
-    while let Some(answer) = answers.next().await {
-        let counts = KeyCounts::decode(answer?.reply().body).ok_or(ReplyError("key counts"))?;
-        for (total, count) in totals.iter_mut().zip(counts.0) {
-            *total += count.keys;
+    let (mut totals, mut counted, mut epoch) = ([0; DATABASES as usize], 0, 0);
+    // A split takes keys from a shard, so all are counted again if the replies show one.
+    while let shards = state.routes(&caller, epoch).await?.map.shards.len() as u16
+        && shards > counted
+    {
+        (totals, counted) = ([0; DATABASES as usize], shards);
+        let mut answers = stream::iter(0..shards).map(count).buffer_unordered(COUNTED_SHARDS);
+        while let Some(answer) = answers.next().await {
+            let answer = answer?;
+            epoch = epoch.max(answer.reply().meta.map_epoch);
+            let counts = KeyCounts::decode(answer.reply().body).ok_or(ReplyError("key counts"))?;
+            for (total, count) in totals.iter_mut().zip(counts.0) {
+                *total += count.keys;
+            }
         }
     }
     Ok(Json(Value::from(totals.to_vec())))

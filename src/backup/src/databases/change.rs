@@ -97,14 +97,16 @@ fn not_empty(number: u8) -> String {
 
 async fn count_keys(client: &Client, number: u8) -> Result<u64, Error> {
     let mut keys = 0;
-    for shard in 0..client.known_map().shards.len() as u16 {
+    // A reply can show that its shard was split.
+    for shard in (0..=u16::MAX).take_while(|shard| usize::from(*shard) < client.known_map().shards.len()) {
         let count = generation_proto::Operation::Count {
             shard,
             databases: 1 << number,
         };
-        let (_, body) = client
+        let (meta, body) = client
             .ask_shard(shard, count, generation_proto::RequestOptions::default())
             .await?;
+        client.catch_up_with(&meta).await?;
         let counts = generation_proto::keyspace::KeyCounts::decode(&body);
         keys += counts.map_or(0, |counts| counts.0[usize::from(number)].keys);
     }

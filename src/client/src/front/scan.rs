@@ -6,6 +6,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::str::FromStr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -157,10 +158,12 @@ pub struct Scan {
     page_entries: u32,
     consistency: Option<Consistency>,
     timeout: Option<Duration>,
+    /// How many shards, from the first on, it has listed to their end. The client's map shows the splits that those had by then.
+    finished: Arc<AtomicU16>,
 }
 
 impl Scan {
-    pub(super) const fn keys(client: Arc<Inner>) -> Self {
+    pub(super) fn keys(client: Arc<Inner>) -> Self {
         Self {
             client,
             with_values: false,
@@ -171,6 +174,7 @@ impl Scan {
             page_entries: DEFAULT_PAGE_ENTRIES,
             consistency: None,
             timeout: None,
+            finished: Arc::default(),
         }
     }
 
@@ -227,6 +231,10 @@ impl Scan {
         }
         let inner = &self.client;
         let shard = cursor.shard;
+        let known = inner.read_routes().shards();
+        if self.only.is_none() && shard >= known {
+            Box::pin(self.probe(known)).await?;
+        }
         let scan = request::Scan {
             shard,
             limit: self.page_entries,
@@ -250,6 +258,12 @@ impl Scan {
         let (page, entries) = Page::decode(&body).map_err(|error| answer.malformed(&error))?;
         if page.done {
             inner.catch_up_with(&answer.meta, self.timeout).await?;
+            let _ =
+                self.finished
+                    .compare_exchange(shard, shard.saturating_add(1), Ordering::Relaxed, Ordering::Relaxed);
+            if self.only.is_none() && self.after(cursor, &page).is_none() {
+                Box::pin(self.probe(shard)).await?;
+            }
         }
         let mut listing = Listing {
             strings: Vec::new(),
@@ -264,6 +278,29 @@ impl Scan {
             added.map_err(|error| answer.malformed(&error))?;
         }
         Ok(listing)
+    }
+
+    /// Learns of the splits of the shards before `end` that this scan has not listed. Another client may have listed them by a newer map.
+    async fn probe(&self, end: u16) -> Result<(), Error> {
+        let inner = &self.client;
+        let consistency = self.consistency.as_ref().unwrap_or(&inner.settings.consistency);
+        for shard in self.finished.load(Ordering::Relaxed)..end {
+            let operation = Operation::Keys(request::Scan {
+                shard,
+                limit: 1,
+                cursor: 0,
+                prefix: &self.prefix,
+            });
+            let options = RequestOptions {
+                database: self.database,
+                ..RequestOptions::default()
+            };
+            let answer = inner
+                .call(To::Shard(shard), operation, options, Some(consistency), self.timeout)
+                .await?;
+            inner.catch_up_with(&answer.meta, self.timeout).await?;
+        }
+        Ok(())
     }
 
     /// The page of a listing, and the number of collections that it leaves out.

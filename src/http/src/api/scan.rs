@@ -126,6 +126,8 @@ enum Phase {
 
 struct Scanner {
     state: AppState,
+    /// The shards before it were listed by earlier requests.
+    first_shard: u16,
     caller: Caller,
     options: RequestOptions,
     prefix: Vec<u8>,
@@ -154,6 +156,9 @@ impl Scanner {
             .as_ref()
             .map(Glob::prefix)
             .filter(|start| start.starts_with(&prefix));
+        let cursor: Cursor = query
+            .get(CURSOR, "a cursor of an earlier response")?
+            .unwrap_or_default();
         Ok(Self {
             state,
             caller: query.timed(caller)?,
@@ -164,11 +169,8 @@ impl Scanner {
             consistency: query.consistency()?,
             limit: limit.map_or(u64::MAX, NonZeroU64::get),
             stride: PAGE_ENTRIES,
-            cursor: Some(
-                query
-                    .get(CURSOR, "a cursor of an earlier response")?
-                    .unwrap_or_default(),
-            ),
+            first_shard: cursor.0,
+            cursor: Some(cursor),
             count: 0,
             checkpoint: (0, Instant::now()),
             phase: Phase::Running,
@@ -264,6 +266,9 @@ impl Scanner {
     async fn page(&mut self, Cursor(shard, position): Cursor) -> Result<Vec<u8>, ApiError> {
         let deadline = self.caller.deadline();
         let _charge = self.state.budget(&self.caller).reserve(PAGE_BYTES, deadline).await?;
+        if shard > 0 && usize::from(shard) >= self.state.routes(&self.caller, 0).await?.map.shards.len() {
+            self.catch_up().await?;
+        }
         let room = self.limit - self.count;
         let wanted = if self.pattern.is_some() {
             room.max(self.stride)
@@ -287,8 +292,12 @@ impl Scanner {
         };
         let answer = self.caller.call_until(deadline, operation, options).await?.ok()?;
         let reply = answer.reply();
-        let routes = self.state.routes(&self.caller, reply.meta.map_epoch).await?;
+        let mut routes = self.state.routes(&self.caller, reply.meta.map_epoch).await?;
         let (page, entries) = Page::decode(reply.body)?;
+        if page.done && usize::from(shard) + 1 >= routes.map.shards.len() && self.first_shard > 0 {
+            let epoch = self.probe(self.first_shard).await?;
+            routes = self.state.routes(&self.caller, epoch).await?;
+        }
         let mut value_lens = Page::value_lens(reply.body).filter(|_| !self.with_values);
         let (mut out, mut count, mut steps) = (Vec::new(), 0, MATCH_STEPS);
         // In place of a value that is not sent, a collection has its kind.
@@ -333,6 +342,34 @@ impl Scanner {
             Some(Cursor(shard, page.next))
         };
         Ok(out)
+    }
+
+    /// Asks each of the first shards for a key, and returns the highest epoch of the map in their replies. A shard answers only once this
+    /// node knows of its splits, which the node that served the earlier pages may have known before.
+    async fn probe(&self, shards: u16) -> Result<u32, ApiError> {
+        let mut epoch = 0;
+        for shard in 0..shards {
+            let scan = Scan {
+                shard,
+                limit: 1,
+                cursor: 0,
+                prefix: &self.prefix,
+            };
+            let options = RequestOptions {
+                consistency: self.consistency.on_wire(shard, (0, 0)),
+                ..self.options
+            };
+            let answer = self.caller.call(Operation::Keys(scan), options).await?.ok()?;
+            epoch = epoch.max(answer.reply().meta.map_epoch);
+        }
+        Ok(epoch)
+    }
+
+    /// Waits until this node's map has every shard that a cursor can name.
+    async fn catch_up(&self) -> Result<(), ApiError> {
+        let shards = self.state.routes(&self.caller, 0).await?.map.shards.len();
+        let epoch = self.probe(shards as u16).await?;
+        self.state.routes(&self.caller, epoch).await.map(drop)
     }
 
     fn cursor_text(&self) -> Option<String> {
