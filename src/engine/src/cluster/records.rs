@@ -12,7 +12,8 @@
 //! ```text
 //! config       u8 version, text name, u128 id, u16 shards, u8 replication, u64 replace_after_ms, u16 moves_per_node,
 //!              u16 moves_total,
-//!              u8 format, settings (`crate::settings`): left out at the end of a record of format 1 without settings
+//!              u8 format, settings (`crate::settings`): left out at the end of a record of format 1 without settings,
+//!              from format 7 on, u8 1 and text keyspace_events, or u8 0: left out at the end of a record that has none
 //! controller   u8 version, u8 cause, ids targets
 //! node/ID      u8 version, u8 state, u8 4 | 6, IPv4 (4 bytes) | IPv6 (16 bytes), u16 port, text zone, u16 cores,
 //!              u128 directory, u64 generation
@@ -114,6 +115,8 @@ pub struct Config {
     pub format: u8,
     /// Settings of all nodes and shards. For a key that is not set, each shard keeps the value that it has.
     pub settings: Settings,
+    /// Redis's flags for keyspace notifications, from [`format::QUEUES`] on. `None`: each node's file decides.
+    pub keyspace_events: Option<String>,
     /// Additions of later releases.
     pub later: Later,
 }
@@ -131,6 +134,7 @@ impl Config {
             moves_total: 16,
             format: format::FIRST,
             settings: Settings::default(),
+            keyspace_events: None,
             later: Later::default(),
         }
     }
@@ -149,6 +153,12 @@ impl Config {
         if self.is_extended() {
             out.push(self.format);
             self.settings.encode(&mut out);
+        }
+        if let Some(flags) = &self.keyspace_events {
+            out.push(1);
+            put_text(&mut out, "keyspace_events", flags)?;
+        } else if self.format >= format::QUEUES && !self.later.0.is_empty() {
+            out.push(0);
         }
         put_later(&mut out, &self.later)?;
         Ok(out)
@@ -171,6 +181,13 @@ impl Config {
             config.format = fields.need("format", Reader::u8)?;
             let settings = fields.need("settings", |rest| rest.take(Settings::BYTES)?.first_chunk())?;
             config.settings = Settings::decode(settings);
+            if config.format >= format::QUEUES && fields.rest.remaining() > 0 {
+                config.keyspace_events = match fields.need("keyspace_events", Reader::u8)? {
+                    0 if fields.rest.remaining() > 0 => None,
+                    1 => Some(fields.text("keyspace_events")?),
+                    _ => return wrong("keyspace_events", "are neither set nor followed by anything"),
+                };
+            }
             config.later = fields.later()?;
             if !config.is_extended() {
                 return wrong("settings", "are present but empty");
@@ -194,6 +211,9 @@ impl Config {
         }
         if !REPLICATION_FACTORS.contains(&self.replication) {
             return wrong("replication", "must be 1, 3 or 5");
+        }
+        if self.keyspace_events.is_some() && self.format < format::QUEUES {
+            return wrong("keyspace_events", "need format 7");
         }
         if self.moves_per_node == 0 {
             return wrong("moves_per_node", "must be at least 1, or no replica could move");

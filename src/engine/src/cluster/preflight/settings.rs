@@ -9,6 +9,9 @@ use crate::format;
 use crate::settings::Key;
 use crate::units::milliseconds;
 
+/// The letters of Redis's `notify-keyspace-events`.
+const EVENT_FLAGS: &str = "Ag$lshzxetdKEmn";
+
 /// A setting of a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Setting {
@@ -30,10 +33,12 @@ pub enum Setting {
     Format,
     /// One of [`Config::settings`].
     Shared(Key),
+    /// [`Config::keyspace_events`].
+    KeyspaceEvents,
 }
 
 /// All settings, those that can be changed first.
-pub const SETTINGS: [Setting; 14] = [
+pub const SETTINGS: [Setting; 15] = [
     Setting::Replication,
     Setting::ReplaceAfter,
     Setting::MovesPerNode,
@@ -44,6 +49,7 @@ pub const SETTINGS: [Setting; 14] = [
     Setting::Shared(Key::MaxValue),
     Setting::Shared(Key::SessionIdle),
     Setting::Shared(Key::SessionWindow),
+    Setting::KeyspaceEvents,
     Setting::Name,
     Setting::Id,
     Setting::Shards,
@@ -63,6 +69,7 @@ impl Setting {
             Self::MovesTotal => "moves_total",
             Self::Format => "format",
             Self::Shared(key) => key.name(),
+            Self::KeyspaceEvents => "notify_keyspace_events",
         }
     }
 
@@ -77,6 +84,7 @@ impl Setting {
             Self::MovesPerNode => config.moves_per_node.to_string(),
             Self::MovesTotal => config.moves_total.to_string(),
             Self::Format => config.format.to_string(),
+            Self::KeyspaceEvents => config.keyspace_events.as_deref().unwrap_or("unset").to_owned(),
             Self::Shared(key) => match config.settings.get(key) {
                 Some(value) => key.display(value, config.shards),
                 None => "unset".to_owned(),
@@ -169,6 +177,18 @@ pub fn set_config(cluster: &Cluster, key: &str, value: &str) -> Result<Vec<Step>
             return Err(refuse(
                 "no value: the format is raised automatically once every node supports it",
             ));
+        }
+        Setting::KeyspaceEvents if value == "unset" => next.keyspace_events = None,
+        Setting::KeyspaceEvents if now.format < format::QUEUES => {
+            return Err(Refusal::Upgrading { key: setting.name() });
+        }
+        Setting::KeyspaceEvents => {
+            if value.len() > EVENT_FLAGS.len() || !value.chars().all(|flag| EVENT_FLAGS.contains(flag)) {
+                return Err(refuse(
+                    "Redis's flags, such as Egx or KEA, or `unset` for those of each node's file",
+                ));
+            }
+            next.keyspace_events = Some(value.to_owned());
         }
         // A leader of the first release would override it with its own file.
         Setting::Shared(key) if now.format < format::SETTINGS => return Err(Refusal::Upgrading { key: key.name() }),

@@ -49,6 +49,7 @@ pub(in crate::cluster) fn record() -> impl Strategy<Value = Record> {
             moves_total: total,
             format,
             settings: Settings::decode(&settings),
+            keyspace_events: None,
             later,
         },
     );
@@ -244,6 +245,21 @@ fn what_could_not_be_read_is_not_written() {
     assert!(shard.encode().is_err(), "node 0");
     shard.targets = vec![2, 1];
     assert!(shard.encode().is_err(), "not ascending");
+}
+
+#[test]
+fn keyspace_events_come_back_before_later_additions() {
+    for flags in [None, Some(""), Some("Egx")] {
+        for later in [&b""[..], b"more"] {
+            let config = Config {
+                format: format::QUEUES,
+                keyspace_events: flags.map(str::to_owned),
+                later: Later(later.to_vec()),
+                ..Config::new("name", 1, 1, 1)
+            };
+            assert_eq!(Config::decode(&config.encode().unwrap()), Ok(config));
+        }
+    }
 }
 
 #[test]
