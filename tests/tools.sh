@@ -106,6 +106,15 @@ find_redis_servers() {
     export REDIS_SERVERS=$found
 }
 
+# The clients of tests/redis/test_languages.py, with their interpreter and compiler.
+need_redis_libraries() {
+    need php php-cli
+    need go golang-go
+    php -m 2>/dev/null | grep -qx redis || missing+=(php-redis)
+    [ -d /usr/share/php/Predis ] || missing+=(php-predis)
+    [ -d /usr/share/gocode/src/gopkg.in/redis.v5 ] || missing+=(golang-gopkg-redis.v5-dev)
+}
+
 # Sets PGBOUNCER. Debian's package is only unpacked, because installing it starts a system service.
 find_pgbouncer() {
     local prefix

@@ -27,6 +27,17 @@ const clients = {
     sentinelTLS: tls,
     failoverDetector: true,
   }).on("error", ignore),
+  "ioredis-replica": new Redis({
+    sentinels,
+    name: "db1",
+    role: "slave",
+    db: 1,
+    username: "replica",
+    password,
+    enableTLSForSentinelMode: true,
+    tls,
+    sentinelTLS: tls,
+  }).on("error", ignore),
   "ioredis-cluster": new Redis.Cluster(masters, { redisOptions: { password, tls } }).on("error", ignore),
   "node-redis-sentinel": await createSentinel({
     name: "db1",

@@ -152,6 +152,13 @@ class Cluster:
         output = subprocess.run(command, cwd=self.directory, capture_output=True, check=False).stdout
         return [int(shard["leader"] or 0) for shard in json.loads(output or '{"shards": []}')["shards"]]
 
+    def tenant(self, role: str, *grants: str) -> str:
+        """A token with these grants, which every node knows."""
+        self.run("access", "role", "set", role, *(word for grant in grants for word in ("--grant", grant)))
+        token = self.run("access", "token", "create", f"{role}-{time.monotonic_ns()}", "--role", role)
+        wait_until("the token", lambda: all(Wire(self.dial(node))("AUTH", token) == "OK" for node in self.nodes))
+        return token
+
     def counter(self, name: str, node: int = 1) -> int:
         lines = self.run("stats", "--node", str(node)).splitlines()
         return next(int(line.split()[-1]) for line in lines if line.split()[0].endswith(f"node.{name}"))

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import re
 import signal
 import subprocess
 import unittest
@@ -74,13 +75,16 @@ class Replies(Base):
         self.assertEqual(resp3("PING"), "PONG")
 
         self.cluster.signal(old, signal.SIGKILL)
-        switch = resp2.read()
+        while not (switch := resp2.read())[2].startswith(b"db1 "):
+            pass
         self.assertEqual(switch[:2], [b"message", b"+switch-master"])
         self.assertIn(switch[2].split(), [[b"db1", *self.address(old), *self.address(new)] for new in survivors])
         down = b" ".join([b"master db1", *self.address(old)])
         # The election may end before this node misses the old leader.
         events = ([b"+sdown", down], switch[1:])
-        self.assertIn(resp3.read(), [(">", [b"pmessage", b"[-+]s*", *event]) for event in events])
+        while b"db1 " not in (first := resp3.read())[1][3]:
+            pass
+        self.assertIn(first, [(">", [b"pmessage", b"[-+]s*", *event]) for event in events])
         resp2.send([["UNSUBSCRIBE"], ["EXISTS", "a"]])
         while (reply := resp2.read()) != [b"unsubscribe", b"+switch-master", 0]:
             self.assertEqual(reply[0], b"message")
@@ -90,6 +94,46 @@ class Replies(Base):
         self.cluster.signal(survivors[1], signal.SIGKILL)
         wait_until("a refusal", lambda: str(asker("SENTINEL", "masters")).startswith("MASTERDOWN "))
         self.assertEqual(asker("SENTINEL", "get-master-addr-by-name", "db1"), ("*", "-1"))
+
+    def test_the_sentinel_port_names_nodes_and_serves_no_data(self) -> None:
+        self.cluster.restart(3, sentinel_auth=True)
+        self.assertRegex(Wire(self.cluster.dial(3, "sentinel"))("SENTINEL", "masters"), "^NOAUTH ")
+        self.settle()
+        guest, member = Wire(self.cluster.dial(1, "sentinel")), self.cluster.connect(3, listener="sentinel")
+        for wire in (guest, member):
+            self.assertIn(b"redis_mode:sentinel", wire("INFO"))
+            self.assertEqual([wire("ROLE")[0], wire("HELLO", 2)[9]], [b"sentinel"] * 2)
+            for command in ("GET a", "KEYS *", "PUBLISH a b", "CLIENT KILL TYPE normal", "MULTI", "EVAL return 0"):
+                self.assertRegex(wire(*command.split()), "^ERR .*Sentinel's port")
+        wait_until("both other sentinels", lambda: len(guest("SENTINEL", "sentinels", "db1")) == 2)
+        ports = [int(other[5]) for other in guest("SENTINEL", "sentinels", "db1")]
+        self.assertEqual(ports, [self.cluster.port(node, "sentinel") for node in (2, 3)])
+        leader = self.wait_for_master(guest)
+        replicas = [[replica[3], replica[5]] for replica in guest("SENTINEL", "replicas", "db1")]
+        self.assertCountEqual(replicas, [self.address(node) for node in NODES if node != leader])
+
+        def role(node: int, *command: str) -> bytes:
+            info: bytes = self.cluster.connect(node).pipeline([["SELECT", 1], command])[1]
+            return info.partition(b"role:")[2].split()[0]
+
+        def has_one_primary() -> bool:
+            return sorted(role(node, "INFO", "replication") for node in NODES) == [b"master", b"slave", b"slave"]
+
+        wait_until("one primary", has_one_primary)
+        self.assertEqual([role(node, "INFO") for node in NODES], [b"master"] * 3)
+        reader = self.cluster.connect()
+        self.assertEqual(reader.pipeline([["AUTH", "replica", self.cluster.token], ["ROLE"]])[1][0], b"slave")
+
+        # The client may have any node as its master, under any name, and hears nothing of the data.
+        guest.pipeline([["SENTINEL", "get-master-addr-by-name", "own-name"], ["PSUBSCRIBE", "*"]])
+        self.assertEqual(reader("PUBLISH", "news", "secret"), 0)
+        self.cluster.signal(2, signal.SIGKILL)
+        awaited = {b"own-name", b"mymaster", b"db0"}
+        while awaited:
+            channel, text = guest.read()[2:]
+            if channel == b"+switch-master" and text.split()[1:3] == self.address(2):
+                self.assertIn(text.split()[3:], [self.address(1), self.address(3)])
+                awaited.discard(text.split()[0])
 
     def test_the_cluster_port_redirects_to_leaders_and_counts_its_own_keys(self) -> None:
         self.settle()
@@ -113,7 +157,21 @@ class Replies(Base):
         self.assertGreaterEqual(self.cluster.counter("redis_redirects"), 1)
         self.assertEqual(sum(wire("DBSIZE") for wire in wires.values()), len(KEYS))
         self.assertCountEqual([key.decode() for wire in wires.values() for key in wire("KEYS", "*")], KEYS)
-        self.assertEqual(len(wires[1]("SCAN", 0, "COUNT", 1_000)[1]), len(KEYS))
+        scanned = []
+        for wire in wires.values():
+            cursor = None
+            while cursor != b"0":
+                cursor, page = wire("SCAN", cursor or 0, "COUNT", 3)
+                scanned += [key.decode() for key in page]
+        self.assertCountEqual(scanned, KEYS)
+        counts = [re.findall(rb"db0:keys=(\d+)", wire("INFO", "keyspace")) for wire in wires.values()]
+        self.assertEqual(sum(int(count) for found in counts for count in found), len(KEYS))
+        self.cluster.connect().pipeline([["SELECT", 2], ["MSET", "{t}a", 0, "{t}b", 0, "other", 0]])
+        tagged, slot = self.cluster.connect(listener="redis_cluster"), wires[1]("CLUSTER", "KEYSLOT", "t")
+        self.assertEqual(tagged.pipeline([["SELECT", 2], ["CLUSTER", "COUNTKEYSINSLOT", slot]])[1], 2)
+        self.assertCountEqual(tagged("CLUSTER", "GETKEYSINSLOT", slot, 9), [b"{t}a", b"{t}b"])
+        self.assertEqual(len(tagged("CLUSTER", "GETKEYSINSLOT", slot, 1)), 1)
+        self.assertEqual(tagged("CLUSTER", "COUNTKEYSINSLOT", 16_384), "ERR Invalid slot")
 
         # Nothing of a pipeline overtakes a command of its slot that was redirected.
         own = wires[1]("KEYS", "*")[0]
@@ -147,18 +205,21 @@ class Clients(Base):
         self.settle()
         lost = self.cluster.leaders()[self.home]
         order = sorted(NODES, key=lambda node: node != lost)
-        sentinels = [{"host": "127.0.0.1", "port": self.cluster.port(node)} for node in order]
+        sentinels = [{"host": "127.0.0.1", "port": self.cluster.port(node, "sentinel")} for node in order]
+        on_redis_port = [("127.0.0.1", self.cluster.port(node)) for node in order]
         masters = [{"host": "127.0.0.1", "port": self.cluster.port(node, "redis_cluster")} for node in order]
         ca = str(self.cluster.data / "certs/ca.pem")
 
         clients: dict[str, Any] = {}
         for protocol in (2, 3):
             options = {"password": self.cluster.token, "ssl": True, "ssl_ca_certs": ca, "protocol": protocol}
-            sentinel = redis.Sentinel([tuple(at.values()) for at in sentinels], sentinel_kwargs=options, **options)
+            addresses = on_redis_port if protocol == 2 else [tuple(at.values()) for at in sentinels]
+            sentinel = redis.Sentinel(addresses, sentinel_kwargs=options, **options)
             clients[f"db1-{protocol}"] = sentinel.master_for("db1", db=1)
             clients[f"mymaster-{protocol}"] = sentinel.master_for("mymaster")
             # It learns the other nodes from the one that is lost.
             clients[f"cluster-{protocol}"] = redis.RedisCluster(**masters[0], **options)
+        clients["replica"] = sentinel.slave_for("db1", db=1)
         counts: dict[str, int] = {}
 
         def succeeds(name: str, key: str) -> Callable[[], bool]:

@@ -4,7 +4,6 @@ import functools
 import gc
 import signal
 import socket
-import time
 import unittest
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -77,13 +76,6 @@ class Messages(unittest.TestCase):
         wire = self.cluster.connect()
         questions: list[Command] = [["PUBSUB", "CHANNELS"], ["PUBSUB", "SHARDCHANNELS"], ["PUBSUB", "NUMPAT"]]
         wait_until("earlier subscribers to leave", lambda: wire.pipeline(questions) == [[], [], 0])
-
-    def tenant(self, role: str, *grants: str) -> str:
-        name = f"{role}-{time.monotonic_ns()}"
-        self.cluster.run("access", "role", "set", role, *(word for grant in grants for word in ("--grant", grant)))
-        token = self.cluster.run("access", "token", "create", name, "--role", role)
-        wait_until("the token", lambda: all(Wire(self.cluster.dial(node))("AUTH", token) == "OK" for node in NODES))
-        return token
 
     @undisturbed
     def test_replies_are_those_of_valkey(self) -> None:
@@ -167,7 +159,7 @@ class Messages(unittest.TestCase):
 
     @undisturbed
     def test_channels_are_under_the_access_policy(self) -> None:
-        token = self.tenant("chat", "write,watch@2:chat:", "write@2:feed:")
+        token = self.cluster.tenant("chat", "write,watch@2:chat:", "write@2:feed:")
         admin, wire = self.cluster.connect(), self.cluster.connect(2, token)
         listener = subscribed(self.cluster.connect(3, token), "chat:*", command="PSUBSCRIBE")
         other = subscribed(self.cluster.connect(), "secret", "feed:1")
@@ -189,6 +181,90 @@ class Messages(unittest.TestCase):
         self.assertEqual([changing("AUTH", token), changing.rest()], ["OK", b""])
         self.cluster.run("access", "role", "set", "chat", "--grant", "write:chat:")
         self.assertEqual(listener.rest(), b"")
+
+    @undisturbed
+    def test_a_confirmed_subscription_gets_what_it_may(self) -> None:
+        token, wire = self.cluster.tenant("app", "watch:app/", "watch:+1"), self.cluster.connect()
+        everything, signs = (subscribed(self.cluster.connect(2, token), p, command="PSUBSCRIBE") for p in ("*", "+*"))
+        phones = subscribed(self.cluster.connect(3), "+*", command="PSUBSCRIBE")
+        channels = ["app/news", "secret", "+15550100", "+44"]
+        self.assertEqual([wire("PUBLISH", channel, "") for channel in channels], [1, 0, 3, 1])
+        got = [[message[2].decode() for message in drain(one)] for one in (everything, signs, phones)]
+        self.assertEqual(got, [["app/news", "+15550100"], ["+15550100"], ["+15550100", "+44"]])
+
+    @undisturbed
+    def test_one_identity_uses_up_no_limit_of_another(self) -> None:
+        token = self.cluster.tenant("small", "watch:small:")
+        small = subscribed(self.cluster.connect(token=token), "small:a")
+        many = [subscribed(self.cluster.connect(), *(f"{n}:{k:01000}" for k in range(1_100))) for n in range(9)]
+        self.assertRegex(self.cluster.connect()("PUBSUB", "CHANNELS"), "too many channels")
+        self.assertEqual(self.cluster.connect(2, token)("PUBSUB", "CHANNELS"), [b"small:a"])
+        del many
+
+        # No literal end rules these patterns out, and together they exceed an identity's steps for a long channel.
+        costly = subscribed(self.cluster.connect(), *(f"*a{n}*" for n in range(2_000)), command="PSUBSCRIBE")
+        cheap = subscribed(self.cluster.connect(token=token), "small:*b*", command="PSUBSCRIBE")
+        script = "for n = 1, 600 do redis.call('publish', ARGV[1], n) end"
+        self.cluster.connect(2)("EVAL", script, 0, "small:" + "b" * 1_000)
+        self.assertEqual([int(message[3]) for message in drain(cheap)], list(range(1, 601)))
+        self.assertEqual([costly.rest(), drain(small)], [b"", []])
+
+    @undisturbed
+    def test_a_script_gets_the_counts_of_its_messages(self) -> None:
+        wires = [subscribed(self.cluster.connect(node), "all", f"only:{node}") for node in NODES]
+        script = """
+            local counts = {redis.call('incr', KEYS[1])}
+            for n, channel in ipairs(ARGV) do counts[n + 1] = redis.call('publish', channel, '') end
+            counts[#counts + 1] = redis.call('publish', 'only:' .. counts[2], '')
+            return counts"""
+        wire, call = self.cluster.connect(2), ["EVAL", script, "1", "runs", "all", "nobody"]
+        replies = wire.pipeline([["DEL", "runs"], call, call, ["MULTI"], call, ["EXEC"]])
+        self.assertEqual([replies[1], replies[2], *replies[-1]], [[run, 3, 0, 1] for run in (1, 2, 3)])
+        self.assertEqual([len(drain(wire)) for wire in wires], [3, 3, 6])
+
+    @undisturbed
+    def test_an_own_message_follows_its_reply(self) -> None:
+        wire, message = self.cluster.connect(), (">", [b"message", b"own", b"text"])
+        wire.pipeline([["HELLO", 3], ["SUBSCRIBE", "own"]])
+        self.assertEqual([wire("PUBLISH", "own", "text"), wire.read()], [1, message])
+        self.assertEqual([wire("EVAL", "return redis.call('publish', 'own', 'text')", 0), wire.read()], [1, message])
+        block: list[Command] = [["MULTI"], ["PUBLISH", "own", "text"], ["SELECT", 2], ["EXEC"]]
+        self.assertEqual([wire.pipeline(block)[-1], wire.read()], [[1, "OK"], message])
+        self.assertIn(b" db=2 ", wire("CLIENT", "INFO")[1])
+
+    @undisturbed
+    def test_replies_are_switched_off_but_messages_are_not(self) -> None:
+        wire = self.cluster.connect()
+        wire.pipeline([["HELLO", 3], ["SUBSCRIBE", "own"], ["DEL", "hits", "long"]])
+        wire.pipeline([["RPUSH", "long", *[b"x" * 4_000] * 100]] * 3)
+        wire.send([["CLIENT", "REPLY", "OFF"], ["INCR", "hits"], ["NOSUCH"], ["LRANGE", "long", 0, -1]])
+        wire.send([["MGET", "a", "b"], ["PUBLISH", "own", "text"], ["CLIENT", "REPLY", "SKIP"], ["INCR", "hits"]])
+        wire.send([["CLIENT", "REPLY", "ON"], ["CLIENT", "REPLY", "SKIP"], ["INCR", "hits"], ["INCR", "hits"]])
+        self.assertEqual(drain(wire), [(">", [b"message", b"own", b"text"]), "OK", 4])
+
+    def test_clients_of_all_nodes_are_listed_and_unblocked(self) -> None:
+        token, stranger = self.cluster.tenant("worker", "read,write"), self.cluster.tenant("stranger", "read")
+        workers, control = [self.cluster.connect(node, token) for node in NODES], self.cluster.connect(token=token)
+        ids = [worker("CLIENT", "ID") for worker in workers]
+        self.assertEqual([len(set(ids)), control("CLIENT", "UNBLOCK", ids[1])], [3, 0])
+        for worker in workers:
+            worker.send([["BRPOP", "no-jobs", 0]])
+        wait_until("three waits", lambda: control("CLIENT", "LIST").count(b" flags=b ") == 3)
+        self.assertEqual(self.cluster.connect(2, token, "redis_cluster")("CLIENT", "LIST").count(b" flags=b "), 1)
+        self.assertEqual(self.cluster.connect(token=stranger)("CLIENT", "UNBLOCK", ids[0]), 0)
+        self.assertEqual([control("CLIENT", "UNBLOCK", ids[0]), workers[0].read()], [1, ("*", "-1")])
+        self.assertEqual([control("CLIENT", "UNBLOCK", ids[1], "ERROR"), workers[1].read()[:9]], [1, "UNBLOCKED"])
+        self.assertEqual([self.cluster.connect()("CLIENT", "KILL", "ID", ids[2]), workers[2].rest()], [1, b""])
+
+    @undisturbed
+    def test_while_another_node_restarts_in_order_a_subscriber_stays(self) -> None:
+        wires = [subscribed(self.cluster.connect(), "news") for _ in range(4)]
+        self.assertEqual(self.cluster.connect(3)("PUBLISH", "news", "before"), 4)
+        self.cluster.restart(3)
+        wait_until("node 3", lambda: len(self.cluster.connect()("SENTINEL", "sentinels", "db0")) == 2)
+        self.assertEqual(self.cluster.connect()("PUBLISH", "news", "after"), 4)
+        wait_until("node 3 to serve", lambda: self.cluster.connect(3)("PUBLISH", "ready", "") == 0)
+        self.assertEqual([[message[2] for message in drain(wire)] for wire in wires], [[b"before", b"after"]] * 4)
 
     def test_limits_are_refused_at_once(self) -> None:
         wire = self.cluster.connect()
@@ -265,28 +341,3 @@ class Failures(unittest.TestCase):
         self.assertEqual(wire.pipeline([["PUBLISH", "news", n] for n in range(3)]), [1] * 3)
         self.assertTrue(reader.read() == elements)
         self.assertEqual(drain(reader), [(">", [b"message", b"news", b"%d" % n]) for n in range(3)])
-
-    def test_keyspace_notifications_are_off_until_they_are_configured(self) -> None:
-        cluster = started("--cores", "2")
-        self.addCleanup(cluster.stop)
-        cluster.run("access", "role", "set", "own", "--grant", "watch:own:")
-        token = cluster.run("access", "token", "create", "own", "--role", "own")
-        cluster.restart(2, notify_keyspace_events="KEA")
-        wire = cluster.connect()
-        wait_until("node 2", lambda: cluster.connect(2, token)("PING") == "PONG")
-        for node in NODES:
-            self.assertEqual(cluster.connect(node)("SET", "ready", 1), "OK")
-        wait_until("even leaders", lambda: sorted(cluster.leaders()) == [1, 2, 3])
-        self.assertEqual(cluster.connect(2)("CONFIG", "SET", "notify-keyspace-events", "AKE"), "OK")
-        self.assertRegex(wire("CONFIG", "SET", "notify-keyspace-events", "Ex"), "redis.notify_keyspace_events")
-        silent, events = (subscribed(cluster.connect(n), "__keyevent@*__:*", command="PSUBSCRIBE") for n in (1, 2))
-        own = cluster.connect(2, token)
-        self.assertRegex(own("SUBSCRIBE", "__keyevent@0__:set"), "^NOPERM ")
-        subscribed(own, "__keyspace@0__:own:*", command="PSUBSCRIBE")
-        for command, event in (("SET other 1", "set"), ("SET own:a 1", "set"), ("DEL own:a", "del")):
-            wire(*command.split())
-            self.assertEqual(events.read()[2:], [f"__keyevent@0__:{event}".encode(), command.split()[1].encode()])
-        wire.pipeline([["SELECT", 3], ["SET", "own:b", 1, "PX", 50]])
-        self.assertEqual([events.read()[2] for _ in range(2)], [b"__keyevent@3__:set", b"__keyevent@3__:expired"])
-        self.assertEqual([own.read()[2:] for _ in range(2)], [[b"__keyspace@0__:own:a", e] for e in (b"set", b"del")])
-        self.assertEqual([drain(own), drain(silent)], [[], []])

@@ -48,6 +48,9 @@ pub struct Args {
     /// Address and TCP port for Redis Cluster clients.
     #[arg(long, value_name = "ADDR:PORT")]
     redis_cluster_listen: Option<SocketAddr>,
+    /// Address and TCP port for Sentinel clients.
+    #[arg(long, value_name = "ADDR:PORT")]
+    redis_sentinel_listen: Option<SocketAddr>,
     /// Directory for persistent data.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
@@ -106,6 +109,11 @@ pub fn load(args: &Args) -> Result<Loaded, Failure> {
             "--redis-cluster-listen",
             "redis.cluster_listen",
             text(args.redis_cluster_listen.as_ref()),
+        ),
+        (
+            "--redis-sentinel-listen",
+            "redis.sentinel_listen",
+            text(args.redis_sentinel_listen.as_ref()),
         ),
         ("--data-dir", "data_dir", data_dir),
         ("--cores", "cores", text(args.cores.as_ref())),

@@ -198,7 +198,7 @@ impl<E: Env> Core<E> {
 
     async fn turns(mut self: Box<Self>) {
         while !self.stop.is_done(&self.service, || self.env.now()) {
-            if self.turn() {
+            if self.turn() || (self.stop.owes_farewell() && self.say_farewell()) {
                 self.env.yield_now().await;
             } else {
                 let park = pin!(self.env.park(self.next_deadline()));
@@ -209,6 +209,27 @@ impl<E: Env> Core<E> {
             self.tasks.drive(Box::pin(control.stop())).await;
         }
         self.close_at_once();
+    }
+
+    /// Tells the other nodes that this core has sent its last message, if it has. Returns whether it did.
+    #[cold]
+    fn say_farewell(&mut self) -> bool {
+        let nobody = std::collections::BTreeSet::new();
+        let Some(behind) = self
+            .redis
+            .as_deref()
+            .map_or(Some(&nobody), RedisFrontend::after_last_message)
+        else {
+            return false;
+        };
+        let (context, cores) = (
+            self.service.groups().map(Rc::as_ref),
+            (self.env.core(), self.env.cores()),
+        );
+        self.stop
+            .farewell
+            .send((context, &self.peers), cores, behind, self.env.now());
+        true
     }
 
     /// One turn. Returns whether there is more to do at once.

@@ -654,7 +654,7 @@ impl<D: Disk> Service<D> {
                     let sink = (Sink::Core { core, number }, self.clients.accounts.of(&request.identity));
                     self.watches.watch(
                         sink,
-                        (decoded.options.database, &watch),
+                        (decoded.options.database, &watch, request.has_edits),
                         is_local,
                         Vec::new(),
                         now,

@@ -1,5 +1,6 @@
 //! What the gateways of a node's cores tell each other through memory. A command of the usual kind touches none of it.
 
+use std::collections::VecDeque;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicU16, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -7,10 +8,15 @@ use std::time::{Duration, Instant};
 
 use generation_proto::keyspace::{DATABASES, databases_in};
 
+use crate::notifications::KeyspaceEvents;
 use crate::usage::Usage;
 
 /// For how long a session read can miss a write through another node, with a margin.
 const SESSION_LAG: Duration = Duration::from_secs(2);
+
+/// The master names that are remembered, and the bytes of each.
+const MASTER_NAMES: usize = 64;
+const MASTER_NAME_BYTES: usize = 64;
 
 /// See the module. Clones are the same board.
 #[derive(Debug, Clone, Default)]
@@ -24,6 +30,10 @@ struct Inner {
     suspended: AtomicU16,
     suspended_until: Mutex<[Option<Instant>; DATABASES as usize]>,
     usage: Mutex<Usage>,
+    /// The master names that clients have asked for, the latest first.
+    master_names: Mutex<VecDeque<Arc<str>>>,
+    /// The flags that `CONFIG SET` has given a node without a cluster.
+    keyspace_events: Mutex<Option<KeyspaceEvents>>,
     /// When `SLOWLOG RESET` was sent last, in milliseconds since the Unix epoch.
     slowlog_reset_ms: AtomicU64,
 }
@@ -63,6 +73,27 @@ impl Board {
                 self.0.suspended.fetch_and(!(1 << database), SeqCst);
             }
         }
+    }
+
+    pub(crate) fn note_master_name(&self, name: &[u8]) {
+        if (1..=MASTER_NAME_BYTES).contains(&name.len()) && name.iter().all(u8::is_ascii_graphic) {
+            let mut names = lock(&self.0.master_names);
+            names.retain(|known| known.as_bytes() != name);
+            names.push_front(String::from_utf8_lossy(name).into());
+            names.truncate(MASTER_NAMES);
+        }
+    }
+
+    pub(crate) fn master_names(&self) -> Vec<Arc<str>> {
+        lock(&self.0.master_names).iter().cloned().collect()
+    }
+
+    pub(crate) fn keyspace_events(&self) -> Option<KeyspaceEvents> {
+        *lock(&self.0.keyspace_events)
+    }
+
+    pub(crate) fn set_keyspace_events(&self, flags: KeyspaceEvents) {
+        *lock(&self.0.keyspace_events) = Some(flags);
     }
 
     /// The sum of what the cores have reported.

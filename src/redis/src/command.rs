@@ -156,10 +156,6 @@ impl Command {
     }
 
     /// The keyspace events for the keys that it has changed, in Redis's order: the key's place, the event's class and its name.
-    #[cfg_attr(
-        not(test),
-        allow(dead_code, reason = "notifications name only the events of strings")
-    )]
     pub(crate) fn events(
         self,
         args: Args<'_>,

@@ -30,11 +30,13 @@ pub struct Config {
     pub is_tls: bool,
     /// The names that `SENTINEL MASTERS` lists beside those of the databases.
     pub master_names: Vec<String>,
+    /// Whether the clients of the Sentinel's port must authenticate.
+    pub sentinel_auth: bool,
     /// The process, for `INFO`.
     pub process_id: u32,
     /// The node's scripts.
     pub scripts: ScriptCache,
-    /// The keyspace notifications that subscribers get.
+    /// The keyspace notifications that subscribers get, unless the cluster has a setting.
     pub keyspace_events: KeyspaceEvents,
     /// What its cores share beside the scripts.
     pub board: Board,
@@ -53,6 +55,7 @@ impl Default for Config {
             endpoints: Endpoints::default(),
             is_tls: false,
             master_names: vec!["mymaster".to_owned()],
+            sentinel_auth: true,
             process_id: 0,
             scripts: ScriptCache::default(),
             keyspace_events: KeyspaceEvents::default(),

@@ -13,8 +13,11 @@ mod blocked;
 mod broadcasts;
 mod calls;
 mod chain;
+mod changes;
 mod clients;
 mod connection;
+mod coverage;
+mod delivery;
 mod discovery;
 mod dispatch;
 mod events;
@@ -22,13 +25,16 @@ mod frames;
 mod gather;
 mod info;
 mod input;
+mod invalidations;
 mod legacy;
+mod listing;
 mod outbox;
 mod parts;
 mod pipeline;
 mod queries;
 mod registry;
 mod render;
+mod sequencer;
 mod sessions;
 mod settings;
 mod shared;
@@ -36,6 +42,7 @@ mod slowlog;
 mod split;
 mod subscriber;
 mod tasks;
+mod tracking;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -49,18 +56,21 @@ use slab::Slab;
 use self::barrier::Barrier;
 pub use self::blocked::Wake;
 pub use self::calls::ConnectionId;
-use self::calls::Owner;
+use self::calls::{Ending, Owner};
+use self::changes::Blindness;
 use self::connection::Connection;
+use self::delivery::Deliveries;
 use self::legacy::Rounds;
 pub use self::outbox::{Broadcast, Scope};
 use self::registry::Topic;
+use self::sequencer::Sequencer;
 use self::shared::Shared;
-pub use self::shared::{CROWDED, Counters, Feed, Host, Leaders, Wait, WaitedKey};
+pub use self::shared::{Authority, CROWDED, Counters, Feed, Host, Leaders, Wait, WaitedKey};
 use crate::config::{Config, Node};
 use crate::job::Runner;
 use crate::script::{Clock, ScriptOwner};
 use crate::submission::Submission;
-use crate::topology::Topology;
+use crate::topology::{Port, Topology};
 
 /// Commands that one turn starts.
 const COMMANDS_PER_TURN: usize = 4_096;
@@ -69,6 +79,10 @@ const COMMANDS_PER_TURN: usize = 4_096;
 const STAGED_BYTES: usize = 32 << 20;
 const LEAST_STAGED_BYTES: usize = 4 << 10;
 const MOST_STAGED_BYTES: usize = 1 << 20;
+
+/// A client's id has its node above so many bits. It stays below 2^53, which JavaScript's numbers hold.
+const NUMBER_BITS: u32 = 38;
+const NUMBERED_NODES: u64 = 1 << (53 - NUMBER_BITS);
 
 /// The time and the settings of a turn.
 #[derive(Debug, Clone, Copy)]
@@ -103,7 +117,12 @@ pub enum State {
 /// See the module.
 pub struct Gateway {
     connections: Slab<Connection>,
+    /// The connections by their ids in replies.
+    numbers: BTreeMap<u64, ConnectionId>,
     shared: Shared,
+    deliveries: Deliveries,
+    sequencer: Sequencer,
+    blindness: Blindness,
     rounds: Rounds,
     /// Connections that can start commands, and those whose output or state may have changed.
     runnable: VecDeque<ConnectionId>,
@@ -121,6 +140,10 @@ impl Gateway {
     pub fn new(config: Config, node: Node, clock: Clock, moment: Moment) -> Self {
         let mut gateway = Self {
             connections: Slab::new(),
+            numbers: BTreeMap::new(),
+            deliveries: Deliveries::default(),
+            sequencer: Sequencer::default(),
+            blindness: Blindness::default(),
             rounds: Rounds::new(Runner::new(Rc::clone(&clock), node.script_seed)),
             shared: Shared::new(config, node, clock, moment.now, moment.unix_ms),
             runnable: VecDeque::new(),
@@ -154,11 +177,13 @@ impl Gateway {
             counters.refused += 1;
             return None;
         }
-        let number = counters.accepted * u64::from(node.cores) + u64::from(node.core) + 1;
+        let of_node = (node.id.wrapping_sub(1) % NUMBERED_NODES) << NUMBER_BITS;
+        let number = of_node + counters.accepted * u64::from(node.cores) + u64::from(node.core) + 1;
         counters.accepted += 1;
         let entry = self.connections.vacant_entry();
         let id = entry.key();
         entry.insert(Connection::new(id, number, remote, self.shared.now));
+        self.numbers.insert(number, id);
         self.touch(id);
         Some(id)
     }
@@ -168,9 +193,15 @@ impl Gateway {
         self.shared.counters.refused += 1;
     }
 
-    /// Notes that a new connection is to the Redis Cluster port.
-    pub fn serve_as_cluster(&mut self, id: ConnectionId) {
-        self.connections[id].client.is_cluster = true;
+    /// Notes which listener has accepted a new connection.
+    pub fn set_port(&mut self, id: ConnectionId, port: Port) {
+        self.connections[id].client.modes.set_port(port);
+    }
+
+    /// Says whether the cluster uses format 7.
+    #[inline]
+    pub const fn set_upgraded(&mut self, is_upgraded: bool) {
+        self.shared.is_upgraded = is_upgraded;
     }
 
     /// Whether a client has asked where the nodes are. From then on the gateway needs a [topology](Self::set_topology) before each tick.
@@ -231,6 +262,10 @@ impl Gateway {
 
     /// Offers a connection's output to `send`, which takes all of it or nothing. What it takes counts until it is [sent](Self::sent).
     pub fn take_output(&mut self, id: ConnectionId, send: impl FnOnce(&mut Vec<u8>)) {
+        // No send will report that there is room again.
+        if self.connections[id].drop_muted() {
+            self.touch(id);
+        }
         let subscribers = self.shared.registry.subscribers();
         let limit = || (STAGED_BYTES / (subscribers.len() + 1)).clamp(LEAST_STAGED_BYTES, MOST_STAGED_BYTES);
         self.shared.counters.sent_bytes += self.connections[id].take_output(self.shared.now, limit, send) as u64;
@@ -269,6 +304,9 @@ impl Gateway {
 
     fn start_due(&mut self, host: &mut dyn Host) {
         self.shared.calls.retry_due(self.shared.now);
+        if self.deliveries.has_work() || self.sequencer.has_due() {
+            self.advance_deliveries();
+        }
         while let Some(id) = blocked::take_due(&mut self.shared.timers, self.shared.now) {
             self.touch(id);
         }
@@ -317,6 +355,9 @@ impl Gateway {
             return;
         };
         let id = call.connection;
+        if (self.shared.is_labelling() || !self.shared.tracking.is_empty()) && ending == Ending::Executed {
+            self.observe(&call, reply);
+        }
         self.connections[id].pending -= usize::from(!self.shared.calls.acknowledge(&call, self.shared.now));
         if let Owner::Round(slot) = call.owner {
             for id in self
@@ -364,7 +405,10 @@ impl Gateway {
                 self.ticked.insert(id);
             }
             connection.settle(&mut self.shared);
-            connection.account(&mut self.buffered);
+            if connection.client.modes.is_tracking() {
+                self.send_invalidations(id);
+            }
+            self.connections[id].account(&mut self.buffered);
             self.schedule(id);
             return Some(id);
         }
@@ -386,6 +430,10 @@ impl Gateway {
     pub fn release(&mut self, id: ConnectionId) {
         let connection = self.connections.remove(id);
         self.ticked.remove(&id);
+        self.numbers.remove(&connection.client.number);
+        if connection.client.modes.is_tracking() {
+            self.shared.tracking.stop(id);
+        }
         self.buffered -= connection.accounted;
         if connection.client.subscriptions.any() {
             self.shared.registry.forget(id);
@@ -397,6 +445,7 @@ impl Gateway {
     pub fn tick(&mut self) {
         self.rounds.tick(self.shared.now);
         self.shared.report_usage();
+        self.shared.outbox.tick();
         self.shared.config.board.resume_session_reads(self.shared.now);
         let mut changed = Vec::new();
         self.ticked.retain(|&id| {
@@ -416,6 +465,8 @@ impl Gateway {
             || !self.shared.legacy_jobs.is_empty()
             || self.rounds.has_work()
             || self.shared.outbox.has_work()
+            || self.deliveries.has_work()
+            || self.sequencer.has_due()
     }
 
     /// When [`Gateway::advance`] will have something to do.

@@ -6,6 +6,7 @@
 //! Not here: when a job runs, how its effects are logged, and who may use which key. Those are the node's, behind [`Draft`].
 
 pub(crate) mod calls;
+pub(crate) mod events;
 pub(crate) mod program;
 mod publish;
 pub(crate) mod query;
@@ -93,7 +94,7 @@ pub fn statuses(mut results: &[u8]) -> impl Iterator<Item = Status> {
         let (body, status) = match result {
             UnitResult::Transaction(body) => (body, None),
             UnitResult::Reply(reply) | UnitResult::Published { reply, .. } => (&[][..], Some(status_of(reply))),
-            UnitResult::NeedsFullJob | UnitResult::NeedsSlot(_) => (&[][..], None),
+            UnitResult::NeedsFullJob | UnitResult::NeedsSlot(_) | UnitResult::NeedsCounts(_) => (&[][..], None),
         };
         TxnReply::statuses(body).chain(status)
     })

@@ -39,10 +39,12 @@ mod word;
 pub use board::Board;
 pub use command::written_keys;
 pub use config::{Config, Node};
-pub use gateway::{Broadcast, CROWDED, ConnectionId, Counters, Feed, Gateway, Host, Leaders, Moment, Scope, State};
+pub use gateway::{
+    Authority, Broadcast, CROWDED, ConnectionId, Counters, Feed, Gateway, Host, Leaders, Moment, Scope, State,
+};
 pub use gateway::{Wait, WaitedKey, Wake};
 pub use notifications::KeyspaceEvents;
 pub use parser::{Args, ParseLimits, Parser, ProtocolError};
 pub use script::{Clock, ScriptCache, Sharing};
 pub use submission::{Chunks, Plain, Submission};
-pub use topology::{Endpoint, Endpoints, Topology};
+pub use topology::{Endpoint, Endpoints, Port, Topology};

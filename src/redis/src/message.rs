@@ -1,8 +1,9 @@
 //! A published message, as it travels in a job's results and between cores and nodes. Numbers are little-endian.
 //!
 //! ```text
-//! u8 1 if it is for shard channels, u8 the publisher's database, u32 place of its count (see Message::count_at),
-//! u32 length and the channel, u32 length and the payload
+//! u8 kind, u8 the publisher's database, u32 place of its count (see Message::count_at), u32 length and the channel,
+//! u32 length and the payload
+//! kind  0 a channel, 1 a shard channel, and in a job's results from format 7 on, 2 a keyspace event (see crate::notifications)
 //! ```
 
 use bytes::Buf as _;
@@ -18,6 +19,53 @@ const MAX_CHANNEL_BYTES: usize = 1_024;
 /// The place of a count that is not part of a reply.
 const NOWHERE: u32 = u32::MAX;
 
+/// The kind of a keyspace event.
+pub(crate) const EVENT: u8 = 2;
+
+/// The bytes of a record beside its name and its payload.
+const HEAD_BYTES: usize = 14;
+
+/// A message or an event, as it is encoded.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Record<'a> {
+    pub(crate) kind: u8,
+    pub(crate) database: u8,
+    pub(crate) place: u32,
+    pub(crate) name: &'a [u8],
+    pub(crate) payload: &'a [u8],
+}
+
+impl<'a> Record<'a> {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        out.extend([self.kind, self.database]);
+        out.extend(self.place.to_le_bytes());
+        for bytes in [self.name, self.payload] {
+            out.extend((bytes.len() as u32).to_le_bytes());
+            out.extend_from_slice(bytes);
+        }
+    }
+
+    /// The records in some bytes, up to the first that cannot be read.
+    pub(crate) fn decode_all(mut rest: &'a [u8]) -> impl Iterator<Item = Self> {
+        std::iter::from_fn(move || {
+            let kind = rest.try_get_u8().ok()?;
+            let database = rest.try_get_u8().ok().filter(|database| *database < DATABASES)?;
+            let place = rest.try_get_u32_le().ok()?;
+            let mut string = || {
+                let len = rest.try_get_u32_le().ok()?;
+                rest.split_off(..len as usize)
+            };
+            Some(Self {
+                kind,
+                database,
+                place,
+                name: string()?,
+                payload: string()?,
+            })
+        })
+    }
+}
+
 /// See the module.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Message<'a> {
@@ -25,6 +73,7 @@ pub(crate) struct Message<'a> {
     /// Access to its channel is decided in this database.
     pub(crate) database: u8,
     /// In a block: where its reply, a count of 0 until it is delivered, starts after the first line of the block's.
+    /// Among the counts that a job brings along: the count itself.
     pub(crate) count_at: Option<u32>,
     pub(crate) channel: &'a [u8],
     pub(crate) payload: &'a [u8],
@@ -53,33 +102,38 @@ impl<'a> Message<'a> {
         })
     }
 
-    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        out.extend([u8::from(self.is_sharded), self.database]);
-        out.extend(self.count_at.unwrap_or(NOWHERE).to_le_bytes());
-        for bytes in [self.channel, self.payload] {
-            out.extend((bytes.len() as u32).to_le_bytes());
-            out.extend_from_slice(bytes);
-        }
+    /// What decides who gets it.
+    pub(crate) const fn address(&self) -> (bool, u8, &'a [u8]) {
+        (self.is_sharded, self.database, self.channel)
     }
 
-    /// The messages in some bytes, up to the first that cannot be read.
-    pub(crate) fn decode_all(mut rest: &'a [u8]) -> impl Iterator<Item = Self> {
-        std::iter::from_fn(move || {
-            let is_sharded = rest.try_get_u8().ok()? == 1;
-            let database = rest.try_get_u8().ok().filter(|database| *database < DATABASES)?;
-            let count_at = Some(rest.try_get_u32_le().ok()?).filter(|at| *at != NOWHERE);
-            let mut string = || {
-                let len = rest.try_get_u32_le().ok()?;
-                rest.split_off(..len as usize)
-            };
-            Some(Self {
-                is_sharded,
-                database,
-                count_at,
-                channel: string()?,
-                payload: string()?,
+    /// The length of its encoding.
+    pub(crate) const fn len_bytes(&self) -> usize {
+        HEAD_BYTES + self.channel.len() + self.payload.len()
+    }
+
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        let record = Record {
+            kind: self.is_sharded.into(),
+            database: self.database,
+            place: self.count_at.unwrap_or(NOWHERE),
+            name: self.channel,
+            payload: self.payload,
+        };
+        record.encode(out);
+    }
+
+    /// The messages among some records.
+    pub(crate) fn decode_all(records: &'a [u8]) -> impl Iterator<Item = Self> {
+        Record::decode_all(records)
+            .filter(|record| record.kind != EVENT)
+            .map(|record| Self {
+                is_sharded: record.kind == 1,
+                database: record.database,
+                count_at: Some(record.place).filter(|at| *at != NOWHERE),
+                channel: record.name,
+                payload: record.payload,
             })
-        })
     }
 }
 
@@ -99,7 +153,7 @@ pub(crate) fn is_sentinel_channel(name: &[u8]) -> bool {
     }
 }
 
-/// Whether a pattern is meant for such channels alone, as `[-+]sdown` and `+*` are.
+/// Whether a pattern can be meant for such channels, as `[-+]sdown` and `+*` are.
 pub(crate) fn is_sentinel_pattern(pattern: &[u8]) -> bool {
     match pattern {
         [b'+' | b'-', rest @ ..] | [b'[', b'+' | b'-', b'+' | b'-', b']', rest @ ..] => {

@@ -1,43 +1,214 @@
-//! Keyspace notifications: which are switched on, and the channels that they go to.
+//! Keyspace notifications: which are switched on, the channels that they go to, and how they travel.
+//!
+//! # Format
+//! Nodes of format 7 and later exchange them. Numbers are little-endian, and a *string* is a u32 length and as many bytes.
+//! ```text
+//! event  a record as that of a [message](crate::message), of kind 2: its channel is the class's flag and the name, its payload the key.
+//!        The class `-` marks a change without an event, and `!` that events are missing.
+//! label  u16 shard, u64 lowest and u64 highest version of the changes of one request, its events as a string
+//! ```
 
 use std::fmt;
 use std::str::FromStr;
 
+use bytes::{Buf as _, BufMut as _};
 use generation_proto::keyspace::DATABASES;
-use generation_proto::watch::NoticeKind;
+use generation_proto::watch::{Notice, NoticeKind};
+
+use crate::message::{EVENT, Record};
 
 /// Redis's flags. `A` stands for the first ten.
 const FLAGS: &str = "g$lshzxetdKEmn";
 const ALL_CLASSES: u16 = (1 << 10) - 1;
 
+const GENERIC: u16 = bits(b"g");
+const STRINGS: u16 = bits(b"$");
+const COLLECTIONS: u16 = bits(b"lshzt");
+
+/// The classes of a change that has no event, and of the record that stands for events that were left out.
+pub(crate) const SILENT: u8 = b'-';
+pub(crate) const MISSING: u8 = b'!';
+
+const fn bits(flags: &[u8]) -> u16 {
+    let (mut bits, mut place) = (0, 0);
+    while place < flags.len() * FLAGS.len() {
+        if flags[place / FLAGS.len()] == FLAGS.as_bytes()[place % FLAGS.len()] {
+            bits |= 1 << (place % FLAGS.len());
+        }
+        place += 1;
+    }
+    bits
+}
+
 /// A value of `notify-keyspace-events`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct KeyspaceEvents(u16);
+pub struct KeyspaceEvents(pub(crate) u16);
 
 impl KeyspaceEvents {
-    pub(crate) fn is_on(self) -> bool {
-        (self.has('K') || self.has('E')) && self.0 & ALL_CLASSES != 0
+    pub(crate) const ALL: Self = Self(u16::MAX);
+
+    pub(crate) const fn is_on(self) -> bool {
+        self.0 & const { bits(b"KE") } != 0 && self.0 & ALL_CLASSES != 0
     }
 
-    /// The channels and the payloads that announce a change.
-    pub(crate) fn messages(self, database: u8, kind: NoticeKind, key: &[u8]) -> Vec<(Vec<u8>, &[u8])> {
-        let (class, event) = match kind {
-            NoticeKind::Put => ('$', "set"),
-            NoticeKind::Delete => ('g', "del"),
-            NoticeKind::Expire => ('x', "expired"),
-            NoticeKind::Evict => ('e', "evicted"),
-            NoticeKind::Mark | NoticeKind::Compacted | NoticeKind::Gone => return Vec::new(),
-        };
-        let ([of_key, of_event], event) = (heads(database), event.as_bytes());
-        let forms = [('K', of_key, key, event), ('E', of_event, event, key)].into_iter();
+    pub(crate) const fn has(self, flag: u8) -> bool {
+        self.0 & bits(&[flag]) != 0
+    }
+
+    pub(crate) const fn has_collections(self) -> bool {
+        self.0 & COLLECTIONS != 0
+    }
+
+    /// The classes that labels must have, so that every change that waits for a label gets one.
+    const fn labelled(self) -> Self {
+        let collections = if self.has_collections() { COLLECTIONS } else { 0 };
+        let is_any = self.is_on() && self.0 & (GENERIC | STRINGS | COLLECTIONS) != 0;
+        Self(if is_any {
+            GENERIC | self.0 & STRINGS | collections
+        } else {
+            0
+        })
+    }
+
+    /// The channels and the payloads that announce an event.
+    pub(crate) fn messages(self, event: Event<'_>) -> Vec<(Vec<u8>, &[u8])> {
+        if !self.has(event.class) {
+            return Vec::new();
+        }
+        let [of_key, of_event] = heads(event.database);
+        let forms = [
+            (b'K', of_key, event.key, event.name),
+            (b'E', of_event, event.name, event.key),
+        ];
+        let forms = forms.into_iter().filter(|(form, ..)| self.has(*form));
         forms
-            .filter(|(form, ..)| self.has(*form) && self.has(class))
             .map(|(_, head, rest, payload)| ([head.as_bytes(), rest].concat(), payload))
             .collect()
     }
+}
 
-    fn has(self, flag: char) -> bool {
-        FLAGS.find(flag).is_some_and(|bit| self.0 >> bit & 1 == 1)
+/// The flags as one core applies them.
+#[derive(Debug, Default)]
+pub(crate) struct Switches {
+    pub(crate) current: KeyspaceEvents,
+    /// The classes of the labels that it makes; empty if it makes none.
+    pub(crate) labelled: KeyspaceEvents,
+    /// The last flags for whose subscribers all changes were followed.
+    pub(crate) followed: KeyspaceEvents,
+}
+
+impl Switches {
+    pub(crate) fn new(flags: KeyspaceEvents) -> Self {
+        let mut switches = Self::default();
+        switches.set(flags);
+        switches
+    }
+
+    pub(crate) const fn set(&mut self, flags: KeyspaceEvents) {
+        (self.current, self.labelled) = (flags, flags.labelled());
+    }
+}
+
+/// What has happened to a key.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Event<'a> {
+    pub(crate) database: u8,
+    /// The flag that switches it on.
+    pub(crate) class: u8,
+    pub(crate) name: &'a [u8],
+    pub(crate) key: &'a [u8],
+}
+
+impl<'a> Event<'a> {
+    /// That of a change whose command is not known.
+    pub(crate) fn of_notice(database: u8, notice: &Notice<'a>) -> Option<Self> {
+        let (class, name) = match notice.kind {
+            NoticeKind::Put => (b'$', "set"),
+            NoticeKind::Delete => (b'g', "del"),
+            NoticeKind::Expire => (b'x', "expired"),
+            NoticeKind::Evict => (b'e', "evicted"),
+            NoticeKind::Mark | NoticeKind::Compacted | NoticeKind::Gone => return None,
+        };
+        Some(Self {
+            database,
+            class,
+            name: name.as_bytes(),
+            key: notice.key,
+        })
+    }
+
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        let record = Record {
+            kind: EVENT,
+            database: self.database,
+            place: 0,
+            name: &[&[self.class], self.name].concat(),
+            payload: self.key,
+        };
+        record.encode(out);
+    }
+
+    /// The events among some records.
+    pub(crate) fn decode_all(records: &'a [u8]) -> impl Iterator<Item = Self> {
+        Record::decode_all(records)
+            .filter(|record| record.kind == EVENT)
+            .filter_map(|record| {
+                let (&class, name) = record.name.split_first()?;
+                Some(Self {
+                    database: record.database,
+                    class,
+                    name,
+                    key: record.payload,
+                })
+            })
+    }
+}
+
+/// The events of one request, and where its changes are in their shard's log.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Label<'a> {
+    pub(crate) shard: u16,
+    /// Bounds of the versions of its changes. Both are 0 if they have cancelled out.
+    pub(crate) first: u64,
+    pub(crate) last: u64,
+    pub(crate) records: &'a [u8],
+}
+
+impl<'a> Label<'a> {
+    pub(crate) fn events(&self) -> impl Iterator<Item = Event<'a>> + use<'a> {
+        Event::decode_all(self.records)
+    }
+
+    /// The databases of which it lacks events, a bit for each.
+    pub(crate) fn incomplete_databases(&self) -> u16 {
+        let missing = self.events().filter(|event| event.class == MISSING);
+        missing.fold(0, |all, event| all | 1 << event.database)
+    }
+
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u16_le(self.shard);
+        out.put_u64_le(self.first);
+        out.put_u64_le(self.last);
+        out.put_u32_le(self.records.len() as u32);
+        out.put_slice(self.records);
+    }
+
+    /// The labels in some bytes, up to the first that cannot be read.
+    pub(crate) fn decode_all(mut rest: &'a [u8]) -> impl Iterator<Item = Self> {
+        std::iter::from_fn(move || {
+            let (shard, first, last) = (
+                rest.try_get_u16_le().ok()?,
+                rest.try_get_u64_le().ok()?,
+                rest.try_get_u64_le().ok()?,
+            );
+            let len = rest.try_get_u32_le().ok()?;
+            Some(Self {
+                shard,
+                first,
+                last,
+                records: rest.split_off(..len as usize)?,
+            })
+        })
     }
 }
 
@@ -57,8 +228,8 @@ impl FromStr for KeyspaceEvents {
 impl fmt::Display for KeyspaceEvents {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let is_all = self.0 & ALL_CLASSES == ALL_CLASSES;
-        let flags = FLAGS.chars().skip(if is_all { 10 } else { 0 });
-        let flags: String = flags.filter(|flag| self.has(*flag)).collect();
+        let flags = FLAGS.bytes().skip(if is_all { 10 } else { 0 });
+        let flags: String = flags.filter(|flag| self.has(*flag)).map(char::from).collect();
         write!(f, "{}{flags}", if is_all { "A" } else { "" })
     }
 }

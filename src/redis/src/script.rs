@@ -6,6 +6,7 @@
 
 mod cache;
 mod convert;
+mod counts;
 mod library;
 mod reply;
 mod source;

@@ -32,6 +32,18 @@ impl fmt::Display for Endpoint {
     }
 }
 
+/// The kind of a listener.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Port {
+    /// It serves every key, as one server would.
+    #[default]
+    Standalone,
+    /// For Redis Cluster clients.
+    Cluster,
+    /// It names nodes, and serves no data.
+    Sentinel,
+}
+
 /// The Redis listeners of one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Endpoints {
@@ -39,14 +51,24 @@ pub struct Endpoints {
     pub standalone: Endpoint,
     /// For Redis Cluster clients.
     pub cluster: Option<Endpoint>,
+    /// The Sentinel's own.
+    pub sentinel: Option<Endpoint>,
 }
 
 impl Endpoints {
-    /// What a node tells its peers: a line `standalone HOST PORT`, and one that starts with `cluster`. Other lines are ignored.
+    /// What a node tells its peers: a line `standalone HOST PORT`, and ones that start with `cluster` and `sentinel`. Others are ignored.
     pub fn encode(&self) -> String {
         let line = |name, Endpoint { host, port }: &Endpoint| format!("{name} {host} {port}\n");
         let cluster = self.cluster.as_ref().map(|endpoint| line("cluster", endpoint));
-        line("standalone", &self.standalone) + &cluster.unwrap_or_default()
+        let sentinel = self.sentinel.as_ref().map(|endpoint| line("sentinel", endpoint));
+        line("standalone", &self.standalone) + &cluster.unwrap_or_default() + &sentinel.unwrap_or_default()
+    }
+
+    /// The kinds of its listeners, in the order in which they are bound.
+    pub fn ports(&self) -> Vec<Port> {
+        let others = [(&self.cluster, Port::Cluster), (&self.sentinel, Port::Sentinel)].into_iter();
+        let others = others.filter_map(|(endpoint, port)| endpoint.is_some().then_some(port));
+        std::iter::once(Port::Standalone).chain(others).collect()
     }
 
     /// `None` for a node without listeners.
@@ -59,6 +81,7 @@ impl Endpoints {
         Some(Self {
             standalone: find("standalone ")?,
             cluster: find("cluster "),
+            sentinel: find("sentinel "),
         })
     }
 }
@@ -70,6 +93,8 @@ pub struct Topology {
     pub others: BTreeMap<u64, Endpoints>,
     /// The leader of each shard, or 0.
     pub leaders: Vec<u64>,
+    /// This node reaches no majority of most shards, so it cannot tell who is down.
+    pub is_cut_off: bool,
 }
 
 #[cfg(test)]
@@ -85,6 +110,7 @@ mod tests {
         for cluster in [None, Some(endpoint("2001:db8::1"))] {
             let endpoints = Endpoints {
                 standalone: endpoint("db1.example"),
+                sentinel: cluster.clone(),
                 cluster,
             };
             let later = endpoints.encode() + "something else\n";

@@ -7,8 +7,9 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
+use generation_proto::keyspace::KeyCounts;
 use generation_proto::txn::{Action, Outcome, Step, StepResult, Test, TxnReply};
-use generation_proto::{Frame, Limits, Operation, Reply, ReplyMeta, ReplyOptions, Request, Status};
+use generation_proto::{Frame, Limits, Map, Operation, Reply, ReplyMeta, ReplyOptions, Request, Status};
 use generation_redis::{
     Chunks, Config, ConnectionId, Gateway, Host, Leaders, Moment, Node, Sharing, State, Submission,
 };
@@ -479,4 +480,43 @@ fn a_command_that_arrives_during_a_barrier_waits_for_it() {
         let opcodes: Vec<u8> = core.turn().iter().map(|frame| frame.opcode).collect();
         assert_eq!(opcodes, [generation_proto::Opcode::Count.code()]);
     }
+}
+
+/// The output of a command on a node that knows of three shards, and learns of a fourth while shard 0 answers. Each has one key.
+fn on_a_node_that_missed_a_split(command: &str) -> String {
+    let mut core = Core::new(0, &[command]);
+    core.gateway.set_ranges(&Map::even_ranges(3));
+    for _ in 0..5 {
+        for frame in core.turn() {
+            let mut body = BytesMut::new();
+            let shard = match Request::decode(&frame, &Limits::default()).unwrap().operation {
+                Operation::Scan(scan) => {
+                    // The head of a last page without entries.
+                    body.extend([0_u8; 12].into_iter().chain([1, 0, 0, 0]));
+                    scan.shard
+                }
+                Operation::Count { shard, .. } => {
+                    let mut counts = KeyCounts::default();
+                    counts.0[0].keys = 1;
+                    counts.encode(&mut body);
+                    shard
+                }
+                operation => panic!("unexpected: {operation:?}"),
+            };
+            if shard == 0 {
+                core.gateway.set_ranges(&Map::even_ranges(4));
+            }
+            core.reply(&answer(&frame, Status::Ok, 1, &body));
+        }
+    }
+    core.outputs.remove(0)
+}
+
+#[test]
+fn a_node_that_missed_a_split_covers_the_new_shard() {
+    let scan = |shard: u64| on_a_node_that_missed_a_split(&format!("SCAN {}\n", shard << 32));
+    let goes_on = format!("*2\r\n$11\r\n{}\r\n*0\r\n", 3_u64 << 32);
+    assert_eq!([scan(2), scan(3)], [goes_on.clone(), goes_on]);
+    assert_eq!(scan(4), "-ERR invalid cursor\r\n");
+    assert_eq!(on_a_node_that_missed_a_split("DBSIZE\n"), ":4\r\n");
 }

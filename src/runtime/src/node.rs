@@ -430,6 +430,11 @@ impl Node {
         self.redis.as_ref()?.0.cluster_address
     }
 
+    /// Where its Sentinel listens, if it has one.
+    pub fn sentinel_address(&self) -> Option<SocketAddr> {
+        self.redis.as_ref()?.0.sentinel_address
+    }
+
     /// The URL of its metrics listener, if it has one.
     pub fn metrics_url(&self) -> Option<&str> {
         self.http.as_ref()?.urls.metrics.as_deref()

@@ -16,6 +16,7 @@ use crate::env::GlommioEnv;
 
 const LISTEN: &str = "redis.listen";
 const CLUSTER_LISTEN: &str = "redis.cluster_listen";
+const SENTINEL_LISTEN: &str = "redis.sentinel_listen";
 
 /// Why a Redis listener did not start.
 #[derive(Debug, thiserror::Error)]
@@ -30,6 +31,7 @@ pub struct ListenError {
 pub(crate) struct Listener {
     pub(crate) address: SocketAddr,
     pub(crate) cluster_address: Option<SocketAddr>,
+    pub(crate) sentinel_address: Option<SocketAddr>,
     /// By core: its socket of each port.
     sockets: Mutex<Vec<Vec<TcpListener>>>,
     tls: Option<Arc<ServerConfig>>,
@@ -50,6 +52,8 @@ impl Listener {
         let address = bind(address, &mut sockets).map_err(failed(LISTEN, address))?;
         let bind_cluster = |address| bind(address, &mut sockets).map_err(failed(CLUSTER_LISTEN, address));
         let cluster_address = redis.cluster_listen.map(bind_cluster).transpose()?;
+        let bind_sentinel = |address| bind(address, &mut sockets).map_err(failed(SENTINEL_LISTEN, address));
+        let sentinel_address = redis.sentinel_listen.map(bind_sentinel).transpose()?;
         let tls = certificates.server_config().map_err(io::Error::other);
         let mut tls = Arc::unwrap_or_clone(tls.map_err(failed(LISTEN, address))?);
         tls.alpn_protocols.clear();
@@ -61,14 +65,19 @@ impl Listener {
         let endpoints = RedisEndpoints {
             standalone: endpoint(redis.advertise.as_ref(), address, node),
             cluster: cluster_address.map(|address| endpoint(redis.cluster_advertise.as_ref(), address, node)),
+            sentinel: sentinel_address.map(|address| endpoint(redis.sentinel_advertise.as_ref(), address, node)),
         };
         tracing::info!(%address, advertised = %endpoints.standalone, tls = redis.tls, max_connections = files, "{LISTEN}");
         if let Some((address, advertised)) = cluster_address.zip(endpoints.cluster.as_ref()) {
             tracing::info!(%address, %advertised, "{CLUSTER_LISTEN}");
         }
+        if let Some((address, advertised)) = sentinel_address.zip(endpoints.sentinel.as_ref()) {
+            tracing::info!(%address, %advertised, auth = redis.sentinel_auth, "{SENTINEL_LISTEN}");
+        }
         Ok(Some(Arc::new(Self {
             address,
             cluster_address,
+            sentinel_address,
             sockets: Mutex::new(sockets),
             tls: redis.tls.then(|| Arc::new(tls)),
             config: generation_node::RedisConfig {
@@ -95,7 +104,11 @@ impl Listener {
 
 /// Fails where [`Listener::bind`] would, but leaves nothing bound and takes no connection.
 pub(crate) fn probe(redis: &Redis) -> Result<(), ListenError> {
-    for (key, address) in [(LISTEN, redis.listen), (CLUSTER_LISTEN, redis.cluster_listen)] {
+    for (key, address) in [
+        (LISTEN, redis.listen),
+        (CLUSTER_LISTEN, redis.cluster_listen),
+        (SENTINEL_LISTEN, redis.sentinel_listen),
+    ] {
         if let Some(address) = address {
             bound(address, false).map_err(failed(key, address))?;
         }

@@ -224,7 +224,7 @@ fn node_config(plan: &NodePlan, args: &Args, founding: &Founding, zone: &str, cp
     let _ = write!(text, "\n[http]\nlisten = \"{}\"\ntls = false\n", plan.listen);
     let _ = write!(
         text,
-        "\n[redis]\nlisten = \"{}\"\ntls = false\n",
+        "\n[redis]\nlisten = \"{}\"\ntls = false\nsentinel_auth = false\n",
         redis_addresses(plan.listen)[0]
     );
     if let Some(flags) = &args.notify_keyspace_events {
@@ -235,11 +235,11 @@ fn node_config(plan: &NodePlan, args: &Args, founding: &Founding, zone: &str, cp
     text
 }
 
-/// Where a node would like to listen for Redis and Redis Cluster clients: from 6379 and 7000 on beside the default ports, and otherwise on
-/// any free port.
-pub(super) fn redis_addresses(listen: SocketAddr) -> [SocketAddr; 2] {
+/// Where a node would like to listen for Redis, Redis Cluster and Sentinel clients: from 6379, 7000 and 26379 on beside the default ports,
+/// and otherwise on any free port.
+pub(super) fn redis_addresses(listen: SocketAddr) -> [SocketAddr; 3] {
     let place = listen.port().checked_sub(7_400).filter(|place| *place < 100);
-    [6_379, 7_000].map(|first| SocketAddr::new(listen.ip(), place.map_or(0, |place| first + place)))
+    [6_379, 7_000, 26_379].map(|first| SocketAddr::new(listen.ip(), place.map_or(0, |place| first + place)))
 }
 
 /// Records the URL of the first node's HTTP listener, for scripts.

@@ -229,10 +229,14 @@ fn tell(data: &Path, request: &Request, globals: &Globals) -> Result<Exit, Failu
             http,
             redis,
             redis_cluster,
+            sentinel,
         } => serve::print(&if globals.json {
             format!(
                 "{}\n",
-                serde_json::json!({ "id": id, "addr": addr, "pid": pid, "http": http, "redis": redis, "redis_cluster": redis_cluster })
+                serde_json::json!({
+                    "id": id, "addr": addr, "pid": pid, "http": http,
+                    "redis": redis, "redis_cluster": redis_cluster, "sentinel": sentinel,
+                })
             )
         } else {
             format!("node {id} is listening on {addr} with pid {pid}\n")
@@ -312,7 +316,7 @@ struct Supervisor<'a> {
     tell: mpsc::Sender<Happened>,
     interrupt: Interrupt,
     /// By place: where a node has listened for Redis clients, so that a restart keeps the ports.
-    redis: BTreeMap<usize, [SocketAddr; 2]>,
+    redis: BTreeMap<usize, [SocketAddr; 3]>,
     args: &'a Args,
     founding: Founding,
 }
@@ -373,8 +377,11 @@ impl Supervisor<'_> {
         }
         for (place, started) in starting {
             let running = self.nodes[place].1.insert(started.wait(&self.interrupt)?);
-            let redis = running.redis.zip(running.redis_cluster);
-            self.redis.extend(redis.map(|addresses| (place, addresses.into())));
+            if let [Some(redis), Some(cluster), Some(sentinel)] =
+                [running.redis, running.redis_cluster, running.sentinel]
+            {
+                self.redis.insert(place, [redis, cluster, sentinel]);
+            }
             if let Some(url) = running.http.as_ref().filter(|_| place == 0) {
                 files::write_http_url(&self.args.data, url)?;
             }
@@ -435,6 +442,7 @@ impl Supervisor<'_> {
                     http: running.http.clone(),
                     redis: running.redis.map(|address| address.to_string()),
                     redis_cluster: running.redis_cluster.map(|address| address.to_string()),
+                    sentinel: running.sentinel.map(|address| address.to_string()),
                 },
                 None => Answer::Refused(format!("node {id} exited right after starting")),
             },
@@ -493,6 +501,7 @@ impl Supervisor<'_> {
                 http: running.http.clone(),
                 redis: running.redis.map(|address| address.to_string()),
                 redis_cluster: running.redis_cluster.map(|address| address.to_string()),
+                sentinel: running.sentinel.map(|address| address.to_string()),
             }),
             None => Ok(Answer::Refused(format!("node {id} exited right after starting"))),
         }
@@ -536,7 +545,7 @@ fn announcement(
             .map(|node| {
                 serde_json::json!({
                     "id": node.id, "addr": node.addr.to_string(), "pid": node.pid, "http": node.http,
-                    "redis": node.redis, "redis_cluster": node.redis_cluster,
+                    "redis": node.redis, "redis_cluster": node.redis_cluster, "sentinel": node.sentinel,
                 })
             })
             .collect();
@@ -561,6 +570,8 @@ fn announcement(
     let redis = redis.join(", ");
     let cluster = running.iter().find_map(|node| Some(node.redis_cluster?.to_string()));
     let cluster = cluster.unwrap_or_default();
+    let sentinel = running.iter().find_map(|node| Some(node.sentinel?.to_string()));
+    let sentinel = sentinel.unwrap_or_default();
     let http = running.iter().find_map(|node| node.http.as_deref()).unwrap_or_default();
     format!(
         "Generation is listening on {} (UDP, QUIC): cores {cores}, shards {shards}, memory {memory}, durability \
@@ -568,7 +579,7 @@ fn announcement(
          Client configuration: {}\n\
          Administrator's token: {token}\n\
          HTTP API: {http}/v1, web console: {http}/console/\n\
-         Redis: {redis} (the password is the token), Redis Cluster: {cluster}\n\n\
+         Redis: {redis} (the password is the token), Redis Cluster: {cluster}, Sentinel: {sentinel}\n\n\
          Try, in another terminal:\n  \
          generation kv put{option} greeting hello\n  \
          generation kv get{option} greeting\n  \

@@ -33,6 +33,8 @@ pub(super) struct Running {
     pub(super) redis: Option<SocketAddr>,
     /// Its Redis Cluster port.
     pub(super) redis_cluster: Option<SocketAddr>,
+    /// Its Sentinel port.
+    pub(super) sentinel: Option<SocketAddr>,
     /// Its process.
     pub(super) pid: u32,
     /// The process itself: its number may be another's once it has ended.
@@ -53,6 +55,7 @@ struct ReadyNode {
     http: Option<String>,
     redis: Option<SocketAddr>,
     redis_cluster: Option<SocketAddr>,
+    sentinel: Option<SocketAddr>,
 }
 
 /// A process that was started and does not serve yet.
@@ -67,11 +70,11 @@ pub(super) struct Starting {
 }
 
 /// Starts the node of `plan`. `on_end` is called on a thread of its own when it has ended, however it ends. Must be called on a
-/// thread that lives as long as this process: the node dies with the thread that started it. `redis` is where the node listened for Redis
-/// and Redis Cluster clients before.
+/// thread that lives as long as this process: the node dies with the thread that started it. `redis` is where the node listened for Redis,
+/// Redis Cluster and Sentinel clients before.
 pub(super) fn start(
     plan: &NodePlan,
-    redis: Option<[SocketAddr; 2]>,
+    redis: Option<[SocketAddr; 3]>,
     on_end: impl FnOnce(u64) + Send + 'static,
 ) -> Result<Starting, Failure> {
     let id = plan.id;
@@ -84,7 +87,7 @@ pub(super) fn start(
     let program = std::env::current_exe().map_err(|error| failed(&error))?;
     // HTTP has the TCP port with the number of the node's UDP port, or any free one.
     let is_taken = TcpListener::bind(plan.listen).is_err();
-    let [redis, redis_cluster] = redis.unwrap_or_else(|| redis_addresses(plan.listen)).map(|wanted| {
+    let [redis, redis_cluster, sentinel] = redis.unwrap_or_else(|| redis_addresses(plan.listen)).map(|wanted| {
         let is_free = generation_host::tcp::bind_alone(wanted).is_ok();
         SocketAddr::new(wanted.ip(), if is_free { wanted.port() } else { 0 })
     });
@@ -105,6 +108,7 @@ pub(super) fn start(
         .args(is_taken.then_some("--http-listen=127.0.0.1:0"))
         .arg(format!("--redis-listen={redis}"))
         .arg(format!("--redis-cluster-listen={redis_cluster}"))
+        .arg(format!("--redis-sentinel-listen={sentinel}"))
         // The filter is in the file; the environment's would win over it.
         .env_remove("GENERATION_LOG")
         .stdin(Stdio::null())
@@ -172,10 +176,10 @@ impl Starting {
     /// as it is, to be stopped with the others.
     pub(super) fn wait(self, interrupt: &Interrupt) -> Result<Running, Failure> {
         let until = Instant::now() + START;
-        let (addr, http, redis, redis_cluster) = loop {
+        let (addr, http, [redis, redis_cluster, sentinel]) = loop {
             match self.ready.recv_timeout(POLL) {
-                Ok(Some(node)) => break (node.addr, node.http, node.redis, node.redis_cluster),
-                Err(mpsc::RecvTimeoutError::Timeout) if interrupt.is_set() => break (self.listen, None, None, None),
+                Ok(Some(node)) => break (node.addr, node.http, [node.redis, node.redis_cluster, node.sentinel]),
+                Err(mpsc::RecvTimeoutError::Timeout) if interrupt.is_set() => break (self.listen, None, [None; 3]),
                 Err(mpsc::RecvTimeoutError::Timeout) if Instant::now() < until => {}
                 Ok(None) | Err(mpsc::RecvTimeoutError::Timeout) => {
                     signal(&self.process, Signal::KILL);
@@ -202,6 +206,7 @@ impl Starting {
             http,
             redis,
             redis_cluster,
+            sentinel,
             pid: self.pid,
             process: self.process,
             ended: self.ended,

@@ -16,6 +16,7 @@ const CONNECTION_BYTES: usize = 16 << 10;
 /// `[redis]`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[expect(clippy::struct_excessive_bools, reason = "they are the file's keys")]
 pub struct Redis {
     /// The listener.
     pub listen: Option<SocketAddr>,
@@ -27,6 +28,12 @@ pub struct Redis {
     pub cluster_listen: Option<SocketAddr>,
     /// Where those are told to reach it; `None` = the node's advertised host.
     pub cluster_advertise: Option<Address>,
+    /// The Sentinel's listener.
+    pub sentinel_listen: Option<SocketAddr>,
+    /// Where its clients are told to reach it; `None` = the node's advertised host.
+    pub sentinel_advertise: Option<Address>,
+    /// Whether its clients must authenticate.
+    pub sentinel_auth: bool,
     /// Whether the listeners use TLS.
     pub tls: bool,
     /// Whether it may go without TLS on an address other than loopback.
@@ -62,6 +69,9 @@ impl Default for Redis {
             master_names: defaults.master_names,
             cluster_listen: None,
             cluster_advertise: None,
+            sentinel_listen: None,
+            sentinel_advertise: None,
+            sentinel_auth: defaults.sentinel_auth,
             tls: true,
             allow_plaintext: false,
             certificate: None,
@@ -89,6 +99,7 @@ impl Redis {
             io_timeout: self.io_timeout,
             is_tls: self.tls,
             master_names: self.master_names.clone(),
+            sentinel_auth: self.sentinel_auth,
             keyspace_events: self.notify_keyspace_events.parse().unwrap_or_default(),
             ..RedisConfig::default()
         }
@@ -106,7 +117,7 @@ impl Redis {
     }
 
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
-        for listen in [self.listen, self.cluster_listen] {
+        for listen in [self.listen, self.cluster_listen, self.sentinel_listen] {
             listener::check_plaintext("redis.tls", listen, self.tls || self.allow_plaintext)?;
         }
         self.validate_discovery()?;
@@ -133,28 +144,37 @@ impl Redis {
     }
 
     fn validate_discovery(&self) -> Result<(), ConfigError> {
-        if self.cluster_listen.is_some() && self.listen.is_none() {
-            return wrong("redis.cluster_listen", "needs `redis.listen` too");
+        let listeners = [
+            ("redis.listen", self.listen),
+            ("redis.cluster_listen", self.cluster_listen),
+            ("redis.sentinel_listen", self.sentinel_listen),
+        ];
+        for (place, &(key, address)) in listeners.iter().enumerate() {
+            let Some(address) = address else { continue };
+            if self.listen.is_none() {
+                return wrong(key, "needs `redis.listen` too");
+            }
+            let same = listeners[..place].iter().find(|(_, other)| *other == Some(address));
+            if let Some((other, _)) = same.filter(|_| address.port() != 0) {
+                return wrong(key, format!("must differ from `{other}`"));
+            }
         }
-        if (self.cluster_listen).is_some_and(|address| address.port() != 0 && Some(address) == self.listen) {
-            return wrong("redis.cluster_listen", "must differ from `redis.listen`");
-        }
-        for (key, address) in [
-            ("redis.advertise", &self.advertise),
-            ("redis.cluster_advertise", &self.cluster_advertise),
-        ] {
-            if let Some(address) = address
-                .as_ref()
-                .filter(|address| address.is_wildcard() || address.port() == 0)
-            {
+        let advertised = [
+            ("redis.advertise", self.advertise.as_ref()),
+            ("redis.cluster_advertise", self.cluster_advertise.as_ref()),
+            ("redis.sentinel_advertise", self.sentinel_advertise.as_ref()),
+        ];
+        for (place, &(key, address)) in advertised.iter().enumerate() {
+            let Some(address) = address else { continue };
+            if address.is_wildcard() || address.port() == 0 {
                 return wrong(
                     key,
                     format!("clients cannot reach {address}; set a host and a port that they can reach"),
                 );
             }
-        }
-        if self.advertise.is_some() && self.advertise == self.cluster_advertise {
-            return wrong("redis.cluster_advertise", "must differ from `redis.advertise`");
+            if let Some((other, _)) = advertised[..place].iter().find(|(_, other)| *other == Some(address)) {
+                return wrong(key, format!("must differ from `{other}`"));
+            }
         }
         let is_name =
             |name: &String| (1..=64).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic());
@@ -188,6 +208,12 @@ mod tests {
                 "listen = '[::1]:1'\ncluster_listen = '[::]:2'\ntls = false",
                 "without TLS",
             ),
+            ("sentinel_listen = '[::1]:26379'", "needs `redis.listen`"),
+            (
+                "listen = '[::1]:1'\ncluster_listen = '[::1]:2'\nsentinel_listen = '[::1]:2'",
+                "must differ from `redis.cluster_listen`",
+            ),
+            ("advertise = 'a:1'\nsentinel_advertise = 'a:1'", "must differ"),
             ("cluster_advertise = '0.0.0.0:1'", "redis.cluster_advertise"),
             ("advertise = 'a:1'\ncluster_advertise = 'a:1'", "must differ"),
             ("advertise = 'redis://a:1'", "HOST:PORT"),

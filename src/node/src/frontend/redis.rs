@@ -3,13 +3,15 @@
 
 pub(crate) mod broadcast;
 pub(crate) mod directory;
+pub(crate) mod envelope;
+pub(crate) mod farewell;
 mod feeds;
 mod listener;
 pub(crate) mod sharing;
 mod socket;
 
 use std::cell::{OnceCell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -17,7 +19,9 @@ use std::time::{Duration, Instant};
 
 use generation_engine::format;
 use generation_proto::shares::{Holder, Shares};
-use generation_redis::{CROWDED, Config, ConnectionId, Feed, Gateway, Host, Leaders, Node, Sharing, State};
+use generation_redis::{
+    Authority, CROWDED, Config, ConnectionId, Feed, Gateway, Host, Leaders, Node, Port, Sharing, State,
+};
 use rustls::{ServerConfig, ServerConnection};
 
 use self::broadcast::{Arrivals, Broadcasts};
@@ -35,19 +39,17 @@ use crate::types::config::{CoreConfig, Durability};
 use crate::types::identity::Credentials;
 use crate::types::mesh::BroadcastMail;
 use crate::types::origin::ChannelRef;
+use crate::types::view::View;
 
 /// For how long the verdict on being cut off is reused.
 const VERDICT_TIME: Duration = Duration::from_millis(100);
-
-/// The index of the Redis Cluster port among a core's listeners.
-const CLUSTER_PORT: usize = 1;
 
 /// The listener's settings, from which the core answers other nodes once it serves Redis clients, and where it leaves their broadcasts.
 pub(crate) type SharedListener = Rc<OnceCell<(Config, Rc<Arrivals>)>>;
 
 /// What one core needs to serve Redis clients.
 pub struct RedisListener {
-    /// The core's listeners: the standalone one, and optionally that for Redis Cluster clients.
+    /// The core's listeners: in the order of [`generation_redis::Endpoints::ports`].
     pub tcp: Rc<dyn Tcp>,
     /// `None`: plaintext.
     pub tls: Option<Arc<ServerConfig>>,
@@ -63,13 +65,16 @@ struct Peer {
     client: Option<(ClientId, ChannelRef)>,
     /// Whom it counts for: its address, until it has authenticated.
     holder: Option<Holder>,
-    /// It is to the Redis Cluster port.
-    is_cluster: bool,
+    port: Port,
 }
 
 struct Peers {
     /// This core's part of the listener's connections.
     seats: Shares,
+    /// How many more the Sentinel's port takes. Its clients may stay without an identity, so they get half.
+    sentinel_seats: usize,
+    /// By listener.
+    ports: Vec<Port>,
     /// Connections to close, because their identities have their shares.
     crowded: Vec<ConnectionId>,
     connections: Vec<Peer>,
@@ -86,6 +91,7 @@ struct Cluster {
     now: Instant,
     /// Whether the node is cut off, and until when that holds.
     verdict: Option<(bool, Instant)>,
+    is_stopping: bool,
 }
 
 /// The Redis connections of one core.
@@ -102,7 +108,6 @@ pub(crate) struct RedisFrontend {
     touched: Vec<ChannelRef>,
     /// Requests at the front of the gateway's list whose channels take none at present.
     paused: usize,
-    is_stopping: bool,
 }
 
 impl RedisFrontend {
@@ -137,7 +142,8 @@ impl RedisFrontend {
             leaders: Leaders::Unknown,
             routing: generation_proto::placement::Routing::default(),
         };
-        let seats = Shares::new(listener.config.max_connections.div_ceil(env.cores().into()));
+        let connections = listener.config.max_connections.div_ceil(env.cores().into());
+        let ports = listener.config.endpoints.ports();
         let (board, cores) = (listener.config.board.clone(), (env.core(), env.cores()));
         let broadcasts = Broadcasts::new(nodes.clone(), arrivals, board, cores, node.seed as u64);
         let env = env.clone();
@@ -152,7 +158,9 @@ impl RedisFrontend {
             tcp: listener.tcp,
             tls: listener.tls,
             peers: Peers {
-                seats,
+                seats: Shares::new(connections),
+                sentinel_seats: connections.div_ceil(2),
+                ports,
                 crowded: Vec::new(),
                 connections: Vec::new(),
                 by_socket: Vec::new(),
@@ -160,15 +168,15 @@ impl RedisFrontend {
             },
             cluster: Cluster {
                 directory: Directory::new(nodes.clone()),
-                feeds: Feeds::default(),
+                feeds: Feeds::new(config.node),
                 exchanges: Exchanges::new(nodes),
                 now: moment.now,
                 verdict: None,
+                is_stopping: false,
             },
             stalled: Vec::new(),
             touched: Vec::new(),
             paused: 0,
-            is_stopping: false,
         }
     }
 
@@ -178,13 +186,15 @@ impl RedisFrontend {
         let gateway = &mut *gateway.borrow_mut();
         let (limits, session_window) = service.write_limits();
         let (now, unix_ms) = (moment.now, moment.clock.wall_ms);
+        let format = service.groups().map(|groups| groups.agreement.get().format);
+        gateway.set_upgraded(format.is_none_or(|format| format >= format::QUEUES));
         gateway.begin(generation_redis::Moment {
             now,
             unix_ms,
             limits,
             session_window,
             routing: *service.routing(),
-            leaders: match service.groups().map(|groups| groups.agreement.get().format) {
+            leaders: match format {
                 None | Some(format::JOBS..) => Leaders::RunJobs,
                 Some(format::ATOMIC) => Leaders::RunTransactions,
                 Some(_) => Leaders::Unknown,
@@ -195,7 +205,7 @@ impl RedisFrontend {
         for (connection, answers) in self.cluster.exchanges.take_ended() {
             gateway.shared(connection, answers.iter().map(|answer| &answer[..]));
         }
-        if moment.stopping && !std::mem::replace(&mut self.is_stopping, true) {
+        if moment.stopping && !std::mem::replace(&mut self.cluster.is_stopping, true) {
             self.tcp.stop_accepting();
         }
         if self.broadcasts.has_work() {
@@ -225,7 +235,14 @@ impl RedisFrontend {
     /// Handles a message of another core's front end.
     pub(crate) fn receive<D: Disk>(&mut self, service: &mut Service<D>, from: CoreId, mail: BroadcastMail) {
         self.broadcasts
-            .receive(from, mail, &mut self.gateway.borrow_mut(), service);
+            .receive(from, mail, &mut self.gateway.borrow_mut(), service, self.cluster.now);
+    }
+
+    /// Once no client is left that could publish, and all messages are out: the nodes that have missed some.
+    pub(crate) fn after_last_message(&self) -> Option<&BTreeSet<u64>> {
+        let is_done =
+            self.cluster.is_stopping && self.peers.by_client.is_empty() && self.gateway.borrow().has_delivered_all();
+        is_done.then(|| self.broadcasts.behind())
     }
 
     /// Whether there is more to do at once.
@@ -269,19 +286,14 @@ impl RedisFrontend {
     fn write_channels<D: Disk>(&mut self, gateway: &mut Gateway, service: &mut Service<D>) {
         let channels = service.channels();
         channels.take_touched(Frontend::Redis, &mut self.touched);
-        let mut failed = Vec::new();
         for &channel in &self.touched {
-            if let Some(database) = self.cluster.feeds.database_of(channel) {
-                let output = channels.get(channel).map_or(&[][..], |channel| channel.output());
-                failed.extend((!self.cluster.feeds.announce(database, output, gateway)).then_some(database));
+            let output = channels.get(channel).map_or(&[][..], |channel| channel.output());
+            if self.cluster.feeds.announce(channel, output, gateway) {
                 channels.consume(channel, output.len());
             }
             if channels.written(channel) {
                 self.stalled.push(channel);
             }
-        }
-        for database in failed {
-            self.cluster.feeds.fail(database, gateway, service);
         }
         for closing in service.take_closing(Frontend::Redis) {
             self.cluster.feeds.close(closing.client, gateway, service);
@@ -295,15 +307,30 @@ impl RedisFrontend {
     pub(crate) fn tick<D: Disk>(&mut self, service: &mut Service<D>, now: Instant) {
         let gateway = Rc::clone(&self.gateway);
         let gateway = &mut *gateway.borrow_mut();
-        self.cluster.feeds.tick(gateway, service, now);
+        let flags = service.groups().and_then(|groups| {
+            groups
+                .views
+                .with(|view| view.cluster.as_ref()?.config()?.keyspace_events.as_ref()?.parse().ok())
+        });
+        self.cluster.now = now;
+        gateway.follow_changes(
+            flags,
+            &mut NodeHost {
+                service,
+                peers: &mut self.peers,
+                cluster: &mut self.cluster,
+            },
+        );
+        self.cluster.feeds.tick(gateway, service, now, self.cluster.is_stopping);
         let groups = service.groups().map(Rc::as_ref);
         if gateway.wants_topology()
-            && let Some(topology) = self.cluster.directory.topology(service.map(), groups, now)
+            && let Some(mut topology) = self.cluster.directory.topology(service.map(), groups, now)
         {
+            topology.is_cut_off = groups.is_some_and(lacks_majorities);
             gateway.set_topology(topology);
         }
         if let Some(groups) = groups {
-            self.broadcasts.tick(gateway, groups);
+            self.broadcasts.tick(gateway, groups, now);
             // The majority goes on publishing.
             if gateway.counters().subscribers > 0 && lacks_majorities(groups) {
                 gateway.messages_missed();
@@ -315,7 +342,7 @@ impl RedisFrontend {
 
     /// Answers other nodes' broadcasts, and gives the gateway the answers to its own.
     fn exchange<D: Disk>(&mut self, gateway: &mut Gateway, service: &mut Service<D>) {
-        self.broadcasts.poll(gateway, service);
+        self.broadcasts.poll(gateway, service, self.cluster.now);
         while let Some((id, answers)) = self.broadcasts.next_ended() {
             let mut host = NodeHost {
                 service,
@@ -359,7 +386,8 @@ impl RedisFrontend {
         let tls = self.tls.clone().map(ServerConnection::new).transpose().ok()?;
         // It may turn out to be an administrator's, so it can have a reserved seat until it authenticates.
         let holder = Holder::at(remote.ip());
-        if !self.peers.seats.try_take(&holder, 1) {
+        let port = self.peers.ports.get(listener).copied().unwrap_or_default();
+        if (port == Port::Sentinel && self.peers.sentinel_seats == 0) || !self.peers.seats.try_take(&holder, 1) {
             gateway.count_refusal();
             return None;
         }
@@ -367,11 +395,10 @@ impl RedisFrontend {
             self.peers.seats.give_back(&holder, 1);
             return None;
         };
-        if listener == CLUSTER_PORT {
-            gateway.serve_as_cluster(connection);
-        }
+        gateway.set_port(connection, port);
+        self.peers.sentinel_seats -= usize::from(port == Port::Sentinel);
         place(&mut self.peers.connections, connection).holder = Some(holder);
-        self.peers.connections[connection].is_cluster = listener == CLUSTER_PORT;
+        self.peers.connections[connection].port = port;
         *place(&mut self.peers.by_socket, socket) = Some(connection);
         place(&mut self.peers.connections, connection).socket = Some(Socket::new(socket, remote, tls));
         Some(())
@@ -474,6 +501,7 @@ impl RedisFrontend {
                 if let Some(holder) = self.peers.connections[connection].holder.take() {
                     self.peers.seats.give_back(&holder, 1);
                 }
+                self.peers.sentinel_seats += usize::from(self.peers.connections[connection].port == Port::Sentinel);
                 gateway.release(connection);
             }
         }
@@ -521,6 +549,10 @@ struct NodeHost<'a, D: Disk> {
 
 impl<D: Disk> Host for NodeHost<'_, D> {
     fn authenticate(&mut self, connection: ConnectionId, token: Option<&str>) -> Result<String, String> {
+        // A client that came after the farewell could publish.
+        if self.cluster.is_stopping && self.peers.by_client.is_empty() {
+            return Err("the node is stopping".to_owned());
+        }
         let socket = self.peers.connections[connection]
             .socket
             .as_ref()
@@ -535,7 +567,7 @@ impl<D: Disk> Host for NodeHost<'_, D> {
         self.peers.disconnect(self.service, connection);
         self.peers.connections[connection].client = Some((client, self.service.open_direct(client)));
         self.peers.by_client.insert(client, connection);
-        if self.peers.connections[connection].is_cluster {
+        if self.peers.connections[connection].port == Port::Cluster {
             self.service.set_follows_leaders(client);
         }
         Ok(self.service.identity(client).unwrap_or_default().to_owned())
@@ -591,8 +623,29 @@ impl<D: Disk> Host for NodeHost<'_, D> {
         self.service.audit_action(self.peers.client(connection), operation);
     }
 
-    fn feed(&mut self, database: u8) -> Feed {
-        self.cluster.feeds.want(database, self.service, self.cluster.now)
+    fn watchable(&self, connection: ConnectionId) -> Vec<(u16, Vec<u8>)> {
+        self.service.watchable(self.peers.client(connection))
+    }
+
+    fn may_read(&self, connection: ConnectionId, database: u8, key: &[u8]) -> bool {
+        self.service.may_read(self.peers.client(connection), database, key)
+    }
+
+    fn authority(&self) -> Authority {
+        let of = |view: &View| match view.members.len() {
+            _ if view.managed => Authority::Controller,
+            ..=1 => Authority::Node,
+            _ => Authority::Files,
+        };
+        self.service
+            .groups()
+            .map_or(Authority::Node, |groups| groups.views.with(of))
+    }
+
+    fn feed(&mut self, database: u8, shard: u16) -> Feed {
+        self.cluster
+            .feeds
+            .want((database, shard), self.service, self.cluster.now)
     }
 
     fn majority(&self) -> usize {

@@ -16,7 +16,7 @@ use crate::cluster::quiescer::{self, Quiescer};
 use crate::cluster::splitter::{self, Splitter};
 use crate::env::Env;
 use crate::env::disk::Disk as _;
-use crate::frontend::redis::{SharedListener, broadcast, directory, sharing};
+use crate::frontend::redis::{SharedListener, directory, envelope, sharing};
 use crate::peers::{Answer, Handler, Liveness, PeerId, Peers, Request};
 use crate::raft::history::{self, Histories, backfill};
 use crate::raft::joining::sole_voter::STANDING;
@@ -174,7 +174,7 @@ impl<E: Env> Handler for PeerHandler<E> {
             let endpoints = self.listener.get().map(|(config, _)| config.endpoints.encode());
             return answer.reply(endpoints.unwrap_or_default().into());
         }
-        if (shard, kind) == (CONTROLLER, broadcast::KIND) {
+        if (shard, kind) == (CONTROLLER, envelope::KIND) {
             return match self.listener.get() {
                 Some((_, arrivals)) => arrivals.request(from, payload, answer),
                 None => answer.reply(Bytes::new()),

@@ -15,6 +15,7 @@ use generation_quic::Driver;
 use super::control::Control;
 use crate::env::disk::Disk;
 use crate::env::{CoreId, Env};
+use crate::frontend::redis::farewell::Farewell;
 use crate::service::Service;
 use crate::types::mesh::MeshMessage;
 
@@ -54,21 +55,29 @@ pub(super) struct Stop {
     is_drained: bool,
     /// Other cores that have yet to say so.
     undrained_cores: CoreId,
+    pub(super) farewell: Farewell,
 }
 
 impl Stop {
-    pub(super) const fn new(timeout: Duration, cores: CoreId) -> Self {
+    pub(super) fn new(timeout: Duration, cores: CoreId) -> Self {
         Self {
             phase: Phase::Serving,
             timeout,
             is_drained: false,
             undrained_cores: cores - 1,
+            farewell: Farewell::default(),
         }
     }
 
     /// Whether new requests are refused.
     pub(super) const fn refuses(&self) -> bool {
         matches!(self.phase, Phase::Draining { .. } | Phase::Closing { .. })
+    }
+
+    /// Whether clients are being closed, and the other nodes have not been told that the last message is out.
+    #[inline]
+    pub(super) const fn owes_farewell(&self) -> bool {
+        matches!(self.phase, Phase::Closing { .. }) && !self.farewell.is_sent()
     }
 
     /// Another core sends this one no more requests.
@@ -118,7 +127,7 @@ impl Stop {
         let Phase::Closing { deadline } = self.phase else {
             return false;
         };
-        deadline <= now() || (self.undrained_cores == 0 && service.is_empty())
+        deadline <= now() || (self.undrained_cores == 0 && service.is_empty() && self.farewell.is_confirmed())
     }
 
     /// Advances the hand-overs by `step`, which returns whether none is left. Returns whether the phase is over.

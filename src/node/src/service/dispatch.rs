@@ -684,7 +684,12 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         let (sink, helpers) = (Sink::Channel { channel, id }, elsewhere.keys().copied().collect());
         let is_local = |shard| router.is_local(shard);
         let identity = Arc::clone(&account.name);
-        let watched = (admitted.request.options.database, watch);
+        let has_edits = self
+            .replies
+            .channels()
+            .get(channel)
+            .is_some_and(|channel| channel.frontend() == super::Frontend::Redis);
+        let watched = (admitted.request.options.database, watch, has_edits);
         let number = self.watches.watch(
             (sink, account),
             watched,
@@ -699,6 +704,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
             let request = WatchRequest {
                 number,
                 shards,
+                has_edits,
                 identity: Arc::clone(&identity),
                 frame,
             };

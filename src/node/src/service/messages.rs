@@ -1,5 +1,6 @@
 //! Access control and rate limits for what a Redis client does without a request: publishing, subscribing, and closing connections.
 
+use std::collections::BTreeMap;
 use std::time::Instant;
 
 use generation_access::Permission;
@@ -12,7 +13,7 @@ use crate::env::disk::Disk;
 use crate::types::mesh::Spent;
 
 impl<D: Disk> Service<D> {
-    /// Adds the client that follows changes for keyspace notifications. Their subscribers are authorized one by one.
+    /// Adds the client that follows changes for keyspace notifications and client-side caching. Their clients are authorized one by one.
     pub(crate) fn connect_notifier(&mut self) -> ClientId {
         let remote = (std::net::Ipv4Addr::UNSPECIFIED, 0).into();
         self.clients
@@ -30,7 +31,41 @@ impl<D: Disk> Service<D> {
         allowed.fold(0, |all, database| all | 1 << database)
     }
 
-    /// The same among `databases`. The client is closed when it loses any of them.
+    /// The prefixes that a client may watch, each with its databases.
+    pub(crate) fn watchable(&self, client: ClientId) -> Vec<(u16, Vec<u8>)> {
+        let Some(client) = self.clients.get(client) else {
+            return Vec::new();
+        };
+        let mut prefixes = BTreeMap::<&[u8], u16>::new();
+        for database in databases_in(u16::MAX) {
+            for prefix in client
+                .principal
+                .grants
+                .in_database(database)
+                .prefixes(Permission::Watch)
+            {
+                *prefixes.entry(prefix).or_default() |= 1 << database;
+            }
+        }
+        prefixes
+            .into_iter()
+            .map(|(prefix, databases)| (databases, prefix.to_vec()))
+            .collect()
+    }
+
+    /// Whether a client may read a key.
+    pub(crate) fn may_read(&self, client: ClientId, database: u8, key: &[u8]) -> bool {
+        let client = self.clients.get(client);
+        client.is_some_and(|client| {
+            client
+                .principal
+                .grants
+                .in_database(database)
+                .allows(Permission::Read, key)
+        })
+    }
+
+    /// [`Service::may_watch`] among `databases`. The client is closed when it loses any of them.
     pub(crate) fn begin_watching(&mut self, client: ClientId, databases: u16, start: &[u8]) -> u16 {
         let allowed = self.may_watch(client, start) & databases;
         if let Some(principal) = self.clients.get_mut(client).map(|client| &mut client.principal) {

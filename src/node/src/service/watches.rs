@@ -81,11 +81,14 @@ enum Wanted {
 }
 
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 struct Watcher {
     sink: Sink,
     database: u8,
     wanted: Wanted,
     values: bool,
+    /// It is told of the edits of collections too, as of their creation.
+    has_edits: bool,
     account: Rc<Account>,
     /// Its weight against the limit of watched shards, in its account.
     cost: Charge,
@@ -143,7 +146,7 @@ impl Watcher {
 
     fn wants(&self, change: &Remembered) -> bool {
         change.database == self.database
-            && change.kind != ChangeKind::Edit
+            && (change.kind != ChangeKind::Edit || self.has_edits)
             && match &self.wanted {
                 Wanted::Key(key) => change.key() == &key[..],
                 Wanted::Prefix(prefix) => change.key().starts_with(prefix),
@@ -287,7 +290,7 @@ impl Watches {
     pub(super) fn watch(
         &mut self,
         (sink, account): (Sink, Rc<Account>),
-        (database, watch): (u8, &Watch<'_>),
+        (database, watch, has_edits): (u8, &Watch<'_>, bool),
         is_own: impl Fn(u16) -> bool,
         helpers: Vec<CoreId>,
         now: Instant,
@@ -326,6 +329,7 @@ impl Watches {
                     Wanted::Prefix(prefix)
                 },
                 values: watch.values,
+                has_edits,
                 cost: account.watches.charged(cost),
                 account,
                 in_transit: None,
@@ -745,7 +749,7 @@ impl Delivery<'_> {
                     version: change.version,
                     expires_at_ms: match change.kind {
                         ChangeKind::Put => reached.time.to_wall(change.expires_at_ms),
-                        ChangeKind::Create => Notice::BECAME_COLLECTION,
+                        ChangeKind::Create | ChangeKind::Edit => Notice::BECAME_COLLECTION,
                         _ => 0,
                     },
                     key: change.key(),
@@ -814,6 +818,7 @@ mod tests {
             database: 0,
             wanted: Wanted::Prefix(Bytes::from_static(b"want")),
             values: false,
+            has_edits: false,
             account: Rc::default(),
             cost: Charge::default(),
             in_transit: None,
@@ -884,6 +889,7 @@ mod tests {
             database: 0,
             wanted: Wanted::Prefix(Bytes::new()),
             values: true,
+            has_edits: false,
             account: Rc::default(),
             cost: Charge::default(),
             in_transit: None,

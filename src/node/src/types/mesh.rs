@@ -97,7 +97,16 @@ pub enum BroadcastMail {
         /// Its bytes.
         request: Bytes,
     },
-    /// The answer.
+    /// A core of another node has no messages left to send.
+    Farewell {
+        /// Its node.
+        node: u64,
+        /// The core.
+        core: u16,
+        /// How many cores that node has.
+        cores: u16,
+    },
+    /// The answer to a request.
     Answer {
         /// That of the request.
         round: u64,
@@ -143,6 +152,8 @@ pub struct WatchRequest {
     pub number: u64,
     /// The shards of the request that the receiver is to watch.
     pub shards: Vec<u16>,
+    /// Whether it is also told of the edits of collections.
+    pub has_edits: bool,
     /// Who watches.
     pub identity: std::sync::Arc<str>,
     /// The request.

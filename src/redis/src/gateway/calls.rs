@@ -16,7 +16,7 @@ use slab::Slab;
 use super::frames::frame;
 use super::sessions::{Sessions, Ticket};
 use crate::config::Node;
-use crate::job::program::ProgramWriter;
+use crate::job::program::{Asks, ProgramWriter};
 use crate::submission::{Chunks, Submission};
 use crate::value::{Error, Protocol};
 
@@ -224,7 +224,7 @@ impl Calls {
         let job = Job {
             slot,
             databases: 0,
-            program: &ProgramWriter::default().finish(Protocol::Resp2),
+            program: &ProgramWriter::default().finish(Protocol::Resp2, Asks::default()),
             caller: &[],
         };
         let key = self.slab.insert(Call {

@@ -9,7 +9,7 @@ use generation_proto::{Frame, Operation, Reply, RequestOptions};
 use super::frames::plain_step;
 use super::pipeline::{Class, NO_SLOT, Pipeline, State};
 use super::shared::{Leaders, Shared};
-use crate::job::program::{ProgramWriter, UnitResult};
+use crate::job::program::{Asks, ProgramWriter, UnitResult};
 use crate::plan::error_of;
 use crate::submission::Submission;
 use crate::value::Error;
@@ -17,6 +17,9 @@ use crate::value::Error;
 /// Units of a chain, and the bytes after which it takes no more.
 const MAX_UNITS: usize = 256;
 const MAX_BYTES: usize = 256 << 10;
+
+/// After so many attempts, a script that keeps choosing other channels runs without their counts.
+pub(super) const MAX_RECOUNTS: u8 = 5;
 
 /// Makes a job of an entry and those that wait behind it. Returns it with the number of its entries, unless the entry is better sent as
 /// it is.
@@ -29,12 +32,16 @@ pub(super) fn build(pipeline: &mut Pipeline, first: u64, shared: &mut Shared) ->
         _ => 1,
     };
     let (mut program, mut buffer) = (ProgramWriter::default(), BytesMut::new());
-    let (mut seq, mut count) = (first, 0);
+    let (mut seq, mut count, mut needs_counts) = (first, 0, false);
     while let Some(entry) = pipeline.get(seq)
         && (count == 0 || (count < most && !entry.is_alone && program.len_bytes() + entry.size() <= MAX_BYTES))
     {
         match (&entry.state, entry.class) {
-            (State::HeldJob(unit), _) => program.add(unit, entry.resends > 0),
+            (State::HeldJob(unit), _) => {
+                program.add(unit, entry.resends > 0);
+                needs_counts |=
+                    entry.resends < MAX_RECOUNTS && unit.scripts.iter().any(|script| !script.ignores_counts);
+            }
             (State::Held(request), Class::Write) if entry.size() <= MAX_BYTES => {
                 let Some(body) = transaction_of(request, shared, &mut buffer) else {
                     break;
@@ -48,6 +55,16 @@ pub(super) fn build(pipeline: &mut Pipeline, first: u64, shared: &mut Shared) ->
     if count < 2 && !is_job {
         return None;
     }
+    let asks = Asks {
+        wants_events: shared.is_labelling(),
+        needs_counts: needs_counts && shared.is_upgraded,
+        counts: if let State::HeldJob(unit) = &head.state {
+            &unit.counts
+        } else {
+            &[]
+        },
+    };
+    let bytes = program.finish(pipeline.protocol, asks);
     seq = first;
     for _ in 0..count {
         let entry = pipeline.get_mut(seq)?;
@@ -57,7 +74,7 @@ pub(super) fn build(pipeline: &mut Pipeline, first: u64, shared: &mut Shared) ->
     let job = Job {
         slot: (slot != NO_SLOT).then_some(slot),
         databases: program.databases,
-        program: &program.finish(pipeline.protocol),
+        program: &bytes,
         caller: &[],
     };
     Some((

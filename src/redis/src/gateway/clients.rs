@@ -1,8 +1,8 @@
-//! Which connections `CLIENT LIST` and `CLIENT KILL` are about. Each core of the node is sent the command, and applies it to its own.
+//! Which connections `CLIENT LIST`, `KILL` and `UNBLOCK` are about. Each core is sent the command, and applies it to its own.
 //!
 //! ```text
 //! request  u64 id of the asking client; as strings: the only identity that it may see, or nothing, and the arguments after CLIENT
-//! answer   the lines of the list, or one byte for each connection that is closed
+//! answer   the lines of the list, or one byte for each connection that is closed or unblocked
 //! ```
 
 use bytes::Buf as _;
@@ -13,7 +13,7 @@ use crate::job::program::{put_string, take_string};
 use crate::parser::Args;
 use crate::value::{Error, shown};
 
-/// Arguments of either command.
+/// Arguments of each command.
 const MAX_ARGUMENTS: usize = 1_024;
 
 /// What a filter looks at.
@@ -35,11 +35,26 @@ enum Condition<'a> {
     OlderThan(i64),
 }
 
+/// How `CLIENT UNBLOCK` ends a wait.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Interruption {
+    Timeout,
+    Error,
+}
+
+/// What is done with the connections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Action {
+    List,
+    Kill,
+    Unblock(Interruption),
+}
+
 /// See the module.
 #[derive(Debug)]
 pub(super) struct Filter<'a> {
     pub(super) asker: u64,
-    pub(super) kills: bool,
+    pub(super) action: Action,
     skips_asker: bool,
     conditions: Vec<Condition<'a>>,
 }
@@ -67,11 +82,12 @@ impl<'a> Filter<'a> {
         let kills = Word::new(verb).as_str() == "kill";
         let mut filter = Self {
             asker,
-            kills,
+            action: if kills { Action::Kill } else { Action::List },
             skips_asker: kills && options.len() > 1,
             conditions: Vec::from_iter((!only.is_empty()).then_some(Condition::Identity(only))),
         };
         match *options {
+            _ if Word::new(verb).as_str() == "unblock" => filter.unblock(options)?,
             [] if kills => return Err(Error::arity("client|kill")),
             [address] if kills => filter.conditions.push(Condition::Address(address)),
             [name, _, _, ..] if !kills && Word::new(name).as_str() == "id" => {
@@ -92,6 +108,21 @@ impl<'a> Filter<'a> {
             Condition::OlderThan(age_s) => facts.age_s.cast_signed() >= *age_s,
         };
         !(self.skips_asker && facts.number == self.asker) && self.conditions.iter().all(holds)
+    }
+
+    fn unblock(&mut self, options: &[&[u8]]) -> Result<(), Error> {
+        let (id, reason) = match *options {
+            [id] => (id, &b"timeout"[..]),
+            [id, reason] => (id, reason),
+            _ => return Err(Error::arity("client|unblock")),
+        };
+        self.action = Action::Unblock(match Word::new(reason).as_str() {
+            "timeout" => Interruption::Timeout,
+            "error" => Interruption::Error,
+            _ => return Err(Error::new("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")),
+        });
+        self.conditions.push(Condition::Ids(vec![integer(id)?]));
+        Ok(())
     }
 
     fn add(&mut self, option: &[&'a [u8]]) -> Result<(), Error> {

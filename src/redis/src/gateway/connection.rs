@@ -157,7 +157,14 @@ impl Connection {
         send(&mut self.pipeline.output);
         (self.sending, self.sent_at) = (len - self.pipeline.output.len(), now);
         self.pipeline.output.shrink_to(KEPT_BYTES);
+        self.pipeline.keep_output();
         self.sending
+    }
+
+    /// Drops the replies that are switched off. Returns whether there were any.
+    #[inline]
+    pub(super) fn drop_muted(&mut self) -> bool {
+        self.pipeline.drop_muted()
     }
 
     pub(super) fn sent(&mut self, left: usize, now: Instant) {
@@ -392,7 +399,7 @@ impl Connection {
         let is_overdue = |since: Instant| since + shared.config.io_timeout <= shared.now;
         let is_stalled = (self.sending > 0 && is_overdue(self.sent_at))
             || (self.is_starved && !self.input.is_empty() && is_overdue(self.received_at))
-            || (self.client.identity.is_none() && is_overdue(self.client.anonymous_since));
+            || (!self.client.is_admitted(&shared.config) && is_overdue(self.client.anonymous_since));
         if is_stalled && !(self.is_ended() && self.is_broken) {
             shared.counters.timed_out += 1;
             self.abort();
@@ -401,8 +408,9 @@ impl Connection {
         if self.received_at + IDLE <= shared.now && self.input.is_empty() && self.is_idle() {
             self.input.shrink();
             self.pipeline.shrink();
-            self.is_ticked =
-                self.unsent() > 0 || self.client.identity.is_none() || self.client.subscriptions.follows_masters();
+            self.is_ticked = self.unsent() > 0
+                || !self.client.is_admitted(&shared.config)
+                || self.client.subscriptions.follows_masters();
         }
         let has_events = self.client.subscriptions.follows_masters() && self.send_events(shared);
         std::mem::take(&mut self.client.is_throttled) || has_events
@@ -441,10 +449,7 @@ impl Connection {
     /// Answers an entry, and starts its successor.
     #[inline]
     pub(super) fn finish(&mut self, seq: u64, value: &Value<'_>, shared: &mut Shared) {
-        if self.client.transaction.is_selecting()
-            && seq + 1 == self.pipeline.seqs().end
-            && let Some(database) = self.client.transaction.end_selecting(value)
-        {
+        if let Some(database) = self.client.transaction.end_selecting(seq, value) {
             self.client.database = database;
         }
         let next = self.pipeline.finish(seq, value);
@@ -650,7 +655,17 @@ impl Connection {
                     if let State::HeldJob(unit) = *held {
                         shared.counters.scripts += unit.scripts.len() as u64;
                     }
-                    self.hold_messages(this, reply, messages);
+                    if !self.hold_messages(this, reply, messages) {
+                        self.finish(this, &Value::Encoded(reply.to_vec()), shared);
+                    }
+                    continue;
+                }
+                (Ending::Executed, Fate::Result(UnitResult::NeedsCounts(channels))) => {
+                    entry.resends += 1;
+                    // The scripts behind it would ask for counts again.
+                    entry.is_alone |= entry.resends >= chain::MAX_RECOUNTS;
+                    entry.state = State::Chained(held);
+                    self.ask_for_counts(this, channels, shared);
                     continue;
                 }
                 (Ending::Executed, Fate::Refused(error)) => Some(error.into()),
@@ -771,6 +786,13 @@ impl Connection {
                         .calls
                         .start(owner, Target::Shard(shard), frame.into(), (shared.now, deadline));
                 }
+            }
+            Advance::Confirm(flags) => {
+                (self.client.barrier, self.client.awaits_idle) = (Barrier::None, true);
+                self.pending += 1;
+                shared
+                    .outbox
+                    .confirm_flags((self.client.id, self.pipeline.reserve(0)), flags, shared.deadline);
             }
             Advance::Done(value) => {
                 self.client.barrier = Barrier::None;

@@ -19,6 +19,8 @@ pub(super) struct Discovery {
     topology: Option<Topology>,
     /// By shard: since when it has its leader, unless that is long enough.
     changed: Vec<Option<Instant>>,
+    /// By shard: whether this node is its master for cluster clients, and if it was less than [`SETTLED`] ago, when.
+    mastered: Vec<(bool, Option<Instant>)>,
 }
 
 impl Discovery {
@@ -29,6 +31,7 @@ impl Discovery {
             is_wanted: false,
             topology: None,
             changed: Vec::new(),
+            mastered: Vec::new(),
         }
     }
 
@@ -53,12 +56,47 @@ impl Discovery {
             }
         }
         self.topology = Some(topology);
+        let masters = self.masters();
+        let mastered = (0..self.changed.len()).map(|shard| {
+            let is_own = self
+                .master(shard as u16, &masters)
+                .is_some_and(|(node, _)| node == self.node);
+            let before = self
+                .mastered
+                .get(shard)
+                .and_then(|(_, at)| at.filter(|at| *at + SETTLED > now));
+            (is_own, if is_own { Some(now) } else { before })
+        });
+        self.mastered = mastered.collect();
+    }
+
+    pub(super) fn is_cut_off(&self) -> bool {
+        self.topology.as_ref().is_some_and(|topology| topology.is_cut_off)
+    }
+
+    /// Whether this node is a shard's [master](Self::master).
+    pub(super) fn is_master(&self, shard: u16) -> bool {
+        self.mastered.get(usize::from(shard)).is_some_and(|(is_own, _)| *is_own)
+    }
+
+    /// Whether cluster clients get a shard's keyspace events from this node. A master goes on until its successor has surely taken over.
+    pub(super) fn announces(&self, shard: u16) -> bool {
+        self.mastered
+            .get(usize::from(shard))
+            .is_some_and(|(_, at)| at.is_some())
     }
 
     /// The other nodes that are up.
     pub(super) fn others(&self) -> impl Iterator<Item = (u64, &Endpoints)> {
         let others = self.topology.iter().flat_map(|topology| &topology.others);
         others.map(|(node, endpoints)| (*node, endpoints))
+    }
+
+    /// Whether a node is among the [others](Self::others).
+    pub(super) fn is_up(&self, node: u64) -> bool {
+        self.topology
+            .as_ref()
+            .is_some_and(|topology| topology.others.contains_key(&node))
     }
 
     /// A shard's leader, if it is up and has a listener.
@@ -122,6 +160,7 @@ mod tests {
         Endpoints {
             cluster: has_cluster_port.then(|| standalone.clone()),
             standalone,
+            sentinel: None,
         }
     }
 
@@ -133,7 +172,14 @@ mod tests {
         let mut redirects = |leaders: [u64; 5], after_ms| {
             let others = [(2, endpoints(2, true)), (3, endpoints(3, false))].into();
             let leaders = leaders.into();
-            discovery.update(Topology { others, leaders }, start + Duration::from_millis(after_ms));
+            discovery.update(
+                Topology {
+                    others,
+                    leaders,
+                    is_cut_off: false,
+                },
+                start + Duration::from_millis(after_ms),
+            );
             let masters = discovery.masters();
             assert!((0..5).all(|shard| matches!(discovery.master(shard, &masters), Some((1 | 2, _)))));
             [0, 1, 2, 3, 4].map(|shard| discovery.redirect(shard).map_or(0, |endpoint| endpoint.port))

@@ -6,11 +6,15 @@
 mod block;
 mod client;
 mod cluster;
+mod configure;
 mod handshake;
+mod modes;
 mod pubsub;
 mod scripts;
 mod sentinel;
+mod special;
 mod tools;
+mod tracking;
 mod transaction;
 
 use generation_proto::placement::Placement;
@@ -37,6 +41,8 @@ use crate::value::{Error, Value};
 pub(super) const MAX_ARGUMENTS: usize = 1 << 18;
 
 const CHANGING: Error = Error::new("TRYAGAIN The command was not executed: the placement of its database is changing");
+
+const NO_AUTH: Error = Error::new("NOAUTH Authentication required.");
 
 const CUT_OFF: Error = Error::new("MASTERDOWN This node cannot reach a majority of most shards: use another node");
 
@@ -65,6 +71,14 @@ impl Dispatcher<'_> {
         if args.is_empty() {
             return Progress::Taken;
         }
+        if self.client.modes.any() {
+            return self.dispatch_in_modes(args);
+        }
+        self.dispatch_plainly(args)
+    }
+
+    #[inline]
+    fn dispatch_plainly(&mut self, args: Args<'_>) -> Progress {
         let progress = match Command::of(args) {
             Ok(command) => {
                 let progress = self.command(command, args);
@@ -75,6 +89,12 @@ impl Dispatcher<'_> {
             }
             Err(error) => self.invalid(error, args),
         };
+        self.conclude(progress)
+    }
+
+    /// Answers a command that was refused, and notes what the next one has to wait for.
+    #[inline]
+    fn conclude(&mut self, progress: Result<Progress, Error>) -> Progress {
         let progress = progress.unwrap_or_else(|error| self.reply(&error.into()));
         self.client.awaits_idle |= progress == Progress::Postponed;
         self.client.has_fetched &= progress == Progress::Postponed;
@@ -146,14 +166,14 @@ impl Dispatcher<'_> {
     #[inline]
     fn command(&mut self, command: Command, args: Args<'_>) -> Result<Progress, Error> {
         if self.client.identity.is_none() && !command.has(Flags::ANONYMOUS) {
-            return Err(Error::new("NOAUTH Authentication required."));
+            return Err(NO_AUTH);
         }
         if self.client.subscriptions.any()
             && let Some(value) = self.while_subscribed(command, args)
         {
             return Ok(self.reply(&value));
         }
-        if self.client.is_cluster
+        if self.client.is_cluster()
             && let Some(progress) = self.redirect(command, args)
         {
             return Ok(progress);
@@ -337,11 +357,9 @@ impl Dispatcher<'_> {
             Command::Script => return self.script_command(args),
             Command::Publish | Command::Spublish => return self.publish(command, args),
             Command::Latency => tools::latency(args)?,
-            Command::Client if !matches!(Word::new(args.at(1)).as_str(), "list" | "kill") => {
-                handshake::client(self, args)?
-            }
+            Command::Client => return self.client_command(args),
             Command::Describe => describe(args)?,
-            Command::Role => sentinel::role(self.client.is_sentinel, self.shared),
+            Command::Role => return Ok(self.role()),
             Command::Sentinel => return self.sentinel(args),
             Command::Cluster | Command::Asking | Command::ReadOnly | Command::ReadWrite => {
                 return self.cluster(command, args);
@@ -349,17 +367,27 @@ impl Dispatcher<'_> {
             _ if !self.is_idle => return Ok(Progress::Postponed),
             _ if command.subscribes() => return self.change_subscriptions(command, args),
             Command::Pubsub => return self.pubsub(args),
-            Command::Client => return self.other_clients(args),
             Command::Wait | Command::WaitAof => self.wait(command, args)?,
-            Command::DbSize | Command::Keys if self.client.is_cluster && self.awaits_topology() => {
+            Command::DbSize | Command::Keys | Command::Scan | Command::Info
+                if self.client.is_cluster() && self.awaits_topology() =>
+            {
                 return Ok(Progress::Postponed);
             }
+            Command::Info if self.asks_for_primary(args) && self.awaits_topology() => return Ok(Progress::Postponed),
             Command::Hello => return handshake::hello(self, args).map(|value| self.reply_as_new_identity(&value)),
             Command::Auth => return handshake::auth(self, args).map(|value| self.reply_as_new_identity(&value)),
             Command::Reset => handshake::reset(self),
             _ => {
+                if command == Command::Config
+                    && let Some(progress) = self.configure(args)?
+                {
+                    return Ok(progress);
+                }
                 let (database, policy) = (self.client.database, self.host.eviction_policy(self.client.database));
-                let task = Task::new(command, args, (database, self.client.is_cluster), policy, self.shared)?;
+                let mut task = Task::new(command, args, (database, self.client.is_cluster()), policy, self.shared)?;
+                if command == Command::Info {
+                    task.name_master(self.master_in_info(args));
+                }
                 self.client.barrier = Barrier::Task(Box::new(task));
                 return Ok(Progress::Taken);
             }

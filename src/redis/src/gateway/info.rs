@@ -10,6 +10,7 @@ use super::discovery::run_id;
 use super::shared::Shared;
 use crate::command::Word;
 use crate::parser::Args;
+use crate::topology::Endpoint;
 use crate::value::Value;
 
 /// The version of Redis whose string commands are served. Libraries choose their commands by it.
@@ -37,6 +38,8 @@ pub(super) struct Figures {
     eviction_policy: String,
     /// They are for a client of the Redis Cluster port.
     pub(super) is_cluster: bool,
+    /// The master whose replica the node says that it is.
+    pub(super) master: Option<Endpoint>,
 }
 
 impl Figures {
@@ -45,12 +48,14 @@ impl Figures {
             counters: BTreeMap::new(),
             eviction_policy,
             is_cluster,
+            master: None,
         }
     }
 
     /// Reads the reply to `Stats`.
     pub(super) fn read(&mut self, body: &[u8]) {
         let figures = &mut self.counters;
+        figures.clear();
         for Stat { name, value } in Stat::decode_all(body).flatten() {
             if let Some(name) = name.strip_prefix("node.") {
                 figures.insert(name.to_owned(), value);
@@ -176,10 +181,25 @@ fn fields(section: &str, figures: &Figures, shared: &Shared) -> Vec<(&'static st
             "used_cpu_user",
             format!("{}.{:03}", figures.get("cpu_ms") / 1_000, figures.get("cpu_ms") % 1_000),
         )],
-        "Replication" => vec![("role", "master".to_owned()), ("connected_slaves", "0".to_owned())],
+        "Replication" => replication(figures.master.as_ref()),
         "Cluster" => vec![("cluster_enabled", u8::from(figures.is_cluster).to_string())],
         _ => Vec::new(),
     }
+}
+
+fn replication(master: Option<&Endpoint>) -> Vec<(&'static str, String)> {
+    let mut fields = match master {
+        None => vec![("role", "master".to_owned())],
+        Some(Endpoint { host, port }) => vec![
+            ("role", "slave".to_owned()),
+            ("master_host", host.clone()),
+            ("master_port", port.to_string()),
+            ("master_link_status", "up".to_owned()),
+            ("slave_read_only", "0".to_owned()),
+        ],
+    };
+    fields.push(("connected_slaves", "0".to_owned()));
+    fields
 }
 
 pub(super) fn eviction_policy(figures: &Figures) -> String {

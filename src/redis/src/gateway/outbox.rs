@@ -1,38 +1,59 @@
 //! What a core asks of all cores, of its node or of the cluster: to deliver messages, or to answer a question about their clients.
 //!
-//! One batch of messages is under way at a time, which keeps them in order. Those that come meanwhile form the next.
+//! One batch of messages or of labels is under way at a time, which keeps them in order. Those that come meanwhile form the next.
 //!
 //! # Format
-//! Nodes of format 6 and later exchange requests and answers. Numbers are little-endian, and a *string* is a u32 length and as many bytes.
-//! An answer is a list of records, so those of many cores are concatenated.
+//! Nodes of format 6 and later exchange requests and answers, and from format 7 on the verbs from 3. Numbers are little-endian, and a *string*
+//! is a u32 length and as many bytes. An answer is a list of records, so those of many cores are concatenated.
 //! ```text
-//! verb         request, after its u8 verb                  record
-//! 0 deliver    messages (see crate::message)               u32 number of a message, u32 its receivers
-//! 1 match      u8 topic, a pattern                         u16 databases, u32 subscribers, the name as a string;
-//! 2 look up    u8 topic, names as strings                  the empty name: there are too many
-//! 3 clients    see super::clients                          likewise
+//! verb            request, after its u8 verb               record
+//! 0 deliver       messages (see crate::message)            u32 number of a message, u32 its receivers
+//! 1 match         u8 topic, a pattern                      u16 databases, u32 subscribers, the name as a string;
+//! 2 look up       u8 topic, names as strings               the empty name: there are too many
+//! 3 clients       see super::clients                       likewise
+//! 4 labels        labels (see crate::notifications)        none
+//! 5 count         messages, which are not delivered        as for deliver
+//! 6 match within  u8 topic, a pattern as a string, then    as for match
+//!                 u16 databases and a prefix as a string
+//! 7 redirect      see super::invalidations                 likewise
+//! 8 flags         u16 flags of keyspace notifications      one byte from each core that does not apply them yet
 //! ```
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Instant;
 
 use bytes::Bytes;
 
 use super::calls::ConnectionId;
+use super::tracking::Options;
+use crate::job::program::put_string;
+use crate::message::Message;
+use crate::notifications::{KeyspaceEvents, Label};
 
 pub(super) const DELIVER: u8 = 0;
 pub(super) const MATCH: u8 = 1;
 pub(super) const LOOK_UP: u8 = 2;
 pub(super) const CLIENTS: u8 = 3;
+pub(super) const LABELS: u8 = 4;
+pub(super) const COUNT: u8 = 5;
+pub(super) const MATCH_WITHIN: u8 = 6;
+pub(super) const REDIRECT: u8 = 7;
+pub(super) const FLAGS: u8 = 8;
 
-/// Messages and bytes beyond which a batch takes no further publication.
+/// Messages of a batch, and the bytes beyond which it takes no further one.
 const BATCH_MESSAGES: usize = 256;
 const BATCH_BYTES: usize = 256 << 10;
+
+/// The labels that wait, in bytes. More are dropped, and all nodes are told of the gap.
+const MAX_LABEL_BYTES: usize = 8 << 20;
 
 /// Who gets a [`Broadcast`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
     /// Every core of this node.
     Node,
+    /// Every core of every node, from format 7 on. Until then, of this node.
+    Cluster,
     /// The cores of this node that have subscribers.
     NodeSubscribers,
     /// Those of every node.
@@ -67,6 +88,16 @@ pub(super) struct Publication {
     pub(super) reply: Option<Vec<u8>>,
 }
 
+/// A publication that has not been delivered as a whole.
+#[derive(Debug)]
+struct Queued {
+    publication: Publication,
+    /// The bytes of its messages that have left.
+    sent: usize,
+    /// The receivers of those that have been delivered.
+    counts: Vec<u64>,
+}
+
 /// What is made of the answers to a question.
 #[derive(Debug)]
 pub(super) enum Question {
@@ -76,38 +107,81 @@ pub(super) enum Question {
     CountSubscribers(Vec<Vec<u8>>),
     ListClients,
     /// `is_single`: in the form that takes only an address.
-    KillClients {
+    ActOnClients {
         is_single: bool,
     },
+    /// Whether the target of these options exists.
+    Redirect(Options),
+    /// Whether all cores apply these flags. It is repeated until they do, or until this time.
+    Flags(KeyspaceEvents, Instant),
 }
 
 /// Who waits for a broadcast.
 #[derive(Debug)]
 pub(super) enum Waiting {
-    Publishers(Vec<Publication>),
+    /// The publishers of so many messages. A batch of labels has none.
+    Publishers(usize),
     Entry(ConnectionId, u64, Question),
+    /// An entry whose script needs the counts of these channels.
+    Counts(ConnectionId, u64, Vec<u8>),
+    /// A connection whose invalidations are on their way to another.
+    Redirect(ConnectionId),
 }
 
 /// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
-    publications: VecDeque<Publication>,
+    publications: VecDeque<Queued>,
+    labels: Vec<u8>,
+    /// The last batch had labels, so messages go next.
+    was_labels: bool,
     questions: VecDeque<Broadcast>,
+    /// Questions for the next tick.
+    deferred: Vec<Broadcast>,
     waiting: BTreeMap<u64, Waiting>,
     last_id: u64,
     is_delivering: bool,
-    /// A batch is due even if it is empty, and whether messages were lost before it.
+    /// A batch is due, even an empty one, and whether messages were lost before it.
     flush: Option<bool>,
 }
 
 impl Outbox {
     pub(super) fn publish(&mut self, publication: Publication) {
-        self.publications.push_back(publication);
+        self.publications.push_back(Queued {
+            publication,
+            sent: 0,
+            counts: Vec::new(),
+        });
+        self.flush(false);
+    }
+
+    pub(super) fn label(&mut self, label: &Label<'_>) {
+        let has_gap = self.labels.len() > MAX_LABEL_BYTES;
+        if has_gap {
+            self.labels.clear();
+        }
+        label.encode(&mut self.labels);
+        self.flush(has_gap);
     }
 
     pub(super) fn ask(&mut self, scope: Scope, request: Vec<u8>, waiting: Waiting) {
         let broadcast = self.broadcast(scope, request, waiting);
         self.questions.push_back(broadcast);
+    }
+
+    /// Asks at the next tick whether all cores apply some flags, on behalf of an entry.
+    pub(super) fn confirm_flags(&mut self, (id, seq): (ConnectionId, u64), flags: KeyspaceEvents, until: Instant) {
+        let request = [&[FLAGS][..], &flags.0.to_le_bytes()].concat();
+        let broadcast = self.broadcast(
+            Scope::Cluster,
+            request,
+            Waiting::Entry(id, seq, Question::Flags(flags, until)),
+        );
+        self.deferred.push(broadcast);
+    }
+
+    pub(super) fn tick(&mut self) {
+        self.questions.extend(self.deferred.drain(..));
     }
 
     /// Makes a batch due. `has_gap`: messages may have been lost.
@@ -117,30 +191,69 @@ impl Outbox {
 
     #[inline]
     pub(super) fn has_work(&self) -> bool {
-        !self.questions.is_empty() || (!self.is_delivering && (self.flush.is_some() || !self.publications.is_empty()))
+        !self.questions.is_empty() || (!self.is_delivering && self.flush.is_some())
+    }
+
+    /// Whether every message has been delivered, or its loss reported.
+    pub(super) const fn is_delivered(&self) -> bool {
+        !self.is_delivering && self.flush.is_none()
     }
 
     pub(super) fn next(&mut self) -> Option<Broadcast> {
         if !self.has_work() || !self.questions.is_empty() {
             return self.questions.pop_front();
         }
-        let (mut request, mut batch, mut count) = (vec![DELIVER], Vec::new(), 0);
-        while let Some(next) = self.publications.front()
-            && (batch.is_empty() || (count < BATCH_MESSAGES && request.len() + next.messages.len() <= BATCH_BYTES))
-        {
-            request.extend_from_slice(&next.messages);
-            count += next.count;
-            batch.extend(self.publications.pop_front());
-        }
+        self.was_labels = !self.labels.is_empty() && (!self.was_labels || self.publications.is_empty());
+        let (request, count) = if self.was_labels {
+            ([&[LABELS][..], &std::mem::take(&mut self.labels)].concat(), 0)
+        } else {
+            self.take_messages()
+        };
         self.is_delivering = true;
         let has_gap = self.flush.take().unwrap_or(false);
-        Some(self.broadcast(Scope::Delivery { has_gap }, request, Waiting::Publishers(batch)))
+        Some(self.broadcast(Scope::Delivery { has_gap }, request, Waiting::Publishers(count)))
     }
 
     pub(super) fn ended(&mut self, id: u64) -> Option<Waiting> {
-        let waiting = self.waiting.remove(&id)?;
-        self.is_delivering &= !matches!(waiting, Waiting::Publishers(_));
-        Some(waiting)
+        self.waiting.remove(&id)
+    }
+
+    /// Ends a batch, whose messages had so many receivers. Returns the publications that it completes, each with all its counts.
+    pub(super) fn delivered(&mut self, mut counts: &[u64]) -> Vec<(Publication, Vec<u64>)> {
+        let mut complete = Vec::new();
+        while let Some(first) = self.publications.front_mut() {
+            let lacking = first.publication.count - first.counts.len();
+            first
+                .counts
+                .extend(counts.split_off(..lacking.min(counts.len())).unwrap_or_default());
+            let Some(first) = self
+                .publications
+                .pop_front_if(|first| first.counts.len() == first.publication.count)
+            else {
+                break;
+            };
+            complete.push((first.publication, first.counts));
+        }
+        self.is_delivering = false;
+        if !self.publications.is_empty() || !self.labels.is_empty() {
+            self.flush(false);
+        }
+        complete
+    }
+
+    /// The request for the next messages, and their number.
+    fn take_messages(&mut self) -> (Vec<u8>, usize) {
+        let (mut request, mut count) = (vec![DELIVER], 0);
+        for Queued { publication, sent, .. } in &mut self.publications {
+            for message in Message::decode_all(&publication.messages[*sent..]) {
+                if count == BATCH_MESSAGES || (count > 0 && request.len() + message.len_bytes() > BATCH_BYTES) {
+                    return (request, count);
+                }
+                message.encode(&mut request);
+                (*sent, count) = (*sent + message.len_bytes(), count + 1);
+            }
+        }
+        (request, count)
     }
 
     fn broadcast(&mut self, scope: Scope, request: Vec<u8>, waiting: Waiting) -> Broadcast {
@@ -152,4 +265,11 @@ impl Outbox {
             request: request.into(),
         }
     }
+}
+
+/// The start of a request for the target of a redirect. By itself it only asks whether that exists.
+pub(super) fn redirect_request(target: u64, identity: &str) -> Vec<u8> {
+    let mut request = [&[REDIRECT][..], &target.to_le_bytes()].concat();
+    put_string(&mut request, identity.as_bytes());
+    request
 }

@@ -145,6 +145,8 @@ pub(super) struct Pipeline {
     pub(super) protocol: Protocol,
     /// Replies are parts of a larger one, so all are parked.
     pub(super) is_gathering: bool,
+    /// While replies are switched off: the bytes of the output that are sent all the same.
+    muted: Option<usize>,
 }
 
 impl Pipeline {
@@ -159,6 +161,7 @@ impl Pipeline {
             output: Vec::new(),
             protocol: Protocol::default(),
             is_gathering: false,
+            muted: None,
         }
     }
 
@@ -236,6 +239,51 @@ impl Pipeline {
             Render::Command(Shape::Ok),
             (NO_SLOT, 0),
         ));
+    }
+
+    /// Adds an entry that the end of a broadcast answers, and returns its number.
+    pub(super) fn reserve(&mut self, len: usize) -> u64 {
+        let seq = self.seqs().end;
+        self.push(Entry::new(
+            State::Started,
+            Class::Write,
+            Render::Succeeded,
+            (NO_SLOT, 0),
+        ));
+        self.charge(seq, len as u32);
+        seq
+    }
+
+    /// Adds what is no reply, and is sent even while replies are switched off. There is no entry.
+    pub(super) fn push_message(&mut self, value: &Value<'_>) {
+        self.drop_muted();
+        self.push_reply(value);
+        self.keep_output();
+    }
+
+    /// Switches the replies from here on off or on.
+    pub(super) fn set_muted(&mut self, is_muted: bool) {
+        self.drop_muted();
+        self.muted = is_muted.then_some(self.output.len());
+    }
+
+    pub(super) const fn is_muted(&self) -> bool {
+        self.muted.is_some()
+    }
+
+    /// Drops the replies that are switched off. Returns whether there were any.
+    #[inline]
+    pub(super) fn drop_muted(&mut self) -> bool {
+        let kept = self.muted.filter(|kept| *kept < self.output.len());
+        kept.inspect(|kept| self.output.truncate(*kept)).is_some()
+    }
+
+    /// Notes that the output holds no reply that is switched off.
+    #[inline]
+    pub(super) const fn keep_output(&mut self) {
+        if let Some(kept) = &mut self.muted {
+            *kept = self.output.len();
+        }
     }
 
     /// The predecessor of an entry, unless that is done.

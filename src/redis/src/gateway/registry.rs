@@ -20,6 +20,9 @@ const PATTERN_BYTES: usize = 48;
 /// The steps that matching may take for each byte of a channel.
 const STEPS_PER_BYTE: usize = 32;
 
+/// The steps that all patterns of one identity may take for one message.
+const STEPS_PER_IDENTITY: usize = 1 << 20;
+
 /// What a client subscribes to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Topic {
@@ -37,8 +40,12 @@ impl Topic {
 pub(super) struct Reach {
     /// Messages that were published there.
     pub(super) messages: u16,
+    /// The same, if their channels have one of the subscriber's prefixes.
+    pub(super) partial: u16,
     /// Keyspace notifications.
     pub(super) notifications: u16,
+    /// It gets those only of the shards whose master this node is.
+    pub(super) is_per_master: bool,
 }
 
 impl Reach {
@@ -46,14 +53,63 @@ impl Reach {
         Self {
             messages: self.messages | other.messages,
             notifications: self.notifications | other.notifications,
+            partial: self.partial | other.partial,
+            is_per_master: self.is_per_master || other.is_per_master,
         }
+    }
+
+    /// The databases of which it may receive anything.
+    pub(super) const fn databases(self) -> u16 {
+        self.messages | self.partial | self.notifications
+    }
+}
+
+/// Where a message comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Source {
+    Channel,
+    ShardChannel,
+    /// A keyspace event. `is_own`: this node announces its shard to Redis Cluster clients.
+    Change {
+        is_own: bool,
+    },
+    /// A Sentinel's event, which needs no permission.
+    Sentinel,
+}
+
+/// A message as far as it decides who gets it.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Offer<'a> {
+    pub(super) database: u8,
+    pub(super) channel: &'a [u8],
+    pub(super) source: Source,
+}
+
+/// A pattern, with the literal ends by which most channels are ruled out at once.
+#[derive(Debug)]
+struct Pattern {
+    glob: Glob,
+    prefix: Vec<u8>,
+    suffix: Vec<u8>,
+}
+
+impl Pattern {
+    fn new(text: &[u8]) -> Option<Self> {
+        let glob = Glob::new(text).ok()?;
+        let is_plain = !text.iter().any(|byte| b"[\\".contains(byte));
+        let suffix = text.rsplit(|byte| b"*?".contains(byte)).next().filter(|_| is_plain);
+        Some(Self {
+            prefix: glob.prefix(),
+            suffix: suffix.unwrap_or_default().to_vec(),
+            glob,
+        })
     }
 }
 
 /// The subscribers of one name.
 #[derive(Debug)]
 pub(super) struct Audience {
-    glob: Option<Glob>,
+    pattern: Option<Pattern>,
     pub(super) members: BTreeMap<ConnectionId, Reach>,
 }
 
@@ -65,6 +121,8 @@ pub(super) struct Subscriber {
     names: [BTreeMap<Rc<[u8]>, Reach>; 3],
     /// All that they have reached since the first.
     pub(super) reach: Reach,
+    /// For [`Reach::partial`]: the prefixes that it may watch, each with its databases.
+    prefixes: Vec<(u16, Vec<u8>)>,
     /// Their memory.
     pub(super) bytes: usize,
 }
@@ -97,9 +155,39 @@ pub(super) struct Registry {
     /// By identity.
     patterns: BTreeMap<Rc<str>, usize>,
     held: Held,
+    /// At least the databases whose keyspace notifications have subscribers, a bit for each.
+    notified: u16,
 }
 
 impl Registry {
+    pub(super) const fn notified(&self) -> u16 {
+        self.notified
+    }
+
+    /// Forgets the databases whose keyspace notifications have lost their subscribers.
+    pub(super) fn review(&mut self) {
+        if self.notified != 0 {
+            self.notified = self
+                .subscribers
+                .values()
+                .fold(0, |all, subscriber| all | subscriber.reach.notifications);
+        }
+    }
+
+    /// Replaces the prefixes that a subscriber may watch.
+    pub(super) fn set_prefixes(&mut self, id: ConnectionId, prefixes: Vec<(u16, Vec<u8>)>) {
+        let size = |prefixes: &[(u16, Vec<u8>)]| {
+            prefixes
+                .iter()
+                .map(|(_, prefix)| PATTERN_BYTES + prefix.len())
+                .sum::<usize>()
+        };
+        if let Some(own) = self.subscribers.get_mut(&id) {
+            own.bytes = own.bytes + size(&prefixes) - size(&own.prefixes);
+            own.prefixes = prefixes;
+        }
+    }
+
     /// The memory of the messages that subscribers have not been sent.
     pub(super) const fn held(&self) -> &Held {
         &self.held
@@ -136,10 +224,12 @@ impl Registry {
             identity: Rc::clone(identity),
             names: Default::default(),
             reach,
+            prefixes: Vec::new(),
             bytes: 0,
         });
         let (name, is_pattern) = (Rc::<[u8]>::from(name), topic == Topic::Pattern);
         own.reach = own.reach.union(reach);
+        self.notified |= reach.notifications;
         if own.names[topic as usize].insert(Rc::clone(&name), reach).is_none() {
             own.bytes += cost(topic, &name);
             if is_pattern {
@@ -149,7 +239,7 @@ impl Registry {
         let audience = self.audiences[topic as usize]
             .entry(name)
             .or_insert_with_key(|name| Audience {
-                glob: is_pattern.then(|| Glob::new(name).ok()).flatten(),
+                pattern: is_pattern.then(|| Pattern::new(name)).flatten(),
                 members: BTreeMap::new(),
             });
         audience.members.insert(id, reach);
@@ -196,29 +286,72 @@ impl Registry {
         }
     }
 
-    /// The subscribers of a channel.
-    pub(super) fn matching<'a>(
-        &'a self,
-        channel: &'a [u8],
-        is_sharded: bool,
-    ) -> impl Iterator<Item = (Match<'a>, &'a Audience)> {
-        let topic = if is_sharded {
-            Topic::ShardChannel
-        } else {
-            Topic::Channel
-        };
+    /// The names that match a message. Adds the steps that finding them has taken to `work`.
+    pub(super) fn matching(&self, offer: Offer<'_>, work: &mut usize) -> Vec<(Match<'_>, &Audience)> {
+        let (channel, is_sharded) = (offer.channel, offer.source == Source::ShardChannel);
         let exact = self
-            .audiences(topic)
-            .get(channel)
-            .map(|audience| (Match::Channel, audience));
-        let patterns = self.audiences(Topic::Pattern).iter().take_while(move |_| !is_sharded);
-        exact.into_iter().chain(patterns.filter_map(move |(pattern, audience)| {
-            let mut steps = STEPS_PER_BYTE * (channel.len() + 1);
-            match audience.glob.as_ref()?.matches(channel, &mut steps) {
-                Ok(is_match) => is_match.then_some((Match::Pattern(pattern), audience)),
-                Err(_) => Some((Match::Unknown, audience)),
+            .audiences(if is_sharded {
+                Topic::ShardChannel
+            } else {
+                Topic::Channel
+            })
+            .get(channel);
+        let mut found = Vec::from_iter(exact.map(|audience| (Match::Channel, audience)));
+        let mut spent = BTreeMap::<&str, usize>::new();
+        for (name, audience) in self.audiences(Topic::Pattern).iter().take_while(|_| !is_sharded) {
+            let Some(Pattern { glob, prefix, suffix }) = &audience.pattern else {
+                continue;
+            };
+            *work += 2 + (prefix.len() + suffix.len()) / 16;
+            if !channel.ends_with(suffix) || !channel.starts_with(prefix) {
+                continue;
             }
-        }))
+            // The first identity that can afford it pays.
+            let mut identities = self
+                .reached(audience, offer)
+                .map(|id| &*self.subscribers[&id].identity)
+                .peekable();
+            if identities.peek().is_none() {
+                continue;
+            }
+            let Some(payer) =
+                identities.find(|identity| spent.get(identity).is_none_or(|steps| *steps < STEPS_PER_IDENTITY))
+            else {
+                found.push((Match::Unknown, audience));
+                continue;
+            };
+            let allowed = STEPS_PER_BYTE * (channel.len() + 1);
+            let mut steps = allowed;
+            match glob.matches(channel, &mut steps) {
+                Ok(false) => {}
+                Ok(true) => found.push((Match::Pattern(name), audience)),
+                Err(_) => found.push((Match::Unknown, audience)),
+            }
+            *spent.entry(payer).or_default() += allowed - steps;
+            *work += allowed - steps;
+        }
+        found
+    }
+
+    /// The subscribers of a name that may get a message.
+    pub(super) fn reached<'a>(
+        &'a self,
+        audience: &'a Audience,
+        offer: Offer<'a>,
+    ) -> impl Iterator<Item = ConnectionId> {
+        let bit = 1 << offer.database;
+        let has_prefix = move |id| {
+            let mut prefixes = self.subscribers[id].prefixes.iter();
+            prefixes.any(|(databases, prefix)| databases & bit != 0 && offer.channel.starts_with(prefix))
+        };
+        let members = audience.members.iter().filter(move |(id, reach)| match offer.source {
+            Source::Channel | Source::ShardChannel => {
+                reach.messages & bit != 0 || (reach.partial & bit != 0 && has_prefix(*id))
+            }
+            Source::Change { is_own } => reach.notifications & bit != 0 && (is_own || !reach.is_per_master),
+            Source::Sentinel => true,
+        });
+        members.map(|(id, _)| *id)
     }
 }
 

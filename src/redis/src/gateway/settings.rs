@@ -1,4 +1,5 @@
-//! `CONFIG GET` and `CONFIG SET`. No setting is changed from here, but tools that set one to the value that it has go on.
+//! `CONFIG GET` and `CONFIG SET`. Only the flags of keyspace notifications are [changed](super::dispatch) from here, but
+//! tools that set one to the value that it has go on.
 
 use generation_proto::glob::Glob;
 use generation_proto::keyspace::DATABASES;
@@ -70,7 +71,7 @@ fn settings(figures: &Figures, shared: &Shared) -> Vec<(&'static str, String, Re
     let budget = Run("generation cluster config set memory_budget SIZE");
     let policy = Run("generation database set N --policy evict|no-evict");
     let max_value = Run("generation cluster config set max_value SIZE");
-    let events = Edit("redis.notify_keyspace_events");
+    let events = Run("CONFIG SET notify-keyspace-events FLAGS");
     vec![
         ("appendfsync", "always".to_owned(), Fixed),
         ("appendonly", flag(shared.node.is_durable), Edit("durability")),
@@ -93,7 +94,7 @@ fn settings(figures: &Figures, shared: &Shared) -> Vec<(&'static str, String, Re
         ),
         ("maxmemory", figures.get("memory_budget_bytes").to_string(), budget),
         ("maxmemory-policy", eviction_policy(figures), policy),
-        ("notify-keyspace-events", config.keyspace_events.to_string(), events),
+        ("notify-keyspace-events", shared.events.current.to_string(), events),
         ("port", config.port.to_string(), Edit("redis.listen")),
         (
             "proto-max-bulk-len",

@@ -9,8 +9,10 @@ use super::discovery::Discovery;
 use super::frames::Frames;
 use super::outbox::Outbox;
 use super::registry::Registry;
+use super::tracking::Tracking;
 use crate::config::{Config, Node};
 use crate::job::program::Unit;
+use crate::notifications::Switches;
 use crate::plan::Context;
 use crate::script::{Clock, Interpreter, Sharing};
 use crate::topology::Endpoint;
@@ -67,8 +69,24 @@ pub trait Host {
     /// Audits an administrator's command.
     fn audit(&mut self, _id: ConnectionId, _operation: &str) {}
 
-    /// Has a database's changes given to [`Gateway::notify`](super::Gateway::notify), for as long as they have subscribers.
-    fn feed(&mut self, _database: u8) -> Feed {
+    /// The prefixes that a connection may watch, each with its databases, a bit for each.
+    fn watchable(&self, _id: ConnectionId) -> Vec<(u16, Vec<u8>)> {
+        Vec::new()
+    }
+
+    /// Whether a connection may read a key.
+    fn may_read(&self, _id: ConnectionId, _database: u8, _key: &[u8]) -> bool {
+        false
+    }
+
+    /// Who decides the settings that all nodes share.
+    fn authority(&self) -> Authority {
+        Authority::Node
+    }
+
+    /// Has a database's changes given to [`Gateway::notify`](super::Gateway::notify), for as long as this is asked at every tick. Returns
+    /// the state of one of its shards.
+    fn feed(&mut self, _database: u8, _shard: u16) -> Feed {
         Feed::Unavailable
     }
 
@@ -78,8 +96,19 @@ pub trait Host {
     }
 }
 
-/// Whether a database's changes are followed.
+/// Who decides the settings that all nodes share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Authority {
+    /// The cluster's controller.
+    Controller,
+    /// The configuration files of a fixed node list.
+    Files,
+    /// This node, which is the only one.
+    Node,
+}
+
+/// Whether the changes of a database in a shard are followed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Feed {
     /// They are.
     Ready,
@@ -207,6 +236,10 @@ pub(super) struct Shared {
     pub(super) clock: Clock,
     pub(super) registry: Registry,
     pub(super) outbox: Outbox,
+    pub(super) tracking: Tracking,
+    pub(super) events: Switches,
+    /// The cluster uses format 7.
+    pub(super) is_upgraded: bool,
     /// The databases that have session reads, suspended or not, a bit for each.
     pub(super) session_reads: u16,
     /// The interpreter's count at the start of this turn, and the turn's other work on jobs.
@@ -238,6 +271,9 @@ impl Shared {
             clock,
             registry: Registry::default(),
             outbox: Outbox::default(),
+            tracking: Tracking::default(),
+            events: Switches::new(config.keyspace_events),
+            is_upgraded: false,
             session_reads: 0,
             counters: Counters::default(),
             instructions: 0,
@@ -271,6 +307,34 @@ impl Shared {
     pub(super) fn home_shard(&self, database: u8) -> Option<u16> {
         let slot = self.context.routing.placement.home(database)?;
         Some(self.calls.shard_of(slot))
+    }
+
+    /// The shards that can hold keys of a database.
+    pub(super) fn shards_of(&self, database: u8) -> std::ops::Range<u16> {
+        self.home_shard(database)
+            .map_or(0..self.node.shards, |home| home..home + 1)
+    }
+
+    /// The same, or only those whose master this node is. Redis Cluster clients add up the replies of all masters.
+    pub(super) fn listed_shards(&self, database: u8, is_per_master: bool) -> Vec<u16> {
+        self.shards_of(database)
+            .filter(|shard| !is_per_master || self.discovery.is_master(*shard))
+            .collect()
+    }
+
+    /// Whether the writes of this core's clients get labels with their keyspace events.
+    #[inline]
+    pub(super) const fn is_labelling(&self) -> bool {
+        self.events.labelled.0 != 0 && self.is_upgraded
+    }
+
+    /// The databases whose keyspace notifications are on and may have subscribers, a bit for each.
+    pub(super) const fn notified_databases(&self) -> u16 {
+        if self.events.current.is_on() {
+            self.registry.notified()
+        } else {
+            0
+        }
     }
 
     /// The node that leads an unsharded database, with its standalone listener.

@@ -15,6 +15,8 @@ pub(super) struct Subscriptions {
     masters: Option<Box<Masters>>,
     /// The end of the entries that are messages. They wait there behind a reply that must come first.
     parked_end: u64,
+    /// It has sent `SENTINEL`.
+    has_asked_sentinel: bool,
 }
 
 impl Subscriptions {
@@ -33,6 +35,14 @@ impl Subscriptions {
     pub(super) fn resize(&mut self, bytes: usize) {
         self.bytes = bytes;
         self.masters.take_if(|_| bytes == 0);
+    }
+
+    pub(super) const fn note_sentinel_command(&mut self) {
+        self.has_asked_sentinel = true;
+    }
+
+    pub(super) const fn has_asked_sentinel(&self) -> bool {
+        self.has_asked_sentinel
     }
 
     /// Starts to follow a Sentinel's events, unless it does.
@@ -72,6 +82,11 @@ impl Publications {
     #[inline]
     pub(super) fn is_empty(&self) -> bool {
         self.waiting.is_empty()
+    }
+
+    /// Whether some have left that are not answered yet.
+    pub(super) fn are_under_way(&self, pipeline: &Pipeline) -> bool {
+        self.released > pipeline.seqs().start
     }
 
     pub(super) fn add(&mut self, publication: Publication) {

@@ -1,61 +1,40 @@
 //! Commands that visit all shards: `SCAN`, `KEYS`, `RANDOMKEY`, `DBSIZE`, `FLUSHDB`, `FLUSHALL`, `INFO`, `CONFIG` and `SLOWLOG`.
 //!
-//! A `SCAN` cursor is a shard in the upper half and a position in the lower. Positions hold on every replica, so no state is kept.
-//! An unsharded database is looked for in its own shard alone, and the upper half counts from there.
+//! Redis Cluster clients add up the keys and the counts of all masters, so on that port those cover the shards whose master this node is.
 //!
-//! Redis Cluster clients add up `DBSIZE` and `KEYS` of all masters, so on that port these cover the shards whose master this node is.
+//! A shard answers only a node that knows of its splits. A count or a flush during which this node has learnt of one is done again.
 
 use std::time::Instant;
 
+use bytes::BytesMut;
+use generation_proto::cluster::{Verb, encode_setting};
 use generation_proto::diagnostics::Topic;
-use generation_proto::glob::Glob;
 use generation_proto::keyspace::KeyCounts;
 use generation_proto::limits::MAX_PREFIX_STEP;
 use generation_proto::prefix::{DeletePrefix, Deleted};
-use generation_proto::reply::{Page, PageEntry};
-use generation_proto::{Frame, Opcode, Operation, Reply, Scan};
-
-use siphasher::sip::SipHasher13;
+use generation_proto::{Frame, Opcode, Operation, Reply};
 
 use super::calls::Ending;
 use super::info::{self, Figures};
+use super::listing::{Listing, UNREADABLE};
 use super::settings;
 use super::shared::Shared;
 use super::slowlog::Slowlog;
 use crate::command::Command;
+use crate::notifications::KeyspaceEvents;
 use crate::parser::Args;
-use crate::scan::{GLOB_STEPS, INVALID_CURSOR, ScanArgs, check_flush};
+use crate::scan::{ScanArgs, check_flush};
+use crate::topology::Endpoint;
 use crate::value::{Error, Value};
-
-/// Keys in one page, and the pages that one `SCAN` reads to find its `COUNT`.
-const PAGE_KEYS: usize = 1_024;
-const PAGES_PER_SCAN: usize = 64;
-
-const UNREADABLE: Error = Error::new("ERR internal error: a shard's reply cannot be read");
 
 /// What a task needs next.
 #[derive(Debug)]
 pub(super) enum Advance {
     /// Requests with their shards, and their deadline.
     Calls(Vec<(u16, Frame)>, Instant),
+    /// Its reply is `OK`, once all cores apply these flags.
+    Confirm(KeyspaceEvents),
     Done(Value<'static>),
-}
-
-#[derive(Debug)]
-struct Listing {
-    shards: Vec<u16>,
-    /// How many shards the cluster had when those were chosen.
-    known_shards: u16,
-    cursor: u64,
-    glob: Glob,
-    /// As [`ScanArgs::kind`].
-    kind: Option<u8>,
-    /// For `RANDOMKEY`, which ends at its first key: whether it has yet to start again from the first shard.
-    wraps: Option<bool>,
-    /// How many more keys and pages to examine; `None` for `KEYS`.
-    left: Option<(usize, usize)>,
-    keys: Vec<Value<'static>>,
-    bytes: usize,
 }
 
 #[derive(Debug)]
@@ -66,6 +45,10 @@ enum Goal {
     Flush(Vec<u16>),
     Info(Vec<&'static str>),
     Config(settings::Request),
+    Flags {
+        flags: KeyspaceEvents,
+        is_recorded: bool,
+    },
     /// With its reply, once that is known.
     Slowlog(Slowlog, Option<Value<'static>>),
 }
@@ -76,8 +59,8 @@ pub(super) struct Task {
     database: u8,
     /// The databases that a flush begins with in each shard.
     flushed: u16,
-    /// The shards that can hold keys of that database.
-    shards: Vec<u16>,
+    /// How many shards the cluster had when it began.
+    known_shards: u16,
     /// Its calls in flight.
     calls: usize,
     error: Option<Error>,
@@ -96,20 +79,10 @@ impl Task {
         shared: &Shared,
     ) -> Result<Self, Error> {
         let all = shared.node.shards;
-        let mut shards = shards_of(database, shared);
-        if is_cluster && matches!(command, Command::Keys | Command::DbSize) {
-            let masters = shared.discovery.masters();
-            let master = |shard| shared.discovery.master(shard, &masters).map(|(node, _)| node);
-            shards.retain(|shard| master(*shard) == Some(shared.node.id));
-        }
         let goal = match command {
-            Command::Scan => Goal::List(Listing::scan(ScanArgs::new(args)?, shards.clone(), all)?),
-            Command::Keys => Goal::List(Listing::new(
-                ScanArgs::of_pattern(Glob::new(args.at(1))?),
-                shards.clone(),
-                all,
-            )),
-            Command::RandomKey => Goal::List(Listing::random(shards.clone(), shared)?),
+            Command::Scan => Goal::List(Listing::scan(ScanArgs::new(args)?, (database, is_cluster), shared)?),
+            Command::Keys => Goal::List(Listing::keys(args.at(1), (database, is_cluster), shared)?),
+            Command::RandomKey => Goal::List(Listing::random(database, shared)?),
             Command::DbSize => Goal::Size,
             Command::FlushDb => check_flush(args).map(|()| Goal::Flush(vec![1 << database; all.into()]))?,
             // The counts will tell.
@@ -120,21 +93,49 @@ impl Task {
         };
         Ok(Self {
             flushed: u16::from(matches!(command, Command::FlushDb)) << database,
+            ..Self::of(goal, database, Figures::new(policy, is_cluster), shared)
+        })
+    }
+
+    /// Lists so many keys of a slot, or counts them.
+    pub(super) fn of_slot(slot: u16, most: Option<usize>, database: u8, shared: &Shared) -> Result<Self, Error> {
+        let goal = Goal::List(Listing::of_slot(slot, most, database, shared)?);
+        Ok(Self::of(goal, database, Figures::new(String::new(), true), shared))
+    }
+
+    /// Has the controller record the flags of keyspace notifications, if it is to, and then has them confirmed.
+    pub(super) fn of_flags(flags: KeyspaceEvents, is_recorded: bool, shared: &Shared) -> Self {
+        Self::of(
+            Goal::Flags { flags, is_recorded },
+            0,
+            Figures::new(String::new(), false),
+            shared,
+        )
+    }
+
+    fn of(goal: Goal, database: u8, figures: Figures, shared: &Shared) -> Self {
+        Self {
             goal,
             database,
-            shards,
+            flushed: 0,
+            known_shards: shared.node.shards,
             calls: 0,
             error: None,
             has_written: false,
             counts: KeyCounts::default(),
-            figures: Figures::new(policy, is_cluster),
-        })
+            figures,
+        }
+    }
+
+    /// Has `INFO` say that this node is a replica of a master.
+    pub(super) fn name_master(&mut self, master: Option<Endpoint>) {
+        self.figures.master = master;
     }
 
     /// The memory that it holds, in bytes.
     pub(super) fn size(&self) -> usize {
         if let Goal::List(listing) = &self.goal {
-            listing.bytes
+            listing.size()
         } else {
             0
         }
@@ -143,26 +144,37 @@ impl Task {
     /// Its first calls, unless it has begun.
     pub(super) fn begin(&mut self, shared: &mut Shared) -> Advance {
         let count = |shard, databases| (shard, 0, Operation::Count { shard, databases });
-        let (shards, stats) = (0..shared.node.shards, (0, 0, Operation::Stats));
-        let operations: Vec<_> = match &self.goal {
-            _ if self.calls > 0 || self.shards.is_empty() => Vec::new(),
+        let (shards, stats, mut body) = (0..shared.node.shards, (0, 0, Operation::Stats), BytesMut::new());
+        let is_cluster = self.figures.is_cluster;
+        let operations: Vec<_> = match &mut self.goal {
+            _ if self.calls > 0 => Vec::new(),
             Goal::List(listing) => {
-                let page = listing.request(self.database, shared);
-                return self.proceed(vec![page], shared);
+                let pages = listing.begin(shared);
+                return self.proceed(pages, shared);
             }
-            Goal::Size => self
-                .shards
-                .iter()
-                .map(|&shard| count(shard, 1 << self.database))
-                .collect(),
+            Goal::Size => {
+                let shards = shared.listed_shards(self.database, is_cluster).into_iter();
+                shards.map(|shard| count(shard, 1 << self.database)).collect()
+            }
             Goal::Flush(left) if left[0] == 0 => shards.map(|shard| count(shard, u16::MAX)).collect(),
-            Goal::Flush(_) => self
-                .shards
-                .iter()
-                .map(|&shard| (shard, self.database, deletion(shard, 0)))
+            Goal::Flush(_) => shared
+                .shards_of(self.database)
+                .map(|shard| (shard, self.database, deletion(shard, 0)))
                 .collect(),
             Goal::Info(sections) if sections.contains(&"Keyspace") => {
+                let shards = shards.filter(|shard| !is_cluster || shared.discovery.is_master(*shard));
                 shards.map(|shard| count(shard, u16::MAX)).chain([stats]).collect()
+            }
+            Goal::Flags { flags, is_recorded } => {
+                encode_setting("notify_keyspace_events", &flags.to_string(), &mut body);
+                Vec::from_iter(is_recorded.then_some((
+                    0,
+                    0,
+                    Operation::Cluster {
+                        verb: Verb::Configure,
+                        body: &body,
+                    },
+                )))
             }
             Goal::Info(_) | Goal::Config(_) => vec![stats],
             Goal::Slowlog(..) => vec![(0, 0, Operation::Diagnostics(Topic::Requests))],
@@ -183,22 +195,22 @@ impl Task {
         };
         let next = next.unwrap_or_else(|error| {
             self.error.get_or_insert(error);
-            None
+            Vec::new()
         });
-        self.proceed(next.into_iter().collect(), shared)
+        self.proceed(next, shared)
     }
 
-    /// Prepares to do a flush again, if a shard was split meanwhile: its child may have keys that the flush has missed.
+    /// Prepares to do a count or a flush again, if a shard was split meanwhile: its child may have keys that were missed.
     fn restart_after_split(&mut self, shared: &Shared) -> bool {
         let all = shared.node.shards;
-        let Goal::Flush(left) = &mut self.goal else {
-            return false;
-        };
-        if left.len() == usize::from(all) {
+        if std::mem::replace(&mut self.known_shards, all) == all {
             return false;
         }
-        *left = vec![self.flushed; all.into()];
-        self.shards = shards_of(self.database, shared);
+        match &mut self.goal {
+            Goal::Flush(left) => *left = vec![self.flushed; all.into()],
+            Goal::Size | Goal::Info(_) => self.counts = KeyCounts::default(),
+            _ => return false,
+        }
         true
     }
 
@@ -218,14 +230,8 @@ impl Task {
             }
             (_, Some(error)) if self.has_written => error.after_partial_effect().into(),
             (_, Some(error)) => error.into(),
-            (Goal::List(listing), _) if listing.wraps.is_some() => listing.keys.pop().unwrap_or(Value::Nil),
-            (Goal::List(listing), _) => {
-                let keys = Value::Array(std::mem::take(&mut listing.keys));
-                match listing.left {
-                    Some(_) => Value::Array(vec![Value::bulk(listing.cursor.to_string()), keys]),
-                    None => keys,
-                }
-            }
+            (Goal::List(listing), _) => listing.reply(shared),
+            (Goal::Flags { flags, .. }, _) => return Advance::Confirm(*flags),
             (Goal::Size, _) => Value::count(self.counts.0[usize::from(self.database)].keys),
             (Goal::Flush(_), _) => Value::OK,
             (Goal::Config(request), _) => request.reply(&self.figures, shared),
@@ -233,13 +239,11 @@ impl Task {
         })
     }
 
-    /// Takes a result. Returns the request that follows from it.
-    fn executed(&mut self, shard: u16, reply: &Reply<'_>, shared: &mut Shared) -> Result<Option<(u16, Frame)>, Error> {
+    /// Takes a result. Returns the requests that follow from it.
+    fn executed(&mut self, shard: u16, reply: &Reply<'_>, shared: &mut Shared) -> Result<Vec<(u16, Frame)>, Error> {
         match (&mut self.goal, Opcode::from_code(reply.opcode)) {
-            (Goal::List(listing), _) => {
-                let has_more = listing.follow_split(self.database, shared) || listing.add_page(reply.body, shared)?;
-                Ok(has_more.then(|| listing.request(self.database, shared)))
-            }
+            (Goal::List(listing), _) => listing.add(reply.body, shared),
+            (Goal::Flags { .. }, _) => Ok(Vec::new()),
             (Goal::Flush(left), opcode) => {
                 self.has_written |= opcode == Some(Opcode::DeletePrefix) && reply.meta.version != 0;
                 let (left, mut cursor) = (&mut left[usize::from(shard)], 0);
@@ -256,32 +260,28 @@ impl Task {
                     *left &= *left - 1;
                 }
                 let database = left.trailing_zeros() as u8;
-                Ok((*left != 0).then(|| (shard, shared.frames.in_database(database, deletion(shard, cursor)))))
+                Ok(Vec::from_iter((*left != 0).then(|| {
+                    (shard, shared.frames.in_database(database, deletion(shard, cursor)))
+                })))
             }
             (Goal::Slowlog(command, value), _) => {
                 *value = command.reply(reply.body, shared);
-                Ok(None)
+                Ok(Vec::new())
             }
             (_, Some(Opcode::Count)) => {
                 let counts = KeyCounts::decode(reply.body).ok_or(UNREADABLE)?;
                 for (sum, count) in self.counts.0.iter_mut().zip(counts.0) {
                     (sum.keys, sum.expiring) = (sum.keys + count.keys, sum.expiring + count.expiring);
                 }
-                Ok(None)
+                Ok(Vec::new())
             }
             _ => {
                 self.figures.read(reply.body);
                 shared.report_usage();
-                Ok(None)
+                Ok(Vec::new())
             }
         }
     }
-}
-
-/// The shards that can hold keys of a database.
-fn shards_of(database: u8, shared: &Shared) -> Vec<u16> {
-    let home = shared.home_shard(database);
-    home.map_or_else(|| (0..shared.node.shards).collect(), |shard| vec![shard])
 }
 
 const fn deletion(shard: u16, cursor: u64) -> Operation<'static> {
@@ -292,107 +292,4 @@ const fn deletion(shard: u16, cursor: u64) -> Operation<'static> {
         cursor,
         prefix: &[],
     })
-}
-
-impl Listing {
-    fn new(args: ScanArgs, shards: Vec<u16>, known_shards: u16) -> Self {
-        Self {
-            shards,
-            known_shards,
-            cursor: args.cursor,
-            glob: args.glob,
-            kind: args.kind,
-            wraps: None,
-            left: None,
-            keys: Vec::new(),
-            bytes: 0,
-        }
-    }
-
-    fn scan(args: ScanArgs, shards: Vec<u16>, known_shards: u16) -> Result<Self, Error> {
-        if args.cursor >> 32 >= shards.len() as u64 {
-            return Err(INVALID_CURSOR);
-        }
-        Ok(Self {
-            left: Some((args.count, PAGES_PER_SCAN)),
-            ..Self::new(args, shards, known_shards)
-        })
-    }
-
-    fn random(shards: Vec<u16>, shared: &Shared) -> Result<Self, Error> {
-        let drawn = SipHasher13::new_with_key(&shared.node.script_seed.to_le_bytes())
-            .hash(&shared.counters.commands.to_le_bytes());
-        Ok(Self {
-            cursor: drawn % ((shards.len() as u64) << 32),
-            wraps: Some(true),
-            ..Self::new(ScanArgs::of_pattern(Glob::new(b"*")?), shards, shared.node.shards)
-        })
-    }
-
-    fn request(&self, database: u8, shared: &mut Shared) -> (u16, Frame) {
-        let scan = Scan {
-            shard: self.shards[(self.cursor >> 32) as usize],
-            limit: self
-                .left
-                .map_or(self.wraps.map_or(PAGE_KEYS, |_| 1), |(keys, _)| keys.min(PAGE_KEYS)) as u32,
-            cursor: self.cursor & u64::from(u32::MAX),
-            prefix: &self.glob.prefix(),
-        };
-        (scan.shard, shared.frames.in_database(database, Operation::Scan(scan)))
-    }
-
-    /// Takes on the shards that were split off since the last page. Returns whether the page at hand is to be asked for again.
-    fn follow_split(&mut self, database: u8, shared: &Shared) -> bool {
-        let known = std::mem::replace(&mut self.known_shards, shared.node.shards);
-        if known == shared.node.shards {
-            return false;
-        }
-        if let Some(home) = shared.home_shard(database) {
-            // Its keys may have moved, and positions hold in both shards.
-            self.shards = vec![home];
-        } else if self.left.is_some() {
-            self.shards.extend(known..shared.node.shards);
-        } else {
-            // `KEYS` lists no key twice.
-            self.shards.extend(known..shared.node.shards);
-            (self.keys, self.bytes, self.cursor) = (Vec::new(), 0, 0);
-        }
-        true
-    }
-
-    /// Returns whether another page is needed.
-    fn add_page(&mut self, body: &[u8], shared: &Shared) -> Result<bool, Error> {
-        let (page, entries) = Page::decode(body).map_err(|_| UNREADABLE)?;
-        let mut steps = GLOB_STEPS;
-        for entry in entries {
-            let PageEntry { key, value, .. } = entry.map_err(|_| UNREADABLE)?;
-            if self.kind.is_none_or(|kind| kind == value.first().copied().unwrap_or(0))
-                && self.glob.matches(key, &mut steps)?
-            {
-                self.bytes += key.len() + size_of::<Value<'_>>();
-                self.keys.push(Value::bulk(key));
-            }
-        }
-        let shard = (self.cursor >> 32) + u64::from(page.done);
-        let is_last = shard == self.shards.len() as u64;
-        self.cursor = if is_last {
-            0
-        } else {
-            (shard << 32) | if page.done { 0 } else { page.next }
-        };
-        if let Some(wraps) = &mut self.wraps {
-            return Ok(self.keys.is_empty() && (!is_last || std::mem::take(wraps)));
-        }
-        let limit = shared.config.max_output_bytes;
-        match &mut self.left {
-            None if self.bytes > limit => {
-                Err(format!("ERR the reply would be longer than {limit} bytes; use SCAN").into())
-            }
-            None => Ok(!is_last),
-            Some((keys, pages)) => {
-                (*keys, *pages) = (keys.saturating_sub(page.count as usize), *pages - 1);
-                Ok(!is_last && *keys > 0 && *pages > 0 && self.bytes <= limit)
-            }
-        }
-    }
 }

@@ -11,11 +11,13 @@ use generation_proto::txn::{Action, Expiry, Outcome, Program, Step, StepResult, 
 use self::each::Steps;
 use self::function::{Function, Sliced};
 use self::keyspace::Walk;
+use super::events::Log;
+use super::program::Asks;
 use super::{Draft, stopped};
 use crate::collections::fiber::SpareStack;
 use crate::collections::pace::SLICE_WORK;
 use crate::collections::{Access, load};
-use crate::command::{Command, Flags, Kind, selected, unknown};
+use crate::command::{Change, Command, Flags, Kind, selected, unknown};
 use crate::number::{Decimal, add_decimals};
 use crate::parser::{Args, OwnedArgs};
 use crate::plan::{Context, Each, Plan, Shape, error_of};
@@ -36,6 +38,7 @@ pub(super) enum Halt {
     Failed(Error),
     NeedsFullJob,
     NeedsSlot(u16),
+    NeedsCounts(Vec<u8>),
 }
 
 impl Halt {
@@ -74,8 +77,9 @@ pub(super) struct Calls<'a> {
     pub(super) seed: u64,
     /// What the commands have cost, in Lua instructions.
     pub(super) work: usize,
-    /// What the current unit has published.
+    /// What the current unit has published, and its keyspace events.
     pub(super) messages: Vec<u8>,
+    pub(super) asks: Asks<'a>,
 }
 
 impl Calls<'_> {
@@ -98,7 +102,24 @@ impl Calls<'_> {
             Err(error) => error.into(),
             Ok(Plan::Reply(value)) => value.into_owned(),
             Ok(Plan::One(step, shape)) => self.rendered(step, shape)?,
-            Ok(Plan::AddFloat(key, delta)) => self.add_float(key, &delta)?,
+            Ok(Plan::AddFloat(key, delta)) => {
+                let logged = self.messages.len();
+                let sum = self.add_float(key, &delta)?;
+                // Its event is not that of its step.
+                if self.messages.len() > logged {
+                    self.messages.truncate(logged);
+                    let (keys, change) = (
+                        [(self.database, key, Access::Update)],
+                        Change {
+                            place: 0,
+                            is_present: true,
+                            is_noted: false,
+                        },
+                    );
+                    self.log().add_command((command, args), &keys, &[change]);
+                }
+                sum
+            }
             Ok(Plan::Call(handler)) => {
                 let command = Some(command);
                 return self.start(
@@ -151,6 +172,10 @@ impl Calls<'_> {
     /// The work at which a command that starts or goes on now pauses. A short one ends also at the end of a slice.
     pub(super) fn end_of_slice(&self) -> usize {
         SLICE_WORK.max(self.work + SLICE_WORK / 8)
+    }
+
+    fn log(&mut self) -> Log<'_> {
+        Log::of_unit(&mut self.messages, &self.context.limits, self.context.unix_ms)
     }
 
     pub(super) const fn draw_seed(&mut self) -> u64 {
@@ -253,6 +278,9 @@ impl Calls<'_> {
         // A write into a long value copies it.
         if let (Action::Append { .. } | Action::SetRange { .. }, Some(result)) = (step.action, result) {
             self.work += result.number.unsigned_abs() as usize / BYTES_PER_WORK;
+        }
+        if self.asks.wants_events && result.is_some_and(|result| result.outcome == Outcome::Done) {
+            Log::of_unit(&mut self.messages, &self.context.limits, self.context.unix_ms).add_step(self.database, &step);
         }
         let reason = reply.abort.map_or(Outcome::TooLarge, |abort| abort.reason);
         result.map(take).ok_or_else(|| Halt::Failed(error_of(reason)))

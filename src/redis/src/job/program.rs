@@ -2,7 +2,8 @@
 //! length and as many bytes.
 //!
 //! ```text
-//! program  u8 RESP version, string of sources, then each unit as a string
+//! program  u8 RESP version and flags, string of sources, then each unit as a string
+//!          from format 7 on, the flags 16: it wants keyspace events, 32: its scripts need counts, 64: a string of counts follows the sources
 //! source   40 digits of the SHA-1, the script as a string
 //! unit     u8 kind, u8 database, then by kind:
 //!          0 transaction  its body, as in the native protocol
@@ -14,7 +15,8 @@
 //!          u8 2, string: a reply that is known beforehand
 //! results  for each unit u8 kind and a string: 0 a transaction's reply, 1 a Redis reply, 4 one as a string and then the unit's
 //!          [messages](crate::message). After them, if the next unit could not run:
-//!          2 (empty) it needs a full job, or 3 (u16 slot) it uses a key although the job has no slot
+//!          2 (empty) it needs a full job, or 3 (u16 slot) it uses a key although the job has no slot,
+//!          or 5 (messages without payloads) it needs the counts of these channels
 //! ```
 //! Sessions keep results, so their format is also a stored one.
 
@@ -39,12 +41,27 @@ const COMMAND: u8 = 1;
 const BLOCK: u8 = 2;
 const LOAD: u8 = 3;
 
+const WANTS_EVENTS: u8 = 16;
+const NEEDS_COUNTS: u8 = 32;
+const HAS_COUNTS: u8 = 64;
+
 const ITEM_COMMAND: u8 = 0;
 const ITEM_SELECT: u8 = 1;
 const ITEM_REPLY: u8 = 2;
 
 /// A key, and the version that `WATCH` saw.
 pub(crate) type Watch = (Vec<u8>, u64);
+
+/// What a job asks of its leader beside running its units.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Asks<'a> {
+    /// To add keyspace events to their results.
+    pub(crate) wants_events: bool,
+    /// To keep no script that has [published](super::publish) on a channel without a count.
+    pub(crate) needs_counts: bool,
+    /// A message for each channel whose count is known.
+    pub(crate) counts: &'a [u8],
+}
 
 /// One encoded command or block, with what the gateway needs to send it.
 #[derive(Debug)]
@@ -53,6 +70,8 @@ pub(crate) struct Unit {
     pub(crate) scripts: Vec<Arc<Script>>,
     /// The databases that it uses, a bit for each.
     pub(crate) databases: u16,
+    /// As [`Asks::counts`].
+    pub(crate) counts: Vec<u8>,
 }
 
 impl Unit {
@@ -122,6 +141,7 @@ impl Unit {
             bytes,
             scripts: Vec::new(),
             databases: 1 << database,
+            counts: Vec::new(),
         }
     }
 }
@@ -182,15 +202,22 @@ impl ProgramWriter {
         self.units.len()
     }
 
-    pub(crate) fn finish(&self, protocol: Protocol) -> Vec<u8> {
+    pub(crate) fn finish(&self, protocol: Protocol, asks: Asks<'_>) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.units.len() + 256);
-        out.push(protocol as u8);
+        let flag = |is_set, flag| if is_set { flag } else { 0 };
+        let flags = flag(asks.wants_events, WANTS_EVENTS)
+            | flag(asks.needs_counts, NEEDS_COUNTS)
+            | flag(!asks.counts.is_empty(), HAS_COUNTS);
+        out.push(protocol as u8 | flags);
         let start = begin_string(&mut out);
         for script in &self.scripts {
             out.extend_from_slice(script.digest.as_bytes());
             put_string(&mut out, script.source());
         }
         end_string(&mut out, start);
+        if !asks.counts.is_empty() {
+            put_string(&mut out, asks.counts);
+        }
         out.extend_from_slice(&self.units);
         out
     }
@@ -199,6 +226,7 @@ impl ProgramWriter {
 /// A program's parts.
 pub(super) struct Program<'a> {
     pub(super) protocol: Protocol,
+    pub(super) asks: Asks<'a>,
     sources: &'a [u8],
     /// Strings.
     pub(super) units: &'a [u8],
@@ -206,10 +234,21 @@ pub(super) struct Program<'a> {
 
 impl<'a> Program<'a> {
     pub(super) fn parse(mut rest: &'a [u8]) -> Option<Self> {
-        let protocol = Protocol::from_code(*rest.split_off_first()?)?;
+        let head = *rest.split_off_first()?;
+        let protocol = Protocol::from_code(head & !(WANTS_EVENTS | NEEDS_COUNTS | HAS_COUNTS))?;
         let sources = take_string(&mut rest)?;
+        let asks = Asks {
+            wants_events: head & WANTS_EVENTS != 0,
+            needs_counts: head & NEEDS_COUNTS != 0,
+            counts: if head & HAS_COUNTS == 0 {
+                &[]
+            } else {
+                take_string(&mut rest)?
+            },
+        };
         Some(Self {
             protocol,
+            asks,
             sources,
             units: rest,
         })
@@ -336,6 +375,8 @@ pub(crate) enum UnitResult<'a> {
     NeedsFullJob,
     /// It did not run, because it uses a key of this slot and the job has none.
     NeedsSlot(u16),
+    /// It did not run, because a script needs the counts of the channels of these messages.
+    NeedsCounts(&'a [u8]),
 }
 
 impl<'a> UnitResult<'a> {
@@ -351,6 +392,7 @@ impl<'a> UnitResult<'a> {
                 out.extend_from_slice(messages);
                 return end_string(out, start);
             }
+            Self::NeedsCounts(channels) => (5, channels),
             Self::NeedsFullJob => (2, &[][..]),
             Self::NeedsSlot(number) => {
                 slot = number.to_le_bytes();
@@ -373,6 +415,7 @@ impl<'a> UnitResult<'a> {
                 reply: take_string(&mut bytes)?,
                 messages: bytes,
             },
+            5 => Self::NeedsCounts(bytes),
             _ => return None,
         })
     }

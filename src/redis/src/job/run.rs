@@ -182,6 +182,7 @@ impl Runner {
                 seed: self.draw_seed() as u64,
                 work: 0,
                 messages: std::mem::take(&mut run.messages),
+                asks: program.asks,
             },
             runner: self,
             run,
@@ -242,6 +243,7 @@ impl Slice<'_> {
             let result = match halt {
                 Halt::NeedsFullJob => UnitResult::NeedsFullJob,
                 Halt::NeedsSlot(slot) => UnitResult::NeedsSlot(slot),
+                Halt::NeedsCounts(ref channels) => UnitResult::NeedsCounts(channels),
                 Halt::Failed(error) => {
                     // An empty unit always fits.
                     let _ = self.answer(&Value::Error(error));
@@ -336,6 +338,7 @@ impl Slice<'_> {
                 return Ok(false);
             }
         }
+        self.calls.check_counts()?;
         if unit.is_block {
             let mut head = Vec::new();
             put_length(&mut head, b'*', unit.count);

@@ -12,7 +12,7 @@ use generation_proto::collection::Query;
 use generation_proto::placement::{Placement, Routing};
 
 use self::model::Model;
-use super::program::{ProgramWriter, Unit, UnitResult};
+use super::program::{Asks, ProgramWriter, Unit, UnitResult};
 use super::{Access, Draft as _, Runner, Setting, query};
 use crate::collections::pace::SLICE_WORK;
 use crate::command::syntax::Argument;
@@ -138,7 +138,7 @@ impl Bench {
             ..Routing::default()
         };
         let mut run = self.runner.start(
-            program.finish(Protocol::Resp2).into(),
+            program.finish(Protocol::Resp2, Asks::default()).into(),
             Some(1),
             (Limits::default(), routing),
             1_000,

@@ -86,6 +86,8 @@ pub(crate) struct Script {
     /// The length of the `#!lua` line without its line break, which stays so that line numbers hold.
     shebang_len: usize,
     flags: Flags,
+    /// It is known to drop the result of every `PUBLISH`.
+    pub(crate) ignores_counts: bool,
 }
 
 impl Script {
@@ -104,6 +106,7 @@ impl Script {
             source: source.to_vec(),
             shebang_len,
             flags,
+            ignores_counts: super::counts::ignores_counts(source),
         })
     }
 

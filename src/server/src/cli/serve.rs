@@ -59,6 +59,7 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
             for (name, address) in [
                 ("redis", node.redis_address()),
                 ("redis_cluster", node.redis_cluster_address()),
+                ("sentinel", node.sentinel_address()),
             ] {
                 if let Some(address) = address {
                     own[name] = address.to_string().into();

@@ -39,6 +39,8 @@ redis:
   enabled: false
   # Also listen for Redis Cluster clients, on port 7000. It needs `enabled`.
   cluster: false
+  # Also answer as a Sentinel, on port 26379. It needs `enabled`.
+  sentinel: false
 
 serviceAccount:
   # false: use an existing one.

@@ -7,14 +7,7 @@
 //!
 //! # Invariant
 //! A node that may have missed messages closes its subscribers before it delivers later ones of the same sender. It does so when the sender
-//! says that it has, and when it loses any node, since that one may have had messages to send.
-//!
-//! # Peer message
-//! A request of kind [`KIND`] under the controller's shard number, from [`format::JOBS`] on. Numbers are little-endian. A node without a
-//! listener answers with nothing.
-//! ```text
-//! u8 1 if messages were missed, u64 random number of the sending core's run, u64 number of the batch (0: no messages), the request
-//! ```
+//! says that it has, and when it loses a node without a [farewell](super::farewell), since that one may have had messages to send.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,6 +18,8 @@ use bytes::{Buf as _, Bytes};
 use generation_engine::format;
 use generation_redis::{Board, Broadcast, Gateway, Scope};
 
+use super::envelope::{Envelope, KIND};
+use super::farewell::Departures;
 use crate::env::CoreId;
 use crate::env::disk::Disk;
 use crate::peers::{Answer, Liveness, PeerId, Peers};
@@ -32,9 +27,6 @@ use crate::service::Service;
 use crate::shard::group::GroupContext;
 use crate::types::mesh::{BroadcastMail, MeshMessage};
 use crate::types::view::CONTROLLER;
-
-/// The peer message kind.
-pub(crate) const KIND: u8 = 98;
 
 /// How long the answer of a node that is up is awaited.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -89,6 +81,10 @@ pub(super) struct Broadcasts {
     behind: BTreeSet<u64>,
     /// The nodes for whose loss the subscribers have been closed.
     lost: BTreeSet<u64>,
+    departures: Departures,
+    /// By ticket: the core and the round of a request that the gateway has yet to answer.
+    tickets: BTreeMap<u64, (CoreId, u64)>,
+    last_ticket: u64,
     /// By sender: its run, and its last batch. One that has timed out can arrive after its successor.
     batches: BTreeMap<PeerId, (u64, u64)>,
     ended: Vec<(u64, Vec<u8>)>,
@@ -113,15 +109,23 @@ impl Broadcasts {
             last_round: 0,
             behind: BTreeSet::new(),
             lost: BTreeSet::new(),
+            departures: Departures::default(),
+            tickets: BTreeMap::new(),
+            last_ticket: 0,
             batches: BTreeMap::new(),
             ended: Vec::new(),
         }
     }
 
-    /// Whether something has arrived.
+    /// Whether something has arrived, or is being answered.
     #[inline]
     pub(super) fn has_work(&self) -> bool {
-        !self.ended.is_empty() || !self.arrivals.0.borrow().is_empty()
+        !self.ended.is_empty() || !self.arrivals.0.borrow().is_empty() || !self.tickets.is_empty()
+    }
+
+    /// The nodes that have not been told that they missed messages of this core.
+    pub(super) const fn behind(&self) -> &BTreeSet<u64> {
+        &self.behind
     }
 
     /// The next broadcast of this core that has ended, with its answers.
@@ -139,22 +143,32 @@ impl Broadcasts {
         let Broadcast { id, scope, request } = broadcast;
         let is_delivery = matches!(scope, Scope::Delivery { .. });
         let number = self.open(Asker::Gateway { id, is_delivery }, scope, &request, gateway, service);
-        if let (Some(context), Scope::Subscribers | Scope::Delivery { .. }) = (service.groups(), scope) {
+        if let (Some(context), Scope::Cluster | Scope::Subscribers | Scope::Delivery { .. }) = (service.groups(), scope)
+        {
             self.call_nodes(context, (number, scope), &request, now);
         }
         self.settle(number);
     }
 
-    /// Handles what other nodes have sent.
-    pub(super) fn poll<D: Disk>(&mut self, gateway: &mut Gateway, service: &mut Service<D>) {
+    /// Handles what other nodes have sent, and the answers that the gateway has finished.
+    pub(super) fn poll<D: Disk>(&mut self, gateway: &mut Gateway, service: &mut Service<D>, now: Instant) {
+        while let Some((ticket, answer)) = gateway.next_answer() {
+            if let Some(asker) = self.tickets.remove(&ticket) {
+                self.hand_back(asker, answer, service);
+            }
+        }
         for arrival in self.arrivals.0.take() {
             match arrival {
-                Arrival::Request(from, payload, answer) => self.serve(from, payload, answer, gateway, service),
+                Arrival::Request(from, payload, answer) => self.serve((from, payload, answer), gateway, service, now),
                 Arrival::Answer(number, node, answer) => self.answered(number, node, answer.as_deref()),
-                Arrival::Liveness(node, Liveness::Up) => _ = self.lost.remove(&node),
+                Arrival::Liveness(node, Liveness::Up) => {
+                    self.departures.note(node, Liveness::Up, now);
+                    self.lost.remove(&node);
+                }
                 Arrival::Liveness(node, change) => {
-                    if self.lost.insert(node) {
-                        gateway.messages_missed();
+                    let has_departed = self.departures.note(node, change, now);
+                    if self.lost.insert(node) && !has_departed {
+                        gateway.node_lost();
                     }
                     if change == Liveness::Restarted {
                         self.lost.remove(&node);
@@ -174,6 +188,7 @@ impl Broadcasts {
         mail: BroadcastMail,
         gateway: &mut Gateway,
         service: &mut Service<D>,
+        now: Instant,
     ) {
         match mail {
             BroadcastMail::Request {
@@ -181,23 +196,53 @@ impl Broadcasts {
                 has_gap,
                 request,
             } => {
-                let mut answer = Vec::new();
-                execute(gateway, has_gap, &request, &mut answer);
-                service.post(from, MeshMessage::Broadcast(BroadcastMail::Answer { round, answer }));
-            }
-            BroadcastMail::Answer { round: number, answer } => {
-                if let Some(round) = self.rounds.get_mut(&number) {
-                    round.cores -= 1;
-                    round.answers.extend(answer);
+                if let Some(answer) = self.execute((from, round), has_gap, &request, gateway) {
+                    self.hand_back((from, round), answer, service);
                 }
-                self.settle(number);
             }
+            BroadcastMail::Answer { round, answer } => self.hand_back((self.core, round), answer, service),
+            BroadcastMail::Farewell { node, core, cores } => self.departures.add(PeerId { node, core }, cores, now),
         }
     }
 
+    /// Gives the gateway the request of a core's round. Returns its answer, unless that comes later.
+    fn execute(
+        &mut self,
+        asker: (CoreId, u64),
+        has_gap: bool,
+        request: &Bytes,
+        gateway: &mut Gateway,
+    ) -> Option<Vec<u8>> {
+        if has_gap {
+            gateway.messages_missed();
+        }
+        self.last_ticket += 1;
+        let answer = gateway.answer(self.last_ticket, request);
+        if answer.is_none() {
+            self.tickets.insert(self.last_ticket, asker);
+        }
+        answer
+    }
+
+    /// Takes one core's answer to the round that has asked for it.
+    fn hand_back<D: Disk>(&mut self, (core, number): (CoreId, u64), answer: Vec<u8>, service: &mut Service<D>) {
+        if core != self.core {
+            return service.post(
+                core,
+                MeshMessage::Broadcast(BroadcastMail::Answer { round: number, answer }),
+            );
+        }
+        if let Some(round) = self.rounds.get_mut(&number) {
+            round.cores -= 1;
+            round.answers.extend(answer);
+        }
+        self.settle(number);
+    }
+
     /// Has the nodes that are behind told so, once they can be reached.
-    pub(super) fn tick<D: Disk>(&mut self, gateway: &mut Gateway, context: &GroupContext<D>) {
+    pub(super) fn tick<D: Disk>(&mut self, gateway: &mut Gateway, context: &GroupContext<D>, now: Instant) {
         context.views.with(|view| {
+            self.departures.tick(|node| view.members.contains_key(&node), now);
             self.behind.retain(|node| view.members.contains_key(node));
             self.batches.retain(|from, _| view.members.contains_key(&from.node));
         });
@@ -220,11 +265,12 @@ impl Broadcasts {
         let mut round = Round {
             asker,
             answers: Vec::new(),
-            cores: 0,
+            cores: 1,
             nodes: Vec::new(),
         };
-        let is_asked =
-            |core: &CoreId| *core != self.core && (scope == Scope::Node || self.board.has_subscribers(*core));
+        let is_asked = |core: &CoreId| {
+            *core != self.core && (matches!(scope, Scope::Node | Scope::Cluster) || self.board.has_subscribers(*core))
+        };
         for core in (0..self.cores).filter(is_asked) {
             let mail = BroadcastMail::Request {
                 round: self.last_round,
@@ -234,7 +280,10 @@ impl Broadcasts {
             service.post(core, MeshMessage::Broadcast(mail));
             round.cores += 1;
         }
-        execute(gateway, has_gap, request, &mut round.answers);
+        if let Some(answer) = self.execute((self.core, self.last_round), has_gap, request, gateway) {
+            round.cores -= 1;
+            round.answers = answer;
+        }
         self.rounds.insert(self.last_round, round);
         self.last_round
     }
@@ -250,7 +299,12 @@ impl Broadcasts {
             Scope::Delivery { has_gap } => (number, has_gap),
             _ => (0, false),
         };
-        let may_call = context.agreement.get().format >= format::JOBS;
+        let may_call = context.agreement.get().format
+            >= if scope == Scope::Cluster {
+                format::QUEUES
+            } else {
+                format::JOBS
+            };
         let mut payloads: [Option<Bytes>; 2] = Default::default();
         let view = context.views.get();
         for (&node, member) in view.members.iter().filter(|(node, _)| **node != context.node) {
@@ -258,17 +312,14 @@ impl Broadcasts {
                 self.behind.extend((batch != 0).then_some(node));
                 continue;
             }
-            let has_missed = u8::from(batch != 0 && (self.behind.remove(&node) || has_gap));
-            let encode = || {
-                [
-                    &[has_missed][..],
-                    &self.run.to_le_bytes(),
-                    &batch.to_le_bytes(),
-                    request,
-                ]
-                .concat()
+            let envelope = Envelope {
+                has_missed: batch != 0 && (self.behind.remove(&node) || has_gap),
+                is_for_all_cores: scope == Scope::Cluster,
+                is_farewell: false,
+                run: self.run,
+                batch,
             };
-            let payload = payloads[usize::from(has_missed)].get_or_insert_with(|| encode().into());
+            let payload = payloads[usize::from(envelope.has_missed)].get_or_insert_with(|| envelope.wrap(request));
             let core = self.core % member.cores;
             let call = self
                 .peers
@@ -287,18 +338,27 @@ impl Broadcasts {
 
     fn serve<D: Disk>(
         &mut self,
-        from: PeerId,
-        mut payload: Bytes,
-        answer: Answer,
+        (from, mut payload, answer): (PeerId, Bytes, Answer),
         gateway: &mut Gateway,
         service: &mut Service<D>,
+        now: Instant,
     ) {
         // Dropping the answer refuses the request.
-        let (Ok(has_missed), Ok(run), Ok(batch)) =
-            (payload.try_get_u8(), payload.try_get_u64_le(), payload.try_get_u64_le())
-        else {
+        let Some(envelope @ Envelope { run, batch, .. }) = Envelope::take(&mut payload) else {
             return;
         };
+        if envelope.is_farewell
+            && let Ok(cores) = payload.try_get_u16_le()
+        {
+            self.departures.add(from, cores, now);
+            for other in (0..self.cores).filter(|other| *other != self.core) {
+                let PeerId { node, core } = from;
+                service.post(
+                    other,
+                    MeshMessage::Broadcast(BroadcastMail::Farewell { node, core, cores }),
+                );
+            }
+        }
         if batch != 0 {
             let last = self.batches.entry(from).or_insert((run, 0));
             if last.0 == run && last.1 >= batch {
@@ -306,8 +366,12 @@ impl Broadcasts {
             }
             *last = (run, batch);
         }
-        let scope = Scope::Delivery {
-            has_gap: has_missed == 1,
+        let scope = if envelope.is_for_all_cores && !envelope.has_missed {
+            Scope::Node
+        } else {
+            Scope::Delivery {
+                has_gap: envelope.has_missed,
+            }
         };
         let number = self.open(Asker::Peer(answer), scope, &payload, gateway, service);
         self.settle(number);
@@ -338,11 +402,4 @@ impl Broadcasts {
             }
         }
     }
-}
-
-fn execute(gateway: &mut Gateway, has_gap: bool, request: &[u8], answer: &mut Vec<u8>) {
-    if has_gap {
-        gateway.messages_missed();
-    }
-    gateway.answer(request, answer);
 }

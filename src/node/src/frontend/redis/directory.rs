@@ -64,6 +64,7 @@ impl Directory {
         let mut topology = Topology {
             others: BTreeMap::new(),
             leaders: map.shards.iter().map(|shard| shard.leader).collect(),
+            is_cut_off: false,
         };
         let Some(context) = groups.filter(|context| context.agreement.get().format >= format::JOBS) else {
             return Some(topology);
@@ -110,6 +111,7 @@ fn reachable(endpoints: &Endpoints, node: IpAddr) -> Option<Endpoints> {
     Some(Endpoints {
         standalone: Some(endpoints.standalone.clone()).filter(is_usable)?,
         cluster: endpoints.cluster.clone().filter(is_usable),
+        sentinel: endpoints.sentinel.clone().filter(is_usable),
     })
 }
 

@@ -1,6 +1,7 @@
-//! The watches behind keyspace notifications: one for each database that has subscribers on this core, at the node's own replicas.
+//! The watches behind keyspace notifications and client-side caching: for each database that this core's clients need, at the node's own
+//! replicas. A shard that is lost is reported to the gateway, and watched again once the node has a replica of it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
@@ -13,151 +14,152 @@ use crate::env::disk::Disk;
 use crate::service::{ClientId, Frontend, Intake, Service};
 use crate::types::origin::ChannelRef;
 
-/// For how long a watch outlasts the last demand for it, and for how long one that has failed is not tried again.
+/// For how long a watch outlasts the last demand for it, and the pause between attempts at the shards that it lacks.
 const LINGER: Duration = Duration::from_secs(1);
 
 /// How long a watch may take to start.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-struct Follower {
-    /// `None` once it has failed.
-    watch: Option<(ClientId, ChannelRef)>,
-    /// Its request, until the service has room for it.
+/// By shard: the last of its slots that can hold keys of a database.
+type LastSlots = BTreeMap<u16, u16>;
+
+/// One request for the changes of some shards.
+struct Stream {
+    client: ClientId,
+    channel: ChannelRef,
+    /// Until the service has room for it.
     request: Option<Frame>,
-    /// The slot of its database when it started, if that is unsharded.
-    home: Option<u16>,
-    /// The shards that have not reported their position.
-    starting: BTreeSet<u16>,
-    /// The last watched slot of each shard.
-    last_slots: BTreeMap<u16, u16>,
+    /// The shards that it has not lost: the last watched slot of each, and whether it has reported its position.
+    shards: BTreeMap<u16, (u16, bool)>,
     started_at: Instant,
+}
+
+struct Follower {
+    streams: Vec<Stream>,
     wanted_at: Instant,
+    attempted_at: Instant,
 }
 
 /// See the module.
-#[derive(Default)]
-pub(super) struct Feeds(BTreeMap<u8, Follower>);
+pub(super) struct Feeds {
+    node: u64,
+    followers: BTreeMap<u8, Follower>,
+}
 
 impl Feeds {
-    /// The state of a database's watch, which is started if there is none.
-    pub(super) fn want<D: Disk>(&mut self, database: u8, service: &mut Service<D>, now: Instant) -> Feed {
-        let follower = self
-            .0
-            .entry(database)
-            .or_insert_with(|| Follower::new(database, service, now));
-        let Some((_, channel)) = follower.watch else {
+    pub(super) const fn new(node: u64) -> Self {
+        Self {
+            node,
+            followers: BTreeMap::new(),
+        }
+    }
+
+    /// The state of a shard in a database's watch, which is started if there is none.
+    pub(super) fn want<D: Disk>(
+        &mut self,
+        (database, shard): (u8, u16),
+        service: &mut Service<D>,
+        now: Instant,
+    ) -> Feed {
+        let follower = self.followers.entry(database).or_insert_with(|| Follower {
+            streams: vec![Stream::new(database, &last_slots(database, service), service, now)],
+            wanted_at: now,
+            attempted_at: now,
+        });
+        follower.wanted_at = now;
+        let mut streams = follower.streams.iter_mut();
+        let Some(stream) = streams.find(|stream| stream.shards.contains_key(&shard)) else {
             return Feed::Unavailable;
         };
-        follower.wanted_at = now;
-        if service.has_room()
-            && let Intake::Open(mut submitter) = service.intake(channel)
-            && let Some(request) = follower.request.take()
-        {
-            submitter.submit(request, now);
-        }
-        if follower.starting.is_empty() {
+        stream.submit(service, now);
+        if stream.shards[&shard].1 {
             Feed::Ready
         } else {
             Feed::Starting
         }
     }
 
-    /// The database that a channel watches.
-    #[inline]
-    pub(super) fn database_of(&self, channel: ChannelRef) -> Option<u8> {
-        let is_its = |follower: &Follower| follower.watch.is_some_and(|(_, own)| own == channel);
-        self.0
-            .iter()
-            .find(|(_, follower)| is_its(follower))
-            .map(|(database, _)| *database)
-    }
-
-    /// Announces the changes in a channel's output. Returns `false` if some are missing.
-    pub(super) fn announce(&mut self, database: u8, mut output: &[u8], gateway: &mut Gateway) -> bool {
-        let Some(follower) = self.0.get_mut(&database) else {
-            return false;
-        };
-        while !output.is_empty() {
-            let reply = Reply::decode_first(&mut output).ok();
-            let Some(reply) = reply.filter(|reply| reply.meta.status() == Some(Status::Ok)) else {
-                return false;
-            };
-            for notice in Notice::decode_all(reply.body) {
-                match notice {
-                    Ok(notice) if follower.is_split_by(&notice) => return false,
-                    Ok(notice) if notice.kind == NoticeKind::Mark => _ = follower.starting.remove(&notice.shard),
-                    Ok(notice)
-                        if (notice.kind, notice.expires_at_ms) == (NoticeKind::Delete, Notice::BECAME_COLLECTION) => {}
-                    Ok(notice) if notice.kind.is_change() => gateway.notify(database, notice.kind, notice.key),
-                    _ => return false,
-                }
-            }
+    /// Gives the gateway the changes in a channel's output. Returns whether the channel is a watch's.
+    pub(super) fn announce(&mut self, channel: ChannelRef, output: &[u8], gateway: &mut Gateway) -> bool {
+        let found = self.streams().find(|(_, stream)| stream.channel == channel);
+        let Some((database, stream)) = found else { return false };
+        if stream.read(database, output, gateway).is_none() {
+            stream.lose(database, gateway, |_, _| true);
         }
         true
     }
 
-    /// Ends a database's watch, and closes its subscribers.
-    pub(super) fn fail<D: Disk>(&mut self, database: u8, gateway: &mut Gateway, service: &mut Service<D>) {
-        if let Some((client, channel)) = self.0.get_mut(&database).and_then(|follower| follower.watch.take()) {
-            service.close(channel);
-            service.disconnect(client);
-            gateway.notifications_missed(database);
-        }
-    }
-
     /// Ends the watch of a client that the service wants closed.
     pub(super) fn close<D: Disk>(&mut self, client: ClientId, gateway: &mut Gateway, service: &mut Service<D>) {
-        let is_its = |follower: &Follower| follower.watch.is_some_and(|(own, _)| own == client);
-        if let Some((&database, _)) = self.0.iter().find(|(_, follower)| is_its(follower)) {
-            self.fail(database, gateway, service);
+        for (database, stream) in self.streams().filter(|(_, stream)| stream.client == client) {
+            stream.lose(database, gateway, |_, _| true);
+        }
+        for follower in self.followers.values_mut() {
+            follower.end_empty_streams(service);
         }
     }
 
-    /// Ends the watches that nobody wants, that do not start, or whose database has moved.
-    pub(super) fn tick<D: Disk>(&mut self, gateway: &mut Gateway, service: &mut Service<D>, now: Instant) {
-        if self.0.is_empty() {
-            return;
-        }
-        let (wanted, mut ended) = (gateway.notified_databases(), Vec::new());
-        for (&database, follower) in &mut self.0 {
-            if wanted >> database & 1 == 1 && follower.watch.is_some() {
-                follower.wanted_at = now;
+    /// Gives up the shards that nobody wants, that do not start, or whose slots have changed, and takes on those that are missing.
+    pub(super) fn tick<D: Disk>(
+        &mut self,
+        gateway: &mut Gateway,
+        service: &mut Service<D>,
+        now: Instant,
+        is_stopping: bool,
+    ) {
+        self.followers.retain(|&database, follower| {
+            let is_wanted = follower.wanted_at + LINGER > now && !is_stopping;
+            let mut wanted = if is_wanted {
+                last_slots(database, service)
+            } else {
+                LastSlots::new()
+            };
+            for stream in &mut follower.streams {
+                let is_late = stream.started_at + TIMEOUT <= now;
+                stream.lose(database, gateway, |shard, (last, is_ready)| {
+                    wanted.get(&shard) != Some(&last) || (is_late && !is_ready)
+                });
+                wanted.retain(|shard, _| !stream.shards.contains_key(shard));
+                stream.submit(service, now);
             }
-            let is_late = !follower.starting.is_empty() && follower.started_at + TIMEOUT <= now;
-            let has_moved = follower.home != service.routing().placement.home(database);
-            ended.extend((is_late || has_moved || follower.wanted_at + LINGER <= now).then_some(database));
-        }
-        for database in ended {
-            self.fail(database, gateway, service);
-        }
-        self.0.retain(|_, follower| follower.wanted_at + LINGER > now);
+            follower.end_empty_streams(service);
+            wanted.retain(|shard, _| {
+                let replicas = service
+                    .map()
+                    .shards
+                    .get(usize::from(*shard))
+                    .map_or(&[][..], |shard| &shard.replicas);
+                replicas.iter().any(|replica| replica.node == self.node)
+            });
+            if !wanted.is_empty() && follower.attempted_at + LINGER <= now {
+                follower.attempted_at = now;
+                follower.streams.push(Stream::new(database, &wanted, service, now));
+            }
+            is_wanted
+        });
+    }
+
+    fn streams(&mut self) -> impl Iterator<Item = (u8, &mut Stream)> {
+        let followers = self.followers.iter_mut();
+        followers.flat_map(|(&database, follower)| follower.streams.iter_mut().map(move |stream| (database, stream)))
     }
 }
 
 impl Follower {
-    /// Whether a mark says that watched slots have gone to a new shard.
-    fn is_split_by(&self, notice: &Notice<'_>) -> bool {
-        let last = self.last_slots.get(&notice.shard).copied().unwrap_or(0);
-        notice.kind == NoticeKind::Mark && (1..=u64::from(last)).contains(&notice.expires_at_ms)
+    fn end_empty_streams<D: Disk>(&mut self, service: &mut Service<D>) {
+        for stream in self.streams.extract_if(.., |stream| stream.shards.is_empty()) {
+            service.close(stream.channel);
+            service.disconnect(stream.client);
+        }
     }
+}
 
-    fn new<D: Disk>(database: u8, service: &mut Service<D>, now: Instant) -> Self {
-        let (home, map) = (service.routing().placement.home(database), service.map());
-        let shards: BTreeSet<u16> = match home {
-            Some(slot) => {
-                let ranges = map
-                    .ranges
-                    .iter()
-                    .filter(|range| (range.first..=range.last).contains(&slot));
-                ranges.map(|range| range.shard).collect()
-            }
-            None => (0..map.shards.len() as u16).collect(),
-        };
-        let ranges = map.ranges.iter();
-        let last_slots = ranges.map(|range| (range.shard, home.unwrap_or(range.last))).collect();
-        let places = shards.iter().map(|&shard| Place {
+impl Stream {
+    fn new<D: Disk>(database: u8, shards: &LastSlots, service: &mut Service<D>, now: Instant) -> Self {
+        let map = service.map();
+        let places = shards.keys().map(|&shard| Place {
             shard,
-            epoch: map.shards[usize::from(shard)].epoch,
+            epoch: map.shards.get(usize::from(shard)).map_or(0, |shard| shard.epoch),
             after: 0,
         });
         let (mut buffer, mut bytes) = (BytesMut::new(), BytesMut::new());
@@ -181,13 +183,60 @@ impl Follower {
         decoder.feed(bytes.freeze());
         let client = service.connect_notifier();
         Self {
-            watch: Some((client, service.open(client, Frontend::Redis))),
+            client,
+            channel: service.open(client, Frontend::Redis),
             request: decoder.next_frame().expect("invariant: it was encoded here"),
-            home,
-            last_slots,
-            starting: shards,
+            shards: shards.iter().map(|(shard, last)| (*shard, (*last, false))).collect(),
             started_at: now,
-            wanted_at: now,
         }
     }
+
+    fn submit<D: Disk>(&mut self, service: &mut Service<D>, now: Instant) {
+        if self.request.is_some()
+            && service.has_room()
+            && let Intake::Open(mut submitter) = service.intake(self.channel)
+            && let Some(request) = self.request.take()
+        {
+            submitter.submit(request, now);
+        }
+    }
+
+    /// Passes on the notices in some output. `None`: the watch has failed.
+    fn read(&mut self, database: u8, mut output: &[u8], gateway: &mut Gateway) -> Option<()> {
+        while !output.is_empty() {
+            let reply = Reply::decode_first(&mut output).ok();
+            let reply = reply.filter(|reply| reply.meta.status() == Some(Status::Ok))?;
+            for notice in Notice::decode_all(reply.body) {
+                let notice = notice.ok()?;
+                let Some((last, is_ready)) = self.shards.get_mut(&notice.shard) else {
+                    continue;
+                };
+                // A mark names the end of the slots of a shard that was split.
+                let has_shrunk = !notice.kind.is_change() && (1..=u64::from(*last)).contains(&notice.expires_at_ms);
+                if has_shrunk || notice.kind == NoticeKind::Gone {
+                    self.lose(database, gateway, |shard, _| shard == notice.shard);
+                    continue;
+                }
+                if std::mem::replace(is_ready, true) && notice.kind == NoticeKind::Compacted {
+                    gateway.changes_missed(database, notice.shard);
+                }
+                gateway.notify(database, &notice);
+            }
+        }
+        Some(())
+    }
+
+    fn lose(&mut self, database: u8, gateway: &mut Gateway, is_lost: impl Fn(u16, (u16, bool)) -> bool) {
+        for (shard, (_, was_ready)) in self.shards.extract_if(.., |shard, state| is_lost(*shard, *state)) {
+            if was_ready {
+                gateway.changes_missed(database, shard);
+            }
+        }
+    }
+}
+
+fn last_slots<D: Disk>(database: u8, service: &Service<D>) -> LastSlots {
+    let (home, ranges) = (service.routing().placement.home(database), service.ranges().iter());
+    let ranges = ranges.filter(|range| home.is_none_or(|slot| (range.first..=range.last).contains(&slot)));
+    ranges.map(|range| (range.shard, home.unwrap_or(range.last))).collect()
 }

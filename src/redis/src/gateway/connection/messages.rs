@@ -3,17 +3,19 @@
 //! A publication leaves when every earlier command is answered or has left as one. So messages keep their order, and follow the writes
 //! that came before them. Its entry is answered when the messages have been delivered.
 
+use std::ops::Range;
 use std::rc::Rc;
 
 use generation_proto::Reply;
 
 use super::{Connection, Phase};
 use crate::gateway::backlog::{Backlog, Chunk, Held};
+use crate::gateway::barrier::Barrier;
 use crate::gateway::calls::Ending;
 use crate::gateway::chain::{self, Fate};
-use crate::gateway::outbox::Publication;
+use crate::gateway::outbox::{COUNT, Publication, Scope, Waiting};
 use crate::gateway::pipeline::{Entry, State};
-use crate::gateway::registry::Match;
+use crate::gateway::registry::{Match, Offer, Source};
 use crate::gateway::shared::Shared;
 use crate::job::program::UnitResult;
 use crate::message::Message;
@@ -36,46 +38,59 @@ impl Connection {
         self.backlog.as_ref().map_or(0, |backlog| backlog.len())
     }
 
+    /// The entries that an invalidation has to follow. `None` while the output ends within a reply, or not all requests are entries.
+    pub(in crate::gateway) fn unanswered(&self) -> Option<Range<u64>> {
+        (!self.is_amid_reply() && !matches!(self.client.barrier, Barrier::Gather(_))).then(|| self.pipeline.seqs())
+    }
+
     /// Adds a message to the output. If more than `limit` bytes are unsent, it ends the connection instead and returns `false`.
     #[inline]
-    pub(in crate::gateway) fn deliver(&mut self, message: [&Rc<Chunk>; 2], limit: usize, held: &Held) -> bool {
-        let [head, body] = message.map(|chunk| &chunk.bytes[..]);
-        if self.pipeline.len() > 0 && self.is_amid_reply() {
-            return self.park([head, body].concat(), limit);
+    pub(in crate::gateway) fn deliver(&mut self, message: &[&Rc<Chunk>], limit: usize, held: &Held) -> bool {
+        if self.pipeline.len() > 0 && self.has_reply_first() {
+            return self.park(message.iter().flat_map(|chunk| &chunk.bytes).copied().collect(), limit);
         }
-        if self.backlog.is_none() && self.pipeline.output.len() + head.len() + body.len() <= COPIED_BYTES {
-            self.pipeline.output.extend_from_slice(head);
-            self.pipeline.output.extend_from_slice(body);
-            return true;
-        }
-        if self.unsent() > limit {
+        self.pipeline.drop_muted();
+        let len: usize = message.iter().map(|chunk| chunk.bytes.len()).sum();
+        if self.backlog.is_none() && self.pipeline.output.len() + len <= COPIED_BYTES {
+            for chunk in message {
+                self.pipeline.output.extend_from_slice(&chunk.bytes);
+            }
+        } else if self.unsent() > limit {
             self.abort();
             return false;
+        } else {
+            let backlog: &mut Backlog = self.backlog.get_or_insert_default();
+            if !self.pipeline.output.is_empty() {
+                backlog.push(Chunk::new(std::mem::take(&mut self.pipeline.output), held));
+            }
+            for chunk in message {
+                backlog.push(Rc::clone(chunk));
+            }
         }
-        let backlog: &mut Backlog = self.backlog.get_or_insert_default();
-        if !self.pipeline.output.is_empty() {
-            backlog.push(Chunk::new(std::mem::take(&mut self.pipeline.output), held));
-        }
-        for chunk in message {
-            backlog.push(Rc::clone(chunk));
-        }
+        self.pipeline.keep_output();
         true
     }
 
-    /// Whether the output ends within a reply, or earlier messages wait because it did.
     fn is_amid_reply(&self) -> bool {
-        let first = self.pipeline.seqs().start;
-        let state = self.pipeline.get(first).map(|entry| &entry.state);
-        self.client.subscriptions.has_parked(&self.pipeline)
-            || matches!(state, Some(State::Parts(parts)) if parts.has_begun)
+        let state = self.pipeline.get(self.pipeline.seqs().start).map(|entry| &entry.state);
+        matches!(state, Some(State::Parts(parts)) if parts.has_begun)
+    }
+
+    /// Whether a message has to wait: for the end of a reply, for the reply to the command that may have published it, or for earlier
+    /// messages that do.
+    fn has_reply_first(&self) -> bool {
+        let (client, pipeline) = (&self.client, &self.pipeline);
+        !pipeline.is_muted()
+            && (self.is_amid_reply()
+                || client.publications.are_under_way(pipeline)
+                || client.subscriptions.has_parked(pipeline))
     }
 
     /// Queues a message behind the replies that are due.
     #[cold]
     fn park(&mut self, message: Vec<u8>, limit: usize) -> bool {
         let waiting = self.pipeline.reply_bytes() - self.pipeline.output.len();
-        // A block that selects a database must stay the last entry.
-        if waiting + self.pipeline.len() * size_of::<Entry>() > limit || self.client.transaction.is_selecting() {
+        if waiting + self.pipeline.len() * size_of::<Entry>() > limit {
             self.abort();
             return false;
         }
@@ -89,7 +104,12 @@ impl Connection {
         let is_ready = self.is_open() && self.is_idle() && !self.client.is_busy() && self.unsent() == 0;
         let masters = self.client.subscriptions.masters().filter(|_| is_ready);
         for (channel, text) in masters.map_or_else(Vec::new, |masters| masters.catch_up(shared)) {
-            let matching = shared.registry.matching(channel.as_bytes(), false);
+            let offer = Offer {
+                database: 0,
+                channel: channel.as_bytes(),
+                source: Source::Sentinel,
+            };
+            let matching = shared.registry.matching(offer, &mut 0).into_iter();
             for (found, _) in matching.filter(|(_, audience)| audience.members.contains_key(&self.client.id)) {
                 let mut parts = match found {
                     Match::Channel => vec![Value::bulk("message")],
@@ -97,23 +117,54 @@ impl Connection {
                     Match::Unknown => continue,
                 };
                 parts.extend([channel, &text].map(Value::bulk));
-                self.pipeline.push_reply(&Value::Push(parts));
+                self.pipeline.push_message(&Value::Push(parts));
             }
         }
         is_ready && self.unsent() > 0
     }
 
-    /// Takes the result of a committed block or script that has published.
-    pub(super) fn hold_messages(&mut self, seq: u64, reply: &[u8], messages: &[u8]) {
-        self.pipeline.charge(seq, (reply.len() + messages.len()) as u32);
-        let publication = Publication {
-            connection: self.client.id,
-            seq,
-            messages: messages.to_vec(),
-            count: Message::decode_all(messages).count(),
-            reply: Some(reply.to_vec()),
-        };
-        self.client.publications.add(publication);
+    /// Takes the result of a committed block or script. Returns whether it has messages among its records, and so waits for their delivery.
+    pub(super) fn hold_messages(&mut self, seq: u64, reply: &[u8], records: &[u8]) -> bool {
+        let mut messages = Vec::new();
+        let count = Message::decode_all(records)
+            .inspect(|message| message.encode(&mut messages))
+            .count();
+        if count > 0 {
+            self.pipeline.charge(seq, (reply.len() + messages.len()) as u32);
+            let (connection, reply) = (self.client.id, Some(reply.to_vec()));
+            self.client.publications.add(Publication {
+                connection,
+                seq,
+                messages,
+                count,
+                reply,
+            });
+        }
+        count > 0
+    }
+
+    /// Has the subscribers of some channels counted, for an entry whose script needs that.
+    pub(super) fn ask_for_counts(&mut self, seq: u64, channels: &[u8], shared: &mut Shared) {
+        self.pending += 1;
+        let waiting = Waiting::Counts(self.client.id, seq, channels.to_vec());
+        shared
+            .outbox
+            .ask(Scope::Subscribers, [&[COUNT], channels].concat(), waiting);
+    }
+
+    /// Sends that entry again.
+    pub(in crate::gateway) fn resume_with_counts(&mut self, seq: u64, counts: Vec<u8>, shared: &mut Shared) {
+        self.pending -= 1;
+        if let Some(State::Chained(mut held)) = self.pipeline.begin(seq)
+            && let Some(entry) = self.pipeline.get_mut(seq)
+        {
+            if let State::HeldJob(unit) = &mut *held {
+                // A script that chooses its channels by their counts needs the earlier ones too.
+                unit.counts.splice(..0, counts);
+            }
+            entry.state = *held;
+            self.start(seq, shared);
+        }
     }
 
     /// Keeps the messages of a chain that nobody is answered for any more. Returns `false` if some are not known.
@@ -122,7 +173,7 @@ impl Connection {
         let mut is_whole = true;
         for fate in chain::fates(reply).take(count).filter(|_| *ending == Ending::Executed) {
             match fate {
-                Fate::Result(UnitResult::Published { messages, .. }) => self.hold_messages(first, &[], messages),
+                Fate::Result(UnitResult::Published { messages, .. }) => _ = self.hold_messages(first, &[], messages),
                 Fate::Forgotten => is_whole = false,
                 _ => {}
             }

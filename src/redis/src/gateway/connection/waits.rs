@@ -5,6 +5,7 @@ use generation_proto::{Frame, Reply};
 use super::{Connection, MAX_RESENDS, Phase};
 use crate::gateway::barrier::Barrier;
 use crate::gateway::calls::{Ending, Owner, Target};
+use crate::gateway::clients::Interruption;
 use crate::gateway::parts::Parts;
 use crate::gateway::pipeline::State;
 use crate::gateway::shared::Shared;
@@ -81,6 +82,12 @@ impl Connection {
         } else if is_gone && blocked.is_waiting() {
             self.unblock(shared);
             self.halt();
+        } else if let Some(how) = self.client.interruption.filter(|_| blocked.is_waiting()) {
+            self.unblock(shared);
+            self.pipeline.push_reply(&match how {
+                Interruption::Timeout => Value::NilArray,
+                Interruption::Error => Error::new("UNBLOCKED client unblocked via CLIENT UNBLOCK").into(),
+            });
         }
         self.start_from(first, shared);
     }
@@ -88,7 +95,7 @@ impl Connection {
     pub(super) fn unblock(&mut self, shared: &mut Shared) {
         if let Barrier::Blocked(blocked) = &self.client.barrier {
             blocked.leave(shared);
-            self.client.barrier = Barrier::None;
+            (self.client.barrier, self.client.interruption) = (Barrier::None, None);
             self.pipeline.is_gathering = false;
         }
     }

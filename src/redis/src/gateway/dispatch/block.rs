@@ -94,6 +94,10 @@ impl Block {
         self.bytes
     }
 
+    pub(super) fn commands(&self) -> &[Stored] {
+        &self.commands
+    }
+
     pub(super) const fn len(&self) -> usize {
         self.commands.len()
     }
@@ -194,7 +198,7 @@ impl Dispatcher<'_> {
             let added = self.pipeline.get(entries).map(|entry| &entry.state);
             if matches!(added, Some(State::Held(_) | State::HeldJob(_))) {
                 // A block that is aborted selects nothing.
-                self.client.transaction.begin_selecting(database);
+                self.client.transaction.begin_selecting(entries, database);
                 self.client.awaits_idle = true;
             } else {
                 self.client.database = database;

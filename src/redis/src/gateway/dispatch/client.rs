@@ -4,29 +4,47 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Instant;
 
+use super::modes::Modes;
 use super::transaction::Transaction;
 use crate::command::Command;
+use crate::config::Config;
 use crate::gateway::barrier::Barrier;
 use crate::gateway::calls::ConnectionId;
+use crate::gateway::clients::Interruption;
 use crate::gateway::subscriber::{Publications, Subscriptions};
+use crate::topology::Port;
+
+/// Places in a client's labels.
+pub(super) const NAME: usize = 0;
+pub(super) const LIBRARY: usize = 1;
+pub(super) const LIBRARY_VERSION: usize = 2;
+
+/// What a node calls itself to a client. Some libraries check it, and only the user name can tell their connections apart.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Role {
+    Master,
+    Replica,
+    Sentinel,
+}
 
 /// See the module.
 #[derive(Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(in crate::gateway) struct Client {
     pub(in crate::gateway) id: ConnectionId,
-    /// Its id in replies, which is unique on the node.
+    /// Its id in replies, which is unique in the cluster.
     pub(in crate::gateway) number: u64,
     pub(in crate::gateway) remote: SocketAddr,
     pub(in crate::gateway) since: Instant,
-    /// It is connected to the Redis Cluster port.
-    pub(in crate::gateway) is_cluster: bool,
+    pub(in crate::gateway) modes: Modes,
     pub(in crate::gateway) identity: Option<Rc<str>>,
     pub(in crate::gateway) anonymous_since: Instant,
     pub(in crate::gateway) subscriptions: Subscriptions,
     pub(in crate::gateway) publications: Publications,
     pub(in crate::gateway) transaction: Transaction,
     pub(in crate::gateway) barrier: Barrier,
+    /// `CLIENT UNBLOCK` has asked to end its barrier, which it does once no attempt is in flight.
+    pub(in crate::gateway) interruption: Option<Interruption>,
     pub(in crate::gateway) database: u8,
     /// The command that is being timed, the end of its entries, and its start.
     pub(in crate::gateway) timed: Option<(Command, u64, Instant)>,
@@ -43,8 +61,8 @@ pub(in crate::gateway) struct Client {
     pub(super) awaits_placement_since: Option<Instant>,
     /// It has sent `READONLY`, so its reads are not redirected.
     pub(super) reads_anywhere: bool,
-    /// It has authenticated under the user name `sentinel`.
-    pub(super) is_sentinel: bool,
+    /// The one that its user name asks for.
+    pub(super) asked_role: Role,
     pub(super) last_command: Option<Command>,
     /// What `CLIENT SETNAME` and `CLIENT SETINFO` set: its name, and its library's name and version.
     pub(super) labels: [String; 3],
@@ -57,13 +75,14 @@ impl Client {
             number,
             remote,
             since: now,
-            is_cluster: false,
+            modes: Modes::new(),
             identity: None,
             anonymous_since: now,
             subscriptions: Subscriptions::default(),
             publications: Publications::default(),
             transaction: Transaction::default(),
             barrier: Barrier::None,
+            interruption: None,
             database: 0,
             timed: None,
             has_asked: false,
@@ -72,10 +91,33 @@ impl Client {
             is_throttled: false,
             awaits_placement_since: None,
             reads_anywhere: false,
-            is_sentinel: false,
+            asked_role: Role::Master,
             last_command: None,
             labels: Default::default(),
         }
+    }
+
+    /// Whether it is connected to the Redis Cluster port.
+    #[inline]
+    pub(in crate::gateway) const fn is_cluster(&self) -> bool {
+        matches!(self.modes.port(), Port::Cluster)
+    }
+
+    /// Whether it has authenticated, or need not.
+    pub(in crate::gateway) fn is_admitted(&self, config: &Config) -> bool {
+        self.identity.is_some() || (self.modes.port() == Port::Sentinel && !config.sentinel_auth)
+    }
+
+    pub(super) fn role(&self) -> Role {
+        if self.modes.port() == Port::Sentinel {
+            Role::Sentinel
+        } else {
+            self.asked_role
+        }
+    }
+
+    pub(super) fn library(&self) -> &str {
+        &self.labels[LIBRARY]
     }
 
     /// Whether a barrier is running.
@@ -87,6 +129,6 @@ impl Client {
     /// The memory that it holds, in bytes.
     #[inline]
     pub(in crate::gateway) fn size(&self) -> usize {
-        self.transaction.size() + self.barrier.size() + self.subscriptions.size()
+        self.transaction.size() + self.barrier.size() + self.subscriptions.size() + self.modes.tracked_bytes()
     }
 }

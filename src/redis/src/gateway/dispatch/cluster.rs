@@ -10,9 +10,11 @@ use generation_proto::limits::SLOTS;
 use generation_proto::slot::slot_of;
 
 use super::{Dispatcher, Progress, only_slot};
-use crate::command::{Command, Kind, Word};
+use crate::command::{Command, Kind, Word, integer};
+use crate::gateway::barrier::Barrier;
 use crate::gateway::discovery::run_id;
 use crate::gateway::shared::Shared;
+use crate::gateway::tasks::Task;
 use crate::parser::Args;
 use crate::topology::Endpoint;
 use crate::value::{Error, PAGE, Value};
@@ -28,7 +30,7 @@ struct Master<'a> {
 impl Dispatcher<'_> {
     /// `CLUSTER`, and the commands that only cluster clients send.
     pub(super) fn cluster(&mut self, command: Command, args: Args<'_>) -> Result<Progress, Error> {
-        if !self.client.is_cluster && matches!(command, Command::Cluster | Command::Asking) {
+        if !self.client.is_cluster() && matches!(command, Command::Cluster | Command::Asking) {
             self.shared.counters.unsupported += 1;
             return Err(format!(
                 "ERR This instance has cluster support disabled. Any node serves any key on this port, and cluster clients use \
@@ -44,6 +46,9 @@ impl Dispatcher<'_> {
         }
         if self.awaits_topology() {
             return Ok(Progress::Postponed);
+        }
+        if matches!(Word::new(args.at(1)).as_str(), "countkeysinslot" | "getkeysinslot") {
+            return self.keys_in_slot(args);
         }
         let (is_cut_off, own) = (self.host.is_cut_off(), self.shared.node.id);
         let masters = || masters(self.client.database, self.shared);
@@ -61,6 +66,30 @@ impl Dispatcher<'_> {
             _ => return Err(Error::subcommand(args.at(1))),
         };
         Ok(self.reply(&value))
+    }
+
+    /// `CLUSTER COUNTKEYSINSLOT` and `GETKEYSINSLOT`. No index has a slot's keys, so they read all keys of its shard.
+    fn keys_in_slot(&mut self, args: Args<'_>) -> Result<Progress, Error> {
+        let name = Word::new(args.at(1));
+        let is_count = name.as_str() == "countkeysinslot";
+        if args.len() != if is_count { 3 } else { 4 } {
+            return Err(Error::arity(&format!("cluster|{}", name.as_str())));
+        }
+        let slot = u16::try_from(integer(args.at(2))?).ok().filter(|slot| *slot < SLOTS);
+        let most = args.get(3).map(integer).transpose()?.map(usize::try_from).transpose();
+        let (Some(slot), Ok(most)) = (slot, most) else {
+            return Err(Error::new(if is_count {
+                "ERR Invalid slot"
+            } else {
+                "ERR Invalid slot or number of keys"
+            }));
+        };
+        if !self.is_idle {
+            return Ok(Progress::Postponed);
+        }
+        let task = Task::of_slot(slot, most, self.client.database, self.shared)?;
+        self.client.barrier = Barrier::Task(Box::new(task));
+        Ok(Progress::Taken)
     }
 
     /// Redirects a cluster client's command, if another node leads its slot.

@@ -3,20 +3,18 @@
 use std::time::Duration;
 
 use super::Dispatcher;
+use super::client::{LIBRARY, LIBRARY_VERSION, NAME, Role};
+use super::modes::Replies;
 use crate::command::Word;
 use crate::gateway::CROWDED;
 use crate::gateway::info::{REDIS_VERSION, mode};
 use crate::number::parse_i64;
 use crate::parser::Args;
+use crate::topology::Port;
 use crate::value::{Error, Protocol, Value, shown};
 
 /// The longest name of a client or its library, in bytes.
 const MAX_LABEL_BYTES: usize = 256;
-
-/// Places in a client's labels.
-const NAME: usize = 0;
-const LIBRARY: usize = 1;
-const LIBRARY_VERSION: usize = 2;
 
 pub(super) fn hello(cx: &mut Dispatcher<'_>, args: Args<'_>) -> Result<Value<'static>, Error> {
     let protocol = match args.get(1).map(parse_i64) {
@@ -39,7 +37,7 @@ pub(super) fn hello(cx: &mut Dispatcher<'_>, args: Args<'_>) -> Result<Value<'st
     if let Some((user, token)) = credentials {
         authenticate(cx, user, token)?;
     }
-    if cx.client.identity.is_none() {
+    if !cx.client.is_admitted(&cx.shared.config) {
         return Err(Error::new(
             "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> \
              option can be used to authenticate the client and select the RESP protocol version at the same time",
@@ -49,13 +47,22 @@ pub(super) fn hello(cx: &mut Dispatcher<'_>, args: Args<'_>) -> Result<Value<'st
         cx.client.labels[NAME] = name;
     }
     cx.pipeline.protocol = protocol;
+    let mode = match cx.client.modes.port() {
+        Port::Sentinel => "sentinel",
+        port => mode(port == Port::Cluster),
+    };
+    let role = if cx.client.role() == Role::Replica {
+        "replica"
+    } else {
+        "master"
+    };
     let fields = [
         ("server", Value::bulk("redis")),
         ("version", Value::bulk(REDIS_VERSION)),
         ("proto", Value::Integer(protocol as i64)),
         ("id", Value::count(cx.client.number)),
-        ("mode", Value::bulk(mode(cx.client.is_cluster))),
-        ("role", Value::bulk("master")),
+        ("mode", Value::bulk(mode)),
+        ("role", Value::bulk(role)),
         ("modules", Value::Array(Vec::new())),
     ];
     Ok(Value::Map(
@@ -66,7 +73,7 @@ pub(super) fn hello(cx: &mut Dispatcher<'_>, args: Args<'_>) -> Result<Value<'st
     ))
 }
 
-/// The password is a token. It says who the client is, so the user name changes only the reply to `ROLE`.
+/// The password is a token. It says who the client is, so the user name changes only the role that the node reports.
 pub(super) fn auth(cx: &mut Dispatcher<'_>, args: Args<'_>) -> Result<Value<'static>, Error> {
     if args.len() > 3 {
         return Err(Error::SYNTAX);
@@ -84,7 +91,9 @@ pub(super) fn reset(cx: &mut Dispatcher<'_>) -> Value<'static> {
     (cx.client.database, cx.pipeline.protocol) = (0, Protocol::Resp2);
     cx.client.labels[NAME].clear();
     cx.client.reads_anywhere = false;
-    cx.client.is_sentinel = false;
+    cx.client.asked_role = Role::Master;
+    cx.set_replies(Replies::All);
+    cx.stop_tracking();
     cx.forget_subscriptions();
     Value::status("RESET")
 }
@@ -101,13 +110,27 @@ pub(super) fn client(cx: &mut Dispatcher<'_>, args: Args<'_>) -> Result<Value<'s
             "lib-ver" => client.labels[LIBRARY_VERSION] = label("lib-ver", args.at(3))?,
             _ => return Err(format!("ERR Unrecognized option '{}'", shown(args.at(2))).into()),
         },
-        // `LIST` comes here only from a block, which cannot wait for the other cores.
+        // `LIST` comes here only from a block, which cannot wait for the other cores, and from the Sentinel's port.
         ("info" | "list", 2) => {
             let line = client.describe(cx.pipeline.protocol, Duration::ZERO, [0; 2], cx.shared);
             return Ok(Value::Verbatim(line));
         }
-        ("kill", _) => return Err(Error::new("ERR CLIENT KILL is not allowed inside a transaction")),
-        (name @ ("id" | "getname" | "setname" | "setinfo" | "info" | "list"), _) => {
+        ("caching", 3) => return cx.choose_caching(args.at(2)),
+        ("getredir", 2) => return Ok(cx.redirect_target()),
+        ("trackinginfo", 2) => return Ok(cx.describe_tracking()),
+        (name @ ("kill" | "unblock" | "tracking" | "reply"), _) => {
+            let place = if client.modes.port() == Port::Sentinel {
+                "on the Sentinel's port"
+            } else {
+                "inside a transaction"
+            };
+            return Err(format!("ERR CLIENT {} is not allowed {place}", name.to_uppercase()).into());
+        }
+        (
+            name @ ("caching" | "getredir" | "trackinginfo" | "id" | "getname" | "setname" | "setinfo" | "info"
+            | "list"),
+            _,
+        ) => {
             return Err(Error::arity(&format!("client|{name}")));
         }
         _ => return Err(Error::subcommand(args.at(1))),
@@ -125,7 +148,11 @@ fn authenticate(cx: &mut Dispatcher<'_>, user: &[u8], token: &[u8]) -> Result<()
         _ => format!("WRONGPASS invalid username-password pair or user is disabled: {reason}"),
     })?;
     cx.client.identity = Some(identity.into());
-    cx.client.is_sentinel = user == b"sentinel";
+    cx.client.asked_role = match user {
+        b"sentinel" => Role::Sentinel,
+        b"replica" => Role::Replica,
+        _ => Role::Master,
+    };
     Ok(())
 }
 

@@ -6,22 +6,27 @@
 use generation_proto::glob::Glob;
 use generation_proto::keyspace::databases_in;
 
+use super::client::Role;
 use super::{CUT_OFF, Dispatcher, Progress};
 use crate::command::{Command, Word};
+use crate::gateway::coverage::Coverage;
 use crate::gateway::events::Masters;
-use crate::gateway::outbox::{LOOK_UP, MATCH, Publication, Question, Scope, Waiting};
-use crate::gateway::pipeline::{Class, Entry, NO_SLOT, State};
+use crate::gateway::outbox::{LOOK_UP, MATCH, MATCH_WITHIN, Publication, Question, Scope, Waiting};
 use crate::gateway::registry::{Reach, Topic};
-use crate::gateway::render::Render;
 use crate::gateway::shared::{Feed, Leaders};
+use crate::gateway::tracking;
 use crate::job::program::put_string;
 use crate::message::{Message, check_channel, is_sentinel_channel, is_sentinel_pattern};
 use crate::notifications;
 use crate::parser::Args;
-use crate::value::{Error, PAGE, Protocol, Value, shown};
+use crate::topology::Port;
+use crate::value::{Error, Protocol, Value, shown};
 
 /// Channels of one `PUBSUB NUMSUB`.
 const MAX_LOOKED_UP: usize = 4_096;
+
+/// Subscriptions of each kind that a client of the Sentinel's port may have.
+const MAX_OF_SENTINEL: usize = 64;
 
 const UPGRADING: Error =
     Error::new("TRYAGAIN The command was not executed: messages are published once every node runs this release");
@@ -44,7 +49,7 @@ impl Dispatcher<'_> {
         }
         let mut messages = Vec::with_capacity(len + 16);
         message.encode(&mut messages);
-        let seq = self.open_entry(len);
+        let seq = self.pipeline.reserve(len);
         self.client.publications.add(Publication {
             connection: id,
             seq,
@@ -79,6 +84,9 @@ impl Dispatcher<'_> {
     /// Answers a command that may have changed the identity. A subscriber that has lost a permission by it is closed.
     pub(super) fn reply_as_new_identity(&mut self, value: &Value<'_>) -> Progress {
         self.reply(value);
+        if !self.may_keep_tracking() {
+            return Progress::Quit;
+        }
         let Some(own) = self.shared.registry.subscribers().get(&self.client.id) else {
             return Progress::Taken;
         };
@@ -89,8 +97,15 @@ impl Dispatcher<'_> {
         let held: Vec<_> = Topic::ALL.into_iter().flat_map(of_topic).collect();
         let is_allowed = held.into_iter().all(|(topic, name, before)| {
             let reach = self.reach(topic, &name);
-            reach.is_ok_and(|reach| reach.union(before) == reach)
+            reach.is_ok_and(|reach| {
+                let reach = Reach {
+                    partial: reach.partial | reach.messages,
+                    ..reach
+                };
+                reach.union(before) == reach
+            })
         });
+        self.note_subscriptions();
         if is_allowed { Progress::Taken } else { Progress::Quit }
     }
 
@@ -116,7 +131,7 @@ impl Dispatcher<'_> {
             "shardchannels" | "shardnumsub" => Topic::ShardChannel,
             _ => Topic::Channel,
         };
-        let matching = |pattern: &[u8]| Glob::new(pattern).map(|_| [&[MATCH, topic as u8], pattern].concat());
+        let matching = |pattern: &[u8]| Glob::new(pattern).map(|_| self.match_request(topic, pattern));
         let (request, question) = match (name.as_str(), args.len() - 2) {
             ("channels" | "shardchannels", ..=1) => (matching(args.get(2).unwrap_or(b"*"))?, Question::Channels),
             ("numpat", 0) => (matching(b"*")?, Question::CountPatterns),
@@ -139,7 +154,7 @@ impl Dispatcher<'_> {
             _ => return Err(Error::subcommand(args.at(1))),
         };
         // Redis Cluster clients add up the replies of all masters.
-        let scope = if self.client.is_cluster {
+        let scope = if self.client.is_cluster() {
             Scope::NodeSubscribers
         } else {
             Scope::Subscribers
@@ -147,26 +162,39 @@ impl Dispatcher<'_> {
         Ok(self.ask(scope, request, question))
     }
 
+    /// The request for the names that match a pattern, among those that the client may see.
+    fn match_request(&self, topic: Topic, pattern: &[u8]) -> Vec<u8> {
+        if !self.shared.is_upgraded {
+            return [&[MATCH, topic as u8], pattern].concat();
+        }
+        let mut request = vec![MATCH_WITHIN, topic as u8];
+        put_string(&mut request, pattern);
+        for (databases, prefix) in self.host.watchable(self.client.id) {
+            request.extend(databases.to_le_bytes());
+            put_string(&mut request, &prefix);
+        }
+        request
+    }
+
     /// Asks other cores, as a barrier.
     pub(super) fn ask(&mut self, scope: Scope, request: Vec<u8>, question: Question) -> Progress {
-        let waiting = Waiting::Entry(self.client.id, self.open_entry(request.len()), question);
+        let waiting = Waiting::Entry(self.client.id, self.pipeline.reserve(request.len()), question);
         self.shared.outbox.ask(scope, request, waiting);
         (self.client.awaits_idle, self.client.has_asked) = (true, true);
         Progress::Taken
     }
 
-    /// Adds an entry that the end of a broadcast answers, and returns its number.
-    fn open_entry(&mut self, len: usize) -> u64 {
-        let (seq, place) = (self.pipeline.seqs().end, (NO_SLOT, self.client.database));
-        self.pipeline
-            .push(Entry::new(State::Started, Class::Write, Render::Succeeded, place));
-        self.pipeline.charge(seq, len as u32);
-        seq
-    }
-
     fn subscribe(&mut self, command: Command, topic: Topic, args: Args<'_>) -> Result<Progress, Error> {
         let (id, identity) = (self.client.id, self.client.identity.clone().unwrap_or_default());
         self.shared.registry.check_room(id, &identity, topic, args.len() - 1)?;
+        if self.client.modes.port() == Port::Sentinel
+            && self.shared.registry.count(id, topic) + args.len() - 1 > MAX_OF_SENTINEL
+        {
+            return Err(format!(
+                "ERR a client of the Sentinel's port may have {MAX_OF_SENTINEL} channels, and as many patterns"
+            )
+            .into());
+        }
         let reaches = args.from(1).map(|name| self.reach(topic, name));
         let reaches = reaches.collect::<Result<Vec<_>, _>>()?;
         let wants_events = args.from(1).any(|name| hears_sentinel(topic, name));
@@ -199,11 +227,11 @@ impl Dispatcher<'_> {
         Progress::Taken
     }
 
-    /// What the client may receive by a subscription. It is an error if that is nothing.
+    /// What the client may receive by a subscription. It is an error if that is nothing, unless the subscription needs no permission.
     fn reach(&mut self, topic: Topic, name: &[u8]) -> Result<Reach, Error> {
         let (id, mut reach) = (self.client.id, Reach::default());
         check_channel(name)?;
-        if hears_sentinel(topic, name) && name != b"*" {
+        if self.is_for_server_events(topic, name) {
             return Ok(reach);
         }
         let start = match topic {
@@ -213,8 +241,19 @@ impl Dispatcher<'_> {
         reach.messages = self.host.watch(id, u16::MAX, &start);
         for (database, keys) in notifications::sources(&start).filter(|_| topic != Topic::ShardChannel) {
             reach.notifications |= self.host.watch(id, 1 << database, keys);
+            reach.is_per_master = self.client.is_cluster();
         }
-        if reach == Reach::default() && !hears_sentinel(topic, name) {
+        if hears_sentinel(topic, name) {
+            // It cannot be refused, so it gets the channels that it may.
+            for (databases, prefix) in self
+                .host
+                .watchable(id)
+                .iter()
+                .filter(|(_, prefix)| prefix.starts_with(&start))
+            {
+                reach.partial |= self.host.watch(id, databases & !reach.messages, prefix);
+            }
+        } else if reach.databases() == 0 {
             let what = if topic == Topic::Pattern {
                 "every channel that matches"
             } else {
@@ -225,26 +264,28 @@ impl Dispatcher<'_> {
                 .refuse(id, "Subscribe", &format!("watch {what} '{}'", shown(name)));
             return Err(format!("NOPERM {reason}").into());
         }
-        if !self.shared.config.keyspace_events.is_on() {
-            reach.notifications = 0;
-        }
         Ok(reach)
+    }
+
+    /// Whether a subscription is only for what the node itself sends: a Sentinel's events, or invalidations.
+    fn is_for_server_events(&self, topic: Topic, name: &[u8]) -> bool {
+        let is_sentinel_client = self.client.role() == Role::Sentinel || self.client.subscriptions.has_asked_sentinel();
+        self.client.modes.port() == Port::Sentinel
+            || (topic == Topic::Channel && name == tracking::CHANNEL)
+            || (hears_sentinel(topic, name) && name != b"*" && (is_sentinel_client || !name.contains(&b'*')))
     }
 
     /// Whether a subscription has to wait until the changes of these databases are followed.
     fn awaits_feeds(&mut self, databases: u16) -> Result<bool, Error> {
-        let mut is_waiting = false;
-        for database in databases_in(databases) {
-            match self.host.feed(database) {
+        let (is_cluster, mut is_waiting) = (self.client.is_cluster(), false);
+        if databases != 0 && is_cluster && self.awaits_topology() {
+            return Ok(true);
+        }
+        for database in databases_in(databases).filter(|_| self.shared.events.current.is_on()) {
+            match Coverage::of(database, self.shared, self.host).for_port(is_cluster) {
                 Feed::Ready => {}
                 Feed::Starting => is_waiting = true,
-                Feed::Unavailable => {
-                    return Err(format!(
-                        "ERR keyspace notifications of database {database} need a node with a current replica of each of its \
-                         shards, see {PAGE}"
-                    )
-                    .into());
-                }
+                Feed::Unavailable => return Err(Coverage::refusal("keyspace notifications", database)),
             }
         }
         self.client.is_throttled = is_waiting;
@@ -257,7 +298,7 @@ impl Dispatcher<'_> {
             Topic::ShardChannel => count(topic),
             Topic::Channel | Topic::Pattern => count(Topic::Channel) + count(Topic::Pattern),
         };
-        self.reply(&Value::Push(vec![
+        self.pipeline.push_message(&Value::Push(vec![
             Value::bulk(command.spec().name),
             name,
             Value::count(count),
@@ -265,6 +306,14 @@ impl Dispatcher<'_> {
     }
 
     fn note_subscriptions(&mut self) {
+        let (id, registry) = (self.client.id, &mut self.shared.registry);
+        if registry
+            .subscribers()
+            .get(&id)
+            .is_some_and(|own| own.reach.partial != 0)
+        {
+            registry.set_prefixes(id, self.host.watchable(id));
+        }
         let own = self.shared.registry.subscribers().get(&self.client.id);
         self.client.subscriptions.resize(own.map_or(0, |own| own.bytes));
         self.shared.show_subscribers();

@@ -1,4 +1,4 @@
-//! What tools ask a server about itself: `CLIENT LIST`, `CLIENT KILL`, `WAIT`, `WAITAOF` and `LATENCY`.
+//! What tools ask a server about itself: `CLIENT LIST`, `KILL` and `UNBLOCK`, `WAIT`, `WAITAOF` and `LATENCY`.
 
 use std::time::Duration;
 
@@ -12,16 +12,19 @@ use crate::parser::Args;
 use crate::value::{Error, Protocol, Value};
 
 impl Dispatcher<'_> {
-    /// `CLIENT LIST` shows the node's connections of the client's identity, or all to an administrator. `CLIENT KILL` needs one.
+    /// `CLIENT LIST` and `UNBLOCK` reach the connections of the client's identity, or all for an administrator. `CLIENT KILL` needs one.
     pub(super) fn other_clients(&mut self, args: Args<'_>) -> Result<Progress, Error> {
         let (id, is_administrator) = (self.client.id, self.host.is_administrator(self.client.id));
         let only = self.client.identity.as_deref().filter(|_| !is_administrator);
         let request = Filter::request(self.client.number, only, args)?;
-        let question = if Word::new(args.at(1)).as_str() == "list" {
+        let verb = Word::new(args.at(1));
+        let question = if verb.as_str() == "list" {
             Question::ListClients
+        } else if verb.as_str() == "unblock" {
+            Question::ActOnClients { is_single: false }
         } else if is_administrator {
             self.host.audit(id, "ClientKill");
-            Question::KillClients {
+            Question::ActOnClients {
                 is_single: args.len() == 3,
             }
         } else {
@@ -30,7 +33,13 @@ impl Dispatcher<'_> {
                 .refuse(id, "ClientKill", "close connections: that needs the `admin` permission");
             return Err(format!("NOPERM {reason}").into());
         };
-        Ok(self.ask(Scope::Node, request, question))
+        // Redis Cluster clients ask every master.
+        let scope = if self.client.is_cluster() {
+            Scope::Node
+        } else {
+            Scope::Cluster
+        };
+        Ok(self.ask(scope, request, question))
     }
 
     /// An acknowledged write is on a majority already, and nothing more is ever known of it. So neither command waits.
@@ -76,6 +85,7 @@ impl Client {
             (self.subscriptions.any(), "P"),
             (self.transaction.block().is_some(), "x"),
             (self.barrier.is_blocked(), "b"),
+            (self.modes.is_tracking(), "t"),
         ];
         let flags: String = flags
             .iter()

@@ -11,8 +11,8 @@ pub(in crate::gateway) struct Transaction {
     /// The watched keys, which are all in one slot of one database.
     watches: Vec<Watch>,
     watched_database: u8,
-    /// The database that the connection's last entry, a block, selects if it is executed.
-    selecting: Option<u8>,
+    /// The entry of a block, and the database that it selects if it is executed.
+    selecting: Option<(u64, u8)>,
 }
 
 impl Transaction {
@@ -77,23 +77,19 @@ impl Transaction {
     }
 
     /// Notes that the block which has just started selects a database.
-    pub(super) const fn begin_selecting(&mut self, database: u8) {
-        self.selecting = Some(database);
+    pub(super) const fn begin_selecting(&mut self, seq: u64, database: u8) {
+        self.selecting = Some((seq, database));
     }
 
+    /// Takes the reply to an entry. Returns the database that it selects, if it is that block and was not aborted.
     #[inline]
-    pub(in crate::gateway) const fn is_selecting(&self) -> bool {
-        self.selecting.is_some()
-    }
-
-    /// Takes the reply to that block. Returns its database, unless it was aborted.
-    #[cold]
-    pub(in crate::gateway) fn end_selecting(&mut self, reply: &Value<'_>) -> Option<u8> {
+    pub(in crate::gateway) fn end_selecting(&mut self, seq: u64, reply: &Value<'_>) -> Option<u8> {
+        let (_, database) = self.selecting.take_if(|(own, _)| *own == seq)?;
         let was_executed = match reply {
             Value::Encoded(bytes) => matches!(bytes[..], [b'*', b'0'..=b'9', ..]),
             other => matches!(other, Value::Array(_)),
         };
-        self.selecting.take().filter(|_| was_executed)
+        was_executed.then_some(database)
     }
 
     /// The memory that it holds, in bytes.

@@ -16,7 +16,7 @@ use crate::gateway::calls::{ConnectionId, Ending, Owner, Target};
 use crate::gateway::connection::Connection;
 use crate::gateway::render::{Failure, transaction};
 use crate::gateway::shared::{LegacyJob, Shared};
-use crate::job::program::{Item, Kind, ProgramWriter, Unit, UnitResult};
+use crate::job::program::{Asks, Item, Kind, ProgramWriter, Unit, UnitResult};
 use crate::job::{Run, Runner};
 use crate::value::{Error, Value};
 
@@ -237,7 +237,7 @@ impl Round<'_> {
         if run.is_none() && runner.has_room() {
             let mut program = ProgramWriter::default();
             program.add(&job.unit, true);
-            let program = program.finish(job.protocol).into();
+            let program = program.finish(job.protocol, Asks::default()).into();
             run = Some(Box::new(runner.start(
                 program,
                 Some(job.slot),

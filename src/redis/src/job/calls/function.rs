@@ -5,8 +5,9 @@ use crate::collections::fiber::{Fiber, OwnedKey};
 use crate::collections::pace::{Keys, LONG, SLICE_WORK, WINDOW, window};
 use crate::collections::{Access, Call, Handler, Keyspace, NoKeys};
 use crate::command::{Command, Flags, Kind, Price};
+use crate::job::events::Edits;
 use crate::job::stopped;
-use crate::parser::Args;
+use crate::parser::{Args, OwnedArgs};
 use crate::value::{Error, Protocol, Value};
 
 /// What a call and the opening of a key count as, in Lua instructions, and the bytes of keys that count as one.
@@ -34,6 +35,8 @@ struct Ended {
     result: Result<Value<'static>, Error>,
     has_edited: bool,
     work: usize,
+    /// As [`Call::noted`].
+    noted: Vec<usize>,
 }
 
 /// A function between two slices.
@@ -42,6 +45,8 @@ pub(in crate::job) struct Sliced {
     fiber: Fiber<Ended>,
     /// The keys that it has open.
     keys: Vec<OwnedKey>,
+    /// Its edits so far and its arguments, if the job wants keyspace events.
+    events: Option<(Edits, OwnedArgs)>,
 }
 
 impl Function {
@@ -77,6 +82,7 @@ impl Function {
             result,
             has_edited: call.has_edited,
             work: call.work.get(),
+            noted: std::mem::take(&mut call.noted),
         }
     }
 }
@@ -98,8 +104,8 @@ impl Calls<'_> {
         self.work += CALL_WORK;
         let setting = self.context.setting(self.database, self.draw_seed());
         if let Some(budget) = function.budget(args) {
-            let mut ended = None;
-            self.with_keys(&keys, &mut |keys| {
+            let (mut ended, mut edits) = (None, self.asks.wants_events.then(Edits::default));
+            self.with_keys(&keys, edits.as_mut(), &mut |keys| {
                 let mut call = Call::new(
                     Keys::Whole(keys),
                     (function.name(), args),
@@ -110,9 +116,15 @@ impl Calls<'_> {
             })?;
             match ended.ok_or_else(Halt::malformed)? {
                 ended if ended.result.as_ref().is_err_and(|error| *error == LONG) => self.work += ended.work,
-                ended => return self.end(function, ended),
+                ended => {
+                    if let Some(edits) = &edits {
+                        self.log_edits((function, args), edits, &ended);
+                    }
+                    return self.end(function, ended);
+                }
             }
         }
+        let events = self.asks.wants_events.then(|| (Edits::default(), args.owned()));
         let (args, keys) = (args.owned(), window(&keys, 0));
         let fiber = Fiber::new(self.stack, move |lease, budget| {
             let (args, keys) = (args.args(), function.keys(args.args(), setting.database));
@@ -126,7 +138,12 @@ impl Calls<'_> {
             function.run(&mut call)
         });
         let fiber = fiber.map_err(|error| stopped(&format_args!("its stack could not be mapped: {error}")))?;
-        self.advance(Sliced { function, fiber, keys })
+        self.advance(Sliced {
+            function,
+            fiber,
+            keys,
+            events,
+        })
     }
 
     /// Runs a fiber until it ends or the slice is over.
@@ -143,10 +160,14 @@ impl Calls<'_> {
                 .map(|(_, key, _)| KEY_WORK + key.len() / BYTES_PER_WORK)
                 .sum::<usize>();
             let (budget, mut turn) = (end.saturating_sub(self.work).max(SHORT_WORK), None);
-            self.with_keys(&keys, &mut |keys| turn = Some(sliced.fiber.resume(keys, budget)))?;
+            let edits = sliced.events.as_mut().map(|(edits, _)| edits);
+            self.with_keys(&keys, edits, &mut |keys| turn = Some(sliced.fiber.resume(keys, budget)))?;
             let pause = match turn.ok_or_else(Halt::malformed)? {
                 Ok(ended) => {
                     sliced.fiber.retire(self.stack);
+                    if let Some((edits, args)) = &sliced.events {
+                        self.log_edits((sliced.function, args.args()), edits, &ended);
+                    }
                     return self.end(sliced.function, ended);
                 }
                 Err(pause) => pause,
@@ -169,13 +190,28 @@ impl Calls<'_> {
     fn with_keys(
         &mut self,
         keys: &[(u8, &[u8], Access)],
+        edits: Option<&mut Edits>,
         run: &mut dyn FnMut(&mut dyn Keyspace),
     ) -> Result<(), String> {
         if keys.is_empty() {
             run(&mut NoKeys);
             return Ok(());
         }
-        self.draft.with_keys(keys, run)
+        match edits {
+            None => self.draft.with_keys(keys, run),
+            Some(edits) => self
+                .draft
+                .with_keys(keys, &mut |keyspace| edits.record(keys, keyspace, run)),
+        }
+    }
+
+    #[cold]
+    fn log_edits(&mut self, (function, args): (Function, Args<'_>), edits: &Edits, ended: &Ended) {
+        if let Some(command) = function.command {
+            let keys = function.keys(args, self.database);
+            self.log()
+                .add_command((command, args), &keys, &edits.changes(&keys, &ended.noted));
+        }
     }
 
     #[inline]

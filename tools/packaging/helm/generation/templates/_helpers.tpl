@@ -30,6 +30,10 @@ app.kubernetes.io/component: node
 {{- if not .Values.redis.enabled }}{{ fail "redis.cluster needs redis.enabled" }}{{ end }}
 {{- $_ := set $own "redis.cluster_listen" (printf "%s:7000" $any) }}
 {{- end }}
+{{- if (.Values.redis).sentinel }}
+{{- if not .Values.redis.enabled }}{{ fail "redis.sentinel needs redis.enabled" }}{{ end }}
+{{- $_ := set $own "redis.sentinel_listen" (printf "%s:26379" $any) }}
+{{- end }}
 {{- range $key, $value := .Values.config }}{{ $_ := set $own $key $value }}{{ end }}
 {{- range $key, $value := $own }}
 {{ $key }} = {{ toJson $value }}

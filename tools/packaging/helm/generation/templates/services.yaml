@@ -18,6 +18,9 @@ spec:
     {{- if (.Values.redis).cluster }}
     - {name: redis-cluster, port: 7000}
     {{- end }}
+    {{- if (.Values.redis).sentinel }}
+    - {name: sentinel, port: 26379}
+    {{- end }}
 ---
 # The HTTP API and the console, on any node that is ready.
 apiVersion: v1
@@ -43,5 +46,8 @@ spec:
     - {name: redis, port: 6379}
     {{- if .Values.redis.cluster }}
     - {name: redis-cluster, port: 7000}
+    {{- end }}
+    {{- if (.Values.redis).sentinel }}
+    - {name: sentinel, port: 26379}
     {{- end }}
 {{- end }}

@@ -70,6 +70,9 @@ spec:
             {{- if (.Values.redis).cluster }}
             - {name: redis-cluster, containerPort: 7000}
             {{- end }}
+            {{- if (.Values.redis).sentinel }}
+            - {name: sentinel, containerPort: 26379}
+            {{- end }}
           lifecycle:
             preStop:
               exec:

@@ -1,0 +1,50 @@
+//! The peer message that carries a broadcast.
+//!
+//! A request of kind [`KIND`] under the controller's shard number, from format 6 on. Numbers are little-endian. A node without a listener
+//! answers with nothing.
+//! ```text
+//! u8 flags, u64 random number of the sending core's run, u64 number of the batch (0: no messages), the request
+//! flags  1 messages were missed; from format 7 on: 2 it is for every core, 4 it is a farewell, whose request is the u16 number of cores
+//! ```
+
+use bytes::{Buf as _, Bytes};
+
+/// The peer message kind.
+pub(crate) const KIND: u8 = 98;
+
+/// What precedes a request.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Envelope {
+    pub(super) has_missed: bool,
+    /// Otherwise it is for the cores that have subscribers.
+    pub(super) is_for_all_cores: bool,
+    pub(super) is_farewell: bool,
+    pub(super) run: u64,
+    pub(super) batch: u64,
+}
+
+impl Envelope {
+    pub(super) fn wrap(self, request: &[u8]) -> Bytes {
+        let flags = u8::from(self.has_missed) | u8::from(self.is_for_all_cores) << 1 | u8::from(self.is_farewell) << 2;
+        [
+            &[flags][..],
+            &self.run.to_le_bytes(),
+            &self.batch.to_le_bytes(),
+            request,
+        ]
+        .concat()
+        .into()
+    }
+
+    /// Takes it from the start of a payload, which leaves the request.
+    pub(super) fn take(payload: &mut Bytes) -> Option<Self> {
+        let flags = payload.try_get_u8().ok()?;
+        Some(Self {
+            has_missed: flags & 1 != 0,
+            is_for_all_cores: flags & 2 != 0,
+            is_farewell: flags & 4 != 0,
+            run: payload.try_get_u64_le().ok()?,
+            batch: payload.try_get_u64_le().ok()?,
+        })
+    }
+}

@@ -1,0 +1,127 @@
+//! Each core of a node that stops in order tells the other nodes that it has no messages left to send. A node that has heard so from all
+//! cores keeps its subscribers when that node goes down.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use generation_engine::format;
+
+use super::envelope::{Envelope, KIND};
+use crate::env::CoreId;
+use crate::env::disk::Disk;
+use crate::peers::{Liveness, PeerId, Peers};
+use crate::shard::group::GroupContext;
+use crate::types::view::CONTROLLER;
+
+/// How long a stop waits for a node to confirm.
+const TIMEOUT: Duration = Duration::from_millis(500);
+
+/// For how long a farewell holds while its node is up. A core does not always see that a node has restarted.
+const LIFETIME: Duration = Duration::from_secs(10);
+
+/// The farewell of this core.
+#[derive(Debug, Default)]
+pub(crate) struct Farewell {
+    /// The nodes that have yet to confirm it; `None` until it is sent.
+    unconfirmed: Option<Rc<Cell<usize>>>,
+}
+
+impl Farewell {
+    pub(crate) const fn is_sent(&self) -> bool {
+        self.unconfirmed.is_some()
+    }
+
+    pub(crate) fn is_confirmed(&self) -> bool {
+        self.unconfirmed.as_ref().is_some_and(|count| count.get() == 0)
+    }
+
+    /// Sends it to the nodes that are up. Those that are `behind` have missed messages of this core.
+    pub(crate) fn send<D: Disk>(
+        &mut self,
+        (context, peers): (Option<&GroupContext<D>>, &Peers),
+        (core, cores): (CoreId, CoreId),
+        behind: &BTreeSet<u64>,
+        now: Instant,
+    ) {
+        let unconfirmed = self.unconfirmed.insert(Rc::default());
+        let Some(context) = context.filter(|context| context.agreement.get().format >= format::QUEUES) else {
+            return;
+        };
+        let view = context.views.get();
+        for (&node, member) in view
+            .members
+            .iter()
+            .filter(|(node, _)| **node != context.node && peers.is_alive(**node))
+        {
+            let envelope = Envelope {
+                has_missed: behind.contains(&node),
+                is_for_all_cores: true,
+                is_farewell: true,
+                ..Envelope::default()
+            };
+            let (to, payload) = (
+                PeerId {
+                    node,
+                    core: core % member.cores,
+                },
+                envelope.wrap(&cores.to_le_bytes()),
+            );
+            let call = peers.call(to, CONTROLLER, KIND, payload, now + TIMEOUT);
+            let (unconfirmed, ready) = (Rc::clone(unconfirmed), Rc::clone(&context.ready));
+            unconfirmed.update(|count| count + 1);
+            context.shards.spawn(async move {
+                // A node that does not get it closes its subscribers.
+                let _ = call.await;
+                unconfirmed.update(|count| count - 1);
+                ready.wake();
+            });
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Departure {
+    /// The cores that have yet to say farewell.
+    missing: BTreeSet<CoreId>,
+    /// `None` while the node is down.
+    until: Option<Instant>,
+}
+
+/// The farewells of other nodes.
+#[derive(Debug, Default)]
+pub(super) struct Departures(BTreeMap<u64, Departure>);
+
+impl Departures {
+    pub(super) fn add(&mut self, from: PeerId, cores: CoreId, now: Instant) {
+        let fresh = || Departure {
+            missing: (0..cores).collect(),
+            until: Some(now + LIFETIME),
+        };
+        let departure = self.0.entry(from.node).or_insert_with(fresh);
+        // A core says it once, so this is another process.
+        if !departure.missing.contains(&from.core) {
+            *departure = fresh();
+        }
+        departure.missing.remove(&from.core);
+    }
+
+    /// Follows a node's state. Returns whether it has left nothing unsent.
+    pub(super) fn note(&mut self, node: u64, change: Liveness, now: Instant) -> bool {
+        let Some(departure) = self.0.get_mut(&node) else {
+            return false;
+        };
+        let is_whole = departure.missing.is_empty();
+        departure.until = (change == Liveness::Up).then(|| now + LIFETIME);
+        if change == Liveness::Restarted {
+            self.0.remove(&node);
+        }
+        is_whole
+    }
+
+    pub(super) fn tick(&mut self, is_member: impl Fn(u64) -> bool, now: Instant) {
+        self.0
+            .retain(|node, departure| departure.until.map_or_else(|| is_member(*node), |until| until > now));
+    }
+}

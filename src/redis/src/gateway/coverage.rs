@@ -1,0 +1,40 @@
+//! Whether the changes of a database's shards are followed at this node's replicas.
+
+use super::shared::{Feed, Host, Shared};
+use crate::value::Error;
+
+/// The worst state among some shards.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Coverage {
+    all: Feed,
+    /// Among those whose changes a client of the Redis Cluster port expects from this node.
+    own: Feed,
+}
+
+impl Coverage {
+    /// That of a database. Asking starts to follow its changes, and keeps that up for a while.
+    pub(super) fn of(database: u8, shared: &Shared, host: &mut dyn Host) -> Self {
+        let (mut all, mut own) = (Feed::Ready, Feed::Ready);
+        for shard in shared.shards_of(database) {
+            let feed = host.feed(database, shard);
+            all = all.max(feed);
+            if shared.discovery.announces(shard) {
+                own = own.max(feed);
+            }
+        }
+        Self { all, own }
+    }
+
+    pub(super) const fn for_port(self, is_cluster: bool) -> Feed {
+        if is_cluster { self.own } else { self.all }
+    }
+
+    /// The error for a client that needs what is [unavailable](Feed::Unavailable).
+    pub(super) fn refusal(what: &str, database: u8) -> Error {
+        format!(
+            "ERR {what} of database {database} need a node with a current replica of each of its shards, or the Redis Cluster port, \
+             see docs/pubsub.md"
+        )
+        .into()
+    }
+}

@@ -1,0 +1,88 @@
+//! What changes how every command of a connection is dispatched: the Sentinel's port, `CLIENT REPLY` and `CLIENT TRACKING`. A connection
+//! with none of them pays one branch.
+
+use crate::topology::Port;
+
+/// Which commands are answered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Replies {
+    All,
+    None,
+    /// All but the next.
+    SkipsNext,
+    /// All after the one that has started.
+    SkipsLast,
+}
+
+/// See the module.
+#[derive(Debug)]
+pub(in crate::gateway) struct Modes {
+    is_any: bool,
+    port: Port,
+    replies: Replies,
+    is_tracking: bool,
+    /// The memory of its tracked keys, as of when it was last settled.
+    tracked_bytes: usize,
+    /// `CLIENT CACHING` applies to its next command or block.
+    pub(super) has_chosen: bool,
+}
+
+impl Modes {
+    pub(super) const fn new() -> Self {
+        Self {
+            is_any: false,
+            port: Port::Standalone,
+            replies: Replies::All,
+            is_tracking: false,
+            tracked_bytes: 0,
+            has_chosen: false,
+        }
+    }
+
+    #[inline]
+    pub(super) const fn any(&self) -> bool {
+        self.is_any
+    }
+
+    #[inline]
+    pub(in crate::gateway) const fn port(&self) -> Port {
+        self.port
+    }
+
+    pub(in crate::gateway) fn set_port(&mut self, port: Port) {
+        self.port = port;
+        self.update();
+    }
+
+    pub(super) const fn replies(&self) -> Replies {
+        self.replies
+    }
+
+    pub(super) fn set_replies(&mut self, replies: Replies) {
+        self.replies = replies;
+        self.update();
+    }
+
+    #[inline]
+    pub(in crate::gateway) const fn is_tracking(&self) -> bool {
+        self.is_tracking
+    }
+
+    pub(in crate::gateway) fn set_tracking(&mut self, is_tracking: bool) {
+        (self.is_tracking, self.has_chosen, self.tracked_bytes) = (is_tracking, false, 0);
+        self.update();
+    }
+
+    #[inline]
+    pub(super) const fn tracked_bytes(&self) -> usize {
+        self.tracked_bytes
+    }
+
+    pub(in crate::gateway) const fn set_tracked_bytes(&mut self, bytes: usize) {
+        self.tracked_bytes = bytes;
+    }
+
+    fn update(&mut self) {
+        self.is_any = self.port == Port::Sentinel || self.replies != Replies::All || self.is_tracking;
+    }
+}

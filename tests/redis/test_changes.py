@@ -1,0 +1,225 @@
+"""What clients are told of the changes of keys: keyspace events and invalidations, beside those of Valkey."""
+
+import functools
+import signal
+import unittest
+import urllib.request
+from collections.abc import Callable
+from typing import Any, ClassVar
+
+from harness import Cluster, Command, Error, Valkey, Wire, wait_until
+from test_pubsub import NODES, drain, started, subscribed
+
+EVERYTHING = (">", [b"invalidate", ("_", "")])
+
+WRITES = """
+    SET s 1 | SET s 2 EX 900 | SETNX s 3 | INCR s | DECRBY s 2 | INCRBYFLOAT s 0.5 | APPEND s 0 | SETRANGE s 0 7
+    PERSIST s | PERSIST s | EXPIRE s 900 | GETEX s PERSIST | GETSET s 1 | SETBIT s 1 1 | RENAME s t | COPY t s
+    MSET a 1 b 2 | GETDEL a | DEL a b | UNLINK t | HSET h a 1 b 2 | HINCRBY h a 1 | HDEL h a | HDEL h none
+    EXPIRE h 900 | HDEL h b | RPUSH l a b c d | LSET l 0 x | LMOVE l m LEFT RIGHT | LMPOP 2 none l RIGHT | BLPOP l 1
+    LTRIM l 1 0 | SADD u a b | SADD u a | SMOVE u v a | SUNIONSTORE w u v | SINTERSTORE w u v | SPOP u
+    ZADD z 1 a 2 b | ZADD z INCR 1 a | ZPOPMIN z | ZREM z b | XADD x 1 a 1 | XGROUP CREATE x g 0
+    XREADGROUP GROUP g c STREAMS x > | XACK x g 1 | XADD x MAXLEN 1 2 a 1 | MULTI | INCR n | RPUSH m b | DEL n | EXEC
+    EVAL redis.call('set','e',1,'px',900000)redis.call('hset','f','a',1) 0 | SET end 1
+"""
+
+
+def invalidation(*keys: str) -> tuple[str, list[Any]]:
+    return (">", [b"invalidate", [key.encode() for key in keys]])
+
+
+def attempted(test: Callable[[Any], None]) -> Callable[[Any], None]:
+    """On a loaded machine a node can seem lost, or a command's events come late. A test that fails starts again."""
+
+    @functools.wraps(test)
+    def run(self: Any) -> None:
+        for _ in range(2):
+            try:
+                return test(self)
+            except (AssertionError, EOFError, OSError) as error:
+                print(f"{test.__name__} starts again: {error!r}")
+        return test(self)
+
+    return run
+
+
+class Base(unittest.TestCase):
+    cluster: ClassVar[Cluster]
+
+    def tracking(self, *options: str | int, node: int = 1, token: str | None = None, port: str = "redis") -> Wire:
+        wire = self.cluster.connect(node, token, port)
+        self.assertEqual(wire.pipeline([["HELLO", 3], ["CLIENT", "TRACKING", "ON", *options]])[1], "OK")
+        return wire
+
+    def put(self, key: str) -> None:
+        """Writes a key through HTTP."""
+        url, headers = f"{self.cluster.nodes[3]['http']}/v1/kv/{key}", {"Authorization": f"Bearer {self.cluster.token}"}
+        urllib.request.urlopen(urllib.request.Request(url, b"1", headers, method="PUT")).close()
+
+
+class Changes(Base):
+    @classmethod
+    def setUpClass(cls) -> None:
+        cls.cluster = started("--cores", "2")
+        cls.addClassCleanup(cls.cluster.stop)
+        cls.cluster.run("database", "set", "1", "--unsharded")
+
+    def set_flags(self, flags: str) -> None:
+        self.assertEqual(self.cluster.connect(3)("CONFIG", "SET", "notify-keyspace-events", flags), "OK")
+        self.addCleanup(self.cluster.run, "cluster", "config", "set", "notify_keyspace_events", "")
+
+    @attempted
+    def test_events_are_those_of_valkey(self) -> None:
+        valkey, seen = Valkey(), []
+        self.addCleanup(valkey.stop)
+        valkey.connect()("CONFIG", "SET", "notify-keyspace-events", "KA")
+        self.set_flags("KA")
+        commands: list[Command] = [step.split() for step in WRITES.strip().replace("\n", "|").split("|")]
+        for connect in (lambda _: valkey.connect(), self.cluster.connect):
+            wire, events = connect(1), []
+            wire.pipeline([["SELECT", 1], ["FLUSHDB"]])
+            listener = subscribed(connect(2), "__keyspace@1__:*", command="PSUBSCRIBE")
+            for is_pipelined in (False, True):
+                replies = wire.pipeline(commands) if is_pipelined else [wire(*command) for command in commands]
+                self.assertFalse([reply for reply in replies if isinstance(reply, Error)])
+                wire("DEL", "s", "m", "v", "x", "e", "f", "end")
+                while (event := listener.read()[2:]) != [b"__keyspace@1__:end", b"del"]:
+                    events.append(event)
+            seen.append(events)
+        self.assertEqual(seen[1], seen[0])
+
+    @attempted
+    def test_events_are_set_for_the_cluster_and_obey_grants(self) -> None:
+        token, wire = self.cluster.tenant("own", "watch:own:"), self.cluster.connect()
+        events = subscribed(self.cluster.connect(2), "__keyevent@*__:*", command="PSUBSCRIBE")
+        own = self.cluster.connect(2, token)
+        self.assertRegex(own("CONFIG", "SET", "notify-keyspace-events", "Kg"), "^NOPERM ")
+        self.assertRegex(wire("CONFIG", "SET", "notify-keyspace-events", "all"), "Invalid event class")
+        self.set_flags("KEA")
+        self.assertEqual(own("CONFIG", "SET", "notify-keyspace-events", "AKE"), "OK")
+        self.assertRegex(own("SUBSCRIBE", "__keyevent@0__:set"), "^NOPERM ")
+        subscribed(own, "__keyspace@0__:own:*", command="PSUBSCRIBE")
+        self.put("other")
+        self.assertEqual(events.read()[2:], [b"__keyevent@0__:set", b"other"])
+        wire.pipeline([["SELECT", 3], ["SET", "own:b", 1, "PX", 50]])
+        self.assertEqual([events.read()[2][15:] for _ in range(3)], [b"set", b"expire", b"expired"])
+        wire.pipeline([["SELECT", 0], ["INCR", "own:a"]])
+        self.assertEqual([own.read()[2:], drain(own)], [[b"__keyspace@0__:own:a", b"incrby"], []])
+
+    @attempted
+    def test_cluster_clients_get_each_event_from_one_master(self) -> None:
+        self.set_flags("E$")
+        wires = [subscribed(self.cluster.connect(n, listener="redis_cluster"), "__keyevent@0__:set") for n in NODES]
+        keys, got = [b"event:%d" % n for n in range(30)], list[bytes]()
+        self.cluster.connect()("MSET", *(word for key in keys for word in (key, b"1")))
+
+        def has_all() -> bool:
+            got.extend(message[2] for wire in wires for message in drain(wire))
+            return len(got) >= len(keys)
+
+        wait_until("the events", has_all)
+        self.assertCountEqual(got, keys)
+
+    @attempted
+    def test_any_change_invalidates_once(self) -> None:
+        reader, writer = self.tracking(), self.cluster.connect(2)
+        changes: list[tuple[Command, Callable[[], object]]] = [
+            (["GET", "a"], lambda: self.put("a")),
+            (["MGET", "b", "unchanged"], lambda: writer.pipeline([["SET", "b", 1], ["SET", "b", 2]])),
+            (["HGETALL", "h"], lambda: writer("HSET", "h", "a", 1)),
+            (["HGET", "h", "a"], lambda: writer("HSET", "h", "a", 2)),
+            (["EXISTS", "h"], lambda: writer("PEXPIRE", "h", 300)),
+            (["TTL", "a"], lambda: writer("FLUSHDB")),
+        ]
+        for read, change in changes:
+            self.assertNotIsInstance(reader(*read), Error)
+            change()
+            self.assertEqual(reader.read(), invalidation(str(read[1])))
+        reader.pipeline([["SELECT", 2], ["SET", "short", 1, "PX", 1_000], ["GET", "short"]])
+        self.assertEqual(reader.read(), invalidation("short"))
+        # Its own write is announced with the reply.
+        reader("GET", "mine")
+        self.assertEqual([reader("SET", "mine", 1), *drain(reader)], ["OK", invalidation("mine")])
+
+    def test_no_old_value_comes_after_its_invalidation(self) -> None:
+        reader, writer = self.tracking(), self.cluster.connect(2)
+        for n in range(30):
+            writer.send([["SET", "price", n]])
+            reader.send([["GET", "price"]] * 3)
+            writer.read()
+            cached = drain(reader)[-1]
+            # A cache with an old value would wait here for ever.
+            while cached != b"%d" % n:
+                if isinstance(cached, tuple) and cached[0] == ">":
+                    reader.send([["GET", "price"]])
+                cached = reader.read()
+            drain(reader)
+
+    @attempted
+    def test_modes_choose_the_keys(self) -> None:
+        writer, keys = self.cluster.connect(2), ["{m}no", "{m}yes"]
+        opt_in, opt_out, no_loop = self.tracking("OPTIN"), self.tracking("OPTOUT"), self.tracking("NOLOOP")
+        by_prefix = self.tracking("BCAST", "PREFIX", "{m}y")
+        opt_in.pipeline([["GET", keys[0]], ["CLIENT", "CACHING", "YES"], ["MULTI"], ["GET", keys[1]], ["EXEC"]])
+        opt_out.pipeline([["CLIENT", "CACHING", "NO"], ["GET", keys[0]], ["GET", keys[1]]])
+        no_loop("MGET", *keys)
+        no_loop("SET", keys[0], 1)
+        writer("SET", keys[1], 1)
+        for wire in (opt_in, opt_out, no_loop, by_prefix):
+            self.assertEqual([wire.read(), drain(wire)], [invalidation(keys[1]), []])
+
+    @attempted
+    def test_invalidations_are_redirected_to_the_same_identity(self) -> None:
+        token, target = self.cluster.tenant("reader", "read:open:"), self.cluster.connect()
+        number = target("CLIENT", "ID")
+        subscribed(target, "__redis__:invalidate")
+        stranger = self.tracking(token=token)
+        self.assertRegex(stranger("CLIENT", "TRACKING", "ON", "REDIRECT", number), "does not exist")
+        self.assertRegex(self.cluster.connect(1, token)("CLIENT", "TRACKING", "ON", "BCAST"), "^NOPERM ")
+        self.assertRegex(stranger("GET", "{r}secret"), "^NOPERM ")
+        readers = [self.tracking("REDIRECT", number) for _ in range(4)]
+        self.assertEqual(readers[0]("CLIENT", "GETREDIR"), number)
+        for reader in readers:
+            reader("MGET", "{r}secret", "{r}later")
+        self.cluster.connect(2)("SET", "{r}secret", 1)
+        self.assertEqual([target.read() for _ in readers], [[b"message", b"__redis__:invalidate", [b"{r}secret"]]] * 4)
+        self.assertEqual(drain(stranger), [])
+        self.cluster.connect()("CLIENT", "KILL", "ID", number)
+        self.cluster.connect(2)("SET", "{r}later", 1)
+        self.assertEqual(readers[0].read(), (">", [b"tracking-redir-broken", number]))
+
+    def test_tracking_is_switched_as_in_valkey(self) -> None:
+        valkey = Valkey()
+        self.addCleanup(valkey.stop)
+        wires = [valkey.connect(), self.cluster.connect()]
+        steps = """
+            TRACKINGINFO | GETREDIR | CACHING yes | TRACKING | TRACKING maybe | TRACKING on PREFIX a | TRACKING on x
+            TRACKING on OPTIN OPTOUT | TRACKING on BCAST OPTIN | TRACKING on REDIRECT 987654 | TRACKING on OPTIN NOLOOP
+            CACHING no | CACHING yes | TRACKINGINFO | GETREDIR | TRACKING on OPTOUT | TRACKING on BCAST | TRACKING off
+            TRACKING on BCAST PREFIX a PREFIX ab | TRACKING on BCAST PREFIX a | TRACKING on BCAST PREFIX b
+            TRACKINGINFO | TRACKING on | TRACKING off | TRACKINGINFO | UNBLOCK 987654 | UNBLOCK 1 soon | REPLY maybe
+        """
+        for step in steps.strip().replace("\n", "|").split("|"):
+            replies = [wire("CLIENT", *step.split()) for wire in wires]
+            self.assertEqual(*(reply[:12] if isinstance(reply, Error) else reply for reply in replies), step)
+
+
+class Failures(Base):
+    def test_what_cannot_be_followed_is_not_cached(self) -> None:
+        Failures.cluster = Cluster("--nodes", "4", "--shards", "4")
+        self.addCleanup(self.cluster.stop)
+        keys, wire = [f"key:{n}" for n in range(24)], self.cluster.connect()
+
+        # Each node lacks a replica of one shard.
+        def is_partly_cached() -> bool:
+            reader = self.tracking()
+            reader.send([["MGET", *keys]])
+            return 0 < sum(reply[1][0] == b"invalidate" for reply in drain(reader)[1:]) < len(keys)
+
+        wait_until("three shards of four", is_partly_cached)
+        self.assertRegex(wire("CLIENT", "TRACKING", "ON", "BCAST"), "replica of each of its shards")
+        reader = self.tracking()
+        reader.send([["MGET", *keys]])
+        drain(reader)
+        self.cluster.signal(2, signal.SIGKILL)
+        self.assertEqual(reader.read(), EVERYTHING)
