@@ -208,13 +208,14 @@ impl Report {
 }
 
 impl Listed {
-    /// For programs. `shard` is that of an unsharded database.
-    pub fn json(&self, number: u8, shard: Option<u16>) -> Value {
+    /// For programs.
+    pub fn json(&self, number: u8, map: &generation_proto::Map) -> Value {
         let [placement, policy, _, reads] = self.settings.settings().map(|setting| setting.text().1);
         json!({
             "database": number,
             "placement": placement,
-            "shard": shard,
+            "shard": self.shard(map),
+            "leader": self.leader(map),
             "policy": policy,
             "quota_bytes": Some(self.settings.quota_bytes).filter(|bytes| *bytes > 0),
             "reads": reads,
@@ -230,6 +231,12 @@ impl Listed {
     pub fn shard(&self, map: &generation_proto::Map) -> Option<u16> {
         let table = generation_proto::SlotTable::new(&map.ranges, map.shards.len()).ok()?;
         Some(table.shard_of_slot(self.settings.home()?))
+    }
+
+    /// The node that leads that shard, if the map names one.
+    pub fn leader(&self, map: &generation_proto::Map) -> Option<u64> {
+        let shard = map.shards.get(usize::from(self.shard(map)?))?;
+        Some(shard.leader).filter(|node| *node != 0)
     }
 }
 

@@ -27,7 +27,7 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// Show the settings, keys, bytes, hits and evictions of database 0, and of the others that are set or used.
+    /// Show the settings, shard and leader, keys, bytes, hits and evictions of database 0, and of the others that are set or used.
     List(List),
     /// Change a database's settings, and wait until every connected node applies them.
     Set(Set),
@@ -148,6 +148,7 @@ fn print(client: &Client, rows: &[(u8, Listed)], globals: &Globals) -> Result<Ex
     let titles = [
         "database",
         "placement",
+        "leader",
         "policy",
         "quota",
         "reads",
@@ -161,11 +162,14 @@ fn print(client: &Client, rows: &[(u8, Listed)], globals: &Globals) -> Result<Ex
     for (number, listed) in rows {
         let shard = listed.shard(&map);
         // Writing to a string does not fail.
-        let _ = writeln!(text, "{}", listed.json(*number, shard));
+        let _ = writeln!(text, "{}", listed.json(*number, &map));
         let [placement, policy, quota, reads] = listed.settings.settings().map(|setting| setting.text().1);
         lines.push([
             number.to_string(),
             shard.map_or(placement.clone(), |shard| format!("{placement} (shard {shard})")),
+            listed
+                .leader(&map)
+                .map_or_else(|| "-".to_owned(), |node| format!("node {node}")),
             policy,
             quota,
             reads,

@@ -27,7 +27,7 @@ pub use shortage::Shortage;
 
 use crate::codec::Reader;
 use crate::config::{DATABASES, Policy, SHARD_BYTES};
-use crate::slots::SLOTS;
+use crate::slots::{SLOTS, Slots};
 use crate::units::{parse_size, size_text};
 
 const NO_SLOT: u16 = u16::MAX;
@@ -295,24 +295,32 @@ pub fn decode_all(bytes: &[u8]) -> Option<Databases> {
     Some(databases)
 }
 
-/// The slot for a database that becomes unsharded: in the middle of the shard with the fewest unsharded ones, from shard `number` on.
-pub fn choose_slot(databases: &Databases, number: u8, shards: u16) -> u16 {
-    // As `generation_proto::Map::even_ranges`.
-    let (each, more) = (SLOTS / shards, SLOTS % shards);
-    let first = |shard: u16| shard * each + shard.min(more);
+/// The slot for a database that becomes unsharded. It is in the shard with the fewest unsharded ones, from shard `number` on, and there in
+/// the half with the fewest, and so on. So splits in the middle separate them. `ranges` has each shard's slots.
+pub fn choose_slot(databases: &Databases, number: u8, ranges: &[Slots]) -> u16 {
     let homes = databases.iter().filter(|other| other.is_unsharded || other.is_changing);
-    let count = |shard: &u16| {
-        let is_here = |slot: u16| (first(*shard)..first(*shard + 1)).contains(&slot);
-        homes.clone().filter(|other| other.slot.is_some_and(is_here)).count()
+    let homes = homes.filter_map(|other| other.slot);
+    let count = |slots: &Slots| homes.clone().filter(|slot| slots.contains(*slot)).count();
+    let candidates = ranges.iter().cycle().skip(number.into()).take(ranges.len());
+    let Some(mut slots) = candidates.copied().min_by_key(count) else {
+        return 0;
     };
-    let candidates = (0..shards.min(DATABASES.into())).map(|step| (u16::from(number) + step) % shards);
-    let shard = candidates.min_by_key(count).unwrap_or(0);
-    first(shard) + (each / 2 + u16::from(number)) % each
+    while let Some((lower, upper)) = slots.halves().filter(|_| count(&slots) > 0) {
+        slots = if count(&upper) < count(&lower) { upper } else { lower };
+    }
+    // A database keeps its slot while it is sharded again, so the number keeps another one off that slot.
+    slots.first + (slots.count() / 2 + u16::from(number)) % slots.count()
 }
 
 /// The next settings of a database after one is set, at a revision of at least `least_revision`. A placement only begins to change.
 /// `None`: it has that setting already.
-pub fn set(databases: &Databases, number: u8, setting: Setting, shards: u16, least_revision: u64) -> Option<Database> {
+pub fn set(
+    databases: &Databases,
+    number: u8,
+    setting: Setting,
+    ranges: &[Slots],
+    least_revision: u64,
+) -> Option<Database> {
     let current = databases[usize::from(number)];
     let next = match setting {
         Setting::Unsharded(wanted) if wanted == current.is_unsharded => Database {
@@ -321,7 +329,7 @@ pub fn set(databases: &Databases, number: u8, setting: Setting, shards: u16, lea
         },
         Setting::Unsharded(_) => Database {
             is_changing: true,
-            slot: current.slot.or_else(|| Some(choose_slot(databases, number, shards))),
+            slot: current.slot.or_else(|| Some(choose_slot(databases, number, ranges))),
             ..current
         },
         _ => current.with(setting),
@@ -337,7 +345,14 @@ mod tests {
     use super::*;
 
     fn changing() -> Database {
-        set(&Databases::default(), 1, Setting::Unsharded(true), 3, 7).unwrap()
+        set(
+            &Databases::default(),
+            1,
+            Setting::Unsharded(true),
+            &Slots::founded(3),
+            7,
+        )
+        .unwrap()
     }
 
     #[test]
@@ -365,11 +380,12 @@ mod tests {
     fn unsharded_databases_take_different_shards_while_there_are_any() {
         let mut databases = Databases::default();
         let shards = [1, 4, 7].map(|number| {
-            databases[usize::from(number)] = set(&databases, number, Setting::Unsharded(true), 3, 0).unwrap();
+            databases[usize::from(number)] =
+                set(&databases, number, Setting::Unsharded(true), &Slots::founded(3), 0).unwrap();
             databases[usize::from(number)].slot.unwrap() / 5_462
         });
         assert_eq!(shards, [1, 2, 0]);
-        assert!(choose_slot(&databases, 15, SLOTS) < SLOTS);
+        assert!(choose_slot(&databases, 15, &Slots::founded(SLOTS)) < SLOTS);
     }
 
     #[test]

@@ -54,6 +54,12 @@ impl Slots {
         }
     }
 
+    /// The slots of each shard of such a cluster.
+    #[must_use]
+    pub fn founded(shards: u16) -> Vec<Self> {
+        (0..shards).map(|shard| Self::even(shard, shards)).collect()
+    }
+
     /// How many they are.
     #[must_use]
     pub const fn count(self) -> u16 {
@@ -66,11 +72,22 @@ impl Slots {
         self.first <= slot && slot < self.end
     }
 
-    /// The lower half, which a shard keeps when it is split, and the upper. `None` for a single slot.
+    /// The lower half and the upper. `None` for a single slot.
     #[must_use]
     pub fn halves(self) -> Option<(Self, Self)> {
-        let middle = self.first + self.count().div_ceil(2);
-        (middle < self.end).then_some((Self { end: middle, ..self }, Self { first: middle, ..self }))
+        self.cut_at(self.middle())
+    }
+
+    /// The first slot of the upper half.
+    #[must_use]
+    pub const fn middle(self) -> u16 {
+        self.first + self.count().div_ceil(2)
+    }
+
+    /// The slots below `slot`, and the others. `None` if either would be empty.
+    #[must_use]
+    pub fn cut_at(self, slot: u16) -> Option<(Self, Self)> {
+        (self.first < slot && slot < self.end).then_some((Self { end: slot, ..self }, Self { first: slot, ..self }))
     }
 
     /// About how many runs of this length all slots make.

@@ -138,9 +138,7 @@ fn databases(now: &Observation) -> Vec<Value> {
         report.add(node, now.survey.counters(node));
     }
     let listed = report.in_use();
-    listed
-        .map(|(number, listed)| listed.json(number, listed.shard(&now.map)))
-        .collect()
+    listed.map(|(number, listed)| listed.json(number, &now.map)).collect()
 }
 
 impl Overview {

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use generation_client::Client;
 use generation_engine::cluster::databases::setting_name;
 use generation_engine::databases::{self, Database, Databases, Setting};
+use generation_engine::slots::Slots;
 use generation_proto::cluster::Verb;
 use generation_proto::keyspace::DATABASES;
 use generation_proto::placement::Placement;
@@ -110,6 +111,7 @@ impl Plan {
             let occupied = occupied(client, 0..shards, options.patience).await?;
             fixed.retain(|number| !is_emptied && occupied.iter().any(|(_, database)| database == number));
         }
+        let ranges = slots_of_shards(client);
         for number in (0..DATABASES).filter(|number| options.covers(*number)) {
             let database = theirs[usize::from(options.database.map_or(number, |one| one.from))];
             let ours = plan.after[usize::from(number)].settings();
@@ -122,7 +124,7 @@ impl Plan {
                 if theirs == ours {
                     continue;
                 }
-                let next = databases::set(&plan.after, number, theirs, shards, 0).map(|next| Database {
+                let next = databases::set(&plan.after, number, theirs, &ranges, 0).map(|next| Database {
                     is_changing: false,
                     ..next.with(theirs)
                 });
@@ -162,6 +164,17 @@ impl Plan {
         }
         persist(options.patience, || client.map()).await.map(drop)
     }
+}
+
+/// The slots of each shard, by its number.
+fn slots_of_shards(client: &Client) -> Vec<Slots> {
+    let mut ranges = client.known_map().ranges.clone();
+    ranges.sort_unstable_by_key(|range| range.shard);
+    let slots = ranges.iter().map(|range| Slots {
+        first: range.first,
+        end: range.last + 1,
+    });
+    slots.collect()
 }
 
 async fn has_controller(client: &Client, options: &RestoreOptions) -> Result<bool, Error> {

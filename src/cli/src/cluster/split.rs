@@ -34,7 +34,7 @@ pub(super) struct Split {
     /// The shard to split in two.
     #[arg(group = "what")]
     shard: Option<u16>,
-    /// Split the shards with the most slots until there are this many.
+    /// Split shards until there are this many: first those that unsharded databases share, then those with the most slots.
     #[arg(long, value_name = "COUNT", group = "what", value_parser = clap::value_parser!(u16).range(1..=i64::from(MAX_SHARDS)))]
     to: Option<u16>,
     /// Begin no further split, and roll back the one under way unless it has taken effect.

@@ -58,7 +58,7 @@ pub fn set(cluster: &Cluster, number: u8, (name, value): (&str, &str), unix_ms: 
     {
         return Err("a shard is being split: change the placement once that is done".to_owned());
     }
-    let next = databases::set(&all, number, setting, config.shards, unix_ms);
+    let next = databases::set(&all, number, setting, &splits.ranges(cluster), unix_ms);
     Ok(next.map(|next| {
         step(
             cluster,

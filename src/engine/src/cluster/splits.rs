@@ -1,6 +1,6 @@
 //! The record of splits, from format 6: which shards were split, which split is under way, and which are wanted.
 //!
-//! A split gives the upper half of the parent's slots to a child with the next free number. So the founding count and the list of parents
+//! A split gives the upper part of the parent's slots to a child with the next free number. So the founding count and the list of [`Cut`]s
 //! say which slots every shard has. One split runs at a time.
 //!
 //! # Invariants
@@ -12,7 +12,7 @@
 //! Little-endian; *text* is u16 length, UTF-8.
 //! ```text
 //! u8 version, u16 attempts, u16 goal, u16 shard to split next (all ones: the widest), u8 failures, u64 auto_after_ms (all ones: off),
-//! text last failure, u16 count, u16 parent each,
+//! text last failure, u16 count, and for each cut u16 parent or, from format 7, u16 0x8000 + parent and u16 the child's first slot,
 //! if one is under way: u32 the parent's epoch, u8 1 if it is to be cancelled, u64 founder, u128 its directory, u8 count, u64 target each
 //! ```
 //!
@@ -37,6 +37,52 @@ pub const MAX_FAILURES: u8 = 5;
 /// Longest text of a failure that is kept.
 const MAX_FAILURE_CHARS: usize = 300;
 
+/// Marks a parent in the encoding that is followed by a slot.
+const HAS_SLOT: u16 = 0x8000;
+
+/// Where a shard is split.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Cut {
+    /// The shard.
+    pub parent: u16,
+    /// The child's first slot, unless that is the [middle](Slots::middle).
+    pub slot: Option<u16>,
+}
+
+impl Cut {
+    /// The cut of a `parent` with these `slots` before `slot`.
+    #[must_use]
+    pub fn new(parent: u16, slots: Slots, slot: u16) -> Self {
+        let slot = (slot != slots.middle()).then_some(slot);
+        Self { parent, slot }
+    }
+
+    /// Narrows the parent's range and appends the child's. `None`, and nothing has changed, if the parent cannot be cut there.
+    pub(super) fn apply(self, ranges: &mut Vec<Slots>) -> Option<(Slots, Slots)> {
+        let slots = ranges.get_mut(usize::from(self.parent))?;
+        let (kept, given) = slots.cut_at(self.slot.unwrap_or(slots.middle()))?;
+        *slots = kept;
+        ranges.push(given);
+        Some((kept, given))
+    }
+
+    fn encode(self, out: &mut Vec<u8>) {
+        out.extend((self.parent | self.slot.map_or(0, |_| HAS_SLOT)).to_le_bytes());
+        out.extend(self.slot.into_iter().flat_map(u16::to_le_bytes));
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Option<Self> {
+        let head = reader.u16()?;
+        let slot = if head & HAS_SLOT == 0 {
+            None
+        } else {
+            Some(reader.u16()?)
+        };
+        let parent = head & !HAS_SLOT;
+        Some(Self { parent, slot })
+    }
+}
+
 /// The record.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Splits {
@@ -52,8 +98,8 @@ pub struct Splits {
     pub auto_after_ms: Option<u64>,
     /// Why the last attempt failed; empty if it did not.
     pub last_failure: String,
-    /// The parent of each shard beyond the founding count, the one under way included.
-    pub(super) parents: Vec<u16>,
+    /// The origin of each shard beyond the founding count, the one under way included.
+    pub(super) cuts: Vec<Cut>,
     pub(super) pending: Option<Pending>,
 }
 
@@ -79,15 +125,12 @@ pub struct Pending {
     pub(super) parent_epoch: u32,
 }
 
-/// The slots of each shard, after these parents were split in turn. `None` if one could not have been.
+/// The slots of each shard, after these cuts were made in turn. `None` if one could not have been.
 #[must_use]
-pub fn ranges(founding: u16, parents: &[u16]) -> Option<Vec<Slots>> {
-    let mut ranges: Vec<Slots> = (0..founding).map(|shard| Slots::even(shard, founding)).collect();
-    for parent in parents {
-        let slots = ranges.get_mut(usize::from(*parent))?;
-        let (kept, given) = slots.halves()?;
-        *slots = kept;
-        ranges.push(given);
+pub fn ranges(founding: u16, cuts: &[Cut]) -> Option<Vec<Slots>> {
+    let mut ranges = Slots::founded(founding);
+    for cut in cuts {
+        cut.apply(&mut ranges)?;
     }
     Some(ranges)
 }
@@ -101,11 +144,11 @@ impl Splits {
         decoded.unwrap_or_default()
     }
 
-    /// The parents of the published splits, in order.
+    /// The cuts of the published splits, in order.
     #[must_use]
-    pub fn published(&self, cluster: &Cluster) -> &[u16] {
+    pub fn published(&self, cluster: &Cluster) -> &[Cut] {
         let count = usize::from(cluster.shard_count() - founding(cluster));
-        &self.parents[..count.min(self.parents.len())]
+        &self.cuts[..count.min(self.cuts.len())]
     }
 
     /// The slots of each published shard.
@@ -139,7 +182,7 @@ impl Splits {
             is_abandoned,
             ..
         } = self.pending.take()?;
-        self.parents = self.published(cluster).to_vec();
+        self.cuts = self.published(cluster).to_vec();
         let text = if let Some(failure) = failure {
             self.failures = self.failures.saturating_add((!is_abandoned).into());
             if self.failures >= MAX_FAILURES {
@@ -183,8 +226,10 @@ impl Splits {
         out.extend(self.auto_after_ms.unwrap_or(u64::MAX).to_le_bytes());
         out.extend((self.last_failure.len() as u16).to_le_bytes());
         out.extend(self.last_failure.as_bytes());
-        out.extend((self.parents.len() as u16).to_le_bytes());
-        out.extend(self.parents.iter().flat_map(|parent| parent.to_le_bytes()));
+        out.extend((self.cuts.len() as u16).to_le_bytes());
+        for cut in &self.cuts {
+            cut.encode(&mut out);
+        }
         if let Some(pending) = &self.pending {
             out.extend(pending.parent_epoch.to_le_bytes());
             out.push(pending.is_abandoned.into());
@@ -208,12 +253,14 @@ impl Splits {
                 let len = reader.u16()?;
                 String::from_utf8_lossy(reader.take(len.into())?).into_owned()
             },
-            parents: (0..reader.u16()?).map(|_| reader.u16()).collect::<Option<_>>()?,
+            cuts: (0..reader.u16()?)
+                .map(|_| Cut::decode(&mut reader))
+                .collect::<Option<_>>()?,
             pending: None,
         };
-        let ranges = ranges(founding, &splits.parents)?;
+        let ranges = ranges(founding, &splits.cuts)?;
         if reader.remaining() > 0 {
-            let parent = *splits.parents.last()?;
+            let parent = splits.cuts.last()?.parent;
             splits.pending = Some(Pending {
                 attempt: splits.attempts,
                 parent,
@@ -231,6 +278,13 @@ impl Splits {
 }
 
 impl Pending {
+    /// Where it splits the parent.
+    #[must_use]
+    pub fn cut(&self) -> Cut {
+        let (first, end) = (self.kept.first, self.given.end);
+        Cut::new(self.parent, Slots { first, end }, self.given.first)
+    }
+
     /// The step that publishes it.
     #[must_use]
     pub fn publish(&self, cluster: &Cluster) -> Option<Step> {

@@ -14,6 +14,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use generation_engine::databases::{self, Database, Databases, Setting, Vote};
+use generation_engine::slots::Slots;
 use generation_engine::{DATABASES, Rule, Shard, format};
 use generation_proto::placement::{Placement, Routing};
 
@@ -96,7 +97,7 @@ impl KnownDatabases {
                 let mut database = config.file[usize::from(number)];
                 database.slot = database
                     .is_unsharded
-                    .then(|| databases::choose_slot(&all, number, shards));
+                    .then(|| databases::choose_slot(&all, number, &Slots::founded(shards)));
                 database.revision = 1;
                 all[usize::from(number)] = database;
             }
@@ -124,7 +125,7 @@ impl KnownDatabases {
     }
 
     fn after_splits(&self, placement: Placement) -> Placement {
-        placement.split_from(if self.partition.borrow().parents.is_empty() {
+        placement.split_from(if self.partition.borrow().cuts.is_empty() {
             0
         } else {
             self.shards
@@ -175,6 +176,7 @@ impl KnownDatabases {
         let expected = if agreed.is_informed { &files } else { &self.file };
         let differing = mask(expected, |file| file.is_unsharded) ^ mask(&current, |database| database.is_unsharded);
         self.replace(&current, differing & !occupied);
+        let ranges = Slots::founded(self.shards);
         self.next.set(
             (0..DATABASES)
                 .filter(|_| agreed.format >= format::JOBS)
@@ -183,7 +185,7 @@ impl KnownDatabases {
                     let votes = standings.iter().map(|standing| &standing.votes[..]);
                     let is_possible =
                         |setting: &Setting| !matches!(setting, Setting::Unsharded(_)) || occupied >> number & 1 == 0;
-                    let set = |setting| databases::set(&current, number, setting, self.shards, 0);
+                    let set = |setting| databases::set(&current, number, setting, &ranges, 0);
                     let next = if database.is_changing {
                         self.ballots.settle((number, database), votes, now?)
                     } else {

@@ -216,7 +216,7 @@ impl ShardMap {
             .and_then(|cluster| cluster.config())
             .filter(|_| view.splits.attempts > 0)
         {
-            self.map.ranges = Partition::new(config.shards, &view.splits.parents).ranges;
+            self.map.ranges = Partition::new(config.shards, &view.splits.cuts).ranges;
         }
         self.invalidate();
     }

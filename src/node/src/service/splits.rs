@@ -3,6 +3,8 @@
 //! The tables take on a child as soon as it is recorded. Keys are routed to it once the node knows that the parent has committed, which
 //! needs no controller. Clients are shown it once it is published.
 
+use generation_engine::cluster::splits::Cut;
+
 use super::Service;
 use crate::env::disk::Disk;
 use crate::types::splits::Partition;
@@ -11,12 +13,12 @@ use crate::types::view::View;
 impl<D: Disk> Service<D> {
     /// Routes by the splits of a new view.
     pub(super) fn follow_splits(&mut self, view: &View) {
-        if view.splits.attempts == 0 && self.router.partition().parents.is_empty() {
+        if view.splits.attempts == 0 && self.router.partition().cuts.is_empty() {
             return;
         }
         self.grow(view.targets.len() as u16);
         self.awaited_split.clone_from(&view.splits.unpublished);
-        self.route_by(&view.splits.parents);
+        self.route_by(&view.splits.cuts);
         self.follow_commit();
     }
 
@@ -28,8 +30,8 @@ impl<D: Disk> Service<D> {
             .awaited_split
             .take_if(|pending| context.splitter.is_committed(pending))
         {
-            let parents = [&self.router.partition().parents[..], &[pending.parent]].concat();
-            self.route_by(&parents);
+            let cuts = [&self.router.partition().cuts[..], &[pending.cut()]].concat();
+            self.route_by(&cuts);
         }
     }
 
@@ -53,10 +55,10 @@ impl<D: Disk> Service<D> {
         self.map.grow(count);
     }
 
-    fn route_by(&mut self, parents: &[u16]) {
+    fn route_by(&mut self, cuts: &[Cut]) {
         let current = self.router.partition();
-        if current.parents != parents {
-            self.databases.set_partition(Partition::new(current.founding, parents));
+        if current.cuts != cuts {
+            self.databases.set_partition(Partition::new(current.founding, cuts));
             self.router.set_partition(self.databases.partition());
             self.follow_databases(None);
         }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 
-use generation_engine::cluster::splits;
+use generation_engine::cluster::splits::{self, Cut};
 use generation_engine::split::Attempt;
 use generation_proto::map::{SlotRange, SlotTable};
 
@@ -47,17 +47,17 @@ impl Drop for OldClient {
 pub(crate) struct Partition {
     /// The count that the cluster was founded with.
     pub(crate) founding: u16,
-    /// The parent of each further shard.
-    pub(crate) parents: Vec<u16>,
+    /// The origin of each further shard.
+    pub(crate) cuts: Vec<Cut>,
     /// By ascending slot.
     pub(crate) ranges: Vec<SlotRange>,
     pub(crate) table: SlotTable,
 }
 
 impl Partition {
-    pub(crate) fn new(founding: u16, parents: &[u16]) -> Self {
+    pub(crate) fn new(founding: u16, cuts: &[Cut]) -> Self {
         let slots =
-            splits::ranges(founding, parents).expect("invariant: the record of splits was checked when it was read");
+            splits::ranges(founding, cuts).expect("invariant: the record of splits was checked when it was read");
         let range = |(shard, slots): (u16, generation_engine::slots::Slots)| SlotRange {
             first: slots.first,
             last: slots.end - 1,
@@ -68,8 +68,8 @@ impl Partition {
         let table = SlotTable::new(&ranges, ranges.len());
         Self {
             founding,
-            parents: parents.to_vec(),
-            table: table.expect("invariant: halves cover every slot"),
+            cuts: cuts.to_vec(),
+            table: table.expect("invariant: the parts cover every slot"),
             ranges,
         }
     }
@@ -77,9 +77,9 @@ impl Partition {
     /// Whether `shard` has a slot, or had it before a split.
     pub(crate) fn has_or_had(&self, shard: u16, slot: u16) -> bool {
         let parent = |child: &u16| {
-            self.parents
+            self.cuts
                 .get(usize::from(child.checked_sub(self.founding)?))
-                .copied()
+                .map(|cut| cut.parent)
         };
         std::iter::successors(Some(self.table.shard_of_slot(slot)), parent).any(|owner| owner == shard)
     }
@@ -109,7 +109,7 @@ mod tests {
     #[test]
     fn clients_work_out_each_parent_from_the_map() {
         let parents = [0, 0, 3, 2, 5, 0];
-        let partition = Partition::new(3, &parents);
+        let partition = Partition::new(3, &parents.map(|parent| Cut { parent, slot: None }));
         let map = Map {
             ranges: partition.ranges.clone(),
             ..Map::default()

@@ -12,7 +12,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use generation_engine::cluster::records::{Cause, NodeState, RecordKey, Recovery};
-use generation_engine::cluster::splits::{Pending, Splits};
+use generation_engine::cluster::splits::{Cut, Pending, Splits};
 use generation_engine::cluster::{Cluster, leaders};
 use generation_engine::format;
 use generation_engine::slots::Slots;
@@ -82,8 +82,8 @@ pub struct View {
 pub struct SplitView {
     /// The number of the last attempt.
     pub attempts: Attempt,
-    /// The parents of the published splits.
-    pub parents: Vec<u16>,
+    /// The cuts of the published splits.
+    pub cuts: Vec<Cut>,
     /// The slots of each published shard.
     pub ranges: Vec<Slots>,
     /// The split whose child is being made, or has not been published yet.
@@ -176,7 +176,7 @@ impl View {
         if splits.attempts > 0 {
             view.splits = SplitView {
                 attempts: splits.attempts,
-                parents: splits.published(cluster).to_vec(),
+                cuts: splits.published(cluster).to_vec(),
                 ranges: splits.ranges(cluster),
                 unpublished: splits.unpublished(cluster).cloned(),
             };

@@ -10,6 +10,9 @@ use crate::slots::{SLOTS, Slots};
 /// The share of the ideal capacity, in per cent, that is good enough. More shards cost CPU time.
 const ENOUGH_PERCENT: u128 = 92;
 
+/// A shard with less than this share of the mean number of slots is a sliver.
+const SLIVER_SHARE: usize = 32;
+
 /// The size above which a shard is slow to copy and to restart.
 pub const LARGE_SHARD_BYTES: u64 = 8 << 30;
 
@@ -47,13 +50,17 @@ impl Capacity {
             largest(ideal_bytes / shards, fits) * shards
         };
         let ranges = Splits::of(cluster).ranges(cluster);
-        let narrowest = ranges.iter().map(|slots| slots.count()).min()?;
+        // A cut between unsharded databases misses the middle by a little, or leaves a sliver, which says nothing about the others.
+        let is_sliver = |slots: u16| usize::from(slots) * ranges.len() * SLIVER_SHARE < usize::from(SLOTS);
+        let widths = || ranges.iter().map(|slots| slots.count());
+        let narrowest = widths().filter(|slots| !is_sliver(*slots)).min()?;
+        let narrowest = narrowest + narrowest / 16;
         let level = (0..16).map(|doublings| u32::from(config.shards) << doublings);
         let mut level = level
             .skip_while(|shards| u32::from(SLOTS) / shards > u32::from(narrowest))
             .peekable();
         let count = u32::from(cluster.shard_count());
-        let usable_bytes = if level.peek() == Some(&count) {
+        let usable_bytes = if level.peek() == Some(&count) && !widths().any(is_sliver) {
             with_equal(count.into())
         } else {
             as_placed(cluster, &ranges).min(ideal_bytes)

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::quotas;
-use super::wanted::{Wanted, widest};
+use super::wanted::{Homes, Wanted};
 use crate::cluster::placement::{Layout, with};
 use crate::cluster::records::{Config, NodeState};
 use crate::cluster::splits::{MAX_SHARDS, Pending, Splits};
@@ -90,7 +90,7 @@ impl Proposal {
     #[must_use]
     pub fn step(&self, cluster: &Cluster) -> Step {
         let mut splits = Splits::of(cluster);
-        splits.parents = [splits.published(cluster), &[self.pending.parent]].concat();
+        splits.cuts = [splits.published(cluster), &[self.pending.cut()]].concat();
         (splits.attempts, splits.pending) = (self.pending.attempt, Some(self.pending.clone()));
         splits.step(cluster, self.to_string())
     }
@@ -124,22 +124,24 @@ impl fmt::Display for Proposal {
     }
 }
 
-/// Plans the split of the `named` shard, or else of the widest.
+/// Plans the split of the `named` shard, or else of the one that gains most.
 ///
 /// # Errors
 /// Why it cannot be done, for an operator.
 pub fn propose(cluster: &Cluster, seen: &Observed, named: Option<u16>) -> Result<Proposal, String> {
     let (config, splits) = (upgraded(cluster)?, Splits::of(cluster));
-    let ranges = splits.ranges(cluster);
-    let parent = named.unwrap_or_else(|| widest(&ranges));
-    let (Some(slots), Some(record)) = (ranges.get(usize::from(parent)), cluster.shard(parent)) else {
+    let mut ranges = splits.ranges(cluster);
+    let cut = Homes::of(cluster).next_cut(&ranges, named);
+    let Some((cut, record)) = cut.and_then(|cut| Some((cut, cluster.shard(cut.parent)?))) else {
         return Err(format!(
-            "there is no shard {parent}; shards are 0 to {}",
+            "there is no shard {}; shards are 0 to {}",
+            named.unwrap_or(0),
             ranges.len().max(1) - 1
         ));
     };
-    let (kept, given) = slots
-        .halves()
+    let parent = cut.parent;
+    let (kept, given) = cut
+        .apply(&mut ranges)
         .ok_or_else(|| format!("shard {parent} has a single slot"))?;
     if cluster.shard_count() >= MAX_SHARDS || splits.attempts >= MAX_ATTEMPTS {
         return Err(format!(
@@ -256,7 +258,9 @@ pub fn request(cluster: &Cluster, seen: &Observed, request: Request) -> Result<(
         Wanted::Count(goal) => (goal, None),
         Wanted::Shard { shard, count: known } => {
             let child = known.checked_sub(crate::cluster::splits::founding(cluster));
-            let is_done = child.and_then(|child| splits.published(cluster).get(usize::from(child))) == Some(&shard);
+            let is_done = child
+                .and_then(|child| splits.published(cluster).get(usize::from(child)))
+                .is_some_and(|cut| cut.parent == shard);
             if is_done || (splits.goal, splits.named) == (known.saturating_add(1), Some(shard)) {
                 return Ok((None, format!("shard {shard} is split already, or being split")));
             }
@@ -278,7 +282,9 @@ pub fn request(cluster: &Cluster, seen: &Observed, request: Request) -> Result<(
     };
     let mut text = match goal - count - 1 {
         0 => first,
-        more => format!("{first}. Then {more} more, one at a time, each of the shard with the most slots"),
+        more => format!(
+            "{first}. Then {more} more, one at a time: first of shards with several unsharded databases, then of those with the most slots"
+        ),
     };
     if splits.goal > count && splits.goal != goal {
         text = format!("{text}. This replaces the request for {} shards", splits.goal);

@@ -3,7 +3,7 @@
 //! A shard's part of a sharded database's quota goes with its slots. Entries need not: a long list, or the keys of one tag, stay in one half
 //! and have half the part there. Such a split would evict them or refuse their writes, however much of the quota is free.
 
-use super::wanted::{Wanted, widest};
+use super::wanted::{Homes, Wanted};
 use crate::cluster::Cluster;
 use crate::cluster::splits::{MAX_SHARDS, Splits, founding};
 use crate::config::{DATABASES, Policy};
@@ -46,14 +46,12 @@ pub fn divisions(cluster: &Cluster, wanted: Wanted) -> Vec<Division> {
         Wanted::Cancel => (0, None),
     };
     let (mut ranges, mut origins): (Vec<Slots>, Vec<u16>) = before.iter().copied().zip(0..).unzip();
-    while ranges.len() < usize::from(goal.min(MAX_SHARDS)) {
-        let parent = usize::from(named.take().unwrap_or_else(|| widest(&ranges)));
-        let Some((kept, given)) = ranges.get(parent).and_then(|slots| slots.halves()) else {
-            break;
-        };
-        ranges[parent] = kept;
-        ranges.push(given);
-        origins.push(origins[parent]);
+    let homes = Homes::of(cluster);
+    while ranges.len() < usize::from(goal.min(MAX_SHARDS))
+        && let Some(cut) = homes.next_cut(&ranges, named.take())
+        && cut.apply(&mut ranges).is_some()
+    {
+        origins.push(origins[usize::from(cut.parent)]);
     }
     let mut runs: Vec<(u16, Slots)> = origins.into_iter().zip(ranges).collect();
     runs.sort_unstable_by_key(|(shard, run)| (*shard, run.first));

@@ -5,6 +5,8 @@ use crate::cluster::planner::tests::world::World;
 use crate::cluster::preflight::set_config;
 use crate::cluster::records::RecordKey;
 use crate::cluster::splits::*;
+use crate::databases::{Database, choose_slot};
+use crate::slots::Slots;
 use crate::{Weight, Weights, format};
 
 const GIB: u64 = 1 << 30;
@@ -251,4 +253,65 @@ fn a_request_says_what_it_does_to_the_splits_that_were_wanted() {
         said.contains("shard 0 is rolled back") && said.contains("auto_split off"),
         "{said}"
     );
+}
+
+/// Splits to `goal`, and returns how many shards have one of these unsharded databases.
+fn shards_of_databases(world: &mut World, goal: u16) -> usize {
+    let divisions = quotas::divisions(&world.cluster, Wanted::Count(goal));
+    ask(world, &format!("to {goal}")).unwrap();
+    (world.cluster.shard_count()..goal).for_each(|_| split(world));
+    let ranges = Splits::of(&world.cluster).ranges(&world.cluster);
+    assert!(
+        divisions
+            .iter()
+            .flat_map(|division| &division.runs)
+            .all(|run| ranges.contains(run))
+    );
+    let homes = world.cluster.databases().map(|database| database.home());
+    let has_one = |slots: &&Slots| homes.iter().flatten().any(|home| slots.contains(*home));
+    ranges.iter().filter(has_one).count()
+}
+
+fn unshard(world: &mut World, number: u8, slot: u16) {
+    let database = Database {
+        revision: 1,
+        slot: Some(slot),
+        is_unsharded: true,
+        ..Database::default()
+    };
+    let step = crate::cluster::databases::step(&world.cluster, number, database, String::new());
+    apply(world, &step);
+}
+
+#[test]
+fn splits_separate_unsharded_databases_with_neighbouring_slots_from_format_7_on() {
+    for (format, databases, separated) in [(format::JOBS, 6, 3), (format::QUEUES, 6, 6), (format::QUEUES, 9, 9)] {
+        let mut world = world(6, 3, "lru");
+        world.set_config(|config| config.format = format);
+        for number in 1..=databases {
+            // As 99556995 chooses them.
+            let slots = Slots::even(number % 3, 3);
+            unshard(&mut world, number as u8, slots.first + slots.count() / 2 + number);
+        }
+        assert_eq!(shards_of_databases(&mut world, databases), separated);
+        if databases == 6 {
+            world.settle();
+            assert_eq!(Capacity::of(&world.cluster).unwrap().advised, None);
+        }
+    }
+}
+
+#[test]
+fn new_unsharded_databases_are_separated_by_even_splits_and_use_new_shards() {
+    let mut world = world(3, 3, "lru");
+    let add = |world: &mut World, number: u8| {
+        let ranges = Splits::of(&world.cluster).ranges(&world.cluster);
+        let slot = choose_slot(&world.cluster.databases(), number, &ranges);
+        unshard(world, number, slot);
+    };
+    (0..12).for_each(|number| add(&mut world, number));
+    assert_eq!(shards_of_databases(&mut world, 12), 12);
+    shards_of_databases(&mut world, 16);
+    (12..16).for_each(|number| add(&mut world, number));
+    assert_eq!(shards_of_databases(&mut world, 16), 16);
 }

@@ -45,7 +45,7 @@ impl<D: Disk> Dispatcher<'_, '_, D> {
     ///
     /// Such a request is forwarded: the client may have sent it to the parent, and would take a redirect for news of that shard.
     pub(super) fn is_for_child(&self, admitted: &Admitted<'_>) -> bool {
-        let (Source::Channel(channel), false) = (admitted.incoming.source, self.router.partition().parents.is_empty())
+        let (Source::Channel(channel), false) = (admitted.incoming.source, self.router.partition().cuts.is_empty())
         else {
             return false;
         };
