@@ -8,6 +8,9 @@ use generation_host::tls::issue::is_dns_name;
 
 const DEFAULT_PORT: u16 = 7400;
 
+/// Distance from a node's port to that of its Redis listener, which is 6379 by default.
+const REDIS_DISTANCE: u16 = DEFAULT_PORT - 6379;
+
 /// `HOST` or `HOST:PORT`, where the host is a name or an IP address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Host {
@@ -23,6 +26,12 @@ impl Host {
             name: self.name.clone(),
             port,
         }
+    }
+
+    /// Its Redis listener. The port is below the node's, unless that would take privileges.
+    pub(super) fn redis(&self) -> Self {
+        let below = self.port.checked_sub(REDIS_DISTANCE).filter(|port| *port >= 1024);
+        self.at(below.unwrap_or_else(|| self.port + REDIS_DISTANCE))
     }
 
     /// Where its node listens: on every address, unless the host is a loopback address.

@@ -72,6 +72,9 @@ pub struct Args {
     /// Listen on IPv6 as well as IPv4, for host names that have IPv6 addresses.
     #[arg(long)]
     ipv6: bool,
+    /// Write no Redis listener. Otherwise it has port 6379, or for another node port one that is as far from it.
+    #[arg(long)]
+    no_redis: bool,
     /// Use the CA in this directory, and its gossip.keys if it has any, instead of creating them.
     #[arg(long, value_name = "DIR", conflicts_with = "add")]
     ca: Option<PathBuf>,
@@ -92,6 +95,9 @@ struct Record {
     nodes: Vec<String>,
     settings: Vec<String>,
     ipv6: bool,
+    /// The nodes listen for Redis clients.
+    #[serde(default)]
+    redis: bool,
 }
 
 /// A node that is about to be written.
@@ -99,6 +105,8 @@ struct Node<'a> {
     id: u64,
     host: &'a Host,
     config: String,
+    /// Where Redis clients reach it, and whether with TLS.
+    redis: Option<(Host, bool)>,
     /// The most memory that its process takes, by the number of its cores.
     memory_bounds: Vec<(u16, u64)>,
 }
@@ -165,6 +173,7 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
         let bounds: Vec<_> = bounds.map(|(cores, bytes)| json!({ "cores": cores, "bytes": bytes })).collect();
         json!({
             "id": node.id, "addr": node.host.to_string(), "directory": path(node.directory(&out)), "memory_bounds": bounds,
+            "redis": node.redis_url(""),
         })
     });
     let written = json!({
@@ -203,6 +212,7 @@ impl Record {
             nodes: Vec::new(),
             settings: args.all_settings().collect(),
             ipv6: args.ipv6,
+            redis: !args.no_redis,
         })
     }
 
@@ -227,6 +237,13 @@ impl Record {
 impl Node<'_> {
     fn directory(&self, out: &Path) -> PathBuf {
         out.join(format!("node-{}", self.id))
+    }
+
+    /// The URL of its Redis listener. `credentials` goes before the host.
+    fn redis_url(&self, credentials: &str) -> Option<String> {
+        let (host, is_tls) = self.redis.as_ref()?;
+        let scheme = if *is_tls { "rediss" } else { "redis" };
+        Some(format!("{scheme}://{credentials}{host}"))
     }
 }
 
@@ -336,6 +353,10 @@ fn plan<'a>(args: &'a Args, record: &mut Record) -> Result<Vec<Node<'a>>, Failur
         for (key, value) in own {
             sources.set(key, value, &host.to_string())?;
         }
+        if record.redis && !args.no_redis {
+            let listen = host.redis().listen(args.ipv6 || record.ipv6);
+            sources.set("redis.listen", &listen.to_string(), &host.to_string())?;
+        }
         sources.set("cluster.id", &record.id, "--id")?;
         if let Some(zone) = zones.get(place) {
             sources.set("cluster.zone", zone, "--zones")?;
@@ -352,6 +373,10 @@ fn plan<'a>(args: &'a Args, record: &mut Record) -> Result<Vec<Node<'a>>, Failur
             id,
             host,
             config: sources.to_file(),
+            redis: config
+                .redis
+                .listen
+                .map(|listen| (host.at(listen.port()), config.redis.tls)),
             memory_bounds: memory_bounds(config),
         });
     }
@@ -444,6 +469,10 @@ fn next_steps(out: &Path, nodes: &[Node<'_>], is_addition: bool) -> String {
             gossip_port(port)
         );
     }
+    let listeners = nodes.iter().filter_map(|node| node.redis.as_ref());
+    for port in listeners.map(|(host, _)| host.port).collect::<BTreeSet<_>>() {
+        let _ = writeln!(text, "   Open TCP port {port} to Redis clients.");
+    }
     text.push('\n');
     let admin = quoted(&out.join("admin/client.toml"));
     let _ = if is_addition {
@@ -461,5 +490,16 @@ fn next_steps(out: &Path, nodes: &[Node<'_>], is_addition: bool) -> String {
             out.join("client").display()
         )
     };
+    let url = nodes.first().and_then(|node| node.redis_url(":TOKEN@"));
+    if let Some(url) = url.filter(|_| !is_addition) {
+        let _ = writeln!(
+            text,
+            "\n3. Make a database for queues, and a token for Redis clients.\n\n   \
+             generation database set 1 --unsharded --policy no-evict --quota 256MiB\n   \
+             generation access token create app --role client\n\n\
+             Their URL is {url}/1, or that of any other node. They must trust {}.",
+            out.join("client/ca.pem").display()
+        );
+    }
     text
 }

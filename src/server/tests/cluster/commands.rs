@@ -15,7 +15,7 @@ use crate::site::{Site, free_ports};
 fn set_up(hosts: &[String]) -> Site {
     let site = Site::in_directory(scratch_directory(), "prod/admin/client.toml");
     site.run(&format!(
-        "setup --cluster prod --memory 64MiB --set data_dir=data --set cores=1 --set pin=false --set shards=3 \
+        "setup --cluster prod --no-redis --memory 64MiB --set data_dir=data --set cores=1 --set pin=false --set shards=3 \
          --set journal.segment=4MiB --set limits.max_value=16KiB {}",
         hosts.join(" ")
     ));

@@ -47,6 +47,30 @@ fn nodes_that_share_a_host_are_started_without_the_installer() {
 }
 
 #[test]
+fn nodes_listen_for_redis_clients_unless_that_is_declined() {
+    let site = Site::new(1, "");
+    let steps = site.ok("setup --out other db1 127.0.0.1:7402");
+    assert!(
+        steps.contains("rediss://:TOKEN@db1:6379/1") && steps.contains("access token create"),
+        "{steps}"
+    );
+    site.ok("setup --out other --add db3");
+    site.ok("setup --cluster prod --add db2");
+    let listeners = [
+        "other/node-1",
+        "other/node-2",
+        "other/node-3",
+        "prod/node-1",
+        "prod/node-2",
+    ]
+    .map(|node| {
+        let config = Config::load(&site.path(&format!("{node}/node.toml"))).unwrap();
+        config.redis.listen.map(|listen| listen.to_string()).unwrap_or_default()
+    });
+    assert_eq!(listeners, ["0.0.0.0:6379", "127.0.0.1:6381", "0.0.0.0:6379", "", ""]);
+}
+
+#[test]
 fn a_mistake_is_named_and_writes_nothing() {
     let site = Site::new(1, "");
     for (words, wanted) in [

@@ -33,7 +33,7 @@ impl Site {
         };
         let hosts: Vec<String> = site.ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
         site.ok(&format!(
-            "setup --cluster prod --memory 16MiB --set data_dir=data --set cores=1 --set pin=false --set shards=2 \
+            "setup --cluster prod --no-redis --memory 16MiB --set data_dir=data --set cores=1 --set pin=false --set shards=2 \
              --set network.socket_buffer=64KiB {options} {}",
             hosts.join(" ")
         ));
