@@ -57,8 +57,8 @@ struct Set {
     /// Spread its keys over all shards. It must be empty.
     #[arg(long, group = "settings")]
     sharded: bool,
-    /// Whether its entries may be evicted. `default` follows the cluster's policy.
-    #[arg(long, group = "settings", value_name = "evict|no-evict|default", value_parser = setting("policy"))]
+    /// Whether its entries may be evicted. `volatile` evicts only those with an expiry, and `default` follows the cluster's policy.
+    #[arg(long, group = "settings", value_name = "evict|volatile|no-evict|default", value_parser = setting("policy"))]
     policy: Option<Setting>,
     /// The most that one copy of its entries may take. At the quota it evicts its own entries, or refuses writes.
     #[arg(long, group = "settings", value_name = "SIZE|none", value_parser = setting("quota"))]

@@ -17,6 +17,8 @@ pub struct KeyCount {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Usage {
     pub(crate) bytes: u64,
+    /// Cost of those with an expiry.
+    pub(crate) expiring_bytes: u64,
     /// Cost and number of the pinned ones.
     pub(crate) pinned: (u64, u64),
 }
@@ -40,6 +42,7 @@ impl Census {
         usage.bytes += cost;
         if flags & EXPIRES != 0 {
             count.expiring += 1;
+            usage.expiring_bytes += cost;
             if flags & PINNED != 0 {
                 for pinned in [&mut self.pinned, &mut usage.pinned] {
                     *pinned = (pinned.0 + cost, pinned.1 + 1);
@@ -58,6 +61,7 @@ impl Census {
         usage.bytes -= cost;
         if flags & EXPIRES != 0 {
             count.expiring -= 1;
+            usage.expiring_bytes -= cost;
             if flags & PINNED != 0 {
                 for pinned in [&mut self.pinned, &mut usage.pinned] {
                     *pinned = (pinned.0 - cost, pinned.1 - 1);

@@ -16,7 +16,7 @@
 //!  0  u64  revision
 //!  8  u64  quota in bytes, 0: none
 //! 16  u16  slot, all ones: none
-//! 18  u8   policy: 0 default, 1 evict, 2 no-evict
+//! 18  u8   policy: 0 default, 1 evict, 2 no-evict, 3 volatile (from format 7)
 //! 19  u8   1 unsharded + 2 changing + 4 session reads
 //! ```
 //! A [`Rule`] adds u16 parts of the quota, and u8 1 if it is closed.
@@ -27,6 +27,7 @@ pub use shortage::Shortage;
 
 use crate::codec::Reader;
 use crate::config::{DATABASES, Policy, SHARD_BYTES};
+use crate::format;
 use crate::slots::{SLOTS, Slots};
 use crate::units::{parse_size, size_text};
 
@@ -42,11 +43,13 @@ pub enum Retention {
     Evict,
     /// They may not.
     NoEvict,
+    /// Those with an expiry may.
+    Volatile,
 }
 
 impl Retention {
     /// All, by their codes.
-    pub const ALL: [Self; 3] = [Self::Default, Self::Evict, Self::NoEvict];
+    pub const ALL: [Self; 4] = [Self::Default, Self::Evict, Self::NoEvict, Self::Volatile];
 
     /// Its name on the command line.
     pub const fn name(self) -> &'static str {
@@ -54,14 +57,23 @@ impl Retention {
             Self::Default => "default",
             Self::Evict => "evict",
             Self::NoEvict => "no-evict",
+            Self::Volatile => "volatile",
         }
     }
 
-    /// Whether entries may be evicted in a cluster with this policy.
+    /// The first format that has it.
+    pub const fn format(self) -> u8 {
+        match self {
+            Self::Default | Self::Evict | Self::NoEvict => format::JOBS,
+            Self::Volatile => format::QUEUES,
+        }
+    }
+
+    /// Whether any entries may be evicted in a cluster with this policy.
     pub const fn evicts(self, cluster: Policy) -> bool {
         match self {
             Self::Default => !matches!(cluster, Policy::NoEvict),
-            Self::Evict => true,
+            Self::Evict | Self::Volatile => true,
             Self::NoEvict => false,
         }
     }
@@ -110,7 +122,7 @@ impl Setting {
             ("placement", _) => Err("sharded or unsharded"),
             ("policy", _) => {
                 let found = Retention::ALL.into_iter().find(|retention| retention.name() == value);
-                found.map(Self::Retention).ok_or("evict, no-evict or default")
+                found.map(Self::Retention).ok_or("evict, volatile, no-evict or default")
             }
             ("quota", "none") => Ok(Self::Quota(0)),
             ("quota", _) => {

@@ -521,7 +521,7 @@ impl Store {
             Policy::NoEvict => {}
         }
         self.index.insert(hash, entry, &self.entries);
-        let list = if from.is_pinned {
+        let list = if from.is_pinned || own == Some(PINS) {
             &mut self.lists[PINS]
         } else {
             &mut levels[own.map_or(0, |list| 1 + list - OWN)][usize::from(level)]
@@ -573,7 +573,11 @@ impl Store {
                 usage.bytes = usage.bytes - old_cost + cost;
             }
         }
+        let listed = (has_lifetime && self.own.has_volatile()).then(|| self.list_of(entry));
         let entry = if self.entries.overwrite(entry, value, version, expires_at_ms) {
+            if let Some(list) = listed {
+                self.relist(entry, list);
+            }
             entry
         } else {
             let key = self.entries.key(entry).to_vec();
@@ -593,7 +597,11 @@ impl Store {
         let flags = self.entries.header(entry).flags();
         self.census
             .remove(self.entries.database(entry), flags, self.entries.cost(entry));
+        let listed = self.own.has_volatile().then(|| self.list_of(entry));
         let entry = if self.entries.restamp(entry, version, expires_at_ms) {
+            if let Some(list) = listed {
+                self.relist(entry, list);
+            }
             entry
         } else {
             let view = self.entries.view(entry);
@@ -1067,7 +1075,7 @@ impl Store {
         }
         self.recall_scout(old);
         self.lists[list].moved(&mut self.entries, old, new);
-        if self.own.is_moving() {
+        if self.own.is_moving() || self.own.has_volatile() {
             self.relist(new, list);
         }
     }

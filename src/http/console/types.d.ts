@@ -84,7 +84,7 @@ interface Database {
   placement: "sharded" | "unsharded";
   /** Of an unsharded database. */
   shard: number | null;
-  policy: "default" | "evict" | "no-evict";
+  policy: "default" | "evict" | "volatile" | "no-evict";
   quota_bytes: number | null;
   reads: "linearizable" | "session";
   keys: number;

@@ -335,7 +335,7 @@ impl<D: Disk> Service<D> {
         match self.databases.get()[usize::from(database)].retention {
             Retention::Default => self.eviction_policy.clone(),
             Retention::Evict => "lru".to_owned(),
-            Retention::NoEvict => "no-evict".to_owned(),
+            retention @ (Retention::NoEvict | Retention::Volatile) => retention.name().to_owned(),
         }
     }
 

@@ -37,7 +37,7 @@ impl Shard {
     pub fn exceeded_quota(&self) -> Option<u8> {
         numbers(self.rules.bounded).find(|&number| {
             let usage = self.store.census().usage[usize::from(number)];
-            let limit = self.quota(number).max(usage.pinned.0);
+            let limit = self.quota(number).max(self.unevictable_bytes(number));
             usage.bytes > limit && usage.bytes - self.store.offered_in(number) > limit
         })
     }
@@ -66,11 +66,11 @@ impl Shard {
             if usage.bytes + most[place] <= quota {
                 continue;
             }
-            let (mut incoming, mut named) = (under_way[place], Vec::new());
+            let (mut incoming, mut named, fixed) = (under_way[place], Vec::new(), self.unevictable_bytes(number));
             for operation in operations.clone() {
                 let needed = self.in_database(number, |shard| shard.needs_of(&operation, &mut named));
                 // Everything would be evicted in vain for what can never fit.
-                incoming += if usage.pinned.0 + needed > ceiling { 0 } else { needed };
+                incoming += if fixed + needed > ceiling { 0 } else { needed };
             }
             self.note_uses(&named);
             named.sort_unstable();

@@ -4,7 +4,8 @@
 //!
 //! # Invariants
 //! - A closed database has no entries here, and gets none.
-//! - No eviction removes an entry of a database that does not evict, and such entries never grow past the budget.
+//! - No eviction removes an entry of a database that does not evict, and such entries never grow past the budget. The same holds for the
+//!   entries without an expiry of a volatile database.
 //! - A write never takes a database past its quota, plus 2 % if it evicts. It is above that only after the quota was lowered.
 
 #[cfg(test)]
@@ -25,6 +26,8 @@ pub(super) struct Rules {
     closed: u16,
     placed: u16,
     evictable: u16,
+    /// The evictable ones that keep their entries without an expiry.
+    volatile: u16,
     /// Those that evict at a quota.
     pub(super) bounded: u16,
     /// 0 while no database was ever set.
@@ -121,13 +124,32 @@ impl Shard {
         self.rules.governed != 0
     }
 
-    /// The bytes and the number of the entries of databases that do not evict. `None` unless the shard has both kinds of database.
+    /// The bytes and the number of the entries that their databases' policies keep. `None` unless the shard has both kinds of entry.
     pub fn protected(&self) -> Option<(u64, u64)> {
-        let census = self.store.census();
-        let protected = numbers(!self.rules.evictable).map(usize::from);
-        let held = protected.map(|number| (census.usage[number].bytes, census.databases[number].keys));
+        let held = numbers(!self.rules.evictable | self.rules.volatile).map(|number| self.protected_in(number));
         let is_mixed = self.is_governed() && self.rules.evictable != 0;
         held.reduce(|a, b| (a.0 + b.0, a.1 + b.1)).filter(|_| is_mixed)
+    }
+
+    /// The bytes of a database's entries that no eviction removes.
+    pub fn unevictable_bytes(&self, database: u8) -> u64 {
+        self.protected_in(database).0 + self.pinned_in(self.rules.evictable & 1 << database).0
+    }
+
+    fn protected_in(&self, database: u8) -> (u64, u64) {
+        let census = self.store.census();
+        let (usage, count) = (
+            census.usage[usize::from(database)],
+            census.databases[usize::from(database)],
+        );
+        match (
+            self.rules.evictable >> database & 1,
+            self.rules.volatile >> database & 1,
+        ) {
+            (0, _) => (usage.bytes, count.keys),
+            (_, 0) => (0, 0),
+            _ => (usage.bytes - usage.expiring_bytes, count.keys - count.expiring),
+        }
     }
 
     /// The bytes and the number of the pinned entries that are not [protected](Self::protected) anyway.
@@ -170,6 +192,7 @@ impl Shard {
                 .fold(0, |mask, rule| mask << 1 | u16::from(holds(rule)))
         };
         let evictable = mask(&|rule| rule.database.retention.evicts(policy));
+        let volatile = mask(&|rule| rule.database.retention == Retention::Volatile);
         let limited = mask(&|rule| rule.database.quota_bytes > 0);
         let governed =
             limited | mask(&|rule| rule.database.is_unsharded || rule.database.retention != Retention::Default);
@@ -184,10 +207,11 @@ impl Shard {
             closed: mask(&|rule| rule.is_closed),
             placed: mask(&|rule| rule.database.slot.is_some()),
             evictable,
+            volatile,
             bounded: limited & evictable,
             digest: if is_set { digest::entry(0, &bytes, 0, 0) } else { 0 },
         };
-        self.store.set_lists(governed, evictable);
+        self.store.set_lists(governed, volatile, evictable);
     }
 
     /// Why the rules refuse a write that adds this much to each of its databases, if they do. What does not grow is never refused.
@@ -205,7 +229,9 @@ impl Shard {
                 quota
             };
             // After a cut the leader evicts faster than it writes.
-            let is_cut = has(self.rules.evictable) && usage.bytes > limit && delta.bytes.unsigned_abs() <= limit;
+            let is_cut = has(self.rules.evictable)
+                && usage.bytes > limit
+                && self.protected_in(number).0 + delta.bytes.unsigned_abs() <= limit;
             if quota > 0 && exceeds(usage.bytes, delta.bytes, limit) && !is_cut && !active(Mutant::QuotaIgnored) {
                 return Some(StepOutcome::OutOfMemory);
             }
@@ -218,7 +244,8 @@ impl Shard {
             {
                 return Some(StepOutcome::PinLimit);
             }
-            let added = if has(self.rules.evictable) {
+            // With or without an expiry, a write to a volatile database must fit beside what stays.
+            let added = if has(self.rules.evictable & !self.rules.volatile) {
                 pins
             } else {
                 (delta.bytes, delta.records)

@@ -1,27 +1,32 @@
 //! The eviction lists of databases that have settings. Each is in LRU order, whatever the policy.
 //!
-//! When a database gets a list or loses it, its entries move page by page, so that no step takes long. An entry's page says whether it has
+//! A *volatile* database evicts only entries with an expiry. Its others are listed with the pinned ones, where no victim is looked for.
+//!
+//! When a database gets a list or loses it, or becomes or ceases to be volatile, its entries move page by page, so that no step takes long. An entry's page says whether it has
 //! moved.
 
 use super::{FIRST, GIVEN_UP, LEVELS, MAX_PASSED_OVER, OWN, PINS, SECOND, Store};
 use crate::arena::{NIL, Ref, Slots};
 use crate::config::{DATABASES, Policy};
-use crate::entry::{self, OFFERED, PINNED};
+use crate::entry::{self, EXPIRES, OFFERED, PINNED};
 use crate::mutants::{Mutant, active};
 use crate::version::Version;
 
 /// Pages whose entries move before a victim is given up for lack of one.
 const PAGES_PER_SEARCH: usize = 256;
 
-/// Which databases have a list, a bit for each.
+/// The distance from a database's bit for having a list to its bit for being volatile.
+const VOLATILE_SHIFT: u8 = DATABASES;
+
+/// Which databases have a list, a bit for each, and above those bits which are volatile.
 #[derive(Debug, Default)]
 pub(super) struct OwnLists {
     /// In the pages before `next_page`.
-    wanted: u16,
+    wanted: u32,
     /// In the others.
-    former: u16,
+    former: u32,
     /// Either of them.
-    pub(super) any: u16,
+    pub(super) any: u32,
     next_page: u32,
     /// The databases whose entries may be evicted.
     evictable: u16,
@@ -38,17 +43,25 @@ impl OwnLists {
     pub(super) const fn is_moving(&self) -> bool {
         self.wanted != self.former
     }
+
+    /// Whether the list of some entry depends on its expiry.
+    #[inline]
+    pub(super) const fn has_volatile(&self) -> bool {
+        self.any >> VOLATILE_SHIFT != 0
+    }
 }
 
 impl Store {
-    /// Gives these databases lists of their own, and lets only the `evictable` ones be evicted.
-    pub(crate) fn set_lists(&mut self, wanted: u16, evictable: u16) {
+    /// Gives these databases lists of their own, and lets only the `evictable` ones be evicted. The `volatile` ones are among both.
+    pub(crate) fn set_lists(&mut self, listed: u16, volatile: u16, evictable: u16) {
+        let both = |low: u16, high: u16| u32::from(low) | u32::from(high) << VOLATILE_SHIFT;
+        let wanted = both(listed, volatile);
         self.own.evictable = evictable;
         if wanted == self.own.wanted {
             return;
         }
         self.forget_offers();
-        let occupied = self.census.occupied();
+        let occupied = both(self.census.occupied(), self.census.occupied());
         if (wanted ^ self.own.wanted) & occupied != 0 {
             self.move_entries(usize::MAX);
             self.own.next_page = 0;
@@ -74,7 +87,16 @@ impl Store {
         let has_moved = !self.own.is_moving() || self.entries.arena.page_of(entry) < self.own.next_page;
         let listed = if has_moved { self.own.wanted } else { self.own.former };
         let database = self.entries.database(entry);
+        if self.is_lasting(entry, listed) {
+            return Some(PINS);
+        }
         (listed >> database & 1 == 1).then_some(OWN + usize::from(database))
+    }
+
+    /// Whether an entry has no expiry, and is of a database that is volatile by these bits.
+    #[inline]
+    fn is_lasting(&self, entry: Ref, listed: u32) -> bool {
+        listed >> VOLATILE_SHIFT >> self.entries.database(entry) & 1 == 1 && !self.entries.header(entry).has(EXPIRES)
     }
 
     /// Moves the entries of some pages to the lists that they belong into.
@@ -106,7 +128,7 @@ impl Store {
         let is_cold = self.recency(flags, from) < LEVELS as u8 / 2;
         let stamp = match self.policy {
             Policy::Lru => None,
-            _ if from >= OWN => Some(0),
+            _ if from >= PINS => Some(0),
             _ => Some(self.age.generation),
         };
         let header = self.entries.header_mut(entry);
@@ -151,7 +173,8 @@ impl Store {
     /// Whether an entry's database lets it be evicted.
     #[inline]
     pub(super) fn may_evict(&self, entry: Ref) -> bool {
-        self.own.evictable >> self.entries.database(entry) & 1 == 1 || active(Mutant::ProtectedEvicted)
+        (self.own.evictable >> self.entries.database(entry) & 1 == 1 && !self.is_lasting(entry, self.own.wanted))
+            || active(Mutant::ProtectedEvicted)
     }
 
     /// The list whose oldest entry goes next, among `shared` and those of the databases that evict.
@@ -182,7 +205,7 @@ impl Store {
         lists.filter(|list| self.kept[*list] != NIL && self.may_evict(self.kept[*list]))
     }
 
-    /// Passes over the oldest entries of a shared list that may not be evicted and have not left it yet. Returns whether a victim is next.
+    /// Passes over the oldest entries of a list that may not be evicted and have not left it yet. Returns whether a victim is next.
     fn skip_protected(&mut self, list: usize) -> bool {
         for _ in 0..MAX_PASSED_OVER {
             match self.kept[list] {
@@ -198,7 +221,7 @@ impl Store {
     pub(crate) fn give_up_in(&mut self, database: u8, is_spared: impl Fn(u64) -> bool) -> Option<(u64, Version, u64)> {
         let list = OWN + usize::from(database);
         self.move_entries(if self.kept[list] == NIL { PAGES_PER_SEARCH } else { 1 });
-        let entry = Some(self.kept[list]).filter(|entry| *entry != NIL)?;
+        let entry = self.skip_protected(list).then(|| self.kept[list])?;
         let (hash, version) = self.name(entry);
         (!is_spared(hash)).then(|| {
             self.offer(entry);
@@ -216,9 +239,10 @@ impl Store {
         offered.map(|entry| self.entries.cost(entry)).sum()
     }
 
-    /// All entries of a database, if they are in a list of its own. The other databases' pinned entries are visited too.
+    /// All entries of a database, if they are in a list of its own. Those of other databases that are listed as pinned are visited too.
     pub(crate) fn entries_of(&self, database: u8) -> Option<impl Iterator<Item = Ref>> {
-        let has_pins = self.census.usage[usize::from(database)].pinned.1 > 0;
+        let has_pins = self.census.usage[usize::from(database)].pinned.1 > 0
+            || self.own.any >> VOLATILE_SHIFT >> database & 1 == 1;
         let pins = self.walk(PINS).take_while(move |_| has_pins);
         let is_listed = (self.own.wanted & self.own.former) >> database & 1 == 1;
         is_listed.then(|| self.walk(OWN + usize::from(database)).chain(pins))

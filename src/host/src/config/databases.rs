@@ -15,7 +15,7 @@ pub struct Database {
     /// Whether all its keys are in one slot.
     #[serde(default)]
     pub unsharded: bool,
-    /// `evict`, `no-evict` or `default`.
+    /// `evict`, `volatile`, `no-evict` or `default`.
     pub policy: Option<String>,
     /// The most that its entries may take.
     pub quota: Option<ByteSize>,

@@ -78,6 +78,10 @@ impl Announcement {
             // A file names no slot, which the encoding of an unsharded database has.
             let slotted = self.databases.map(|database| databases::Database {
                 slot: Some(0),
+                // A node that cannot read a policy would take all settings for their defaults.
+                retention: Some(database.retention)
+                    .filter(|retention| retention.format() <= self.in_use.max(format::JOBS))
+                    .unwrap_or(databases::Retention::NoEvict),
                 ..database
             });
             databases::encode_all(&slotted, &mut out);

@@ -183,8 +183,11 @@ impl KnownDatabases {
                 .find_map(|number| {
                     let (database, file) = (&current[usize::from(number)], &files[usize::from(number)]);
                     let votes = standings.iter().map(|standing| &standing.votes[..]);
-                    let is_possible =
-                        |setting: &Setting| !matches!(setting, Setting::Unsharded(_)) || occupied >> number & 1 == 0;
+                    let is_possible = |setting: &Setting| match setting {
+                        Setting::Unsharded(_) => occupied >> number & 1 == 0,
+                        Setting::Retention(retention) => retention.format() <= agreed.format,
+                        Setting::Quota(_) | Setting::SessionReads(_) => true,
+                    };
                     let set = |setting| databases::set(&current, number, setting, &ranges, 0);
                     let next = if database.is_changing {
                         self.ballots.settle((number, database), votes, now?)

@@ -205,6 +205,7 @@ fn replication(master: Option<&Endpoint>) -> Vec<(&'static str, String)> {
 pub(super) fn eviction_policy(figures: &Figures) -> String {
     match figures.eviction_policy.as_str() {
         "no-evict" => "noeviction".to_owned(),
+        "volatile" => "volatile-lru".to_owned(),
         policy => format!("allkeys-{policy}"),
     }
 }

@@ -69,7 +69,7 @@ fn settings(figures: &Figures, shared: &Shared) -> Vec<(&'static str, String, Re
     use Remedy::{Edit, Fixed, Run};
     let (config, flag) = (&shared.config, |is_set| if is_set { "yes" } else { "no" }.to_owned());
     let budget = Run("generation cluster config set memory_budget SIZE");
-    let policy = Run("generation database set N --policy evict|no-evict");
+    let policy = Run("generation database set N --policy evict|volatile|no-evict");
     let max_value = Run("generation cluster config set max_value SIZE");
     let events = Run("CONFIG SET notify-keyspace-events FLAGS");
     vec![

@@ -52,11 +52,15 @@ fn settings(retention: Retention, quota_bytes: u64) -> Database {
 
 /// Writes as a leader does, behind the evictions that the write needs. Returns whether it was stored.
 fn put(machine: &mut Machine, database: u8, key: u32, len: usize) -> bool {
+    put_until(machine, (database, key), len, 0)
+}
+
+fn put_until(machine: &mut Machine, (database, key): (u8, u32), len: usize, expires_at_ms: u64) -> bool {
     let (key, value) = (key.to_be_bytes(), vec![7; len]);
     let command = Command::Put {
         key: &key,
         value: &value,
-        expires_at_ms: 0,
+        expires_at_ms,
         condition: Condition::None,
     };
     let session = None;
@@ -73,6 +77,19 @@ fn put(machine: &mut Machine, database: u8, key: u32, len: usize) -> bool {
         .map(|&Victim { hash, version }| Command::Evict { hash, version }.into());
     let operations: Vec<_> = evictions.chain([write]).collect();
     matches!(log(machine, &operations), Some(Reply::Outcome(Outcome::Applied { .. })))
+}
+
+const FAR_MS: u64 = 1 << 40;
+
+fn expire(machine: &mut Machine, (database, key): (u8, u32), expires_at_ms: u64) {
+    let (key, session) = (&key.to_be_bytes()[..], None);
+    let command = Command::Touch { key, expires_at_ms };
+    let touch = Operation::Command {
+        command,
+        session,
+        database,
+    };
+    log(machine, &[touch]);
 }
 
 fn fill(machine: &mut Machine, database: u8, count: u32) -> usize {
@@ -121,6 +138,35 @@ fn a_database_that_does_not_evict_keeps_its_entries_and_stops_at_the_budget() {
         assert_eq!(machine.shard().database_stats(1).records, 100);
         assert_eq!(fill(&mut machine, 1, 500) as u64, BUDGET / cost(4, 1_000), "{policy:?}");
         assert_eq!(machine.shard().database_stats(1).evictions, 0);
+        machine.check();
+    }
+}
+
+#[test]
+fn a_volatile_database_evicts_only_what_expires_and_refuses_once_that_is_gone() {
+    for (policy, quota) in [(Policy::Lru, 0), (Policy::S3Fifo, 200_000), (Policy::NoEvict, 200_000)] {
+        let mut machine = machine(policy);
+        fill(&mut machine, 1, 100);
+        set(&mut machine, 1, settings(Retention::Volatile, quota));
+        assert!(put_until(&mut machine, (1, 100), 1_000, FAR_MS));
+        expire(&mut machine, (1, 100), 0);
+        expire(&mut machine, (1, 0), FAR_MS);
+        assert!((1_000..3_000).all(|key| put_until(&mut machine, (1, key), 1_000, FAR_MS)));
+        let kept: Vec<u32> = (0..=100).filter(|key| has(&mut machine, 1, *key)).collect();
+        assert_eq!(kept, Vec::from_iter(1..=100), "{policy:?}");
+        assert_eq!(machine.shard().unevictable_bytes(1), 100 * cost(4, 1_000));
+        copy(&mut machine).check();
+
+        let (stored, room) = (
+            fill(&mut machine, 1, 900) as u64,
+            if quota == 0 { BUDGET } else { quota },
+        );
+        assert!(
+            (room * 99 / 100..=room * 102 / 100).contains(&(stored * cost(4, 1_000))),
+            "{policy:?}: {stored}"
+        );
+        set(&mut machine, 1, settings(Retention::Volatile, 70_000));
+        assert!(!put_until(&mut machine, (1, 5_000), 1_000, FAR_MS));
         machine.check();
     }
 }
@@ -211,10 +257,11 @@ proptest! {
         for (kind, number, key, len) in steps {
             let before = [0, 1, 2].map(|number| machine.shard().database_stats(number));
             match kind {
-                0 => set(&mut machine, number, settings(Retention::ALL[len % 3], u64::from(key % 3) * 70_000)),
+                0 => set(&mut machine, number, settings(Retention::ALL[len % 4], u64::from(key % 3) * 70_000)),
                 1 => machine.check(),
                 2..10 => _ = has(&mut machine, number, key),
-                _ => _ = put(&mut machine, number, key, len),
+                10..14 => expire(&mut machine, (number, key), FAR_MS * u64::from(kind % 2)),
+                _ => _ = put_until(&mut machine, (number, key), len, FAR_MS * u64::from(kind % 2)),
             }
             let shard = machine.shard();
             for (number, before) in (0..).zip(before) {
