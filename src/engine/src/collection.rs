@@ -250,6 +250,14 @@ impl<'a> Elements<'a> {
         }
     }
 
+    /// The extent of those whose memory `other` does not share, or more. See [`Tree::apart_from`].
+    pub(crate) fn apart_from(self, other: Option<Elements<'_>>, most_nodes: usize, work: &mut usize) -> Size {
+        match (self.body, other.map(|other| other.body)) {
+            (Lent::Tree(own), Some(Lent::Tree(other))) => own.apart_from(other, most_nodes, work),
+            _ => self.size(),
+        }
+    }
+
     /// The run of all elements, if they are packed.
     pub(crate) const fn packed(self) -> Option<&'a [u8]> {
         match self.body {

@@ -7,6 +7,7 @@ mod ownership;
 mod prefix;
 mod quota;
 mod restore;
+mod retained;
 mod rules;
 mod txn;
 mod weights;

@@ -6,12 +6,14 @@ use serde_json::{Value, json};
 use crate::survey::Survey;
 
 /// The parts that a node may report, in the order in which they are shown.
-const PARTS: [&str; 13] = [
+const PARTS: [&str; 15] = [
     "base",
     "entries",
     "logs",
     "snapshots",
     "replication",
+    "old_versions",
+    "waiters",
     "sessions",
     "idempotency_keys",
     "watch_history",

@@ -47,6 +47,7 @@ mod parts;
 mod principal;
 mod refusals;
 mod replies;
+mod retained;
 mod router;
 mod splits;
 mod sticky;
@@ -755,6 +756,7 @@ impl<D: Disk> Service<D> {
                 }
             }
         }
+        retained::enforce(&mut self.shards, &active, self.node_limits.old_version_bytes);
         self.tick_affinity(now);
         self.observer.tick(now, &mut self.shards, &active);
         self.sweeper.begin(&mut self.shards, &active, self.inbox.submitted());

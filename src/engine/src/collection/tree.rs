@@ -8,6 +8,8 @@
 //! - A leaf has at most [`LEAF_ELEMENTS`] elements, and at most [`LEAF_BYTES`] unless it has only one.
 //! - A [`Sum`] depends on the elements and their order, never on the shape of the tree.
 
+mod difference;
+
 use std::ops::Range;
 use std::sync::Arc;
 

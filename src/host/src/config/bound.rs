@@ -51,6 +51,8 @@ impl Config {
                 ("logs", if_replicated(per_core(self.log_bytes(cores)))),
                 ("snapshots", if_replicated(per_core(self.snapshot_copy_bytes(cores)))),
                 ("replication", if_replicated(in_flight)),
+                ("old_versions", per_core(self.snapshot_copy_bytes(cores))),
+                ("waiters", per_core(self.waiter_bytes(cores))),
                 ("sessions", per_shard(self.sessions.memory.as_u64())),
                 ("idempotency_keys", self.idempotency_bytes()),
                 ("watch_history", per_core(self.limits.watch_history.as_u64())),
@@ -93,6 +95,8 @@ impl Config {
             forwarded_bytes: 2 * sixteenth,
             log_bytes: size(self.log_bytes(cores)),
             snapshot_copy_bytes: size(self.snapshot_copy_bytes(cores)),
+            old_version_bytes: size(self.snapshot_copy_bytes(cores)),
+            waiter_bytes: size(self.waiter_bytes(cores)),
             session_bytes: self.sessions.memory.as_u64(),
             key_bytes: self.idempotency_bytes() / u64::from(self.shards.max(1)),
             memory_bound: self.memory_bound(cores),
@@ -151,6 +155,10 @@ impl Config {
         (self.budget_per_core(cores) / 16).max(MIN_LIMIT_BYTES + 4 * self.limits.max_value.as_u64())
     }
 
+    fn waiter_bytes(&self, cores: u16) -> u64 {
+        self.buffer_bytes(cores) / 4
+    }
+
     fn unfinished_bytes(&self, cores: u16) -> usize {
         usize::try_from(self.buffer_bytes(cores) / 16 * 5).unwrap_or(usize::MAX)
     }
@@ -183,12 +191,12 @@ mod tests {
     #[test]
     fn the_bound_is_the_documented_one_and_the_warning_names_a_setting_that_fits() {
         let mut config = parse("");
-        assert_eq!(config.memory_bound(1).total_bytes(), 4_972 * MIB);
-        assert_eq!(config.memory_warning(1, 4_972 * MIB), None);
-        let warning = config.memory_warning(1, 4_572 * MIB).unwrap();
+        assert_eq!(config.memory_bound(1).total_bytes(), 5_100 * MIB);
+        assert_eq!(config.memory_warning(1, 5_100 * MIB), None);
+        let warning = config.memory_warning(1, 4_700 * MIB).unwrap();
         assert!(warning.contains("`limits.connections_per_core` to 9984"), "{warning}");
         config.limits.connections_per_core = 9_984;
-        assert_eq!(config.memory_warning(1, 4_572 * MIB), None);
+        assert_eq!(config.memory_warning(1, 4_700 * MIB), None);
     }
 
     #[test]

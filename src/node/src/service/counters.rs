@@ -59,10 +59,11 @@ impl Counters {
     fn encode_memory<D: Disk>(&self, shards: &mut LocalShards<D>, out: &mut BytesMut) {
         let context = shards.context();
         let (logs, snapshots) = context.map_or((0, 0), |context| context.shards.memory_bytes());
-        let (mut entries, mut sessions, mut keys) = (0, 0, 0);
+        let (mut entries, mut sessions, mut keys, mut old_versions) = (0, 0, 0, 0);
         for member in shards.members_mut() {
             let held = member.with(|shard| shard.stats());
             entries += held.map_or(0, |held| held.resident_bytes - held.snapshot_bytes);
+            old_versions += member.with(|shard| shard.retained_bytes()).unwrap_or(0);
             sessions += member.with_sessions(SessionTable::used_bytes).unwrap_or(0);
             keys += member.with_sessions(|table| table.keys().used_bytes()).unwrap_or(0);
         }
@@ -70,6 +71,7 @@ impl Counters {
             ("entries", entries),
             ("logs", logs as u64),
             ("snapshots", snapshots as u64),
+            ("old_versions", old_versions),
             ("sessions", sessions),
             ("idempotency_keys", keys),
             ("watch_history", self.stats.watch_history_bytes),

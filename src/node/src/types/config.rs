@@ -49,6 +49,10 @@ pub struct NodeLimits {
     pub log_bytes: usize,
     /// Bytes that a core holds twice because of snapshots: entries that changed while one is taken, and states that one replaces.
     pub snapshot_copy_bytes: usize,
+    /// Bytes that a core holds only for readers of collections that have changed since.
+    pub old_version_bytes: usize,
+    /// Bytes that a core holds for the clients that block on keys of its shards.
+    pub waiter_bytes: usize,
     /// Bytes of a new shard's session table.
     pub session_bytes: u64,
     /// Bytes of the idempotency keys of each shard.
@@ -119,6 +123,8 @@ impl Default for NodeLimits {
             forwarded_bytes: 128 << 20,
             log_bytes: 512 << 20,
             snapshot_copy_bytes: 128 << 20,
+            old_version_bytes: 64 << 20,
+            waiter_bytes: 64 << 20,
             session_bytes: SessionLimits::default().max_bytes,
             key_bytes: 90 << 20,
             memory_bound: MemoryBound::default(),

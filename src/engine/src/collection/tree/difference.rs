@@ -1,0 +1,82 @@
+//! The part of a tree that it does not share with another version of itself.
+
+use super::{Node, Tree};
+use crate::collection::Size;
+
+impl Tree {
+    /// The extent of the leaves that `other` lacks. Both trees are unfolded level by level, without the nodes that they share, so the work
+    /// grows with their difference. It is added to `work`. A level of more than `most_nodes` ends the search, and counts as not shared.
+    pub(in crate::collection) fn apart_from(&self, other: &Self, most_nodes: usize, work: &mut usize) -> Size {
+        let (mut own, mut others) = (vec![self], vec![other]);
+        let (mut height, mut other_height) = (self.height(), other.height());
+        loop {
+            *work += own.len() + others.len();
+            if height == other_height {
+                let addresses = |nodes: &[&Self]| {
+                    let mut addresses: Vec<usize> = nodes.iter().map(|node| node.address()).collect();
+                    addresses.sort_unstable();
+                    addresses
+                };
+                let (own_addresses, other_addresses) = (addresses(&own), addresses(&others));
+                own.retain(|node| other_addresses.binary_search(&node.address()).is_err());
+                others.retain(|node| own_addresses.binary_search(&node.address()).is_err());
+            }
+            let top = height.max(other_height);
+            if top == 0 || own.is_empty() || own.len() + others.len() > most_nodes {
+                let (count, bytes) = own
+                    .iter()
+                    .fold((0, 0), |sum, node| (sum.0 + node.sum.count, sum.1 + node.sum.bytes));
+                return Size { count, bytes };
+            }
+            for (nodes, height) in [(&mut own, &mut height), (&mut others, &mut other_height)] {
+                if *height == top {
+                    (*nodes, *height) = (nodes.iter().flat_map(|node| node.children()).collect(), top - 1);
+                }
+            }
+        }
+    }
+
+    fn children(&self) -> &[Self] {
+        match &self.node {
+            Node::Leaf(_) => &[],
+            Node::Branch(children) => children,
+        }
+    }
+
+    fn height(&self) -> usize {
+        std::iter::successors(self.children().first(), |node| node.children().first()).count()
+    }
+
+    fn address(&self) -> usize {
+        match &self.node {
+            Node::Leaf(run) => run.as_ptr().addr(),
+            Node::Branch(children) => children.as_ptr().addr(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{Order, Scrap};
+    use super::*;
+    use crate::collection::element;
+
+    #[test]
+    fn a_version_holds_what_has_left_the_tree_and_little_more() {
+        let run = |count: u32| {
+            let mut run = Vec::new();
+            (0..count).for_each(|number| element::put(&mut run, (&[], &number.to_le_bytes())));
+            run
+        };
+        let old = Tree::new(&run(100_000), Order::Position);
+        let (mut new, scrap) = (old.clone(), &mut Scrap::default());
+        let apart = |new: &Tree, most_nodes| old.apart_from(new, most_nodes, &mut 0).count;
+        assert_eq!(apart(&new, 1_000), 0);
+        new.splice(100_000..100_000, &run(200_000), Order::Position, scrap);
+        assert!(apart(&new, 100_000) <= 100);
+        new.splice(0..60_000, &[], Order::Position, scrap);
+        assert!((60_000..60_200).contains(&apart(&new, 100_000)));
+        assert!(apart(&new, 4) > 60_200, "a search that is cut short counts more");
+        assert_eq!(apart(&Tree::new(&run(100_000), Order::Position), 100_000), 100_000);
+    }
+}

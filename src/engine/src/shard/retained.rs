@@ -1,0 +1,118 @@
+//! Versions of collections that are being read in parts. They are no part of the replicated state.
+//!
+//! A version shares its memory with the key's entry, and holds more of its own the more that changes. [`Shard::reclaim`] measures this, and
+//! the node [drops](Shard::drop_retained_version) versions while its core holds too much. Their readers start again, or fail.
+
+use super::Shard;
+use crate::collection::Collection;
+use crate::version::Version;
+
+/// Versions that are retained at once, and for how long one is after its last use, in milliseconds.
+const MAX_RETAINED: usize = 256;
+const RETAINED_MS: u64 = 60_000;
+
+/// Nodes of deleted collections that one call of [`Shard::reclaim`] frees, and about how many nodes it compares.
+const FREED_PER_CALL: usize = 16 << 10;
+const COMPARED_PER_CALL: usize = 16 << 10;
+
+#[derive(Debug)]
+pub(super) struct Retained {
+    database: u8,
+    key: Box<[u8]>,
+    version: Version,
+    collection: Collection,
+    readers: usize,
+    used_ms: u64,
+    /// The cost of what it did not share with the key's entry when that had the version `compared`.
+    held_bytes: u64,
+    compared: Version,
+}
+
+impl Shard {
+    /// Keeps a collection as it is, so that a reader can go on with it after it has changed.
+    pub fn retain(&mut self, database: u8, key: &[u8], now_ms: u64) {
+        let Some(entry) = self.store.find_in(database, self.hash_in(database, key), key) else {
+            return;
+        };
+        let (version, retained) = (self.store.view(entry).version, &mut self.readers.retained);
+        if let Some(known) = retained.iter_mut().find(|known| known.version == version) {
+            (known.readers, known.used_ms) = (known.readers + 1, now_ms);
+        } else if let Some(elements) = self.store.elements(entry) {
+            retained.push(Retained {
+                database,
+                key: key.into(),
+                version,
+                collection: elements.to_owned(),
+                readers: 1,
+                used_ms: now_ms,
+                held_bytes: key.len() as u64,
+                compared: version,
+            });
+        }
+        if retained.len() > MAX_RETAINED {
+            let oldest = retained
+                .iter()
+                .min_by_key(|known| known.used_ms)
+                .map(|known| known.version);
+            self.drop_retained(|known| Some(known.version) == oldest);
+        }
+    }
+
+    /// Notes that a reader of a [retained](Shard::retain) version has finished.
+    pub fn release(&mut self, version: Version) {
+        let all = self.readers.retained.iter_mut();
+        all.filter(|known| known.version == version)
+            .for_each(|known| known.readers -= 1);
+        self.drop_retained(|known| known.readers == 0);
+    }
+
+    /// One bounded step of freeing what deleted collections and abandoned readers have left, and of measuring what readers hold.
+    pub fn reclaim(&mut self, now_ms: u64) {
+        self.drop_retained(|known| known.used_ms + RETAINED_MS <= now_ms);
+        self.store.scrap().free(FREED_PER_CALL);
+        // Those that were compared longest ago come first.
+        self.readers.retained.sort_by_key(|known| known.compared);
+        let mut work = 0;
+        for known in &mut self.readers.retained {
+            let hash = self.store.hash_in(known.database, &known.key);
+            let entry = self.store.find_in(known.database, hash, &known.key);
+            let version = entry.map_or(Version::ABSENT, |entry| self.store.view(entry).version);
+            let current = entry.and_then(|entry| self.store.elements(entry));
+            if version != known.compared && (work < COMPARED_PER_CALL || current.is_none()) {
+                let apart = known
+                    .collection
+                    .elements()
+                    .apart_from(current, COMPARED_PER_CALL, &mut work);
+                (known.held_bytes, known.compared) = (apart.cost(known.key.len()), version);
+            }
+        }
+    }
+
+    /// The memory that only retained versions hold, as [`Shard::reclaim`] has last measured it.
+    pub fn retained_bytes(&self) -> u64 {
+        self.readers.retained.iter().map(|known| known.held_bytes).sum()
+    }
+
+    /// Drops one retained version. Among those that hold at least their share of the memory, it is the one that was used least recently.
+    pub fn drop_retained_version(&mut self) {
+        let all = &self.readers.retained;
+        let mean = self.retained_bytes() / all.len().max(1) as u64;
+        let heavy = all.iter().filter(|known| known.held_bytes >= mean);
+        let chosen = heavy.min_by_key(|known| known.used_ms).map(|known| known.version);
+        self.drop_retained(|known| Some(known.version) == chosen);
+    }
+
+    /// A retained version of a key.
+    pub(super) fn retained(&mut self, database: u8, key: &[u8], version: Version, now_ms: u64) -> Option<Collection> {
+        let mut all = self.readers.retained.iter_mut();
+        let known = all.find(|known| (known.version, known.database, &*known.key) == (version, database, key))?;
+        known.used_ms = now_ms;
+        Some(known.collection.clone())
+    }
+
+    fn drop_retained(&mut self, is_done: impl Fn(&Retained) -> bool) {
+        for known in self.readers.retained.extract_if(.., |known| is_done(known)) {
+            known.collection.discard(self.store.scrap());
+        }
+    }
+}
