@@ -1,10 +1,15 @@
-//! `Diagnostics`: slow requests, hot and large keys, trace spans and readiness.
+//! `Diagnostics`: slow requests, hot and large keys, waiting clients, consumer groups, trace spans and readiness.
 //!
 //! A reply is a sequence of records, each a `u8` kind, a `u32` length and that many bytes. A reader skips unknown kinds, and bytes after the
 //! fields that it knows. So the parts of several cores can be concatenated.
 
+mod redis;
+
+use std::collections::BTreeMap;
+
 use bytes::{Buf as _, BufMut as _, BytesMut};
 
+pub use self::redis::{Audience, ConsumerGroup, Detail};
 use crate::error::ReplyError;
 use crate::wire::take_bytes;
 use crate::{Opcode, Status};
@@ -26,6 +31,9 @@ const HOT: u8 = 2;
 const LARGE: u8 = 3;
 const SPAN: u8 = 4;
 const UNREADY: u8 = 5;
+const DETAIL: u8 = 6;
+const AUDIENCE: u8 = 7;
+const GROUP: u8 = 8;
 
 macro_rules! codes {
     ($(#[doc = $about:literal])+ $type:ident { $($(#[doc = $doc:literal])+ $name:ident = $code:literal,)+ }) => {
@@ -51,7 +59,7 @@ macro_rules! codes {
 codes! {
 /// What `Diagnostics` asks for.
 Topic {
-    /// Slow requests, and hot and large keys.
+    /// Slow requests, hot and large keys, waiting clients, and consumer groups.
     Requests = 1,
     /// Takes the finished spans. It is meant for the node's own exporter; other nodes may not ask.
     Spans = 2,
@@ -75,6 +83,18 @@ Stage {
     Quorum = 5,
     /// Applying the entry, or waiting until the replica has applied what a read must see.
     Apply = 6,
+}
+}
+
+codes! {
+/// How the clients of an [`Audience`] wait.
+Waiting {
+    /// They block on a key.
+    Blocked = 1,
+    /// They subscribe to a channel.
+    Channel = 2,
+    /// They subscribe to a pattern.
+    Pattern = 3,
 }
 }
 
@@ -398,19 +418,48 @@ pub struct Report {
     pub spans: Vec<Span>,
     /// Of [`Topic::Readiness`]; empty if the node is ready.
     pub unready: Vec<Unready>,
+    /// Of [`Topic::Requests`].
+    pub audiences: Vec<Audience>,
+    /// Of [`Topic::Requests`].
+    pub groups: Vec<ConsumerGroup>,
+    /// By the kind of the record that each follows, and that record's place in its list.
+    details: BTreeMap<(u8, usize), Detail>,
 }
 
 impl Report {
     /// Reads the body of a reply.
     pub fn decode(mut body: &[u8]) -> Result<Self, ReplyError> {
-        let mut report = Self::default();
+        let (mut report, mut previous) = (Self::default(), 0);
         while !body.is_empty() {
-            report.decode_record(&mut body).ok_or(ReplyError("diagnostics"))?;
+            previous = report
+                .decode_record(&mut body, previous)
+                .ok_or(ReplyError("diagnostics"))?;
         }
         Ok(report)
     }
 
-    fn decode_record(&mut self, body: &mut &[u8]) -> Option<()> {
+    /// The slow requests with their details. A node of an earlier release sends none, and they are the default then.
+    pub fn detailed_slow(&self) -> impl Iterator<Item = (SlowRequest, Detail)> {
+        self.detailed(SLOW, &self.slow)
+    }
+
+    /// The hot keys with their details.
+    pub fn detailed_hot(&self) -> impl Iterator<Item = (HotKey, Detail)> {
+        self.detailed(HOT, &self.hot)
+    }
+
+    /// The large keys with their details.
+    pub fn detailed_large(&self) -> impl Iterator<Item = (LargeKey, Detail)> {
+        self.detailed(LARGE, &self.large)
+    }
+
+    fn detailed<'a, T: Clone>(&'a self, kind: u8, records: &'a [T]) -> impl Iterator<Item = (T, Detail)> {
+        let details = (0..).map(move |place| self.details.get(&(kind, place)).cloned().unwrap_or_default());
+        records.iter().cloned().zip(details)
+    }
+
+    /// Reads a record that follows one of the kind `previous`. Returns its own kind.
+    fn decode_record(&mut self, body: &mut &[u8], previous: u8) -> Option<u8> {
         let (kind, len) = (body.try_get_u8().ok()?, body.try_get_u32_le().ok()?);
         let rest = &mut take_bytes(body, len as usize)?;
         match kind {
@@ -419,9 +468,20 @@ impl Report {
             LARGE => self.large.push(LargeKey::decode(rest)?),
             SPAN => self.spans.push(Span::decode(rest)?),
             UNREADY => self.unready.push(Unready::decode(rest)?),
+            DETAIL => {
+                let count = match previous {
+                    SLOW => self.slow.len(),
+                    HOT => self.hot.len(),
+                    LARGE => self.large.len(),
+                    _ => return Some(kind),
+                };
+                self.details.insert((previous, count - 1), Detail::decode(rest)?);
+            }
+            AUDIENCE => self.audiences.push(Audience::decode(rest)?),
+            GROUP => self.groups.push(ConsumerGroup::decode(rest)?),
             _ => {}
         }
-        Some(())
+        Some(kind)
     }
 }
 
@@ -489,6 +549,7 @@ mod tests {
                 reason: Reason::Behind,
                 shard: Some(9),
             }],
+            ..Report::default()
         };
         let mut body = BytesMut::new();
         report.slow[0].encode(&mut body);

@@ -3,7 +3,7 @@
 import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
 import { mkdtemp, rm } from "node:fs/promises";
-import { createServer } from "node:net";
+import { connect, createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join, resolve } from "node:path";
 import { createInterface } from "node:readline";
@@ -37,7 +37,7 @@ export async function startCluster(...options) {
   return {
     /** An administrator's. @type {string} */
     token,
-    /** @type {{ id: number, pid: number, http: string }[]} */
+    /** @type {{ id: number, pid: number, http: string, redis: string }[]} */
     nodes,
     directory,
     /**
@@ -54,6 +54,21 @@ export async function startCluster(...options) {
      */
     fetch(path, init) {
       return fetch(nodes[0].http + path, { ...init, headers: { Authorization: `Bearer ${token}`, ...init?.headers } });
+    },
+    /**
+     * Sends an administrator's inline Redis commands to the first node. It resolves once all but `unanswered` of them are answered.
+     * @param {string[]} commands
+     */
+    async redis(commands, unanswered = 0) {
+      const socket = connect(Number(nodes[0].redis.split(":").at(-1)), "127.0.0.1");
+      const answered = commands.slice(0, commands.length - unanswered);
+      const lines = [`AUTH ${token}`, ...answered, "ECHO end-of-replies", ...commands.slice(answered.length)];
+      socket.on("error", () => {}).write(lines.map((line) => `${line}\r\n`).join(""));
+      let replies = "";
+      socket.on("data", (chunk) => (replies += chunk));
+      while (!replies.includes("end-of-replies")) await once(socket, "data");
+      if (unanswered === 0) socket.destroy();
+      return { replies, close: () => socket.destroy() };
     },
     async stop() {
       kill();

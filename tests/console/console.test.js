@@ -279,7 +279,7 @@ describe("console", { timeout: 15 * TIMEOUT_MS }, () => {
     await see("Items 201 to 250 of 250");
     await button("Back").click();
     await cell("job 100");
-    assert.equal(await button("Edit").count(), 0);
+    assert.equal(await button("Edit", region("Entry").locator("header")).count(), 0);
     await page.getByRole("link", { name: "typed:zset" }).click();
     await cell(String.raw`\xff`);
     await cell("1.5");

@@ -10,7 +10,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 GENERATION = os.environ["GENERATION_BIN"]
 VALKEY = Path(os.environ["VALKEY_SERVER"])
@@ -91,13 +91,13 @@ NIL = ("$", "-1")
 
 
 class Cluster:
-    """A `generation dev`. Nodes are numbered from 1."""
+    """A `generation dev`. Nodes are numbered from 1. Their warnings go to `log`, if there is one."""
 
-    def __init__(self, *options: str) -> None:
+    def __init__(self, *options: str, log: IO[str] | None = None) -> None:
         self.directory = Path(tempfile.mkdtemp(prefix="redis."))
         self.data = self.directory / ".generation"
-        command = [GENERATION, "dev", "--json", "--port", "0", "--log", "error", *options]
-        self.process = subprocess.Popen(command, cwd=self.directory, stdout=subprocess.PIPE)
+        command = [GENERATION, "dev", "--json", "--port", "0", "--log", "warn" if log else "error", *options]
+        self.process = subprocess.Popen(command, cwd=self.directory, stdout=subprocess.PIPE, stderr=log)
         assert self.process.stdout
         ready = json.loads(self.process.stdout.readline())
         self.token: str = ready["token"]

@@ -82,7 +82,7 @@ class Tools(unittest.TestCase):
             for node in (2, 3):
                 self.cluster.signal(node, signal.SIGCONT)
             self.assertEqual(self.wire.read(), "OK")
-            return any(entry[3] == [b"put", b"delayed"] for entry in self.wire("SLOWLOG", "GET", -1))
+            return any(entry[3] == [b"set", b"delayed"] for entry in self.wire("SLOWLOG", "GET", -1))
 
         wait_until("a slow write", is_logged)
         newest = self.wire("SLOWLOG", "GET", 1)[0]

@@ -88,10 +88,15 @@ const ALLOWED_EDGES: &[(&str, &[&str])] = &[
         ],
     ),
     ("generation-client", &["generation-proto"]),
-    // Not the node: an edit there must not recompile it, nor the reverse.
+    // Not the node: an edit there must not recompile it, nor the reverse. The console edits collections with a Redis job.
     (
         "generation-http",
-        &["generation-client", "generation-health", "generation-proto"],
+        &[
+            "generation-client",
+            "generation-health",
+            "generation-proto",
+            "generation-redis",
+        ],
     ),
     // The engine is for reading the cluster's records.
     (

@@ -306,6 +306,24 @@ tests:
         exp_alerts:
           - exp_labels: {job: generation, instance: a, severity: warning}
             exp_annotations: {summary: "Entries that cannot be evicted fill over 90 % of the budget of a. Raise it, or delete keys."}
+  - name: the quota's alerts name the database, and end when it is drained
+    interval: 1m
+    input_series:
+      - {series: 'generation_database_quota_used_ratio{job="generation",instance="a",database="0"}', values: '0x40'}
+      - {series: 'generation_database_quota_used_ratio{job="generation",instance="a",database="1"}', values: '0.85x10 0.97x10 0.1x10'}
+    alert_rule_test:
+      - {alertname: GenerationDatabaseAtQuota, eval_time: 9m}
+      - alertname: GenerationDatabaseNearQuota
+        eval_time: 9m
+        exp_alerts:
+          - exp_labels: {job: generation, database: "1", severity: warning}
+            exp_annotations: {summary: "Database 1 fills over 80 % of its quota. Drain its queues, delete keys, or raise the quota."}
+      - alertname: GenerationDatabaseAtQuota
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {job: generation, database: "1", severity: critical}
+            exp_annotations: {summary: "Database 1 is at its quota and refuses writes. Drain its queues, delete keys, or raise the quota."}
+      - {alertname: GenerationDatabaseNearQuota, eval_time: 25m}
   - name: MemoryFull is silent
     interval: 1m
     input_series:
@@ -322,7 +340,7 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {job: generation, severity: warning}
-            exp_annotations: {summary: "Writes are refused for lack of memory. Raise the budget, or delete keys."}
+            exp_annotations: {summary: "Writes are refused for lack of memory. Raise the budget or the quota, or delete keys."}
   - name: MemoryFull fires for transactions, and ends
     interval: 1m
     input_series:
@@ -332,7 +350,7 @@ tests:
         eval_time: 20m
         exp_alerts:
           - exp_labels: {job: generation, severity: warning}
-            exp_annotations: {summary: "Writes are refused for lack of memory. Raise the budget, or delete keys."}
+            exp_annotations: {summary: "Writes are refused for lack of memory. Raise the budget or the quota, or delete keys."}
       - {alertname: GenerationMemoryFull, eval_time: 22m}
   - name: HighLatency is silent
     interval: 1m

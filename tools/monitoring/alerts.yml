@@ -119,12 +119,24 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Entries that cannot be evicted fill over 90 % of the budget of {{ $labels.instance }}. Raise it, or delete keys."
+      - alert: GenerationDatabaseNearQuota
+        expr: max by (job, database) (generation_database_quota_used_ratio) >= 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Database {{ $labels.database }} fills over 80 % of its quota. Drain its queues, delete keys, or raise the quota."
+      - alert: GenerationDatabaseAtQuota
+        expr: max by (job, database) (generation_database_quota_used_ratio) >= 0.95
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Database {{ $labels.database }} is at its quota and refuses writes. Drain its queues, delete keys, or raise the quota."
       - alert: GenerationMemoryFull
         expr: sum by (job) (generation:requests:rate{outcome="out_of_memory"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Writes are refused for lack of memory. Raise the budget, or delete keys."
+          summary: "Writes are refused for lack of memory. Raise the budget or the quota, or delete keys."
       - alert: GenerationHighLatency
         expr: >-
           histogram_quantile(0.99, sum by (job, le) (generation:request_duration_bucket:rate{

@@ -6,7 +6,7 @@ use std::fmt::Display;
 use crate::{Policy, Token};
 
 impl Policy {
-    /// One line for each role, limit, binding, token and revocation in which `new` differs.
+    /// One line for each role, limit, denial, binding, token and revocation in which `new` differs.
     pub fn changes(&self, new: &Self) -> Vec<String> {
         let mut lines = Vec::new();
         compare(
@@ -21,6 +21,13 @@ impl Policy {
             &self.limits,
             &new.limits,
             ToString::to_string,
+            &mut lines,
+        );
+        compare(
+            "denials of role ",
+            &self.deny,
+            &new.deny,
+            |denied| list(denied, ", "),
             &mut lines,
         );
         compare(

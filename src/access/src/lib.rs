@@ -5,7 +5,7 @@
 //!                               ├─▶ roles ─▶ grants: permissions on a key prefix
 //! token ────────────────────────┘
 //! ```
-//! Grants only add up; the only denial is a revocation. A [`Policy`] is the document, and [`Grants`] is one identity's part of it, compiled
+//! Grants only add up; only a revocation or a [`Denial`] takes something away. A [`Policy`] is the document, and [`Grants`] is one identity's part of it, compiled
 //! for the request path.
 //!
 //! Not here: storing a policy, enforcing it, clocks, randomness and certificates.
@@ -14,6 +14,7 @@
 
 mod changes;
 mod databases;
+mod denials;
 mod explain;
 mod grants;
 mod limits;
@@ -24,6 +25,7 @@ mod prefixes;
 mod token;
 
 pub use databases::{DATABASES, Databases};
+pub use denials::Denial;
 pub use explain::{Explanation, Question};
 pub use grants::{Grant, Grants, MAX_PREFIX_BYTES, Permission};
 pub use limits::RateLimits;

@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Grant, Invalid, Kind, Name, Permission, RateLimits, Serial, Subject, Token, TokenHash};
+use crate::{Denial, Grant, Invalid, Kind, Name, Permission, RateLimits, Serial, Subject, Token, TokenHash};
 
 /// The longest policy, as compact JSON. It must fit one record of the controller.
 pub const MAX_POLICY_BYTES: usize = 250 << 10;
@@ -35,6 +35,9 @@ pub struct Policy {
     /// The limits of the roles that have any.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub limits: BTreeMap<Name, RateLimits>,
+    /// What each role is denied, for those that are denied anything.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub deny: BTreeMap<Name, BTreeSet<Denial>>,
     /// The roles of certificates, by name or pattern.
     #[serde(default)]
     pub bindings: BTreeMap<Subject, BTreeSet<Name>>,
@@ -83,6 +86,7 @@ impl Policy {
         Self {
             roles: BTreeMap::new(),
             limits: BTreeMap::new(),
+            deny: BTreeMap::new(),
             bindings: BTreeMap::new(),
             tokens: BTreeMap::new(),
             revoked: Revoked::default(),
@@ -111,9 +115,11 @@ impl Policy {
                 return Err(Invalid(format!("{holder} has the role `{role}`, which is not defined")));
             }
         }
-        if let Some(role) = self.limits.keys().find(|role| !self.roles.contains_key(*role)) {
+        let limited = self.limits.keys().map(|role| ("limits", role));
+        let mut named = limited.chain(self.deny.keys().map(|role| ("deny", role)));
+        if let Some((section, role)) = named.find(|(_, role)| !self.roles.contains_key(*role)) {
             return Err(Invalid(format!(
-                "`limits` names the role `{role}`, which is not defined"
+                "`{section}` names the role `{role}`, which is not defined"
             )));
         }
         if let Some(subject) = self.bindings.keys().find(|subject| subject.kind() == Kind::Token) {
@@ -216,6 +222,12 @@ impl Policy {
         let roles = self.entitlement(identity).roles;
         let limits = roles.iter().filter_map(|role| self.limits.get(role));
         limits.fold(RateLimits::default(), RateLimits::lowest)
+    }
+
+    /// A role of an identity that is denied an action, if it has one.
+    pub fn denying_role(&self, identity: &str, denial: Denial) -> Option<Name> {
+        let mut roles = self.entitlement(identity).roles.into_iter();
+        roles.find(|role| self.deny.get(role).is_some_and(|denied| denied.contains(&denial)))
     }
 
     /// Whether an identity may administer, leaving expiry aside.
@@ -332,6 +344,20 @@ pub(crate) mod tests {
         assert!(policy(changed.clone()).validate().is_err());
         changed["tokens"]["ci"]["expires"] = Value::Null;
         assert_eq!(policy(changed).validate(), Ok(()));
+    }
+
+    #[test]
+    fn one_denied_role_is_enough_and_a_policy_without_denials_reads_as_before() {
+        assert!(!String::from_utf8(policy(example()).to_json()).unwrap().contains("deny"));
+        let mut denying = example();
+        denying["deny"] = json!({ "logs": ["flush"] });
+        let is_denied = |identity| policy(denying.clone()).denying_role(identity, Denial::Flush).is_some();
+        assert_eq!(
+            ["client/web-1", "client/web-2", "admin/ops"].map(is_denied),
+            [true, false, false]
+        );
+        denying["deny"]["typo"] = json!(["flush"]);
+        assert!(policy(denying).validate().unwrap_err().0.contains("`typo`"));
     }
 
     #[test]

@@ -32,6 +32,10 @@ pub struct Listed {
     pub misses: u64,
     /// Entries that were evicted.
     pub evictions: u64,
+    /// The thousandths of a shard's part of the quota that hold entries which cannot be evicted, in the fullest shard.
+    pub quota_permille: u64,
+    /// That shard.
+    pub fullest_shard: u16,
 }
 
 /// What the nodes' counters say of the databases.
@@ -128,6 +132,7 @@ impl Report {
                     "hits" => listed.hits = value,
                     "misses" => listed.misses = value,
                     "evictions" => listed.evictions = value,
+                    "quota_permille" => listed.quota_permille = value,
                     "revision" => listed.settings.revision = value,
                     _ => {}
                 }
@@ -159,13 +164,16 @@ impl Report {
             settings: self.settings[number],
             ..Listed::default()
         };
-        for replicas in self.replicas.values() {
+        for (shard, replicas) in &self.replicas {
             let of = |replica: &Replica| replica.databases.get(&number).copied().unwrap_or_default();
             let newest = replicas
                 .values()
                 .max_by_key(|replica| replica.index)
                 .map(of)
                 .unwrap_or_default();
+            if newest.quota_permille > sum.quota_permille {
+                (sum.quota_permille, sum.fullest_shard) = (newest.quota_permille, *shard as u16);
+            }
             sum.keys += newest.keys;
             sum.used_bytes += newest.used_bytes;
             sum.hits += replicas.values().map(|replica| of(replica).hits).sum::<u64>();

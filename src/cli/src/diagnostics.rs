@@ -4,8 +4,9 @@ use std::fmt::Write as _;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytesize::ByteSize;
-use generation_health::diagnostics::{Diagnostics, LISTED, key_text, per_second};
+use generation_health::diagnostics::{Diagnostics, LISTED, key_text, per_second, type_name};
 use generation_proto::diagnostics::{Key, operation_name, outcome_name};
+use generation_proto::keyspace::DATABASES;
 
 use super::connection::{Connection, block_on};
 use super::{Exit, Failure, Globals, serve};
@@ -15,7 +16,7 @@ use super::{Exit, Failure, Globals, serve};
 #[command(after_help = "Examples:\n  \
     generation diagnostics slow\n  \
     generation diagnostics hot-keys --limit 5\n  \
-    generation diagnostics large-keys --json\n\n\
+    generation diagnostics large-keys --database 1 --json\n\n\
     These commands need an administrator certificate. If a node does not respond, the others are shown and the exit \
     code is 5.")]
 pub struct Args {
@@ -29,7 +30,7 @@ enum Command {
     Slow(Listing),
     /// Show the most used keys, with rates estimated from samples.
     HotKeys(Listing),
-    /// Show the keys with the largest values.
+    /// Show the keys with the largest values and collections.
     LargeKeys(Listing),
 }
 
@@ -40,6 +41,9 @@ struct Listing {
     /// Ask only this node.
     #[arg(long, value_name = "NODE")]
     node: Option<u64>,
+    /// Show only this database [default: all].
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(..i64::from(DATABASES)))]
+    database: Option<u8>,
     /// Show at most this many, up to 200.
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u16).range(1..=LISTED as i64))]
     limit: u16,
@@ -64,7 +68,7 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
         client.close().await;
         Ok(all)
     })?;
-    all.truncate(listing.limit.into());
+    all.select(listing.database, listing.limit.into());
     let mut text = String::new();
     if globals.json {
         for item in all.json()[list].as_array().into_iter().flatten() {
@@ -92,7 +96,7 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
 }
 
 fn slow(all: &Diagnostics) -> Table {
-    let rows = all.slow.iter().map(|(node, slow)| {
+    let rows = all.slow.iter().map(|(node, slow, detail)| {
         let time = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(slow.time_ms));
         let mut row = vec![
             time.to_string(),
@@ -112,28 +116,43 @@ fn slow(all: &Diagnostics) -> Table {
         row.extend(stages.map(|us| format!("{}.{}ms", us / 1_000, us % 1_000 / 100)));
         row.push(or_dash(slow.failure.map(outcome_name)));
         row.push(or_dash(Some(slow.client.escape_debug().to_string())));
+        row.push(detail.database.to_string());
+        let command = format!("{} {}", detail.command, detail.script);
+        row.push(or_dash(Some(command.trim_end().escape_debug().to_string())));
         row.push(escaped(&slow.key));
         row
     });
-    let head = "TIME NODE SHARD OPERATION REQUESTS TOTAL QUEUE JOURNAL QUORUM APPLY FORWARD FAILURE CLIENT KEY";
+    let head = "TIME NODE SHARD OPERATION REQUESTS TOTAL QUEUE JOURNAL QUORUM APPLY FORWARD FAILURE CLIENT DATABASE COMMAND KEY";
     with_head(head, rows)
 }
 
 fn hot(all: &Diagnostics) -> Table {
     let rate = |per_ks| format!("{:.1}", per_second(per_ks));
-    let rows = all.hot.iter().map(|hot| {
+    let rows = all.hot.iter().map(|(hot, detail)| {
         let (reads, writes) = (rate(hot.reads_per_ks), rate(hot.writes_per_ks));
-        vec![reads, writes, hot.shard.to_string(), escaped(&hot.key)]
+        vec![
+            reads,
+            writes,
+            hot.shard.to_string(),
+            detail.database.to_string(),
+            escaped(&hot.key),
+        ]
     });
-    with_head("READS/S WRITES/S SHARD KEY", rows)
+    with_head("READS/S WRITES/S SHARD DATABASE KEY", rows)
 }
 
 fn large(all: &Diagnostics) -> Table {
-    let rows = all.large.iter().map(|large| {
-        let size = ByteSize::b(large.value_bytes.into()).to_string();
-        vec![size, large.shard.to_string(), escaped(&large.key)]
+    let rows = all.large.iter().map(|(large, detail)| {
+        vec![
+            ByteSize::b(detail.len_bytes).to_string(),
+            large.shard.to_string(),
+            detail.database.to_string(),
+            type_name(detail).to_owned(),
+            or_dash(detail.kind.map(|_| detail.length.to_string())),
+            escaped(&large.key),
+        ]
     });
-    with_head("VALUE SHARD KEY", rows)
+    with_head("VALUE SHARD DATABASE TYPE LENGTH KEY", rows)
 }
 
 fn with_head(head: &str, rows: impl Iterator<Item = Vec<String>>) -> Table {

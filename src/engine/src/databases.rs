@@ -21,8 +21,10 @@
 //! ```
 //! A [`Rule`] adds u16 parts of the quota, and u8 1 if it is closed.
 
+mod room;
 mod shortage;
 
+pub use room::{AT_QUOTA_PERMILLE, NEAR_QUOTA_PERMILLE, SHARD_REMEDY};
 pub use shortage::Shortage;
 
 use crate::codec::Reader;

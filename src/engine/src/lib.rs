@@ -67,7 +67,7 @@ pub use databases::Rule;
 pub use progress::Progress;
 pub use shard::{
     ByDatabase, Change, ChangeKind, Cursor, EntryRef, Held, Opened, Overlay, OverlayLimit, Restore, RestoreError,
-    Shard, Weight, Weights,
+    Shard, Surveyed, Weight, Weights,
 };
 pub use snapshot::{Part, SnapshotBusy, SnapshotEntry, SnapshotHead, Tolerated};
 pub use stats::{DatabaseStats, ShardStats};

@@ -8,7 +8,9 @@ mod prefix;
 mod quota;
 mod restore;
 mod retained;
+mod room;
 mod rules;
+mod survey;
 mod txn;
 mod weights;
 
@@ -33,6 +35,7 @@ use crate::version::Version;
 pub use changes::{Change, ChangeKind};
 pub use quota::ByDatabase;
 pub use restore::{Restore, RestoreError};
+pub use survey::Surveyed;
 pub use txn::{Held, Opened, Overlay, OverlayLimit};
 pub use weights::{Weight, Weights};
 

@@ -1,4 +1,4 @@
-//! The slow requests and the hottest and largest keys of a cluster, merged from the reports of its nodes.
+//! The slow requests, the hottest and largest keys, and the waiting clients of a cluster, merged from the reports of its nodes.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -8,25 +8,35 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use futures_util::future::join_all;
 use generation_client::{Client, Error, NotSent};
-use generation_proto::diagnostics::{HotKey, Key, LargeKey, Report, SlowRequest, operation_name, outcome_name};
+use generation_proto::collection::Kind;
+use generation_proto::diagnostics::{
+    Audience, ConsumerGroup, Detail, HotKey, Key, LargeKey, Report, SlowRequest, Waiting, operation_name, outcome_name,
+};
+use generation_proto::keyspace::databases_in;
 use generation_proto::map::NodeState;
 use serde_json::{Value, json};
 
-/// The length of each merged list.
+/// The most items of a list that are shown.
 pub const LISTED: usize = 200;
 
 /// How long a node that the map shows as down is given to answer.
 const DOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// See the module.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Diagnostics {
     /// With their nodes, newest first.
-    pub slow: Vec<(u64, SlowRequest)>,
+    pub slow: Vec<(u64, SlowRequest, Detail)>,
     /// Hottest first, with the rates of all nodes added.
-    pub hot: Vec<HotKey>,
+    pub hot: Vec<(HotKey, Detail)>,
     /// Largest first.
-    pub large: Vec<LargeKey>,
+    pub large: Vec<(LargeKey, Detail)>,
+    /// Those of them that are lists, sorted sets or streams.
+    queues: Vec<(LargeKey, Detail)>,
+    /// The groups with the most unfinished entries first.
+    groups: Vec<ConsumerGroup>,
+    /// Largest first, with the clients of all nodes added.
+    audiences: Vec<Audience>,
     /// The nodes that gave no report.
     pub unreachable: Vec<(u64, Error)>,
 }
@@ -52,8 +62,8 @@ impl Diagnostics {
     /// Merges the reports of nodes.
     pub fn merge(reports: impl IntoIterator<Item = (u64, Result<Report, Error>)>) -> Self {
         let mut all = Self::default();
-        let mut hot: BTreeMap<(Key, u16), HotKey> = BTreeMap::new();
-        let mut large: BTreeMap<(Key, u16), LargeKey> = BTreeMap::new();
+        let (mut hot, mut large, mut groups, mut audiences) =
+            (BTreeMap::new(), BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         for (node, report) in reports {
             let report = match report {
                 Ok(report) => report,
@@ -62,49 +72,93 @@ impl Diagnostics {
                     continue;
                 }
             };
-            all.slow.extend(report.slow.into_iter().rev().map(|slow| (node, slow)));
-            for key in report.hot {
-                hot.entry((key.key.clone(), key.shard))
-                    .and_modify(|sum| {
+            let slow: Vec<_> = report
+                .detailed_slow()
+                .map(|(slow, detail)| (node, slow, detail))
+                .collect();
+            all.slow.extend(slow.into_iter().rev());
+            for (key, detail) in report.detailed_hot() {
+                hot.entry((detail.database, key.key.clone(), key.shard))
+                    .and_modify(|(sum, _): &mut (HotKey, Detail)| {
                         sum.reads_per_ks = sum.reads_per_ks.saturating_add(key.reads_per_ks);
                         sum.writes_per_ks = sum.writes_per_ks.saturating_add(key.writes_per_ks);
                     })
-                    .or_insert(key);
+                    .or_insert((key, detail));
             }
-            for key in report.large {
-                large
-                    .entry((key.key.clone(), key.shard))
-                    .and_modify(|known| known.value_bytes = known.value_bytes.max(key.value_bytes))
-                    .or_insert(key);
+            for (key, mut detail) in report.detailed_large() {
+                detail.len_bytes = detail.len_bytes.max(key.value_bytes.into());
+                let name = (detail.database, key.key.clone(), key.shard);
+                if large
+                    .get(&name)
+                    .is_none_or(|(_, known): &(LargeKey, Detail)| known.len_bytes < detail.len_bytes)
+                {
+                    large.insert(name, (key, detail));
+                }
+            }
+            for group in report.groups {
+                groups.insert((group.database, group.key.clone(), group.name.clone()), group);
+            }
+            for audience in report.audiences {
+                audiences
+                    .entry((audience.waiting, audience.databases, audience.name.clone()))
+                    .and_modify(|sum: &mut Audience| {
+                        sum.clients = sum.clients.saturating_add(audience.clients);
+                        sum.longest_ms = sum.longest_ms.max(audience.longest_ms);
+                    })
+                    .or_insert(audience);
             }
         }
         (all.hot, all.large) = (hot.into_values().collect(), large.into_values().collect());
-        all.slow.sort_by_key(|(_, slow)| Reverse(slow.time_ms));
+        (all.groups, all.audiences) = (groups.into_values().collect(), audiences.into_values().collect());
+        all.slow.sort_by_key(|(_, slow, _)| Reverse(slow.time_ms));
         all.hot
-            .sort_by_key(|key| Reverse(key.reads_per_ks.saturating_add(key.writes_per_ks)));
-        all.large.sort_by_key(|key| Reverse(key.value_bytes));
-        all.truncate(LISTED);
+            .sort_by_key(|(key, _)| Reverse(key.reads_per_ks.saturating_add(key.writes_per_ks)));
+        all.large.sort_by_key(|(_, detail)| Reverse(detail.len_bytes));
+        all.groups
+            .sort_by_key(|group| Reverse(group.lag.saturating_add(group.pending)));
+        all.audiences.sort_by_key(|audience| Reverse(audience.clients));
+        let is_queue = |kind| matches!(kind, Some(Kind::List | Kind::SortedSet | Kind::Stream));
+        all.queues = all
+            .large
+            .iter()
+            .filter(|(_, detail)| is_queue(detail.kind))
+            .cloned()
+            .collect();
         all
     }
 
-    /// Keeps the first `len` items of each list.
-    pub fn truncate(&mut self, len: usize) {
-        self.slow.truncate(len);
-        self.hot.truncate(len);
-        self.large.truncate(len);
+    /// Keeps the first `len` items of each list, of one `database` or of all.
+    pub fn select(&mut self, database: Option<u8>, len: usize) {
+        fn keep<T>(list: &mut Vec<T>, len: usize, is_wanted: impl Fn(&T) -> bool) {
+            list.retain(is_wanted);
+            list.truncate(len);
+        }
+        let is_wanted = |own: u8| database.is_none_or(|wanted| wanted == own);
+        keep(&mut self.slow, len, |(.., detail)| is_wanted(detail.database));
+        keep(&mut self.hot, len, |(_, detail)| is_wanted(detail.database));
+        keep(&mut self.large, len, |(_, detail)| is_wanted(detail.database));
+        keep(&mut self.queues, len, |(_, detail)| is_wanted(detail.database));
+        keep(&mut self.groups, len, |group| is_wanted(group.database));
+        keep(&mut self.audiences, len, |audience| {
+            databases_in(audience.databases).any(is_wanted)
+        });
     }
 
     /// The document of `GET /v1/diagnostics`.
     pub fn json(&self) -> Value {
-        let slow = self.slow.iter().map(|(node, slow)| {
+        let given = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
+        let slow = self.slow.iter().map(|(node, slow, detail)| {
             let fields = json!({
                 "time_ms": slow.time_ms,
                 "node": node,
                 "core": slow.core,
                 "shard": slow.shard,
+                "database": detail.database,
                 "operation": operation_name(slow.opcode),
+                "command": given(&detail.command),
+                "script": given(&detail.script),
                 "requests": slow.requests,
-                "client": Some(&slow.client).filter(|name| !name.is_empty()),
+                "client": given(&slow.client),
                 "failure": slow.failure.map(outcome_name),
                 "total_us": slow.total_us(),
                 "queue_us": slow.queue_us,
@@ -115,24 +169,62 @@ impl Diagnostics {
             });
             with_key(fields, &slow.key)
         });
-        let hot = self.hot.iter().map(|hot| {
+        let hot = self.hot.iter().map(|(hot, detail)| {
             let (reads, writes) = (per_second(hot.reads_per_ks), per_second(hot.writes_per_ks));
-            let fields = json!({ "shard": hot.shard, "reads_per_s": reads, "writes_per_s": writes });
+            let fields = json!({ "shard": hot.shard, "database": detail.database, "reads_per_s": reads, "writes_per_s": writes });
             with_key(fields, &hot.key)
         });
-        let large = self.large.iter().map(|large| {
-            let fields = json!({ "shard": large.shard, "value_bytes": large.value_bytes });
+        let large = |(large, detail): &(LargeKey, Detail)| {
+            let fields = json!({
+                "shard": large.shard,
+                "database": detail.database,
+                "type": type_name(detail),
+                "length": detail.kind.map(|_| detail.length),
+                "value_bytes": detail.len_bytes,
+            });
             with_key(fields, &large.key)
+        };
+        let groups = self.groups.iter().map(|group| {
+            let fields = json!({ "database": group.database, "consumers": group.consumers, "pending": group.pending, "lag": group.lag });
+            with_name(with_key(fields, &group.key), "group", &group.name)
+        });
+        let waiting = |wanted: &'static [Waiting]| {
+            let all = self.audiences.iter();
+            all.filter(move |audience| audience.waiting.is_some_and(|waiting| wanted.contains(&waiting)))
+        };
+        let blocked = waiting(&[Waiting::Blocked]).map(|blocked| {
+            let database = blocked.databases.trailing_zeros();
+            with_key(
+                json!({ "database": database, "clients": blocked.clients, "longest_ms": blocked.longest_ms }),
+                &blocked.name,
+            )
+        });
+        let subscribed = waiting(&[Waiting::Channel, Waiting::Pattern]).map(|audience| {
+            let is_pattern = audience.waiting == Some(Waiting::Pattern);
+            with_name(
+                json!({ "pattern": is_pattern, "clients": audience.clients }),
+                "channel",
+                &audience.name,
+            )
         });
         let unreachable = self.unreachable.iter();
         let unreachable = unreachable.map(|(node, error)| json!({ "node": node, "error": error.to_string() }));
         json!({
             "slow": slow.collect::<Value>(),
             "hot": hot.collect::<Value>(),
-            "large": large.collect::<Value>(),
+            "large": self.large.iter().map(large).collect::<Value>(),
+            "queues": self.queues.iter().map(large).collect::<Value>(),
+            "groups": groups.collect::<Value>(),
+            "blocked": blocked.collect::<Value>(),
+            "subscribed": subscribed.collect::<Value>(),
             "unreachable": unreachable.collect::<Value>(),
         })
     }
+}
+
+/// The Redis type of a large key.
+pub fn type_name(detail: &Detail) -> &'static str {
+    detail.kind.map_or("string", Kind::name)
 }
 
 /// The rate of a [`HotKey`] per second.
@@ -151,12 +243,17 @@ pub fn key_text(key: &Key) -> Option<&str> {
     }
 }
 
-fn with_key(mut fields: Value, key: &Key) -> Value {
-    fields["key_bytes"] = key.len.into();
-    match key_text(key) {
+fn with_key(fields: Value, key: &Key) -> Value {
+    with_name(fields, "key", key)
+}
+
+/// Adds the start of a name as `field` or `field_b64`, and its length as `field_bytes`.
+fn with_name(mut fields: Value, field: &str, name: &Key) -> Value {
+    fields[format!("{field}_bytes")] = name.len.into();
+    match key_text(name) {
         Some("") => {}
-        Some(text) => fields["key"] = text.into(),
-        None => fields["key_b64"] = BASE64_STANDARD.encode(&key.head).into(),
+        Some(text) => fields[field] = text.into(),
+        None => fields[format!("{field}_b64")] = BASE64_STANDARD.encode(&name.head).into(),
     }
     fields
 }
@@ -185,8 +282,10 @@ mod tests {
         };
         let down = (3, Err(NotSent::Timeout { after: DOWN_TIMEOUT }.into()));
         let all = Diagnostics::merge([report(1, 1_500), report(2, 1_000), down]).json();
-        let hot = json!({ "key_b64": "/w==", "key_bytes": 1, "shard": 1, "reads_per_s": 2.5, "writes_per_s": 0.0 });
-        let large = json!({ "key": &long[..255], "key_bytes": 401, "shard": 2, "value_bytes": 9 });
+        let hot = json!({ "key_b64": "/w==", "key_bytes": 1, "shard": 1, "database": 0, "reads_per_s": 2.5, "writes_per_s": 0.0 });
+        let large = json!({
+            "key": &long[..255], "key_bytes": 401, "shard": 2, "database": 0, "type": "string", "length": null, "value_bytes": 9,
+        });
         assert_eq!((&all["hot"], &all["large"]), (&json!([hot]), &json!([large])));
         assert_eq!(all["unreachable"][0]["node"], 3);
     }

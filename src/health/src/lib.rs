@@ -6,6 +6,7 @@ pub mod capacity;
 pub mod diagnostics;
 mod memory;
 pub mod monitor;
+mod quotas;
 mod schedules;
 mod status;
 pub mod survey;

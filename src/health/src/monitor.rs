@@ -24,6 +24,7 @@ pub use self::observation::Observation;
 use self::sample::Sample;
 use self::series::Interval;
 use self::topology::{Controller, Node, Onsets, Shard, Topology};
+use crate::quotas;
 
 /// How long samples are kept, and how many at most.
 const HISTORY_MS: u64 = 3_600_000;
@@ -114,31 +115,23 @@ impl Monitor {
         while self.samples.len() > MAX_SAMPLES || self.samples[0].at_ms + HISTORY_MS < now.at_ms {
             self.samples.pop_front();
         }
+        let databases = quotas::report(&now.survey);
+        let listed = databases.in_use().map(|(number, listed)| listed.json(number, &now.map));
         let overview = Overview {
             cluster: now.map.cluster.clone(),
             durability: now.survey.durability(),
             taken_ms: now.at_ms,
             observed_since_ms: *self.first_ms.get_or_insert(now.at_ms),
-            findings: findings::of(&now, &topology, &self.refusals),
+            findings: findings::of(&now, &topology, &self.refusals, quotas::of(&databases)),
             topology,
             backup: now.backups.json(),
-            databases: databases(&now),
+            databases: listed.collect(),
             samples: self.samples.iter().copied().collect(),
             events: self.events.newest_first(),
         };
         self.previous = Some(now);
         overview
     }
-}
-
-/// The databases that are set or used, as `generation database list --json` shows them.
-fn databases(now: &Observation) -> Vec<Value> {
-    let mut report = generation_backup::databases::Report::default();
-    for node in now.survey.nodes() {
-        report.add(node, now.survey.counters(node));
-    }
-    let listed = report.in_use();
-    listed.map(|(number, listed)| listed.json(number, &now.map)).collect()
 }
 
 impl Overview {

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use crate::capacity;
 use crate::memory::Memory;
+use crate::quotas::{self, FullQuota};
 use crate::survey::{Group, Health, NOT_INITIALISED, Survey};
 use crate::{Schedules, warnings};
 
@@ -20,6 +21,7 @@ pub struct Status {
     /// By number.
     shards: Vec<Health>,
     backups: Schedules,
+    quotas: Vec<FullQuota>,
 }
 
 impl Status {
@@ -33,6 +35,7 @@ impl Status {
         let backups = Schedules::of(client, survey.nodes()).await;
         Ok(Self {
             shards: survey.shards(&map),
+            quotas: quotas::of(&quotas::report(&survey)),
             map,
             survey,
             backups,
@@ -82,7 +85,10 @@ impl Status {
     fn problems(&self) -> Vec<String> {
         match self.map.epoch {
             0 => vec![NOT_INITIALISED.to_owned()],
-            _ => self.survey.problems(&self.shards),
+            _ => {
+                let reached = self.quotas.iter().filter(|quota| quota.is_reached).map(FullQuota::text);
+                self.survey.problems(&self.shards).into_iter().chain(reached).collect()
+            }
         }
     }
 
@@ -159,6 +165,7 @@ impl Status {
             "shards": shards,
             "capacity": capacity::of(&self.survey).as_ref().map(capacity::json),
             "broken_links": self.broken_links(),
+            "quotas": self.quotas.iter().map(FullQuota::json).collect::<Value>(),
             "problems": self.problems(),
             "backup": self.backups.json(),
         })
@@ -271,6 +278,9 @@ impl Status {
             let _ = writeln!(text, "{id:>5}  {}", view.line());
         }
         text.extend(capacity::of(&self.survey).as_ref().map(capacity::text));
+        for quota in self.quotas.iter().filter(|quota| !quota.is_reached) {
+            let _ = writeln!(text, "WARNING: {}", quota.text());
+        }
         for problem in self.problems() {
             let _ = writeln!(text, "PROBLEM: {problem}");
         }

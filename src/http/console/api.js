@@ -136,10 +136,11 @@ export async function overview(afterMs, signal) {
 
 /**
  * @param {AbortSignal} signal
+ * @param {number} [database] all by default
  * @returns {Promise<Diagnostics>}
  */
-export async function diagnostics(signal) {
-  return (await request("diagnostics", {}, { signal })).json();
+export async function diagnostics(signal, database) {
+  return (await request("diagnostics", { database }, { signal })).json();
 }
 
 /**
@@ -249,6 +250,18 @@ export async function put(database, key, value, version, lifetime) {
  */
 export async function remove(database, key, version) {
   await request("kv", { database, key }, { method: "DELETE", headers: condition(version) });
+}
+
+/**
+ * Replaces an element, or with `null` deletes it, only if it is still as it was seen. Otherwise the status is 412.
+ * @param {number} database
+ * @param {Bytes} key
+ * @param {SeenElement} element
+ * @param {Bytes | null} value
+ */
+export async function changeElement(database, key, { type, name, old }, value) {
+  const body = JSON.stringify({ type, name: toBase64(name), old: toBase64(old), new: value && toBase64(value) });
+  await request("console/element", { database, key }, { method: "POST", body });
 }
 
 /**

@@ -6,7 +6,7 @@ import { card } from "./widgets.js";
 
 /**
  * @typedef {object} Series
- * @property {Exclude<keyof Sample, "at_ms">} field
+ * @property {string} field of the samples
  * @property {string} label
  * @property {"blue" | "teal" | "violet" | "amber" | "red" | "grey"} color
  * @property {boolean} [dashed]
@@ -108,18 +108,17 @@ export function chart(options, signal) {
   });
 
   /**
-   * @param {Sample[]} samples
+   * @param {{ at_ms: number }[]} samples
    * @param {number} fromMs
    * @param {number} toMs
    */
   function draw(samples, fromMs, toMs) {
     span = { min: fromMs / 1000, max: toMs / 1000 };
-    /** @type {(Partial<Sample> & { at_ms: number })[]} */
     const points = samples.flatMap((sample, index) => {
       const isAfterGap = index > 0 && sample.at_ms - samples[index - 1].at_ms > GAP_MS;
       return isAfterGap ? [{ at_ms: sample.at_ms - 1 }, sample] : [sample];
     });
-    const lines = options.series.map(({ field }) => points.map((point) => point[field] ?? null));
+    const lines = options.series.map(({ field }) => points.map((point) => Reflect.get(point, field) ?? null));
     idle.hidden = lines.some((line) => line.some((value) => value !== null));
     plot.setData([points.map((point) => point.at_ms / 1000), ...lines]);
   }

@@ -4,6 +4,7 @@ import * as api from "./api.js";
 import { h, href, patch, poll, sleep } from "./dom.js";
 import * as format from "./format.js";
 import { themeChoice } from "./theme.js";
+import { databaseView } from "./views/database.js";
 import { diagnosticsView } from "./views/diagnostics.js";
 import { eventsView } from "./views/events.js";
 import { keysView } from "./views/keys.js";
@@ -19,7 +20,8 @@ const VIEWS = [
   { name: "nodes", title: "Nodes", create: nodesView },
   { name: "shards", title: "Shards", create: shardsView },
   { name: "events", title: "Events", create: eventsView },
-  { name: "keys", title: "Keys", section: "Data", create: keysView },
+  { name: "databases", title: "Databases", section: "Data", create: databaseView },
+  { name: "keys", title: "Keys", create: keysView },
   { name: "watch", title: "Watch", create: watchView },
   { name: "diagnostics", title: "Diagnostics", create: diagnosticsView },
 ];

@@ -84,6 +84,8 @@ interface Database {
   placement: "sharded" | "unsharded";
   /** Of an unsharded database. */
   shard: number | null;
+  /** The node that leads that shard. */
+  leader: number | null;
   policy: "default" | "evict" | "volatile" | "no-evict";
   quota_bytes: number | null;
   reads: "linearizable" | "session";
@@ -122,7 +124,14 @@ interface Identity {
 /** The start of a key is under `key` or `key_b64`. */
 interface SampledKey {
   key_bytes: number;
-  shard: number | null;
+  database: number;
+  shard?: number | null;
+}
+
+interface LargeKey extends SampledKey {
+  type: CollectionType | "string";
+  length: number | null;
+  value_bytes: number;
 }
 
 type Phase = "queue" | "journal" | "quorum" | "apply" | "forward";
@@ -131,6 +140,8 @@ interface SlowRequest extends SampledKey, Record<`${Phase | "total"}_us`, number
   time_ms: number;
   node: number;
   operation: string;
+  command: string | null;
+  script: string | null;
   requests: number;
   client: string | null;
   failure: string | null;
@@ -139,7 +150,13 @@ interface SlowRequest extends SampledKey, Record<`${Phase | "total"}_us`, number
 interface Diagnostics {
   slow: SlowRequest[];
   hot: (SampledKey & { reads_per_s: number; writes_per_s: number })[];
-  large: (SampledKey & { value_bytes: number })[];
+  large: LargeKey[];
+  queues: LargeKey[];
+  /** The start of the name is under `group` or `group_b64`. */
+  groups: (SampledKey & { consumers: number; pending: number; lag: number })[];
+  blocked: (SampledKey & { clients: number; longest_ms: number })[];
+  /** The start of the name is under `channel` or `channel_b64`. */
+  subscribed: { pattern: boolean; clients: number }[];
   unreachable: { node: number; error: string }[];
 }
 
@@ -164,6 +181,13 @@ interface CollectionPage {
   offset: number;
   items: CollectionItem[];
   next: number | null;
+}
+
+/** One element as the user has seen it. Its name is an index, a member, a field or an id. */
+interface SeenElement {
+  type: CollectionType;
+  name: Bytes;
+  old: Bytes;
 }
 
 interface Entry {

@@ -10,6 +10,7 @@ const ICONS = {
   nodes: "M4 4h16v6H4zM4 14h16v6H4zM8 7h.01M8 17h.01",
   shards: "M4 4h6v6H4zM14 4h6v6h-6zM4 14h6v6H4zM14 14h6v6h-6z",
   events: "M12 3a9 9 0 1 0 0 18 9 9 0 0 0 0-18zM12 7v5l3 2",
+  databases: "M4 6c0-4 16-4 16 0s-16 4-16 0v12c0 4 16 4 16 0V6M4 12c0 4 16 4 16 0",
   keys: "M8 11a4.5 4.5 0 1 0 0 9 4.5 4.5 0 0 0 0-9zM11.5 12.5 20 4M16.5 7.5 19.5 10.5",
   watch: "M2 12s4-7 10-7 10 7 10 7-4 7-10 7S2 12 2 12zM12 9a3 3 0 1 0 0 6 3 3 0 0 0 0-6z",
   diagnostics: "M4 18a9 9 0 1 1 16 0M12 14l4-5",
@@ -170,16 +171,17 @@ export function time(ms) {
 }
 
 /**
- * Asks before something is destroyed.
+ * Asks before something is destroyed or replaced.
  * @param {string} title
  * @param {Child} content
  * @param {string} action
+ * @param {"danger" | "primary"} [style] of the action's button
  * @returns {Promise<boolean>}
  */
-export function confirm(title, content, action) {
+export function confirm(title, content, action, style = "danger") {
   const dialog = h("dialog", { "aria-label": title }, h("h2", {}, title), content);
   const cancel = h("button", { type: "button", autofocus: true, onclick: () => dialog.close() }, "Cancel");
-  const accept = h("button", { type: "button", class: "danger", onclick: () => dialog.close("yes") }, action);
+  const accept = h("button", { type: "button", class: style, onclick: () => dialog.close("yes") }, action);
   dialog.append(h("div", { class: "actions" }, cancel, accept));
   document.body.append(dialog);
   dialog.showModal();

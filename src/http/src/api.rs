@@ -5,6 +5,7 @@ mod body;
 mod collection;
 mod conditions;
 mod document;
+mod element;
 mod idempotency;
 mod item;
 mod kv;
@@ -42,6 +43,7 @@ pub(crate) fn routes() -> Router<AppState> {
     router
         .route("/v1/batch", post(batch::batch))
         .route("/v1/txn", post(txn::txn))
+        .route("/v1/console/element", post(element::change))
         .route("/v1/keys", get(scan::keys).delete(prefix::delete_prefix))
         .route("/v1/entries", get(scan::entries))
         .route("/v1/watch", get(watch::watch))

@@ -37,6 +37,7 @@ mod forward;
 mod inbox;
 mod jobs;
 mod keyspace;
+mod lengths;
 mod listener;
 mod map;
 mod messages;
@@ -139,10 +140,10 @@ macro_rules! executor {
 
 /// Borrows what the work on blocked clients needs.
 macro_rules! blocking_context {
-    ($service:ident, $moment:expr) => {
+    ($service:ident, $now:expr) => {
         &mut blocking::Context {
-            moment: $moment,
-            limits: $service.limits,
+            now: $now,
+            limit_bytes: $service.node_limits.waiter_bytes,
             shards: &mut $service.shards,
             replies: &mut $service.replies,
             router: &$service.router,
@@ -480,7 +481,7 @@ impl<D: Disk> Service<D> {
             self.advance_jobs(moment);
         }
         if self.blocking.is_active() {
-            self.blocking.advance(blocking_context!(self, moment));
+            self.blocking.advance(blocking_context!(self, moment.now));
         }
         self.observer
             .collect(&moment, self.replies.channels_mut(), &self.clients);
@@ -553,6 +554,7 @@ impl<D: Disk> Service<D> {
             replies: &mut self.replies,
             forwarder: self.forwarder.as_mut(),
             jobs: &mut self.jobs,
+            blocking: &self.blocking,
             map: &mut self.map,
             watches: &mut self.watches,
             admin: &mut self.admin,
@@ -762,9 +764,7 @@ impl<D: Disk> Service<D> {
         self.sweeper.begin(&mut self.shards, &active, self.inbox.submitted());
         self.publish_shards();
         self.follow_databases(Some(now));
-        let (clock, stopping) = (*reading, false);
-        self.blocking
-            .tick(blocking_context!(self, Moment { now, clock, stopping }));
+        self.blocking.tick(blocking_context!(self, now));
         self.forward(now, |_, _| true, Forwarder::tick);
     }
 

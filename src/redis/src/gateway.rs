@@ -7,6 +7,7 @@
 //! - A connection is released only when no request is in flight on its behalf.
 //! - Neither a turn nor a tick visits an idle connection.
 
+mod audiences;
 mod backlog;
 mod barrier;
 mod blocked;
@@ -478,6 +479,11 @@ impl Gateway {
             earlier(self.shared.calls.next_retry(), self.rounds.next_deadline()),
             timer,
         )
+    }
+
+    /// The channels and patterns that have the most subscribers on this core.
+    pub fn audiences(&self) -> Vec<generation_proto::diagnostics::Audience> {
+        audiences::largest(&self.shared.registry)
     }
 
     /// This core's counters.

@@ -6,6 +6,7 @@
 //! Not here: when a job runs, how its effects are logged, and who may use which key. Those are the node's, behind [`Draft`].
 
 pub(crate) mod calls;
+mod element;
 pub(crate) mod events;
 pub(crate) mod program;
 mod publish;
@@ -13,15 +14,18 @@ pub(crate) mod query;
 mod run;
 #[cfg(test)]
 mod tests;
+mod uses;
 
 use generation_proto::Status;
 use generation_proto::txn::{Txn, TxnReply};
 
+pub use self::element::ElementChange;
 use self::program::UnitResult;
 pub use self::program::{commands_in, program_of_load};
 pub use self::query::{Answered, answer};
 pub use self::run::{Finished, Run, Runner};
-pub use crate::collections::waiting::{holds, is_shared};
+pub use self::uses::{Use, command_of_operation, command_of_query, command_of_transaction, visit_uses};
+pub use crate::collections::waiting::Awaited;
 pub use crate::collections::{Access, Element, Held, Keyspace, Setting};
 
 /// The error for a command that a leader of an earlier release cannot run.
@@ -70,6 +74,9 @@ pub trait Draft {
         Err(stopped(&"it may publish once every node runs this release"))
     }
 
+    /// Checks that the job's caller may empty a database, and logs that it does.
+    fn admit_flush(&mut self, database: u8) -> Result<(), String>;
+
     /// Lets the current unit use the end of a quota, which others leave free so that a full queue can be drained.
     fn admit_to_reserve(&mut self) {}
 
@@ -86,6 +93,15 @@ pub trait Draft {
 /// The error for a unit that has exceeded a limit.
 pub fn stopped(reason: &dyn std::fmt::Display) -> String {
     format!("ERR the script or block was stopped and has changed nothing: {reason}")
+}
+
+/// The error for a write that did not fit, with the node's `reason`. It begins as Redis's does, which libraries look for.
+pub fn out_of_memory(reason: &str) -> String {
+    let (first, rest) = reason.split_at_checked(1).unwrap_or(("", reason));
+    format!(
+        "OOM command not allowed when used memory > 'maxmemory'. {}{rest}",
+        first.to_ascii_uppercase()
+    )
 }
 
 /// What became of a job's units and of their steps, for counting. An error that has no status of its own is `InvalidArgument`.

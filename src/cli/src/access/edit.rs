@@ -3,7 +3,7 @@
 use std::num::NonZeroU64;
 
 use bytesize::ByteSize;
-use generation_access::{BOOTSTRAP, Kind, Name, Policy, Serial, Subject, Token};
+use generation_access::{BOOTSTRAP, Denial, Kind, Name, Policy, Serial, Subject, Token};
 
 use super::show::list;
 
@@ -49,6 +49,15 @@ pub(super) fn limit(
     Ok(())
 }
 
+pub(super) fn deny(policy: &mut Policy, role: &Name, action: Denial, is_denied: bool) -> Result<(), String> {
+    check_roles(policy, [role])?;
+    let denied = policy.deny.entry(role.clone()).or_default();
+    denied.remove(&action);
+    denied.extend(is_denied.then_some(action));
+    policy.deny.retain(|_, denied| !denied.is_empty());
+    Ok(())
+}
+
 pub(super) fn delete_role(policy: &mut Policy, name: &Name) -> Result<(), String> {
     let bound = policy.bindings.iter().filter(|(_, roles)| roles.contains(name));
     let tokens = policy.tokens.iter().filter(|(_, token)| token.roles.contains(name));
@@ -61,6 +70,7 @@ pub(super) fn delete_role(policy: &mut Policy, name: &Name) -> Result<(), String
         ));
     }
     policy.limits.remove(name);
+    policy.deny.remove(name);
     policy
         .roles
         .remove(name)

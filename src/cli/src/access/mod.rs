@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use generation_access::{
-    DATABASES, Expiry, Grant, Name, Permission, Policy, Question, Serial, Subject, Token, TokenHash,
+    DATABASES, Denial, Expiry, Grant, Name, Permission, Policy, Question, Serial, Subject, Token, TokenHash,
 };
 use generation_host::policy_file;
 use generation_host::tls::check::facts;
@@ -126,6 +126,16 @@ enum RoleCommand {
         /// Bytes of requests and replies a second, such as 10MiB, or `none`.
         #[arg(long, group = "rate", value_name = "SIZE", value_parser = edit::parse_bytes)]
         bytes: Option<edit::Rate>,
+    },
+    /// Deny an action to every identity with a role, whatever its grants.
+    Deny {
+        /// The role.
+        name: Name,
+        /// flush: FLUSHDB, FLUSHALL, and deleting all keys of a database with one request.
+        action: Denial,
+        /// Remove the denial.
+        #[arg(long)]
+        undo: bool,
     },
     /// Delete a role that nobody has.
     Delete {
@@ -258,6 +268,9 @@ async fn execute(store: &Store, command: &Command, json: bool) -> Result<Exit, F
             store
                 .change(|policy| edit::limit(policy, name, *operations, *bytes))
                 .await?
+        }
+        Command::Role(RoleCommand::Deny { name, action, undo }) => {
+            store.change(|policy| edit::deny(policy, name, *action, !*undo)).await?
         }
         Command::Role(RoleCommand::Delete { name }) => store.change(|policy| edit::delete_role(policy, name)).await?,
         Command::Bind { identity, roles } => {

@@ -32,7 +32,7 @@ pub(super) fn policy(current: &Current, now_ms: u64, json: bool) -> String {
         let tokens: Vec<Value> = tokens.collect();
         return lines([json!({
             "version": version, "source": source, "roles": policy.roles, "bindings": policy.bindings, "tokens": tokens,
-            "revoked": policy.revoked, "limits": policy.limits,
+            "revoked": policy.revoked, "limits": policy.limits, "deny": policy.deny,
         })]);
     }
     let mut text = match source {
@@ -48,6 +48,10 @@ pub(super) fn policy(current: &Current, now_ms: u64, json: bool) -> String {
         .limits
         .iter()
         .map(|(role, limits)| (role.to_string(), limits.to_string()));
+    let denied = policy
+        .deny
+        .iter()
+        .map(|(role, denied)| (role.to_string(), list(denied)));
     let bindings = policy
         .bindings
         .iter()
@@ -62,6 +66,7 @@ pub(super) fn policy(current: &Current, now_ms: u64, json: bool) -> String {
     for (title, rows) in [
         ("Roles", table("  ", roles)),
         ("Limits", table("  ", limits)),
+        ("Denied", table("  ", denied)),
         ("Bindings", table("  ", bindings)),
         ("Tokens", table("  ", token_rows(policy, now_ms))),
         ("Revoked", table("  ", names.chain(serials))),

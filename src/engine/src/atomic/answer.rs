@@ -116,6 +116,11 @@ impl Answer {
         self.0[8] == KIND_TXN && self.0[PREFIX_LEN + 1] == StepOutcome::WrongType as u8
     }
 
+    /// Whether the shard has refused the transaction, or a unit of the job, for lack of room.
+    pub fn lacks_room(&self) -> bool {
+        self.0[8] != KIND_DELETED && self.0[PREFIX_LEN + 1] == StepOutcome::OutOfMemory as u8
+    }
+
     /// As a session table's image holds it.
     pub(crate) fn bytes(&self) -> &[u8] {
         &self.0

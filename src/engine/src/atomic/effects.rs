@@ -120,8 +120,8 @@ impl<'a> Effects<'a> {
     }
 
     /// The first key that it changes.
-    pub fn first_key(&self) -> Option<&'a [u8]> {
-        self.all().next().map(|effect| effect.key)
+    pub fn first_key(&self) -> Option<(u8, &'a [u8])> {
+        self.all().next().map(|effect| (effect.database, effect.key))
     }
 
     pub(crate) fn units(&self) -> impl Iterator<Item = impl Iterator<Item = Effect<'a>> + use<'a>> + use<'a> {

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use generation_engine::databases::SHARD_REMEDY;
 use serde::Serialize;
 
 use super::Level;
@@ -11,6 +12,7 @@ use super::observation::Observation;
 use super::series::Interval;
 use super::topology::{NodeState, Shard, ShardState, Topology};
 use crate::capacity;
+use crate::quotas::FullQuota;
 use crate::survey::{self, Health, Member};
 
 /// How long refused writes are reported after the last one.
@@ -74,7 +76,7 @@ impl Finding {
     }
 }
 
-pub(super) fn of(now: &Observation, topology: &Topology, refusals: &Refusals) -> Vec<Finding> {
+pub(super) fn of(now: &Observation, topology: &Topology, refusals: &Refusals, quotas: Vec<FullQuota>) -> Vec<Finding> {
     let mut findings = of_nodes(topology);
     findings.extend(of_shards(topology));
     if let Some(controller) = topology
@@ -98,14 +100,15 @@ pub(super) fn of(now: &Observation, topology: &Topology, refusals: &Refusals) ->
         let (summary, remedy) = advice.split_once(": ").unwrap_or((&advice, ""));
         findings.push(Finding::new(Level::Notice, summary, remedy));
     }
-    if refusals.memory.is_some() {
-        let remedy = "delete entries, raise the memory budget, or choose a policy that evicts";
-        findings.push(Finding::new(
-            Level::Warning,
-            "writes are refused because a shard is full",
-            remedy,
-        ));
+    if refusals.memory.is_some() && !quotas.iter().any(|quota| quota.is_reached) {
+        let summary = "writes are refused because a shard is full";
+        findings.push(Finding::new(Level::Warning, summary, SHARD_REMEDY));
     }
+    findings.extend(
+        quotas
+            .into_iter()
+            .map(|quota| Finding::new(Level::Warning, quota.summary, &quota.remedy)),
+    );
     if refusals.disk.is_some() {
         let remedy = "free space in the data directory of the node whose log reports it";
         findings.push(Finding::new(

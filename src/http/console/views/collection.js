@@ -74,12 +74,33 @@ const RECORDS = {
   ],
 };
 
-/** @param {CollectionPage} page */
-function tables({ type, items, offset }) {
+/** @typedef {(item: CollectionItem, action: "edit" | "delete") => void} Changer */
+
+/**
+ * @param {("edit" | "delete")[]} actions
+ * @param {Changer | null} change `null` if the user may not write
+ * @returns {Column<CollectionItem>[]}
+ */
+function actionColumn(actions, change) {
+  if (!change) return [];
+  const cell = (/** @type {CollectionItem} */ item) =>
+    actions.map((action) =>
+      h("button", { type: "button", class: "quiet", onclick: () => change(item, action) }, format.capital(action)),
+    );
+  return [{ title: "Change", class: "change", cell }];
+}
+
+/**
+ * @param {CollectionPage} page
+ * @param {Changer | null} change
+ */
+function tables({ type, items, offset }, change) {
   if (type === "stream") {
     return Object.entries(RECORDS).flatMap(([record, columns]) => {
       const rows = items.filter((item) => (item.record ?? "entry") === record);
-      return rows.length > 0 ? table(columns, rows) : [];
+      return rows.length > 0
+        ? table([...columns, ...actionColumn(["delete"], record === "entry" ? change : null)], rows)
+        : [];
     });
   }
   /** @type {Column<CollectionItem>} */
@@ -90,15 +111,16 @@ function tables({ type, items, offset }) {
     hash: [column("Field", "field"), column("Value", "value")],
     zset: [column("Member", "member"), column("Score", "score")],
   };
-  return [table(columns[type], items)];
+  return [table([...columns[type], ...actionColumn(["edit", "delete"], change)], items)];
 }
 
 /**
  * @param {CollectionPage} page
  * @param {number[]} trail the offsets of the pages that led to this one
  * @param {(trail: number[], offset: number) => void} turn
+ * @param {Changer | null} change
  */
-export function collectionBody(page, trail, turn) {
+export function collectionBody(page, trail, turn, change) {
   const { items, offset, total, next } = page;
   const button = (/** @type {string} */ label, /** @type {boolean} */ disabled, /** @type {() => void} */ onclick) =>
     h("button", { type: "button", disabled, onclick }, label);
@@ -120,6 +142,6 @@ export function collectionBody(page, trail, turn) {
           button("Last", next === null, () => turn([...trail, offset], last)),
         ),
       ),
-    items.length > 0 ? tables(page) : message("notice", "The collection has become shorter."),
+    items.length > 0 ? tables(page, change) : message("notice", "The collection has become shorter."),
   );
 }

@@ -16,7 +16,7 @@ const MAX_SLOW = 100;
 const PHASES = ["queue", "journal", "quorum", "apply", "forward"];
 
 /** @type {Column<SampledKey>} */
-const KEY = {
+export const KEY = {
   title: "Key",
   class: "mono fill",
   cell(row) {
@@ -24,12 +24,20 @@ const KEY = {
     if (!key) return null;
     // The node keeps only the start of a long key, which still finds it as a prefix.
     const isCut = key.length < row.key_bytes;
-    return h("a", { href: href("keys", { [isCut ? "prefix" : "key"]: escape(key) }) }, escape(key), isCut && "…");
+    return h(
+      "a",
+      { href: href("keys", { database: row.database || null, [isCut ? "prefix" : "key"]: escape(key) }) },
+      escape(key),
+      isCut && "…",
+    );
   },
 };
 
 /** @type {Column<SampledKey>} */
 const SHARD = { title: "Shard", class: "number", cell: (row) => row.shard };
+
+/** @type {Column<SampledKey>} */
+const DATABASE = { title: "Database", class: "number", cell: (row) => row.database };
 
 /** @type {ViewFactory} */
 export function diagnosticsView(signal, identity) {
@@ -77,6 +85,7 @@ function hotKeys(rows) {
   /** @type {Column<(typeof rows)[number]>[]} */
   const columns = [
     KEY,
+    DATABASE,
     SHARD,
     { title: "Reads/s", class: "number", cell: (row) => format.compact(row.reads_per_s) },
     { title: "Writes/s", class: "number", cell: (row) => format.compact(row.writes_per_s) },
@@ -95,6 +104,7 @@ function largeKeys(rows) {
   /** @type {Column<(typeof rows)[number]>[]} */
   const columns = [
     KEY,
+    DATABASE,
     SHARD,
     {
       title: "Size",
@@ -114,15 +124,17 @@ const SLOW = [
   { title: "Time", class: "muted", cell: (row) => time(row.time_ms), order: (row) => row.time_ms },
   {
     title: "Operation",
-    order: (row) => row.operation,
+    order: (row) => row.command ?? row.operation,
     cell: (row) => [
-      row.operation,
+      row.command ?? row.operation,
+      row.script && h("small", { class: "tag", title: `Script ${row.script}` }, row.script.slice(0, 8)),
       row.requests > 1 && h("small", { class: "tag", title: "Requests that shared this wait" }, `× ${row.requests}`),
       " ",
       row.failure && badge("critical", row.failure),
     ],
   },
   KEY,
+  DATABASE,
   { title: "Client", cell: (row) => row.client ?? format.count(null) },
   { title: "Node", class: "number", cell: (row) => row.node, order: (row) => row.node },
   SHARD,

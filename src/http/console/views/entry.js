@@ -8,6 +8,7 @@ import { may } from "../grants.js";
 import { choice, confirm, empty, facts, failure, message } from "../widgets.js";
 import { TYPE_NAMES, collectionBody } from "./collection.js";
 import { MAX_EDITED_BYTES, editor } from "./editor.js";
+import { changeElement, seen } from "./element.js";
 
 /** @import { Child } from "../dom.js" */
 /** @typedef {"text" | "json" | "hex"} Form */
@@ -143,15 +144,24 @@ export function entryPanel(signal, identity, listener) {
       viewer,
       h("header", {}, h("h2", {}, name), h("div", { class: "actions" }, actions)),
       h("div", {}, notice instanceof Node && notice.cloneNode(true)),
-      shown?.collection ? items(shown, shown.collection) : shown ? details(shown) : absent && empty(absent),
+      shown?.collection ? items(name, shown, shown.collection) : shown ? details(shown) : absent && empty(absent),
     );
   }
 
   /**
+   * @param {string} name
    * @param {Entry} shown
    * @param {CollectionPage} page
    */
-  function items({ version, expiresAt, shard }, page) {
+  function items(name, { version, expiresAt, shard }, page) {
+    const home = database;
+    /** @type {import("./collection.js").Changer} */
+    const change = async (item, action) => {
+      const outcome = await changeElement(home, unescape(name), seen(page, item), action);
+      if (!outcome || database !== home || key !== name) return;
+      notice = outcome;
+      await read();
+    };
     return [
       facts([
         ["Type", TYPE_NAMES[page.type]],
@@ -160,10 +170,15 @@ export function entryPanel(signal, identity, listener) {
         ["Expires", expiresAt === null ? "Never" : format.clock(expiresAt)],
         ["Shard", h("a", { href: href("shards", { shard }) }, shard)],
       ]),
-      collectionBody(page, place.trail, (trail, offset) => {
-        place = { trail, offset };
-        read();
-      }),
+      collectionBody(
+        page,
+        place.trail,
+        (trail, offset) => {
+          place = { trail, offset };
+          read();
+        },
+        may(identity, "write", database, unescape(name)) ? change : null,
+      ),
     ];
   }
 

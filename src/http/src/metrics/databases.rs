@@ -59,6 +59,12 @@ pub(super) fn translate(stats: &[Stat<'_>], sums: &mut DatabaseTotals, out: &mut
                         "Bytes of a database in this node's replicas, by the replica's role.",
                     )
                     .add(&labels, value);
+                } else if counter == "quota_permille" {
+                    out.gauge(
+                        "database_quota_used_ratio",
+                        "The share of a database's quota in entries that cannot be evicted, in this node's fullest replica.",
+                    )
+                    .raise(&[("database", database)], value, 1_000);
                 } else if let Some(place) = COUNTERS.iter().position(|known| known.0 == counter) {
                     let last = sums.last.insert(name.to_owned(), value).unwrap_or(0);
                     totals[place] += value.checked_sub(last).unwrap_or(value);

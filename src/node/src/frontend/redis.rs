@@ -619,6 +619,11 @@ impl<D: Disk> Host for NodeHost<'_, D> {
             .refuse_action(self.peers.client(connection), operation, action)
     }
 
+    fn admit_flush(&mut self, connection: ConnectionId, operation: &str, database: Option<u8>) -> Result<(), String> {
+        self.service
+            .admit_flush(self.peers.client(connection), operation, database)
+    }
+
     fn audit(&mut self, connection: ConnectionId, operation: &str) {
         self.service.audit_action(self.peers.client(connection), operation);
     }

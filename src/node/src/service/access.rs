@@ -8,6 +8,7 @@
 
 mod audit;
 mod caller;
+mod flush;
 mod requests;
 mod review;
 mod rules;
@@ -24,6 +25,7 @@ use generation_access::{BOOTSTRAP, Entitlement, Expiry, Grants, NOT_A_MEMBER, Pe
 
 use self::audit::Audit;
 pub(super) use self::caller::Caller;
+pub(super) use self::flush::UNKNOWN_ADDRESS;
 pub(super) use self::requests::Decision;
 use self::review::Reverification;
 pub(super) use self::rules::publishing;

@@ -139,12 +139,13 @@ impl Admission {
         } else if cx.stopping {
             cx.stats.requests_shutting_down += 1;
             (Status::ShuttingDown, "the node is stopping")
-        } else if matches!(operation, Operation::Job(_))
-            && !matches!(client.frontend, Frontend::Redis | Frontend::Forwarder)
-        {
+        } else if matches!(operation, Operation::Job(_)) && client.frontend == Frontend::Quic {
             // It would bring grants of its own making.
             cx.stats.requests_rejected += 1;
-            (Status::PermissionDenied, "only a node's Redis listener may send jobs")
+            (
+                Status::PermissionDenied,
+                "only a node's Redis listener and its console may send jobs",
+            )
         } else if request.options.idempotency.is_some()
             && client.frontend != Frontend::Bridge
             && !client.principal.grants.has(Permission::Admin)
@@ -161,16 +162,20 @@ impl Admission {
                 Verdict::Execute
             };
         } else {
+            let is_logged = client.frontend == Frontend::Redis;
             match cx
                 .access
-                .decide((&mut client.principal, client.remote), request, cx.stats)
+                .decide((&mut client.principal, client.remote), (request, is_logged), cx.stats)
             {
                 Decision::Execute
                     if client.frontend == Frontend::Quic && operation.opcode().kind() == OpcodeKind::Session =>
                 {
                     return Self::session(cx, id, origin, operation);
                 }
-                Decision::Execute if client.forwards && client.frontend == Frontend::Redis => {
+                Decision::Execute
+                    if client.forwards
+                        && (client.frontend == Frontend::Redis || matches!(operation, Operation::Job(_))) =>
+                {
                     return Verdict::ForwardUnlessLeading;
                 }
                 Decision::Execute if client.forwards => return Verdict::Forward,

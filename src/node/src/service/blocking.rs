@@ -1,13 +1,15 @@
 //! Wakes the Redis clients that block on keys, through whichever node they are connected to.
 //!
 //! ```text
-//! a pop finds nothing ─▶ its core tells the shard's leader ─▶ the key changes ─▶ the leader wakes the longest waiter ─▶ it pops again
+//! a pop finds nothing ─▶ its core tells the shard's leader ─▶ the key changes ─▶ the leader wakes the longest waiters ─▶ they pop again
 //! ```
 //!
 //! # Invariants
 //! - Nothing here decides who gets an element. A message that is lost, late or repeated costs time or an attempt, and no more.
 //! - A leader's waiters are soft state. Their cores repeat them every [`REPEAT`], and at once to a new leader. Each says for how long it
 //!   has waited, so their order needs no common clock and survives a failover.
+//! - A client whose wait cannot reach the right leader is woken by its own core: when its keys have got other slots, and when its node has
+//!   been cut off from their shard for [`CUT_OFF`]. Its attempt then finds the keys, or fails.
 //!
 //! # Peer message
 //! Kind [`KIND`], from format 6 on, between the cores that the shard has on both nodes. Numbers are little-endian.
@@ -20,22 +22,22 @@
 
 mod board;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use generation_proto::Limits;
+use generation_proto::diagnostics::{Audience, Key, Waiting};
 use generation_redis::{Wait, Wake};
 
-use self::board::{Board, Waiter};
+use self::board::{Board, Waiter, parts};
 use super::forward::Mailbox;
-use super::inbox::Moment;
 use super::map::ShardMap;
 use super::replies::Replies;
 use super::router::Router;
 use crate::env::disk::Disk;
 use crate::peers::{PeerId, Peers};
+use crate::raft::network::Transport as _;
 use crate::shard::local::LocalShards;
 use crate::types::mesh::MeshMessage;
 use crate::types::view::CONTROLLER;
@@ -45,6 +47,12 @@ pub(crate) const KIND: u8 = 94;
 
 const REPEAT: Duration = Duration::from_secs(1);
 
+/// For how long a shard is out of reach before its waiters attempt their commands. A failover is shorter.
+const CUT_OFF: Duration = Duration::from_secs(3);
+
+/// Keys whose waiters a core reports.
+const REPORTED: usize = 64;
+
 /// Bytes after which a message takes no more.
 const MESSAGE_BYTES: usize = 64 << 10;
 
@@ -53,8 +61,9 @@ const WAKES: u8 = 1;
 
 /// What a turn's work on blocked clients borrows.
 pub(super) struct Context<'a, D: Disk> {
-    pub(super) moment: Moment,
-    pub(super) limits: Limits,
+    pub(super) now: Instant,
+    /// The memory that the waiters of this core's shards may take.
+    pub(super) limit_bytes: usize,
     pub(super) shards: &'a mut LocalShards<D>,
     pub(super) replies: &'a mut Replies,
     pub(super) router: &'a Router,
@@ -128,6 +137,8 @@ pub(super) struct Blocking {
     /// The leader that each shard's waits went to, and when all are due again.
     leaders: BTreeMap<u16, u64>,
     next_repeat: Option<Instant>,
+    /// Since when the shards that have waiters of this core have been out of reach.
+    unreachable: BTreeMap<u16, Instant>,
     /// Messages of other cores, each with the node that it is for.
     mail: Vec<(u64, Bytes)>,
     outbox: Outbox,
@@ -146,6 +157,7 @@ impl Blocking {
             woken: Vec::new(),
             leaders: BTreeMap::new(),
             next_repeat: None,
+            unreachable: BTreeMap::new(),
             mail: Vec::new(),
             outbox: Outbox::default(),
             boards: BTreeMap::new(),
@@ -211,14 +223,14 @@ impl Blocking {
         self.boards.retain(|&shard, board| {
             let is_alive = |node| node == self.home.0 || self.peers.is_alive(node);
             let wake = &mut |waiter| self.outbox.wake(shard, waiter, Wake::Ready);
-            board.advance(cx.shards.member_mut(shard), (&cx.moment, cx.limits), &is_alive, wake)
+            board.advance(cx.shards.member_mut(shard), cx.now, &is_alive, wake)
         });
         self.flush(cx);
     }
 
     /// Repeats this core's waits where that is due, and forgets other cores' that were not.
     pub(super) fn tick<D: Disk>(&mut self, cx: &mut Context<'_, D>) {
-        let now = cx.moment.now;
+        let now = cx.now;
         self.boards.values_mut().for_each(|board| board.expire(now));
         let has_new_leader = self
             .leaders
@@ -227,8 +239,48 @@ impl Blocking {
         if has_new_leader || self.next_repeat.is_none_or(|at| at <= now) {
             self.next_repeat = Some(now + REPEAT);
             self.leaders.clear();
+            self.wake_stranded(cx);
             for (number, client) in self.clients.iter().filter(|(_, client)| !client.is_attempting) {
                 tell(&mut self.outbox, (self.home, *number), client, false, cx);
+            }
+        }
+    }
+
+    /// Appends the keys that the most clients of this core wait for, to the reply to `Diagnostics`.
+    pub(super) fn encode(&self, now: Instant, out: &mut BytesMut) {
+        let mut keys: BTreeMap<(u8, &[u8]), (u32, Instant)> = BTreeMap::new();
+        for client in self.clients.values() {
+            for (database, key, _) in client.lines.iter().filter_map(|(_, line)| parts(line)) {
+                let (clients, since) = keys.entry((database, key)).or_insert((0, now));
+                (*clients, *since) = (*clients + 1, client.since.min(*since));
+            }
+        }
+        let mut keys = Vec::from_iter(keys);
+        keys.sort_by_key(|(_, (clients, _))| std::cmp::Reverse(*clients));
+        for ((database, key), (clients, since)) in keys.into_iter().take(REPORTED) {
+            let mut audience = Audience::new(Waiting::Blocked, 1 << database, Key::new(key), clients);
+            audience.longest_ms = now.saturating_duration_since(since).as_millis() as u64;
+            audience.encode(out);
+        }
+    }
+
+    /// Wakes the clients that no leader will.
+    fn wake_stranded<D: Disk>(&mut self, cx: &Context<'_, D>) {
+        let lines = self.clients.values().flat_map(|client| &client.lines);
+        let shards: BTreeSet<u16> = lines.map(|(slot, _)| cx.router.shard_of_slot(*slot)).collect();
+        let unreachable = shards.into_iter().filter(|shard| !is_reachable(*shard, cx));
+        let since = |shard| (shard, self.unreachable.get(&shard).copied().unwrap_or(cx.now));
+        self.unreachable = unreachable.map(since).collect();
+        let placement = cx.router.routing().placement;
+        let is_stranded = |(slot, line): &(u16, Bytes)| {
+            let since = self.unreachable.get(&cx.router.shard_of_slot(*slot));
+            since.is_some_and(|since| *since + CUT_OFF <= cx.now)
+                || parts(line).is_some_and(|(database, key, _)| placement.slot_of(database, key) != *slot)
+        };
+        for (number, client) in &mut self.clients {
+            if !client.is_attempting && client.lines.iter().any(is_stranded) {
+                client.is_attempting = true;
+                self.woken.push((*number, Wake::Ready));
             }
         }
     }
@@ -250,12 +302,16 @@ impl Blocking {
                     .into(),
             )
         });
+        let lines: Vec<(u16, Bytes)> = lines.collect();
         let client = self.clients.entry(wait.waiter).or_insert_with(|| Client {
-            since: cx.moment.now,
-            lines: lines.collect(),
+            since: cx.now,
+            lines: Vec::new(),
             is_attempting: false,
         });
-        client.is_attempting = false;
+        if client.lines != lines {
+            tell(&mut self.outbox, waiter, client, true, cx);
+        }
+        (client.lines, client.is_attempting) = (lines, false);
         tell(&mut self.outbox, waiter, client, false, cx);
     }
 
@@ -314,7 +370,7 @@ impl Blocking {
         } else if head.verb == WAKES {
             while self.take_wake(&mut items).is_some() {}
         } else {
-            while self.take_wait(head, &mut items, cx.moment.now).is_some() {}
+            while self.take_wait(head, &mut items, (cx.now, cx.limit_bytes)).is_some() {}
         }
     }
 
@@ -328,7 +384,7 @@ impl Blocking {
         Some(())
     }
 
-    fn take_wait(&mut self, head: Head, items: &mut Bytes, now: Instant) -> Option<()> {
+    fn take_wait(&mut self, head: Head, items: &mut Bytes, (now, limit_bytes): (Instant, usize)) -> Option<()> {
         let waiter = Waiter {
             home: head.home,
             number: items.try_get_u64_le().ok()?,
@@ -340,15 +396,27 @@ impl Blocking {
             let len = items.try_get_u32_le().ok()? as usize;
             (len <= items.len()).then(|| items.split_to(len))
         });
+        let room_bytes = limit_bytes.saturating_sub(self.boards.values().map(Board::bytes).sum());
         let (lines, board) = (
             lines.collect::<Option<Vec<_>>>()?,
             self.boards.entry(head.shard).or_default(),
         );
-        if !board.set(waiter, (since, now), &lines) {
+        if !board.set(waiter, (since, now), &lines, room_bytes) {
             self.outbox.wake(head.shard, waiter, Wake::Crowded);
         }
         Some(())
     }
+}
+
+/// Whether this node is a member that reaches a shard's leader and a majority of its replicas.
+fn is_reachable<D: Disk>(shard: u16, cx: &Context<'_, D>) -> bool {
+    let Some(groups) = cx.shards.context() else { return true };
+    let is_reached = |node: u64| node == groups.node || groups.transport.is_alive(node);
+    let has_majority = groups.views.with(|view| {
+        let nodes = view.targets(shard);
+        2 * nodes.iter().filter(|node| is_reached(**node)).count() > nodes.len()
+    });
+    has_majority && is_reached(cx.map.shard(shard).leader) && !cx.replies.is_removed()
 }
 
 /// Queues a client's wait for each of its shards, or that it `has_left`.
@@ -373,7 +441,7 @@ fn tell<D: Disk>(
             home,
         });
         message.put_u64_le(number);
-        message.put_u64_le(cx.moment.now.saturating_duration_since(client.since).as_micros() as u64);
+        message.put_u64_le(cx.now.saturating_duration_since(client.since).as_micros() as u64);
         message.put_u16_le(lines.len() as u16);
         for line in lines {
             message.put_u32_le(line.len() as u32);

@@ -36,6 +36,7 @@ use super::admin::{Admin, BackupContext, Backups};
 use super::admission::{self, Admission, Verdict};
 use super::atomic;
 use super::batcher::{Batcher, Reader};
+use super::blocking::Blocking;
 use super::channels::is_heavy;
 use super::clients::{Clients, Frontend};
 use super::counters::Counters;
@@ -95,6 +96,7 @@ pub(super) struct Dispatcher<'s, 't, D: Disk> {
     pub(super) replies: &'s mut Replies,
     pub(super) forwarder: Option<&'s mut Forwarder<D>>,
     pub(super) jobs: &'s mut Jobs,
+    pub(super) blocking: &'s Blocking,
     pub(super) map: &'s mut ShardMap,
     pub(super) watches: &'s mut Watches,
     pub(super) admin: &'s mut Admin<D>,
@@ -753,6 +755,12 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
         let mut own = BytesMut::new();
         self.observer
             .encode(topic, self.moment.now, self.shards, self.router, &mut own);
+        if topic == Topic::Requests {
+            self.blocking.encode(self.moment.now, &mut own);
+            if let Some(listener) = self.replies.channels().listener() {
+                listener.encode_subscriptions(&mut own);
+            }
+        }
         self.gather_from_cores(admitted, &own);
     }
 

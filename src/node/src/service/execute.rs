@@ -6,6 +6,7 @@
 mod lookups;
 mod queries;
 mod reads;
+mod room;
 mod screen;
 mod timings;
 mod txns;
@@ -79,7 +80,7 @@ impl Executor<'_> {
     pub(super) fn execute<D: Disk>(&mut self, shard: u16, member: &mut Member<D>, batch: &mut Batch<'_>) {
         self.time = member.time(&self.moment.clock);
         self.screen(shard, member, batch);
-        self.observer.note_writes(shard, batch, self.moment.now);
+        self.observer.note_writes(shard, batch);
         match member {
             Member::Elsewhere => {}
             Member::Standalone(standalone) => self.execute_standalone(shard, standalone, batch),
@@ -119,12 +120,16 @@ impl Executor<'_> {
         if !batch.writes.is_empty() {
             self.stats.writes += batch.writes.len() as u64;
             standalone.propose(self.time.now_ms, &mut batch.writes, &batch.write_hashes);
-            standalone.drain(|state, origin, reply| self.applied(shard, state.applied_index(), origin, reply));
+            standalone.drain(|state, origin, reply| {
+                self.answer_write((shard, state.applied_index()), origin, (reply, None), state)
+            });
         }
         if !batch.operations.is_empty() {
             self.stats.writes += batch.operations.len() as u64;
             standalone.propose_operations(self.time.now_ms, &mut batch.operations);
-            standalone.drain(|state, origin, reply| self.applied(shard, state.applied_index(), origin, reply));
+            standalone.drain(|state, origin, reply| {
+                self.answer_write((shard, state.applied_index()), origin, (reply, None), state)
+            });
         }
         if !batch.keys.is_empty() {
             self.read(

@@ -374,7 +374,12 @@ impl Jobs {
                 }
                 round.start(job, &mut self.runner);
             }
-            if !round.advance(&mut self.runner, state.as_deref_mut(), access, executor.stats) {
+            if !round.advance(
+                &mut self.runner,
+                state.as_deref_mut(),
+                access,
+                (executor.stats, executor.observer),
+            ) {
                 return false;
             }
         }
@@ -426,7 +431,7 @@ fn log<D: Disk>(shard: u16, round: Round, member: &mut Member<D>, executor: &mut
             let mut done = done.iter();
             standalone.drain(|state, origin, reply| {
                 let results = done.next().map_or(&[][..], |done| &done.results);
-                executor.job_applied(shard, state.applied_index(), origin, reply, results);
+                executor.answer_write((shard, state.applied_index()), origin, (reply, Some(results)), state);
             });
         }
         Member::Group(group) => {

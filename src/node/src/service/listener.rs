@@ -1,5 +1,6 @@
 //! A front end that runs on the core, and takes each reply as a value instead of an encoded frame.
 
+use bytes::BytesMut;
 use generation_proto::Reply;
 
 use crate::types::stats::NodeStats;
@@ -11,6 +12,9 @@ pub(crate) trait Listener {
 
     /// Copies its counters.
     fn count(&self, stats: &mut NodeStats);
+
+    /// Appends its channels and patterns with the most subscribers to the reply to `Diagnostics`.
+    fn encode_subscriptions(&self, out: &mut BytesMut);
 }
 
 impl std::fmt::Debug for dyn Listener {

@@ -117,6 +117,30 @@ impl<D: Disk> Service<D> {
         reason
     }
 
+    /// Decides and logs a client's flush of one database, or with `None` of all. The error is the reason for refusing it.
+    pub(crate) fn admit_flush(
+        &mut self,
+        client: ClientId,
+        operation: &str,
+        database: Option<u8>,
+    ) -> Result<(), String> {
+        let client = self.clients.get(client).ok_or("the connection is closed")?;
+        let who = (client.principal.name(), client.remote);
+        let may_write = |number| {
+            client
+                .principal
+                .grants
+                .in_database(number)
+                .allows(Permission::Write, &[])
+        };
+        if !databases_in(database.map_or(u16::MAX, |number| 1 << number)).any(may_write) {
+            // Its deletions will be refused, and logged as that.
+            return Ok(());
+        }
+        self.access
+            .admit_flush(who, (operation, database), &mut self.counters.stats)
+    }
+
     /// Audits an administrator's command.
     pub(crate) fn audit_action(&mut self, client: ClientId, operation: &str) {
         if let Some(client) = self.clients.get(client) {

@@ -4,8 +4,8 @@
 //! |---|---|---|
 //! | outcomes | every reply, where it enters a client's channel | one increment |
 //! | latencies, hot keys | a weighted [sample](sampler) of the requests, from arrival to reply | about 250 samples a second |
-//! | slow requests | every log entry, `ReadIndex` round, forwarded request and turn | a comparison each |
-//! | large keys | long writes, and a slow scan | 128 entries a tick |
+//! | slow requests | every log entry, `ReadIndex` round, job, forwarded request and turn | a comparison each |
+//! | large keys | long writes, a sample of the jobs, and a slow scan | 128 entries a tick |
 //! | spans | requests with a sampled trace context | none unless enabled |
 //!
 //! # Invariants
@@ -14,27 +14,30 @@
 //! - Every list has a fixed bound.
 
 mod hot;
+mod jobs;
 mod large;
 mod readiness;
 mod replicas;
 mod sampler;
 mod slow;
+mod subject;
 mod traces;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use generation_proto::diagnostics::{Key, SlowRequest, Stage, Topic, operation_name};
+use generation_proto::diagnostics::{SlowRequest, Stage, Topic, operation_name};
 use generation_proto::trace::TraceContext;
-use generation_proto::{Class, Frame, Limits, Opcode, Status};
-use generation_redis::Submission;
+use generation_proto::{Class, Frame, Limits, Opcode, Operation, Status};
 
 use self::hot::HotKeys;
+pub(super) use self::jobs::EndedJob;
 use self::large::LargeKeys;
 use self::readiness::Readiness;
 use self::sampler::Sampler;
 use self::slow::SlowLog;
+pub(super) use self::subject::Subject;
 use self::traces::Traces;
 use super::batcher::Batch;
 use super::channels::Channels;
@@ -60,13 +63,13 @@ pub(super) const TRACED_PARTS: u32 = 8;
 const BACKLOG_STRIDE: usize = 16;
 
 /// The requests that waited for one log entry or `ReadIndex` round.
-pub(super) struct Waited<'a, I> {
+pub(super) struct Waited<I> {
     pub(super) shard: u16,
     pub(super) timeline: Timeline,
     pub(super) origins: I,
     /// The first of them.
     pub(super) opcode: Opcode,
-    pub(super) key: &'a Key,
+    pub(super) subject: Subject,
     pub(super) failure: Option<Status>,
 }
 
@@ -75,6 +78,8 @@ pub(super) struct Waited<'a, I> {
 pub(super) struct Observer {
     core: CoreId,
     sampler: Sampler,
+    /// Chooses among the jobs that end here.
+    job_sampler: Sampler,
     /// By opcode.
     latencies: BTreeMap<u8, Histogram>,
     finished: Vec<Finished>,
@@ -93,6 +98,7 @@ impl Observer {
         Self {
             core,
             sampler: Sampler::new(core.into()),
+            job_sampler: Sampler::new(core.into()),
             latencies: BTreeMap::new(),
             finished: Vec::new(),
             slow: SlowLog::new(limits.slow_request),
@@ -136,7 +142,9 @@ impl Observer {
         };
         channel.timers().weigh(request.id, incoming.arrival, weight);
         let is_write = request.operation.opcode().is_write();
-        if let Some(key) = request.operation.key() {
+        if let Operation::Job(job) = request.operation {
+            self.count_job(job.program, weight.into());
+        } else if let Some(key) = request.operation.key() {
             self.hot.count((request.options.database, key), weight.into(), is_write);
         } else if let Some(parts) = Parts::of(&request) {
             // One key stands for all.
@@ -152,12 +160,15 @@ impl Observer {
 
     /// Notes the long values that a batch writes.
     #[inline]
-    pub(super) fn note_writes(&mut self, shard: u16, batch: &Batch<'_>, now: Instant) {
-        let plain = batch.writes.iter().map(|(_, command)| command);
-        let in_sessions = batch.operations.iter().filter_map(|(_, operation)| operation.command());
+    pub(super) fn note_writes(&mut self, shard: u16, batch: &Batch<'_>) {
+        let plain = batch.writes.iter().map(|(_, command)| (0, command));
+        let others = batch
+            .operations
+            .iter()
+            .filter_map(|(_, operation)| operation.scoped_command());
         plain
-            .chain(in_sessions)
-            .for_each(|command| self.large.note_write(shard, command, now));
+            .chain(others)
+            .for_each(|(database, command)| self.large.note_write(shard, database, command));
     }
 
     /// The trace of a request whose parts are to be [followed](Self::follow).
@@ -179,7 +190,7 @@ impl Observer {
     }
 
     /// Logs a wait if it was slow, and records the stages of the traced requests in it.
-    pub(super) fn waited(&mut self, moment: &Moment, waited: Waited<'_, impl Iterator<Item = Origin> + Clone>) {
+    pub(super) fn waited(&mut self, moment: &Moment, waited: Waited<impl Iterator<Item = Origin> + Clone>) {
         let line = waited.timeline;
         if let Some(traces) = &mut self.traces {
             traces.record_stages(waited.shard, &line, &waited.origins);
@@ -197,10 +208,9 @@ impl Observer {
                 journal_us: micros(line.started, line.durable),
                 quorum_us: micros(line.durable, line.decided),
                 apply_us: micros(line.decided, line.applied),
-                key: waited.key.clone(),
                 ..SlowRequest::default()
             };
-            self.slow.add(request, first);
+            self.slow.add(request, waited.subject, first);
         }
     }
 
@@ -213,10 +223,10 @@ impl Observer {
                 opcode: frame.opcode,
                 requests: 1,
                 forward_us: micros(since, now),
-                key: first_key(&frame.clone().into(), |_, key| key.map(Key::new).unwrap_or_default()),
                 ..SlowRequest::default()
             };
-            self.slow.add(request, Some(origin));
+            let (subject, _) = Subject::of_request(&frame.clone().into(), |_, _| None);
+            self.slow.add(request, subject, Some(origin));
         }
     }
 
@@ -237,22 +247,18 @@ impl Observer {
         let waiting = || requests.iter().filter(|request| request.arrival <= oldest.arrival);
         // The heaviest is the likeliest cause.
         let first = waiting().max_by_key(|request| request.work()).unwrap_or(oldest);
-        let (key, shard) = first_key(&first.request, |database, key| {
-            (
-                key.map(Key::new).unwrap_or_default(),
-                key.map(|key| router.shard_of(database, key)),
-            )
-        });
+        let placement = &router.routing().placement;
+        let (subject, slot) =
+            Subject::of_request(&first.request, |database, key| Some(placement.slot_of(database, key)));
         let request = SlowRequest {
-            shard,
+            shard: slot.map(|slot| router.shard_of_slot(slot)),
             opcode: first.request.opcode(),
             requests: waiting().count() as u32,
             queue_us: micros(first.arrival, moment.now),
             apply_us: micros(moment.now, now),
-            key,
             ..SlowRequest::default()
         };
-        self.slow.add(request, Some(first.origin()));
+        self.slow.add(request, subject, Some(first.origin()));
     }
 
     /// Records the timed requests that have been answered, and completes the new entries of the slow log.
@@ -294,6 +300,7 @@ impl Observer {
     pub(super) fn tick<D: Disk>(&mut self, now: Instant, shards: &mut LocalShards<D>, active: &[u16]) {
         self.has_logged_turn = false;
         self.sampler.tick();
+        self.job_sampler.tick();
         self.hot.tick(now);
         self.large.tick(now, shards, active);
         if let Some(traces) = &mut self.traces {
@@ -335,7 +342,7 @@ impl Observer {
                 self.slow.encode(out);
                 self.hot
                     .encode(now, |database, key| router.shard_of(database, key), out);
-                self.large.encode(shards, out);
+                self.large.encode(now, shards, out);
             }
         }
     }
@@ -353,19 +360,4 @@ fn stages(line: &Timeline) -> [(Stage, Instant); 4] {
 
 fn micros(from: Instant, to: Instant) -> u64 {
     Duration::as_micros(&to.saturating_duration_since(from)) as u64
-}
-
-/// Works with the database of a request, and its first key if it has one.
-#[cold]
-fn first_key<T>(request: &Submission, work: impl FnOnce(u8, Option<&[u8]>) -> T) -> T {
-    let limits = Limits {
-        max_value_len: request.payload().len(),
-        ..Limits::default()
-    };
-    let request = request.decode(&limits).ok();
-    let mut key = request.and_then(|request| request.operation.key());
-    if let Some(parts) = request.as_ref().and_then(Parts::of) {
-        parts.for_each(|_, part, _| key = key.or(Some(part)));
-    }
-    work(request.map_or(0, |request| request.options.database), key)
 }

@@ -94,7 +94,7 @@ struct Flight<K> {
     proposed: Instant,
     /// When it began to gather, and its first request.
     since: Instant,
-    first: Option<(Opcode, Key)>,
+    first: Option<(Opcode, u8, Key)>,
 }
 
 impl<K> Flight<K> {

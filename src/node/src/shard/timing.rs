@@ -28,8 +28,8 @@ pub(crate) struct Timeline {
 pub(crate) struct Landed {
     /// Its answers among those of one [`drain`](super::proposer::Proposer::drain).
     pub(crate) answers: Range<usize>,
-    /// Its first request.
-    pub(crate) first: Option<(Opcode, Key)>,
+    /// Its first request, with the database and the key.
+    pub(crate) first: Option<(Opcode, u8, Key)>,
     pub(crate) since: Instant,
     pub(crate) proposed: Option<Instant>,
     /// Its index, and when applying it began and ended.
@@ -57,7 +57,8 @@ impl Landed {
 }
 
 /// The request that an operation of a log entry stands for, if any.
-pub(super) fn describe(operation: &Operation<'_>) -> Option<(Opcode, Key)> {
+pub(super) fn describe(operation: &Operation<'_>) -> Option<(Opcode, u8, Key)> {
+    let mut database = operation.database();
     let (opcode, key): (_, &[u8]) = match operation {
         Operation::Command { command, .. } => match command {
             Command::Put { key, .. } => (Opcode::Put, key),
@@ -70,7 +71,11 @@ pub(super) fn describe(operation: &Operation<'_>) -> Option<(Opcode, Key)> {
         },
         Operation::Atomic(atomic) => match atomic.request {
             Request::Txn(txn) => (Opcode::Txn, txn.program.keys().next().unwrap_or_default()),
-            Request::Effects(effects) => (Opcode::Job, effects.first_key().unwrap_or_default()),
+            Request::Effects(effects) => {
+                let key;
+                (database, key) = effects.first_key().unwrap_or_default();
+                (Opcode::Job, key)
+            }
             Request::DeletePrefix(step) => (Opcode::DeletePrefix, step.prefix),
         },
         Operation::OpenSession { .. } | Operation::ClaimKey(_) => (Opcode::OpenSession, &[]),
@@ -85,7 +90,7 @@ pub(super) fn describe(operation: &Operation<'_>) -> Option<(Opcode, Key)> {
         | Operation::Split(_)
         | Operation::RaiseIndex(_) => return None,
     };
-    Some((opcode, Key::new(key)))
+    Some((opcode, database, Key::new(key)))
 }
 
 #[cfg(test)]

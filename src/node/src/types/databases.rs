@@ -93,6 +93,7 @@ pub(crate) fn encode_of_shard(number: u16, shard: &Shard, out: &mut BytesMut) {
             ("hits", held.hits),
             ("misses", held.misses),
             ("evictions", held.evictions),
+            ("quota_permille", shard.quota_permille(database)),
             ("revision", rule.database.revision),
         ] {
             stats::encode_of_shard(number, &[(&format!("database.{database}.{name}"), value)], out);

@@ -39,7 +39,7 @@
 use std::collections::BTreeMap;
 
 use bytes::BytesMut;
-use generation_engine::{Policy, Shard};
+use generation_engine::Shard;
 use generation_proto::reply::Stat;
 use generation_quic::DriverStats;
 
@@ -226,15 +226,11 @@ impl NodeStats {
 /// The counters of a shard, each with the last part of its name.
 fn of_shard(shard: &Shard, core: u16, (index, hash): (u64, u128)) -> [(&'static str, u64); 17] {
     let stats = shard.stats();
-    let unevictable_bytes = match shard.config().policy {
-        Policy::NoEvict => stats.used_bytes,
-        Policy::Lru | Policy::S3Fifo => shard.pinned().0,
-    };
     [
         ("records", stats.records),
         ("max_records", stats.max_records.unwrap_or(0)),
         ("used_bytes", stats.used_bytes),
-        ("unevictable_bytes", unevictable_bytes),
+        ("unevictable_bytes", shard.all_unevictable_bytes()),
         ("budget_bytes", stats.budget_bytes),
         ("resident_bytes", stats.resident_bytes),
         ("index_bytes", stats.index_bytes),

@@ -10,10 +10,8 @@ use std::time::Duration;
 use generation_proto::collection::Kind;
 use generation_proto::collection::stream::Id;
 
-use super::stream::Head;
-use super::stream::group::GroupOf;
 use super::stream::read::Reading;
-use super::{Call, Held, Keyspace, Setting, timeout};
+use super::timeout;
 use crate::parser::Args;
 
 const LIST: u8 = b'l';
@@ -65,27 +63,27 @@ impl Blocking {
     }
 }
 
-/// Whether all who wait on a condition are served by one element, as opposed to only the first.
-pub fn is_shared(condition: &[u8]) -> bool {
-    condition.first() == Some(&READER)
+/// What a condition asks of its key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Awaited<'a> {
+    /// An element of a collection of this kind.
+    Element(Kind),
+    /// An entry that this group of a stream has not been delivered.
+    Delivery(&'a [u8]),
+    /// An entry of a stream after this one. It serves all who wait for it.
+    EntryAfter(Id),
 }
 
-/// Whether a condition holds for the first key. One that cannot be read does, so that its client learns why.
-pub fn holds(condition: &[u8], keys: &mut dyn Keyspace, setting: Setting) -> bool {
-    let call = Call::bare(keys, setting);
-    let has_entry_after = |id: Id| matches!(Head::of(&call, 0), Ok(Some(head)) if head.top_id(&call, 0) > id);
-    match condition {
-        [LIST] => matches!(call.held(0), Held::Collection(Kind::List, _)),
-        [SORTED_SET] => matches!(call.held(0), Held::Collection(Kind::SortedSet, _)),
-        [GROUP, name @ ..] => {
-            let progress = GroupOf { key: 0, name }.progress(&call).ok().flatten();
-            progress.is_none_or(|group| has_entry_after(group.last_id))
+impl<'a> Awaited<'a> {
+    /// Reads a condition. A client whose condition cannot be read is to be woken, so that it learns why.
+    pub fn decode(condition: &'a [u8]) -> Option<Self> {
+        match condition {
+            [LIST] => Some(Self::Element(Kind::List)),
+            [SORTED_SET] => Some(Self::Element(Kind::SortedSet)),
+            [GROUP, name @ ..] => Some(Self::Delivery(name)),
+            [READER, b'+'] => Some(Self::EntryAfter(Id(0))),
+            [READER, id @ ..] => str::from_utf8(id).ok()?.parse().ok().map(Self::EntryAfter),
+            _ => None,
         }
-        [READER, b'+'] => has_entry_after(Id(0)),
-        [READER, id @ ..] => str::from_utf8(id)
-            .ok()
-            .and_then(|id| id.parse().ok())
-            .is_none_or(has_entry_after),
-        _ => true,
     }
 }

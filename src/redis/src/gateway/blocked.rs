@@ -3,6 +3,10 @@
 //! Each attempt is an ordinary command that does not block, so it is executed exactly once. Between attempts nothing is in flight, which
 //! is why a client that has gone away takes nothing. Keys in several slots are attempted slot by slot, in their order.
 //!
+//! A first attempt that is still on its way when its client leaves could take an element that is pushed afterwards. So a *probe* goes
+//! first: the same command in a block that runs only while its keys are absent. It finds the command's errors and takes nothing, and the
+//! attempt follows only if a key is there and the client still is. A connection that works off a backlog skips the probe ([`Streak`]).
+//!
 //! Not here: the order in which clients are woken. The shards' leaders keep that, and a [`Wait`] tells them.
 
 use std::collections::BTreeSet;
@@ -11,10 +15,11 @@ use std::time::{Duration, Instant};
 use super::calls::ConnectionId;
 use super::pipeline::{Entry, Pipeline};
 use super::queries;
-use super::shared::{Shared, Wait, WaitedKey};
+use super::shared::{Leaders, Shared, Wait, WaitedKey};
 use crate::collections::stream::read::Reading;
 use crate::collections::waiting::Blocking;
-use crate::command::Command;
+use crate::command::{Command, Kind};
+use crate::job::program::Unit;
 use crate::parser::{Args, OwnedArgs};
 use crate::value::{Error, PAGE, Value};
 
@@ -22,10 +27,25 @@ use crate::value::{Error, PAGE, Value};
 const MAX_KEYS: usize = 1_024;
 const MAX_KEY_BYTES: usize = 256 << 10;
 
+/// The copies of a waiter's keys that its core holds: its arguments, and what the leaders are told.
+const COPIES: usize = 2;
+
+/// How many blocking commands of a connection in a row were served without waiting.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Streak(u8);
+
+impl Streak {
+    /// Whether the next one most likely finds an element that is there already, so that a probe would only halve its rate.
+    const fn is_backlog(self) -> bool {
+        self.0 >= 2
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
     /// It asks for the last id of the stream at this argument, for which it was given `$`.
     Resolving(usize),
+    Probing(usize),
     Attempting(usize),
     Waiting,
 }
@@ -47,13 +67,66 @@ pub(super) struct Blocked {
     blocking: Blocking,
     database: u8,
     deadline: Option<Instant>,
-    /// The command for each run of keys of one slot.
-    attempts: Vec<(u16, OwnedArgs)>,
+    plan: Plan,
+    streak: Streak,
     phase: Phase,
     /// The request of its phase is in the pipeline.
     is_asking: bool,
     wake: Option<Wake>,
     has_waited: bool,
+}
+
+/// The attempts of a command under one placement of its database.
+#[derive(Debug)]
+struct Plan {
+    /// The database's slot, if it is unsharded.
+    home: Option<u16>,
+    /// The command for each run of keys of one slot.
+    attempts: Vec<(u16, OwnedArgs)>,
+    /// The whole command, if there are several.
+    whole: Option<OwnedArgs>,
+}
+
+impl Plan {
+    fn new(
+        (command, blocking): (Command, Blocking),
+        args: Args<'_>,
+        database: u8,
+        shared: &Shared,
+    ) -> Result<Self, Error> {
+        let keys: Vec<_> = command.keys(args).collect();
+        if keys.len() > MAX_KEYS || keys.iter().map(|key| key.len()).sum::<usize>() > MAX_KEY_BYTES {
+            return Err(format!(
+                "ERR a client may block on {MAX_KEYS} keys of {MAX_KEY_BYTES} bytes together, see {PAGE}"
+            )
+            .into());
+        }
+        let placement = &shared.context.routing.placement;
+        let slot = |key: &[u8]| placement.slot_of(database, key);
+        let runs: Vec<_> = keys.chunk_by(|key, next| slot(key) == slot(next)).collect();
+        let attempts = runs.iter().map(|run| {
+            let count = run.len().to_string();
+            let (before, after) = match blocking {
+                _ if runs.len() == 1 => return Ok((slot(run[0]), args.iter().collect())),
+                Blocking::Pop(_) if shared.config.cross_slot => (vec![args.at(0)], 1 + keys.len()),
+                Blocking::PopMany(_) if shared.config.cross_slot => {
+                    (vec![args.at(0), args.at(1), count.as_bytes()], 3 + keys.len())
+                }
+                _ => return Err(Error::CROSS_SLOT),
+            };
+            let words = before.into_iter().chain(run.iter().copied()).chain(args.from(after));
+            Ok((slot(run[0]), words.collect()))
+        });
+        Ok(Self {
+            home: placement.home(database),
+            attempts: attempts.collect::<Result<_, _>>()?,
+            whole: (runs.len() > 1).then(|| args.iter().collect()),
+        })
+    }
+
+    fn whole(&self) -> Args<'_> {
+        self.whole.as_ref().unwrap_or(&self.attempts[0].1).args()
+    }
 }
 
 /// The connection of a waiter.
@@ -66,38 +139,11 @@ impl Blocked {
     pub(super) fn new(
         (command, blocking): (Command, Blocking),
         args: Args<'_>,
-        (connection, database): (ConnectionId, u8),
+        (connection, database, streak): (ConnectionId, u8, Streak),
         timeout: Option<Duration>,
         shared: &mut Shared,
     ) -> Result<Box<Self>, Error> {
-        let keys: Vec<_> = command.keys(args).collect();
-        if keys.len() > MAX_KEYS || keys.iter().map(|key| key.len()).sum::<usize>() > MAX_KEY_BYTES {
-            return Err(format!(
-                "ERR a client may block on {MAX_KEYS} keys of {MAX_KEY_BYTES} bytes together, see {PAGE}"
-            )
-            .into());
-        }
-        let slot = |key: &[u8]| shared.context.routing.placement.slot_of(database, key);
-        let runs: Vec<_> = keys.chunk_by(|key, next| slot(key) == slot(next)).collect();
-        let attempts = runs.iter().map(|run| {
-            let count = run.len().to_string();
-            let (before, after) = match blocking {
-                _ if runs.len() > 1 && !shared.config.cross_slot => return Err(Error::CROSS_SLOT),
-                Blocking::Pop(_) => (vec![args.at(0)], 1 + keys.len()),
-                Blocking::PopMany(_) => (vec![args.at(0), args.at(1), count.as_bytes()], 3 + keys.len()),
-                Blocking::Move | Blocking::Streams if runs.len() > 1 => return Err(Error::CROSS_SLOT),
-                Blocking::Move | Blocking::Streams => return Ok((slot(run[0]), args.iter().collect())),
-            };
-            Ok((
-                slot(run[0]),
-                before
-                    .into_iter()
-                    .chain(run.iter().copied())
-                    .chain(args.from(after))
-                    .collect(),
-            ))
-        });
-        let attempts = attempts.collect::<Result<_, _>>()?;
+        let plan = Plan::new((command, blocking), args, database, shared)?;
         shared.waiters += 1;
         let mut blocked = Box::new(Self {
             waiter: shared.waiters << 32 | connection as u64,
@@ -105,19 +151,26 @@ impl Blocked {
             blocking,
             database,
             deadline: timeout.and_then(|timeout| shared.now.checked_add(timeout)),
-            attempts,
+            plan,
+            streak,
             phase: Phase::Waiting,
             is_asking: false,
             wake: None,
             has_waited: false,
         });
-        blocked.phase = blocked.first_phase();
+        let takes = command.spec().kind != Kind::Read;
+        blocked.phase = if takes && !streak.is_backlog() && shared.leaders != Leaders::RunTransactions {
+            Phase::Probing(0)
+        } else {
+            blocked.first_phase()
+        };
         Ok(blocked)
     }
 
     /// The memory that it holds, in bytes.
     pub(super) fn size(&self) -> usize {
-        self.attempts.iter().map(|(_, args)| args.size()).sum()
+        let attempts = self.plan.attempts.iter().map(|(_, args)| COPIES * args.size());
+        attempts.chain(self.plan.whole.as_ref().map(OwnedArgs::size)).sum()
     }
 
     pub(super) fn wake(&mut self, waiter: u64, wake: Wake) {
@@ -128,17 +181,20 @@ impl Blocked {
 
     /// Whether nothing is in flight for it.
     pub(super) fn is_waiting(&self) -> bool {
-        self.phase == Phase::Waiting
+        !self.is_asking
     }
 
     /// Takes the reply that the pipeline has, and adds the next request. Returns whether the command's reply is in its output.
-    /// A client that `is_gone` is not woken.
+    /// No further request is made for a client that `is_gone`, unless its command only reads and has not waited.
     pub(super) fn advance(&mut self, pipeline: &mut Pipeline, is_gone: bool, shared: &mut Shared) -> bool {
         let reply = loop {
             match self.phase {
                 Phase::Waiting if is_gone => return false,
                 Phase::Waiting => match self.wake.take() {
-                    Some(Wake::Ready) => self.phase = Phase::Attempting(0),
+                    Some(Wake::Ready) => match self.follow_placement(shared) {
+                        Ok(()) => self.phase = Phase::Attempting(0),
+                        Err(error) => break error.into(),
+                    },
                     Some(Wake::Crowded) => {
                         break Error::new("ERR too many clients are blocked on keys of this shard").into();
                     }
@@ -150,10 +206,11 @@ impl Blocked {
                     pipeline.flush(|_, bytes| reply = Some(bytes.to_vec()));
                     let Some(reply) = reply else { return false };
                     self.is_asking = false;
-                    if let Some(reply) = self.take(reply, is_gone, shared) {
+                    if let Some(reply) = self.take(reply, shared) {
                         break Value::Encoded(reply);
                     }
                 }
+                Phase::Attempting(_) if is_gone && self.command.spec().kind != Kind::Read => return false,
                 _ => match self.request(pipeline, shared) {
                     Ok(entry) => {
                         self.is_asking = true;
@@ -167,17 +224,30 @@ impl Blocked {
         true
     }
 
-    /// Tells the leaders that it waits no more.
-    pub(super) fn leave(&self, shared: &mut Shared) {
+    /// Tells the leaders that it waits no more. Returns its connection's streak.
+    pub(super) fn leave(&self, shared: &mut Shared) -> Streak {
         if self.has_waited {
             shared.counters.blocked -= 1;
             shared.waits.push(self.wait(Vec::new()));
             self.timer().map(|timer| shared.timers.remove(&timer));
         }
+        Streak(if self.has_waited {
+            0
+        } else {
+            self.streak.0.saturating_add(1)
+        })
+    }
+
+    /// Plans its attempts again if its keys have got other slots.
+    fn follow_placement(&mut self, shared: &Shared) -> Result<(), Error> {
+        if shared.context.routing.placement.home(self.database) != self.plan.home {
+            self.plan = Plan::new((self.command, self.blocking), self.plan.whole(), self.database, shared)?;
+        }
+        Ok(())
     }
 
     fn first_phase(&self) -> Phase {
-        let args = self.attempts[0].1.args();
+        let args = self.plan.attempts[0].1.args();
         let reading = (self.blocking == Blocking::Streams)
             .then(|| Reading::new(args).ok())
             .flatten();
@@ -194,11 +264,21 @@ impl Blocked {
     }
 
     fn request(&self, pipeline: &Pipeline, shared: &mut Shared) -> Result<Entry, Error> {
-        let (slot, args) = &self.attempts[if let Phase::Attempting(place) = self.phase {
+        let (slot, args) = &self.plan.attempts[if let Phase::Probing(place) | Phase::Attempting(place) = self.phase {
             place
         } else {
             0
         }];
+        if let Phase::Probing(_) = self.phase {
+            let awaited = self
+                .command
+                .keys(args.args())
+                .zip(self.blocking.conditions(args.args()));
+            let absent: Vec<_> = awaited.map(|(key, _)| (key.to_vec(), 0)).collect();
+            let mut unit = Unit::block(self.database, self.database, &absent);
+            unit.add_command(self.command, args.args());
+            return Entry::of_job(unit, (*slot, self.database));
+        }
         let Phase::Resolving(key) = self.phase else {
             return queries::entry(
                 (self.command, args.args()),
@@ -219,7 +299,7 @@ impl Blocked {
     }
 
     /// Goes on after a request. Returns its reply if that is the command's.
-    fn take(&mut self, reply: Vec<u8>, is_gone: bool, shared: &mut Shared) -> Option<Vec<u8>> {
+    fn take(&mut self, reply: Vec<u8>, shared: &mut Shared) -> Option<Vec<u8>> {
         match self.phase {
             Phase::Resolving(key) if reply.starts_with(b"*") => {
                 // Whatever is added later has a higher id than the last entry that is there.
@@ -227,35 +307,40 @@ impl Blocked {
                     .split(|byte| *byte == b'\n')
                     .nth(3)
                     .map_or(&b"0"[..], <[u8]>::trim_ascii_end);
-                let args = self.attempts[0].1.args();
+                let args = self.plan.attempts[0].1.args();
                 let at = key + self.command.keys(args).count();
-                self.attempts[0].1 = args
+                self.plan.attempts[0].1 = args
                     .iter()
                     .enumerate()
                     .map(|(place, own)| if place == at { id } else { own })
                     .collect();
                 self.phase = self.first_phase();
             }
-            Phase::Attempting(place) if matches!(&reply[..], b"*-1\r\n" | b"$-1\r\n" | b"_\r\n") => {
-                let is_last = place + 1 == self.attempts.len() || (is_gone && self.has_waited);
-                self.phase = if is_last {
-                    Phase::Waiting
-                } else {
-                    Phase::Attempting(place + 1)
-                };
-                if self.is_late(shared) {
-                    self.wake = None;
-                } else if is_last {
-                    self.begin_waiting(shared);
-                }
-            }
+            // The block did not run.
+            Phase::Probing(place) if is_nil(&reply) => self.phase = Phase::Attempting(place),
+            Phase::Probing(place) => match reply.strip_prefix(b"*1\r\n") {
+                Some(inner) if is_nil(inner) => self.found_nothing(place, Phase::Probing, shared),
+                inner => return Some(inner.unwrap_or(&reply).to_vec()),
+            },
+            Phase::Attempting(place) if is_nil(&reply) => self.found_nothing(place, Phase::Attempting, shared),
             _ => return Some(reply),
         }
         None
     }
 
+    /// Goes on with the `next` phase for the following slot, or waits after the last.
+    fn found_nothing(&mut self, place: usize, next: fn(usize) -> Phase, shared: &mut Shared) {
+        let is_last = place + 1 == self.plan.attempts.len();
+        self.phase = if is_last { Phase::Waiting } else { next(place + 1) };
+        if self.is_late(shared) {
+            (self.wake, self.streak) = (None, Streak(0));
+        } else if is_last {
+            self.begin_waiting(shared);
+        }
+    }
+
     fn begin_waiting(&mut self, shared: &mut Shared) {
-        let keys = self.attempts.iter().flat_map(|(slot, args)| {
+        let keys = self.plan.attempts.iter().flat_map(|(slot, args)| {
             let conditions = self
                 .command
                 .keys(args.args())
@@ -290,6 +375,10 @@ impl Blocked {
     fn is_late(&self, shared: &Shared) -> bool {
         self.deadline.is_some_and(|deadline| deadline <= shared.now)
     }
+}
+
+fn is_nil(reply: &[u8]) -> bool {
+    matches!(reply, b"*-1\r\n" | b"$-1\r\n" | b"_\r\n")
 }
 
 /// Takes a connection whose wait has timed out.

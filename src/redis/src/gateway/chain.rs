@@ -120,12 +120,14 @@ pub(super) fn fates<'r>(reply: &Reply<'r>) -> impl Iterator<Item = Fate<'r>> + u
     });
     // Without its results, a job that has written nothing is as good as not run.
     let is_void = job.results.is_none() && reply.meta.version == 0 && job.applied != u16::MAX;
-    let mut results = job.results.unwrap_or_default();
+    let (mut results, explained) = (job.results.unwrap_or_default(), super::render::lack_of_room(reply));
     (0..).map(
         move |place: usize| match (place.cmp(&job.applied.into()), job.refusal) {
             (std::cmp::Ordering::Less, _) if is_void => Fate::NotRun,
             (std::cmp::Ordering::Less, _) => UnitResult::take(&mut results).map_or(Fate::Forgotten, Fate::Result),
-            (std::cmp::Ordering::Equal, Some(reason)) if place == 0 || !is_void => Fate::Refused(error_of(reason)),
+            (std::cmp::Ordering::Equal, Some(reason)) if place == 0 || !is_void => {
+                Fate::Refused(explained.clone().unwrap_or_else(|| error_of(reason)))
+            }
             (std::cmp::Ordering::Equal, None) => UnitResult::take(&mut results).map_or(Fate::NotRun, Fate::Result),
             _ => Fate::NotRun,
         },

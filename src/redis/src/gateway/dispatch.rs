@@ -313,7 +313,7 @@ impl Dispatcher<'_> {
             if !self.is_idle {
                 return Ok(Progress::Postponed);
             }
-            let owner = (self.client.id, database);
+            let owner = (self.client.id, database, self.client.streak);
             self.client.barrier =
                 Barrier::Blocked(Blocked::new((command, blocking), args, owner, timeout, self.shared)?);
             return Ok(Progress::Taken);
@@ -385,6 +385,7 @@ impl Dispatcher<'_> {
                 }
                 let (database, policy) = (self.client.database, self.host.eviction_policy(self.client.database));
                 let mut task = Task::new(command, args, (database, self.client.is_cluster()), policy, self.shared)?;
+                task.admit(self.client.id, self.host)?;
                 if command == Command::Info {
                     task.name_master(self.master_in_info(args));
                 }

@@ -4,6 +4,7 @@ use generation_proto::collection::QueryReply;
 use generation_proto::txn::{Outcome, StepResult, TxnReply};
 use generation_proto::{Opcode, Reply, Status};
 
+use crate::job::out_of_memory;
 use crate::plan::{Shape, error_of};
 use crate::value::{Error, Value};
 
@@ -51,6 +52,9 @@ impl Render {
     }
 
     fn other_reply<'r>(&self, reply: &Reply<'r>) -> Option<Value<'r>> {
+        if let Some(error) = lack_of_room(reply) {
+            return Some(error.into());
+        }
         let unix_ms = reply.meta.server_time_ms;
         if let Self::Command(shape) = self
             && reply.opcode != Opcode::Txn.code()
@@ -100,6 +104,13 @@ pub(super) fn render_block<'r>(pieces: &[Piece], mut results: &[StepResult<'r>],
         }
     });
     Value::Array(values.collect())
+}
+
+/// The error for a write that was executed and did not fit, if its leader has said why.
+#[inline]
+pub(super) fn lack_of_room(reply: &Reply<'_>) -> Option<Error> {
+    let reason = reply.options.message?;
+    matches!(reply.meta.status()?, Status::Ok | Status::OutOfMemory).then(|| out_of_memory(reason).into())
 }
 
 /// The results of an executed transaction.

@@ -66,6 +66,11 @@ pub trait Host {
         format!("the client may not {action}")
     }
 
+    /// Decides and logs a connection's flush of one database, or with `None` of all. The error is the reason for refusing it.
+    fn admit_flush(&mut self, _id: ConnectionId, _operation: &str, _database: Option<u8>) -> Result<(), String> {
+        Ok(())
+    }
+
     /// Audits an administrator's command.
     fn audit(&mut self, _id: ConnectionId, _operation: &str) {}
 
@@ -158,7 +163,7 @@ pub struct WaitedKey {
     pub slot: u16,
     /// The key.
     pub key: Vec<u8>,
-    /// For [`crate::job::holds`].
+    /// For [`crate::job::Awaited::decode`].
     pub condition: Vec<u8>,
 }
 

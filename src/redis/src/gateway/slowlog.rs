@@ -1,6 +1,6 @@
-//! `SLOWLOG`, which shows the node's slow-request log. That has native requests, so an entry names an operation and its key.
+//! `SLOWLOG`, which shows the node's slow-request log. An entry has a command, its script and its first key, and no other argument.
 
-use generation_proto::diagnostics::{Report, SlowRequest, operation_name};
+use generation_proto::diagnostics::{Detail, Report, SlowRequest, operation_name};
 
 use super::shared::Shared;
 use crate::command::{Word, integer};
@@ -32,19 +32,22 @@ impl Slowlog {
 
     /// The reply, from the body of that to `Diagnostics`. A reset hides the entries from this command alone.
     pub(super) fn reply(self, body: &[u8], shared: &Shared) -> Option<Value<'static>> {
-        let (board, mut slow) = (&shared.config.board, Report::decode(body).ok()?.slow);
-        slow.retain(|request| request.time_ms > board.slowlog_reset_ms());
-        slow.sort_by_key(|request| request.time_ms);
+        let (board, mut slow) = (
+            &shared.config.board,
+            Vec::from_iter(Report::decode(body).ok()?.detailed_slow()),
+        );
+        slow.retain(|(request, _)| request.time_ms > board.slowlog_reset_ms());
+        slow.sort_by_key(|(request, _)| request.time_ms);
         Some(match self {
             Self::Get(count) => {
                 // Ids grow with time, and stay the same when older entries leave.
-                let moments = slow.chunk_by(|one, other| one.time_ms == other.time_ms);
+                let moments = slow.chunk_by(|one, other| one.0.time_ms == other.0.time_ms);
                 let numbered: Vec<_> = moments.flat_map(|moment| (0..).zip(moment)).collect();
                 Value::Array(numbered.into_iter().rev().take(count).map(entry).collect())
             }
             Self::Len => Value::count(slow.len()),
             Self::Reset => {
-                let newest = slow.last().map_or(0, |request| request.time_ms);
+                let newest = slow.last().map_or(0, |(request, _)| request.time_ms);
                 board.reset_slowlog(newest.max(board.slowlog_reset_ms()));
                 Value::OK
             }
@@ -52,9 +55,16 @@ impl Slowlog {
     }
 }
 
-fn entry((place, request): (u64, &SlowRequest)) -> Value<'static> {
-    let key = (request.key.len > 0).then(|| Value::bulk(&request.key.head[..]));
-    let words = [Value::bulk(operation_name(request.opcode))].into_iter().chain(key);
+fn entry((place, (request, detail)): (u64, &(SlowRequest, Detail))) -> Value<'static> {
+    let name = match detail.command.as_str() {
+        "" => operation_name(request.opcode),
+        command => command.to_owned(),
+    };
+    let words = [name.as_bytes(), detail.script.as_bytes(), &request.key.head];
+    let words = words
+        .into_iter()
+        .filter(|word| !word.is_empty())
+        .map(|word| Value::bulk(word.to_vec()));
     Value::Array(vec![
         Value::count(request.time_ms * 1_000 + place),
         Value::count(request.time_ms / 1_000),

@@ -14,11 +14,11 @@ use generation_proto::limits::MAX_PREFIX_STEP;
 use generation_proto::prefix::{DeletePrefix, Deleted};
 use generation_proto::{Frame, Opcode, Operation, Reply};
 
-use super::calls::Ending;
+use super::calls::{ConnectionId, Ending};
 use super::info::{self, Figures};
 use super::listing::{Listing, UNREADABLE};
 use super::settings;
-use super::shared::Shared;
+use super::shared::{Host, Shared};
 use super::slowlog::Slowlog;
 use crate::command::Command;
 use crate::notifications::KeyspaceEvents;
@@ -130,6 +130,16 @@ impl Task {
     /// Has `INFO` say that this node is a replica of a master.
     pub(super) fn name_master(&mut self, master: Option<Endpoint>) {
         self.figures.master = master;
+    }
+
+    /// Has the node decide and log a flush.
+    pub(super) fn admit(&self, id: ConnectionId, host: &mut dyn Host) -> Result<(), Error> {
+        let verdict = match self.goal {
+            Goal::Flush(_) if self.flushed == 0 => host.admit_flush(id, "FLUSHALL", None),
+            Goal::Flush(_) => host.admit_flush(id, "FLUSHDB", Some(self.database)),
+            _ => Ok(()),
+        };
+        verdict.map_err(|reason| format!("NOPERM {reason}").into())
     }
 
     /// The memory that it holds, in bytes.

@@ -172,6 +172,32 @@ fn a_volatile_database_evicts_only_what_expires_and_refuses_once_that_is_gone() 
 }
 
 #[test]
+fn a_refusal_names_the_limit_with_the_least_room() {
+    let mut machine = machine(Policy::Lru);
+    set(&mut machine, 1, settings(Retention::NoEvict, 100_000));
+    set(&mut machine, 2, settings(Retention::NoEvict, 2 * BUDGET));
+    set(&mut machine, 3, settings(Retention::Evict, 70_000));
+    fill(&mut machine, 1, 200);
+    fill(&mut machine, 3, 200);
+    let said = machine.shard().lack_of_room(7, u16::MAX);
+    assert!(
+        said.contains("database 1 within shard 7's part of its quota") && said.contains("set 1 --quota"),
+        "{said}"
+    );
+    assert_eq!(
+        [1, 2, 3].map(|number| machine.shard().quota_permille(number) / 100),
+        [9, 0, 0]
+    );
+    fill(&mut machine, 2, 900);
+    assert!(
+        machine
+            .shard()
+            .lack_of_room(7, 1 << 2)
+            .starts_with("shard 7 is out of memory")
+    );
+}
+
+#[test]
 fn an_eviction_that_was_planned_before_the_policy_changed_removes_nothing() {
     let (mut machine, mut victims) = (machine(Policy::Lru), Vec::new());
     fill(&mut machine, 1, 1);

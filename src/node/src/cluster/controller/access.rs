@@ -67,6 +67,11 @@ impl<D: Disk> Controller<D> {
                 "limits of roles need every node to run this release: start the nodes that are down, and upgrade the older ones",
             ));
         }
+        if !wanted.policy.deny.is_empty() && cluster.config().is_none_or(|config| config.format < format::QUEUES) {
+            return Err(refused(
+                "denials need every node to run this release: start the nodes that are down, and upgrade the older ones",
+            ));
+        }
         let reply = |stored, version| Bytes::from(messages::encode(&Written { stored, version }));
         let version = match self.stored_policy()? {
             Some(stored) if stored.policy == wanted.policy => return Ok((Vec::new(), reply(true, stored.version))),

@@ -14,6 +14,12 @@ impl Listener for RefCell<Gateway> {
         self.borrow_mut().replied(reply);
     }
 
+    fn encode_subscriptions(&self, out: &mut bytes::BytesMut) {
+        for audience in self.borrow().audiences() {
+            audience.encode(out);
+        }
+    }
+
     fn count(&self, stats: &mut NodeStats) {
         let counters = self.borrow().counters();
         stats.redis_connections = counters.connections;

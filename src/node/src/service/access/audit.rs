@@ -1,6 +1,6 @@
 //! The audit log: events of the target `audit`. Text is cut here, and the log escapes it.
 //!
-//! Refusals and administrative requests have separate rate limits, so that a flood of refusals cannot hide a change.
+//! Refusals, flushes and administrative requests have separate rate limits, so that a flood of refusals cannot hide a change.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -25,6 +25,7 @@ type Who<'a> = (&'a str, SocketAddr);
 pub(super) struct Audit {
     refusals: Limit,
     changes: Limit,
+    flushes: Limit,
 }
 
 #[derive(Debug, Default)]
@@ -79,10 +80,26 @@ impl Audit {
         }
     }
 
+    /// Logs a flush that is about to be executed. It is a warning, so that a log which hides the others still says who has emptied a database.
+    pub(super) fn flush(
+        &mut self,
+        now: Option<Instant>,
+        who: Who<'_>,
+        operation: &str,
+        detail: &str,
+        stats: &mut NodeStats,
+    ) {
+        if self.flushes.take(now, REFUSALS, stats) {
+            let (identity, address) = who;
+            tracing::warn!(target: "audit", identity, %address, operation, detail, "deleting all keys");
+        }
+    }
+
     /// Reports what was suppressed in a window that has ended.
     pub(super) fn tick(&mut self, now: Option<Instant>) {
         self.refusals.roll(now);
         self.changes.roll(now);
+        self.flushes.roll(now);
     }
 }
 

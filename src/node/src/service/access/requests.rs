@@ -21,12 +21,13 @@ pub(in crate::service) enum Decision {
 }
 
 impl Access {
-    /// Authorizes a request, and writes it to the audit log if it is refused or administrative.
+    /// Authorizes a request, and writes it to the audit log if it is refused, administrative, or begins to empty a database. The
+    /// Redis listener logs its flushes itself, which `is_logged` says.
     #[inline]
     pub(in crate::service) fn decide(
         &mut self,
         (principal, remote): (&mut Principal, SocketAddr),
-        request: &Request<'_>,
+        (request, is_logged): (&Request<'_>, bool),
         stats: &mut NodeStats,
     ) -> Decision {
         let operation = &request.operation;
@@ -40,6 +41,18 @@ impl Access {
         }
         match *operation {
             Operation::Access { verb, body } => self.answer((principal, remote), verb, body, stats),
+            Operation::DeletePrefix(step) if step.prefix.is_empty() && !step.dry_run => {
+                let (who, name) = ((principal.name.as_str(), remote), "DeletePrefix");
+                let verdict = if step.cursor == 0 && !is_logged && !matches!(principal.proof, Proof::Forwarder) {
+                    self.admit_flush(who, (name, Some(request.options.database)), stats)
+                } else {
+                    self.check_flush(who, name, stats)
+                };
+                verdict.map_or_else(
+                    |reason| Decision::Refuse(Status::PermissionDenied, reason),
+                    |()| Decision::Execute,
+                )
+            }
             _ if operation.opcode().is_administrative() => {
                 if let Some(detail) = rules::audited(operation) {
                     let who = (principal.name.as_str(), remote);

@@ -1,32 +1,38 @@
 //! The clients that wait for keys of one shard, at its leader.
 //!
-//! Those with the same key and condition stand in one *line*, the longest waiter first. While the condition holds, one of them is woken at a
-//! time, and the next when that one has left or waits again. So they are served in order. If it does neither within [`GRACE`], as when
-//! its node has died, twice as many are woken each time.
+//! Those with the same key and condition stand in one *line*, the longest waiter first. A line's *supply* is the number of elements that its
+//! key has for them, and so many of its first waiters are entitled to one.
+//!
+//! - Up to [`IN_TURN`] of them are woken one after the other, each when the last has left or waits again. So the first gets the first element.
+//!   More are woken together, since a burst must not take a round trip for each.
+//! - A waiter is woken only by the first of its lines that has a supply, because that is where it will pop. In its other lines it keeps its
+//!   place meanwhile.
+//! - One that neither leaves nor waits again within [`GRACE`], as when its node has died, is passed over, and twice as many are woken.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use generation_engine::mutants::{Mutant, active};
-use generation_engine::{DATABASES, Overlay, Shard};
-use generation_proto::Limits;
-use generation_redis::job::{holds, is_shared};
+use generation_engine::{DATABASES, Shard};
+use generation_proto::collection::Kind;
+use generation_redis::job::Awaited;
 
 use crate::env::disk::Disk;
-use crate::service::inbox::Moment;
-use crate::service::keyspace::Keys;
+use crate::service::lengths;
 use crate::shard::local::Member;
-use crate::types::time::ShardTime;
 
 /// For how long a woken client keeps its line from going on.
 const GRACE: Duration = Duration::from_millis(250);
 
+/// The most entitled waiters of a line that are woken one after the other, and the most that are woken together.
+const IN_TURN: usize = 8;
+const TOGETHER: usize = 4_096;
+
 /// For how long a waiter is kept that its core does not repeat.
 const LEASE: Duration = Duration::from_secs(5);
 
-/// The memory of one shard's waiters, and what each takes in a line beside the line's name.
-const MAX_BYTES: usize = 64 << 20;
+/// The memory that a waiter takes in a line beside the line's name.
 const PLACE_BYTES: usize = 256;
 
 /// Lines that are looked at in one turn.
@@ -39,11 +45,21 @@ pub(super) struct Waiter {
     pub(super) number: u64,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum State {
+    Asleep,
+    /// Those behind it wait for it until then.
+    Woken(Instant),
+    /// It was woken, and nobody waits for it.
+    PassedOver,
+}
+
 struct Waiting {
     since: Instant,
     repeated_at: Instant,
+    /// In the order in which it tries them.
     lines: Vec<Bytes>,
-    is_woken: bool,
+    state: State,
 }
 
 #[derive(Default)]
@@ -51,9 +67,7 @@ struct Line {
     waiters: BTreeSet<(Instant, Waiter)>,
     /// The hash of its key, once it has been looked at.
     hash: Option<u64>,
-    /// Who was woken last, and until when the others wait for that one.
-    turn: Option<(Waiter, Instant)>,
-    /// How many turns in a row have run out.
+    /// How often in a row its woken waiters were passed over.
     lapses: u32,
 }
 
@@ -63,27 +77,37 @@ pub(super) struct Board {
     waiters: BTreeMap<Waiter, Waiting>,
     lines: BTreeMap<Bytes, Line>,
     by_hash: BTreeSet<(u64, Bytes)>,
-    turns: BTreeSet<(Instant, Bytes)>,
-    /// The lines whose conditions are to be evaluated, and since when some have been left for a later turn.
+    /// The waiters that are [woken](State::Woken), by the end of their grace.
+    woken: BTreeSet<(Instant, Waiter)>,
+    /// The lines whose supplies are to be looked at, and since when some have been left for a later turn.
     due: BTreeSet<Bytes>,
     due_since: Option<Instant>,
+    /// The lines that have a supply for a waiter who prefers another line.
+    deferred: BTreeSet<Bytes>,
     bytes: usize,
 }
 
 impl Board {
-    /// Notes a waiter's lines, or with none that it has left. Returns whether there is room for it.
-    pub(super) fn set(&mut self, waiter: Waiter, (mut since, now): (Instant, Instant), lines: &[Bytes]) -> bool {
+    /// Notes a waiter's lines, or with none that it has left. Returns whether it fits into `room_bytes` more.
+    pub(super) fn set(
+        &mut self,
+        waiter: Waiter,
+        (mut since, now): (Instant, Instant),
+        lines: &[Bytes],
+        mut room_bytes: usize,
+    ) -> bool {
         if let Some(known) = self.waiters.get_mut(&waiter) {
             (since, known.repeated_at) = (known.since, now);
-            if !known.is_woken && known.lines == lines {
+            if known.state == State::Asleep && known.lines == lines {
                 // The shard notes only edits, and a group's readers must also learn that their stream is gone.
                 self.due.extend(known.lines.iter().cloned());
                 return true;
             }
+            room_bytes += size(&known.lines);
             self.remove(waiter);
         }
         let bytes = size(lines);
-        if lines.is_empty() || self.bytes + bytes > MAX_BYTES {
+        if lines.is_empty() || bytes > room_bytes {
             return lines.is_empty();
         }
         self.bytes += bytes;
@@ -101,10 +125,15 @@ impl Board {
             since,
             repeated_at: now,
             lines,
-            is_woken: false,
+            state: State::Asleep,
         };
         self.waiters.insert(waiter, waiting);
         true
+    }
+
+    /// The memory of its waiters.
+    pub(super) const fn bytes(&self) -> usize {
+        self.bytes
     }
 
     pub(super) fn expire(&mut self, now: Instant) {
@@ -118,26 +147,19 @@ impl Board {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        self.due_since.or(self.turns.first().map(|(until, _)| *until))
+        self.due_since.or(self.woken.first().map(|(until, _)| *until))
     }
 
     /// Wakes the waiters whose turn it is, if this core leads the shard. Returns whether any are left.
     pub(super) fn advance<D: Disk>(
         &mut self,
         member: &mut Member<D>,
-        (moment, limits): (&Moment, Limits),
+        now: Instant,
         is_alive: &dyn Fn(u64) -> bool,
         wake: &mut dyn FnMut(Waiter),
     ) -> bool {
-        while self.turns.first().is_some_and(|(until, _)| *until <= moment.now)
-            && let Some((_, name)) = self.turns.pop_first()
-            && let Some(line) = self.lines.get_mut(&name)
-        {
-            (line.turn, line.lapses) = (None, line.lapses + 1);
-            self.due.insert(name);
-        }
+        self.pass_over(now);
         let is_wanted = member.leading_term().is_some() && !self.waiters.is_empty();
-        let time = member.time(&moment.clock);
         self.due_since = None;
         member.with(|shard| {
             match shard.take_changed_collections(is_wanted) {
@@ -146,17 +168,32 @@ impl Board {
                 Some(hashes) => hashes.into_iter().for_each(|hash| self.changed(hash)),
                 None => self.due.extend(self.lines.keys().cloned()),
             }
-            for name in std::iter::from_fn(|| self.due.pop_first())
-                .take(LINES_PER_TURN)
-                .collect::<Vec<_>>()
-            {
-                if self.is_ready(&name, shard, (time, limits)) {
-                    self.serve(&name, moment.now, is_alive, wake);
-                }
+            let mut supplies = BTreeMap::new();
+            let supply = &mut |name: &Bytes| *supplies.entry(name.clone()).or_insert_with(|| supply(name, shard));
+            let due = std::iter::from_fn(|| self.due.pop_first()).take(LINES_PER_TURN);
+            for name in due.collect::<Vec<_>>() {
+                self.index(&name, shard);
+                self.serve(&name, (now, supply), is_alive, wake);
             }
-            self.due_since = (!self.due.is_empty()).then_some(moment.now);
+            self.due_since = (!self.due.is_empty()).then_some(now);
         });
         !self.waiters.is_empty()
+    }
+
+    /// Stops waiting for the woken waiters whose grace has ended.
+    fn pass_over(&mut self, now: Instant) {
+        let mut lapsed = BTreeSet::new();
+        while self.woken.first().is_some_and(|(until, _)| *until <= now)
+            && let Some((_, waiter)) = self.woken.pop_first()
+            && let Some(waiting) = self.waiters.get_mut(&waiter)
+        {
+            waiting.state = State::PassedOver;
+            lapsed.extend(waiting.lines.iter().cloned());
+        }
+        for name in lapsed {
+            self.lines.entry(name.clone()).and_modify(|line| line.lapses += 1);
+            self.due.insert(name);
+        }
     }
 
     fn changed(&mut self, hash: u64) {
@@ -167,58 +204,54 @@ impl Board {
         self.due.extend(lines.map(|(_, name)| name.clone()));
     }
 
-    /// Whether a line may go on, and its condition holds.
-    fn is_ready(&mut self, name: &Bytes, shard: &mut Shard, (time, limits): (ShardTime, Limits)) -> bool {
-        let Some((line, (database, key, condition))) = self.lines.get_mut(name).zip(parts(name)) else {
-            return false;
-        };
-        if line.hash.is_none() {
-            self.by_hash
-                .insert((*line.hash.insert(shard.hash_in(database, key)), name.clone()));
+    /// Makes a line known by the hash of its key.
+    fn index(&mut self, name: &Bytes, shard: &Shard) {
+        if let Some((line, (database, key, _))) = self.lines.get_mut(name).zip(parts(name))
+            && line.hash.is_none()
+        {
+            let hash = *line.hash.insert(shard.hash_in(database, key));
+            self.by_hash.insert((hash, name.clone()));
         }
-        if line.turn.is_some() {
-            return false;
-        }
-        let mut overlay = Overlay::new(shard, time.now_ms);
-        let opened = [overlay.open(shard, database, key, false)];
-        let mut keys = Keys {
-            overlay: &mut overlay,
-            shard,
-            opened: &opened,
-            limits,
-            time,
-        };
-        let setting = keys.setting(0);
-        holds(condition, &mut keys, setting)
     }
 
-    fn serve(&mut self, name: &Bytes, now: Instant, is_alive: &dyn Fn(u64) -> bool, wake: &mut dyn FnMut(Waiter)) {
-        let Some(line) = self.lines.get_mut(name) else { return };
-        let is_shared = parts(name).is_some_and(|(_, _, condition)| is_shared(condition));
-        let (mut left, mut last) = (
-            if is_shared {
-                usize::MAX
-            } else {
-                1 << line.lapses.min(16)
-            },
-            None,
-        );
+    fn serve(
+        &mut self,
+        name: &Bytes,
+        (now, supply): (Instant, &mut dyn FnMut(&Bytes) -> u64),
+        is_alive: &dyn Fn(u64) -> bool,
+        wake: &mut dyn FnMut(Waiter),
+    ) {
+        let Some(line) = self.lines.get(name) else { return };
+        let own_supply = supply(name);
+        let mut left = match line.waiters.len().min(own_supply.try_into().unwrap_or(usize::MAX)) {
+            0 => return,
+            _ if own_supply == FOR_ALL => usize::MAX,
+            ..=IN_TURN => 1 << line.lapses.min(16),
+            entitled => entitled.min(TOGETHER) << line.lapses.min(16),
+        };
         for &(_, waiter) in &line.waiters {
-            let Some(waiting) = self.waiters.get_mut(&waiter).filter(|waiting| !waiting.is_woken) else {
+            let Some(waiting) = self.waiters.get_mut(&waiter) else {
                 continue;
             };
-            waiting.is_woken = true;
-            wake(waiter);
-            // One whose node seems to be down is woken too, but nobody waits for it.
-            if is_alive(waiter.home.0) {
-                (left, last) = (left - 1, Some(waiter));
+            if waiting.state == State::Asleep {
+                let mut earlier = waiting.lines.iter().take_while(|other| *other != name);
+                if own_supply != FOR_ALL && earlier.any(|other| supply(other) > 0) {
+                    self.deferred.insert(name.clone());
+                } else {
+                    wake(waiter);
+                    // One whose node seems to be down is woken too, but nobody waits for it.
+                    waiting.state = State::PassedOver;
+                    if own_supply != FOR_ALL && is_alive(waiter.home.0) {
+                        waiting.state = State::Woken(now + GRACE);
+                        self.woken.insert((now + GRACE, waiter));
+                    }
+                }
             }
+            left -= usize::from(waiting.state != State::PassedOver);
             if left == 0 {
                 break;
             }
         }
-        line.turn = last.filter(|_| !is_shared).map(|waiter| (waiter, now + GRACE));
-        self.turns.extend(line.turn.map(|(_, until)| (until, name.clone())));
     }
 
     fn remove(&mut self, waiter: Waiter) {
@@ -226,15 +259,18 @@ impl Board {
             return;
         };
         self.bytes -= size(&waiting.lines);
+        if let State::Woken(until) = waiting.state {
+            self.woken.remove(&(until, waiter));
+        }
+        self.due.extend(std::mem::take(&mut self.deferred));
         for name in waiting.lines {
             let Some(line) = self.lines.get_mut(&name) else {
                 continue;
             };
             line.waiters.remove(&(waiting.since, waiter));
-            if let Some((_, until)) = line.turn.take_if(|(woken, _)| *woken == waiter) {
-                self.turns.remove(&(until, name.clone()));
-                self.due.insert(name.clone());
+            if waiting.state != State::Asleep {
                 line.lapses = 0;
+                self.due.insert(name.clone());
             }
             if line.waiters.is_empty() {
                 self.by_hash.remove(&(line.hash.unwrap_or(0), name.clone()));
@@ -245,13 +281,94 @@ impl Board {
     }
 }
 
+/// The supply of a line whose waiters all get an answer without taking anything from each other.
+const FOR_ALL: u64 = u64::MAX;
+
+/// How many waiters of a line its key can serve.
+fn supply(name: &[u8], shard: &Shard) -> u64 {
+    let Some((database, key, condition)) = parts(name) else {
+        return 0;
+    };
+    let of_kind = |kind| {
+        shard
+            .elements_of(database, key)
+            .filter(|found| lengths::kind(*found) == kind)
+    };
+    match Awaited::decode(condition) {
+        Some(Awaited::Element(kind)) => of_kind(kind).map_or(0, lengths::length),
+        // Without the group, each reader gets an error.
+        Some(Awaited::Delivery(group)) => of_kind(Kind::Stream)
+            .and_then(|stream| lengths::lag(stream, group))
+            .unwrap_or(FOR_ALL),
+        Some(Awaited::EntryAfter(id))
+            if of_kind(Kind::Stream).is_none_or(|stream| lengths::entries_after(stream, id) == 0) =>
+        {
+            0
+        }
+        Some(Awaited::EntryAfter(_)) | None => FOR_ALL,
+    }
+}
+
 fn size(lines: &[Bytes]) -> usize {
     lines.iter().map(|name| PLACE_BYTES + name.len()).sum()
 }
 
 /// The database, the key and the condition in a line's name.
-fn parts(name: &[u8]) -> Option<(u8, &[u8], &[u8])> {
+pub(super) fn parts(name: &[u8]) -> Option<(u8, &[u8], &[u8])> {
     let (&[database, low, high], rest) = name.split_first_chunk()?;
     let (key, condition) = rest.split_at_checked(u16::from_le_bytes([low, high]).into())?;
     (database < DATABASES).then_some((database, key, condition))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::time::test_origin;
+
+    fn waiter(number: u64) -> Waiter {
+        Waiter { home: (1, 0), number }
+    }
+
+    /// Waiters that have come one after the other, each on the lines that its letters name.
+    fn board(waiters: impl IntoIterator<Item = &'static str>) -> Board {
+        let mut board = Board::default();
+        for (number, letters) in (0..).zip(waiters) {
+            let lines: Vec<Bytes> = letters.bytes().map(|letter| vec![letter].into()).collect();
+            let since = test_origin() + Duration::from_micros(number);
+            assert!(board.set(waiter(number), (since, since), &lines, usize::MAX / 2));
+        }
+        board
+    }
+
+    /// Lets some waiters leave, and returns who is woken with these supplies of the lines `u` and `n`.
+    fn step(board: &mut Board, left: &[u64], [urgent, normal]: [u64; 2], now: Instant) -> Vec<u64> {
+        left.iter().for_each(|number| board.remove(waiter(*number)));
+        board.pass_over(now);
+        let (mut woken, supply) = (Vec::new(), &mut |name: &Bytes| {
+            if name == "u" { urgent } else { normal }
+        });
+        while let Some(name) = board.due.pop_first() {
+            board.serve(&name, (now, supply), &|_| true, &mut |waiter| woken.push(waiter.number));
+        }
+        woken
+    }
+
+    #[test]
+    fn a_burst_wakes_as_many_as_it_serves_and_a_few_elements_go_in_turn() {
+        let (mut board, now) = (board(["n"; 100]), test_origin());
+        let first = step(&mut board, &[], [0, 90], now);
+        assert_eq!(first, Vec::from_iter(0..90));
+        assert_eq!(step(&mut board, &first[..50], [0, 40], now), [0; 0]);
+        assert_eq!(step(&mut board, &first[50..], [0, 3], now), [90]);
+        assert_eq!(step(&mut board, &[90], [0, 2], now), [91]);
+        assert_eq!(step(&mut board, &[], [0, 2], now + GRACE), [92, 93]);
+    }
+
+    #[test]
+    fn a_waiter_is_not_woken_to_take_an_urgent_element_from_a_longer_one() {
+        let (mut board, now) = (board(["u", "un", "n"]), test_origin());
+        assert_eq!(step(&mut board, &[], [1, 1], now), [0]);
+        assert_eq!(step(&mut board, &[0], [0, 1], now), [1]);
+        assert_eq!(step(&mut board, &[1], [0, 0], now), [0; 0]);
+    }
 }

@@ -100,14 +100,14 @@ impl<D: Disk> Dispatcher<'_, '_, D> {
         is_upgraded
     }
 
-    /// What is appended to the job of a Redis client of this core.
+    /// What is appended to the job of a client of this core.
     fn caller(&self, source: Source, databases: u16) -> Option<Bytes> {
         let Source::Channel(channel) = source else {
             return None;
         };
         let client = self.clients.get(self.replies.channels().get(channel)?.client())?;
-        let grants =
-            (client.frontend == Frontend::Redis).then(|| Caller::encode(&client.principal, client.remote, databases));
+        let grants = (client.frontend != Frontend::Forwarder)
+            .then(|| Caller::encode(&client.principal, client.remote, databases));
         grants.map(Bytes::from)
     }
 

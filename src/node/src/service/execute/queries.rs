@@ -64,6 +64,8 @@ impl Executor<'_> {
         match generation_redis::job::answer(&query, &mut keys, setting, &mut reply) {
             Ok(answered) => {
                 self.count_returned(3 * reply.len() + BYTES_PER_WORK * answered.work);
+                self.observer
+                    .query_ended((shard, database, reader.origin), &query, answered.work, self.moment.now);
                 let mut meta = self.read_meta((shard, state), freshness, reader);
                 meta.version = if resumed.is_absent() { version } else { resumed }.get();
                 let options = ReplyOptions {

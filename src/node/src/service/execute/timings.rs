@@ -8,7 +8,7 @@ use generation_proto::{Opcode, Status};
 
 use super::Executor;
 use crate::env::disk::Disk;
-use crate::service::observe::Waited;
+use crate::service::observe::{Subject, Waited};
 use crate::shard::group::{Group, PageKind, Read, Token, What};
 use crate::shard::proposer::Answer;
 use crate::shard::timing::Timeline;
@@ -18,7 +18,9 @@ impl Executor<'_> {
     pub(super) fn observe_entries<D: Disk>(&mut self, shard: u16, group: &Group<D>, answers: &[(Token, Answer)]) {
         let now = self.moment.now;
         for landed in group.proposer.landed() {
-            let Some((opcode, key)) = landed.first.as_ref().filter(|_| self.observer.wants(landed.since, now)) else {
+            let Some((opcode, database, key)) =
+                landed.first.as_ref().filter(|_| self.observer.wants(landed.since, now))
+            else {
                 continue;
             };
             let answers = &answers[landed.answers.clone()];
@@ -34,7 +36,7 @@ impl Executor<'_> {
                     Token::Configured => None,
                 }),
                 opcode: *opcode,
-                key,
+                subject: Subject::of_operation(*opcode, *database, key.clone()),
                 failure: answers.first().and_then(|(_, answer)| match answer {
                     Answer::Applied { .. } => None,
                     Answer::InDoubt => Some(Status::InDoubt),
@@ -52,6 +54,7 @@ impl Executor<'_> {
         if !self.observer.wants(timeline.since, self.moment.now) {
             return;
         }
+        let mut program = None;
         let (opcode, key) = match &first.what {
             What::Entry(key) => (Opcode::Get, &key[..]),
             What::Txn(body) => {
@@ -59,8 +62,9 @@ impl Executor<'_> {
                 (Opcode::TxnRead, key.unwrap_or_default())
             }
             What::Query(body) => {
-                let key = generation_proto::collection::Query::decode(body, &self.limits).map(|query| query.key());
-                (Opcode::Query, key.unwrap_or_default())
+                let query = generation_proto::collection::Query::decode(body, &self.limits).ok();
+                program = query.map(|query| query.program);
+                (Opcode::Query, query.map(|query| query.key()).unwrap_or_default())
             }
             What::Page { kind, prefix, .. } => match kind {
                 PageKind::Keys => (Opcode::Keys, &prefix[..]),
@@ -74,7 +78,10 @@ impl Executor<'_> {
             timeline,
             origins: reads.iter().map(|read| read.origin),
             opcode,
-            key: &Key::new(key),
+            subject: match program {
+                Some(program) => Subject::of_query(program, first.database, key),
+                None => Subject::of_operation(opcode, first.database, Key::new(key)),
+            },
             failure,
         };
         self.observer.waited(&self.moment, waited);

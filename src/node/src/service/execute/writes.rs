@@ -95,6 +95,20 @@ impl Executor<'_> {
     }
 
     fn settled<D: Disk>(&mut self, shard: u16, group: &mut Group<D>, token: Token, answer: Answer) {
+        if let Answer::Applied { index, reply } = &answer
+            && super::room::lacks_room(reply)
+            && let Some(replica) = group.replica()
+            && let Some((origin, results)) = match &token {
+                Token::Write(origin) => Some((*origin, None)),
+                Token::Job(job) => Some((job.0, Some(&job.1[..]))),
+                Token::Configured | Token::Expired(_) => None,
+            }
+        {
+            let (place, result) = ((shard, index + group.index_offset), (reply.clone(), results));
+            return replica
+                .machine()
+                .with(|machine| self.answer_write(place, origin, result, machine.shard()));
+        }
         let (origin, is_write) = match token {
             Token::Configured => return group.adjusted(&answer, self.moment.now),
             Token::Write(origin) => (origin, true),

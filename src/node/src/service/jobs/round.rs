@@ -1,6 +1,7 @@
 //! A *round* is the jobs that share a log entry. They run one after the other on one overlay, so each sees what those before it wrote.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use generation_engine::atomic::{Answer, Atomic, EffectsWriter, Request};
@@ -10,14 +11,16 @@ use generation_engine::session::SessionWrite;
 use generation_engine::{Cursor, Overlay, Shard};
 use generation_proto::Limits;
 use generation_proto::txn::Txn;
-use generation_redis::job::{Access as KeyAccess, Draft, Keyspace, Listing, Run, Runner, stopped};
+use generation_redis::job::{Access as KeyAccess, Draft, Keyspace, Listing, Run, Runner, out_of_memory, stopped};
 
 use super::Queued;
 use crate::cluster::databases::KnownDatabases;
-use crate::service::access::{Access, Caller};
+use crate::raft::runtime::current;
+use crate::service::access::{Access, Caller, UNKNOWN_ADDRESS};
 use crate::service::atomic;
 use crate::service::execute::Executor;
 use crate::service::keyspace::Keys;
+use crate::service::observe::{EndedJob, Observer};
 use crate::service::refusals::MISPLACED;
 use crate::types::origin::Origin;
 use crate::types::stats::NodeStats;
@@ -78,6 +81,8 @@ pub(super) struct Round {
     time: ShardTime,
     limits: Limits,
     current: Option<(Queued, Run, EffectsWriter)>,
+    /// The time for which that job has run.
+    running: Duration,
     done: Vec<Done>,
     result_bytes: usize,
     /// It has lasted more than one turn, so its time is too old for another job.
@@ -104,6 +109,7 @@ impl Round {
             time: ShardTime::of_wall_clock(executor.moment.clock.wall_ms),
             limits: executor.limits,
             current: None,
+            running: Duration::ZERO,
             done: Vec::new(),
             result_bytes: 0,
             has_paused: false,
@@ -158,7 +164,7 @@ impl Round {
         runner: &mut Runner,
         shard: Option<&mut Shard>,
         access: &mut Access,
-        stats: &mut NodeStats,
+        (stats, observer): (&mut NodeStats, &mut Observer),
     ) -> bool {
         let (job, mut run, mut effects) = self.current.take().expect("invariant: a job has started");
         let mut draft = JobDraft {
@@ -172,14 +178,25 @@ impl Round {
             access,
             stats,
         };
-        let before = runner.work();
+        let (before, start) = (runner.work(), current().now());
         let finished = runner.advance(&mut run, &mut draft);
+        let end = current().now();
+        self.running += end - start;
         let work = runner.work().wrapping_sub(before);
         job.account.script_work.update(|sum| sum.saturating_add(work));
         let Some(finished) = finished else {
             (self.current, self.has_paused) = (Some((job, run, effects)), true);
             return false;
         };
+        observer.job_ended(&EndedJob {
+            shard: job.slot.map(|_| self.shard),
+            program: &job.program,
+            slowest_unit: 0,
+            identity: &job.account.name,
+            arrival: job.arrival,
+            end,
+            running: std::mem::take(&mut self.running),
+        });
         self.result_bytes += finished.results.len();
         self.done.push(Done {
             origin: job.origin,
@@ -314,6 +331,12 @@ impl Draft for JobDraft<'_> {
         })
     }
 
+    fn admit_flush(&mut self, database: u8) -> Result<(), String> {
+        let who = (&*self.job.account.name, UNKNOWN_ADDRESS);
+        let verdict = self.access.admit_flush(who, ("FLUSHDB", Some(database)), self.stats);
+        verdict.map_err(|reason| format!("NOPERM {reason}"))
+    }
+
     fn admit_to_reserve(&mut self) {
         if let Some((overlay, _)) = &mut self.shard {
             overlay.admit_to_reserve();
@@ -325,7 +348,7 @@ impl Draft for JobDraft<'_> {
             return Ok(());
         };
         let has_room = overlay.check_reserve(shard);
-        has_room.map_err(|limit| format!("OOM command not allowed: {limit}."))?;
+        has_room.map_err(|_| out_of_memory(&shard.lack_of_room(self.placed.0, self.job.databases)))?;
         let kept = overlay.keep(self.effects, self.limits.max_txn_len());
         kept.map_err(|limit| stopped(&limit))
     }

@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use generation_proto::diagnostics::{HotKey, Key};
+use generation_proto::diagnostics::{Detail, HotKey, Key};
 
 const SLOTS: usize = 128;
 const HALF_LIFE: Duration = Duration::from_secs(10);
@@ -20,7 +20,6 @@ const ONE: u64 = 1_000;
 #[derive(Debug, Default)]
 struct Slot {
     key: Vec<u8>,
-    /// The database of its last sample.
     database: u8,
     /// The weights of this key's own samples.
     reads: u64,
@@ -44,7 +43,8 @@ impl HotKeys {
     pub(super) fn count(&mut self, (database, key): (u8, &[u8]), weight: u64, is_write: bool) {
         let fingerprint = fingerprint(key);
         let mut known = self.fingerprints.iter().zip(&self.slots);
-        let found = known.position(|(other, slot)| *other == fingerprint && slot.key == key);
+        let found =
+            known.position(|(other, slot)| *other == fingerprint && slot.database == database && slot.key == key);
         let place = found.unwrap_or_else(|| self.replace(key, fingerprint));
         let slot = &mut self.slots[place];
         slot.database = database;
@@ -98,6 +98,7 @@ impl HotKeys {
                 key: Key::new(&slot.key),
             }
             .encode(out);
+            Detail::of_database(slot.database).encode(out);
         }
     }
 }

@@ -1,21 +1,36 @@
-//! The largest entries of one core.
+//! The largest entries of one core, in each database. Lists, sorted sets and streams are ranked apart, so that other keys hide no queue.
 //!
-//! A long write becomes a candidate at once. A slow scan finds the rest: short values, and what was replicated or restored. It rests while
-//! a shard is unchanged. Candidates are looked up before they are reported, so a deleted entry is never shown.
+//! The key of a long write or of a sampled job is a *suspect*, which the next tick or report looks up. A slow scan finds the rest: short
+//! values, and what was replicated or restored. It rests while a shard is unchanged. Candidates are looked up before they are reported, so
+//! a deleted entry is never shown.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use generation_engine::{Command, Cursor};
-use generation_proto::diagnostics::{Key, LargeKey};
+use generation_engine::collection::Elements;
+use generation_engine::{Command, Surveyed};
+use generation_proto::collection::Kind;
+use generation_proto::collection::stream::{CONSUMER, PENDING};
+use generation_proto::diagnostics::{ConsumerGroup, Detail, Key, LargeKey};
 
 use crate::env::disk::Disk;
+use crate::service::lengths;
 use crate::shard::local::LocalShards;
 
+/// Candidates of one ranking, and those of all that are reported.
 const KEPT: usize = 32;
+const REPORTED: usize = 160;
 
-/// The shortest value whose write is noted. Searching the candidates costs little beside copying that much.
+/// Consumer groups that are reported of one stream, and of all.
+const GROUPS_PER_STREAM: u64 = 16;
+const REPORTED_GROUPS: u64 = 128;
+
+/// Suspects of each origin between two ticks.
+const SUSPECTS: usize = 64;
+
+/// The shortest value whose write is noted. Searching the suspects costs little beside copying that much.
 const LONG_BYTES: usize = 4 << 10;
 
 /// Entries scanned in a tick, on average.
@@ -24,30 +39,43 @@ const SCANNED: usize = 128;
 /// How often a candidate is looked up, and so how long its write may take to be applied.
 const RECHECK: Duration = Duration::from_secs(5);
 
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq)]
+struct Suspect {
+    shard: u16,
+    database: u8,
+    key: Box<[u8]>,
+}
+
+#[derive(Debug, Clone, Copy)]
 struct Candidate {
     shard: u16,
-    key: Vec<u8>,
-    value_bytes: usize,
+    hash: u64,
+    len_bytes: u64,
     checked: Instant,
 }
 
-impl Candidate {
-    fn stored_bytes<D: Disk>(&self, shards: &mut LocalShards<D>) -> Option<usize> {
-        let member = shards.member_mut(self.shard);
-        member.with(|shard| shard.peek(&self.key).map(|entry| entry.len_bytes() as usize))?
-    }
+/// A database, and whether the ranking is that of its lists, sorted sets and streams.
+type Ranking = (u8, bool);
+
+fn ranking(entry: &Surveyed<'_>) -> Ranking {
+    let kind = entry.elements.map(lengths::kind);
+    (
+        entry.database,
+        matches!(kind, Some(Kind::List | Kind::SortedSet | Kind::Stream)),
+    )
 }
 
 /// See the module.
 #[derive(Debug, Default)]
 pub(super) struct LargeKeys {
-    candidates: Vec<Candidate>,
-    /// Values shorter than this cannot become candidates.
-    floor_bytes: usize,
+    /// Each is in the order of their sizes, largest first.
+    rankings: BTreeMap<Ranking, Vec<Candidate>>,
+    /// The keys of long writes, with the length of their values.
+    written: Vec<(Suspect, u64)>,
+    edited: Vec<Suspect>,
     /// The shard that is scanned, or was last.
     shard: u16,
-    cursor: Option<Cursor>,
+    cursor: Option<u64>,
     /// Entries that were scanned beyond the allowance of the ticks so far.
     ahead: usize,
     /// By shard: its applied index when its last scan began.
@@ -56,57 +84,101 @@ pub(super) struct LargeKeys {
 
 impl LargeKeys {
     #[inline]
-    pub(super) fn note_write(&mut self, shard: u16, command: &Command<'_>, now: Instant) {
+    pub(super) fn note_write(&mut self, shard: u16, database: u8, command: &Command<'_>) {
         if let Command::Put { key, value, .. } = command
             && value.len() >= LONG_BYTES
         {
-            self.offer(shard, key, value.len(), now);
+            self.note_long(shard, database, key, value.len() as u64);
         }
     }
 
     #[inline(never)]
-    fn offer(&mut self, shard: u16, key: &[u8], value_bytes: usize, now: Instant) {
-        if value_bytes < self.floor_bytes {
+    fn note_long(&mut self, shard: u16, database: u8, key: &[u8], len_bytes: u64) {
+        let is_full = self.written.len() == SUSPECTS;
+        if self.is_too_small((database, false), len_bytes) || (is_full && self.written[SUSPECTS - 1].1 >= len_bytes) {
             return;
         }
-        if let Some(known) = self.candidates.iter_mut().find(|known| known.key == key) {
-            known.value_bytes = known.value_bytes.max(value_bytes);
-            return;
-        }
-        let smallest = self.candidates.iter().enumerate();
-        let smallest = smallest.min_by_key(|(_, known)| known.value_bytes);
-        let mut buffer = match smallest {
-            Some((place, _)) if self.candidates.len() == KEPT => self.candidates.swap_remove(place).key,
-            _ => Vec::new(),
-        };
-        buffer.clear();
-        buffer.extend_from_slice(key);
-        self.candidates.push(Candidate {
-            shard,
-            key: buffer,
-            value_bytes,
-            checked: now,
-        });
-        self.update_floor();
+        self.written
+            .retain(|(known, _)| known.database != database || *known.key != *key);
+        self.written.truncate(SUSPECTS - 1);
+        let (place, key) = (
+            self.written.partition_point(|(_, other)| *other >= len_bytes),
+            key.into(),
+        );
+        self.written
+            .insert(place, (Suspect { shard, database, key }, len_bytes));
     }
 
-    fn update_floor(&mut self) {
-        let smallest = self.candidates.iter().map(|known| known.value_bytes + 1).min();
-        self.floor_bytes = smallest.filter(|_| self.candidates.len() == KEPT).unwrap_or(0);
+    /// Notes a key that a job may have made larger.
+    pub(super) fn note_edit(&mut self, shard: u16, database: u8, key: &[u8]) {
+        let key = key.into();
+        let suspect = Suspect { shard, database, key };
+        if self.edited.len() < SUSPECTS && !self.edited.contains(&suspect) {
+            self.edited.push(suspect);
+        }
+    }
+
+    fn is_too_small(&self, ranking: Ranking, len_bytes: u64) -> bool {
+        let last = self.rankings.get(&ranking).and_then(|kept| kept.get(KEPT - 1));
+        last.is_some_and(|last| last.len_bytes >= len_bytes)
+    }
+
+    fn offer(&mut self, ranking: Ranking, candidate: Candidate) {
+        if !self.is_too_small(ranking, candidate.len_bytes) {
+            let kept = self.rankings.entry(ranking).or_default();
+            kept.retain(|known| (known.shard, known.hash) != (candidate.shard, candidate.hash));
+            kept.insert(
+                kept.partition_point(|known| known.len_bytes >= candidate.len_bytes),
+                candidate,
+            );
+            kept.truncate(KEPT);
+        }
+    }
+
+    /// Turns the suspects into candidates.
+    fn look_up_suspects<D: Disk>(&mut self, checked: Instant, shards: &mut LocalShards<D>) {
+        let written = std::mem::take(&mut self.written)
+            .into_iter()
+            .map(|(suspect, len)| (suspect, Some(len)));
+        let edited = std::mem::take(&mut self.edited)
+            .into_iter()
+            .map(|suspect| (suspect, None));
+        for (Suspect { shard, database, key }, written_bytes) in written.chain(edited) {
+            shards.member_mut(shard).with(|state| {
+                let hash = state.hash_in(database, &key);
+                // A write may not be applied yet.
+                let found = written_bytes.map(|len_bytes| ((database, false), len_bytes));
+                let stored = || state.surveyed(hash).map(|entry| (ranking(&entry), entry.len_bytes));
+                if let Some((ranking, len_bytes)) = found.or_else(stored) {
+                    self.offer(
+                        ranking,
+                        Candidate {
+                            shard,
+                            hash,
+                            len_bytes,
+                            checked,
+                        },
+                    );
+                }
+            });
+        }
     }
 
     pub(super) fn tick<D: Disk>(&mut self, now: Instant, shards: &mut LocalShards<D>, active: &[u16]) {
+        self.look_up_suspects(now, shards);
         let mut has_shrunk = false;
-        self.candidates.retain_mut(|known| {
-            if now.saturating_duration_since(known.checked) < RECHECK {
-                return true;
-            }
-            let stored = known.stored_bytes(shards);
-            has_shrunk |= stored < Some(known.value_bytes);
-            (known.value_bytes, known.checked) = (stored.unwrap_or(0), now);
-            stored.is_some()
-        });
-        self.update_floor();
+        for (own, kept) in &mut self.rankings {
+            kept.retain_mut(|known| {
+                if now.saturating_duration_since(known.checked) < RECHECK {
+                    return true;
+                }
+                let stored = known.with(*own, shards, |entry| entry.len_bytes);
+                has_shrunk |= stored < Some(known.len_bytes);
+                (known.len_bytes, known.checked) = (stored.unwrap_or(0), now);
+                stored.is_some()
+            });
+            kept.sort_by_key(|known| Reverse(known.len_bytes));
+        }
         if has_shrunk {
             // What was too small before may count now.
             self.scanned.clear();
@@ -118,7 +190,7 @@ impl LargeKeys {
     ///
     /// The engine hashes and sorts a whole segment of its index, however few of its entries are visited. So a step visits all of them, and
     /// the following ticks are skipped to keep the average rate.
-    fn scan<D: Disk>(&mut self, now: Instant, shards: &mut LocalShards<D>, active: &[u16]) {
+    fn scan<D: Disk>(&mut self, checked: Instant, shards: &mut LocalShards<D>, active: &[u16]) {
         self.ahead = self.ahead.saturating_sub(SCANNED);
         if self.ahead >= SCANNED {
             return;
@@ -128,29 +200,82 @@ impl LargeKeys {
             let Some(&next) = next else { return };
             self.shard = next;
         }
-        let (number, cursor) = (self.shard, self.cursor.take());
-        shards.member_mut(number).with(|shard| {
-            let index = shard.applied_index();
-            if cursor.is_some() || self.scanned.insert(number, index) != Some(index) {
-                let cursor = cursor.unwrap_or(Cursor::from(0));
-                self.cursor = shard.scan(cursor, &[], usize::MAX, usize::MAX, SCANNED, |key, entry| {
+        let (shard, cursor) = (self.shard, self.cursor.take());
+        shards.member_mut(shard).with(|state| {
+            let index = state.applied_index();
+            if cursor.is_some() || self.scanned.insert(shard, index) != Some(index) {
+                self.cursor = state.survey(cursor.unwrap_or(0), |hash, entry| {
                     self.ahead += 1;
-                    self.offer(number, key, entry.len_bytes() as usize, now);
+                    let len_bytes = entry.len_bytes;
+                    self.offer(
+                        ranking(&entry),
+                        Candidate {
+                            shard,
+                            hash,
+                            len_bytes,
+                            checked,
+                        },
+                    );
                 });
             }
         });
     }
 
-    pub(super) fn encode<D: Disk>(&self, shards: &mut LocalShards<D>, out: &mut BytesMut) {
-        for known in &self.candidates {
-            if let Some(value_bytes) = known.stored_bytes(shards) {
-                LargeKey {
+    /// Appends the first of each ranking, then the second, and so on.
+    pub(super) fn encode<D: Disk>(&mut self, now: Instant, shards: &mut LocalShards<D>, out: &mut BytesMut) {
+        self.look_up_suspects(now, shards);
+        let at = |place| {
+            self.rankings
+                .iter()
+                .filter_map(move |(own, kept)| Some((*own, kept.get(place)?)))
+        };
+        let mut groups_left = REPORTED_GROUPS;
+        for (own, known) in (0..KEPT).flat_map(at).take(REPORTED) {
+            known.with(own, shards, |entry| {
+                let large = LargeKey {
                     shard: known.shard,
-                    value_bytes: value_bytes as u32,
-                    key: Key::new(&known.key),
+                    value_bytes: entry.len_bytes.try_into().unwrap_or(u32::MAX),
+                    key: Key::new(entry.key),
+                };
+                let mut detail = Detail::of_database(entry.database);
+                (detail.kind, detail.len_bytes) = (entry.elements.map(lengths::kind), entry.len_bytes);
+                detail.length = entry.elements.map_or(0, lengths::length);
+                large.encode(out);
+                detail.encode(out);
+                if let Some(stream) = entry.elements.filter(|_| detail.kind == Some(Kind::Stream)) {
+                    groups_left -= encode_groups(entry, stream, groups_left.min(GROUPS_PER_STREAM), out);
                 }
-                .encode(out);
-            }
+            });
         }
     }
+}
+
+impl Candidate {
+    /// Works with its entry, if that is present and still belongs into this ranking.
+    fn with<D: Disk, T>(
+        &self,
+        own: Ranking,
+        shards: &mut LocalShards<D>,
+        work: impl FnOnce(&Surveyed<'_>) -> T,
+    ) -> Option<T> {
+        let member = shards.member_mut(self.shard);
+        member.with(|state| {
+            state
+                .surveyed(self.hash)
+                .filter(|entry| ranking(entry) == own)
+                .as_ref()
+                .map(work)
+        })?
+    }
+}
+
+/// Appends up to `most` groups of a stream, and returns how many.
+fn encode_groups(entry: &Surveyed<'_>, stream: Elements<'_>, most: u64, out: &mut BytesMut) -> u64 {
+    let groups = lengths::groups(stream, most);
+    for name in &groups {
+        let [consumers, pending] = [CONSUMER, PENDING].map(|sort| lengths::records_of(stream, sort, name));
+        let counts = [consumers, pending, lengths::lag(stream, name).unwrap_or(0)];
+        ConsumerGroup::new(entry.database, Key::new(entry.key), Key::new(name), counts).encode(out);
+    }
+    groups.len() as u64
 }

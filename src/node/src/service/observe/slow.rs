@@ -4,8 +4,9 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use generation_proto::diagnostics::SlowRequest;
+use generation_proto::diagnostics::{Detail, SlowRequest};
 
+use super::Subject;
 use crate::types::ids::CoreId;
 use crate::types::origin::Origin;
 
@@ -17,9 +18,9 @@ const KEPT: usize = 64;
 pub(super) struct SlowLog {
     threshold: Duration,
     /// Oldest first.
-    kept: VecDeque<SlowRequest>,
+    kept: VecDeque<(SlowRequest, Detail)>,
     /// This turn's entries, which lack their time and client.
-    new: Vec<(SlowRequest, Option<Origin>)>,
+    new: Vec<(SlowRequest, Detail, Option<Origin>)>,
     total: u64,
 }
 
@@ -38,10 +39,11 @@ impl SlowLog {
         now.saturating_duration_since(since) >= self.threshold
     }
 
-    pub(super) fn add(&mut self, request: SlowRequest, origin: Option<Origin>) {
+    /// Adds an entry. The client of `origin` is named, if it is connected to this core.
+    pub(super) fn add(&mut self, request: SlowRequest, Subject { key, detail }: Subject, origin: Option<Origin>) {
         self.total += 1;
         if self.new.len() < KEPT {
-            self.new.push((request, origin));
+            self.new.push((SlowRequest { key, ..request }, detail, origin));
         }
     }
 
@@ -52,16 +54,18 @@ impl SlowLog {
 
     /// Completes the new entries, which displace the oldest.
     pub(super) fn complete(&mut self, core: CoreId, time_ms: u64, client_of: impl Fn(Origin) -> Option<String>) {
-        for (request, origin) in self.new.drain(..) {
+        for (request, detail, origin) in self.new.drain(..) {
             if self.kept.len() == KEPT {
                 self.kept.pop_front();
             }
-            self.kept.push_back(SlowRequest {
+            let client = origin.and_then(&client_of).unwrap_or(request.client);
+            let request = SlowRequest {
                 time_ms,
                 core,
-                client: origin.and_then(&client_of).unwrap_or_default(),
+                client,
                 ..request
-            });
+            };
+            self.kept.push_back((request, detail));
         }
     }
 
@@ -71,6 +75,9 @@ impl SlowLog {
     }
 
     pub(super) fn encode(&self, out: &mut BytesMut) {
-        self.kept.iter().for_each(|request| request.encode(out));
+        for (request, detail) in &self.kept {
+            request.encode(out);
+            detail.encode(out);
+        }
     }
 }

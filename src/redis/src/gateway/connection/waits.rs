@@ -94,7 +94,7 @@ impl Connection {
 
     pub(super) fn unblock(&mut self, shared: &mut Shared) {
         if let Barrier::Blocked(blocked) = &self.client.barrier {
-            blocked.leave(shared);
+            self.client.streak = blocked.leave(shared);
             (self.client.barrier, self.client.interruption) = (Barrier::None, None);
             self.pipeline.is_gathering = false;
         }

@@ -9,6 +9,7 @@ use super::transaction::Transaction;
 use crate::command::Command;
 use crate::config::Config;
 use crate::gateway::barrier::Barrier;
+use crate::gateway::blocked::Streak;
 use crate::gateway::calls::ConnectionId;
 use crate::gateway::clients::Interruption;
 use crate::gateway::subscriber::{Publications, Subscriptions};
@@ -45,6 +46,7 @@ pub(in crate::gateway) struct Client {
     pub(in crate::gateway) barrier: Barrier,
     /// `CLIENT UNBLOCK` has asked to end its barrier, which it does once no attempt is in flight.
     pub(in crate::gateway) interruption: Option<Interruption>,
+    pub(in crate::gateway) streak: Streak,
     pub(in crate::gateway) database: u8,
     /// The command that is being timed, the end of its entries, and its start.
     pub(in crate::gateway) timed: Option<(Command, u64, Instant)>,
@@ -83,6 +85,7 @@ impl Client {
             transaction: Transaction::default(),
             barrier: Barrier::None,
             interruption: None,
+            streak: Streak::default(),
             database: 0,
             timed: None,
             has_asked: false,

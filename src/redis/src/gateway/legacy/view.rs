@@ -90,6 +90,10 @@ impl Draft for View {
         Err("ERR a script may SELECT once every node runs this release: finish the upgrade first".to_owned())
     }
 
+    fn admit_flush(&mut self, _database: u8) -> Result<(), String> {
+        Err(crate::job::NEEDS_UPGRADE.to_owned())
+    }
+
     fn keep(&mut self) -> Result<(), String> {
         Ok(())
     }

@@ -70,6 +70,9 @@ impl Calls<'_> {
             Ok(scan) => scan,
             Err(error) => return Ok(Some(error.into())),
         };
+        if goal == Goal::Deletion {
+            self.draft.admit_flush(database)?;
+        }
         let cursor = match goal {
             Goal::Any { .. } => self.draw_seed().wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32,
             _ => scan.cursor,

@@ -105,6 +105,10 @@ impl Draft for Model {
         Ok(true)
     }
 
+    fn admit_flush(&mut self, _: u8) -> Result<(), String> {
+        Ok(())
+    }
+
     fn keep(&mut self) -> Result<(), String> {
         Ok(())
     }

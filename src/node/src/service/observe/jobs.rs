@@ -1,0 +1,134 @@
+//! Observes the Redis commands, blocks and scripts that run as jobs or queries.
+
+use std::ops::ControlFlow;
+use std::time::{Duration, Instant};
+
+use generation_proto::Opcode;
+use generation_proto::collection::Query;
+use generation_proto::diagnostics::SlowRequest;
+use generation_redis::job::{commands_in, visit_uses};
+
+use super::{Observer, Subject, micros};
+use crate::raft::runtime::current;
+use crate::types::origin::Origin;
+
+/// The keys of a sampled job that are counted. They stand for all.
+const SAMPLED_KEYS: usize = 8;
+
+/// The work from which a query is timed, in Lua instructions: some tens of microseconds.
+const TIMED_WORK: usize = 10_000;
+
+/// A job that has ended at its shard's leader, whatever its outcome.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::service) struct EndedJob<'a> {
+    /// `None` for a job without keys.
+    pub(in crate::service) shard: Option<u16>,
+    /// It names the commands, their databases and their keys.
+    pub(in crate::service) program: &'a [u8],
+    /// The place of the unit that ran longest, if that is known, or else 0.
+    pub(in crate::service) slowest_unit: usize,
+    /// Who sent it, such as `token/app`.
+    pub(in crate::service) identity: &'a str,
+    /// When it was queued, and when it ended.
+    pub(in crate::service) arrival: Instant,
+    pub(in crate::service) end: Instant,
+    /// The part of that time for which it was executed.
+    pub(in crate::service) running: Duration,
+}
+
+impl Observer {
+    /// Logs a job if it was slow, and notes the keys of a sample as candidates for the largest. Otherwise it costs two comparisons.
+    #[inline]
+    pub(in crate::service) fn job_ended(&mut self, job: &EndedJob<'_>) {
+        if self.slow.is_slow(job.arrival, job.end) {
+            self.log_job(job);
+        }
+        if self.job_sampler.next(0, 1).is_some() {
+            self.suspect_keys(job);
+        }
+    }
+
+    /// Logs a query of so much `work` if it has kept the turn that began at `since` busy for too long.
+    #[inline]
+    pub(in crate::service) fn query_ended(
+        &mut self,
+        (shard, database, origin): (u16, u8, Origin),
+        query: &Query<'_>,
+        work: usize,
+        since: Instant,
+    ) {
+        if work < TIMED_WORK || self.has_logged_turn {
+            return;
+        }
+        let now = current().now();
+        if self.slow.is_slow(since, now) {
+            self.has_logged_turn = true;
+            let request = SlowRequest {
+                shard: Some(shard),
+                opcode: Opcode::Query.code(),
+                requests: 1,
+                apply_us: micros(since, now),
+                ..SlowRequest::default()
+            };
+            self.slow.add(
+                request,
+                Subject::of_query(query.program, database, query.key()),
+                Some(origin),
+            );
+        }
+    }
+
+    /// Counts the keys of a job that a client of this core has sent, as a sample of this weight.
+    pub(super) fn count_job(&mut self, program: &[u8], weight: u64) {
+        let mut count = 0_usize;
+        visit_uses(program, &mut |used| {
+            count += usize::from(!used.key.is_empty());
+            ControlFlow::Continue(())
+        });
+        let stride = count.div_ceil(SAMPLED_KEYS).max(1);
+        let (chosen, mut place) = (self.sampler.below(stride as u32) as usize, 0);
+        visit_uses(program, &mut |used| {
+            if !used.key.is_empty() {
+                if place % stride == chosen {
+                    self.hot
+                        .count((used.database, used.key), weight * stride as u64, used.is_write);
+                }
+                place += 1;
+            }
+            ControlFlow::Continue(())
+        });
+    }
+
+    #[cold]
+    fn log_job(&mut self, job: &EndedJob<'_>) {
+        let running_us = job.running.as_micros() as u64;
+        let request = SlowRequest {
+            shard: job.shard,
+            opcode: Opcode::Job.code(),
+            requests: commands_in(job.program) as u32,
+            queue_us: micros(job.arrival, job.end).saturating_sub(running_us),
+            apply_us: running_us,
+            client: job.identity.to_owned(),
+            ..SlowRequest::default()
+        };
+        self.slow
+            .add(request, Subject::of_job(job.program, job.slowest_unit), None);
+    }
+
+    #[inline(never)]
+    fn suspect_keys(&mut self, job: &EndedJob<'_>) {
+        let Some(shard) = job.shard else { return };
+        let mut left = 2 * SAMPLED_KEYS;
+        visit_uses(job.program, &mut |used| {
+            if used.is_write && !used.key.is_empty() {
+                self.large.note_edit(shard, used.database, used.key);
+            }
+            left -= 1;
+            if left == 0 {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            }
+        });
+    }
+}
