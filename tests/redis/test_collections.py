@@ -67,6 +67,7 @@ class Blocking(Base):
             ("zset", ["BZPOPMIN", "{t}k", 0], [b"{t}k", b"a", b"1"]),
             ("zset", ["BZMPOP", 0, 1, "{t}k", "MAX"], [b"{t}k", [[b"a", b"1"]]]),
             ("stream", ["XREAD", "BLOCK", 0, "STREAMS", "{t}none", "{t}k", "$", "$"], entry),
+            ("stream", ["XREAD", "BLOCK", 0, "STREAMS", "{t}k", "+"], entry),
         ]:
             name, *arguments = fills[kind]
             for fill_it in (
@@ -273,6 +274,32 @@ class Neighbours(Base):
         wire("PEXPIRE", "h", 1)
         wait_until("the expiry", lambda: wire("HLEN", "h") == 0)
 
+    def test_info_is_answered_in_a_block_and_in_a_script(self) -> None:
+        wire = self.start("--durability", "memory").connect()
+        commands: Any = [["MULTI"], ["INFO", "memory"], ["RPUSH", "jobs", 1], ["INFO", "server"], ["EXEC"], ["PING"]]
+        replies: Any = wire.pipeline(commands)
+        (memory, pushed, server), last = replies[-2:]
+        self.assertEqual([b"used_memory:" in memory, pushed, b"redis_version:" in server, last], [1, 1, 1, "PONG"])
+        script = "return string.match(redis.call('info', 'server'), 'redis_version:(%d)')"
+        self.assertEqual(wire("EVAL", script, 0), b"7")
+
+    def test_sort_finds_keys_in_its_slot_alone(self) -> None:
+        wire = self.start("--durability", "memory").connect()
+        wire("RPUSH", "{t}ids", *range(200))
+        wire("MSET", *(word for number in range(200) for word in (f"{{t}}weight{number}", -number)))
+        self.assertEqual(wire("SORT_RO", "{t}ids", "BY", "{t}weight*", "LIMIT", 0, 2), [b"199", b"198"])
+        self.assertRegex(wire("SORT", "{t}ids", "BY", "weight*", "STORE", "{t}ids"), "^CROSSSLOT")
+        self.assertEqual(wire("LINDEX", "{t}ids", 0), b"0")
+
+    def test_a_lexical_range_of_different_scores_removes_no_member_outside_it(self) -> None:
+        wire = self.start("--durability", "memory").connect()
+        wire("ZADD", "rising", 1, "a", 2, "b", 3, "c", 4, "d")
+        self.assertEqual(wire("ZRANGE", "rising", "[b", "(d", "BYLEX"), [b"b", b"c"])
+        self.assertEqual(wire("ZREMRANGEBYLEX", "rising", "(c", "+"), 1)
+        wire("ZADD", "mixed", 1, "a", 2, "b", 3, "m", 4, "c", 5, "n")
+        self.assertEqual(wire("ZREMRANGEBYLEX", "mixed", "[k", "+"), 2)
+        self.assertEqual(wire("ZRANGE", "mixed", 0, -1), [b"a", b"b", b"c"])
+
     def test_each_key_needs_what_the_table_says(self) -> None:
         cluster = self.start("--nodes", "3", "--durability", "memory")
         grants = ["--grant", "read:{t}r", "--grant", "write:{t}w", "--grant", "read,write:{t}b"]
@@ -282,6 +309,10 @@ class Neighbours(Base):
         wire = cluster.connect(2, token)
         allowed = ["LLEN r", "RPUSH w 1", "RPUSH b 1", "LMOVE b w LEFT LEFT", "COPY r w", "SUNIONSTORE w r b"]
         refused = ["LLEN w", "RPUSH r 1", "LPOP w", "BLPOP w 1", "LMOVE w b LEFT LEFT", "COPY w b", "SUNION r w"]
+        allowed += ["SORT_RO r", "SORT r STORE w", "PFCOUNT r", "GEORADIUS r 0 0 1 m STORE w", "SORT b BY {t}r*"]
+        refused += ["SORT r STORE r", "SORT b GET {t}w*", "SORT_RO b BY {t}w*", "PFMERGE b w", "PFADD r 1", "GEOPOS w"]
+        refused += ["GEORADIUS r 0 0 1 m STORE r", "GEOSEARCHSTORE b w FROMMEMBER m BYRADIUS 1 m", "MSETEX 2 w 1 r 1"]
+        wire("RPUSH", "{t}b", 1, 2)
         for text in allowed + refused + ["SUNIONSTORE b w", "HINCRBY w f 1", "XREAD STREAMS w 0", "MOVE w 1"]:
             command = [f"{{t}}{word}" if word in "rwb" else word for word in text.split()]
             for reply in (wire(*command), wire("EVAL", "return redis.call(unpack(ARGV))", 1, "{t}b", *command)):

@@ -218,6 +218,8 @@ class Generator:
                 ["XGROUP", "DESTROY", key, group],
             ),
             ["XACK", key, group, *ids],
+            # Valkey finds nothing for `+` if the newest entry was deleted.
+            self.pick(["XADD", f"{TAG}log", f"{self.last}-*", *fields], ["XREAD", "STREAMS", f"{TAG}log", "+"]),
             ["XPENDING", key, group, *self.pick([], [first, last, self.count(), *self.some([consumer])])],
             ["XCLAIM", key, group, consumer, self.often(0, 10**9, "x"), *ids, *claiming],
             ["XAUTOCLAIM", key, group, consumer, 0, first, *self.some(["COUNT", self.count()], ["JUSTID"])],
@@ -249,6 +251,68 @@ class Generator:
         )
         return command
 
+    def on_counter(self) -> Command:
+        """The bytes of a HyperLogLog may differ, so no string command meets one."""
+        key, other, third = (self.often(f"{TAG}hll{self.pick(1, 2, 3, 4)}", self.key("hash")) for _ in range(3))
+        elements = [f"e{self.random.randrange(10**5)}" for _ in range(self.often(self.pick(0, 1, 1, 1, 40), 1500))]
+        command: Command = self.pick(
+            *[["PFADD", key, *elements]] * 3,
+            *[["PFCOUNT", key, *self.some([other], [third])]] * 2,
+            ["PFMERGE", key, *self.some([other], [third])],
+            self.pick(["DEL", key], ["EXPIREAT", key, 4 * 10**9], ["EXPIRETIME", key]),
+        )
+        return command
+
+    def place(self) -> list[Word]:
+        east, north = self.pick((13.4, 52.5), (13.4, 52.5), (179.9, -20), (-179.9, -20), (0, 0))
+        spread = self.pick(0.001, 0.09)
+        near = [east + self.random.uniform(-spread, spread), north + self.random.uniform(-spread, spread)]
+        return [self.often(near[0], 181, "x"), self.often(near[1], -86)]
+
+    def on_places(self) -> Command:
+        key, other = (self.often(f"{TAG}geo{self.pick(1, 1, 2)}", self.key("list")) for _ in range(2))
+        member, second = (f"p{self.random.randrange(self.pick(3, 200))}" for _ in range(2))
+        unit = self.often(self.pick("m", "km", "KM", "mi", "ft"), "yd")
+        radius, width = (self.often(self.pick(0, 1, 8, 100, 900), -1, "x") for _ in range(2))
+        # Without an order, or with ANY, the choice is the server's.
+        order = [self.pick("ASC", "DESC"), *self.some(["COUNT", self.count()], ["COUNT", ALL, "ANY"])[:3]]
+        order = order[:1] if order.count("COUNT") > 1 else order
+        details = self.some(["WITHDIST"], ["WITHHASH"], ["WITHCOORD"])
+        centre = self.pick(["FROMMEMBER", member], ["FROMLONLAT", *self.place()])
+        area = self.pick(["BYRADIUS", radius, unit], ["BYBOX", width, radius, unit])
+        ending = self.pick(details, details, ["STORE", other], self.often(["STORE", other], ["STORE", other, *details]))
+        places = [word for _ in range(self.pick(1, 1, 3)) for word in (*self.place(), f"p{self.random.randrange(200)}")]
+        command: Command = self.pick(
+            *[["GEOADD", key, *self.some(["NX"], ["XX"], ["CH"]), *self.place(), member, *places]] * 4,
+            ["GEODIST", key, member, second, *self.some([unit])],
+            [self.pick("GEOPOS", "GEOHASH"), key, member, second],
+            *[["GEOSEARCH", key, *centre, *area, *order, *details]] * 2,
+            ["GEOSEARCHSTORE", f"{TAG}near", key, *centre, *area, *order, *self.some(["STOREDIST"])],
+            ["ZRANGE", f"{TAG}near", 0, -1],
+            [self.pick("GEORADIUS", "GEORADIUS_RO"), key, *self.place(), radius, unit, *order, *ending],
+            [self.pick("GEORADIUSBYMEMBER", "GEORADIUSBYMEMBER_RO"), key, member, radius, unit, *order, *ending],
+        )
+        return command
+
+    def on_sorting(self) -> Command:
+        kind, number = self.pick("list", "set", "zset"), self.random.randrange(12)
+        key, weight = self.often(f"{TAG}numbers-{kind}", self.key(kind)), self.often(self.random.randrange(5), "x")
+        # The order of equal texts, and of a set that is not sorted, is the server's.
+        by = self.pick([], ["ALPHA"], ["BY", f"{TAG}w*"], ["BY", f"{TAG}h*->f"], ["BY", f"{TAG}none*"])
+        by = self.pick(by, by, ["BY", "nosort"]) if key in (f"{TAG}numbers-list", f"{TAG}numbers-zset") else by
+        gets = self.some(["GET", "#"], ["GET", f"{TAG}w*"], ["GET", f"{TAG}h*->f"], ["GET", "constant"])
+        options = self.some(["DESC"], ["LIMIT", self.index(), self.index()], ["STORE", f"{TAG}sorted"])
+        adding = {"list": ["RPUSH", key], "set": ["SADD", key], "zset": ["ZADD", key, self.random.randrange(4)]}[kind]
+        timing = self.some(["NX"], ["XX"], ["EXAT", self.often(4 * 10**9, 0, "x")], ["KEEPTTL"])
+        command: Command = self.pick(
+            [*adding, self.pick(number, number, -number, number / 4)],
+            ["MSETEX", self.often(2, 0, 1, 9, "x"), f"{TAG}w{number}", weight, f"{TAG}w{number // 2}", 1, *timing],
+            self.pick(["HSET", f"{TAG}h{number}", "f", weight], ["EXPIRETIME", f"{TAG}w{number}"]),
+            *[[self.pick("SORT", "SORT", "SORT_RO"), key, *by, *gets, *options]] * 3,
+            ["LRANGE", f"{TAG}sorted", 0, -1],
+        )
+        return command
+
     def general(self) -> Command:
         """A command that takes a key of any type, or needs a string."""
         kind = self.pick(*TYPES)
@@ -271,7 +335,7 @@ class Generator:
 
     def data(self) -> Command:
         kinds = (self.on_hash, self.on_set, self.on_list, *[self.on_zset, self.on_stream] * 2, self.on_string)
-        command: Command = self.pick(*kinds, self.general)()
+        command: Command = self.pick(*kinds, self.on_counter, self.on_places, self.on_sorting, self.general)()
         return command
 
     def inner(self) -> Command:
@@ -392,7 +456,40 @@ class Differential(unittest.TestCase):
 
     def test_standalone(self) -> None:
         succeeded = self.check(15_000, "--cores", "2")
-        self.assertGreater(len(succeeded), 125, sorted(map(str, succeeded)))
+        self.assertGreater(len(succeeded), 140, sorted(map(str, succeeded)))
+
+    def test_arguments_at_the_ends_of_64_bits(self) -> None:
+        cluster, valkey = Cluster("--shards", "1", "--durability", "memory"), Valkey()
+        self.addCleanup(cluster.stop)
+        self.addCleanup(valkey.stop)
+        ours, theirs = cluster.connect(), valkey.connect()
+        filling = ["FLUSHALL", "RPUSH l a b a", "XADD x 5-5 a 1", "XGROUP CREATE x g 0", "SET s 10", "ZADD z 1 a"]
+        lines = [
+            *("LREM l N a", "LPOS l a RANK N", "LPOS l a COUNT N", "LRANGE l N N", "LPOP l N", "SRANDMEMBER none N"),
+            *("HRANDFIELD none N WITHVALUES", "ZRANDMEMBER none N", "ZRANDMEMBER none N WITHSCORES", "ZPOPMIN z N"),
+            *("XREAD BLOCK N STREAMS x 0", "XAUTOCLAIM x g c 0 0 COUNT N", "WAIT 0 N", "EXPIRE s N", "INCRBY s N"),
+            *("GETRANGE s N N", "BITCOUNT s 0 N", "ZRANGE z 0 N", "SORT l ALPHA LIMIT 0 N", "MSETEX 1 s 1 PX N"),
+        ]
+        for line, number in itertools.product(lines, (2**63 - 1, -(2**63), 1 - 2**63, 2**62, 2**63)):
+            batch: Any = [[number if word == "N" else word for word in text.split()] for text in (*filling, line)]
+            self.assertEqual(ours.pipeline(batch)[-1], theirs.pipeline(batch)[-1], batch[-1])
+
+    def test_a_hyperloglog_goes_on_counting_on_the_other_server(self) -> None:
+        cluster, valkey = Cluster("--shards", "1", "--durability", "memory"), Valkey()
+        self.addCleanup(cluster.stop)
+        self.addCleanup(valkey.stop)
+        wires, added = [cluster.connect(), valkey.connect()], 0
+        for count in (0, 1, 30, 300, 1, 3000, 1, 1, 20_000):
+            wires.reverse()
+            wires[0]("PFADD", "visits", *range(added, added + count))
+            added += count
+            estimate = wires[0]("PFCOUNT", "visits")
+            wires[1]("SET", "visits", wires[0]("GET", "visits"))
+            self.assertEqual(wires[1]("PFCOUNT", "visits"), estimate)
+            self.assertAlmostEqual(estimate, added, delta=added / 40)
+        for damaged in (b"HYLL", b"HYLL\1" + bytes(10) + b"\x80\x7f", b"HYLL\1" + bytes(10) + b"\x80\x7f\xff\0"):
+            commands: Any = [["SET", "visits", damaged], ["PFCOUNT", "visits"], ["PFMERGE", "visits"]]
+            self.assertEqual(wires[0].pipeline(commands), wires[1].pipeline(commands))
 
     def test_replicated(self) -> None:
         self.check(2_000, "--nodes", "3")

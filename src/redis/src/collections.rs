@@ -11,7 +11,9 @@ mod algebra;
 pub(crate) mod bits;
 pub(crate) mod dump;
 pub(crate) mod fiber;
+pub(crate) mod geo;
 pub(crate) mod hash;
+pub(crate) mod hyperloglog;
 pub(crate) mod keys;
 pub(crate) mod list;
 pub(crate) mod load;
@@ -19,6 +21,7 @@ mod members;
 pub(crate) mod pace;
 mod pile;
 pub(crate) mod set;
+pub(crate) mod sort;
 pub(crate) mod span;
 pub(crate) mod stream;
 pub(crate) mod waiting;
@@ -434,6 +437,14 @@ fn ranged(ranks: Range<u64>, is_backwards: bool, shape: Shape) -> Outcome {
 fn at_least(least: u64, argument: &[u8], error: &'static str) -> Result<u64, Error> {
     let number = parse_i64(argument).and_then(|number| u64::try_from(number).ok());
     number.filter(|number| *number >= least).ok_or(Error::new(error))
+}
+
+/// An integer whose negation is one too.
+fn negatable(argument: &[u8]) -> Result<i64, Error> {
+    let number = Some(integer(argument)?).filter(|number| *number != i64::MIN);
+    number.ok_or(Error::new(
+        "ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807",
+    ))
 }
 
 /// The count of a pop.

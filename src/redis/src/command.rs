@@ -15,6 +15,7 @@ pub(crate) use self::spec::{Flags, Kind, Price, Spec};
 pub(crate) use self::table::Command;
 use self::table::SPECS;
 use crate::collections::Access;
+use crate::collections::stream::read::Reading;
 use crate::parser::{Args, OwnedArgs};
 use crate::value::{Error, PAGE, shown};
 use crate::word::database;
@@ -55,13 +56,7 @@ const UNSUPPORTED: &[(&str, &str)] = &[
         "expiry times of hash fields",
         "hexpire hexpireat hexpiretime hgetdel hgetex hpersist hpexpire hpexpireat hpexpiretime hpttl hsetex httl",
     ),
-    ("sorted copies", "sort sort_ro"),
-    (
-        "geospatial indexes",
-        "geoadd geodist geohash geopos georadius georadius_ro georadiusbymember georadiusbymember_ro geosearch geosearchstore",
-    ),
     ("modules", "module"),
-    ("HyperLogLogs", "pfadd pfcount pfmerge"),
     ("functions", "fcall fcall_ro function"),
 ];
 
@@ -91,6 +86,12 @@ impl Command {
     /// Whether a script that only reads is denied it.
     pub(crate) fn has_effects(self) -> bool {
         self.spec().kind == Kind::Write || self.has(Flags::FLUSHES) || self.publishes()
+    }
+
+    /// Whether a leader of format 6 does not understand it with these arguments.
+    pub(crate) fn needs_format_7(self, args: Args<'_>) -> bool {
+        let wants_last = |reading: Reading<'_>| args.from(reading.keys.end).any(|id| id == b"+");
+        self.has(Flags::FORMAT_7) || (self == Self::Xread && Reading::new(args).is_ok_and(wants_last))
     }
 
     /// The command of this name, in any case.

@@ -16,6 +16,7 @@
     reason = "`shard` and `shared`, or `expire` and `expiry`, are distinct terms"
 )]
 
+mod about;
 mod board;
 mod collections;
 mod command;
@@ -37,6 +38,7 @@ mod value;
 mod word;
 
 pub use board::Board;
+pub use collections::hyperloglog::is_same_hyperloglog;
 pub use command::written_keys;
 pub use config::{Config, Node};
 pub use gateway::{

@@ -219,9 +219,31 @@ impl Each {
             Command::Mset | Command::MsetNx if args.len().is_multiple_of(2) => Err(Error::arity(command.spec().name)),
             Command::Mset => Ok(Self::puts(1, args.len() / 2, Expiry::Never, None)),
             Command::MsetNx => Ok(Self::puts(1, args.len() / 2, Expiry::Never, Some(Test::Absent))),
+            Command::MsetEx => Self::expiring_puts(args, cx),
             _ => return None,
         };
         Some(each.and_then(|each| each.checked(args, cx)))
+    }
+
+    /// `MSETEX`.
+    fn expiring_puts(args: Args<'_>, cx: Context) -> Result<Self, Error> {
+        let len = integer(args.at(1))
+            .ok()
+            .and_then(|len| i32::try_from(len).ok())
+            .filter(|len| *len > 0);
+        let len = len
+            .ok_or(Error::new("ERR invalid numkeys value or out of range"))?
+            .unsigned_abs() as usize;
+        if 2 + 2 * len > args.len() {
+            return Err(Error::SYNTAX);
+        }
+        let options = Options::parse(Command::MsetEx, args.from(2 + 2 * len), cx)?;
+        let condition = match options.condition {
+            Test::Absent => Test::Absent,
+            Test::Present => Test::Present,
+            _ => Test::Always,
+        };
+        Ok(Self::puts(2, len, options.expiry.unwrap_or_default(), Some(condition)))
     }
 
     const fn puts(first: usize, len: usize, expiry: Expiry, condition: Option<Test<'static>>) -> Self {
@@ -304,7 +326,7 @@ fn single(command: Command, args: Args<'_>, cx: Context) -> Result<(Step<'_>, Sh
         Command::ExpireTime => ttl(EXAT),
         Command::PexpireTime => ttl(PXAT),
         Command::Set => {
-            let options = Options::parse(command, args, cx)?;
+            let options = Options::parse(command, args.from(3), cx)?;
             let put = cx
                 .put(key, args.at(2), options.expiry.unwrap_or_default())?
                 .when(options.condition);
@@ -320,7 +342,7 @@ fn single(command: Command, args: Args<'_>, cx: Context) -> Result<(Step<'_>, Sh
         Command::GetSet => (cx.put(key, args.at(2), Expiry::Never)?.returning_value(), Shape::Value),
         Command::GetEx => {
             let only = ExpireIf::Always;
-            let action = match Options::parse(command, args, cx)?.expiry {
+            let action = match Options::parse(command, args.from(2), cx)?.expiry {
                 None => Action::Get,
                 Some(expiry @ Expiry::Never) => Action::Expire {
                     expiry,
@@ -402,7 +424,7 @@ fn expire_if(args: Args<'_>) -> Result<ExpireIf, Error> {
     }
 }
 
-/// The options of `SET` and `GETEX`.
+/// The options of `SET`, `MSETEX` and `GETEX`.
 #[derive(Debug, Default)]
 struct Options<'a> {
     condition: Test<'a>,
@@ -411,19 +433,18 @@ struct Options<'a> {
 }
 
 impl<'a> Options<'a> {
-    fn parse(command: Command, args: Args<'a>, cx: Context) -> Result<Self, Error> {
-        let is_set = command == Command::Set;
+    fn parse(command: Command, mut rest: impl Iterator<Item = &'a [u8]>, cx: Context) -> Result<Self, Error> {
+        let (is_set, is_single) = (command != Command::GetEx, command == Command::Set);
         let (mut options, mut time) = (Self::default(), None);
-        let mut rest = args.from(if is_set { 3 } else { 2 });
         // An option may be repeated, but not combined with another of its kind.
         while let Some(option) = rest.next() {
             match (Word::new(option).as_str(), options.condition) {
                 ("nx", Test::Always | Test::Absent) if is_set => options.condition = Test::Absent,
                 ("xx", Test::Always | Test::Present) if is_set => options.condition = Test::Present,
-                ("ifeq", Test::Always) if is_set => {
+                ("ifeq", Test::Always) if is_single => {
                     options.condition = Test::Value(Relation::Equal, cx.value(rest.next().ok_or(Error::SYNTAX)?)?);
                 }
-                ("get", _) if is_set => options.returns_value = true,
+                ("get", _) if is_single => options.returns_value = true,
                 ("keepttl", _) if is_set && time.is_none() => options.expiry = Some(Expiry::Keep),
                 ("persist", _) if !is_set && time.is_none() => options.expiry = Some(Expiry::Never),
                 (word, _) => {

@@ -29,6 +29,17 @@ pub(crate) fn integer(argument: &[u8]) -> Result<i64, Error> {
     parse_i64(argument).ok_or(Error::NOT_AN_INTEGER)
 }
 
+/// Reads a timeout in milliseconds. As in Redis, its end must be a time in 64 bits.
+pub(crate) fn timeout_ms(argument: &[u8]) -> Result<u64, Error> {
+    /// The year 2248, which stands for the present.
+    const LATEST_START_MS: i64 = 1 << 43;
+    match parse_i64(argument).ok_or(Error::new("ERR timeout is not an integer or out of range"))? {
+        ..0 => Err(Error::new("ERR timeout is negative")),
+        ms if ms > i64::MAX - LATEST_START_MS => Err(Error::new("ERR timeout is out of range")),
+        ms => Ok(ms.cast_unsigned()),
+    }
+}
+
 pub(crate) fn database(argument: &[u8]) -> Result<u8, Error> {
     let database = u8::try_from(integer(argument)?).ok();
     database

@@ -520,3 +520,22 @@ fn a_node_that_missed_a_split_covers_the_new_shard() {
     assert_eq!(scan(4), "-ERR invalid cursor\r\n");
     assert_eq!(on_a_node_that_missed_a_split("DBSIZE\n"), ":4\r\n");
 }
+
+#[test]
+fn a_command_of_format_7_is_refused_until_the_cluster_has_that() {
+    for is_upgraded in [false, true] {
+        let inputs = [
+            "PFADD a b\n",
+            "SORT_RO a\n",
+            "XREAD STREAMS a +\n",
+            "MULTI\nGEOPOS a b\nEXEC\n",
+        ];
+        let mut core = Core::new(0, &inputs);
+        core.moment.leaders = Leaders::RunJobs;
+        core.gateway.set_upgraded(is_upgraded);
+        assert_eq!(core.turn().len(), if is_upgraded { inputs.len() } else { 0 });
+        for output in &core.outputs {
+            assert_eq!(output.contains("finish the upgrade first"), !is_upgraded, "{output}");
+        }
+    }
+}

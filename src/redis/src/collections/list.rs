@@ -5,7 +5,8 @@ use std::ops::Range;
 use generation_proto::collection::Kind::List;
 
 use super::{
-    Call, End, Outcome, Shape, at_least, count, end_of, indexes, positive, ranged, ranks, reply, span, timeout,
+    Call, End, Outcome, Shape, at_least, count, end_of, indexes, negatable, positive, ranged, ranks, reply, span,
+    timeout,
 };
 use crate::value::{Error, Value};
 use crate::word::{Word, integer};
@@ -202,7 +203,7 @@ pub(crate) fn insert(call: &mut Call<'_>) -> Outcome {
 }
 
 pub(crate) fn remove(call: &mut Call<'_>) -> Outcome {
-    let wanted = integer(call.args.at(2))?;
+    let wanted = negatable(call.args.at(2))?;
     let most = if wanted == 0 { u64::MAX } else { wanted.unsigned_abs() };
     let (mut unseen, mut removed) = (0..call.count(0, List)?, 0);
     while removed < most && !unseen.is_empty() {
@@ -235,7 +236,7 @@ pub(crate) fn position(call: &mut Call<'_>) -> Outcome {
                      the end of the list",
                 ));
             }
-            "rank" => rank = integer(value)?,
+            "rank" => rank = negatable(value)?,
             "count" => most = Some(at_least(0, value, "ERR COUNT can't be negative")?),
             "maxlen" => within = at_least(0, value, "ERR MAXLEN can't be negative")?,
             _ => return Err(Error::SYNTAX),

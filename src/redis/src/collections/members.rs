@@ -7,7 +7,7 @@ use generation_proto::collection::{POSITION_LEN, score_of};
 use generation_proto::glob::Glob;
 use siphasher::sip::SipHasher13;
 
-use super::{Call, Element, Outcome, reply};
+use super::{Call, Element, Outcome, negatable, reply};
 use crate::rows::check_room;
 use crate::scan::{INVALID_CURSOR, matches};
 use crate::value::{Error, Value};
@@ -114,10 +114,12 @@ pub(super) fn scan(call: &mut Call<'_>, cursor: u64, mut scanned: Scanned) -> Ou
 
 /// The count of `HRANDFIELD` or `ZRANDMEMBER`, if it has one, and whether it has the option that may follow.
 pub(super) fn draw_options(call: &Call<'_>, option: &str) -> Result<(Option<i64>, bool), Error> {
-    let count = call.args.get(2).map(integer).transpose()?;
+    let count = call.args.get(2).map(negatable).transpose()?;
     match call.args.len() {
         ..=3 => Ok((count, false)),
-        4 if call.word(3).as_str() == option => Ok((count, true)),
+        4 if call.word(3).as_str() != option => Err(Error::SYNTAX),
+        4 if count.is_some_and(|count| count.abs() > i64::MAX / 2) => Err(Error::new("ERR value is out of range")),
+        4 => Ok((count, true)),
         _ => Err(Error::SYNTAX),
     }
 }

@@ -113,6 +113,23 @@ impl Call<'_> {
         (1..count).step_by(WINDOW).rev().try_for_each(|key| self.open(key))
     }
 
+    /// Opens up to [`WINDOW`] keys of the selected database for reading, at the positions from 1 on, instead of the command's own.
+    pub(super) fn open_others(&mut self, keys: Vec<Vec<u8>>) -> Result<(), Error> {
+        let Keys::Lent(_, all) = self.keys else {
+            return Err(LONG);
+        };
+        let mut opened = window(&all[..1], 0);
+        opened.extend(keys.into_iter().map(|key| (self.setting.database, key, Access::Read)));
+        self.skipped = 0;
+        self.pause(Some(opened))
+    }
+
+    /// Undoes [`Call::open_others`].
+    pub(super) fn open_own(&mut self) -> Result<(), Error> {
+        let Keys::Lent(_, all) = self.keys else { return Ok(()) };
+        self.pause(Some(window(all, 0)))
+    }
+
     /// The position of an open key in the keyspace.
     #[inline]
     pub(super) fn place(&self, key: usize) -> usize {

@@ -4,9 +4,9 @@ use generation_proto::collection::Kind::Set;
 
 use super::algebra::Combination;
 use super::members::{self, Scanned, member_of, name_of};
-use super::{Call, Operation, Outcome, Shape, at_least, count, positive, ranged, reply, span};
+use super::{Call, Operation, Outcome, Shape, at_least, count, negatable, positive, ranged, reply, span};
 use crate::value::{Error, Value};
-use crate::word::{Word, integer};
+use crate::word::Word;
 
 fn has(call: &Call<'_>, key: usize, member: &[u8]) -> bool {
     call.search(key, &name_of(&[], member)).1.is_some()
@@ -109,7 +109,7 @@ pub(crate) fn draw(call: &mut Call<'_>) -> Outcome {
     if call.args.len() > 3 {
         return Err(Error::SYNTAX);
     }
-    let wanted = call.args.get(2).map(integer).transpose()?;
+    let wanted = call.args.get(2).map(negatable).transpose()?;
     let len = call.count(0, Set)?;
     members::draw(call, len, (wanted, false), |(name, _)| (member_of(name), Value::Nil))
 }

@@ -17,7 +17,7 @@ use crate::number::{format_f64, parse_f64};
 use crate::value::{Error, Value};
 
 /// The number of members.
-fn len_of(call: &Call<'_>, key: usize) -> Result<u64, Error> {
+pub(super) fn len_of(call: &Call<'_>, key: usize) -> Result<u64, Error> {
     Ok(call.count(key, SortedSet)? / 2)
 }
 
@@ -30,8 +30,13 @@ fn indexed(value: &[u8]) -> f64 {
     value.try_into().map_or(0.0, score_of)
 }
 
-fn score(call: &Call<'_>, key: usize, member: &[u8]) -> Option<f64> {
+pub(super) fn score(call: &Call<'_>, key: usize, member: &[u8]) -> Option<f64> {
     call.search(key, &name_of(&[BY_MEMBER], member)).1.map(indexed)
+}
+
+/// How many members have a lower score.
+pub(super) fn rank_of_score(call: &Call<'_>, key: usize, score: f64) -> u64 {
+    call.search(key, &ranked_name(sortable(score), &[])).0
 }
 
 /// Gives a member of the first key the score that `decide` makes of its present one, if any. Returns both.

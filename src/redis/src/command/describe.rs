@@ -62,8 +62,10 @@ fn words(words: &[(bool, &'static str)]) -> Value<'static> {
 fn information(command: Command) -> Value<'static> {
     let spec = command.spec();
     let (first, last, step) = match spec.keys {
-        Keys::None | Keys::Counted | Keys::CountedFirst | Keys::Streams => (0, 0, 0),
-        Keys::First | Keys::FirstTwice | Keys::FirstAndCounted => (1, 1, 1),
+        Keys::None | Keys::Counted | Keys::CountedFirst | Keys::CountedPairs | Keys::Streams => (0, 0, 0),
+        Keys::First | Keys::FirstTwice | Keys::FirstAndCounted | Keys::FirstAndSorted | Keys::FirstAndNearby => {
+            (1, 1, 1)
+        }
         Keys::Second => (2, 2, 1),
         Keys::FromSecond => (2, -1, 1),
         Keys::AllButLast => (1, -2, 1),
@@ -142,6 +144,13 @@ fn key_specifications(spec: &Spec, (first, last, step): (i64, i64, i64)) -> Vec<
         Keys::CountedFirst => vec![(index(1), counted(1))],
         Keys::FirstAndCounted => vec![one(1), (index(2), counted(1))],
         Keys::Streams => vec![(keyword("STREAMS", 1), range(-1, 1, 2))],
+        Keys::CountedPairs => vec![(index(1), counted(2))],
+        Keys::FirstAndSorted => vec![one(1), (typed("unknown", &[]), typed("unknown", &[]))],
+        Keys::FirstAndNearby => vec![
+            one(1),
+            (keyword("STORE", 5), range(0, 1, 0)),
+            (keyword("STOREDIST", 5), range(0, 1, 0)),
+        ],
         Keys::Two => vec![one(1), one(2)],
         _ if first == last => vec![one(first)],
         _ if spec.permission.of_key(true) == spec.permission.of_key(false) => {
@@ -175,7 +184,11 @@ fn argument(argument: Argument) -> Value<'static> {
     if argument.is_optional || argument.is_repeated {
         fields.push((
             "flags",
-            words(&[(argument.is_optional, "optional"), (argument.is_repeated, "multiple")]),
+            words(&[
+                (argument.is_optional, "optional"),
+                (argument.is_repeated, "multiple"),
+                (argument.repeats_token, "multiple_token"),
+            ]),
         ));
     }
     if !argument.parts.is_empty() {

@@ -3,7 +3,7 @@
 //! Not here: which keys a command has changed, and who is told.
 
 use crate::parser::Args;
-use crate::word::Word;
+use crate::word::{Word, integer};
 
 /// Follows the removal of a key, also with its last element.
 pub(super) const DELETED: Event = generic("del").when(When::Absent);
@@ -149,6 +149,11 @@ fn expiry_from(args: Args<'_>, mut at: usize) -> Option<&'static str> {
 
 pub(super) fn expiry_of_set(args: Args<'_>) -> Option<&'static str> {
     expiry_from(args, 3)
+}
+
+pub(super) fn expiry_of_pairs(args: Args<'_>) -> Option<&'static str> {
+    let pairs = usize::try_from(integer(args.at(1)).ok()?).ok()?;
+    expiry_from(args, pairs.saturating_mul(2).saturating_add(2))
 }
 
 pub(super) fn expiry_of_get(args: Args<'_>) -> Option<&'static str> {

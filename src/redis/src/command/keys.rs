@@ -2,8 +2,9 @@
 
 use std::ops::Range;
 
-use crate::collections::Access;
+use crate::collections::geo::search;
 use crate::collections::stream::read::Reading;
+use crate::collections::{Access, sort};
 use crate::parser::Args;
 use crate::word::integer;
 
@@ -17,6 +18,8 @@ pub(super) enum Permission {
     Update,
     /// To write the first, and read the others.
     Store,
+    /// To read and write the first, and read the others.
+    Merge,
     /// To read the first, and write the second.
     Copy,
     /// To read and write the first, and write the second.
@@ -29,7 +32,7 @@ pub(super) enum Permission {
 impl Permission {
     pub(super) const fn of_key(self, is_first: bool) -> Access {
         match (self, is_first) {
-            (Self::Read | Self::Server, _) | (Self::Store, false) | (Self::Copy, true) => Access::Read,
+            (Self::Read | Self::Server, _) | (Self::Store | Self::Merge, false) | (Self::Copy, true) => Access::Read,
             (Self::Write, _) | (Self::Store, true) | (Self::Copy | Self::Move, false) => Access::Write,
             _ => Access::Update,
         }
@@ -53,6 +56,12 @@ pub(crate) enum Keys {
     CountedFirst,
     /// The first argument, and as many more as the second says.
     FirstAndCounted,
+    /// Their number is the first argument, and each is followed by its value.
+    CountedPairs,
+    /// The first argument, and the one that `SORT` stores in.
+    FirstAndSorted,
+    /// The first argument, and the one that `GEORADIUS` stores in.
+    FirstAndNearby,
     /// The argument after a subcommand.
     Second,
     FromSecond,
@@ -66,7 +75,13 @@ impl Keys {
     pub(super) const fn are_movable(self) -> bool {
         matches!(
             self,
-            Self::Counted | Self::CountedFirst | Self::FirstAndCounted | Self::Streams
+            Self::Counted
+                | Self::CountedFirst
+                | Self::CountedPairs
+                | Self::FirstAndCounted
+                | Self::FirstAndSorted
+                | Self::FirstAndNearby
+                | Self::Streams
         )
     }
 
@@ -77,6 +92,7 @@ impl Keys {
             let count = integer(args.at(at)).ok().and_then(|count| usize::try_from(count).ok());
             at + 1..at + 1 + count.filter(|count| *count < args.len() - at).unwrap_or(0)
         };
+        let first_and = |other: Option<usize>| other.map_or((1..2, 1), |other| (1..other + 1, other - 1));
         let (indexes, step) = match self {
             Self::None => (0..0, 1),
             Self::First | Self::FirstTwice => (1..2, 1),
@@ -85,6 +101,14 @@ impl Keys {
             Self::Pairs => (1..args.len(), 2),
             Self::Counted | Self::FirstAndCounted => (counted(2), 1),
             Self::CountedFirst => (counted(1), 1),
+            Self::CountedPairs => (
+                Some(2..2 + 2 * counted(1).len())
+                    .filter(|pairs| pairs.end <= args.len())
+                    .unwrap_or(0..0),
+                2,
+            ),
+            Self::FirstAndSorted => first_and(sort::destination(args)),
+            Self::FirstAndNearby => first_and(search::destination(args)),
             Self::Second => (2..args.len().min(3), 1),
             Self::FromSecond => (2..args.len(), 1),
             Self::AllButLast => (1..args.len() - 1, 1),

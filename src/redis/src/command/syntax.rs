@@ -18,6 +18,8 @@ pub(crate) struct Argument {
     pub(crate) key: Option<usize>,
     pub(crate) is_optional: bool,
     pub(crate) is_repeated: bool,
+    /// Its token is repeated with it.
+    pub(crate) repeats_token: bool,
     pub(crate) parts: Vec<Self>,
 }
 
@@ -96,7 +98,9 @@ impl Syntax {
             self.word()?
         };
         argument.is_optional = is_optional;
-        argument.is_repeated |= self.take("...");
+        if self.take("...") {
+            (argument.is_repeated, argument.repeats_token) = (true, argument.token.is_some());
+        }
         Some(argument)
     }
 

@@ -13,11 +13,12 @@ use super::keys::{Keys, Permission};
 use super::spec::{Flags, Price, Spec};
 use crate::collections::End::{Back, Front};
 use crate::collections::Operation::{Difference, Intersection, Union};
+use crate::collections::geo::search::{Form, search};
 use crate::collections::stream::{claim, group, info, read};
 use crate::collections::waiting::Blocking::{Move, Pop, PopMany, Streams};
 use crate::collections::zset::combine::{self, Output};
 use crate::collections::zset::range::{self, By};
-use crate::collections::{bits, dump, hash, keys, list, set, stream, zset};
+use crate::collections::{bits, dump, geo, hash, hyperloglog, keys, list, set, sort, stream, zset};
 
 macro_rules! commands {
     ($($group:literal {$(
@@ -89,6 +90,16 @@ commands! {
     Mset "mset" -3 Write Pairs Short [GROWS] .emits(&[strings("set")]);
     /// <$key value>...: Stores several strings if all their keys are absent.
     MsetNx "msetnx" -3 Write Pairs Short [GROWS] .emits(&[strings("set")]);
+    /// #numkeys <$key value>... [NX|XX] [EX #seconds|PX #milliseconds|EXAT #unix-seconds|PXAT #unix-milliseconds|KEEPTTL]: Stores several strings with an expiry.
+    MsetEx "msetex" -4 Write CountedPairs Short [GROWS FORMAT_7] .emits(&[strings("set"), generic("expire").named(events::expiry_of_pairs)]);
+}
+"hyperloglog" {
+    /// $key [element]...: Adds elements to those that are counted.
+    PfAdd "pfadd" -2 Update First Short [GROWS FORMAT_7] .runs(hyperloglog::add) .emits(&[strings("pfadd")]);
+    /// $key...: Estimates how many distinct elements were added to any of the keys.
+    PfCount "pfcount" -2 Read All Long [FORMAT_7] .runs(hyperloglog::estimate);
+    /// $destination [$key]...: Adds the elements of some keys to another.
+    PfMerge "pfmerge" -2 Merge All Long [GROWS FORMAT_7] .runs(hyperloglog::merge) .emits(&[strings("pfadd")]);
 }
 "bitmap" {
     /// $key #offset: Returns a bit.
@@ -148,6 +159,11 @@ commands! {
     Dump "dump" 2 Read First Long [] .runs(dump::dump);
     /// $key #ttl payload [REPLACE] [ABSTTL] [IDLETIME #seconds] [FREQ #frequency]: Stores a value that DUMP has returned.
     Restore "restore" -4 Write First Long [GROWS] .runs(dump::restore) .emits(&[generic("restore").if_present(), DELETED]);
+    /// $key [BY pattern] [LIMIT #offset #count] [GET pattern]... [ASC|DESC] [ALPHA] [STORE $destination]: Sorts a list, a set or a sorted set.
+    Sort "sort" -2 Copy FirstAndSorted Long [GROWS FORMAT_7] .runs(|call| sort::sort(call, true))
+        .emits(&[lists("sortstore").if_present(), DELETED]);
+    /// $key [BY pattern] [LIMIT #offset #count] [GET pattern]... [ASC|DESC] [ALPHA]: Sorts a list, a set or a sorted set, and only reads.
+    SortRo "sort_ro" -2 Read First Long [FORMAT_7] .runs(|call| sort::sort(call, false));
     /// <ENCODING|REFCOUNT> $key: Describes how a value is stored.
     Object "object" -2 Read Second Short [] .runs(keys::object);
     /// #cursor [MATCH pattern] [COUNT #count] [TYPE type]: Returns a page of the database's keys.
@@ -369,6 +385,31 @@ commands! {
     BzmPop "bzmpop" -5 Update Counted Long [TAKES_JOBS] .runs(|call| zset::pop_many(call, true)) .blocks(PopMany(SortedSet))
         .emits(&[sorted("zpopmin").named(events::end_of_pop), DELETED]);
 }
+"geo" {
+    /// $key [NX|XX] [CH] <%longitude %latitude member>...: Adds places.
+    GeoAdd "geoadd" -5 Update First Short [GROWS FORMAT_7] .runs(geo::add) .emits(&[sorted("zadd")]);
+    /// $key member other [M|KM|FT|MI]: Returns the distance between two places.
+    GeoDist "geodist" -4 Read First Short [FORMAT_7] .runs(geo::distance);
+    /// $key [member]...: Returns the geohashes of places.
+    GeoHash "geohash" -2 Read First Short [FORMAT_7] .runs(geo::hashes);
+    /// $key [member]...: Returns the longitudes and latitudes of places.
+    GeoPos "geopos" -2 Read First Short [FORMAT_7] .runs(geo::positions);
+    /// $key <FROMMEMBER member|FROMLONLAT %longitude %latitude> <BYRADIUS %radius <M|KM|FT|MI>|BYBOX %width %height <M|KM|FT|MI>> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT #count [ANY]] [ASC|DESC]: Returns the places in a circle or a box.
+    GeoSearch "geosearch" -7 Read First Long [FORMAT_7] .runs(|call| search(call, Form::Search));
+    /// $destination $source <FROMMEMBER member|FROMLONLAT %longitude %latitude> <BYRADIUS %radius <M|KM|FT|MI>|BYBOX %width %height <M|KM|FT|MI>> [COUNT #count [ANY]] [ASC|DESC] [STOREDIST]: Stores the places in a circle or a box.
+    GeoSearchStore "geosearchstore" -8 Store Two Long [GROWS FORMAT_7] .runs(|call| search(call, Form::Store))
+        .emits(&[sorted("geosearchstore").if_present(), DELETED]);
+    /// $key %longitude %latitude %radius <M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT #count [ANY]] [ASC|DESC] [STORE $destination|STOREDIST $destination]: Returns or stores the places in a circle.
+    GeoRadius "georadius" -6 Copy FirstAndNearby Long [GROWS FORMAT_7] .runs(|call| search(call, Form::AroundPlace(true)))
+        .emits(&[sorted("georadiusstore").if_present(), DELETED]);
+    /// $key %longitude %latitude %radius <M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT #count [ANY]] [ASC|DESC]: Returns the places in a circle.
+    GeoRadiusRo "georadius_ro" -6 Read First Long [FORMAT_7] .runs(|call| search(call, Form::AroundPlace(false)));
+    /// $key member %radius <M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT #count [ANY]] [ASC|DESC] [STORE $destination|STOREDIST $destination]: Returns or stores the places around another.
+    GeoRadiusByMember "georadiusbymember" -5 Copy FirstAndNearby Long [GROWS FORMAT_7] .runs(|call| search(call, Form::AroundMember(true)))
+        .emits(&[sorted("georadiusstore").if_present(), DELETED]);
+    /// $key member %radius <M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT #count [ANY]] [ASC|DESC]: Returns the places around another.
+    GeoRadiusByMemberRo "georadiusbymember_ro" -5 Read First Long [FORMAT_7] .runs(|call| search(call, Form::AroundMember(false)));
+}
 "stream" {
     /// $key [NOMKSTREAM] [<MAXLEN|MINID> [=|~] threshold [LIMIT #count]] id <field value>...: Appends an entry.
     Xadd "xadd" -5 Write First Short [GROWS] .runs(stream::add) .emits(&[streams("xadd"), streams("xtrim").if_noted()]);
@@ -454,7 +495,7 @@ commands! {
     /// <GET parameter...|SET parameter value>: Reads or changes settings.
     Config "config" -2 Server None Long [];
     /// [section]...: Returns figures of the node.
-    Info "info" -1 Server None Long [];
+    Info "info" -1 Server None Long [IN_BLOCKS IN_SCRIPTS];
     /// : Counts the keys of the database.
     DbSize "dbsize" 1 Server None Short [KEYSPACE];
     /// [ASYNC|SYNC]: Deletes all keys of the database.

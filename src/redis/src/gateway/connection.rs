@@ -796,7 +796,9 @@ impl Connection {
             }
             Advance::Done(value) => {
                 self.client.barrier = Barrier::None;
-                self.pipeline.push_reply(&value);
+                if let Some(value) = self.client.transaction.keep_reply(value) {
+                    self.pipeline.push_reply(&value);
+                }
             }
         }
     }

@@ -18,7 +18,7 @@ mod tracking;
 mod transaction;
 
 use generation_proto::placement::Placement;
-use generation_proto::txn::Compare;
+use generation_proto::txn::{Compare, Test};
 
 pub(super) use self::client::Client;
 use super::barrier::Barrier;
@@ -27,9 +27,10 @@ use super::gather::Gather;
 use super::pipeline::{Entry, NO_SLOT, Pipeline};
 use super::queries;
 use super::render::Render;
-use super::shared::{Host, Shared};
+use super::shared::{Host, Leaders, Shared};
 use super::tasks::Task;
 use crate::command::{Command, Flags, Kind, Word, describe, selected};
+use crate::job::NEEDS_UPGRADE;
 use crate::job::program::Unit;
 use crate::job::query::without_keys;
 use crate::parser::Args;
@@ -182,6 +183,10 @@ impl Dispatcher<'_> {
         if (routing.changing != 0 || self.client.awaits_placement_since.is_some()) && self.awaits_placement(command)? {
             return Ok(Progress::Postponed);
         }
+        // Jobs wait while the format is not known.
+        if !self.shared.is_upgraded && self.shared.leaders != Leaders::Unknown && command.needs_format_7(args) {
+            return self.invalid(Error::new(NEEDS_UPGRADE), args);
+        }
         if let Some(block) = self.client.transaction.block_mut()
             && !command.has(Flags::ENDS_BLOCK)
         {
@@ -278,7 +283,11 @@ impl Dispatcher<'_> {
                 let slot = self
                     .common_slot(steps.iter().map(|step| step.key))
                     .ok_or(Error::CROSS_SLOT)?;
-                let compares: Vec<_> = steps.iter().map(|step| Compare { key: step.key, test }).collect();
+                let compares: Vec<_> = steps
+                    .iter()
+                    .filter(|_| test != Test::Always)
+                    .map(|step| Compare { key: step.key, test })
+                    .collect();
                 if let Ok(frame) = self.shared.frames.transaction(database, &compares, &steps, &limits) {
                     return Ok(self.request(frame.into(), Render::Succeeded, slot));
                 }

@@ -8,27 +8,9 @@ use generation_proto::reply::Stat;
 
 use super::discovery::run_id;
 use super::shared::Shared;
-use crate::command::Word;
-use crate::parser::Args;
+pub(super) use crate::about::{REDIS_VERSION, sections};
 use crate::topology::Endpoint;
 use crate::value::Value;
-
-/// The version of Redis whose string commands are served. Libraries choose their commands by it.
-pub(super) const REDIS_VERSION: &str = "7.2.4";
-
-/// The sections of `INFO`.
-const SECTIONS: [&str; 10] = [
-    "Server",
-    "Clients",
-    "Memory",
-    "Persistence",
-    "Stats",
-    "Replication",
-    "CPU",
-    "Commandstats",
-    "Cluster",
-    "Keyspace",
-];
 
 /// A node's counters: its own by name, and the sums over its replicas by `shard.NAME`.
 #[derive(Debug)]
@@ -74,22 +56,6 @@ impl Figures {
 /// What `INFO` and `HELLO` call the kind of server.
 pub(super) const fn mode(is_cluster: bool) -> &'static str {
     if is_cluster { "cluster" } else { "standalone" }
-}
-
-/// The sections that the arguments of `INFO` choose.
-pub(super) fn sections(args: Args<'_>) -> Vec<&'static str> {
-    let is_chosen = |section: &&str| {
-        let is_default = *section != "Commandstats";
-        let names = |name| match Word::new(name).as_str() {
-            "all" | "everything" => true,
-            name => name == "default" && is_default,
-        };
-        (args.len() == 1 && is_default)
-            || args
-                .from(1)
-                .any(|name| names(name) || name.eq_ignore_ascii_case(section.as_bytes()))
-    };
-    SECTIONS.into_iter().filter(is_chosen).collect()
 }
 
 /// `counts` is `None` if a shard did not tell its own.

@@ -14,6 +14,7 @@ use self::keyspace::Walk;
 use super::events::Log;
 use super::program::Asks;
 use super::{Draft, stopped};
+use crate::about;
 use crate::collections::fiber::SpareStack;
 use crate::collections::pace::SLICE_WORK;
 use crate::collections::{Access, load};
@@ -349,6 +350,7 @@ impl Commands for ScriptCalls<'_, '_> {
         let started = match command.spec().kind {
             Kind::Server if command.publishes() => self.calls.publish(command, args, None).map(Some),
             Kind::Server if command.is_keyspace() => self.calls.keyspace(command, args, protocol),
+            Kind::Server if command == Command::Info => Ok(Some(about::for_script(args, self.calls.context.unix_ms))),
             Kind::Server => self.calls.select(args).map(Some),
             _ => self.calls.command(command, args, protocol),
         };

@@ -25,7 +25,7 @@ use crate::value::Protocol;
 const PIECE_WORK: usize = SLICE_WORK * 3 / 2;
 
 /// The groups of commands that have a key of the same name.
-const GROUPS: [&str; 5] = ["hash", "set", "sorted-set", "list", "stream"];
+const GROUPS: [&str; 7] = ["hash", "set", "sorted-set", "list", "stream", "geo", "hyperloglog"];
 
 /// So many elements or arguments of so many bytes.
 #[derive(Debug, Clone, Copy)]
@@ -107,6 +107,12 @@ impl Bench {
             size.count - 1
         )));
         bench.run(&words("setbit string 4000000 1"));
+        bench.run(&words("pfadd hyperloglog a"));
+        let mut places = words("geoadd geo");
+        for text in texts() {
+            [b"1", b"1", &text[..]].into_iter().for_each(|word| places.push(word));
+        }
+        bench.run(&places);
         bench
     }
 
@@ -214,12 +220,13 @@ struct Generator {
 
 impl Generator {
     fn add(&mut self, argument: &Argument, number: usize) {
-        let is_left_out = argument.token.is_some() && self.variant != 1 + argument.name.len() % 2;
+        let is_left_out =
+            argument.token.is_some_and(|token| token != "ALPHA") && self.variant != 1 + argument.name.len() % 2;
         if argument.is_optional && (self.variant == 0 || is_left_out) && !argument.is_repeated {
             return;
         }
         for again in 0..if argument.is_repeated { self.repeats } else { 1 } {
-            if let Some(token) = argument.token.filter(|_| again == 0 || argument.kind == "block") {
+            if let Some(token) = argument.token.filter(|_| again == 0 || argument.repeats_token) {
                 self.args.push(token.as_bytes());
             }
             match argument.kind {
@@ -237,6 +244,7 @@ impl Generator {
         let (is_lexical, is_stream) = (name.windows(3).any(|part| part == b"lex"), self.key == "stream");
         let text = match (argument.kind, argument.name.as_str()) {
             ("key", "destination" | "newkey") => "other",
+            ("key", _) if name.starts_with(b"sort") => "set",
             ("key", _) => self.key,
             (_, "numkeys") => return self.repeats.to_string().into(),
             (_, "min" | "start") if is_lexical || is_stream => "-",
@@ -254,6 +262,7 @@ impl Generator {
             (_, "group" | "consumer") => &argument.name,
             (_, "encoding") => "i64",
             (_, "pattern") => "*x*1",
+            (_, "radius" | "width" | "height") => "1000",
             ("integer" | "double", _) | (_, "offset") => "1",
             _ => return self.size.text(number),
         };
@@ -338,7 +347,7 @@ fn a_value_of_any_type_is_dumped_and_restored_in_slices() {
             args.push(&dumped[start..dumped.len() - 2]);
             args.push(b"replace");
             assert_eq!(bench.run(&args), b"+OK\r\n");
-            assert!(bench.slices > 1 || key == "list", "{key}");
+            assert!(bench.slices > 1 || matches!(key, "list" | "hyperloglog"), "{key}");
             assert!(bench.run(&words("dump other")) == dumped, "{key}");
         }
     }
@@ -358,8 +367,10 @@ fn long_commands_of_a_script_pause_it_and_give_their_whole_reply() {
         ("lrem long 0 a", 38_500),
         ("lpop long 50000", 40_000),
         ("keys k1999?", 10),
-        ("dbsize", 20_006),
+        ("dbsize", 20_008),
         ("zunionstore other 2 set sorted-set", 3_000),
+        ("sort set by k* get # get hash->* limit 0 2000", 4_000),
+        ("geosearch geo fromlonlat 1 1 byradius 1 km withcoord", 3_000),
         ("zinterstore other 2 other set", 3_000),
         ("zremrangebyrank other 1 -2", 2_998),
         ("xpending stream group - + 5000", 2_999),

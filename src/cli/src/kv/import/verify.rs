@@ -176,7 +176,12 @@ impl Verifier {
         for ((entry, read_at), reply) in strings.into_iter().zip(replies) {
             let found = reply.map(|reply| match reply.entry {
                 None => Found::Nothing(reply.meta),
-                Some(here) if here.value == entry.value => Found::Same(reply.meta, here.expires_at_ms),
+                Some(here)
+                    if here.value == entry.value
+                        || generation_redis::is_same_hyperloglog(&here.value, &entry.value) =>
+                {
+                    Found::Same(reply.meta, here.expires_at_ms)
+                }
                 Some(_) => Found::OtherValue,
             });
             self.judge(

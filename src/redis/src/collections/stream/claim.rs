@@ -4,7 +4,7 @@ use generation_proto::collection::stream::{CONSUMER, Group, Id, PENDING, Pending
 
 use super::group::{GroupOf, checked};
 use super::{ID_WORK, LAST_ID, MOST_ENTRIES, entry, find, parse_bound, parse_id, put, shown};
-use crate::collections::{Call, Outcome, at_least, reply};
+use crate::collections::{Call, Outcome, reply};
 use crate::number::parse_i64;
 use crate::rows::Rows;
 use crate::value::{self, Error, Value};
@@ -12,6 +12,9 @@ use crate::word::integer;
 
 /// Pending entries that `XAUTOCLAIM` looks at for each that it is asked for.
 const ATTEMPTS: u64 = 10;
+
+/// The highest count of `XAUTOCLAIM` that Redis takes.
+const MAX_COUNT: i64 = i64::MAX / 16;
 
 fn group_of<'a>(call: &Call<'a>) -> GroupOf<'a> {
     GroupOf {
@@ -208,7 +211,13 @@ pub(crate) fn claim_idle(call: &mut Call<'_>) -> Outcome {
     let (first, mut most, mut at) = (parse_bound(args.at(5), false)?, 100, 6);
     while at < args.len() {
         match (call.word(at).as_str(), args.get(at + 1)) {
-            ("count", Some(value)) => (most, at) = (at_least(1, value, "ERR COUNT must be > 0")?, at + 2),
+            ("count", Some(value)) => {
+                let count = parse_i64(value).filter(|count| (1..=MAX_COUNT).contains(count));
+                (most, at) = (
+                    count.ok_or(Error::new("ERR COUNT must be > 0"))?.cast_unsigned(),
+                    at + 2,
+                );
+            }
             ("justid", _) => (claim.wants_ids, at) = (true, at + 1),
             _ => return Err(Error::SYNTAX),
         }

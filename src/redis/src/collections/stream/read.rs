@@ -8,11 +8,10 @@ use generation_proto::collection::stream::{Group, Id, Pending, Record, entry_nam
 use super::group::{GroupOf, checked};
 use super::{Head, LAST_ID, MOST_ENTRIES, between, entry, find, parse_id, put, shown};
 use crate::collections::{Call, Outcome, reply};
-use crate::number::parse_i64;
 use crate::parser::Args;
 use crate::rows::{Rows, check_room};
 use crate::value::{self, Error, Value};
-use crate::word::{Word, integer};
+use crate::word::{Word, integer, timeout_ms};
 
 /// The bytes of entries that the streams of one reply share.
 const MOST_BYTES: usize = 3 << 20;
@@ -44,11 +43,7 @@ impl<'a> Reading<'a> {
             let more = args.len().saturating_sub(at + 1);
             at += match Word::new(args.get(at).unwrap_or_default()).as_str() {
                 "block" if more > 0 => {
-                    let ms = parse_i64(args.at(at + 1))
-                        .ok_or(Error::new("ERR timeout is not an integer or out of range"))?;
-                    block = Some(Duration::from_millis(
-                        ms.try_into().map_err(|_| Error::new("ERR timeout is negative"))?,
-                    ));
+                    block = Some(Duration::from_millis(timeout_ms(args.at(at + 1))?));
                     2
                 }
                 "count" if more > 0 => {

@@ -25,6 +25,9 @@ const MAX_WATCHES: usize = MAX_TXN_STEPS / 2;
 const MAX_ATOMIC_STEPS: usize = 8_192;
 const STEP_BYTES: usize = 32;
 
+/// `INFO` commands of one block.
+const MAX_INFOS: usize = 16;
+
 const ONE_DATABASE: Error = Error::new("ERR the watched keys must be in one database");
 
 /// One command of a block that is being executed.
@@ -87,6 +90,9 @@ pub(super) struct Block {
     bytes: usize,
     /// A command was refused, so `EXEC` will be.
     is_spoiled: bool,
+    /// The positions of its `INFO` commands, and their replies so far. `EXEC` gets those first.
+    infos: Vec<usize>,
+    figures: Vec<Value<'static>>,
 }
 
 impl Block {
@@ -100,6 +106,11 @@ impl Block {
 
     pub(super) const fn len(&self) -> usize {
         self.commands.len()
+    }
+
+    /// Takes the reply to its next `INFO`.
+    pub(super) fn add_figures(&mut self, reply: Value<'static>) {
+        self.figures.push(reply);
     }
 
     pub(super) fn spoil(&mut self) {
@@ -134,6 +145,13 @@ impl Block {
         if self.arguments > MAX_ARGUMENTS || self.bytes > max_bytes {
             self.spoil();
             return Err(format!("ERR a transaction may have {MAX_ARGUMENTS} arguments and {max_bytes} bytes").into());
+        }
+        if command == Command::Info {
+            if self.infos.len() == MAX_INFOS {
+                self.spoil();
+                return Err(format!("ERR a transaction may have {MAX_INFOS} INFO commands").into());
+            }
+            self.infos.push(self.commands.len());
         }
         self.commands.push(stored);
         Ok(())
@@ -180,8 +198,11 @@ impl Dispatcher<'_> {
         let commands = block.commands.iter();
         let progress = if self.fetches(commands.map(|stored| (stored.command, stored.args.args()))) {
             Progress::Postponed
+        } else if let Some(&at) = block.infos.get(block.figures.len()) {
+            self.server(Command::Info, block.commands[at].args.args())?;
+            Progress::Postponed
         } else {
-            self.run_block(&block.commands, &watches)?
+            self.run_block(&block, &watches)?
         };
         if progress == Progress::Postponed {
             self.client.transaction.restore(block, watches);
@@ -189,10 +210,15 @@ impl Dispatcher<'_> {
         Ok(progress)
     }
 
-    fn run_block(&mut self, commands: &[Stored], watches: &[Watch]) -> Result<Progress, Error> {
+    fn run_block(&mut self, block: &Block, watches: &[Watch]) -> Result<Progress, Error> {
+        let (commands, mut figures) = (&block.commands, block.figures.iter().cloned());
         let slot = self.slot_of_block(commands, watches);
         let (mut database, entries) = (self.client.database, self.pipeline.seqs().end);
-        let parts = commands.iter().map(|stored| self.part(stored, &mut database)).collect();
+        let parts = commands.iter().map(|stored| match stored.command {
+            Command::Info => Part::Reply(figures.next().expect("invariant: each has been answered")),
+            _ => self.part(stored, &mut database),
+        });
+        let parts = parts.collect();
         let progress = self.run_parts(parts, slot, watches)?;
         if progress == Progress::Taken && database != self.client.database {
             let added = self.pipeline.get(entries).map(|entry| &entry.state);

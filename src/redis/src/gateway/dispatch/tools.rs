@@ -10,6 +10,7 @@ use crate::gateway::registry::Topic;
 use crate::gateway::shared::Shared;
 use crate::parser::Args;
 use crate::value::{Error, Protocol, Value};
+use crate::word::timeout_ms;
 
 impl Dispatcher<'_> {
     /// `CLIENT LIST` and `UNBLOCK` reach the connections of the client's identity, or all for an administrator. `CLIENT KILL` needs one.
@@ -44,10 +45,15 @@ impl Dispatcher<'_> {
 
     /// An acknowledged write is on a majority already, and nothing more is ever known of it. So neither command waits.
     pub(super) fn wait(&mut self, command: Command, args: Args<'_>) -> Result<Value<'static>, Error> {
-        let numbers = args.from(1).map(integer).collect::<Result<Vec<_>, _>>()?;
-        if numbers.last().is_some_and(|timeout| *timeout < 0) {
-            return Err(Error::new("ERR timeout is negative"));
+        let numbers = args
+            .from(1)
+            .take(args.len() - 2)
+            .map(integer)
+            .collect::<Result<Vec<_>, _>>()?;
+        if command == Command::WaitAof && numbers[1] < 0 {
+            return Err(Error::new("ERR value is out of range, must be positive"));
         }
+        timeout_ms(args.at(args.len() - 1))?;
         let (further, is_durable) = (self.host.majority() - 1, self.shared.node.is_durable);
         match command {
             Command::Wait => Ok(Value::count(further)),

@@ -31,6 +31,15 @@ impl Transaction {
         self.block.as_mut()
     }
 
+    /// Takes the reply of a task that `EXEC` has started for its block. Without a block, it returns the reply.
+    pub(in crate::gateway) fn keep_reply(&mut self, reply: Value<'static>) -> Option<Value<'static>> {
+        let Some(block) = &mut self.block else {
+            return Some(reply);
+        };
+        block.add_figures(reply);
+        None
+    }
+
     /// Makes `EXEC` refuse the block, if there is one.
     pub(super) fn spoil(&mut self) {
         self.block.iter_mut().for_each(Block::spoil);

@@ -173,6 +173,8 @@ impl Translator {
         let mut flush = None;
         match &name[..] {
             b"" | b"ping" | b"replconf" | b"publish" | b"spublish" | b"script" => {}
+            // It has only stored its count.
+            b"pfcount" => {}
             b"multi" => self.is_in_block = true,
             b"exec" => self.is_in_block = false,
             b"select" => {
@@ -297,6 +299,7 @@ fn repetition(name: &[u8], words: &[&[u8]]) -> Option<(usize, usize)> {
     Some(match name {
         b"del" | b"unlink" => (1, 1),
         b"mset" => (1, 2),
+        b"pfadd" if words.len() > 2 => (2, 1),
         b"sadd" | b"srem" | b"lpush" | b"rpush" | b"lpushx" | b"rpushx" | b"hdel" | b"zrem" | b"xdel" => (2, 1),
         b"hset" | b"hmset" => (2, 2),
         b"xack" => (3, 1),
