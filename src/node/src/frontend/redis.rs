@@ -549,10 +549,6 @@ struct NodeHost<'a, D: Disk> {
 
 impl<D: Disk> Host for NodeHost<'_, D> {
     fn authenticate(&mut self, connection: ConnectionId, token: Option<&str>) -> Result<String, String> {
-        // A client that came after the farewell could publish.
-        if self.cluster.is_stopping && self.peers.by_client.is_empty() {
-            return Err("the node is stopping".to_owned());
-        }
         let socket = self.peers.connections[connection]
             .socket
             .as_ref()
@@ -610,6 +606,10 @@ impl<D: Disk> Host for NodeHost<'_, D> {
     }
 
     fn admit_message(&mut self, connection: ConnectionId, channel: (u8, &[u8]), len: usize) -> Result<bool, String> {
+        // No message may follow the farewell. The command waits until its connection is closed.
+        if self.cluster.is_stopping {
+            return Ok(false);
+        }
         self.service
             .admit_message(self.peers.client(connection), channel, len, self.cluster.now)
     }

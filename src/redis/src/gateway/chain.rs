@@ -40,7 +40,7 @@ pub(super) fn build(pipeline: &mut Pipeline, first: u64, shared: &mut Shared) ->
             (State::HeldJob(unit), _) => {
                 program.add(unit, entry.resends > 0);
                 needs_counts |=
-                    entry.resends < MAX_RECOUNTS && unit.scripts.iter().any(|script| !script.ignores_counts);
+                    entry.resends < MAX_RECOUNTS && unit.scripts.iter().any(|script| !script.ignores_counts());
             }
             (State::Held(request), Class::Write) if entry.size() <= MAX_BYTES => {
                 let Some(body) = transaction_of(request, shared, &mut buffer) else {

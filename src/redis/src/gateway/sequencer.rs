@@ -17,8 +17,8 @@ const CHANGE_WAIT: Duration = Duration::from_millis(500);
 const LABEL_WAIT: Duration = Duration::from_secs(2);
 
 /// The memory of what waits, beyond which nothing does, and that of the events that are due, in bytes.
-const MAX_WAITING_BYTES: usize = 16 << 20;
-const MAX_DUE_BYTES: usize = 48 << 20;
+const MAX_WAITING_BYTES: usize = 8 << 20;
+const MAX_DUE_BYTES: usize = 16 << 20;
 
 /// The memory of a change or an event beside its key.
 const ITEM_BYTES: usize = 128;

@@ -1,6 +1,7 @@
 //! A script's text, with its SHA-1 and the flags of its `#!lua` line.
 
 use std::fmt;
+use std::sync::OnceLock;
 
 use crate::value::{Error, shown};
 
@@ -86,8 +87,7 @@ pub(crate) struct Script {
     /// The length of the `#!lua` line without its line break, which stays so that line numbers hold.
     shebang_len: usize,
     flags: Flags,
-    /// It is known to drop the result of every `PUBLISH`.
-    pub(crate) ignores_counts: bool,
+    ignores_counts: OnceLock<bool>,
 }
 
 impl Script {
@@ -106,7 +106,7 @@ impl Script {
             source: source.to_vec(),
             shebang_len,
             flags,
-            ignores_counts: super::counts::ignores_counts(source),
+            ignores_counts: OnceLock::new(),
         })
     }
 
@@ -117,6 +117,14 @@ impl Script {
 
     pub(crate) fn flags(&self) -> Flags {
         self.flags
+    }
+
+    /// Whether it is known to drop the result of every `PUBLISH`.
+    #[inline]
+    pub(crate) fn ignores_counts(&self) -> bool {
+        *self
+            .ignores_counts
+            .get_or_init(|| super::counts::ignores_counts(&self.source))
     }
 
     /// The Lua code.
