@@ -21,6 +21,9 @@ const TIMEOUT: Duration = Duration::from_millis(500);
 /// For how long a farewell holds while its node is up. A core does not always see that a node has restarted.
 const LIFETIME: Duration = Duration::from_secs(10);
 
+/// For how long a core may see the same restart again, because it learns of it both directly and through core 0.
+const ECHO: Duration = Duration::from_secs(3);
+
 /// The farewell of this core.
 #[derive(Debug, Default)]
 pub(crate) struct Farewell {
@@ -87,6 +90,8 @@ struct Departure {
     missing: BTreeSet<CoreId>,
     /// `None` while the node is down.
     until: Option<Instant>,
+    /// Another process has taken its place.
+    has_restarted: bool,
 }
 
 /// The farewells of other nodes.
@@ -98,6 +103,7 @@ impl Departures {
         let fresh = || Departure {
             missing: (0..cores).collect(),
             until: Some(now + LIFETIME),
+            has_restarted: false,
         };
         let departure = self.0.entry(from.node).or_insert_with(fresh);
         // A core says it once, so this is another process.
@@ -113,9 +119,15 @@ impl Departures {
             return false;
         };
         let is_whole = departure.missing.is_empty();
-        departure.until = (change == Liveness::Up).then(|| now + LIFETIME);
-        if change == Liveness::Restarted {
-            self.0.remove(&node);
+        match (change, departure.has_restarted) {
+            (Liveness::Up, false) => departure.until = Some(now + LIFETIME),
+            (Liveness::Down, false) => departure.until = None,
+            (Liveness::Restarted, false) => (departure.until, departure.has_restarted) = (Some(now + ECHO), true),
+            (Liveness::Up | Liveness::Restarted, true) => {}
+            (Liveness::Down, true) => {
+                self.0.remove(&node);
+                return false;
+            }
         }
         is_whole
     }
@@ -123,5 +135,22 @@ impl Departures {
     pub(super) fn tick(&mut self, is_member: impl Fn(u64) -> bool, now: Instant) {
         self.0
             .retain(|node, departure| departure.until.map_or_else(|| is_member(*node), |until| until > now));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::time::test_origin;
+
+    #[test]
+    fn a_farewell_of_all_cores_excuses_one_process() {
+        use Liveness::{Down, Restarted, Up};
+        let (mut departures, now) = (Departures::default(), test_origin());
+        departures.add(PeerId { node: 3, core: 0 }, 2, now);
+        assert!(!departures.note(3, Down, now));
+        departures.add(PeerId { node: 3, core: 1 }, 2, now);
+        let excused = [Down, Restarted, Restarted, Up, Restarted, Down].map(|change| departures.note(3, change, now));
+        assert_eq!(excused, [true, true, true, true, true, false]);
     }
 }
