@@ -8,6 +8,7 @@ mod client;
 mod cluster;
 mod configure;
 mod handshake;
+mod labels;
 mod modes;
 mod pubsub;
 mod scripts;

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Instant;
 
+use super::labels::{LIBRARY, Role};
 use super::modes::Modes;
 use super::transaction::Transaction;
 use crate::command::Command;
@@ -14,19 +15,6 @@ use crate::gateway::calls::ConnectionId;
 use crate::gateway::clients::Interruption;
 use crate::gateway::subscriber::{Publications, Subscriptions};
 use crate::topology::Port;
-
-/// Places in a client's labels.
-pub(super) const NAME: usize = 0;
-pub(super) const LIBRARY: usize = 1;
-pub(super) const LIBRARY_VERSION: usize = 2;
-
-/// What a node calls itself to a client. Some libraries check it, and only the user name can tell their connections apart.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Role {
-    Master,
-    Replica,
-    Sentinel,
-}
 
 /// See the module.
 #[derive(Debug)]

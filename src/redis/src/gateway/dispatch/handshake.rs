@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::Dispatcher;
-use super::client::{LIBRARY, LIBRARY_VERSION, NAME, Role};
+use super::labels::{LIBRARY, LIBRARY_VERSION, NAME, Role};
 use super::modes::Replies;
 use crate::command::Word;
 use crate::gateway::CROWDED;

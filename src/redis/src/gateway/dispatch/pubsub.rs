@@ -6,7 +6,7 @@
 use generation_proto::glob::Glob;
 use generation_proto::keyspace::databases_in;
 
-use super::client::Role;
+use super::labels::Role;
 use super::{CUT_OFF, Dispatcher, Progress};
 use crate::command::{Command, Word};
 use crate::gateway::coverage::Coverage;

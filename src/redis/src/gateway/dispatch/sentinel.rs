@@ -5,7 +5,7 @@
 
 use std::fmt::Write as _;
 
-use super::client::Role;
+use super::labels::Role;
 use super::{CUT_OFF, Dispatcher, Progress, handshake};
 use crate::command::{Command, Flags, Kind, Word};
 use crate::gateway::discovery::run_id;
