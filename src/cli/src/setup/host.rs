@@ -11,6 +11,9 @@ const DEFAULT_PORT: u16 = 7400;
 /// Distance from a node's port to that of its Redis listener, which is 6379 by default.
 const REDIS_DISTANCE: u16 = DEFAULT_PORT - 6379;
 
+/// Distance from that listener to the Sentinel, which is at 26379 by default.
+const SENTINEL_DISTANCE: u16 = 20_000;
+
 /// `HOST` or `HOST:PORT`, where the host is a name or an IP address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Host {
@@ -32,6 +35,14 @@ impl Host {
     pub(super) fn redis(&self) -> Self {
         let below = self.port.checked_sub(REDIS_DISTANCE).filter(|port| *port >= 1024);
         self.at(below.unwrap_or_else(|| self.port + REDIS_DISTANCE))
+    }
+
+    /// Its Sentinel. The port is above that of its Redis listener, unless there is none so high.
+    pub(super) fn sentinel(&self) -> Self {
+        let redis = self.redis().port;
+        self.at(redis
+            .checked_add(SENTINEL_DISTANCE)
+            .unwrap_or_else(|| redis - SENTINEL_DISTANCE))
     }
 
     /// Where its node listens: on every address, unless the host is a loopback address.

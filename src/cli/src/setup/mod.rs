@@ -72,7 +72,7 @@ pub struct Args {
     /// Listen on IPv6 as well as IPv4, for host names that have IPv6 addresses.
     #[arg(long)]
     ipv6: bool,
-    /// Write no Redis listener. Otherwise it has port 6379, or for another node port one that is as far from it.
+    /// Write no Redis listener and no Sentinel. Otherwise they have ports 6379 and 26379, or for another node port ones as far from it.
     #[arg(long)]
     no_redis: bool,
     /// Use the CA in this directory, and its gossip.keys if it has any, instead of creating them.
@@ -107,6 +107,7 @@ struct Node<'a> {
     config: String,
     /// Where Redis clients reach it, and whether with TLS.
     redis: Option<(Host, bool)>,
+    sentinel: Option<Host>,
     /// The most memory that its process takes, by the number of its cores.
     memory_bounds: Vec<(u16, u64)>,
 }
@@ -173,7 +174,7 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
         let bounds: Vec<_> = bounds.map(|(cores, bytes)| json!({ "cores": cores, "bytes": bytes })).collect();
         json!({
             "id": node.id, "addr": node.host.to_string(), "directory": path(node.directory(&out)), "memory_bounds": bounds,
-            "redis": node.redis_url(""),
+            "redis": node.redis_url(""), "sentinel": node.sentinel.as_ref().map(Host::to_string),
         })
     });
     let written = json!({
@@ -354,8 +355,13 @@ fn plan<'a>(args: &'a Args, record: &mut Record) -> Result<Vec<Node<'a>>, Failur
             sources.set(key, value, &host.to_string())?;
         }
         if record.redis && !args.no_redis {
-            let listen = host.redis().listen(args.ipv6 || record.ipv6);
-            sources.set("redis.listen", &listen.to_string(), &host.to_string())?;
+            for (key, listener) in [
+                ("redis.listen", host.redis()),
+                ("redis.sentinel_listen", host.sentinel()),
+            ] {
+                let listen = listener.listen(args.ipv6 || record.ipv6);
+                sources.set(key, &listen.to_string(), &host.to_string())?;
+            }
         }
         sources.set("cluster.id", &record.id, "--id")?;
         if let Some(zone) = zones.get(place) {
@@ -377,6 +383,7 @@ fn plan<'a>(args: &'a Args, record: &mut Record) -> Result<Vec<Node<'a>>, Failur
                 .redis
                 .listen
                 .map(|listen| (host.at(listen.port()), config.redis.tls)),
+            sentinel: config.redis.sentinel_listen.map(|listen| host.at(listen.port())),
             memory_bounds: memory_bounds(config),
         });
     }
@@ -472,6 +479,10 @@ fn next_steps(out: &Path, nodes: &[Node<'_>], is_addition: bool) -> String {
     let listeners = nodes.iter().filter_map(|node| node.redis.as_ref());
     for port in listeners.map(|(host, _)| host.port).collect::<BTreeSet<_>>() {
         let _ = writeln!(text, "   Open TCP port {port} to Redis clients.");
+    }
+    let sentinels = nodes.iter().filter_map(|node| node.sentinel.as_ref());
+    for port in sentinels.map(|host| host.port).collect::<BTreeSet<_>>() {
+        let _ = writeln!(text, "   Open TCP port {port} to Sentinel clients.");
     }
     text.push('\n');
     let admin = quoted(&out.join("admin/client.toml"));

@@ -68,6 +68,11 @@ fn nodes_listen_for_redis_clients_unless_that_is_declined() {
         config.redis.listen.map(|listen| listen.to_string()).unwrap_or_default()
     });
     assert_eq!(listeners, ["0.0.0.0:6379", "127.0.0.1:6381", "0.0.0.0:6379", "", ""]);
+    let second = Config::load(&site.path("other/node-2/node.toml")).unwrap().redis;
+    assert_eq!(
+        (second.sentinel_listen, second.sentinel_auth),
+        ("127.0.0.1:26381".parse().ok(), true)
+    );
 }
 
 #[test]
