@@ -201,7 +201,8 @@ class Changes(Base):
         """
         for step in steps.strip().replace("\n", "|").split("|"):
             replies = [wire("CLIENT", *step.split()) for wire in wires]
-            self.assertEqual(*(reply[:12] if isinstance(reply, Error) else reply for reply in replies), step)
+            theirs, ours = (reply[:12] if isinstance(reply, Error) else reply for reply in replies)
+            self.assertEqual(theirs, ours, step)
 
 
 class Failures(Base):
