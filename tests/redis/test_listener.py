@@ -125,7 +125,7 @@ class Limits(Base):
     def test_scripts_are_known_on_every_core(self) -> None:
         digest = self.wire("SCRIPT", "LOAD", "return 7")
         self.assertEqual({self.cluster.connect()("EVALSHA", digest, 0) for _ in range(20)}, {7})
-        self.assertRegex(self.wire("EVAL", "while true do end", 0), "^ERR the script was stopped")
+        self.assertRegex(self.wire("EVAL", "while true do end", 0), "^ERR .* stopped .*limits.script_time")
         self.assertEqual(self.wire("SCRIPT", "FLUSH"), "OK")
         self.assertRegex(self.cluster.connect()("EVALSHA", digest, 0), "^NOSCRIPT ")
 

@@ -142,20 +142,25 @@ class Replicated(Base):
 
     def test_a_script_over_any_limit_changes_nothing(self) -> None:
         self.wire("MSET", "{t}a", 10, "{t}long", "x" * 1_000_000)
+        too_long = "pcall(redis.call, 'setrange', '{t}long', 9e6, 'x')"
         for work in (
-            "for i = 1, 200 do redis.call('get', '{t}long') end",
-            "for i = 1, 2000 do redis.call('append', '{t}long', 'x') end",
-            "for i = 1, 20 do redis.call('set', '{t}' .. i, string.rep('x', 1e6)) end",
-            "for i = 1, 17000 do redis.call('set', '{t}' .. i, '') end",
-            "pcall(redis.call, 'setrange', '{t}long', 9e6, 'x')",
+            "for i = 1, 12 do redis.call('set', '{t}' .. i, string.rep('x', 1e6)) end " + too_long,
+            "for i = 1, 9000 do redis.call('set', '{t}' .. i, '') end " + too_long,
+            too_long,
             "pcall(redis.call, 'get', '{t}' .. string.rep('k', 70000))",
-            "local v = redis.call('get', '{t}long') do return {v, v, v, v, v, v, v, v, v, v} end",
-            "while true do end",
+            "local v, t = redis.call('get', '{t}long'), {} for i = 1, 40 do t[i] = v end do return t end",
         ):
             script: Command = ["EVAL", f"redis.call('decr', KEYS[1]) {work}", 1, "{t}a"]
             self.assertRegex(self.wire(*script), STOPPED, work)
             self.assertRegex(self.block(["DECR", "{t}a"], script), STOPPED, work)
             self.assertEqual(self.wire.pipeline([["GET", "{t}a"], ["DBSIZE"]]), [b"10", 2], work)
+
+    def test_a_script_that_is_killed_changes_nothing(self) -> None:
+        other = self.cluster.connect()
+        self.wire.send([["EVAL", "redis.call('set', KEYS[1], 1) while true do end", 1, "{t}a"]])
+        wait_until("a long script", lambda: other("SCRIPT", "KILL") == "OK")
+        self.assertRegex(self.wire.read(), "^ERR Script killed by user")
+        self.assertEqual(other("EXISTS", "{t}a"), 0)
 
     def test_a_script_may_use_any_key_of_its_slot(self) -> None:
         for count, wire in enumerate(self.wires()):

@@ -8,17 +8,18 @@
 //! ```text
 //! 5 Txn           u8 database, i64 lead_ms, u32 max_value_len, u32 max_len, u32 body length, body
 //! 6 DeletePrefix  u8 database, u8 1 for a dry run, u16 limit, u64 cursor, u16 prefix length, prefix
-//! 7 Effects       as drawn in `effects`
+//! 7, 8 Effects    as drawn in `effects`
 //! ```
 //!
 //! Not here: what they do (`shard::txn`, `shard::prefix`).
 
 pub(crate) mod answer;
 pub(crate) mod effects;
+mod growth;
 pub(crate) mod program;
 
 pub use answer::Answer;
-pub use effects::{Effects, EffectsWriter, MAX_EFFECTS};
+pub use effects::{Effects, EffectsWriter, MAX_EFFECTS, Scope, Stage};
 pub use program::{MAX_STEPS, Program};
 
 use crate::codec::{Reader, code};
@@ -140,7 +141,10 @@ impl<'a> Atomic<'a> {
         match self.request {
             Request::Txn(_) => code::TXN,
             Request::DeletePrefix(_) => code::DELETE_PREFIX,
-            Request::Effects(_) => code::EFFECTS,
+            Request::Effects(Effects {
+                stage: Stage::Checked, ..
+            }) => code::EFFECTS,
+            Request::Effects(_) => code::STAGED_EFFECTS,
         }
     }
 
@@ -148,7 +152,10 @@ impl<'a> Atomic<'a> {
     pub(crate) const fn format(&self) -> u8 {
         match self.request {
             Request::Txn(_) | Request::DeletePrefix(_) => crate::format::ATOMIC,
-            Request::Effects(_) => crate::format::JOBS,
+            Request::Effects(Effects {
+                stage: Stage::Checked, ..
+            }) => crate::format::JOBS,
+            Request::Effects(_) => crate::format::QUEUES,
         }
     }
 
@@ -184,8 +191,8 @@ impl<'a> Atomic<'a> {
                 max_value_len,
                 max_len,
             })
-        } else if code == code::EFFECTS {
-            Request::Effects(Effects::decode(reader)?)
+        } else if code != code::DELETE_PREFIX {
+            Request::Effects(Effects::decode(reader, code == code::STAGED_EFFECTS)?)
         } else {
             let dry_run = reader.u8().filter(|flag| *flag <= 1)? == 1;
             let (limit, cursor, len) = (reader.u16()?, reader.u64()?, reader.u16()?);

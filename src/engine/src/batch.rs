@@ -27,6 +27,7 @@
 //!    5 Txn            as drawn in `crate::atomic`; this and the next make the entry one of version 5
 //!    6 DeletePrefix
 //!    7 Effects        as drawn in `crate::atomic`; it makes the entry one of version 6
+//!    8 StagedEffects  likewise; it makes the entry one of version 7
 //!   16 Evict          u64 key hash, u64 version
 //!   17 Expire         u64 key hash, u64 version
 //!   32 SessionOpen    u128 session
@@ -186,6 +187,27 @@ impl<'a> Operation<'a> {
         match self {
             Self::Atomic(atomic) => Some(atomic),
             _ => None,
+        }
+    }
+
+    /// Whether it changes the shard's configuration or its part in the cluster. Others act on those, so nobody may see it before it is
+    /// committed.
+    pub const fn is_control(&self) -> bool {
+        match self {
+            Self::Command { .. }
+            | Self::Atomic(_)
+            | Self::OpenSession { .. }
+            | Self::ExpireSession { .. }
+            | Self::CloseSession { .. }
+            | Self::ClaimKey(_)
+            | Self::ExpireKeys => false,
+            Self::Configure(_)
+            | Self::AllocateReplicaId
+            | Self::Reconfigure(_)
+            | Self::SetClockOffset(_)
+            | Self::SetDatabase(..)
+            | Self::Split(_)
+            | Self::RaiseIndex(_) => true,
         }
     }
 
@@ -424,12 +446,45 @@ impl BatchWriter {
         Ok(self.operations - 1)
     }
 
-    /// Stamps the entry with the leader's time and returns its bytes. An entry without operations advances shard time alone.
-    pub fn finish(mut self, time_ms: u64) -> Vec<u8> {
+    /// The most positions that its operations take.
+    pub const fn positions(&self) -> usize {
+        self.positions
+    }
+
+    /// Whether the operations of another entry would fit behind its own.
+    pub fn has_room_for(&self, other: &Self) -> bool {
+        self.positions + other.positions <= MAX_OPERATIONS
+            && self.len_bytes() + other.len_bytes() - HEADER_BYTES <= self.max_bytes
+    }
+
+    /// Appends the operations of another entry, for which it [has room](Self::has_room_for).
+    pub fn append(&mut self, other: Self) {
+        if self.is_empty() {
+            self.buffer = other.buffer;
+        } else if !other.is_empty() {
+            self.buffer.extend_from_slice(&other.buffer[HEADER_BYTES..]);
+        }
+        self.operations += other.operations;
+        self.positions += other.positions;
+        self.version = self.version.max(other.version);
+    }
+
+    /// Stamps the entry with a time, so that its bytes are an entry until more is added.
+    pub fn stamp(&mut self, time_ms: u64) {
         self.buffer.resize(self.len_bytes(), 0);
         self.buffer[0] = self.version;
         put_at(&mut self.buffer, 4, self.operations.to_le_bytes());
         put_at(&mut self.buffer, 8, time_ms.to_le_bytes());
+    }
+
+    /// Its bytes, once it is [stamped](Self::stamp).
+    pub fn bytes(&self) -> &[u8] {
+        &self.buffer
+    }
+
+    /// Stamps the entry with the leader's time and returns its bytes. An entry without operations advances shard time alone.
+    pub fn finish(mut self, time_ms: u64) -> Vec<u8> {
+        self.stamp(time_ms);
         self.buffer
     }
 

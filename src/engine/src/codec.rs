@@ -14,6 +14,7 @@ pub(crate) mod code {
     pub(crate) const TXN: u8 = 5;
     pub(crate) const DELETE_PREFIX: u8 = 6;
     pub(crate) const EFFECTS: u8 = 7;
+    pub(crate) const STAGED_EFFECTS: u8 = 8;
     pub(crate) const EVICT: u8 = 16;
     pub(crate) const EXPIRE: u8 = 17;
     pub(crate) const SESSION_OPEN: u8 = 32;

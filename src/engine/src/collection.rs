@@ -26,7 +26,7 @@ mod tree;
 use std::ops::Range;
 
 use self::element::{Element, put_varint, take_varint};
-use self::tree::Order;
+use self::tree::{Cut, Order};
 pub(crate) use self::tree::{Scrap, Tree};
 use crate::codec::u64_at;
 use crate::mutants::{Mutant, active};
@@ -39,11 +39,20 @@ pub const PACKED_BYTES: u64 = 4 << 10;
 /// The kind that is ordered by position.
 pub const LIST: u8 = 1;
 
+/// The kind whose elements are a sorted set's.
+pub const ZSET: u8 = 4;
+
+/// The kind whose elements are a stream's.
+pub const STREAM: u8 = 5;
+
 /// The highest kind. They are numbered from 1.
 pub const LAST_KIND: u8 = 5;
 
 const HEAD_LEN: usize = 2;
 const TREE: u8 = u8::MAX;
+
+/// The stored form of a tree.
+type Description = [u8; HEAD_LEN + 24];
 
 /// What a tree costs beside the bytes of its elements: for each of them, as a share of those bytes, and once.
 const TREE_ELEMENT_BYTES: u64 = 6;
@@ -111,28 +120,63 @@ impl Collection {
 
     /// That of an entry, with the tree that its value describes.
     pub(crate) fn of_stored(value: &[u8], tree: Option<Tree>) -> Self {
-        let packed = || {
-            let mut packed = Vec::with_capacity(value.len() + 64);
-            packed.extend_from_slice(value);
-            Body::Packed(packed)
-        };
+        let kind = value[0];
+        tree.map_or_else(
+            || Self::packed_in(value, Vec::new()),
+            |tree| Self {
+                kind,
+                body: Body::Tree(tree),
+            },
+        )
+    }
+
+    /// That of an entry without a tree, in the memory of `buffer`.
+    pub(crate) fn packed_in(value: &[u8], mut buffer: Vec<u8>) -> Self {
+        buffer.clear();
+        buffer.extend_from_slice(value);
         Self {
             kind: value[0],
-            body: tree.map_or_else(packed, Body::Tree),
+            body: Body::Packed(buffer),
         }
     }
 
     /// The value of its entry, and its tree.
     pub(crate) fn into_stored(self) -> (Vec<u8>, Option<Tree>) {
-        match self.body {
-            Body::Packed(value) => (value, None),
+        (self.stored(&mut [0; _]).to_vec(), self.tree().cloned())
+    }
+
+    /// The value of its entry. That of a tree is written into `description`.
+    #[inline]
+    pub(crate) fn stored<'a>(&'a self, description: &'a mut Description) -> &'a [u8] {
+        match &self.body {
+            Body::Packed(value) => value,
             Body::Tree(tree) => {
                 let words = [tree.sum.count, tree.sum.bytes, tree.sum.digest].map(u64::to_le_bytes);
-                ([&[self.kind, TREE], words.as_flattened()].concat(), Some(tree))
+                description[..HEAD_LEN].copy_from_slice(&[self.kind, TREE]);
+                description[HEAD_LEN..].copy_from_slice(words.as_flattened());
+                description
             }
         }
     }
 
+    pub(crate) const fn tree(&self) -> Option<&Tree> {
+        match &self.body {
+            Body::Packed(_) => None,
+            Body::Tree(tree) => Some(tree),
+        }
+    }
+
+    /// Its tree. The memory of a packed one is kept for the next.
+    pub(crate) fn into_tree(self, scrap: &mut Scrap) -> Option<Tree> {
+        match self.body {
+            Body::Packed(buffer) if buffer.capacity() <= 4 * PACKED_BYTES as usize => scrap.buffer = buffer,
+            Body::Packed(_) => {}
+            Body::Tree(tree) => return Some(tree),
+        }
+        None
+    }
+
+    #[inline]
     pub(crate) fn elements(&self) -> Elements<'_> {
         match &self.body {
             Body::Packed(value) => Elements::of_stored(value, None),
@@ -147,13 +191,13 @@ impl Collection {
     pub(crate) fn edit(&mut self, mut edits: &[u8], scrap: &mut Scrap) {
         while let Some((ranks, added)) = take_edit(&mut edits) {
             let is_skipped = added.is_empty() && active(Mutant::RemovalUnapplied);
-            self.splice(if is_skipped { 0..0 } else { ranks }, added, scrap);
+            self.splice(if is_skipped { 0..0 } else { ranks }, added, scrap, None);
         }
     }
 
     /// Adds a run of elements at the end.
     pub(crate) fn append(&mut self, run: &[u8], scrap: &mut Scrap) {
-        self.splice(u64::MAX..u64::MAX, run, scrap);
+        self.splice(u64::MAX..u64::MAX, run, scrap, None);
     }
 
     /// Frees it in the course of later work.
@@ -163,7 +207,8 @@ impl Collection {
         }
     }
 
-    fn splice(&mut self, ranks: Range<u64>, added: &[u8], scrap: &mut Scrap) {
+    /// Replaces the elements of these ranks by a run, and appends them to `removed`.
+    pub(crate) fn splice(&mut self, ranks: Range<u64>, added: &[u8], scrap: &mut Scrap, removed: Option<&mut Vec<u8>>) {
         let (count, order) = (self.elements().size().count, order_of(self.kind));
         let ranks = ranks.start.min(count)..ranks.end.min(count);
         match &mut self.body {
@@ -173,14 +218,21 @@ impl Collection {
                     count: count - (ranks.end - ranks.start) + element::each(added).count() as u64,
                     bytes: (value.len() - HEAD_LEN - span.len() + added.len()) as u64,
                 };
-                value.splice(HEAD_LEN + span.start..HEAD_LEN + span.end, added.iter().copied());
+                let (start, end, len) = (HEAD_LEN + span.start, HEAD_LEN + span.end, value.len());
+                if let Some(removed) = removed {
+                    removed.extend_from_slice(&value[start..end]);
+                }
+                value.resize(len.max(HEAD_LEN + size.bytes as usize), 0);
+                value.copy_within(end..len, start + added.len());
+                value[start..][..added.len()].copy_from_slice(added);
+                value.truncate(HEAD_LEN + size.bytes as usize);
                 value[1] = size.count as u8;
                 if !size.is_packed() {
                     self.body = Body::Tree(Tree::new(&value[HEAD_LEN..], order));
                 }
             }
             Body::Tree(tree) => {
-                tree.splice(ranks, added, order, scrap);
+                tree.splice(ranks, added, &mut Cut { order, scrap, removed });
                 let size = self.elements().size();
                 if size.is_packed() {
                     let mut value = vec![self.kind, size.count as u8];
@@ -307,17 +359,26 @@ const fn order_of(kind: u8) -> Order {
     if kind == LIST { Order::Position } else { Order::Name }
 }
 
-/// Appends the edit that replaces the elements of these ranks. `run` is scratch space.
-pub(crate) fn put_edit(edits: &mut Vec<u8>, ranks: &Range<u64>, added: &[Element<'_>], run: &mut Vec<u8>) {
-    run.clear();
-    for added in added {
-        element::put(run, *added);
-    }
-    edits.reserve(run.len() + 16);
-    for number in [ranks.start, ranks.end - ranks.start, run.len() as u64] {
+/// Appends the edit that replaces the elements of these ranks. Returns where its run begins.
+pub(crate) fn put_edit(edits: &mut Vec<u8>, ranks: &Range<u64>, added: &[Element<'_>]) -> usize {
+    let len: usize = added.iter().map(|added| element::len_bytes(*added)).sum();
+    edits.reserve(len + 32);
+    for number in [ranks.start, ranks.end - ranks.start, len as u64] {
         put_varint(edits, number);
     }
-    edits.extend_from_slice(run);
+    let start = edits.len();
+    for added in added {
+        element::put(edits, *added);
+    }
+    start
+}
+
+/// Appends the edit that makes these elements of an empty collection.
+pub(crate) fn put_whole(edits: &mut Vec<u8>, elements: Elements<'_>) {
+    for number in [0, 0, elements.size().bytes] {
+        put_varint(edits, number);
+    }
+    elements.copy_from(0, usize::MAX, edits);
 }
 
 /// Whether these bytes are edits from end to end.

@@ -1,7 +1,5 @@
 //! The entries themselves: slots of the arena, and extents for what is too large for a slot.
 
-use std::collections::BTreeMap;
-
 use crate::arena::{Arena, Ref};
 use crate::classes;
 use crate::collection::{Scrap, Size, Tree};
@@ -65,7 +63,7 @@ pub(crate) struct Entries {
     vacant_extents: Vec<u32>,
     extent_bytes: u64,
     /// By the number of the extent that describes it, and what they count for together.
-    trees: BTreeMap<u32, Tree>,
+    trees: Vec<Option<Tree>>,
     tree_bytes: u64,
     pub(crate) scrap: Scrap,
 }
@@ -79,7 +77,7 @@ impl Entries {
             extents: Vec::new(),
             vacant_extents: Vec::new(),
             extent_bytes: 0,
-            trees: BTreeMap::new(),
+            trees: Vec::new(),
             tree_bytes: 0,
             scrap: Scrap::default(),
         }
@@ -158,7 +156,6 @@ impl Entries {
         cost(header.key_len(), header.value_len())
     }
 
-    #[cold]
     fn extent_cost(&self, slot: &Slot) -> u64 {
         let (key, value) = self.extent(slot);
         if entry::has_form(slot, Form::Tree) {
@@ -169,11 +166,12 @@ impl Entries {
 
     /// The tree of an entry that has one.
     pub(crate) fn tree(&self, entry: Ref) -> Option<&Tree> {
-        self.trees.get(&self.tree_number(entry)?)
+        self.trees.get(self.tree_number(entry)?)?.as_ref()
     }
 
     pub(crate) fn take_tree(&mut self, entry: Ref) -> Option<Tree> {
-        let tree = self.trees.remove(&self.tree_number(entry)?)?;
+        let number = self.tree_number(entry)?;
+        let tree = self.trees.get_mut(number)?.take()?;
         self.tree_bytes -= Size::of_tree(&tree).cost(0);
         Some(tree)
     }
@@ -183,7 +181,10 @@ impl Entries {
         self.discard_tree(entry);
         self.tree_bytes += Size::of_tree(&tree).cost(0);
         let number = self.tree_number(entry).expect("invariant: it describes a tree");
-        self.trees.insert(number, tree);
+        if self.trees.len() <= number {
+            self.trees.resize(number + 1, None);
+        }
+        self.trees[number] = Some(tree);
     }
 
     fn discard_tree(&mut self, entry: Ref) {
@@ -192,9 +193,9 @@ impl Entries {
         }
     }
 
-    fn tree_number(&self, entry: Ref) -> Option<u32> {
+    fn tree_number(&self, entry: Ref) -> Option<usize> {
         let slot = self.arena.slot(entry);
-        entry::has_form(slot, Form::Tree).then(|| entry::extent(slot).0)
+        entry::has_form(slot, Form::Tree).then(|| entry::extent(slot).0 as usize)
     }
 
     /// Key and value of an entry that has an extent.

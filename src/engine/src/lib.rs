@@ -66,8 +66,9 @@ pub use config::{DATABASES, MAX_KEY_BYTES, MAX_VALUE_BYTES, PINNED_SHARE, Policy
 pub use databases::Rule;
 pub use progress::Progress;
 pub use shard::{
-    ByDatabase, Change, ChangeKind, Cursor, EntryRef, Held, Opened, Overlay, OverlayLimit, Restore, RestoreError,
-    Shard, Surveyed, Weight, Weights,
+    Admission, ByDatabase, Change, ChangeKind, Cursor, EntryRef, Held, LongImage, LongImageError, LongLoader, Mark,
+    Met, Misfit, Need, Obstacle, Opened, Restore, RestoreError, Shard, Surveyed, Tell, Unit, UnitLimit, Weight,
+    Weights,
 };
 pub use snapshot::{Part, SnapshotBusy, SnapshotEntry, SnapshotHead, Tolerated};
 pub use stats::{DatabaseStats, ShardStats};

@@ -25,13 +25,17 @@
 //!
 //! Not here: where entries come from, when to take a snapshot, the format of entries in one.
 
+mod ahead;
 mod keyed;
 mod lookahead;
 mod splitting;
 #[cfg(test)]
 mod tests;
 
-use crate::atomic::{Answer, Atomic, Effects, Request};
+use self::ahead::Ahead;
+pub use self::ahead::Standing;
+use crate::atomic::answer::bare_len;
+use crate::atomic::{Answer, Atomic, Effects, Request, Stage};
 use crate::batch::{Batch, Configuration, Operation};
 use crate::codec::{Reader, put_at};
 use crate::command::{Command, Outcome};
@@ -40,7 +44,7 @@ use crate::digest;
 use crate::mutants::{Mutant, active};
 use crate::session::keys::Receipt;
 use crate::session::{Opening, SessionLimits, SessionTable, SessionWrite, Verdict};
-use crate::shard::{Change, Shard};
+use crate::shard::{Change, Shard, Tell};
 
 /// The version byte of [`Machine::head`].
 const HEAD_VERSION: u8 = 2;
@@ -196,20 +200,13 @@ pub struct Machine {
     void_index: u64,
     /// The log index of the last entry applied, while the shard follows its parent.
     follower_index: u64,
+    ahead: Ahead,
 }
 
 impl Machine {
     /// The state before the first log entry. Ids below `next_replica_id` are taken by the shard's first replicas.
     pub fn new(config: ShardConfig, sessions: SessionLimits, next_replica_id: u64) -> Self {
-        Self {
-            shard: Shard::new(config),
-            sessions: SessionTable::new(sessions),
-            next_replica_id,
-            clock_offset_ms: 0,
-            index_offset: 0,
-            void_index: 0,
-            follower_index: 0,
-        }
+        Self::from_parts(Shard::new(config), SessionTable::new(sessions), next_replica_id)
     }
 
     /// A state put together from the parts of a snapshot.
@@ -222,6 +219,7 @@ impl Machine {
             index_offset: 0,
             void_index: 0,
             follower_index: 0,
+            ahead: Ahead::default(),
         }
     }
 
@@ -264,14 +262,12 @@ impl Machine {
     /// # Panics
     /// If `index` does not grow or is above [`crate::Version::MAX_INDEX`].
     pub fn apply(&mut self, index: u64, batch: &Batch<'_>, mut each: impl FnMut(usize, Reply)) {
+        self.rewind();
         if self.shard.ownership().is_frozen() {
             return self.apply_frozen(index, batch, &mut each);
         }
         self.shard.begin(index + self.index_offset, batch.time_ms());
-        self.prefetching(batch.as_slice(), |this, ordinal, operation, hash| {
-            let apply = |shard: &mut Shard, command: &Command<'_>| shard.apply_hashed(command, hash);
-            each(ordinal, this.operate(operation, apply));
-        });
+        self.apply_operations(batch.as_slice(), each, None);
     }
 
     /// [`Machine::apply`], and `tell` is called with each change of an entry, in the order of their versions.
@@ -285,24 +281,44 @@ impl Machine {
         mut each: impl FnMut(usize, Reply),
         mut tell: impl FnMut(Change<'_>),
     ) {
+        self.rewind();
         if self.shard.ownership().is_frozen() {
             return self.apply_frozen(index, batch, &mut each);
         }
         self.shard.begin(index + self.index_offset, batch.time_ms());
-        self.prefetching(batch.as_slice(), |this, ordinal, operation, _| {
-            each(ordinal, this.apply_operation_telling(operation, &mut tell));
-        });
+        self.apply_operations(batch.as_slice(), each, Some(&mut tell));
     }
 
-    /// Applies one operation of the entry that was begun with [`Shard::begin`], for whoever has no log to take entries from.
+    /// Applies operations of the entry that was begun or [opened](Machine::open_entry); `each` is called with the place of each and its
+    /// reply.
+    pub fn apply_operations(
+        &mut self,
+        operations: &[Operation<'_>],
+        mut each: impl FnMut(usize, Reply),
+        tell: Tell<'_>,
+    ) {
+        match tell {
+            None => self.prefetching(operations, |this, place, operation, hash| {
+                let apply = |shard: &mut Shard, command: &Command<'_>| shard.apply_hashed(command, hash);
+                each(place, this.operate(operation, apply));
+            }),
+            Some(tell) => self.prefetching(operations, |this, place, operation, _| {
+                each(place, this.apply_operation_telling(operation, &mut *tell));
+            }),
+        }
+    }
+
+    /// Applies one operation of such an entry.
     pub fn apply_operation(&mut self, operation: &Operation<'_>) -> Reply {
         self.operate(operation, Shard::apply)
     }
 
     /// [`Machine::apply_operation`], and `tell` is called with what it has changed of an entry, if it has.
-    pub fn apply_operation_telling(&mut self, operation: &Operation<'_>, tell: impl FnMut(Change<'_>)) -> Reply {
+    pub fn apply_operation_telling(&mut self, operation: &Operation<'_>, mut tell: impl FnMut(Change<'_>)) -> Reply {
         match operation {
-            Operation::Atomic(atomic) if !self.is_foreign(operation) => return self.apply_atomic(atomic, tell),
+            Operation::Atomic(atomic) if !self.is_foreign(operation) => {
+                return self.apply_atomic(atomic, Some(&mut tell));
+            }
             Operation::Split(split) => return self.apply_split(*split, tell),
             _ => {}
         }
@@ -354,7 +370,7 @@ impl Machine {
         let now_ms = self.shard.shard_time_ms();
         match operation {
             Operation::Command { .. } => unreachable!("invariant: the caller applies commands"),
-            Operation::Atomic(atomic) => self.apply_atomic(atomic, |_| ()),
+            Operation::Atomic(atomic) => self.apply_atomic(atomic, None),
             Operation::OpenSession { session } => match self.sessions.open(now_ms, *session) {
                 Opening::Open => Reply::SessionOpened,
                 Opening::Busy => Reply::Busy,
@@ -374,7 +390,7 @@ impl Machine {
                 Reply::Configured
             }
             Operation::RaiseIndex(index) => {
-                if let Some(step @ 1..) = index.checked_sub(self.shard.applied_index()) {
+                if let Some(step @ 1..) = index.checked_sub(self.shard.current_index()) {
                     self.index_offset += step;
                     self.shard.begin(*index, 0);
                 }
@@ -399,6 +415,7 @@ impl Machine {
     /// # Panics
     /// As [`Machine::apply`], for indexes above 0.
     pub fn skip(&mut self, index: u64) {
+        self.rewind();
         if self.shard.ownership().following.is_some() {
             self.follower_index = index;
         } else if index > 0 {
@@ -448,6 +465,11 @@ impl Machine {
     /// A digest of everything replicas must agree on: entries, sessions, shard time, configuration, replica ids. Not recency, not
     /// layout, not the index itself: compare at equal index. Before the first write the configuration is each replica's own.
     pub fn state_hash(&self) -> u128 {
+        self.ahead.state_hash().unwrap_or_else(|| self.executed_hash())
+    }
+
+    /// The same with the entries that are not committed.
+    fn executed_hash(&self) -> u128 {
         let mut bytes = [0; MAX_HEAD_BYTES + size_of::<u128>()];
         let len = if self.shard.shard_time_ms() == 0 {
             put_at(&mut bytes, 0, self.next_replica_id.to_le_bytes());
@@ -461,7 +483,8 @@ impl Machine {
         };
         put_at(&mut bytes, len, self.sessions.digest().to_le_bytes());
         let head = &bytes[..len + size_of::<u128>()];
-        self.shard.state_hash().wrapping_add(digest::entry(0, head, 0, 0))
+        let shard = self.shard.state_hash().wrapping_add(self.shard.long_digest());
+        shard.wrapping_add(digest::entry(0, head, 0, 0))
     }
 
     /// Validates the whole state. Takes time proportional to it.
@@ -474,9 +497,9 @@ impl Machine {
     }
 
     #[inline(never)]
-    fn apply_atomic(&mut self, atomic: &Atomic<'_>, tell: impl FnMut(Change<'_>)) -> Reply {
+    fn apply_atomic(&mut self, atomic: &Atomic<'_>, mut tell: Tell<'_>) -> Reply {
         if let Request::Effects(effects) = &atomic.request {
-            return self.apply_effects(effects, atomic.session.as_ref(), atomic.bare_answer_len(), tell);
+            return self.apply_effects(effects, atomic.session.as_ref(), tell);
         }
         if let Some(write) = &atomic.session
             && let Some(keyed) = self.keyed(write, Some(atomic.bare_answer_len()))
@@ -491,6 +514,7 @@ impl Machine {
             return Reply::Closed;
         }
         let (now_ms, mut is_throttled) = (self.shard.shard_time_ms(), false);
+        let tell = |change: Change<'_>| tell.iter_mut().for_each(|tell| tell(change));
         let run = || {
             let answer = self.shard.in_database(atomic.database, |shard| match &atomic.request {
                 Request::Txn(txn) => shard.apply_txn(txn, tell),
@@ -515,40 +539,50 @@ impl Machine {
         }
     }
 
-    fn apply_effects(
+    fn apply_effects(&mut self, effects: &Effects<'_>, session: Option<&SessionWrite>, tell: Tell<'_>) -> Reply {
+        let index = self.shard.current_index();
+        let is_next =
+            effects.read_index == index - 1 || (active(Mutant::JobUnguarded) && effects.read_index != u64::MAX);
+        let is_current = is_next && self.void_index != index;
+        let mut is_whole = false;
+        let reply = self.in_session(effects, session, |shard| {
+            let answer;
+            (answer, is_whole) = is_current.then(|| shard.apply_effects(effects, tell))??;
+            Some(answer)
+        });
+        if !is_whole && effects.first_key().is_some() {
+            self.void_index = index;
+        }
+        match reply {
+            Reply::Busy if !is_current => Reply::Outdated,
+            reply => reply,
+        }
+    }
+
+    /// Calls `run` for a job unless its session has decided it. If that declines, the reply is `Busy`.
+    fn in_session(
         &mut self,
         effects: &Effects<'_>,
         session: Option<&SessionWrite>,
-        bare_len: usize,
-        tell: impl FnMut(Change<'_>),
+        run: impl FnOnce(&mut Shard) -> Option<Answer>,
     ) -> Reply {
-        let (index, now_ms) = (self.shard.applied_index(), self.shard.shard_time_ms());
-        let is_next = effects.read_index == index - 1 || active(Mutant::JobUnguarded);
-        let is_current = is_next && (self.void_index != index || active(Mutant::VoidIgnored));
-        let mut is_whole = false;
-        let run = || {
-            let answer;
-            (answer, is_whole) = is_current.then(|| self.shard.apply_effects(effects, tell))?;
-            Some(answer)
-        };
+        let now_ms = self.shard.shard_time_ms();
+        let run = || run(&mut self.shard);
         let verdict = match session {
             None => run().map_or(Verdict::Busy, Verdict::Executed),
             Some(write) => {
                 // What a job has taken out of a collection exists only in its reply.
-                let reply_len = effects.reply.filter(|_| effects.changes() > 0).map_or(0, <[u8]>::len);
-                self.sessions.execute_job(now_ms, write, (bare_len, reply_len), run)
+                let has_written = effects.changes() > 0 || effects.stage == Stage::End;
+                let reply_len = effects.reply.filter(|_| has_written).map_or(0, <[u8]>::len);
+                self.sessions.execute_job(now_ms, write, (bare_len(0), reply_len), run)
             }
         };
-        if !is_whole && effects.first_key().is_some() {
-            self.void_index = index;
-        }
         match verdict {
             Verdict::Executed(answer) => Reply::Effects(answer),
             Verdict::Replayed(answer) => Reply::Atomic(answer),
             Verdict::Acknowledged => Reply::Acknowledged,
             Verdict::Expired => Reply::SessionExpired,
-            Verdict::Busy if is_current => Reply::Busy,
-            Verdict::Busy => Reply::Outdated,
+            Verdict::Busy => Reply::Busy,
         }
     }
 

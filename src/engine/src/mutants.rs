@@ -160,12 +160,22 @@ mutants! {
     SnapshotUntold = "snapshot-untold",
     /// A watch that is gone on with begins with what was told last.
     WatchRepeats = "watch-repeats",
-    /// A job runs before the previous entry is applied, and its effects hold whatever index it read. Either alone does no harm.
+    /// A job runs on a state that lacks entries of the log, and its effects hold whatever index it read. Either alone does no harm.
     JobUnguarded = "job-unguarded",
-    /// A job is applied although one that it built on was not.
-    VoidIgnored = "void-ignored",
-    /// A job does not see what earlier ones of its entry wrote.
-    OverlayForgets = "overlay-forgets",
+    /// A job that wrote nothing is answered before the entries that it saw are committed.
+    EarlyReply = "early-reply",
+    /// A key is reported absent although its removal is not committed.
+    DirtyMiss = "dirty-miss",
+    /// Taking changes back leaves the oldest of them.
+    UndoSkipped = "undo-skipped",
+    /// A paused job goes on, and an entry is proposed, although the leader's term has changed since they ran.
+    ProposalAcrossTerms = "proposal-across-terms",
+    /// The retry of a job is not logged if it writes nothing.
+    RetryUnlogged = "retry-unlogged",
+    /// A snapshot that is taken inside a long unit leaves out what would undo it.
+    UnitNotInSnapshot = "unit-not-in-snapshot",
+    /// A new leader does not abort its predecessor's long unit.
+    AbortForgotten = "abort-forgotten",
     /// A job is logged without its session, so a retry is executed again.
     JobSessionless = "job-sessionless",
     /// A job's reply is not stored in its session.
@@ -198,7 +208,7 @@ mutants! {
     RemovalUnnoticed = "removal-unnoticed",
     /// A node with a wrong clock never campaigns.
     SkewedNeverCampaigns = "skewed-never-campaigns",
-    /// A new leader makes no room for its predecessor's unapplied writes.
+    /// A new leader executes writes before it has applied its predecessor's, so it makes no room for those.
     InheritedUncounted = "inherited-uncounted",
     /// A leader transfer that nobody takes is not repeated.
     TransferNotRepeated = "transfer-not-repeated",
@@ -242,8 +252,6 @@ mutants! {
     UnreachableAwaited = "unreachable-awaited",
     /// An edit that only removes elements is not applied.
     RemovalUnapplied = "removal-unapplied",
-    /// A job sees a collection without the edits of the jobs before it in its round.
-    EditsUnseen = "edits-unseen",
     /// A leader does not notice that a collection has changed on which clients are blocked.
     WakeLost = "wake-lost",
     /// The child of a split serves once it has replayed a seal, whatever the parent decides.
@@ -308,6 +316,7 @@ pub const fn active(_: Mutant) -> bool {
 #[inline]
 pub fn spoils_snapshots() -> bool {
     active(Mutant::SessionsNotInSnapshot)
+        || active(Mutant::UnitNotInSnapshot)
         || active(Mutant::TtlNotInSnapshot)
         || active(Mutant::VersionNotInSnapshot)
         || active(Mutant::IdNotInSnapshot)

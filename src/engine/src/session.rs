@@ -49,14 +49,17 @@ mod image;
 pub mod keys;
 #[cfg(test)]
 mod tests;
+mod undo;
 
 pub use crate::sequence::{KEY_SESSIONS, KeyShare, SESSION_WINDOW, SessionWrite};
 pub use image::SessionImageError;
+pub(crate) use undo::Undo;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use image::Image;
 use keys::{KeyTable, Retention};
+use undo::{Change, Recorder};
 
 use crate::atomic::Answer;
 use crate::command::Outcome;
@@ -192,6 +195,7 @@ pub struct SessionTable {
     keys: KeyTable,
     /// The one session whose queue may be mostly empty. It has just acknowledged replies, and is likely to fill it again.
     oversized: Option<u128>,
+    recorder: Recorder,
 }
 
 impl SessionTable {
@@ -207,6 +211,7 @@ impl SessionTable {
             image: Image::default(),
             keys: KeyTable::default(),
             oversized: None,
+            recorder: Recorder::default(),
         }
     }
 
@@ -287,6 +292,8 @@ impl SessionTable {
         if let Some(session) = self.sessions.get_mut(&id) {
             if !session.lapsed(now_ms, self.limits.idle_ms) {
                 self.image.preserve(id, session);
+                self.recorder
+                    .note(id, || Change::Head(session.acked, session.active_ms));
                 touch(id, session, now_ms, &mut self.by_activity, &mut self.digest);
                 return Opening::Open;
             }
@@ -304,7 +311,24 @@ impl SessionTable {
             imaged: self.image.epoch(),
         };
         self.insert(id, session);
+        self.recorder.note(id, || Change::Opened);
         Opening::Open
+    }
+
+    /// If a numbered write would be executed at `now_ms`, as far as its session decides that: the bytes of the answers that it acknowledges.
+    pub(crate) fn acknowledged_by_new(&self, now_ms: u64, write: &SessionWrite) -> Option<u64> {
+        let session = self.sessions.get(&write.session)?;
+        let is_known = session
+            .replies
+            .binary_search_by_key(&write.seq, |(seq, _)| *seq)
+            .is_ok()
+            && !active(Mutant::SessionReplayed);
+        let is_new = !session.lapsed(now_ms, self.limits.idle_ms)
+            && write.in_window()
+            && write.seq >= session.acked
+            && !is_known;
+        let acknowledged = session.replies.iter().take_while(|(seq, _)| *seq < write.first_unacked);
+        is_new.then(|| acknowledged.map(|(_, kept)| kept.bytes().len() as u64).sum())
     }
 
     /// Executes a numbered write at shard time `now_ms`, unless it was executed before or may not be. `run` is called at most
@@ -383,6 +407,10 @@ impl SessionTable {
             return Verdict::Busy;
         }
         self.image.preserve(id, session);
+        if write.first_unacked > session.acked || activity(now_ms) > session.active_ms {
+            self.recorder
+                .note(id, || Change::Head(session.acked, session.active_ms));
+        }
         touch(id, session, now_ms, &mut self.by_activity, &mut self.digest);
         if write.first_unacked > session.acked {
             self.digest = self
@@ -390,13 +418,13 @@ impl SessionTable {
                 .wrapping_sub(head_digest(id, session.acked, session.active_ms))
                 .wrapping_add(head_digest(id, write.first_unacked, session.active_ms));
             session.acked = write.first_unacked;
-            while let Some((seq, outcome)) = session.replies.front()
-                && *seq < session.acked
+            while session.replies.front().is_some_and(|(seq, _)| *seq < session.acked)
+                && let Some((seq, outcome)) = session.replies.pop_front()
             {
-                self.digest = self.digest.wrapping_sub(reply_digest(id, *seq, outcome));
+                self.digest = self.digest.wrapping_sub(reply_digest(id, seq, &outcome));
                 self.replies -= 1;
                 self.answer_bytes -= outcome.bytes().len() as u64;
-                session.replies.pop_front();
+                self.recorder.note(id, || Change::Forgotten(seq, outcome));
             }
             self.oversized = Some(id);
         }
@@ -424,6 +452,7 @@ impl SessionTable {
         let Some((result, kept)) = run(spare_bytes.min((ANSWER_BYTES / 2).saturating_sub(self.answer_bytes))) else {
             return Verdict::Busy;
         };
+        self.recorder.note(id, || Change::Added(at));
         self.replies += 1;
         self.answer_bytes += kept.bytes().len() as u64;
         self.digest = self.digest.wrapping_add(reply_digest(id, write.seq, &kept));
@@ -535,6 +564,7 @@ impl SessionTable {
         self.replies -= session.replies.len() as u64;
         self.answer_bytes -= session.answer_bytes();
         self.digest = self.digest.wrapping_sub(session_digest(id, &session));
+        self.recorder.note(id, || Change::Removed(Box::new(session)));
     }
 }
 

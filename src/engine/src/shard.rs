@@ -1,8 +1,13 @@
 //! A shard: the meaning of commands over the [`Store`].
 
+mod ahead;
 mod changes;
 mod collections;
+mod effects;
 mod keyspace;
+mod long;
+mod need;
+mod opened;
 mod ownership;
 mod prefix;
 mod quota;
@@ -12,10 +17,15 @@ mod room;
 mod rules;
 mod survey;
 mod txn;
+mod undo;
+mod unit;
 mod weights;
 
+use self::ahead::Ahead;
 use self::collections::{FREED_PER_ENTRY, Readers};
+use self::long::{Hold, Long};
 use self::rules::{Delta, Rules};
+use self::undo::{Old, Stamp};
 use crate::arena::{NIL, Ref};
 use crate::collection::Size;
 use crate::command::{Command, Condition, Outcome, Victim};
@@ -32,11 +42,17 @@ use crate::stats::{DatabaseStats, ShardStats};
 use crate::store::{BATCH, Lifetime, PROMOTE_AT, Store};
 use crate::version::Version;
 
-pub use changes::{Change, ChangeKind};
+pub(crate) use ahead::Before;
+pub use ahead::Obstacle;
+pub use changes::{Change, ChangeKind, Tell};
+pub use long::{LongImage, LongImageError, LongLoader};
+pub use need::Need;
+pub use opened::{Held, Opened};
 pub use quota::ByDatabase;
 pub use restore::{Restore, RestoreError};
 pub use survey::Surveyed;
-pub use txn::{Held, Opened, Overlay, OverlayLimit};
+pub(crate) use undo::Undo;
+pub use unit::{Admission, Mark, Met, Misfit, Unit, UnitLimit};
 pub use weights::{Weight, Weights};
 
 /// Keys of a batch whose buckets are asked for together.
@@ -137,6 +153,12 @@ pub struct Shard {
     ownership: Ownership,
     /// 0 exactly while it has the default.
     ownership_digest: u128,
+    ahead: Ahead,
+    long: Option<Long>,
+    hold: Option<Hold>,
+    /// See [`Shard::take_untold`].
+    has_untold: bool,
+    credits: unit::Credits,
 }
 
 /// How often victims are looked for with what commands need exactly, before what they need at most is made room for.
@@ -177,6 +199,11 @@ impl Shard {
             readers: Readers::default(),
             ownership: Ownership::default(),
             ownership_digest: 0,
+            ahead: Ahead::default(),
+            long: None,
+            hold: None,
+            has_untold: false,
+            credits: unit::Credits::default(),
         };
         shard.follow_rules();
         shard
@@ -324,9 +351,22 @@ impl Shard {
         }
     }
 
-    /// The log entry begun last; 0 before the first.
+    /// The log entry begun last, or the last committed one while the shard is ahead of that; 0 before the first.
+    #[inline]
     pub fn applied_index(&self) -> u64 {
+        self.ahead.committed_index().unwrap_or(self.index)
+    }
+
+    /// The log entry begun last, committed or not.
+    #[inline]
+    pub const fn current_index(&self) -> u64 {
         self.index
+    }
+
+    /// The positions of that entry that have been assigned.
+    #[inline]
+    pub const fn positions(&self) -> usize {
+        self.position as usize
     }
 
     /// Shard time: replicated, monotonic, in Unix milliseconds.
@@ -869,8 +909,7 @@ impl Shard {
             (_, Err(current)) => Outcome::ConditionFailed { current },
             (None, Ok(())) => Outcome::NotFound,
             (Some(entry), Ok(())) => {
-                self.forget(hash, entry);
-                self.store.remove(hash, entry);
+                self.remove_entry(hash, entry);
                 Outcome::Applied { version }
             }
         }
@@ -917,13 +956,33 @@ impl Shard {
         let Some(entry) = self.find_for_write(hash, key) else {
             return Outcome::NotFound;
         };
-        self.forget(hash, entry);
-        let entry = self.store.set_expiry(hash, entry, version, expires_at_ms);
-        self.digest = self.digest.wrapping_add(view_digest(hash, &self.store.view(entry)));
+        let lifetime = Lifetime {
+            expires_at_ms,
+            is_pinned: expires_at_ms != 0 && self.store.is_pinned(entry),
+        };
+        self.retime(hash, entry, Stamp { version, lifetime });
         Outcome::Applied { version }
     }
 
+    /// Gives an entry another version and lifetime.
+    fn retime(&mut self, hash: u64, entry: Ref, stamp: Stamp) {
+        if self.ahead.is_recording() {
+            let name = (self.store.database_of(entry), self.store.key(entry));
+            self.ahead
+                .undo
+                .push(name, Old::Retimed, Stamp::of(&self.store.view(entry)));
+        }
+        self.forget(hash, entry);
+        let entry = self.store.set_lifetime(hash, entry, stamp.version, stamp.lifetime);
+        self.digest = self.digest.wrapping_add(view_digest(hash, &self.store.view(entry)));
+    }
+
     fn evict(&mut self, version: Version, hash: u64, expected: Version) -> Outcome {
+        if self.ahead.is_recording()
+            && let Some(entry) = self.store.find_version(hash, expected)
+        {
+            self.remember_removal(hash, entry);
+        }
         let mut digest = 0;
         let Some(database) = self
             .store
@@ -943,8 +1002,7 @@ impl Shard {
         if !self.has_expired(entry) {
             return Outcome::NotFound;
         }
-        self.forget(hash, entry);
-        self.store.remove(hash, entry);
+        self.remove_entry(hash, entry);
         self.counters.expirations += 1;
         Outcome::Applied { version }
     }
@@ -990,7 +1048,8 @@ impl Shard {
         let breaks_rules = (is_pinned || self.is_governed()) && {
             let mut delta = Delta::default();
             delta.add(old.map(|old| (old_cost, old.is_pinned())), Some((cost, is_pinned)));
-            self.refusal(std::iter::once((self.store.database, delta))).is_some()
+            self.refusal(std::iter::once((self.store.database, delta)), false)
+                .is_some()
         };
         if refused || too_many || breaks_rules {
             self.counters.refused += 1;
@@ -1018,6 +1077,7 @@ impl Shard {
         value: &[u8],
         lifetime: Lifetime,
     ) {
+        self.remember(key, old.map(|(entry, ..)| entry));
         let stamp = digest::lifetime(lifetime.expires_at_ms, lifetime.is_pinned);
         self.digest = self
             .digest
@@ -1074,8 +1134,7 @@ impl Shard {
     fn find_for_write(&mut self, hash: u64, key: &[u8]) -> Option<Ref> {
         let entry = self.store.find(hash, key)?;
         if self.has_expired(entry) {
-            self.forget(hash, entry);
-            self.store.remove(hash, entry);
+            self.remove_entry(hash, entry);
             self.counters.expirations += 1;
             return None;
         }

@@ -8,6 +8,8 @@
 //!
 //! A large collection is not copied. The image shares its tree, and gives it in parts that follow one another.
 
+pub(crate) mod record;
+
 use std::collections::VecDeque;
 
 use crate::collection::{Collection, Elements, Scrap};

@@ -9,7 +9,8 @@
 //! ```text
 //!    0  u8×4  magic "GNSC"
 //!    4  u8    format version, 1
-//!    5  u8    kind: 1 header, 2 state, 3 sessions, 4 entries, 5 footer, 6 idempotency keys (from format 6)
+//!    5  u8    kind: 1 header, 2 state, 3 sessions, 4 entries, 5 footer, 6 idempotency keys (from format 6),
+//!             7 long unit (from format 7)
 //!    6  u16   reserved, 0
 //!    8  u32   checksum (CRC-32C) of the whole chunk, padding included, with this field as 0
 //!   12  u32   length of the payload
@@ -85,6 +86,8 @@ pub enum ChunkKind {
     Footer,
     /// A slice of the table of idempotency keys.
     Keys,
+    /// A slice of what an unfinished script or block would restore: [`crate::LongImage`].
+    Long,
 }
 
 impl ChunkKind {
@@ -96,6 +99,7 @@ impl ChunkKind {
             ChunkKind::Entries => 4,
             ChunkKind::Footer => 5,
             ChunkKind::Keys => 6,
+            ChunkKind::Long => 7,
         }
     }
 
@@ -107,6 +111,7 @@ impl ChunkKind {
             Self::Entries,
             Self::Footer,
             Self::Keys,
+            Self::Long,
         ];
         kinds.into_iter().find(|kind| kind.code() == code)
     }

@@ -99,7 +99,7 @@ impl Scout {
 }
 
 /// How long an entry stays.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Lifetime {
     /// 0 = never.
     pub(crate) expires_at_ms: u64,
@@ -353,6 +353,16 @@ impl Store {
         hash
     }
 
+    /// Forgets which hashes go with which versions.
+    pub(crate) fn forget_names(&mut self) {
+        self.memo = HashMemo::new();
+    }
+
+    #[inline]
+    pub(crate) fn version(&self, entry: Ref) -> Version {
+        self.entries.header(entry).version.get().into()
+    }
+
     #[inline]
     pub(crate) fn expires_at_ms(&self, entry: Ref) -> u64 {
         self.entries.expires_at_ms(entry)
@@ -591,8 +601,9 @@ impl Store {
         entry
     }
 
-    /// Replaces the expiry, and counts the entry as used. A pin lasts as long as there is an expiry.
-    pub(crate) fn set_expiry(&mut self, hash: u64, entry: Ref, version: Version, expires_at_ms: u64) -> Ref {
+    /// Replaces the expiry and the pin, and counts the entry as used.
+    pub(crate) fn set_lifetime(&mut self, hash: u64, entry: Ref, version: Version, lifetime: Lifetime) -> Ref {
+        let expires_at_ms = lifetime.expires_at_ms;
         self.preserve(entry);
         let flags = self.entries.header(entry).flags();
         self.census
@@ -610,7 +621,7 @@ impl Store {
             let form = if view.is_collection { Form::Packed } else { Form::String };
             self.recreate(hash, entry, &key, (form, &value), version, expires_at_ms)
         };
-        self.set_pinned(entry, flags & PINNED != 0 && expires_at_ms != 0);
+        self.set_pinned(entry, lifetime.is_pinned);
         self.add_to_census(entry);
         self.keep(entry);
         entry

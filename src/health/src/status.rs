@@ -83,13 +83,11 @@ impl Status {
 
     /// A node that is in no cluster has lost no majority, and must not be told to recover one.
     fn problems(&self) -> Vec<String> {
-        match self.map.epoch {
-            0 => vec![NOT_INITIALISED.to_owned()],
-            _ => {
-                let reached = self.quotas.iter().filter(|quota| quota.is_reached).map(FullQuota::text);
-                self.survey.problems(&self.shards).into_iter().chain(reached).collect()
-            }
+        if self.map.epoch == 0 {
+            return vec![NOT_INITIALISED.to_owned()];
         }
+        let reached = self.quotas.iter().filter(|quota| quota.is_reached).map(FullQuota::text);
+        self.survey.problems(&self.shards).into_iter().chain(reached).collect()
     }
 
     /// A shard's state as its replicas' nodes tell it, or as the map does where they do not.

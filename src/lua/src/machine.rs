@@ -168,6 +168,11 @@ impl Machine {
         self.context.meter.borrow().slice()
     }
 
+    /// Says whether a task is stopped after [`MAX_STEPS`] or [`MAX_TIME`](crate::MAX_TIME), as at first. If not, that is up to the caller.
+    pub fn set_bounded(&self, is_bounded: bool) {
+        self.context.meter.borrow_mut().is_bounded = is_bounded;
+    }
+
     /// The memory that counts against [`MEMORY_BYTES`].
     pub fn used_bytes(&self) -> usize {
         self.context.heap.borrow().used_bytes()

@@ -5,9 +5,9 @@
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-/// The steps of one task.
+/// The steps of one task, or of one slice of a task that is not bounded.
 pub const MAX_STEPS: usize = 50_000_000;
-/// The time of one task, without its pauses.
+/// The time of a bounded task, without its pauses.
 pub const MAX_TIME: Duration = Duration::from_millis(250);
 
 /// The steps after which a task is paused.
@@ -45,6 +45,8 @@ pub(crate) struct Meter {
     read_at: Instant,
     task: Usage,
     slice: Usage,
+    /// If not, the caller stops a task between its slices.
+    pub(crate) is_bounded: bool,
 }
 
 impl Meter {
@@ -54,6 +56,7 @@ impl Meter {
             clock,
             task: Usage::default(),
             slice: Usage::default(),
+            is_bounded: true,
         }
     }
 
@@ -63,6 +66,9 @@ impl Meter {
 
     pub(crate) fn start_slice(&mut self) {
         (self.slice, self.read_at) = (Usage::default(), (self.clock)());
+        if !self.is_bounded {
+            self.task = Usage::default();
+        }
     }
 
     pub(crate) fn count(&mut self, steps: usize) {

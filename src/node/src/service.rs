@@ -358,6 +358,11 @@ impl<D: Disk> Service<D> {
         self.blocking.exchange(waits)
     }
 
+    /// Stops this core's long jobs of an identity, or of all if that is empty. Returns how many there are.
+    pub(crate) fn kill_scripts(&mut self, identity: &[u8]) -> usize {
+        self.jobs.kill(identity)
+    }
+
     pub(crate) fn stats(&mut self) -> &mut NodeStats {
         &mut self.counters.stats
     }
@@ -412,7 +417,7 @@ impl<D: Disk> Service<D> {
         let router = Router::new(databases.partition(), core, cores, assignment);
         let mut service = Self {
             budgets: Budgets::new(config, core, peers.clone(), shared),
-            jobs: Jobs::new(runner),
+            jobs: Jobs::new(runner.unbounded()),
             blocking: Blocking::new((config.node, core), peers.clone(), mailbox),
             limits: config.limits,
             node_limits: config.node_limits.clone(),
@@ -568,7 +573,6 @@ impl<D: Disk> Service<D> {
         let mut executor = executor!(self, moment);
         self.batcher = batcher.drain(|shard, batch| {
             let member = self.shards.member_mut(shard);
-            self.jobs.hold(shard, member, batch, &mut executor);
             self.budgets.admit(shard, member, batch, executor.replies, moment.now);
             executor.execute(shard, member, batch);
             self.shards.occupy(shard);
@@ -608,7 +612,6 @@ impl<D: Disk> Service<D> {
             self.budgets
                 .refuse_oversized(*shard, member, &mut batch, &mut self.replies, moment.now);
             let mut executor = executor!(self, moment);
-            self.jobs.hold(*shard, member, &mut batch, &mut executor);
             executor.execute(*shard, member, &mut batch);
             // The shard has left this core.
             for (origin, _) in batch.operations.drain(..) {
@@ -954,6 +957,7 @@ impl<D: Disk> Service<D> {
         {
             let cx = &mut forward::Context {
                 now,
+                job_time: jobs::WAIT_FACTOR * self.node_limits.script_time,
                 map: &self.map,
                 inbox: &mut self.inbox,
                 replies: &mut self.replies,

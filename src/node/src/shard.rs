@@ -1,18 +1,18 @@
-//! One shard on this core, standalone or replicated: planning and proposing its log entries, and moving it to another core.
+//! One shard on this core, standalone or replicated: executing and proposing its log entries, and moving it to another core.
 
 pub(crate) mod allotment;
 pub(crate) mod assignment;
 pub(crate) mod balancer;
 pub(crate) mod confirmer;
+pub(crate) mod entry;
 pub(crate) mod group;
 pub mod linger;
 pub(crate) mod local;
 mod meter;
-mod planner;
 pub mod proposer;
 pub(crate) mod redistribution;
 pub(crate) mod relocator;
-mod reservation;
 pub(crate) mod standalone;
 pub(crate) mod timing;
 pub(crate) mod upkeep;
+pub(crate) mod writer;

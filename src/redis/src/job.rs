@@ -21,7 +21,7 @@ use generation_proto::txn::{Txn, TxnReply};
 
 pub use self::element::ElementChange;
 use self::program::UnitResult;
-pub use self::program::{commands_in, program_of_load};
+pub use self::program::{commands_in, is_retry, program_of_load};
 pub use self::query::{Answered, answer};
 pub use self::run::{Finished, Run, Runner};
 pub use self::uses::{Use, command_of_operation, command_of_query, command_of_transaction, visit_uses};
@@ -39,11 +39,11 @@ pub struct Listing<'a> {
     pub database: u8,
     /// The caller must be allowed to read all keys that begin with it. Only those are listed.
     pub prefix: &'a [u8],
-    /// A cursor and about how many keys to look at from there. `None`: all keys.
-    pub page: Option<(u32, usize)>,
+    /// A cursor and about how many keys to look at from there.
+    pub page: (u32, usize),
 }
 
-/// The state that a job runs on. Its writes stay private until the node has logged them.
+/// The state that a job runs on. Nobody else sees its writes until the node has committed them.
 ///
 /// An error is the text of a Redis error reply. It ends the current unit, which is then discarded.
 pub trait Draft {
@@ -77,7 +77,7 @@ pub trait Draft {
     /// Checks that the job's caller may empty a database, and logs that it does.
     fn admit_flush(&mut self, database: u8) -> Result<(), String>;
 
-    /// Lets the current unit use the end of a quota, which others leave free so that a full queue can be drained.
+    /// Lets the current unit use the reserve above a quota, so that a full queue can be drained.
     fn admit_to_reserve(&mut self) {}
 
     /// Ends the current unit. Later ones see its writes.
@@ -86,8 +86,18 @@ pub trait Draft {
     /// Forgets the writes of the current unit.
     fn discard(&mut self);
 
+    /// Whether the unit that was discarded is to run again later, so that the job ends before it.
+    fn is_put_off(&self) -> bool {
+        false
+    }
+
     /// Whether the units so far should be logged before another one runs.
     fn is_full(&self) -> bool;
+
+    /// Whether the current unit has written enough for one slice.
+    fn wants_pause(&self) -> bool {
+        false
+    }
 }
 
 /// The error for a unit that has exceeded a limit.

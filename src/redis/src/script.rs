@@ -45,6 +45,11 @@ pub(crate) trait Commands {
     /// Runs another slice of the command that has paused.
     fn resume(&mut self) -> Result<Option<Value<'static>>, Error>;
 
+    /// Whether the script is to pause before its next command.
+    fn wants_pause(&self) -> bool {
+        false
+    }
+
     /// For `redis.acl_check_cmd`: whether the caller may run a command, which is not executed. The error is raised in the script.
     fn permits(&mut self, args: Args<'_>) -> Result<bool, Error>;
 }
@@ -80,6 +85,7 @@ pub(crate) struct Execution {
 /// Runs one script at a time. Its sandbox is made for the first, and again after one was stopped or cancelled.
 pub(crate) struct Interpreter {
     clock: Clock,
+    is_bounded: bool,
     /// `None` also while a script is paused, since its [`Execution`] has it.
     sandbox: Option<Sandbox>,
     instructions: usize,
@@ -94,9 +100,15 @@ impl Interpreter {
     pub(crate) fn new(clock: Clock) -> Self {
         Self {
             clock,
+            is_bounded: true,
             sandbox: None,
             instructions: 0,
         }
+    }
+
+    /// Unless it `is_bounded`, a script is stopped for its memory alone.
+    pub(crate) fn bounded(self, is_bounded: bool) -> Self {
+        Self { is_bounded, ..self }
     }
 
     /// The work of all compilations and runs so far, in instructions. Slow ones count as several. It wraps.
@@ -153,6 +165,7 @@ impl Interpreter {
         let host = Rc::<Host>::default();
         let machine = Machine::new(Rc::clone(&self.clock), Rc::clone(&host) as _, library::open);
         let machine = Box::new(machine.map_err(|error| stopped(&format!("its stack could not be mapped: {error}")))?);
+        machine.set_bounded(self.is_bounded);
         Ok(Sandbox { machine, host })
     }
 
@@ -160,6 +173,7 @@ impl Interpreter {
     fn serve(&mut self, mut sandbox: Sandbox, mut event: Event, commands: &mut dyn Commands) -> Progress {
         while event == Event::Waiting {
             match sandbox.host.answer(commands) {
+                Ok(true) if commands.wants_pause() => event = Event::Paused,
                 Ok(true) => event = sandbox.machine.proceed(),
                 Ok(false) => break,
                 Err(limit) => {
@@ -385,8 +399,8 @@ mod tests {
             ("while true do end", "steps"),
             ("local s = 'x' while true do s = s .. s end", "memory"),
             (
-                "local s = ('x'):rep(6e6) redis.call('set', s, s, s)",
-                "commands exceeded 17 MiB",
+                "local s = ('x'):rep(12e6) redis.call('set', s, s, s)",
+                "commands exceeded 32 MiB",
             ),
         ] {
             let error = fixture
@@ -406,7 +420,7 @@ mod tests {
             ("local t = {} t.map = {[t] = t} return t", "nests deeper"),
             (
                 "local s = ('x'):rep(1e6) local t = {} for i = 1, 50 do t[i] = s end return t",
-                "17 MiB",
+                "32 MiB",
             ),
             ("local t = {} for i = 1, 50 do t = {t, t} end return t", "steps"),
         ] {

@@ -81,6 +81,13 @@ pub const OF_REGRESSIONS: &[Mutant] = &[
     Mutant::RemovalUnnoticed,
     Mutant::SkewedNeverCampaigns,
     Mutant::InheritedUncounted,
+    Mutant::EarlyReply,
+    Mutant::DirtyMiss,
+    Mutant::UndoSkipped,
+    Mutant::ProposalAcrossTerms,
+    Mutant::RetryUnlogged,
+    Mutant::UnitNotInSnapshot,
+    Mutant::AbortForgotten,
     Mutant::TransferNotRepeated,
     Mutant::LeavingNeverLeads,
     Mutant::OwnFileImposed,
@@ -116,13 +123,11 @@ fn scenarios_of(mutant: Mutant) -> &'static [&'static str] {
         Mutant::PingConfirms | Mutant::ConfirmsAnybody => &["cluster-deposed"],
         Mutant::CompareIgnored | Mutant::AbortCommitted => &["bank"],
         Mutant::StepConditionIgnored | Mutant::PinIgnored => &["locks"],
-        Mutant::VoidIgnored | Mutant::JobSessionless | Mutant::JobReplyUnstored => &["redis-doubts"],
-        Mutant::JobUnguarded
-        | Mutant::OverlayForgets
-        | Mutant::StoppedScriptKept
-        | Mutant::UnitsShareVersion
-        | Mutant::UnitsUntold => &["redis-cluster"],
-        Mutant::RemovalUnapplied | Mutant::EditsUnseen | Mutant::WakeLost => &["redis-queues"],
+        Mutant::JobSessionless | Mutant::JobReplyUnstored => &["redis-doubts"],
+        Mutant::JobUnguarded | Mutant::StoppedScriptKept | Mutant::UnitsShareVersion | Mutant::UnitsUntold => {
+            &["redis-cluster"]
+        }
+        Mutant::RemovalUnapplied | Mutant::WakeLost => &["redis-queues"],
         Mutant::FullDiskLeads => &["fitness-full-disk"],
         Mutant::HungDiskLeads => &["fitness-stalled-disk"],
         Mutant::HandOverUnawaited => &["fitness-stops"],

@@ -38,7 +38,7 @@ impl ReplicaState {
             leads: self.leads,
             committed: self.committed,
             applied: self.applied,
-            time_ms: Some(self.time_ms),
+            time_ms: (!self.is_ahead).then_some(self.time_ms),
             snapshot: self.snapshot,
         });
         clients.note(Event::State {

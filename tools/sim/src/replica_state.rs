@@ -23,6 +23,8 @@ pub(crate) struct ReplicaState {
     pub(crate) committed: u64,
     pub(crate) applied: u64,
     pub(crate) time_ms: u64,
+    /// That time is of an entry which may be taken back.
+    pub(crate) is_ahead: bool,
     pub(crate) snapshot: Option<u64>,
     pub(crate) hash: u128,
     pub(crate) used: u64,
@@ -65,6 +67,7 @@ impl ReplicaState {
             committed: replica.committed_index() + offset,
             applied: status.applied.map_or(0, |log_id| log_id.index) + offset,
             time_ms,
+            is_ahead: replica.machine().with(|machine| machine.is_ahead()),
             snapshot: replica.machine().sound_snapshot_index(),
             hash: status.state_hash,
             used: memory.used_bytes,

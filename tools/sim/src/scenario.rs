@@ -9,6 +9,7 @@ mod forwarded;
 mod group;
 mod incidents;
 mod links;
+mod long;
 mod managed;
 mod mistakes;
 mod redis;
@@ -102,6 +103,7 @@ pub const SCENARIOS: &[Scenario] = &[
     redis::UPGRADE,
     redis::DOUBTS,
     redis::QUEUES,
+    long::LONG,
     fitness::FULL_DISK,
     fitness::STALLED_DISK,
     fitness::STOPS,

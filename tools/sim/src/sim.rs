@@ -121,7 +121,10 @@ impl Default for NodeSetup {
             differs: false,
             mistyped: None,
             forwards: false,
-            node_limits: NodeLimits::default(),
+            node_limits: NodeLimits {
+                script_time: Duration::from_millis(250),
+                ..NodeLimits::default()
+            },
             quic_limits: generation_quic::Limits::default(),
             nodes: 0,
             uri: None,

@@ -98,6 +98,16 @@ impl Answer {
         Self([&head, reply.unwrap_or_default()].concat().into())
     }
 
+    /// The answer of a job that has written nothing in so many units.
+    pub fn of_reads(units: u16, reply: &[u8]) -> Self {
+        Self::of_job(Version::ABSENT, units, None, Some(reply))
+    }
+
+    /// The answer of a job whose first unit has found no room.
+    pub fn of_no_room() -> Self {
+        Self::of_job(Version::ABSENT, 0, Some(StepOutcome::OutOfMemory), Some(&[]))
+    }
+
     /// The answer of a job, with the reply that was not logged.
     #[must_use]
     pub fn with_reply(&self, reply: &[u8]) -> Self {

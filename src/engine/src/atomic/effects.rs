@@ -1,12 +1,13 @@
-//! The effects of a job: what a script, a block or a run of commands did on the leader's [`Overlay`](crate::Overlay).
+//! The effects of a job: what a script, a block or a run of commands did at the leader, as a [`Unit`](crate::Unit).
 //!
 //! A job has *units*, each of which takes effect as a whole and has versions and events of its own.
 //!
 //! # Format
 //! After the code, flags and session of [`crate::batch`], little-endian:
 //! ```text
-//! operation  u8 0, u64 index that the job read, u32 bytes and u32 entries that it adds at most, u32 length and units,
-//!            u8 1 if the reply follows, [u32 length and reply]
+//! operation  u8 0, [with code 8: stage], u64 index that the job read, u32 bytes and u32 entries that it adds at most,
+//!            u32 length and units, u8 1 if the reply follows, [u32 length and reply]
+//! stage      u8 0 whole, 1 first part, 2 later part, 3 end, 4 abort; of a part: u16 slot, u16 databases
 //! unit       u32 length, effects
 //! effect     u8 kind (0 delete, 1 write, 2 write of expiry and pin alone, 3 collection), u8 database, u16 key length, key,
 //!            unless a delete: u64 expires_at_ms, u8 1 if pinned
@@ -21,7 +22,7 @@ use crate::collection::element::{put_varint, take_varint};
 use crate::collection::{LAST_KIND, Size, are_edits};
 use crate::config::{DATABASES, MAX_VALUE_BYTES};
 
-/// Most entries that one unit changes, and most units of a job.
+/// Most units of a job, and most entries that a [checked](Stage::Checked) one changes.
 pub const MAX_EFFECTS: usize = 16_384;
 
 const DELETE: u8 = 0;
@@ -30,7 +31,46 @@ const RETIME: u8 = 2;
 const COLLECTION: u8 = 3;
 
 /// What an operation takes beside its units and its reply.
-pub(super) const HEAD_LEN: usize = 25;
+pub(super) const HEAD_LEN: usize = 30;
+
+/// The keys that a job may use: those of one slot in some databases.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Scope {
+    /// The slot.
+    pub slot: u16,
+    /// A bit for each database.
+    pub databases: u16,
+}
+
+impl Scope {
+    pub(crate) fn encode(self, out: &mut Vec<u8>) {
+        out.extend(self.slot.to_le_bytes());
+        out.extend(self.databases.to_le_bytes());
+    }
+
+    pub(crate) fn decode(reader: &mut Reader<'_>) -> Option<Self> {
+        let (slot, databases) = (reader.u16()?, reader.u16()?);
+        Some(Self { slot, databases })
+    }
+}
+
+/// What effects are of their job. All but the first kind need [`crate::format::QUEUES`], and are not refused for lack of room: the
+/// leader has checked that on the same state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Stage {
+    /// All of it. Each replica checks that each unit fits.
+    Checked,
+    /// All of it.
+    Whole,
+    /// The first part of a long unit, which locks these keys.
+    First(Scope),
+    /// A later part.
+    Part(Scope),
+    /// The end of the long unit, with the job's reply.
+    End,
+    /// One step of taking the long unit back.
+    Abort,
+}
 
 /// A job's effects, checked from end to end. They hold only in the entry directly after the one that the job read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,8 +78,12 @@ pub struct Effects<'a> {
     pub(crate) read_index: u64,
     /// The leader's figure, for making room. Apply does not rely on it.
     pub(crate) growth: (u32, u32),
-    units: &'a [u8],
+    pub(crate) stage: Stage,
+    bytes: &'a [u8],
+    pub(crate) units: u16,
     changes: u32,
+    /// Some key takes the collection of another.
+    pub(crate) has_copies: bool,
     pub(crate) reply: Option<&'a [u8]>,
 }
 
@@ -75,12 +119,6 @@ pub(crate) struct Unchanged {
 }
 
 impl Unchanged {
-    /// All of the value.
-    pub(crate) const WHOLE: Self = Self {
-        front: usize::MAX,
-        back: usize::MAX,
-    };
-
     /// What is left of the earlier value after two writes.
     pub(crate) fn and(self, other: Self) -> Self {
         Self {
@@ -110,12 +148,26 @@ pub(crate) enum Origin<K> {
 }
 
 impl<'a> Effects<'a> {
-    /// The same effects, valid in no entry. They still ask for their room.
-    #[must_use]
-    pub const fn voided(self) -> Self {
+    /// Effects without units, for the entry after `read_index`. A `reply` is kept in the job's session.
+    pub const fn empty(stage: Stage, read_index: u64, reply: Option<&'a [u8]>) -> Self {
         Self {
-            read_index: u64::MAX,
-            ..self
+            read_index,
+            growth: (0, 0),
+            stage,
+            bytes: &[],
+            units: 0,
+            changes: 0,
+            has_copies: false,
+            reply,
+        }
+    }
+
+    /// Effects that are valid in no entry, so that only a job's session answers them. They ask for so many bytes and entries.
+    pub fn void((bytes, records): (u64, u64)) -> Self {
+        let clamp = |amount: u64| u32::try_from(amount).unwrap_or(u32::MAX);
+        Self {
+            growth: (clamp(bytes), clamp(records)),
+            ..Self::empty(Stage::Checked, u64::MAX, None)
         }
     }
 
@@ -124,8 +176,8 @@ impl<'a> Effects<'a> {
         self.all().next().map(|effect| (effect.database, effect.key))
     }
 
-    pub(crate) fn units(&self) -> impl Iterator<Item = impl Iterator<Item = Effect<'a>> + use<'a>> + use<'a> {
-        let mut reader = Reader::new(self.units);
+    pub(crate) fn units(&self) -> impl Iterator<Item = impl Iterator<Item = Effect<'a>> + Clone + use<'a>> + use<'a> {
+        let mut reader = Reader::new(self.bytes);
         std::iter::from_fn(move || {
             let mut unit = Reader::new(counted(&mut reader)?);
             Some(std::iter::from_fn(move || Effect::decode(&mut unit)))
@@ -141,21 +193,40 @@ impl<'a> Effects<'a> {
     }
 
     pub(super) fn len_bytes(&self) -> usize {
-        HEAD_LEN + self.units.len() + self.reply.map_or(0, <[u8]>::len)
+        HEAD_LEN + self.bytes.len() + self.reply.map_or(0, <[u8]>::len)
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        match self.stage {
+            Stage::Checked => {}
+            Stage::Whole => out.push(0),
+            Stage::First(scope) | Stage::Part(scope) => {
+                out.push(if matches!(self.stage, Stage::First(_)) { 1 } else { 2 });
+                scope.encode(out);
+            }
+            Stage::End => out.push(3),
+            Stage::Abort => out.push(4),
+        }
         out.extend(self.read_index.to_le_bytes());
         out.extend(self.growth.0.to_le_bytes());
         out.extend(self.growth.1.to_le_bytes());
-        put_counted(out, self.units);
+        put_counted(out, self.bytes);
         out.push(self.reply.is_some().into());
         if let Some(reply) = self.reply {
             put_counted(out, reply);
         }
     }
 
-    pub(super) fn decode(reader: &mut Reader<'a>) -> Option<Self> {
+    pub(super) fn decode(reader: &mut Reader<'a>, is_staged: bool) -> Option<Self> {
+        let stage = match is_staged.then(|| reader.u8()) {
+            None => Stage::Checked,
+            Some(Some(0)) => Stage::Whole,
+            Some(Some(1)) => Stage::First(Scope::decode(reader)?),
+            Some(Some(2)) => Stage::Part(Scope::decode(reader)?),
+            Some(Some(3)) => Stage::End,
+            Some(Some(4)) => Stage::Abort,
+            Some(_) => return None,
+        };
         let (read_index, growth) = (reader.u64()?, (reader.u32()?, reader.u32()?));
         let units = counted(reader)?;
         let reply = match reader.u8()? {
@@ -163,13 +234,14 @@ impl<'a> Effects<'a> {
             1 => Some(counted(reader)?),
             _ => return None,
         };
-        let (mut rest, mut count, mut changes) = (Reader::new(units), 0, 0);
+        let (mut rest, mut count, mut changes, mut has_copies) = (Reader::new(units), 0, 0, false);
         while rest.remaining() > 0 {
             let mut unit = Reader::new(counted(&mut rest)?);
             count += 1;
             while unit.remaining() > 0 {
                 if let Some(rework) = Effect::decode(&mut unit)?.rework() {
                     are_edits(rework.edits).then_some(())?;
+                    has_copies |= matches!(rework.origin, Origin::Other(_));
                 }
                 changes += 1;
             }
@@ -177,8 +249,11 @@ impl<'a> Effects<'a> {
         (count <= MAX_EFFECTS).then_some(Self {
             read_index,
             growth,
-            units,
+            stage,
+            bytes: units,
+            units: count as u16,
             changes,
+            has_copies,
             reply,
         })
     }
@@ -192,15 +267,16 @@ impl<'a> Effect<'a> {
         }
     }
 
-    /// Its database and key, and those of the collection that it copies.
-    pub(crate) fn names(&self) -> impl Iterator<Item = (u8, &'a [u8])> + use<'a> {
-        let source = self.rework().and_then(|rework| match rework.origin {
+    /// The database and the key of the collection that it copies.
+    #[inline]
+    pub(crate) fn source(&self) -> Option<(u8, &'a [u8])> {
+        match self.rework()?.origin {
             Origin::Other(name) => Some(name),
             Origin::Empty | Origin::Own => None,
-        });
-        std::iter::once((self.database, self.key)).chain(source)
+        }
     }
 
+    #[inline]
     fn encode(&self, out: &mut Vec<u8>) {
         out.push(self.entry.map_or(DELETE, |entry| match entry.value {
             NewValue::Same => RETIME,
@@ -222,6 +298,7 @@ impl<'a> Effect<'a> {
         }
     }
 
+    #[inline]
     fn decode(reader: &mut Reader<'a>) -> Option<Self> {
         let kind = reader.u8().filter(|kind| *kind <= COLLECTION)?;
         let (database, key) = name(reader)?;
@@ -288,56 +365,103 @@ impl<'a> Rework<'a> {
 /// Collects the units of one job.
 #[derive(Debug, Default)]
 pub struct EffectsWriter {
-    units: Vec<u8>,
+    bytes: Vec<u8>,
+    totals: Totals,
+}
+
+/// What a writer holds, and so a point that it can return to.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Totals {
+    len: usize,
+    units: u16,
     changes: u32,
+    has_copies: bool,
     /// What the units so far add to the shard, in bytes and entries, and the most that they did after any of them.
     net: (i64, i64),
     peak: (i64, i64),
 }
 
+impl Totals {
+    pub(crate) const fn len_bytes(&self) -> usize {
+        self.len
+    }
+}
+
 impl EffectsWriter {
+    /// The memory that an empty one keeps, in bytes.
+    const KEPT_BYTES: usize = 64 << 10;
+
     /// The effects, for the entry after `read_index`. A `reply` is kept in the job's session.
-    pub fn finish<'a>(&'a self, read_index: u64, reply: Option<&'a [u8]>) -> Effects<'a> {
-        let clamp = |amount: i64| u32::try_from(amount).unwrap_or(u32::MAX);
+    pub fn finish<'a>(&'a self, stage: Stage, read_index: u64, reply: Option<&'a [u8]>) -> Effects<'a> {
+        let (totals, clamp) = (self.totals, |amount: i64| u32::try_from(amount).unwrap_or(u32::MAX));
         Effects {
             read_index,
-            growth: (clamp(self.peak.0), clamp(self.peak.1)),
-            units: &self.units,
-            changes: self.changes,
+            growth: (clamp(totals.peak.0), clamp(totals.peak.1)),
+            stage,
+            bytes: &self.bytes,
+            units: totals.units,
+            changes: totals.changes,
+            has_copies: totals.has_copies,
             reply,
         }
     }
 
+    /// How many units it has.
+    pub const fn units(&self) -> u16 {
+        self.totals.units
+    }
+
     /// How many entries its units change.
     pub const fn changes(&self) -> usize {
-        self.changes as usize
+        self.totals.changes as usize
     }
 
     /// The length of its units, in bytes.
     pub const fn len_bytes(&self) -> usize {
-        self.units.len()
+        self.bytes.len()
     }
 
-    /// Adds a unit that changes the shard's bytes and entries by `growth`, unless that would exceed `max_bytes`.
-    pub(crate) fn push<'e>(
-        &mut self,
-        effects: impl ExactSizeIterator<Item = Effect<'e>>,
-        growth: (i64, i64),
-        max_bytes: usize,
-    ) -> bool {
-        let (start, count) = (self.units.len(), effects.len() as u32);
-        self.units.extend([0; 4]);
-        effects.for_each(|effect| effect.encode(&mut self.units));
-        let len = self.units.len() - start - 4;
-        if len > max_bytes {
-            self.units.truncate(start);
-            return false;
-        }
-        put_at(&mut self.units, start, (len as u32).to_le_bytes());
-        self.changes += count;
-        self.net = (self.net.0 + growth.0, self.net.1 + growth.1);
-        self.peak = (self.peak.0.max(self.net.0), self.peak.1.max(self.net.1));
-        true
+    /// Adds a unit that has changed nothing.
+    pub fn add_empty_unit(&mut self) {
+        let start = self.begin_unit();
+        self.end_unit(start, (0, 0));
+    }
+
+    /// Makes it ready for another job.
+    pub fn clear(&mut self) {
+        self.return_to(Totals::default());
+        self.bytes.shrink_to(Self::KEPT_BYTES);
+    }
+
+    pub(crate) const fn mark(&self) -> Totals {
+        self.totals
+    }
+
+    pub(crate) fn return_to(&mut self, totals: Totals) {
+        self.totals = totals;
+        self.bytes.truncate(totals.len);
+    }
+
+    /// Begins a unit, and returns where.
+    pub(crate) fn begin_unit(&mut self) -> usize {
+        self.bytes.extend([0; 4]);
+        self.totals.len
+    }
+
+    #[inline]
+    pub(crate) fn push(&mut self, effect: &Effect<'_>) {
+        effect.encode(&mut self.bytes);
+        self.totals.changes += 1;
+        self.totals.has_copies |= effect.source().is_some();
+    }
+
+    /// Ends the unit that began at `start`, and has changed the shard's bytes and entries by `growth`.
+    pub(crate) fn end_unit(&mut self, start: usize, growth: (i64, i64)) {
+        let (totals, len) = (&mut self.totals, self.bytes.len());
+        put_at(&mut self.bytes, start, ((len - start - 4) as u32).to_le_bytes());
+        (totals.len, totals.units) = (len, totals.units + 1);
+        totals.net = (totals.net.0 + growth.0, totals.net.1 + growth.1);
+        totals.peak = (totals.peak.0.max(totals.net.0), totals.peak.1.max(totals.net.1));
     }
 }
 

@@ -177,7 +177,8 @@ impl<'a> Batch<'a> {
         self.operations.iter().copied()
     }
 
-    pub(crate) fn as_slice(&self) -> &[Operation<'a>] {
+    /// The operations in order.
+    pub fn as_slice(&self) -> &[Operation<'a>] {
         &self.operations
     }
 }
@@ -267,7 +268,7 @@ fn unprefixed<'a>(reader: &mut Reader<'a>, total: usize) -> Result<Operation<'a>
                 expires_at_ms,
             }
         }
-        code::TXN | code::DELETE_PREFIX | code::EFFECTS => return fields.atomic(code, session),
+        code::TXN | code::DELETE_PREFIX | code::EFFECTS | code::STAGED_EFFECTS => return fields.atomic(code, session),
         code::EVICT => Command::Evict {
             hash: fields.need(Reader::u64)?,
             version: fields.need(Reader::version)?,
@@ -319,7 +320,9 @@ fn allowed_flags(code: u8) -> Option<u8> {
     match code {
         code::PUT => Some(flag::SESSION | flag::CONDITION | flag::EXPIRY),
         code::DELETE => Some(flag::SESSION | flag::CONDITION),
-        code::INCR | code::TOUCH | code::TXN | code::DELETE_PREFIX | code::EFFECTS => Some(flag::SESSION),
+        code::INCR | code::TOUCH | code::TXN | code::DELETE_PREFIX | code::EFFECTS | code::STAGED_EFFECTS => {
+            Some(flag::SESSION)
+        }
         code::EVICT
         | code::EXPIRE
         | code::SESSION_OPEN

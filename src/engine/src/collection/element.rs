@@ -22,6 +22,14 @@ pub fn put(run: &mut Vec<u8>, (name, value): Element<'_>) {
     run.extend_from_slice(value);
 }
 
+/// What an element takes in a run.
+pub(super) const fn len_bytes((name, value): Element<'_>) -> usize {
+    const fn with_length(len: usize) -> usize {
+        len + (len | 1).ilog2() as usize / 7 + 1
+    }
+    with_length(name.len()) + with_length(value.len())
+}
+
 /// The elements of a run, up to the first that cannot be read.
 pub fn each(mut run: &[u8]) -> impl Iterator<Item = Element<'_>> {
     std::iter::from_fn(move || take(&mut run))

@@ -1,36 +1,67 @@
-//! Edits, copies and deletions of lists through the overlay, the log and snapshots, beside a model. Bytes choose them, so that a property
-//! test and a fuzz target share this file.
+//! Edits, copies and deletions of lists at a leader, through the log and through snapshots, beside a model. Some entries are taken back,
+//! and some units are long. Bytes choose them, so that a property test and a fuzz target share this file.
 
 use std::collections::BTreeMap;
 
-use super::engine::atomic::{Atomic, EffectsWriter, Request};
+use super::engine::atomic::{Atomic, Effects, EffectsWriter, Request, Scope, Stage};
 use super::engine::batch::{Batch, BatchWriter, Operation};
 use super::engine::collection::LIST;
 use super::engine::machine::Machine;
 use super::engine::session::SessionLimits;
-use super::engine::{Held, Overlay, Progress, Restore, Shard, ShardConfig};
+use super::engine::{Admission, Held, LongLoader, Progress, Restore, Shard, ShardConfig, Unit};
 
 const KEYS: u8 = 3;
 
+const SCOPE: Scope = Scope { slot: 0, databases: 1 };
+
 type Model = BTreeMap<u8, Vec<Vec<u8>>>;
+
+/// A leader, and a follower that gets its entries.
+struct Pair {
+    leader: Machine,
+    follower: Machine,
+    unit: Unit,
+    entry: BatchWriter,
+}
 
 /// Panics unless the replicas agree with the model, and a damaged last entry and a damaged snapshot are refused or harmless.
 pub(crate) fn exercise(data: &[u8]) {
     let Some((damage, steps)) = data.split_first_chunk::<3>() else {
         return;
     };
-    let mut machine = Machine::new(ShardConfig::default(), SessionLimits::default(), 1);
-    let mut model = Model::new();
+    let machine = || Machine::new(ShardConfig::default(), SessionLimits::default(), 1);
+    let (leader, follower, unit, entry) = (machine(), machine(), Unit::default(), BatchWriter::new());
+    let (mut pair, mut model) = (
+        Pair {
+            leader,
+            follower,
+            unit,
+            entry,
+        },
+        Model::new(),
+    );
     let mut image: Option<(Restore, u128)> = None;
-    for (index, job) in (1..).zip(steps.chunks(16).take(40)) {
-        let entry = run(machine.shard_mut(), job, &mut model);
-        let batch = Batch::parse(&entry).expect("what we write can be read");
-        machine.apply(index, &batch, |_, _| ());
-        machine.check();
-        assert_eq!(contents(machine.shard_mut()), model);
+    for job in steps.chunks(16).take(40) {
+        match job[job.len() - 1] >> 5 {
+            0 => {
+                let hash = pair.leader.state_hash();
+                pair.short(job, &mut model.clone());
+                pair.leader.rewind();
+                assert_eq!(pair.leader.state_hash(), hash);
+            }
+            kind @ (1 | 2) => pair.long(job, &mut model, kind == 1),
+            _ => {
+                pair.short(job, &mut model);
+                pair.commit();
+            }
+        }
+        for machine in [&mut pair.leader, &mut pair.follower] {
+            machine.check();
+            assert_eq!(contents(machine.shard_mut()), model);
+        }
 
         // A snapshot is always under way, and sees nothing of the entries after its beginning.
-        let shard = machine.shard_mut();
+        let shard = pair.leader.shard_mut();
         let (mut restore, hash) = image.take().unwrap_or_else(|| {
             let head = shard.snapshot_begin().expect("none is under way");
             (Shard::restore(ShardConfig::default(), head), shard.state_hash())
@@ -40,78 +71,156 @@ pub(crate) fn exercise(data: &[u8]) {
             Progress::Done => assert_eq!(restore.finish().expect("a whole snapshot").state_hash(), hash),
         }
     }
-    while machine.shard_mut().snapshot_slice(1_000, |_| ()) == Progress::More {}
-    restore_damaged(machine.shard_mut(), *damage);
-    let entry = damaged(
-        &run(machine.shard_mut(), &steps[..steps.len().min(16)], &mut model),
-        *damage,
-    );
-    if let Ok(batch) = Batch::parse(&entry) {
-        machine.apply(machine.log_index() + 1, &batch, |_, _| ());
-        machine.check();
+    restore_damaged(pair.follower.shard_mut(), *damage);
+    pair.short(&steps[..steps.len().min(16)], &mut model);
+    if let Ok(batch) = Batch::parse(&damaged(&pair.entry.finish(1), *damage)) {
+        pair.follower.apply(pair.follower.log_index() + 1, &batch, |_, _| ());
+        pair.follower.check();
     }
 }
 
-/// The log entry of a job of up to four steps.
-fn run(shard: &mut Shard, job: &[u8], model: &mut Model) -> Vec<u8> {
-    let (mut overlay, mut effects, mut draft) = (Overlay::new(shard, 1), EffectsWriter::default(), model.clone());
-    for step in job.chunks_exact(4) {
-        let (name, other) = (step[0] % KEYS, step[1] % KEYS);
-        let key = overlay.open(shard, 0, &[name], false);
-        match step[0] / KEYS % 8 {
-            0 => {
-                overlay.remove(shard, &key);
-                draft.remove(&name);
-            }
-            1 | 2 if name != other && draft.contains_key(&name) => {
-                let (to, is_move) = (overlay.open(shard, 0, &[other], false), step[2] & 1 == 1);
-                overlay.copy(shard, &key, &to, is_move);
-                draft.insert(other, draft[&name].clone());
-                draft.retain(|own, _| !is_move || *own != name);
-            }
-            _ => {
-                let list = draft.entry(name).or_default();
-                let start = usize::from(step[1]) * list.len() / 255;
-                let end = list.len().min(start + [0, 1, 60, 700][usize::from(step[2] & 3)]);
-                let (count, len) = [(0, 0), (1, 9), (130, 3), (100, 700)][usize::from(step[2] >> 2 & 3)];
-                let added: Vec<_> = (0..count).map(|number| vec![step[3] ^ number; len]).collect();
-                let elements: Vec<_> = added.iter().map(|value| (&[][..], &value[..])).collect();
-                let spliced = overlay.splice(shard, (&key, LIST), &(start as u64..end as u64), &elements);
-                spliced.expect("within the limits");
-                list.splice(start..end, added);
-                draft.retain(|_, list| !list.is_empty());
-            }
-        }
-        match step[3] % 4 {
-            0 => {
-                overlay.discard();
-                draft = model.clone();
-                if overlay.is_full(shard) {
-                    break;
+impl Pair {
+    fn open(&mut self) -> u64 {
+        self.entry = BatchWriter::new();
+        self.leader.open_entry(1);
+        self.leader.executed_index() - 1
+    }
+
+    fn log(&mut self, effects: Effects<'_>) {
+        self.entry.push(&operation(effects)).expect("it fits an entry");
+    }
+
+    fn commit(&mut self) {
+        self.leader.close_entry();
+        self.leader.commit_entry();
+        let entry = std::mem::take(&mut self.entry).finish(1);
+        let batch = Batch::parse(&entry).expect("what we write can be read");
+        self.follower.apply(self.leader.log_index(), &batch, |_, _| ());
+        assert_eq!(self.follower.state_hash(), self.leader.state_hash());
+    }
+
+    /// Runs a job of up to four steps in a new entry.
+    fn short(&mut self, job: &[u8], model: &mut Model) {
+        let (index, mut effects, mut draft) = (self.open(), EffectsWriter::default(), model.clone());
+        let (unit, shard) = (&mut self.unit, self.leader.shard_mut());
+        let admission = Admission {
+            loan_bytes: u64::MAX,
+            is_worker: false,
+            is_checked: job.len() % 2 == 1,
+            max_bytes: 1 << 20,
+        };
+        unit.begin(shard);
+        for step in job.chunks_exact(4) {
+            run(unit, shard, step, &mut draft);
+            match step[3] % 4 {
+                0 => {
+                    unit.discard(shard);
+                    draft = model.clone();
+                }
+                1 => {}
+                _ => {
+                    unit.keep(shard, &mut effects, admission, None)
+                        .expect("within the limits");
+                    *model = draft.clone();
                 }
             }
-            1 => {}
-            _ => {
-                overlay.keep(&mut effects, 1 << 20).expect("within the limits");
-                *model = draft.clone();
-            }
+        }
+        unit.discard(shard);
+        let stage = if admission.is_checked {
+            Stage::Checked
+        } else {
+            Stage::Whole
+        };
+        self.log(effects.finish(stage, index, None));
+    }
+
+    /// Runs a unit with a part for each step. The follower then starts again from a snapshot, and the unit ends or is aborted.
+    fn long(&mut self, job: &[u8], model: &mut Model, is_aborted: bool) {
+        let mut draft = model.clone();
+        for (place, step) in job.chunks_exact(4).enumerate() {
+            let (index, mut effects) = (self.open(), EffectsWriter::default());
+            let (unit, shard) = (&mut self.unit, self.leader.shard_mut());
+            let stage = if place == 0 {
+                unit.begin(shard);
+                Stage::First(SCOPE)
+            } else {
+                unit.resume(shard);
+                Stage::Part(SCOPE)
+            };
+            run(unit, shard, step, &mut draft);
+            unit.encode_part(shard, &mut effects);
+            unit.keep_part(shard, SCOPE, &effects.finish(stage, index, None));
+            self.log(effects.finish(stage, index, None));
+            self.commit();
+        }
+        let (mut loader, mut image) = (LongLoader::default(), self.follower.shard().long_image());
+        while let Some(long) = &mut image {
+            let mut slice = Vec::new();
+            let is_done = long.slice(1_000, &mut slice) == Progress::Done;
+            loader.push(&slice).expect("a sound slice");
+            image.take_if(|_| is_done);
+        }
+        self.follower.shard_mut().load_long(loader).expect("a whole image");
+        while self.leader.shard().long_since().is_some() {
+            let effects = Effects::empty(if is_aborted { Stage::Abort } else { Stage::End }, self.open(), None);
+            self.leader.apply_operation(&operation(effects));
+            self.log(effects);
+            self.commit();
+        }
+        if !is_aborted {
+            *model = draft;
         }
     }
-    let mut writer = BatchWriter::new();
-    let operation = Operation::Atomic(Atomic {
-        request: Request::Effects(effects.finish(overlay.index(), None)),
+}
+
+fn operation(effects: Effects<'_>) -> Operation<'_> {
+    Operation::Atomic(Atomic {
+        request: Request::Effects(effects),
         database: 0,
         session: None,
-    });
-    writer.push(&operation).expect("it fits an entry");
-    writer.finish(1)
+    })
+}
+
+/// Runs one command.
+fn run(unit: &mut Unit, shard: &mut Shard, step: &[u8], draft: &mut Model) {
+    let ([name], [other]) = (&[step[0] % KEYS], &[step[1] % KEYS]);
+    let mut key = unit.open(shard, (0, std::slice::from_ref(name)), false);
+    match step[0] / KEYS % 8 {
+        0 => {
+            unit.remove(shard, &mut key).expect("within the limits");
+            draft.remove(name);
+        }
+        1 | 2 if name != other && draft.contains_key(name) => {
+            let (mut to, is_move) = (
+                unit.open(shard, (0, std::slice::from_ref(other)), false),
+                step[2] & 1 == 1,
+            );
+            unit.copy(shard, [&mut key, &mut to], is_move)
+                .expect("within the limits");
+            draft.insert(*other, draft[name].clone());
+            draft.retain(|own, _| !is_move || own != name);
+        }
+        _ => {
+            let list = draft.entry(*name).or_default();
+            let start = usize::from(step[1]) * list.len() / 255;
+            let end = list.len().min(start + [0, 1, 60, 700][usize::from(step[2] & 3)]);
+            let (count, len) = [(0, 0), (1, 9), (130, 3), (100, 700)][usize::from(step[2] >> 2 & 3)];
+            let added: Vec<_> = (0..count).map(|number| vec![step[3] ^ number; len]).collect();
+            let elements: Vec<_> = added.iter().map(|value| (&[][..], &value[..])).collect();
+            let spliced = unit.splice(shard, (&mut key, LIST), &(start as u64..end as u64), &elements);
+            spliced.expect("within the limits");
+            list.splice(start..end, added);
+            draft.retain(|_, list| !list.is_empty());
+        }
+    }
+    unit.close(shard, &mut key);
 }
 
 fn contents(shard: &mut Shard) -> Model {
-    let (mut overlay, mut found) = (Overlay::new(shard, 1), Model::new());
+    let mut found = Model::new();
     for name in 0..KEYS {
-        let key = overlay.open(shard, 0, &[name], true);
-        if let Held::Collection(elements) = overlay.held(shard, &key) {
+        let key = [name];
+        if let Held::Collection(elements) = shard.open((0, &key), 1, true).held(shard) {
             elements.visit(0..u64::MAX, false, &mut |_, value| {
                 found.entry(name).or_default().push(value.to_vec());
                 true

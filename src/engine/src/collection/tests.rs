@@ -11,7 +11,7 @@ type Model = Vec<(Vec<u8>, Vec<u8>)>;
 fn splice(collection: &mut Collection, ranks: &Range<u64>, added: &[(Vec<u8>, Vec<u8>)], scrap: &mut Scrap) {
     let added: Vec<Element<'_>> = added.iter().map(|(name, value)| (&name[..], &value[..])).collect();
     let mut edits = Vec::new();
-    put_edit(&mut edits, ranks, &added, &mut Vec::new());
+    put_edit(&mut edits, ranks, &added);
     assert!(are_edits(&edits));
     collection.edit(&edits, scrap);
 }
@@ -82,7 +82,7 @@ proptest! {
     }
 
     #[test]
-    fn jobs_reach_the_shard_and_its_snapshots_as_the_overlay_showed_them(data in prop::collection::vec(any::<u8>(), 100..300)) {
+    fn jobs_reach_the_shard_and_its_snapshots_as_their_leader_ran_them(data in prop::collection::vec(any::<u8>(), 100..300)) {
         exercise::exercise(&data);
     }
 

@@ -135,6 +135,16 @@ pub(crate) struct Scrap {
     nodes: Vec<Node>,
     /// Bytes that changes have left to other clones of their trees, in all.
     pub(crate) shared_bytes: u64,
+    /// The memory of the last packed collection that was edited.
+    pub(crate) buffer: Vec<u8>,
+}
+
+/// What a splice works with.
+pub(super) struct Cut<'a> {
+    pub(super) order: Order,
+    pub(super) scrap: &'a mut Scrap,
+    /// Gets the elements that it removes.
+    pub(super) removed: Option<&'a mut Vec<u8>>,
 }
 
 impl Scrap {
@@ -142,6 +152,11 @@ impl Scrap {
         if tree.is_shared() {
             self.shared_bytes += tree.sum.bytes;
         }
+        self.free_later(tree);
+    }
+
+    /// [`Scrap::add`] for a clone, whose end leaves nothing to another.
+    pub(crate) fn free_later(&mut self, tree: Tree) {
         if let branch @ Node::Branch(_) = tree.node {
             self.nodes.push(branch);
         }
@@ -172,9 +187,14 @@ impl Tree {
         Self::above(leaves(run, order))
     }
 
+    /// The bytes of its elements.
+    pub(crate) const fn len_bytes(&self) -> u64 {
+        self.sum.bytes
+    }
+
     /// Replaces the elements of these ranks, which it has, by a run.
-    pub(super) fn splice(&mut self, ranks: Range<u64>, added: &[u8], order: Order, scrap: &mut Scrap) {
-        let mut siblings = self.splice_node(ranks, added, order, scrap);
+    pub(super) fn splice(&mut self, ranks: Range<u64>, added: &[u8], cut: &mut Cut<'_>) {
+        let mut siblings = self.splice_node(ranks, added, cut);
         if !siblings.is_empty() {
             siblings.insert(0, self.clone());
             *self = Self::above(siblings);
@@ -294,12 +314,12 @@ impl Tree {
     }
 
     /// Returns the nodes that follow this one, if it has grown too large. It may be left empty.
-    fn splice_node(&mut self, ranks: Range<u64>, added: &[u8], order: Order, scrap: &mut Scrap) -> Vec<Self> {
+    fn splice_node(&mut self, ranks: Range<u64>, added: &[u8], cut: &mut Cut<'_>) -> Vec<Self> {
         let is_shared = self.is_shared();
         let children = match &mut self.node {
             Node::Leaf(_) => {
-                scrap.shared_bytes += if is_shared { self.sum.bytes } else { 0 };
-                return self.splice_leaf(&ranks, added, order);
+                cut.scrap.shared_bytes += if is_shared { self.sum.bytes } else { 0 };
+                return self.splice_leaf(&ranks, added, cut);
             }
             Node::Branch(children) => children,
         };
@@ -323,9 +343,15 @@ impl Tree {
             let count = children[place].sum.count;
             let removed = left.min(count - start);
             if removed == count && added.is_empty() {
-                scrap.add(children.remove(place));
+                if let Some(removed) = &mut cut.removed {
+                    children[place].visit(&(0..count), false, &mut |run, _| {
+                        removed.extend_from_slice(run);
+                        true
+                    });
+                }
+                cut.scrap.add(children.remove(place));
             } else {
-                let siblings = children[place].splice_node(start..start + removed, added, order, scrap);
+                let siblings = children[place].splice_node(start..start + removed, added, cut);
                 place += 1;
                 if !siblings.is_empty() {
                     let count = siblings.len();
@@ -348,7 +374,8 @@ impl Tree {
         Vec::new()
     }
 
-    fn splice_leaf(&mut self, ranks: &Range<u64>, added: &[u8], order: Order) -> Vec<Self> {
+    fn splice_leaf(&mut self, ranks: &Range<u64>, added: &[u8], cut: &mut Cut<'_>) -> Vec<Self> {
+        let order = cut.order;
         // A long element is not copied for the sake of its neighbours.
         if ranks.is_empty() && !fits_leaf(self.sum) {
             let mut nodes = leaves(added, order);
@@ -359,6 +386,9 @@ impl Tree {
             unreachable!("invariant: it is a leaf")
         };
         let span = element::span(leaf, self.sum.count, ranks);
+        if let Some(removed) = &mut cut.removed {
+            removed.extend_from_slice(&leaf[span.clone()]);
+        }
         let (len, end) = (leaf.len() - span.len() + added.len(), span.start + added.len());
         let sum =
             (len as u64 <= LEAF_BYTES).then(|| self.sum.replaced(leaf, (ranks.start, span.clone()), added, order));

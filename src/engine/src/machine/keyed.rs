@@ -63,7 +63,7 @@ impl Machine {
             Keyed::Refuse => return Reply::KeysFull,
             Keyed::Execute(share) => share,
         };
-        let (index, now_ms) = (self.shard.applied_index(), self.shard.shard_time_ms());
+        let (index, now_ms) = (self.shard.current_index(), self.shard.shard_time_ms());
         let receipt = match run(self) {
             Reply::Outcome(outcome) => Receipt::Outcome { index, outcome },
             Reply::Atomic(answer) => Receipt::Answer {

@@ -98,7 +98,9 @@ impl Machine {
         let sealed = next.seal;
         let is_sealed_for = |attempt| sealed.is_some_and(|seal| seal.attempt <= attempt);
         match split {
-            Split::Seal(attempt) if next.is_settled() && attempt > next.decided => {
+            Split::Seal(attempt)
+                if next.is_settled() && attempt > next.decided && self.shard.long_since().is_none() =>
+            {
                 next.seal = Some(Seal {
                     attempt,
                     index: self.shard.applied_index(),

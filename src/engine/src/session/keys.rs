@@ -32,10 +32,12 @@
 
 #[cfg(test)]
 mod tests;
+mod undo;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+pub(super) use self::undo::KeyChange;
 use super::ACTIVITY_STEP_MS;
 use super::image::{ANSWER, outcome_fields, outcome_of};
 use crate::atomic::Answer;
@@ -310,6 +312,8 @@ pub struct KeyTable {
     digest: u128,
     /// What an image under way has yet to write.
     image: Queue,
+    /// The changes of a log entry that is not committed, while it is open.
+    undo: Option<Vec<KeyChange>>,
 }
 
 impl KeyTable {
@@ -471,6 +475,7 @@ impl KeyTable {
                 return;
             }
             let serial = self.queue.front;
+            self.note_change(serial, true);
             let (mut record, answer) = self.take(serial);
             self.index.remove(&record.id.indexed(serial));
             self.queue.advance();
@@ -497,6 +502,7 @@ impl KeyTable {
     fn renew(&mut self, retention: Retention, serial: u32) {
         let mut record = *self.queue.get(serial).0;
         if retention.stamp() > record.state {
+            self.note_change(serial, false);
             self.digest = self.digest.wrapping_sub(record.digest());
             record.state = retention.stamp() | REUSED | record.state & KIND;
             self.digest = self.digest.wrapping_add(record.digest());
@@ -510,8 +516,14 @@ impl KeyTable {
         let Some(serial) = self.find(record.id) else {
             return self.push(record, answer);
         };
+        self.note_change(serial, false);
         self.take(serial);
         record.state |= REUSED;
+        self.put(serial, record, answer);
+    }
+
+    /// Fills the place of a record that has been taken.
+    fn put(&mut self, serial: u32, record: Record, answer: Option<Answer>) {
         self.charge(&record, answer.as_ref());
         let (chunk, place) = self.queue.get_mut(serial);
         chunk.records[place] = record;
@@ -519,6 +531,7 @@ impl KeyTable {
     }
 
     fn push(&mut self, record: Record, answer: Option<Answer>) {
+        self.note_push();
         self.charge(&record, answer.as_ref());
         let serial = self.queue.push(record, answer);
         self.index.insert(record.id.indexed(serial));

@@ -4,6 +4,7 @@
 //! nothing is asked. It costs a lookup more before the command and one after it.
 
 use super::Shard;
+use crate::arena::Ref;
 use crate::command::{Command, Outcome};
 use crate::mutants::{Mutant, active};
 use crate::version::Version;
@@ -44,7 +45,75 @@ pub struct Change<'a> {
     pub continues: bool,
 }
 
+/// Who is told of changes, if anybody is.
+pub type Tell<'a> = Option<&'a mut dyn FnMut(Change<'_>)>;
+
+/// What a key held before a unit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Was {
+    /// Nothing, or an entry that had expired.
+    Absent,
+    String,
+    Collection,
+}
+
+impl Was {
+    #[inline]
+    pub(super) fn of(shard: &Shard, stored: Option<Ref>) -> Self {
+        match stored.filter(|&entry| !shard.has_expired(entry)) {
+            None => Self::Absent,
+            Some(entry) if shard.store.is_collection(entry) => Self::Collection,
+            Some(_) => Self::String,
+        }
+    }
+}
+
+/// A key that a unit has written.
+#[derive(Debug)]
+pub(super) struct Written<'a> {
+    pub(super) database: u8,
+    pub(super) key: &'a [u8],
+    pub(super) version: Version,
+    pub(super) was: Was,
+}
+
 impl Shard {
+    /// Tells of the keys that a unit has just written. One that was created and removed again has not changed.
+    pub(super) fn tell_unit(&self, written: &[Written<'_>], tell: &mut dyn FnMut(Change<'_>)) {
+        let changes = written.iter().filter_map(
+            |&Written {
+                 database,
+                 key,
+                 version,
+                 was,
+             }| {
+                let entry = self.store.find_in(database, self.hash_in(database, key), key);
+                let view = entry.map(|entry| self.store.view(entry));
+                let (kind, value) = match (view, was) {
+                    (None, Was::Absent) => return None,
+                    (None, _) => (ChangeKind::Delete, &[][..]),
+                    (Some(view), _) if !view.is_collection => (ChangeKind::Put, view.value),
+                    (Some(view), Was::Collection) => (ChangeKind::Edit, &view.value[..1]),
+                    (Some(view), _) => (ChangeKind::Create, &view.value[..1]),
+                };
+                Some(Change {
+                    kind,
+                    database,
+                    key,
+                    value,
+                    version,
+                    expires_at_ms: view.map_or(0, |view| view.expires_at_ms),
+                    continues: false,
+                })
+            },
+        );
+        let mut changes = changes.peekable();
+        while let Some(change) = changes.next() {
+            let continues = changes.peek().is_some();
+            tell(Change { continues, ..change });
+        }
+    }
+
     /// [`Shard::apply`], and `tell` is called with what the command has changed, if it has changed anything.
     ///
     /// # Panics

@@ -1,11 +1,10 @@
 //! Writes collections, and notes the keys that blocked clients may care about. The notes show in no outcome.
 
+use super::Shard;
 use super::retained::Retained;
-use super::{Shard, view_digest};
+use super::undo::Stamp;
 use crate::arena::Ref;
 use crate::collection::Collection;
-use crate::digest;
-use crate::entry::Form;
 use crate::store::Lifetime;
 use crate::version::Version;
 
@@ -38,9 +37,10 @@ impl Shard {
         version: Version,
         lifetime: Lifetime,
     ) {
+        self.remember(key, found);
         let old = found.map(|old| (old, self.store.cost(old)));
         if let Some(old) = found {
-            self.digest = self.digest.wrapping_sub(view_digest(hash, &self.store.view(old)));
+            self.forget(hash, old);
         }
         let own = || {
             self.store
@@ -48,20 +48,16 @@ impl Shard {
         };
         let mut collection = base.unwrap_or_else(own);
         collection.edit(edits, self.store.scrap());
-        let cost = collection.elements().size().cost(key.len());
-        let (value, tree) = collection.into_stored();
-        let stamp = digest::lifetime(lifetime.expires_at_ms, lifetime.is_pinned);
-        self.digest = self
-            .digest
-            .wrapping_add(digest::entry(hash, &value, version.get(), stamp));
-        let value = (Form::of_collection(tree.is_some()), &value[..]);
-        let entry = match old {
-            Some((old, old_cost)) => self
-                .store
-                .replace(hash, old, value, version, lifetime, (old_cost, cost)),
-            None => self.store.insert(hash, key, value, version, lifetime),
-        };
-        self.store.attach(entry, tree);
+        self.put_collection((hash, key, old), collection, Stamp { version, lifetime });
+    }
+
+    /// Has the conditions of all blocked clients looked at again.
+    pub(super) fn wake_all_blocked(&mut self) {
+        self.readers.changed = None;
+    }
+
+    #[inline]
+    pub(super) fn note_changed_collection(&mut self, hash: u64) {
         self.readers.changed.take_if(|changed| changed.len() == MAX_CHANGED);
         if let Some(changed) = self
             .readers

@@ -87,8 +87,7 @@ impl Shard {
             self.store.maintain();
             let entry = self.store.find_version(hash, version);
             let entry = entry.expect("invariant: it was found just now");
-            self.forget(hash, entry);
-            self.store.remove(hash, entry);
+            self.remove_entry(hash, entry);
         }
         self.set_ownership(Ownership {
             pruning,
@@ -96,7 +95,7 @@ impl Shard {
         });
     }
 
-    fn slot_of(&self, database: u8, key: &[u8]) -> u16 {
+    pub(super) fn slot_of(&self, database: u8, key: &[u8]) -> u16 {
         let home = self.rules.each[usize::from(database)].database.home();
         home.unwrap_or_else(|| slot_of(key))
     }

@@ -37,8 +37,7 @@ impl Shard {
                 expires_at_ms: 0,
                 continues: false,
             });
-            self.forget(hash, entry);
-            self.store.remove(hash, entry);
+            self.remove_entry(hash, entry);
         }
         Answer::deleted(version, count, next)
     }

@@ -2,23 +2,12 @@
 
 use super::Shard;
 use super::rules::numbers;
-use crate::batch::Operation;
 use crate::command::{Command, Victim};
 use crate::config::DATABASES;
 use crate::mutants::{Mutant, active};
 
 /// Bytes by database.
 pub type ByDatabase = [u64; DATABASES as usize];
-
-impl Operation<'_> {
-    /// Adds to `growth` the most that it adds to each database, by [`crate::cost`].
-    pub fn add_max_cost(&self, growth: &mut ByDatabase) {
-        match self {
-            Self::Atomic(atomic) => atomic.add_max_cost(growth),
-            _ => growth[usize::from(self.database())] += self.max_cost(),
-        }
-    }
-}
 
 impl Shard {
     /// Whether any database evicts at a quota.
@@ -42,33 +31,30 @@ impl Shard {
         })
     }
 
-    /// What has been offered for removal in the databases that evict at a quota.
-    pub fn offered_by_database(&self) -> ByDatabase {
-        std::array::from_fn(|number| self.store.offered_in(number as u8))
-    }
-
-    /// Offers what has to go so that `operations` fit their databases' quotas beside the writes `under_way`, and a part of what a lowered
-    /// quota leaves. Returns whether they will fit.
-    pub fn make_quota_room<'c>(
+    /// Offers what has to go so that `commands`, each with its database, fit their quotas, and a part of what a lowered quota leaves.
+    /// Returns whether they will fit.
+    pub fn make_quota_room<'a, 'c: 'a>(
         &mut self,
-        operations: &(impl Iterator<Item = Operation<'c>> + Clone),
-        under_way: &ByDatabase,
+        commands: &(impl Iterator<Item = (u8, &'a Command<'c>)> + Clone),
         victims: &mut Vec<Victim>,
     ) -> bool {
-        let mut most = *under_way;
-        operations
-            .clone()
-            .for_each(|operation| operation.add_max_cost(&mut most));
         let mut fits = true;
         for number in numbers(self.rules.bounded).filter(|_| !active(Mutant::QuotaIgnored)) {
-            let (place, quota, ceiling) = (usize::from(number), self.quota(number), self.quota_ceiling(number));
-            let usage = self.store.census().usage[place];
-            if usage.bytes + most[place] <= quota {
+            let (quota, ceiling) = (self.quota(number), self.quota_ceiling(number));
+            let usage = self.store.census().usage[usize::from(number)];
+            let own = || {
+                let own = commands.clone().filter(|(database, _)| *database == number);
+                own.map(|(_, command)| command)
+                    .filter(|command| command.key().is_some())
+            };
+            if usage.bytes + own().map(Command::max_cost).sum::<u64>() <= quota {
                 continue;
             }
-            let (mut incoming, mut named, fixed) = (under_way[place], Vec::new(), self.unevictable_bytes(number));
-            for operation in operations.clone() {
-                let needed = self.in_database(number, |shard| shard.needs_of(&operation, &mut named));
+            let (mut incoming, mut named, fixed) = (0, Vec::new(), self.unevictable_bytes(number));
+            for command in own() {
+                let (hash, (needed, _)) =
+                    self.in_database(number, |shard| (shard.command_hash(command), shard.needs(command)));
+                named.push(hash);
                 // Everything would be evicted in vain for what can never fit.
                 incoming += if fixed + needed > ceiling { 0 } else { needed };
             }
@@ -87,21 +73,5 @@ impl Shard {
             fits &= kept - freed + incoming <= ceiling || freed >= incoming;
         }
         fits
-    }
-
-    /// What an operation adds to the selected database. Appends the hashes of the keys that it names there.
-    fn needs_of(&self, operation: &Operation<'_>, named: &mut Vec<u64>) -> u64 {
-        match operation {
-            Operation::Command {
-                command: Command::Evict { .. } | Command::Expire { .. },
-                ..
-            } => 0,
-            Operation::Command { command, database, .. } if *database == self.store.database => {
-                named.push(self.command_hash(command));
-                self.needs(command).0
-            }
-            Operation::Atomic(atomic) => self.atomic_needs_here(atomic, named),
-            _ => 0,
-        }
     }
 }

@@ -37,13 +37,18 @@ pub(super) struct Rules {
 /// What a write adds to one database.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Delta {
-    bytes: i64,
+    pub(super) bytes: i64,
     records: i64,
     pinned_bytes: i64,
     pinned_records: i64,
 }
 
 impl Delta {
+    /// Whether any limit could refuse it.
+    pub(super) const fn grows(self) -> bool {
+        self.bytes > 0 || self.records > 0 || self.pinned_bytes > 0 || self.pinned_records > 0
+    }
+
     /// Counts the replacement of one entry by another, each given by its cost and whether it is pinned.
     pub(super) fn add(&mut self, old: Option<(u64, bool)>, new: Option<(u64, bool)>) {
         for (side, sign) in [(new, 1), (old, -1)] {
@@ -58,12 +63,10 @@ impl Delta {
 
 /// The databases in a mask.
 pub(super) fn numbers(mask: u16) -> impl Iterator<Item = u8> + Clone {
-    (0..DATABASES).filter(move |number| mask >> number & 1 == 1)
-}
-
-/// Whether an amount grows, and ends above a limit.
-fn exceeds(held: u64, added: i64, limit: u64) -> bool {
-    added > 0 && held.saturating_add_signed(added) > limit
+    let masks = std::iter::successors(Some(mask), |mask| Some(mask & mask.wrapping_sub(1)));
+    masks
+        .take_while(|mask| *mask != 0)
+        .map(|mask| mask.trailing_zeros() as u8)
 }
 
 impl Shard {
@@ -103,7 +106,13 @@ impl Shard {
 
     /// Replaces a database's rule, on every replica at the same place in the log, unless it has a later one.
     pub fn set_rule(&mut self, number: u8, mut rule: Rule) {
-        let is_empty = self.key_counts()[usize::from(number)].keys == 0 || active(Mutant::OccupiedClosed);
+        // The abort of a long unit may bring keys back.
+        let may_return = self
+            .long
+            .as_ref()
+            .is_some_and(|long| self.covers(long.scope, 1 << number));
+        let is_empty =
+            (self.key_counts()[usize::from(number)].keys == 0 && !may_return) || active(Mutant::OccupiedClosed);
         rule.is_closed = is_empty && (rule.is_closed || rule.database.is_changing);
         let current = &mut self.rules.each[usize::from(number)];
         if rule.database.revision >= current.database.revision && rule != *current {
@@ -116,6 +125,11 @@ impl Shard {
     #[inline]
     pub fn evicts(&self) -> bool {
         self.config.policy != Policy::NoEvict || self.rules.evictable != 0
+    }
+
+    /// Whether the entries of a database may be evicted.
+    pub const fn is_evictable(&self, database: u8) -> bool {
+        self.rules.evictable >> database & 1 == 1
     }
 
     /// Whether any database is unsharded, or has a policy or a quota.
@@ -215,8 +229,12 @@ impl Shard {
     }
 
     /// Why the rules refuse a write that adds this much to each of its databases, if they do. What does not grow is never refused.
-    #[cold]
-    pub(super) fn refusal(&self, deltas: impl Iterator<Item = (u8, Delta)>) -> Option<StepOutcome> {
+    /// The write `is_applied` already, or is not.
+    pub(super) fn refusal(&self, deltas: impl Iterator<Item = (u8, Delta)>, is_applied: bool) -> Option<StepOutcome> {
+        let before = |held: u64, added: i64| held.saturating_sub_signed(i64::from(is_applied) * added);
+        // Whether an amount grows, and ends above a limit.
+        let exceeds =
+            |held: u64, added: i64, limit: u64| added > 0 && before(held, added).saturating_add_signed(added) > limit;
         let (budget, max_records) = (self.config.budget_bytes, self.config.max_records.unwrap_or(u64::MAX));
         let (mut fixed, mut shared_pins) = ((0, 0), (0, 0));
         for (number, delta) in deltas {
@@ -230,7 +248,7 @@ impl Shard {
             };
             // After a cut the leader evicts faster than it writes.
             let is_cut = has(self.rules.evictable)
-                && usage.bytes > limit
+                && before(usage.bytes, delta.bytes) > limit
                 && self.protected_in(number).0 + delta.bytes.unsigned_abs() <= limit;
             if quota > 0 && exceeds(usage.bytes, delta.bytes, limit) && !is_cut && !active(Mutant::QuotaIgnored) {
                 return Some(StepOutcome::OutOfMemory);

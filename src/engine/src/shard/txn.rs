@@ -6,16 +6,14 @@
 //! - Each write takes the next position of the log entry, so versions stay unique. A key changes once, to its final state.
 //! - The values that a transaction copies are bounded, and so are those of a log entry: a short request can name long values.
 
-mod draft;
-mod overlay;
-mod room;
+pub(super) mod draft;
 
 use std::collections::BTreeMap;
 
 use self::draft::{Bounds, Draft, Fault, Slot, Value};
-pub use self::overlay::{Held, Opened, Overlay, OverlayLimit};
 use super::rules::{Delta, numbers};
-use super::{Change, ChangeKind, Shard, view_digest};
+use super::undo::Stamp;
+use super::{Change, ChangeKind, Shard, Tell, view_digest};
 use crate::atomic::answer::StepOutcome;
 use crate::atomic::effects::Origin;
 use crate::atomic::{Answer, Effects, Txn};
@@ -79,9 +77,8 @@ impl Shard {
         }
     }
 
-    /// Applies the units of a job up to the first that does not fit, and calls `tell` with each change. Also returns
-    /// whether all were applied.
-    pub(crate) fn apply_effects(&mut self, effects: &Effects<'_>, mut tell: impl FnMut(Change<'_>)) -> (Answer, bool) {
+    /// Applies the units of a job of format 6 up to the first that does not fit. Also returns whether all were applied.
+    pub(super) fn apply_checked(&mut self, effects: &Effects<'_>, mut tell: Tell<'_>) -> (Answer, bool) {
         let (mut version, mut applied) = (Version::ABSENT, 0);
         for mut unit in effects.units() {
             let mut draft = Draft::new(self, Bounds::NONE, self.time_ms, usize::MAX);
@@ -91,24 +88,15 @@ impl Shard {
                 self.counters.refused += u64::from(matches!(reason, StepOutcome::OutOfMemory | StepOutcome::PinLimit));
                 return (Answer::of_job(version, applied, Some(reason), effects.reply), false);
             }
-            let position = if active(Mutant::UnitsShareVersion) {
-                self.position
-            } else {
-                position
-            };
-            let is_told = applied == 0 || !active(Mutant::UnitsUntold);
-            version = version.max(self.commit(slots, position, |change| {
-                if is_told {
-                    tell(change);
-                }
-            }));
+            let tell = |change: Change<'_>| tell.iter_mut().for_each(|tell| tell(change));
+            version = version.max(self.commit(slots, position, tell));
             applied += 1;
         }
         (Answer::of_job(version, applied, None, effects.reply), true)
     }
 
     /// Counts the entries that were only read as used.
-    fn note_reads(&mut self, slots: &[Slot<'_>]) {
+    pub(super) fn note_reads(&mut self, slots: &[Slot<'_>]) {
         for slot in slots.iter().filter(|slot| slot.changed.is_absent()) {
             let live = slot.stored.filter(|_| slot.was_live);
             if slot.is_read {
@@ -141,7 +129,10 @@ impl Shard {
         let most_bytes = self.ceiling(self.config.budget_bytes, self.tolerated.bytes);
         let most_records = self.ceiling(self.config.max_records.unwrap_or(u64::MAX), self.tolerated.records);
         if changed != 0
-            && let Some(reason) = self.refusal(numbers(changed).map(|number| (number, deltas[usize::from(number)])))
+            && let Some(reason) = self.refusal(
+                numbers(changed).map(|number| (number, deltas[usize::from(number)])),
+                false,
+            )
         {
             return Some(reason);
         }
@@ -159,7 +150,7 @@ impl Shard {
         let (count, outer) = (slots.len(), self.store.database);
         for (place, slot) in slots.iter().enumerate() {
             self.store.database = slot.database;
-            let kind = self.commit_slot(slot, &mut copies);
+            let kind = self.commit_slot(slot, slot.changed, copies.remove(&slot.changed));
             let value = match slot.entry.as_ref().map(|entry| &entry.value) {
                 None => &[][..],
                 Some(Value::Stored) => self.peek(slot.key).map_or(&[][..], |entry| entry.value),
@@ -181,7 +172,7 @@ impl Shard {
     }
 
     /// The collections that keys take from others, before those change. Each is under the version of the write that takes it.
-    fn copies(&self, slots: &[Slot<'_>]) -> BTreeMap<Version, Collection> {
+    pub(super) fn copies(&self, slots: &[Slot<'_>]) -> BTreeMap<Version, Collection> {
         let mut copies = BTreeMap::new();
         for slot in slots {
             if let Some(Origin::Other(source)) = slot.contents().map(|contents| contents.origin) {
@@ -195,16 +186,15 @@ impl Shard {
         copies
     }
 
-    /// Gives a key of the selected database its final state.
-    fn commit_slot(&mut self, slot: &Slot<'_>, copies: &mut BTreeMap<Version, Collection>) -> ChangeKind {
-        let (hash, key, version) = (slot.hash, slot.key, slot.changed);
+    /// Gives a key of the selected database its final state. `copy` is the collection that it takes from another.
+    pub(super) fn commit_slot(&mut self, slot: &Slot<'_>, version: Version, copy: Option<Collection>) -> ChangeKind {
+        let (hash, key) = (slot.hash, slot.key);
         // References are stale after any write.
         self.store.maintain();
         let found = self.find_for_write(hash, key);
         let Some(entry) = &slot.entry else {
             let found = found.expect("invariant: a draft removes only live entries");
-            self.forget(hash, found);
-            self.store.remove(hash, found);
+            self.remove_entry(hash, found);
             return ChangeKind::Delete;
         };
         let lifetime = Lifetime {
@@ -217,12 +207,17 @@ impl Shard {
                 let old = found.map(|old| (old, self.store.cost(old), view_digest(hash, &self.store.view(old))));
                 self.store_entry(version, hash, old, key, string, lifetime);
             }
+            Value::Collection(contents) if contents.origin == Origin::Own && contents.edits.is_empty() => {
+                let found = found.expect("invariant: the draft has found it");
+                self.retime(hash, found, Stamp { version, lifetime });
+                return ChangeKind::Edit;
+            }
             Value::Collection(contents) => {
                 let was_collection = found.is_some_and(|old| self.store.view(old).is_collection);
                 let base = match contents.origin {
                     Origin::Empty => Some(Collection::new(contents.kind)),
                     Origin::Own => None,
-                    Origin::Other(_) => copies.remove(&version),
+                    Origin::Other(_) => copy,
                 };
                 self.store_collection((hash, key, found), (base, contents.edits), version, lifetime);
                 return if was_collection {

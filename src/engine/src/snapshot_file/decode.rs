@@ -189,7 +189,7 @@ impl Decoder {
                 }
                 self.state_hash = Some(state_hash);
             }
-            ChunkKind::State | ChunkKind::Sessions | ChunkKind::Keys | ChunkKind::Entries => {}
+            ChunkKind::State | ChunkKind::Sessions | ChunkKind::Keys | ChunkKind::Long | ChunkKind::Entries => {}
         }
         self.ordinal += 1;
         self.offset += chunk.len() as u64;

@@ -239,15 +239,6 @@ impl Store {
         offered.map(|entry| self.entries.cost(entry)).sum()
     }
 
-    /// All entries of a database, if they are in a list of its own. Those of other databases that are listed as pinned are visited too.
-    pub(crate) fn entries_of(&self, database: u8) -> Option<impl Iterator<Item = Ref>> {
-        let has_pins = self.census.usage[usize::from(database)].pinned.1 > 0
-            || self.own.any >> VOLATILE_SHIFT >> database & 1 == 1;
-        let pins = self.walk(PINS).take_while(move |_| has_pins);
-        let is_listed = (self.own.wanted & self.own.former) >> database & 1 == 1;
-        is_listed.then(|| self.walk(OWN + usize::from(database)).chain(pins))
-    }
-
     /// A list's entries, the oldest first.
     fn walk(&self, list: usize) -> impl Iterator<Item = Ref> {
         let exists = |entry: Ref| Some(entry).filter(|entry| *entry != NIL);

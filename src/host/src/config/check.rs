@@ -65,6 +65,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
             "watch_history",
             "log",
             "buffers",
+            "script_time",
             "idle_timeout",
             "drain",
         ],

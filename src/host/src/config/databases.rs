@@ -92,7 +92,7 @@ mod tests {
         for (text, error) in [
             (
                 format!("{entry}policy = 'lru'"),
-                "database 2: `policy` must be evict, no-evict or default",
+                "database 2: `policy` must be evict, volatile, no-evict or default",
             ),
             (format!("{entry}quota = '0B'"), "database 2: the quota must be at least"),
             (format!("{entry}qouta = '1GiB'"), "unknown field `qouta`"),

@@ -175,6 +175,9 @@ pub struct Limits {
     pub log: Option<ByteSize>,
     /// Requests and replies that each core buffers; `None` = by the budget and the longest value.
     pub buffers: Option<ByteSize>,
+    /// For how long one script, block or command may run.
+    #[serde(deserialize_with = "duration")]
+    pub script_time: Duration,
     /// Silence after which a connection is given up.
     #[serde(deserialize_with = "duration")]
     pub idle_timeout: Duration,
@@ -279,6 +282,7 @@ impl Default for Limits {
             max_value: ByteSize::mib(8),
             connections_per_core: 16_384,
             connections_per_address: 4_096,
+            script_time: Duration::from_secs(5),
             watch_history: ByteSize::mib(32),
             log: None,
             buffers: None,
@@ -474,6 +478,9 @@ impl Config {
         if self.limits.connections_per_core == 0 {
             return wrong("limits.connections_per_core", "must be at least 1");
         }
+        if !(Duration::from_millis(10)..=Duration::from_mins(1)).contains(&self.limits.script_time) {
+            return wrong("limits.script_time", "must be from 10ms to 1m");
+        }
         if self.limits.connections_per_address == 0 {
             return wrong("limits.connections_per_address", "must be at least 1");
         }
@@ -656,6 +663,7 @@ mod tests {
             ("limits.max_value = \"16MiB\"", "limits.max_value"),
             ("limits.max_value = 0", "limits.max_value"),
             ("limits.connections_per_core = 0", "limits.connections_per_core"),
+            ("limits.script_time = \"2m\"", "limits.script_time"),
             ("limits.connections_per_address = 0", "limits.connections_per_address"),
             ("limits.idle_timeout = \"1ms\"", "limits.idle_timeout"),
             ("limits.drain = \"1h\"", "limits.drain"),

@@ -5,6 +5,7 @@
 //!
 //! # Invariants
 //! - A history knows the version since which it is complete, and returns nothing older.
+//! - A change is held until its entry is committed and no long unit is open, because such a unit tells its changes only at its end.
 //! - The histories of a core share a byte limit ([`Histories`]). One that exceeds it drops its own oldest changes, so no shard is ever
 //!   slowed.
 //!
@@ -20,6 +21,7 @@ use generation_engine::mutants::{Mutant, active};
 use generation_engine::{Change, ChangeKind, Version};
 
 use self::backfill::Backfill;
+use crate::types::queue::TakeFront as _;
 
 /// The peer message kind by which a replica announces that it is watched.
 pub(crate) const WATCHED: u8 = 65;
@@ -117,6 +119,18 @@ impl Remembered {
         &self.bytes[self.key_len as usize..]
     }
 
+    fn of(change: &Change<'_>) -> Self {
+        Self {
+            kind: change.kind,
+            database: change.database,
+            version: change.version.get(),
+            expires_at_ms: change.expires_at_ms,
+            continues: change.continues,
+            key_len: change.key.len() as u32,
+            bytes: [change.key, change.value].concat().into(),
+        }
+    }
+
     fn cost(&self) -> usize {
         OVERHEAD + self.bytes.len()
     }
@@ -130,6 +144,12 @@ pub(crate) struct History {
     bytes: usize,
     /// The history has every change after this version.
     since: u64,
+    /// It has those of the entries up to this index.
+    shown: u64,
+    /// The changes of later entries, each with the index of the one that told it.
+    held: VecDeque<(u64, Remembered)>,
+    /// The last such entry of which a change is missing.
+    lost: Option<u64>,
     is_news: bool,
     backfill: Backfill,
 }
@@ -159,6 +179,9 @@ impl History {
             changes: VecDeque::new(),
             bytes: 0,
             since: end_of(applied),
+            shown: applied,
+            held: VecDeque::new(),
+            lost: None,
             is_news: false,
             backfill: Backfill::default(),
         }
@@ -176,27 +199,65 @@ impl History {
         Some(self.changes.range(first..))
     }
 
-    /// Records a change.
-    pub(crate) fn note(&mut self, change: &Change<'_>) {
-        let mut bytes = Vec::with_capacity(change.key.len() + change.value.len());
-        bytes.extend_from_slice(change.key);
-        bytes.extend_from_slice(change.value);
-        let change = Remembered {
-            kind: change.kind,
-            database: change.database,
-            version: change.version.get(),
-            expires_at_ms: change.expires_at_ms,
-            continues: change.continues,
-            key_len: change.key.len() as u32,
-            bytes: bytes.into_boxed_slice(),
-        };
+    /// The last log entry whose changes it has.
+    pub(crate) const fn shown(&self) -> u64 {
+        self.shown
+    }
+
+    /// Records a change that the entry at `index` has made.
+    pub(crate) fn hold(&mut self, index: u64, change: &Change<'_>) {
+        let change = Remembered::of(change);
         self.count(change.cost(), 0);
-        self.changes.push_back(change);
+        self.held.push_back((index, change));
         while self.histories.used.get() > self.histories.limit && self.forget_one() {}
     }
 
-    /// Marks the end of a log entry.
-    pub(crate) fn applied(&mut self) {
+    /// Records that the entry at `index` has made changes which nobody was told.
+    pub(crate) fn lose(&mut self, index: u64) {
+        self.lost = self.lost.max(Some(index));
+    }
+
+    /// Forgets the newest changes, down to the first for which `is_undone` does not hold. That gets its entry's index and its version.
+    pub(crate) fn take_back(&mut self, is_undone: impl Fn(u64, u64) -> bool) {
+        while let Some((index, change)) = self.held.back()
+            && is_undone(*index, change.version)
+        {
+            self.count(0, change.cost());
+            self.held.pop_back();
+        }
+    }
+
+    /// Lets watchers have the changes of the entries up to `index`.
+    pub(crate) fn show(&mut self, index: u64) {
+        if index <= self.shown {
+            return;
+        }
+        let first = self.changes.len();
+        while let Some((_, change)) = self.held.take_front_if(|(told, _)| *told <= index) {
+            self.changes.push_back(change);
+        }
+        if !self.changes.range(first..).map(|change| change.version).is_sorted() {
+            // Other writes have come between those of a long unit. Nobody may stop among them.
+            let new = &mut self.changes.make_contiguous()[first..];
+            new.sort_by_key(|change| change.version);
+            let last = new.len() - 1;
+            (0..)
+                .zip(new)
+                .for_each(|(place, change)| change.continues = place < last);
+        }
+        // A long unit that began before this history.
+        let is_late = self
+            .changes
+            .get(first)
+            .is_some_and(|change| change.version <= end_of(self.shown));
+        if self.lost.take_if(|lost| *lost <= index).is_some() || self.lost.is_some() || is_late {
+            self.restart(index);
+        }
+        self.shown = index;
+        self.wake();
+    }
+
+    fn wake(&mut self) {
         if !std::mem::replace(&mut self.is_news, true) {
             self.histories.news.borrow_mut().push(self.shard);
             (self.histories.wake)();
@@ -210,12 +271,19 @@ impl History {
 
     /// Restarts the history after a snapshot has replaced the state, because the changes in between are unknown.
     pub(crate) fn replaced(&mut self, applied: u64) {
+        self.take_back(|_, _| true);
         if !active(Mutant::SnapshotUntold) {
-            while self.forget_one() {}
-            self.since = end_of(applied);
+            self.restart(applied);
             self.backfill.is_trimmed = false;
         }
-        self.applied();
+        (self.shown, self.lost) = (applied, None);
+        self.wake();
+    }
+
+    fn restart(&mut self, index: u64) {
+        let bytes = self.changes.drain(..).map(|change| change.cost()).sum();
+        self.count(0, bytes);
+        (self.since, self.backfill.is_trimmed) = (end_of(index), true);
     }
 
     /// Drops the oldest changes until at most `bytes` are left.
@@ -224,10 +292,15 @@ impl History {
     }
 
     fn forget_one(&mut self) -> bool {
-        let Some(oldest) = self.changes.pop_front() else {
+        let oldest = if let Some(oldest) = self.changes.pop_front() {
+            self.since = oldest.version;
+            oldest
+        } else if let Some((index, oldest)) = self.held.pop_front() {
+            self.lose(index);
+            oldest
+        } else {
             return false;
         };
-        self.since = oldest.version;
         self.backfill.is_trimmed = true;
         self.count(0, oldest.cost());
         true
@@ -252,16 +325,19 @@ mod tests {
     use super::*;
 
     fn put(history: &mut History, index: u64, value: &[u8]) {
-        history.note(&Change {
-            kind: ChangeKind::Put,
-            database: 0,
-            key: b"key",
-            value,
-            version: Version::new(index, 0),
-            expires_at_ms: 0,
-            continues: false,
-        });
-        history.applied();
+        history.hold(
+            index,
+            &Change {
+                kind: ChangeKind::Put,
+                database: 0,
+                key: b"key",
+                value,
+                version: Version::new(index, 0),
+                expires_at_ms: 0,
+                continues: false,
+            },
+        );
+        history.show(index);
     }
 
     fn after(history: &History, version: u64) -> Option<Vec<u64>> {
@@ -290,6 +366,34 @@ mod tests {
         assert_eq!((after(&history, end_of(12)), histories.used()), (None, 0));
         assert_eq!(after(&history, end_of(13)), Some(vec![]));
         assert_eq!(histories.take_news(), [3], "once until it was told");
+    }
+
+    #[test]
+    fn changes_are_shown_in_the_order_of_their_versions_and_only_once_they_are_final() {
+        let histories = Histories::new(1000, || ());
+        let (mut history, mut late) = (History::new(3, 7, &histories), History::new(3, 8, &histories));
+        let change = |index| Change {
+            kind: ChangeKind::Put,
+            database: 0,
+            key: b"key",
+            value: b"",
+            version: Version::new(index, 0),
+            expires_at_ms: 0,
+            continues: false,
+        };
+        // A long unit spans the entries 8 to 10, and entry 11 is taken back.
+        for history in [&mut history, &mut late] {
+            for (told, index) in [(9, 9), (10, 8), (11, 11)] {
+                history.hold(told, &change(index));
+            }
+            assert_eq!(after(history, end_of(8)), Some(vec![]));
+            history.take_back(|index, _| index > 10);
+            history.show(11);
+        }
+        let shown = history.after(end_of(7)).unwrap();
+        let shown: Vec<_> = shown.map(|change| (change.version >> 16, change.continues)).collect();
+        assert_eq!(shown, [(8, true), (9, false)]);
+        assert_eq!(after(&late, end_of(8)), None, "its watchers would miss the unit");
     }
 
     #[test]

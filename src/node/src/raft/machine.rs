@@ -1,7 +1,7 @@
 //! A shard's state machine as openraft drives it, and as the rest of the core reads it.
 //!
-//! There is one state, shared on its core: openraft's worker applies the log to it, the reactor reads from it. Nothing else changes
-//! it.
+//! There is one state, shared on its core: openraft's worker applies the log to it, and the reactor reads from it. A leader's reactor also
+//! [executes](executed) entries on it before it proposes them.
 //!
 //! # What holds
 //! - Entries are applied in order, each whole; what its operations answered goes to whoever proposed it, after it was applied.
@@ -12,14 +12,16 @@
 //!
 //! Not here: the log, what operations mean, when snapshots are taken.
 
+mod executed;
 mod image;
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _};
 use generation_engine::batch::{Batch, Spare};
 use generation_engine::machine::{Head, Machine};
@@ -98,9 +100,13 @@ enum Life {
 
 struct State<D: Disk> {
     machine: Machine,
+    /// The closed entries by which the machine is ahead of `applied`.
+    executed: VecDeque<Bytes>,
     applied: Option<LogId>,
     membership: StoredMembership,
     snapshot: Option<SnapshotFile<D>>,
+    /// The last entry of the newest snapshot that was begun while no long unit was open.
+    whole_at: Option<LogId>,
     /// Counts how often the machine was replaced.
     generation: u64,
     building: bool,
@@ -183,6 +189,8 @@ impl<D: Disk> StateMachine<D> {
         });
         let state = State {
             machine: *carried.machine,
+            executed: VecDeque::new(),
+            whole_at: None,
             applied: carried.applied,
             membership: carried.membership,
             snapshot,
@@ -232,11 +240,26 @@ impl<D: Disk> StateMachine<D> {
         state.machine.shard_mut().set_eager(false);
     }
 
-    /// Works with what is remembered for watchers, and the index of the last entry applied.
+    /// Works with what is remembered for watchers, and the index up to which they may be told.
     pub(crate) fn with_history<T>(&self, work: impl FnOnce(&mut Option<History>, u64) -> T) -> T {
         let mut state = self.0.state.borrow_mut();
-        let applied = state.machine.shard().applied_index();
-        work(&mut state.history, applied)
+        let (applied, shown) = (
+            state.machine.shard().applied_index(),
+            state.history.as_ref().map(History::shown),
+        );
+        let result = work(&mut state.history, shown.unwrap_or(applied));
+        if shown.is_none() && state.history.is_some() {
+            // So that it is told what the uncommitted entries change.
+            state.rewind();
+        }
+        result
+    }
+
+    /// Whether the newest snapshot holds no part of a long unit, as far as that is known.
+    pub(crate) fn is_snapshot_whole(&self) -> bool {
+        let state = self.0.state.borrow();
+        let last = state.snapshot.as_ref().and_then(|snapshot| snapshot.meta.last_log_id);
+        last == state.whole_at || (last == state.applied && !state.machine.has_committed_parts())
     }
 
     /// Has snapshots taken, and taken in, as fast as can be whenever this holds; otherwise, and until this is called, they leave most of
@@ -409,6 +432,8 @@ impl<D: Disk> StateMachine<D> {
     pub(super) fn end(&self) {
         let mut state = self.0.state.borrow_mut();
         state.life = Life::Ended;
+        state.rewind();
+        state.machine.shard_mut().hold(None);
         let waiting = (
             std::mem::take(&mut state.waiting),
             std::mem::take(&mut state.tokens),
@@ -421,6 +446,8 @@ impl<D: Disk> StateMachine<D> {
     /// Takes the state out, for another state machine to go on with. This one has [ended](Self::end).
     pub(crate) fn carry_away(&self) -> Carried {
         let mut state = self.0.state.borrow_mut();
+        state.rewind();
+        state.machine.shard_mut().hold(None);
         let config = &self.0.config;
         let nothing = Machine::new(config.shard_config, config.sessions, config.next_replica_id);
         let mut machine = std::mem::replace(&mut state.machine, nothing);
@@ -457,6 +484,7 @@ impl<D: Disk> StateMachine<D> {
         let mut replies = Vec::new();
         let follows = state.machine.replayed_index().is_some();
         match &entry.payload {
+            _ if state.commit(entry) => {}
             Payload::Normal(commands) => {
                 let batch = Batch::parse_in(&commands.0, std::mem::take(&mut state.spare)).map_err(|error| {
                     let shard = self.0.config.shard;
@@ -476,8 +504,12 @@ impl<D: Disk> StateMachine<D> {
                 match &mut state.history {
                     None => state.machine.apply(index, &batch, each),
                     Some(history) => {
-                        let tell = |change: Change<'_>| history.note(&change);
+                        let own = index + state.machine.index_offset();
+                        let tell = |change: Change<'_>| history.hold(own, &change);
                         state.machine.apply_telling(index, &batch, each, tell);
+                        if state.machine.shard_mut().take_untold() {
+                            history.lose(own);
+                        }
                     }
                 }
                 state.spare = batch.into_spare();
@@ -491,7 +523,7 @@ impl<D: Disk> StateMachine<D> {
         match &mut state.history {
             // The changes that a child replays are the parent's to tell.
             Some(history) if follows => history.replaced(state.machine.shard().applied_index()),
-            Some(history) => history.applied(),
+            Some(history) => history.show(state.machine.told_index()),
             None => {}
         }
         state.entries += 1;
@@ -599,6 +631,7 @@ impl<D: Disk> Shared<D> {
     fn begin(&self) -> Option<Image> {
         let mut state = self.state.borrow_mut();
         let state = &mut *state;
+        state.rewind();
         let entries = state.machine.shard_mut().snapshot_begin();
         let Ok(entries) = entries else {
             state.machine.shard_mut().snapshot_abandon();
@@ -608,7 +641,11 @@ impl<D: Disk> Shared<D> {
         state.machine.sessions_mut().image_begin();
         state.written_bytes = 0;
         state.heads = Some((entries, state.machine.head(), state.machine.state_hash()));
+        if !state.machine.has_committed_parts() {
+            state.whole_at = state.applied;
+        }
         Some(Image {
+            long: RefCell::new(state.machine.shard().long_image()),
             meta: state.meta(),
             generation: state.generation,
         })
@@ -648,6 +685,7 @@ impl<D: Disk> Shared<D> {
             charge.set(bytes);
             return Some(charge);
         }
+        state.rewind();
         state.machine.shard_mut().drop_entries();
         state.machine.sessions_mut().image_abandon();
         // Whoever takes an image of it gives up.
@@ -836,6 +874,7 @@ impl<D: Disk> RaftStateMachine<Types> for StateMachine<D> {
                 return Err(io::Error::other("the replica was stopped while installing a snapshot"));
             }
             state.machine = loaded.machine;
+            state.executed.clear();
             state.is_emptied = false;
             state.membership = loaded.meta.last_membership;
             state.generation += 1;

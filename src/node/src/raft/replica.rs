@@ -78,8 +78,7 @@ struct Inner<D: Disk, T> {
     /// The highest commit index that was sent to a follower.
     announced_commit: Rc<Cell<u64>>,
     entry_bytes: usize,
-    /// `false` only while a proposal is dropped that has not reached openraft.
-    proposals_sent: Rc<Cell<bool>>,
+    proposals: Rc<proposals::Proposals>,
     /// openraft may wait for a failed journal forever, and then never ends by itself.
     has_journal_failed: Cell<bool>,
     /// It must not campaign yet: see [`Beginning::Defer`].

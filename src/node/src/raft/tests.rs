@@ -150,7 +150,12 @@ async fn propose(
             assert!(answers.insert(token, answer).is_none());
         });
     }
-    assert!(woken.get() || answers.values().all(|answer| *answer == Answer::InDoubt));
+    assert!(
+        woken.get()
+            || answers
+                .values()
+                .all(|answer| matches!(answer, Answer::InDoubt | Answer::NotProposed(_)))
+    );
     answers.into_values().collect()
 }
 
@@ -204,9 +209,8 @@ fn a_turn_is_an_entry_with_its_victims_in_front() {
     });
 }
 
-/// What was to make room for an entry that was never proposed does not go, and would not be offered again.
 #[test]
-fn victims_of_an_entry_that_was_given_up_are_no_victims_any_more() {
+fn nothing_is_evicted_for_a_write_that_was_never_proposed() {
     let bench = Bench::new();
     let disk = MemoryDisk::on(&bench);
     bench.run(async {
@@ -215,20 +219,19 @@ fn victims_of_an_entry_that_was_given_up_are_no_victims_any_more() {
         let mut proposer = Proposer::new(Duration::from_millis(100), Linger::default());
         let commands = [put(b"a", b"1", 0), put(b"b", b"1", 0), put(b"c", b"1", 0)];
         propose(&bench, &mut proposer, &replica, 1_000, &commands).await;
-        let offered = || replica.machine().with(|machine| machine.shard().stats().offered);
+        let stats = || replica.machine().with(|machine| machine.shard().stats());
         let wake: Rc<dyn Fn()> = Rc::new(|| ());
         let now = || super::runtime::Ambient::now(&bench);
         proposer.hold(true);
         let operation = put(b"d", b"1", 0).into();
         proposer.propose(&replica, now(), 1_000, &mut vec![Write { token: 0, operation }], &wake);
-        assert_eq!(offered(), 1);
         let mut answers = Vec::new();
         while answers.is_empty() {
             Runtime::sleep(Duration::from_millis(10)).await;
             proposer.drain(&replica, now(), 1_000, &wake, |_, answer| answers.push(answer));
         }
         assert!(matches!(answers[..], [Answer::NotProposed(_)]), "{answers:?}");
-        assert_eq!(offered(), 0);
+        assert_eq!((stats().offered, stats().records), (0, 3));
         journal.stop();
     });
 }
@@ -285,15 +288,15 @@ fn writes_that_span_two_entries_count_once_while_only_the_first_is_applied() {
             operation: put(keys[token], &value, 0).into(),
         };
         proposer.propose(&replica, now(), 1_000, &mut (0..3).map(write).collect(), &wake);
-        let (total, mut answered) = (proposer.pending_bytes(), 0);
+        let used = || replica.machine().with(|machine| machine.shard().used_bytes());
+        let (total, mut answered) = (used() + proposer.pending_bytes(), 0);
         proposer.hold(true);
         while answered == 0 {
             Runtime::sleep(Duration::from_millis(1)).await;
             proposer.drain(&replica, now(), 1_000, &wake, |_, _| answered += 1);
         }
         assert_eq!(answered, 2);
-        let used = replica.machine().with(|machine| machine.shard().used_bytes());
-        assert_eq!(used + proposer.pending_bytes(), total);
+        assert_eq!(used() + proposer.pending_bytes(), total);
 
         // The fourth of four entries needs no eviction.
         let (token, operation) = (3, put(b"d", b"", 0).into());

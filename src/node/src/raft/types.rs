@@ -96,6 +96,14 @@ pub struct Place {
 #[derive(Clone, PartialEq, Eq)]
 pub struct Commands(pub Bytes);
 
+impl Commands {
+    /// Whether it has these bytes. They share their memory unless the entry was read back.
+    #[inline]
+    pub(super) fn is_same(&self, bytes: &[u8]) -> bool {
+        std::ptr::eq(&raw const *self.0, bytes) || self.0 == bytes
+    }
+}
+
 impl fmt::Debug for Commands {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "commands of {} bytes", self.0.len())

@@ -20,9 +20,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use generation_engine::atomic::Request;
-use generation_engine::batch::Operation;
+use generation_engine::atomic::Effects;
 use generation_engine::budget::Report;
+use generation_engine::session::SessionWrite;
 
 use self::account::Account;
 use self::coordinator::Coordinator;
@@ -30,11 +30,12 @@ pub(super) use self::post::Context;
 use self::post::Post;
 use super::batcher::Batch;
 use super::replies::Replies;
-use super::waiting::{self, Held};
+use super::waiting::{self, Demand, Held};
 use crate::cluster::budgets::SharedBudgets;
 use crate::cluster::budgets::message::{Ballot, Message, Notice};
 use crate::env::disk::Disk;
 use crate::peers::Peers;
+use crate::shard::entry::of_job;
 use crate::shard::local::Member;
 use crate::types::config::CoreConfig;
 use crate::types::mesh::BudgetMail;
@@ -132,39 +133,49 @@ impl Budgets {
         }
     }
 
-    /// Whether the jobs of a round have to wait for a loan or can never fit, in which case all are dealt with here. Their effects would
-    /// not outlast the wait, so void copies ask for the room, and are answered `Busy` when it is there.
-    pub(super) fn defers_jobs<D: Disk>(
+    /// The bytes above which a shard's jobs have to [ask](Self::defers_job) for a larger budget.
+    pub(super) fn loan_bytes<D: Disk>(&mut self, shard: u16, member: &mut Member<D>, now: Instant) -> u64 {
+        let Some(room) = member.room() else { return u64::MAX };
+        let demand = Demand {
+            bytes: room.budget_bytes.saturating_sub(room.used_bytes) + 1,
+            largest_bytes: 0,
+        };
+        let may_wait = self
+            .accounts
+            .entry(shard)
+            .or_default()
+            .must_wait(member, room, demand, now);
+        if may_wait { room.budget_bytes } else { u64::MAX }
+    }
+
+    /// Whether a job that needs so many more bytes has to wait for a loan or can never fit, in which case it is dealt with here. What it
+    /// has read would not outlast the wait, so void effects ask for the room, and are answered `Busy` when it is there.
+    pub(super) fn defers_job<D: Disk>(
         &mut self,
-        shard: u16,
-        member: &mut Member<D>,
-        jobs: &[(Origin, Operation<'_>)],
+        (shard, member): (u16, &mut Member<D>),
+        (origin, session): (Origin, Option<SessionWrite>),
+        bytes: u64,
         replies: &mut Replies,
         now: Instant,
     ) -> bool {
-        let bytes: u64 = jobs.iter().map(|(_, operation)| operation.max_cost()).sum();
-        if bytes == 0
-            || member
-                .room()
-                .is_none_or(|room| room.used_bytes + bytes <= room.budget_bytes)
-        {
-            return false;
-        }
         let mut batch = Batch::default();
-        batch.operations.extend_from_slice(jobs);
-        for (_, operation) in &mut batch.operations {
-            if let Operation::Atomic(atomic) = operation
-                && let Request::Effects(effects) = &mut atomic.request
-            {
-                *effects = effects.voided();
-            }
-        }
+        batch
+            .operations
+            .push((origin, of_job(Effects::void((bytes, 0)), session)));
         self.admit(shard, member, &mut batch, replies, now);
-        let is_deferred = batch.operations.len() < jobs.len();
-        for (origin, _) in batch.operations.drain(..).filter(|_| is_deferred) {
-            replies.outdated(origin);
-        }
-        is_deferred
+        batch.operations.is_empty()
+    }
+
+    /// Asks for so many more bytes for a long unit.
+    pub(super) fn borrow(&mut self, shard: u16, bytes: u64, now: Instant) {
+        self.accounts.entry(shard).or_default().waiting.ask(now, bytes);
+        self.busy.insert(shard);
+    }
+
+    /// Whether anything waits for a shard's loan.
+    pub(super) fn is_borrowing(&self, shard: u16) -> bool {
+        let account = self.accounts.get(&shard);
+        account.is_some_and(|account| account.waiting.front().is_some())
     }
 
     /// Queues a message from another core.

@@ -1,13 +1,14 @@
 //! Executes one shard's batch, and answers the requests of earlier turns that its group has decided.
 //!
-//! Writes go first, as one log entry; then reads, as one batched lookup; then pages. So a read sees every write that arrived with it. They
-//! were all concurrent, so any order is linearizable.
+//! Writes go first, as one log entry; then reads, as one batched lookup; then pages. They were all concurrent, so any order is linearizable.
+//! A read that would see what is not final is [withheld](crate::shard::group::withheld).
 
 mod lookups;
 mod queries;
 mod reads;
 mod room;
 mod screen;
+mod standalone;
 mod timings;
 mod txns;
 mod writes;
@@ -19,7 +20,6 @@ use bytes::BytesMut;
 use generation_engine::Version;
 use generation_proto::Limits;
 
-use self::lookups::Freshness;
 pub(super) use self::writes::BULK_BYTES;
 use super::batcher::{Batch, Reader};
 use super::inbox::{Incoming, Moment};
@@ -30,9 +30,7 @@ use crate::env::disk::Disk;
 use crate::shard::group::{Group, Token};
 use crate::shard::local::Member;
 use crate::shard::proposer::{Answer, Write};
-use crate::shard::standalone::Standalone;
 use crate::types::config::NodeLimits;
-use crate::types::origin::Origin;
 use crate::types::stats::NodeStats;
 use crate::types::time::ShardTime;
 
@@ -92,8 +90,8 @@ impl Executor<'_> {
                 if batch.has_reads() {
                     this.start_reads(shard, group, batch);
                 }
-                group.confirm(this.moment.now);
                 this.settle(shard, group);
+                group.confirm(this.moment.now);
             }),
         }
     }
@@ -104,8 +102,8 @@ impl Executor<'_> {
         self.metered(group, |this, group| {
             this.resume_reads(shard, group);
             this.reply_snapshots(shard, group);
-            group.confirm(this.moment.now);
             this.settle(shard, group);
+            group.confirm(this.moment.now);
         });
     }
 
@@ -114,59 +112,5 @@ impl Executor<'_> {
         let before = self.stats.operations();
         work(self, group);
         group.meter.count(self.stats.operations() - before);
-    }
-
-    fn execute_standalone(&mut self, shard: u16, standalone: &mut Standalone<Origin>, batch: &mut Batch<'_>) {
-        if !batch.writes.is_empty() {
-            self.stats.writes += batch.writes.len() as u64;
-            standalone.propose(self.time.now_ms, &mut batch.writes, &batch.write_hashes);
-            standalone.drain(|state, origin, reply| {
-                self.answer_write((shard, state.applied_index()), origin, (reply, None), state)
-            });
-        }
-        if !batch.operations.is_empty() {
-            self.stats.writes += batch.operations.len() as u64;
-            standalone.propose_operations(self.time.now_ms, &mut batch.operations);
-            standalone.drain(|state, origin, reply| {
-                self.answer_write((shard, state.applied_index()), origin, (reply, None), state)
-            });
-        }
-        if !batch.keys.is_empty() {
-            self.read(
-                shard,
-                standalone.shard_mut(),
-                (&batch.keys, Some(&batch.hashes)),
-                &batch.readers,
-                Freshness::Newest,
-            );
-            if !self.scratch.expired.is_empty() {
-                self.read_expired(shard, standalone, batch);
-            }
-        }
-        for (reader, what) in batch.txns.drain(..) {
-            let newest = (false, Freshness::Newest);
-            while let Some(due) = self.read_keys(shard, standalone.shard_mut(), newest, &reader, &what) {
-                if standalone.is_held() {
-                    self.replies.behind_job(reader.origin);
-                    break;
-                }
-                standalone.propose_expiry(self.time.now_ms, &[(due.hash, due.version)]);
-            }
-        }
-        for (reader, kind, scan) in batch.pages.drain(..) {
-            // A paused job may yet extend an entry that is due.
-            let decides = !standalone.is_held();
-            match self.read_page(
-                standalone.shard_mut(),
-                (decides, Freshness::Newest),
-                &reader,
-                kind,
-                &scan,
-            ) {
-                true if decides => standalone.propose_expiry(self.time.now_ms, &[]),
-                true => self.replies.behind_job(reader.origin),
-                false => {}
-            }
-        }
     }
 }

@@ -70,7 +70,7 @@ impl Sweeper {
             let now_ms = member.time(reading).now_ms;
             match member {
                 Member::Elsewhere => continue,
-                Member::Standalone(standalone) => standalone.sweep(now_ms, step as usize),
+                Member::Standalone(standalone) => standalone.sweep((now, now_ms), step as usize),
                 Member::Group(group) => {
                     let wake = group.wake();
                     let Some(replica) = group.replica().filter(|_| !group.proposer.is_full()) else {

@@ -1,58 +1,61 @@
-//! Runs the Redis listeners' jobs at their shards' leaders, and logs what they did.
+//! Runs the Redis listeners' jobs at their shards' leaders, in place.
 //!
 //! ```text
-//! queue ─▶ the last entry is applied ─▶ a round of jobs runs on an overlay ─▶ one entry with their effects and replies ─▶ replies
+//! line ─▶ the next entry is due ─▶ a round of jobs runs in it ─▶ the other writes join ─▶ commit ─▶ replies
+//!                                   └─▶ nothing was written ─▶ ReadIndex ─▶ replies
 //! ```
 //!
 //! # Invariants
-//! - One identity's jobs on a shard run in the order of their arrival. Among identities, the one with the least recent script time is next.
-//! - A shard's other writes go between its rounds, so none starves.
-//! - A round takes one slice of each turn. While it is paused its shard's writes wait, and no other shard does.
-//! - No job is answered with a result before its entry is applied, even if it wrote nothing. That makes its reads linearizable, and uses
-//!   up its number in the session, so that a copy which is still on its way cannot run.
-//! - A round whose shard has moved on is answered `Busy`. The engine checks that again when it applies the effects.
+//! - One identity's jobs on a slot run in the order of their arrival. Among identities, the one with the least recent script time is next.
+//! - A shard's other writes go into the entries of its rounds, or between them, so none starves.
+//! - A core runs one [long] job at a time, and a slice of it in each turn.
+//! - No job is answered before all that it has seen is committed. One whose entry goes astray is answered `Busy`.
+//!
+//! | module | mechanism |
+//! |---|---|
+//! | `lines`, `fairness` | the jobs that wait, and how they share the core |
+//! | `round` | the jobs of one entry |
+//! | `running`, `draft` | one job, and the shard as it sees it |
+//! | `long` | a job that spans entries |
 //!
 //! Not here: what a job's commands do (`generation_redis::job`).
 
+mod draft;
 mod fairness;
+mod lines;
+mod long;
 mod round;
+mod running;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
+use generation_engine::Need;
+use generation_engine::atomic::Scope;
 use generation_engine::session::SessionWrite;
-use generation_engine::{Overlay, Shard};
 use generation_proto::job::JobReply;
-use generation_redis::job::Runner;
+use generation_redis::job::{Finished, Runner};
 
-use self::fairness::{Lines, Pace};
-use self::round::{Done, Round};
+use self::draft::{Terms, Work};
+use self::fairness::{Pace, Slot};
+use self::lines::{Lines, Total};
+use self::long::Long;
+pub(super) use self::long::WAIT_FACTOR;
+use self::round::{Round, Turn};
+use self::running::{Running, Tools};
 use super::access::{Access, Caller};
-use super::accounts::{Account, Load};
-use super::batcher::Batch;
+use super::accounts::Account;
 use super::budgets::Budgets;
-use super::execute::{BULK_BYTES, Executor};
+use super::execute::Executor;
 use super::replies::Replies;
-use super::waiting::Waiting;
 use crate::env::disk::Disk;
-use crate::shard::group::{Group, Refused, Token};
+use crate::shard::group::Refused;
 use crate::shard::local::{LocalShards, Member};
-use crate::shard::proposer::Write;
+use crate::shard::proposer;
 use crate::types::origin::Origin;
-
-/// Jobs that wait on a core. Beyond its share of them, an identity is answered `Busy`.
-const MAX_QUEUED: Load = Load {
-    requests: 65_536,
-    bytes: 64 << 20,
-};
-
-/// How long a job may wait for its round.
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(4);
-
-/// Bytes of a standalone shard's writes that wait for its paused round. More are answered `Busy`.
-const MAX_HELD_BYTES: u64 = 16 << 20;
+use crate::types::time::ShardTime;
 
 /// A job that has been admitted.
 #[derive(Debug)]
@@ -66,18 +69,41 @@ pub(super) struct Queued {
     pub(super) caller: Option<Caller>,
     pub(super) session: Option<SessionWrite>,
     pub(super) arrival: Instant,
+    /// The room that it has lacked at its first run.
+    pub(super) need: Option<Box<Need>>,
+    /// Its first run has shown that it has to be long.
+    pub(super) is_long: bool,
+    /// It is a native request, whose client learns of a lack of room from the answer's head.
+    pub(super) is_load: bool,
+}
+
+impl Queued {
+    fn scope(&self) -> Scope {
+        Scope {
+            slot: self.slot.unwrap_or_default(),
+            databases: self.databases,
+        }
+    }
 }
 
 /// The jobs of one shard, or those without keys.
-#[derive(Default)]
 struct Queue {
-    jobs: Lines,
+    lines: Lines,
     /// Jobs that have come since the proposer last heard of any.
     arrived: usize,
-    /// A round that is paused.
-    round: Option<Round>,
-    /// The writes of a standalone shard that wait for it.
-    held: Waiting,
+    /// A round whose entry is open for a pinned job.
+    round: Option<Box<Round>>,
+    long: Option<Box<Long>>,
+    /// Whether the shard had a lock, and the core's slot was free, when jobs were last parked.
+    parked_under: (bool, bool),
+    /// Its last round has left jobs behind.
+    is_behind: bool,
+}
+
+impl Queue {
+    const fn is_paused(&self) -> bool {
+        self.round.is_some() || self.long.is_some()
+    }
 }
 
 /// What jobs work with, borrowed for one turn.
@@ -95,12 +121,14 @@ pub(super) struct Jobs {
     queues: BTreeMap<Option<u16>, Queue>,
     /// The queue that was served last.
     last: Option<u16>,
-    queued: Load,
+    queued: Total,
     pace: Pace,
-    /// A round was paused when the last turn began, so its lane may have become free just now.
+    slot: Slot,
+    spare: Option<Box<Work>>,
+    /// A job was paused when the last turn began, so its lane may have become free just now.
     was_paused: bool,
-    /// The work after which this turn takes no further job, in Lua instructions.
-    turn_work: usize,
+    /// The runner's work when this turn began, and how much may follow, in Lua instructions.
+    turn_work: (usize, usize),
     /// Some queue can go on without waiting for its log.
     has_work: bool,
 }
@@ -111,24 +139,37 @@ impl Jobs {
             runner,
             queues: BTreeMap::new(),
             last: None,
-            queued: Load { requests: 0, bytes: 0 },
+            queued: Total::default(),
             pace: Pace::default(),
+            slot: Slot::default(),
+            spare: None,
             was_paused: false,
-            turn_work: 0,
+            turn_work: (0, 0),
             has_work: false,
         }
     }
 
     /// Queues a job for a shard of this core, or for none if it has no keys.
     pub(super) fn submit(&mut self, shard: Option<u16>, job: Queued, replies: &mut Replies) {
-        let Some(claim) = job.account.jobs.claim(MAX_QUEUED, self.queued, job.program.len()) else {
-            return replies.busy(job.origin);
-        };
-        self.queued.requests += 1;
-        self.queued.bytes += job.program.len();
-        let queue = self.queues.entry(shard).or_default();
-        queue.jobs.push(job, claim);
-        queue.arrived += 1;
+        let queue = self.queues.entry(shard).or_insert_with(|| Queue {
+            lines: Lines::new(Rc::clone(&self.queued)),
+            arrived: 0,
+            round: None,
+            long: None,
+            parked_under: (false, true),
+            is_behind: false,
+        });
+        match queue.lines.push(job) {
+            Some(refused) => replies.busy(refused.origin),
+            None => queue.arrived += 1,
+        }
+    }
+
+    /// Stops the long jobs of an identity, or of all if that is empty. Returns how many there are.
+    pub(super) fn kill(&mut self, identity: &[u8]) -> usize {
+        let long = self.queues.values_mut().filter_map(|queue| queue.long.as_mut());
+        let meant = long.filter(|long| identity.is_empty() || long.running.job.account.name.as_bytes() == identity);
+        meant.map(|long| long.is_killed = true).count()
     }
 
     #[inline]
@@ -144,29 +185,10 @@ impl Jobs {
 
     /// When jobs go on after a rest.
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        self.pace.rest_until().filter(|_| !self.is_idle())
-    }
-
-    /// Takes a standalone shard's writes out of a batch while its round is paused. A replicated shard's wait in its proposer.
-    #[inline]
-    pub(super) fn hold<D: Disk>(
-        &mut self,
-        shard: u16,
-        member: &Member<D>,
-        batch: &mut Batch<'_>,
-        executor: &mut Executor<'_>,
-    ) {
-        if !matches!(member, Member::Standalone(standalone) if standalone.is_held()) {
-            return;
-        }
-        let held = &mut self.queues.entry(Some(shard)).or_default().held;
-        batch.merge_writes();
-        if held.len_bytes() < MAX_HELD_BYTES {
-            held.push(shard, executor.moment.now, &mut batch.operations, executor.replies);
-        }
-        for (origin, _) in batch.operations.drain(..) {
-            executor.replies.busy(origin);
-        }
+        self.pace
+            .rest_until()
+            .or(self.slot.gap_until())
+            .filter(|_| !self.is_idle())
     }
 
     /// Gives each queue that can go on a slice, up to a turn's work.
@@ -174,276 +196,266 @@ impl Jobs {
         let mut order: Vec<_> = self.queues.keys().copied().collect();
         let served = order.partition_point(|shard| *shard <= self.last);
         order.rotate_left(served);
-        let (work, had_room) = (self.runner.work(), self.runner.has_room());
-        let now = cx.executor.moment.now;
-        self.turn_work = self.pace.begin(now, cx.executor.stats.operations());
+        let (now, before) = (cx.executor.moment.now, (self.runner.has_room(), self.slot.is_free()));
+        self.turn_work = (self.runner.work(), self.pace.begin(now, cx.executor.stats.operations()));
+        self.slot.advance(now);
         let least_work = self.least_waiting_work();
         self.has_work = false;
         for shard in order {
             let mut queue = self.queues.remove(&shard).expect("invariant: it was listed just now");
-            let is_next =
-                queue.round.is_some() || least_work.is_none_or(|least| queue.jobs.least_work() <= Some(least));
-            let has_time = is_next && self.runner.work().wrapping_sub(work) < self.turn_work;
+            let is_next = queue.is_paused() || least_work.is_none_or(|least| queue.lines.least_work() <= Some(least));
+            let has_time = is_next && self.work_done() < self.turn_work.1;
             if has_time {
                 self.last = shard;
             }
-            self.expire(&mut queue, cx.executor);
-            self.has_work |= match shard {
+            while let Some(job) = queue.lines.pop_overdue(Some(now)) {
+                cx.executor.replies.busy(job.origin);
+            }
+            let (can_go_on, is_awaited) = match shard {
                 Some(shard) => self.advance_shard(shard, &mut queue, has_time, cx),
-                None => self.advance_keyless(&mut queue, has_time, cx),
+                None => (self.advance_keyless(&mut queue, has_time, cx), false),
             };
-            if !queue.jobs.is_empty() || queue.round.is_some() {
+            self.has_work |= can_go_on;
+            if is_awaited || !queue.lines.is_empty() || queue.is_paused() {
                 self.queues.insert(shard, queue);
             }
         }
         // A queue that was passed over may start now.
-        self.has_work |= !had_room && !self.queues.is_empty();
-        self.pace.end(
-            now,
-            self.runner.work().wrapping_sub(work),
-            cx.executor.stats.operations(),
-        );
+        self.has_work |=
+            !self.queues.is_empty() && ((!before.0 && self.runner.has_room()) || (!before.1 && self.slot.is_free()));
+        self.pace.end(now, self.work_done(), cx.executor.stats.operations());
         self.has_work &= self.pace.rest_until().is_none();
     }
 
-    /// While a long job takes one of the runner's lanes, the other goes to the identity with this script time, the least of all that wait.
+    fn work_done(&self) -> usize {
+        self.runner.work().wrapping_sub(self.turn_work.0)
+    }
+
+    /// While a paused job takes one of the runner's lanes, the other goes to the identity with this script time, the least of all that wait.
     fn least_waiting_work(&mut self) -> Option<usize> {
-        let is_paused = self.queues.values().any(|queue| queue.round.is_some());
+        let is_paused = self.queues.values().any(Queue::is_paused);
         let is_scarce = std::mem::replace(&mut self.was_paused, is_paused) || is_paused;
-        let waiting = self.queues.values().filter(|queue| queue.round.is_none());
-        is_scarce.then(|| waiting.filter_map(|queue| queue.jobs.least_work()).min())?
+        let waiting = self.queues.values().filter(|queue| !queue.is_paused());
+        is_scarce.then(|| waiting.filter_map(|queue| queue.lines.least_work()).min())?
     }
 
-    fn expire(&mut self, queue: &mut Queue, executor: &mut Executor<'_>) {
-        let now = executor.moment.now;
-        while let Some(job) = queue.jobs.pop_older(|arrival| arrival + QUEUE_TIMEOUT <= now) {
-            executor.replies.busy(self.dequeued(job).origin);
-        }
-    }
-
-    fn pop(&mut self, queue: &mut Queue) -> Option<Queued> {
-        queue.jobs.pop().map(|job| self.dequeued(job))
-    }
-
-    fn dequeued(&mut self, job: Queued) -> Queued {
-        self.queued.requests -= 1;
-        self.queued.bytes -= job.program.len();
-        job
-    }
-
-    /// Runs jobs that have no keys, and so no entry to wait for. Returns whether it can go on at once.
+    /// Runs jobs that have no keys, and so no entry to wait for. One that pauses while the core has a long job starts again later.
+    /// Returns whether it can go on at once.
     fn advance_keyless<D: Disk>(&mut self, queue: &mut Queue, has_time: bool, cx: &mut Context<'_, '_, D>) -> bool {
-        if has_time && (queue.round.is_some() || self.runner.has_room()) {
-            let mut round = queue.round.take().unwrap_or_else(|| Round::keyless(cx.executor));
-            if self.run(&mut round, queue, None, (cx.executor, cx.access)) {
-                for done in round.finish() {
-                    let reply = JobReply {
-                        applied: done.units,
-                        refusal: None,
-                        results: Some(&done.results),
-                    };
-                    let mut body = bytes::BytesMut::new();
-                    reply.encode(&mut body);
-                    cx.executor.replies.ok(done.origin, &body);
+        let now = cx.executor.moment.now;
+        cx.executor.time = ShardTime::of_wall_clock(cx.executor.moment.clock.wall_ms);
+        if self.slot.is_free() {
+            queue.lines.unpark();
+        }
+        let tools = &mut Tools {
+            runner: &mut self.runner,
+            executor: cx.executor,
+            access: cx.access,
+            terms: Terms {
+                shard: 0,
+                has_long_units: false,
+                loan_bytes: 0,
+                max_bytes: 0,
+            },
+        };
+        let (before, most) = self.turn_work;
+        while has_time
+            && tools.runner.has_room()
+            && tools.runner.work().wrapping_sub(before) < most
+            && let Some(job) = queue.lines.pop(now, |job| job.is_long && !self.slot.is_free())
+        {
+            let mut running = Running::start(job, self.spare.take().unwrap_or_default(), None, tools);
+            let finished = running.advance(None, tools);
+            match finished.or_else(|| (running.run.units() > 0).then(|| running.cut(None, None))) {
+                Some(finished) => {
+                    answer_keyless(running.job.origin, &finished, tools.executor.replies);
+                    self.spare = Some(running.work);
                 }
-            } else {
-                queue.round = Some(round);
+                None if self.slot.is_free() => {
+                    self.slot.take(now);
+                    queue.long = Some(Box::new(Long::new(running, (None, 0), None)));
+                }
+                None => queue.lines.push_front(
+                    Queued {
+                        is_long: true,
+                        ..running.job
+                    },
+                    now,
+                ),
             }
         }
-        queue.round.is_some() || (!queue.jobs.is_empty() && self.runner.has_room())
+        if let Some(long) = queue.long.as_mut().filter(|_| has_time)
+            && let Some(finished) = long.step_keyless(tools)
+        {
+            answer_keyless(long.running.job.origin, &finished, tools.executor.replies);
+            queue.long = None;
+            self.slot.release(now);
+        }
+        queue.long.is_some() || (queue.lines.has_ready() && self.runner.has_room())
     }
 
-    /// Returns whether it can go on at once.
+    /// Returns whether it can go on at once, and whether other requests wait for its jobs.
     fn advance_shard<D: Disk>(
         &mut self,
         shard: u16,
         queue: &mut Queue,
         has_time: bool,
         cx: &mut Context<'_, '_, D>,
-    ) -> bool {
-        let (executor, member) = (&mut *cx.executor, cx.shards.member_mut(shard));
-        executor.time = member.time(&executor.moment.clock);
-        let tenure = member.leading_term();
-        let index = member.with(|state| state.applied_index());
-        if let Some(round) = queue.round.take_if(|round| !round.is_at(tenure, index)) {
-            round.origins().for_each(|origin| executor.replies.outdated(origin));
+    ) -> (bool, bool) {
+        let (now, member) = (cx.executor.moment.now, cx.shards.member_mut(shard));
+        cx.executor.time = member.time(&cx.executor.moment.clock);
+        let times = (now, cx.executor.time.now_ms);
+        if queue.is_paused() {
+            self.drop_outdated(queue, member, cx.executor);
         }
-        let is_ready = queue.round.is_some() || self.may_start(shard, queue, member, executor);
-        if is_ready && has_time {
-            let mut round = queue.round.take().or_else(|| {
-                let overlay = member.with(|state| Overlay::new(state, executor.time.now_ms))?;
-                Some(Round::new((shard, overlay), tenure, executor))
-            });
-            let has_ended = round
-                .as_mut()
-                .and_then(|round| member.with(|state| self.run(round, queue, Some(state), (executor, cx.access))));
-            match round {
-                Some(round) if has_ended == Some(true) => log(shard, round, member, executor, cx.budgets),
-                round => queue.round = round,
-            }
+        let obstacles = (member.with(|state| state.has_lock()) == Some(true), self.slot.is_free());
+        if std::mem::replace(&mut queue.parked_under, obstacles) != obstacles {
+            queue.lines.unpark();
         }
-        let is_wanted = queue.round.is_some() || (!queue.jobs.is_empty() && self.runner.has_room());
-        let can_go_on = match member {
-            Member::Elsewhere => false,
+        let is_admitted = admit(shard, queue, member, cx.executor);
+        let wants_entry = |queue: &Queue, runner: &Runner, budgets: &Budgets| {
+            let long_goes_on = queue.long.is_some() && !budgets.is_borrowing(shard);
+            is_admitted && (queue.round.is_some() || long_goes_on || (queue.lines.has_ready() && runner.has_room()))
+        };
+        let wish = |queue: &Queue, is_wanted: bool| match (is_wanted, queue.is_behind) {
+            (false, _) => proposer::Jobs::None,
+            (true, false) => proposer::Jobs::Waiting,
+            (true, true) => proposer::Jobs::Behind,
+        };
+        let mut is_wanted = wants_entry(queue, &self.runner, cx.budgets);
+        if let Member::Group(group) = member {
+            let arrived = std::mem::take(&mut queue.arrived);
+            group.proposer.expect_jobs(wish(queue, is_wanted), (now, arrived));
+        }
+        let is_open = is_wanted && has_time && member.open_entry(times.0, times.1);
+        if is_open {
+            self.run_round(shard, queue, cx);
+            is_wanted = wants_entry(queue, &self.runner, cx.budgets);
+            queue.is_behind = is_wanted;
+        }
+        let result = match cx.shards.member_mut(shard) {
+            Member::Elsewhere => (false, false),
             Member::Standalone(standalone) => {
-                standalone.hold(queue.round.is_some());
-                is_wanted
+                cx.executor.resume_standalone(shard, standalone);
+                let has_changed = standalone.shard().has_lock() != queue.parked_under.0 && !queue.lines.is_empty();
+                (is_wanted || has_changed || standalone.has_work(), !standalone.is_idle())
             }
             Member::Group(group) => {
-                reserve(group, is_wanted, executor);
-                is_wanted && group.proposer.is_ready_for_jobs(executor.moment.now)
+                group.proposer.expect_jobs(wish(queue, is_wanted), (now, 0));
+                if !is_wanted || !has_time {
+                    group.proposing(times, proposer::Proposer::send_backlog);
+                }
+                // Otherwise its proposer wakes the core.
+                let has_changed = is_open && !queue.lines.is_empty();
+                (has_changed || (is_wanted && (is_open || !has_time)), false)
             }
         };
-        while queue.round.is_none()
-            && let Some(held) = queue.held.pop()
-        {
-            let mut batch = held.batch();
-            cx.budgets
-                .admit(shard, member, &mut batch, executor.replies, executor.moment.now);
-            executor.execute(shard, member, &mut batch);
-        }
         cx.shards.occupy(shard);
-        can_go_on || queue.round.is_some()
+        result
     }
 
-    /// Whether a shard's next round may start. If the shard takes no writes here, its jobs are refused.
-    fn may_start<D: Disk>(
-        &mut self,
-        shard: u16,
-        queue: &mut Queue,
-        member: &mut Member<D>,
-        executor: &mut Executor<'_>,
-    ) -> bool {
-        let now = executor.moment.now;
-        let refused = match member {
-            Member::Standalone(_) => return self.runner.has_room(),
-            Member::Elsewhere => Refused::Busy,
-            Member::Group(group) => match group.may_propose(now) {
-                Err(Refused::Busy) if group.proposer.is_full() => return self.is_next(queue, group, now),
-                Err(refused) => refused,
-                Ok(replica) => {
-                    let mut adjustment = Vec::from_iter(group.adjustment(&replica, &executor.moment.clock));
-                    let wake = group.wake();
-                    group
-                        .proposer
-                        .propose(&replica, now, executor.time.now_ms, &mut adjustment, &wake);
-                    return self.is_next(queue, group, now);
-                }
-            },
+    /// Answers the paused jobs whose entries have gone astray, or whose shard has another leader.
+    fn drop_outdated<D: Disk>(&mut self, queue: &mut Queue, member: &mut Member<D>, executor: &mut Executor<'_>) {
+        if let Some(round) = queue.round.take_if(|_| !member.check_open()) {
+            round.origins().for_each(|origin| executor.replies.outdated(origin));
+        }
+        let basis = (member.leading_term(), member.mishaps());
+        let mut is_held = |slot| member.with(|state| state.is_held() && state.ownership().has(slot)) == Some(true);
+        let is_outdated = |long: &mut Box<Long>| long.basis != basis || !is_held(long.running.job.scope().slot);
+        if let Some(long) = queue.long.take_if(is_outdated) {
+            executor.replies.outdated(long.running.job.origin);
+            member.with(|state| state.hold(None));
+            self.slot.release(executor.moment.now);
+        }
+    }
+
+    /// Runs jobs in a shard's open entry, and ends that unless one is pinned.
+    fn run_round<D: Disk>(&mut self, shard: u16, queue: &mut Queue, cx: &mut Context<'_, '_, D>) {
+        let (now, member) = (cx.executor.moment.now, cx.shards.member_mut(shard));
+        let mut round = queue.round.take().map(|round| *round).unwrap_or_default();
+        let waits = queue.long.is_some() && cx.budgets.is_borrowing(shard);
+        let terms = Terms {
+            shard,
+            has_long_units: member.has_long_units(),
+            loan_bytes: cx.budgets.loan_bytes(shard, member, now),
+            max_bytes: 0,
         };
-        while let Some(job) = self.pop(queue) {
-            executor.replies.not_executed(shard, job.origin, refused);
+        let turn = &mut Turn {
+            tools: &mut Tools {
+                runner: &mut self.runner,
+                executor: cx.executor,
+                access: cx.access,
+                terms,
+            },
+            lines: &mut queue.lines,
+            long: &mut queue.long,
+            slot: &mut self.slot,
+            spare: &mut self.spare,
+            work: self.turn_work,
+            basis: (member.leading_term(), member.mishaps()),
+            throttled: member.group().and_then(|group| group.refuses_bulk(now)),
+        };
+        member.with_page(|page| {
+            turn.tools.terms.max_bytes = page.max_bytes;
+            round.run(page, turn, waits);
+        });
+        if round.pinned.is_some() {
+            queue.round = Some(Box::new(round));
+            return;
         }
-        false
-    }
-
-    /// Asks for a leader's next entry, and returns whether that is due.
-    fn is_next<D: Disk>(&self, queue: &mut Queue, group: &mut Group<D>, now: Instant) -> bool {
-        group.throttle(now);
-        group.proposer.jobs_arrived(now, std::mem::take(&mut queue.arrived));
-        group.proposer.reserve(self.runner.has_room() && is_configured(group));
-        group.proposer.is_ready_for_jobs(now)
-    }
-
-    /// Runs a slice of a round. Returns whether the round has ended.
-    fn run(
-        &mut self,
-        round: &mut Round,
-        queue: &mut Queue,
-        mut state: Option<&mut Shard>,
-        (executor, access): (&mut Executor<'_>, &mut Access),
-    ) -> bool {
-        let work = self.runner.work();
-        loop {
-            if !round.is_paused() {
-                let has_room =
-                    self.runner.work().wrapping_sub(work) < self.turn_work && round.has_room(state.as_deref());
-                let Some(job) = has_room.then(|| self.pop(queue)).flatten() else {
-                    return true;
-                };
-                // It has waited while the shard was split.
-                if state
-                    .as_deref()
-                    .zip(job.slot)
-                    .is_some_and(|(state, slot)| !state.ownership().has(slot))
-                {
-                    executor
-                        .replies
-                        .not_executed(round.shard(), job.origin, Refused::Splitting);
-                    continue;
-                }
-                round.start(job, &mut self.runner);
-            }
-            if !round.advance(
-                &mut self.runner,
-                state.as_deref_mut(),
-                access,
-                (executor.stats, executor.observer),
-            ) {
-                return false;
+        member.close_entry((now, cx.executor.time.now_ms), round.landings);
+        if round.loan_bytes > 0 {
+            cx.budgets.borrow(shard, round.loan_bytes, now);
+        }
+        for (mut job, need) in round.put_off.into_iter().rev() {
+            let (asker, replies) = ((job.origin, job.session), &mut *cx.executor.replies);
+            if !cx.budgets.defers_job((shard, member), asker, need.bytes, replies, now) {
+                job.need = Some(need);
+                queue.lines.push_front(job, now);
             }
         }
     }
 }
 
-/// A shard's first entry must be its configuration.
-fn is_configured<D: Disk>(group: &Group<D>) -> bool {
-    let time_ms =
-        |replica: crate::shard::group::Replica<D>| replica.machine().with(|machine| machine.shard().shard_time_ms());
-    group.replica().map_or(0, time_ms) > 0
-}
-
-/// Keeps a leader's next entry for jobs, or lets its other writes go.
-fn reserve<D: Disk>(group: &mut Group<D>, is_wanted: bool, executor: &Executor<'_>) {
-    group.proposer.reserve(is_wanted && is_configured(group));
-    group.throttle(executor.moment.now);
-    if let Some(replica) = group.replica() {
-        let wake = group.wake();
-        group
-            .proposer
-            .send(&replica, executor.moment.now, executor.time.now_ms, &wake);
-    }
-}
-
-/// Puts a round's effects into the log.
-fn log<D: Disk>(shard: u16, round: Round, member: &mut Member<D>, executor: &mut Executor<'_>, budgets: &mut Budgets) {
-    let (index, stamp_ms) = round.base();
-    let (done, now) = (round.finish(), executor.moment.now);
-    let max_bytes = executor.limits.max_txn_len();
-    let operations = done.iter().map(|done| done.operation(index, max_bytes));
-    let mut operations: Vec<_> = done.iter().map(|done| done.origin).zip(operations).collect();
-    let is_bulk = || done.iter().map(Done::len_bytes).sum::<usize>() > BULK_BYTES;
-    let throttled = member.group().and_then(|group| group.refuses_bulk(now));
-    if let Some(refused) = throttled.filter(|_| is_bulk()) {
-        for done in &done {
-            executor.replies.not_executed(shard, done.origin, refused);
-        }
-        return;
-    }
-    if budgets.defers_jobs(shard, member, &operations, executor.replies, now) {
-        return;
-    }
-    executor.stats.writes += done.len() as u64;
-    match member {
-        Member::Elsewhere => unreachable!("invariant: the round has just run on its shard"),
-        Member::Standalone(standalone) => {
-            standalone.propose_operations(stamp_ms, &mut operations);
-            let mut done = done.iter();
-            standalone.drain(|state, origin, reply| {
-                let results = done.next().map_or(&[][..], |done| &done.results);
-                executor.answer_write((shard, state.applied_index()), origin, (reply, Some(results)), state);
-            });
-        }
-        Member::Group(group) => {
-            let replica = group.replica().expect("invariant: the round has just run on it");
-            group.meter.count(done.len() as u64);
-            let writes = done.iter().zip(operations).map(|(done, (origin, operation))| Write {
-                token: Token::Job(Box::new((origin, done.results.clone()))),
-                operation,
-            });
-            if group.proposer.batch_jobs(&replica, now, stamp_ms, writes.collect()) {
-                group.mark_ready();
+/// Whether a shard takes writes here. If not, the jobs that have not started are refused.
+fn admit<D: Disk>(shard: u16, queue: &mut Queue, member: &mut Member<D>, executor: &mut Executor<'_>) -> bool {
+    let now = executor.moment.now;
+    let refused = match member {
+        Member::Standalone(_) => return true,
+        // Its entry is open.
+        Member::Group(_) if queue.round.is_some() => return true,
+        Member::Elsewhere => Refused::Busy,
+        Member::Group(group) => match group.may_propose(now) {
+            Err(Refused::Busy) if group.proposer.is_full() => return true,
+            Err(refused) => refused,
+            Ok(replica) => {
+                let mut adjustment = Vec::from_iter(group.adjustment(&replica, &executor.moment.clock));
+                group.throttle(now);
+                let wake = group.wake();
+                let proposer = &mut group.proposer;
+                proposer.propose(&replica, now, executor.time.now_ms, &mut adjustment, &wake);
+                return true;
             }
-        }
+        },
+    };
+    while let Some(job) = queue.lines.pop_overdue(None) {
+        executor.replies.not_executed(shard, job.origin, refused);
     }
+    // It is outdated in the next turn.
+    let limit = (WAIT_FACTOR + 1) * executor.node_limits.script_time;
+    if let Some(long) = queue.long.as_mut().filter(|long| long.running.since + limit <= now) {
+        long.basis.0 = None;
+    }
+    false
+}
+
+fn answer_keyless(origin: Origin, finished: &Finished, replies: &mut Replies) {
+    let reply = JobReply {
+        applied: finished.units,
+        refusal: None,
+        results: Some(&finished.results),
+    };
+    let mut body = BytesMut::new();
+    reply.encode(&mut body);
+    replies.ok(origin, &body);
 }

@@ -1,10 +1,11 @@
-//! Shows the keys of one command to its function (`generation_redis::job::Keyspace`), on an overlay of the engine. The caller has admitted them.
+//! Shows the keys of one command to its function (`generation_redis::job::Keyspace`), on a shard. The caller has admitted them.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::BytesMut;
 use generation_engine::collection::{self, Elements};
-use generation_engine::{Held as Stored, Opened, Overlay, Shard};
+use generation_engine::{Held as Stored, Opened, Shard, Unit};
 use generation_proto::Limits;
 use generation_proto::collection::Kind;
 use generation_proto::txn::{Action, ExpireIf, Expiry, Program, Step, TxnReply};
@@ -14,20 +15,71 @@ use super::atomic;
 use crate::types::time::ShardTime;
 
 const _: () = assert!(
-    Kind::List as u8 == collection::LIST && Kind::ALL.len() == collection::LAST_KIND as usize,
+    Kind::List as u8 == collection::LIST
+        && Kind::SortedSet as u8 == collection::ZSET
+        && Kind::ALL.len() == collection::LAST_KIND as usize,
     "the protocol names the engine's kinds"
 );
 
+/// The error for an edit outside a job. No command that reads makes one.
+const READ_ONLY: &str = "ERR internal error: a read has tried to write";
+
+/// Keys that are compared one by one.
+const FEW_KEYS: usize = 8;
+
 /// See the module.
-pub(super) struct Keys<'a> {
-    pub(super) overlay: &'a mut Overlay,
-    pub(super) shard: &'a mut Shard,
-    pub(super) opened: &'a [Opened],
-    pub(super) limits: Limits,
-    pub(super) time: ShardTime,
+pub(super) struct Keys<'a, 'k> {
+    shard: &'a mut Shard,
+    opened: &'a mut [Opened<'k>],
+    /// The unit that edits belong to.
+    unit: Option<&'a mut Unit>,
+    /// For each key, the first place at which it stands. Empty if none stands twice.
+    firsts: Vec<usize>,
+    limits: Limits,
+    time: ShardTime,
 }
 
-impl Keys<'_> {
+impl<'a, 'k> Keys<'a, 'k> {
+    /// Keys that may only be read.
+    pub(super) const fn new(
+        shard: &'a mut Shard,
+        opened: &'a mut [Opened<'k>],
+        limits: Limits,
+        time: ShardTime,
+    ) -> Self {
+        Self {
+            shard,
+            opened,
+            unit: None,
+            firsts: Vec::new(),
+            limits,
+            time,
+        }
+    }
+
+    /// Calls `run` with them as a part of a unit.
+    #[inline]
+    pub(super) fn edit(mut self, unit: &'a mut Unit, run: &mut dyn FnMut(&mut dyn Keyspace)) {
+        let opened = &*self.opened;
+        let is_first =
+            |(place, key): (usize, &Opened<'_>)| opened[..place].iter().all(|other| other.name() != key.name());
+        if opened.len() > FEW_KEYS || !opened.iter().enumerate().all(is_first) {
+            let mut places = BTreeMap::new();
+            let first = |(place, key): (usize, &Opened<'k>)| *places.entry(key.name()).or_insert(place);
+            self.firsts = opened.iter().enumerate().map(first).collect();
+        }
+        self.unit = Some(unit);
+        run(&mut self);
+        if let Some(unit) = self.unit {
+            self.opened.iter_mut().for_each(|key| unit.close(self.shard, key));
+        }
+    }
+
+    #[inline]
+    fn place(&self, key: usize) -> usize {
+        self.firsts.get(key).copied().unwrap_or(key)
+    }
+
     /// What a read of them needs beside. `seed` decides its random choices.
     pub(super) fn setting(&self, seed: u64) -> Setting {
         Setting {
@@ -39,9 +91,8 @@ impl Keys<'_> {
     }
 
     fn stored(&self, key: usize) -> Stored<'_> {
-        self.opened
-            .get(key)
-            .map_or(Stored::Absent, |key| self.overlay.held(self.shard, key))
+        let opened = self.opened.get(self.place(key));
+        opened.map_or(Stored::Absent, |key| key.held(self.shard))
     }
 
     fn elements(&self, key: usize) -> Option<Elements<'_>> {
@@ -49,12 +100,6 @@ impl Keys<'_> {
             Stored::Collection(elements) => Some(elements),
             Stored::Absent | Stored::String(_) => None,
         }
-    }
-
-    fn check(&self) -> Result<(), String> {
-        self.overlay
-            .check(self.limits.max_txn_len())
-            .map_err(|limit| stopped(&limit))
     }
 
     /// Runs one step of a transaction on a key.
@@ -67,16 +112,18 @@ impl Keys<'_> {
         let txn = program
             .build(&self.limits, &mut buffer)
             .map_err(|error| stopped(&error))?;
-        let answer = self
-            .overlay
-            .execute(self.shard, database, &atomic::txn(txn.body(), &self.limits, self.time));
+        let (unit, txn) = (
+            self.unit.as_mut().ok_or(READ_ONLY)?,
+            atomic::txn(txn.body(), &self.limits, self.time),
+        );
+        let answer = unit.execute_beside(self.shard, self.opened, database, &txn);
         let answer = answer.map_err(|limit| stopped(&limit))?;
         let abort = TxnReply::decode(answer.body()).ok().and_then(|reply| reply.abort);
         abort.map_or(Ok(()), |abort| Err(stopped(&abort.reason.message())))
     }
 }
 
-impl Keyspace for Keys<'_> {
+impl Keyspace for Keys<'_, '_> {
     fn held(&self, key: usize) -> Held<'_> {
         match self.stored(key) {
             Stored::Absent => Held::Absent,
@@ -114,10 +161,9 @@ impl Keyspace for Keys<'_> {
     }
 
     fn splice(&mut self, key: usize, kind: Kind, ranks: Range<u64>, added: &[Element<'_>]) -> Result<(), String> {
-        let spliced = self
-            .overlay
-            .splice(self.shard, (&self.opened[key], kind as u8), &ranks, added);
-        spliced.map_err(|limit| stopped(&limit)).and_then(|()| self.check())
+        let (place, unit) = (self.place(key), self.unit.as_mut().ok_or(READ_ONLY)?);
+        let spliced = unit.splice(self.shard, (&mut self.opened[place], kind as u8), &ranks, added);
+        spliced.map_err(|limit| stopped(&limit))
     }
 
     fn write(&mut self, key: usize, offset: Option<u32>, value: &[u8]) -> Result<(), String> {
@@ -135,13 +181,17 @@ impl Keyspace for Keys<'_> {
     }
 
     fn remove(&mut self, key: usize) -> Result<(), String> {
-        self.overlay.remove(self.shard, &self.opened[key]);
-        self.check()
+        let (place, unit) = (self.place(key), self.unit.as_mut().ok_or(READ_ONLY)?);
+        let removed = unit.remove(self.shard, &mut self.opened[place]);
+        removed.map_err(|limit| stopped(&limit))
     }
 
     fn copy(&mut self, from: usize, to: usize, is_move: bool) -> Result<(), String> {
-        self.overlay
-            .copy(self.shard, &self.opened[from], &self.opened[to], is_move);
-        self.check()
+        let (places, unit) = ([self.place(from), self.place(to)], self.unit.as_mut().ok_or(READ_ONLY)?);
+        // A key is its own copy.
+        let Ok(keys) = self.opened.get_disjoint_mut(places) else {
+            return Ok(());
+        };
+        unit.copy(self.shard, keys, is_move).map_err(|limit| stopped(&limit))
     }
 }

@@ -106,7 +106,7 @@ impl Replies {
         self.refuse(origin, Status::Busy, "the shard changed while the script or block ran");
     }
 
-    /// Refuses a read that needs an entry expired while a paused job may still extend it.
+    /// Refuses a request that has waited too long for a job, or behind too many others.
     pub(super) fn behind_job(&mut self, origin: Origin) {
         self.refuse(origin, Status::Busy, "a long script is running on the shard");
     }

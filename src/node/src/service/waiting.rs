@@ -1,4 +1,4 @@
-//! Copies of the writes that wait for a loan or for a paused job. A request's own bytes last only for its turn.
+//! Copies of the writes that wait for a loan. A request's own bytes last only for its turn.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -104,6 +104,21 @@ impl Waiting {
             }
         }
         self.finish(now, writer, held);
+    }
+
+    /// Has nothing wait for so many bytes.
+    pub(super) fn ask(&mut self, now: Instant, bytes: u64) {
+        let held = Held {
+            entry: BatchWriter::new().finish(0),
+            demand: Demand {
+                bytes,
+                largest_bytes: 0,
+            },
+            ..Held::default()
+        };
+        self.len_bytes += len_bytes(&held);
+        self.demand.bytes += bytes;
+        self.held.push_back((now, held));
     }
 
     pub(super) fn pop(&mut self) -> Option<Held> {

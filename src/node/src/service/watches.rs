@@ -803,15 +803,19 @@ mod tests {
         let histories = Histories::new(1 << 20, || ());
         let mut history = History::new(0, 0, &histories);
         for index in 1..=1_000 {
-            history.note(&Change {
-                kind: ChangeKind::Put,
-                database: 0,
-                key: if index == 150 { b"wanted" } else { b"other" },
-                value: b"",
-                version: Version::new(index, 0),
-                expires_at_ms: 0,
-                continues: false,
-            });
+            history.hold(
+                index,
+                &Change {
+                    kind: ChangeKind::Put,
+                    database: 0,
+                    key: if index == 150 { b"wanted" } else { b"other" },
+                    value: b"",
+                    version: Version::new(index, 0),
+                    expires_at_ms: 0,
+                    continues: false,
+                },
+            );
+            history.show(index);
         }
         let watcher = Watcher {
             sink: Sink::Core { core: 1, number: 1 },
@@ -873,16 +877,20 @@ mod tests {
         // Transactions of three changes, some longer than a reply usually is.
         for (index, len) in (1..).zip([10, 10, 30_000, 9_000, 9_000, 9_000, 30_000]) {
             for position in 0..3 {
-                history.note(&Change {
-                    kind: ChangeKind::Put,
-                    database: 0,
-                    key: b"k",
-                    value: &vec![0; len],
-                    version: Version::new(index, position),
-                    expires_at_ms: 0,
-                    continues: position < 2,
-                });
+                history.hold(
+                    index,
+                    &Change {
+                        kind: ChangeKind::Put,
+                        database: 0,
+                        key: b"k",
+                        value: &vec![0; len],
+                        version: Version::new(index, position),
+                        expires_at_ms: 0,
+                        continues: position < 2,
+                    },
+                );
             }
+            history.show(index);
         }
         let watcher = Watcher {
             sink: Sink::Core { core: 1, number: 1 },

@@ -21,7 +21,7 @@
 //! | `context` | state shared by the groups of a core |
 //! | `ready` | the set of shards with work for the reactor |
 //! | `redirect` | redirects and refusals when this replica cannot serve |
-//! | `read_queue`, `reads` | waiting reads, and when each may be served |
+//! | `read_queue`, `reads`, `withheld` | waiting reads, and when each may be served |
 //! | `transfer` | leadership transfer, and draining before a move to another core |
 //! | `watching` | history for watchers, shared with the other replicas |
 //! | `snapshots` | snapshot requests |
@@ -41,6 +41,7 @@ mod settings;
 mod snapshots;
 mod transfer;
 mod watching;
+pub(crate) mod withheld;
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -51,7 +52,7 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 
 use self::budget::TermAllotment;
 pub(crate) use self::context::GroupContext;
-pub(crate) use self::read_queue::{Outcome, PageKind, Read, What};
+pub(crate) use self::read_queue::{Executed, Outcome, PageKind, Read, What};
 use self::read_queue::{PostponedReads, ReadQueue};
 pub(crate) use self::reads::Readiness;
 pub(crate) use self::ready::ReadySet;
@@ -60,16 +61,18 @@ pub(crate) use self::redirect::Refused;
 use self::report::QuorumLoss;
 use self::snapshots::SnapshotRequests;
 use self::transfer::Transfer;
+use self::withheld::Withheld;
 use crate::env::disk::Disk;
 use crate::raft::network::Transport as _;
 use crate::raft::samples::AccessSamples;
 use crate::raft::shards::Space;
 use crate::raft::shards::throttle::{self, Gate};
 pub(crate) use crate::raft::transport::PeerReplica as Replica;
+use crate::raft::transport::PeerTransport;
 use crate::raft::types::ReplicaId;
 use crate::raft::wire::{self, kind};
 use crate::shard::meter::Meter;
-use crate::shard::proposer::Proposer;
+use crate::shard::proposer::{self, Proposer};
 use crate::types::origin::Origin;
 use crate::types::time::{Reading, ShardClock, earlier};
 
@@ -79,14 +82,23 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// What waits for a log entry.
 #[derive(Debug, Clone)]
 pub(crate) enum Token {
-    /// A client's write.
+    /// A client's write, or a job.
     Write(Origin),
-    /// A job, with its results.
-    Job(Box<(Origin, Bytes)>),
     /// No client: the entry sets the shard's configuration.
     Configured,
     /// A read that found an expired entry. The key is looked up again once no replica can serve that entry.
     Expired(Box<Read>),
+}
+
+impl Token {
+    /// Who waits for it.
+    pub(crate) fn origin(&self) -> Option<Origin> {
+        match self {
+            Self::Write(origin) => Some(*origin),
+            Self::Expired(read) => Some(read.origin),
+            Self::Configured => None,
+        }
+    }
 }
 
 /// A shard of this core with a replica in a group.
@@ -99,6 +111,7 @@ pub(crate) struct Group<D: Disk> {
     redirector: Redirector<D>,
     reads: ReadQueue,
     pub(crate) postponed: PostponedReads,
+    pub(crate) withheld: Withheld,
     transfer: Transfer,
     snapshots: SnapshotRequests,
     allotment: TermAllotment,
@@ -140,6 +153,7 @@ impl<D: Disk> Group<D> {
             redirector: Redirector::new(shard, Rc::clone(context)),
             reads: ReadQueue::new(context.timeout),
             postponed: PostponedReads::default(),
+            withheld: Withheld::default(),
             transfer: Transfer::default(),
             snapshots: SnapshotRequests::default(),
             allotment: TermAllotment::default(),
@@ -202,12 +216,16 @@ impl<D: Disk> Group<D> {
             && self.reads.is_empty()
             && self.snapshots.is_empty()
             && self.postponed.is_empty()
+            && self.withheld.is_empty()
     }
 
     /// The earliest deadline of anything that waits.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         let others = earlier(self.reads.next_deadline(), self.gate.next_check());
-        earlier(self.proposer.next_deadline(), others)
+        earlier(
+            self.proposer.next_deadline(),
+            earlier(others, self.withheld.next_deadline()),
+        )
     }
 
     /// Whether a write may be proposed.
@@ -279,12 +297,33 @@ impl<D: Disk> Group<D> {
 
     /// Proposes the pending batch if its linger has ended.
     pub(crate) fn propose_gathered(&mut self, now: Instant, reading: &Reading) {
-        if self.proposer.next_deadline().is_some_and(|deadline| deadline <= now)
-            && let Some(replica) = self.replica()
-        {
+        if self.proposer.next_deadline().is_some_and(|deadline| deadline <= now) {
             let now_ms = self.time(reading).now_ms;
-            self.proposer.send(&replica, now, now_ms, &self.wake);
+            self.proposing((now, now_ms), Proposer::send);
         }
+    }
+
+    /// Works with the proposer, if there is a replica.
+    pub(crate) fn proposing<R>(
+        &mut self,
+        (now, now_ms): (Instant, u64),
+        work: impl FnOnce(&mut Proposer<Token>, &proposer::Context<'_, D, PeerTransport>) -> R,
+    ) -> Option<R> {
+        let (replica, wake) = (&self.replica()?, &self.wake);
+        Some(work(
+            &mut self.proposer,
+            &proposer::Context {
+                replica,
+                now,
+                now_ms,
+                wake,
+            },
+        ))
+    }
+
+    /// The format that all nodes know.
+    pub(crate) fn format(&self) -> u8 {
+        self.context.agreement.get().format
     }
 
     /// The refusal when this replica does not lead.

@@ -1,6 +1,7 @@
 //! The shards of one core, and which of them have requests waiting. A turn costs nothing for the others.
 
 mod budget;
+mod entries;
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -16,7 +17,6 @@ use crate::cluster::databases::KnownDatabases;
 use crate::env::disk::Disk;
 use crate::raft::history::History;
 use crate::types::config::CoreConfig;
-use crate::types::origin::Origin;
 use crate::types::time::{Reading, ShardTime, earlier};
 
 /// How far a shard has applied its log.
@@ -38,7 +38,7 @@ pub(crate) enum Member<D: Disk> {
     /// Another core owns it.
     Elsewhere,
     /// It has no log: the node is not replicated and stores nothing.
-    Standalone(Box<Standalone<Origin>>),
+    Standalone(Box<Standalone>),
     /// It is a Raft group, of which this node may have a replica.
     Group(Box<Group<D>>),
 }

@@ -1,54 +1,53 @@
-//! A leader's writes: turns each turn's writes into log entries, and returns their outcomes by token.
+//! A leader's log entries: opens one when it may, proposes it once it has been [executed](super::writer), and returns its replies by token
+//! when it is committed.
 //!
 //! # Invariants
-//! - All writes of one call form one log entry; what exceeds its capacity or half a megabyte continues in the next. It is stamped with the
-//!   later of the clock and shard time. The evictions that make room for the writes precede them in the same entry.
 //! - **Every token comes back exactly once**, with its reply, as not proposed, or in doubt, and no later than its entry's timeout. That
-//!   counts from when the entry was opened, or from when a long append to a voter last made progress.
-//! - Writes that are proposed and not yet applied count as stored when evictions are planned.
-//! - At most [`PIPELINE`] entries are in flight, or as many full ones as a long path holds. Later writes are batched into the next entries,
-//!   so entries grow with the load: an entry costs the same with one operation or with hundreds. A batch that times out unsent was not
-//!   proposed.
+//!   counts from when its batch was opened, or from when a long append to a voter last made progress.
+//! - **An entry is executed only on the state that it will follow.** The leader has applied an entry of its term, its log ends with the
+//!   last entry that it has executed, and openraft appends the proposal only in that term. If another entry comes between all the same,
+//!   the state is rewound, and the late entry is applied like any other. The effects of its jobs are void then.
+//! - At most [`PIPELINE`] entries are in flight, and later writes are batched into the next, so entries grow with the load: an entry costs
+//!   the same with one operation or with hundreds. More follow without waiting when one could not take all that waited, up to a window.
 //! - An entry [lingers](super::linger) if more writes are likely.
-//! - Jobs get an entry of their own, directly after the one that they read ([`Reservation`]).
+//! - A change of the configuration is proposed behind the evictions that it needs, and nothing is executed until it is applied.
 //! - What the journal would reject is refused before any of it is proposed.
 //! - A leader without a current lease confirms its leadership first.
 //!
 //! Not here: who sent a write, what a token means, and whether this replica should get writes at all.
 
-use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
+mod flights;
+
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use generation_engine::batch::{Batch, BatchWriter, Operation, PushError};
-use generation_engine::machine::{Machine, Reply};
-use generation_engine::{ByDatabase, Command, Condition, Outcome as Executed, Version};
-use generation_proto::Opcode;
-use generation_proto::diagnostics::Key;
+use generation_engine::Version;
+use generation_engine::batch::{Operation, PushError};
+use generation_engine::machine::Reply;
 use openraft_rt::AsyncRuntime as _;
 
+use self::flights::{Answers, Flights};
+use super::entry::{self, expiry};
 use super::linger::{Linger, Wait};
-use super::planner::{Growth, Log, Planner, expiry, sum};
-use super::reservation::Reservation;
-use super::timing::{Landed, describe};
+use super::timing::Landed;
+use super::writer::{Control, Landing, Page, Writer};
 use crate::env::disk::Disk;
 use crate::raft::network::Transport;
-use crate::raft::replica::{Leader, Outcome, Replica};
+use crate::raft::replica::{Leader, Replica};
 use crate::raft::runtime::Runtime;
-use crate::raft::types::{LogId, Replies};
-use crate::types::failpoints;
+use crate::raft::types::LeaderId;
 use crate::types::memory::Charge;
-use generation_engine::mutants::{Mutant, active};
 
-/// Entry size above which further writes go into the next entry, because an entry is written and sent as a whole.
-const ENTRY_BYTES: usize = 512 << 10;
-
-/// Entries of a shard in flight at once.
+/// Entries of a shard in flight at once, unless one has left work behind.
 pub const PIPELINE: usize = 1;
 
-/// Maximum bytes of entries that wait to be proposed.
-const GATHERED_BYTES: usize = 32 << 20;
+/// The most entries in flight, and the bytes that those of jobs may have in the log and in undo logs, or more on a long path.
+const WINDOW_ENTRIES: usize = 64;
+const WINDOW_BYTES: usize = 4 << 20;
+
+/// When to look again whether the log has caught up with the state, if nothing says so.
+const RETRY: Duration = Duration::from_millis(2);
 
 /// A write and its token.
 #[derive(Debug, Clone, Copy)]
@@ -69,6 +68,15 @@ pub enum Answer {
         /// The operation's reply.
         reply: Reply,
     },
+    /// It has written nothing, and took no entry. Its reply holds if this replica still leads in that term, and has applied that index.
+    Read {
+        /// The last entry that it may have seen.
+        index: u64,
+        /// The term in which it ran.
+        term: u64,
+        /// Its reply.
+        reply: Reply,
+    },
     /// Nothing of it was appended anywhere.
     NotProposed(Option<Leader>),
     /// Nothing of it was appended anywhere, because no majority answers.
@@ -77,52 +85,6 @@ pub enum Answer {
     Refused(PushError),
     /// It may have been applied, may be yet, or never will be.
     InDoubt,
-}
-
-/// An entry that was proposed.
-#[derive(Debug)]
-struct Flight<K> {
-    /// With the ordinal of each one's operation.
-    tokens: Vec<(K, u32)>,
-    bytes: u64,
-    records: u64,
-    /// The most that it adds to each database, if any has a quota.
-    by_database: Option<Box<ByDatabase>>,
-    /// Size of the entry, once it is proposed.
-    len_bytes: usize,
-    deadline: Instant,
-    proposed: Instant,
-    /// When it began to gather, and its first request.
-    since: Instant,
-    first: Option<(Opcode, u8, Key)>,
-}
-
-impl<K> Flight<K> {
-    fn count_by_database(&mut self, operation: &Operation<'_>) {
-        operation.add_max_cost(self.by_database.get_or_insert_default());
-    }
-}
-
-/// An entry that is being batched.
-#[derive(Debug)]
-struct Gathering<K> {
-    batch: BatchWriter,
-    flight: Flight<K>,
-    /// The most that the writes of the present call add to the shard.
-    added: Growth,
-    /// For an entry of jobs, which takes no other writes: the shard time at which they ran.
-    stamp_ms: Option<u64>,
-}
-
-impl<K> Gathering<K> {
-    const fn new(batch: BatchWriter, flight: Flight<K>) -> Self {
-        Self {
-            batch,
-            flight,
-            added: (0, 0),
-            stamp_ms: None,
-        }
-    }
 }
 
 /// The state of a leadership confirmation.
@@ -134,88 +96,79 @@ enum Confirmation {
     Failed,
 }
 
-/// Unprocessed outcomes, by entry number.
-type Outcomes = Rc<RefCell<VecDeque<(u64, Outcome)>>>;
+/// Whether jobs want the next entry. If so, it is theirs to open, and the backlog joins them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Jobs {
+    #[default]
+    None,
+    /// They wait for the entries in flight.
+    Waiting,
+    /// The last entry had no time or room for them.
+    Behind,
+}
+
+/// What the proposer works with.
+pub(crate) struct Context<'a, D: Disk, T> {
+    pub(crate) replica: &'a Replica<D, T>,
+    pub(crate) now: Instant,
+    pub(crate) now_ms: u64,
+    /// Is called when there is something to [drain](Proposer::drain).
+    pub(crate) wake: &'a Rc<dyn Fn()>,
+}
 
 /// The proposing end of one shard's replica.
 #[derive(Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub struct Proposer<K> {
-    flights: BTreeMap<u64, Flight<K>>,
-    next: u64,
-    /// The entries to propose next, in order.
-    gathering: VecDeque<Gathering<K>>,
-    gathered_bytes: Charge,
-    /// Growth of the shard by all entries that are in flight or being batched.
-    bytes: u64,
-    records: u64,
-    outcomes: Outcomes,
+    writer: Writer<K>,
+    flights: Flights<K>,
+    answers: Answers<K>,
+    /// The leader of the open entry.
+    leader: Option<LeaderId>,
+    jobs: Jobs,
     confirmation: Rc<Cell<Confirmation>>,
     linger: Linger,
     /// The linger that it joined when its last entry was applied.
     wait: Option<Rc<Wait>>,
-    /// Answers that need no entry.
-    answers: Vec<(K, Answer)>,
-    /// The entries answered by the last drain, and the number of its answers.
-    landed: Vec<Landed>,
-    answered: usize,
-    planner: Planner,
-    timeout: Duration,
-    /// The largest entry that the journal accepts.
-    entry_bytes: usize,
-    /// The likely size of the next entry: a little more than the last.
-    expected_bytes: usize,
+    /// When to try again to open an entry, and the log index whose apply wakes it for that.
+    retry_at: Option<Instant>,
+    awaited: u64,
     /// Proposing is paused.
     held: bool,
-    reservation: Reservation,
-    /// Eviction is suspended.
-    spares_all: bool,
-    /// A budget that is in the log or about to be, and not applied yet.
-    expected_budget: Option<u64>,
-    led: bool,
-    /// An entry that may contain evictions was abandoned. Its victims would stay marked as offered, and never be evicted.
-    gave_up: bool,
+    /// Reads wait for a moment without uncommitted entries.
+    yields: bool,
+    /// The last entry changed the configuration, so jobs go before the next such one.
+    follows_control: bool,
 }
 
 impl<K> Proposer<K> {
     /// A proposal is in doubt after `timeout`. `linger` is shared with the other proposers of the core.
     pub fn new(timeout: Duration, linger: Linger) -> Self {
         Self {
-            flights: BTreeMap::new(),
-            next: 0,
-            gathering: VecDeque::new(),
-            gathered_bytes: Charge::default(),
-            bytes: 0,
-            records: 0,
-            outcomes: Outcomes::default(),
+            writer: Writer::new(timeout),
+            flights: Flights::new(timeout),
+            answers: Answers::default(),
+            leader: None,
+            jobs: Jobs::None,
             confirmation: Rc::default(),
             linger,
             wait: None,
-            answers: Vec::new(),
-            landed: Vec::new(),
-            answered: 0,
-            planner: Planner::default(),
-            timeout,
-            entry_bytes: usize::MAX,
-            expected_bytes: 0,
+            retry_at: None,
+            awaited: 0,
             held: false,
-            reservation: Reservation::default(),
-            spares_all: false,
-            expected_budget: None,
-            led: false,
-            gave_up: false,
+            yields: false,
+            follows_control: false,
         }
     }
 
     /// Counts the entries that a new proposer batches on `charge`.
     pub(crate) fn charging(mut self, charge: Charge) -> Self {
-        self.gathered_bytes = charge;
+        self.writer.count_on(charge);
         self
     }
 
     /// Unanswered entries, whether proposed or being batched.
     pub fn in_flight(&self) -> usize {
-        self.flights.len() + self.gathering.len()
+        self.flights.len() + self.writer.len()
     }
 
     /// Unanswered entries that were proposed.
@@ -225,7 +178,12 @@ impl<K> Proposer<K> {
 
     /// The entries that the last [`drain`](Self::drain) or [`abandon`](Self::abandon) answered.
     pub(crate) fn landed(&self) -> &[Landed] {
-        &self.landed
+        self.answers.landed()
+    }
+
+    /// How often what had been executed has not reached the log as it was. A paused job has built on it.
+    pub(crate) const fn mishaps(&self) -> u64 {
+        self.flights.mishaps
     }
 
     /// Pauses or resumes proposing, while batching continues. A pause before a leadership transfer leaves no write in doubt.
@@ -233,30 +191,27 @@ impl<K> Proposer<K> {
         self.held = held;
     }
 
+    /// Lets no entry follow another until all are committed, or stops doing so.
+    pub(crate) const fn yield_to_reads(&mut self, yields: bool) {
+        self.yields = yields;
+    }
+
     /// Stops or resumes choosing victims, whatever the applied policy says.
     pub(crate) fn suspend_eviction(&mut self, is_suspended: bool) {
-        self.spares_all = is_suspended;
+        self.writer.may_evict = !is_suspended;
     }
 
-    /// Has evictions planned for a budget that is not applied yet, if it is lower.
-    pub(crate) fn expect_budget(&mut self, budget_bytes: Option<u64>) {
-        self.expected_budget = budget_bytes;
-    }
-
-    /// What this leader's unapplied writes may add.
+    /// What the writes that wait for their entry may add.
     pub(crate) fn pending_bytes(&self) -> u64 {
-        self.bytes
+        self.writer.pending_bytes()
     }
 
     /// Whether the backlog is too large to accept more writes.
     pub fn is_full(&self) -> bool {
-        self.gathered_bytes.get() >= GATHERED_BYTES
+        self.writer.is_full()
     }
 
     /// Proposes `writes` (drained). `wake` is called when there is something to [drain](Proposer::drain) later.
-    ///
-    /// # Panics
-    /// Never: an eviction fits an entry.
     pub fn propose<D: Disk, T: Transport>(
         &mut self,
         replica: &Replica<D, T>,
@@ -268,154 +223,17 @@ impl<K> Proposer<K> {
         if writes.is_empty() {
             return;
         }
-        self.entry_bytes = replica.entry_bytes();
+        self.writer.entry_bytes = replica.entry_bytes();
         self.linger.arrive(now, writes.len());
-        let growth = self.plan(replica, now, writes);
-        self.apportion(growth);
-        self.send(replica, now, now_ms, wake);
-    }
-
-    /// Keeps the next entry for jobs, or stops doing so.
-    pub(crate) fn reserve(&mut self, is_wanted: bool) {
-        self.reservation.want(is_wanted);
-    }
-
-    /// Notes new jobs, which end a linger as writes do.
-    pub(crate) fn jobs_arrived(&self, now: Instant, count: usize) {
-        self.linger.arrive(now, count);
-    }
-
-    /// Whether the next entry is reserved, and could be proposed now.
-    pub(crate) fn is_ready_for_jobs(&self, now: Instant) -> bool {
-        let is_lingering = self.wait.as_ref().is_some_and(|wait| now < wait.until());
-        let is_applied = self.flights.is_empty() || active(Mutant::JobUnguarded);
-        self.reservation.is_due() && is_applied && !self.held && !is_lingering
-    }
-
-    /// Makes the effects of jobs the next entry, behind the evictions that they need, and lets the batched writes follow it. Returns
-    /// whether some have an answer to [drain](Proposer::drain) already.
-    pub(crate) fn batch_jobs<D: Disk, T: Transport>(
-        &mut self,
-        replica: &Replica<D, T>,
-        now: Instant,
-        stamp_ms: u64,
-        writes: Vec<Write<'_, K>>,
-    ) -> bool {
-        self.entry_bytes = replica.entry_bytes();
-        let mut batched = std::mem::take(&mut self.gathering);
-        let growth = self.make_room_for_jobs(replica, now, &writes);
-        let mut entry = self.gathering.pop_back().unwrap_or_else(|| {
-            let batch = BatchWriter::within(self.entry_bytes);
-            self.gathered_bytes += batch.len_bytes();
-            Gathering::new(batch, self.flight(now))
+        for Write { token, operation } in writes.drain(..) {
+            self.push(now, Some(token), &operation);
+        }
+        self.send(&Context {
+            replica,
+            now,
+            now_ms,
+            wake,
         });
-        let (before, mut is_broken) = (entry.batch.len_bytes(), growth.is_none());
-        for Write { token, operation } in writes {
-            // A job may have built on each one before it.
-            match (!is_broken).then(|| entry.batch.push(&operation)) {
-                Some(Ok(ordinal)) => {
-                    entry.flight.tokens.push((token, ordinal));
-                    if has_quotas(replica) {
-                        entry.flight.count_by_database(&operation);
-                    }
-                    entry.flight.first = entry.flight.first.take().or_else(|| describe(&operation));
-                    continue;
-                }
-                None | Some(Err(PushError::Full)) => self.answers.push((token, Answer::NotProposed(None))),
-                Some(Err(error)) => self.answers.push((token, Answer::Refused(error))),
-            }
-            is_broken = true;
-        }
-        self.gathered_bytes += entry.batch.len_bytes() - before;
-        (entry.flight.bytes, entry.flight.records) = growth.unwrap_or_default();
-        (self.bytes, self.records) = sum((self.bytes, self.records), growth.unwrap_or_default());
-        entry.stamp_ms = Some(stamp_ms);
-        self.gathering.push_back(entry);
-        self.gathering.append(&mut batched);
-        self.reservation.release(self.gathering.len());
-        is_broken
-    }
-
-    /// Appends the evictions that jobs need, and returns their growth. `None`: the batched writes take their room.
-    fn make_room_for_jobs<D: Disk, T: Transport>(
-        &mut self,
-        replica: &Replica<D, T>,
-        now: Instant,
-        writes: &[Write<'_, K>],
-    ) -> Option<Growth> {
-        if self.spares_all {
-            return Some((0, 0));
-        }
-        // The victims of the batched writes are still there when the jobs are applied.
-        let (pending, offered) = (
-            self.pending(replica),
-            replica.machine().with(|machine| machine.shard().offered()),
-        );
-        let pending = (pending.0.max(offered.0), pending.1.max(offered.1));
-        let mut planner = std::mem::take(&mut self.planner);
-        let operations = writes.iter().map(|write| &write.operation);
-        let mut tail = self.tail(replica, now);
-        tail.precedes_batched = true;
-        let growth = planner.make_room_for(&mut tail, operations, pending);
-        self.planner = planner;
-        // What does not fit by itself is rejected when it is applied.
-        growth.or((pending == (0, 0)).then_some((0, 0)))
-    }
-
-    /// Charges the growth of one call to the entries that hold its writes. Growth charged to a later entry would count twice once the
-    /// earlier one is applied, and entries that fit would be evicted. Where the split is not known, the later entry gets the most it can add.
-    fn apportion(&mut self, (bytes, records): Growth) {
-        let mut left = (bytes, records);
-        for entry in self.gathering.iter_mut().rev() {
-            let most = std::mem::take(&mut entry.added);
-            let share = (most.0.min(left.0), most.1.min(left.1));
-            entry.flight.bytes += share.0;
-            entry.flight.records += share.1;
-            left = (left.0 - share.0, left.1 - share.1);
-        }
-        if let Some(last) = self.gathering.back_mut() {
-            last.flight.bytes += left.0;
-            last.flight.records += left.1;
-            self.bytes += bytes;
-            self.records += records;
-        }
-    }
-
-    /// Adds an operation to the current batch, and returns its ordinal there.
-    fn push(&mut self, now: Instant, operation: &Operation<'_>) -> Result<u32, PushError> {
-        if let Some(last) = self.gathering.back_mut()
-            && last.batch.len_bytes() < ENTRY_BYTES
-            && last.stamp_ms.is_none()
-        {
-            let before = last.batch.len_bytes();
-            let pushed = last.batch.push(operation);
-            self.gathered_bytes += last.batch.len_bytes() - before;
-            if pushed != Err(PushError::Full) {
-                return pushed;
-            }
-        }
-        let mut batch = BatchWriter::within(self.entry_bytes);
-        batch.reserve(self.expected_bytes);
-        let pushed = batch.push(operation)?;
-        self.gathered_bytes += batch.len_bytes();
-        let flight = self.flight(now);
-        self.gathering.push_back(Gathering::new(batch, flight));
-        Ok(pushed)
-    }
-
-    /// Like `push`, with a token. An invalid operation is answered at once.
-    fn push_for(&mut self, now: Instant, token: K, operation: &Operation<'_>) {
-        match (self.push(now, operation), self.gathering.back_mut()) {
-            (Ok(ordinal), Some(last)) => {
-                last.flight.tokens.push((token, ordinal));
-                last.added = sum(last.added, (operation.max_cost(), operation.max_records()));
-                if last.flight.first.is_none() {
-                    last.flight.first = describe(operation);
-                }
-            }
-            (Ok(_), None) => self.answers.push((token, Answer::NotProposed(None))),
-            (Err(error), _) => self.answers.push((token, Answer::Refused(error))),
-        }
     }
 
     /// Proposes the expiry of these entries, given by hash and version. The tokens come back when it has been applied.
@@ -427,23 +245,20 @@ impl<K> Proposer<K> {
         expired: impl Iterator<Item = (K, (u64, Version))>,
         wake: &Rc<dyn Fn()>,
     ) {
-        self.entry_bytes = replica.entry_bytes();
+        self.writer.entry_bytes = replica.entry_bytes();
         for (token, (hash, version)) in expired {
-            self.push_for(now, token, &expiry(hash, version));
+            self.push(now, Some(token), &expiry(hash, version));
         }
-        if self.gathering.back().is_none_or(|last| last.stamp_ms.is_some()) {
-            // An empty entry advances shard time.
-            let (batch, flight) = (BatchWriter::new(), self.flight(now));
-            self.gathered_bytes += batch.len_bytes();
-            self.gathering.push_back(Gathering::new(batch, flight));
-        }
-        self.send(replica, now, now_ms, wake);
+        self.writer.push_time(now);
+        self.send(&Context {
+            replica,
+            now,
+            now_ms,
+            wake,
+        });
     }
 
-    /// One bounded step of the sweep for expired entries and sessions, if this replica leads.
-    ///
-    /// # Panics
-    /// Never: an expiry fits an entry.
+    /// One bounded step of the sweep for expired entries and sessions, if this replica leads. It also finds a predecessor's long unit.
     pub fn sweep<D: Disk, T: Transport>(
         &mut self,
         replica: &Replica<D, T>,
@@ -455,452 +270,289 @@ impl<K> Proposer<K> {
         if !replica.leads() || replica.ownership().is_frozen() {
             return;
         }
-        self.entry_bytes = replica.entry_bytes();
-        let mut planner = std::mem::take(&mut self.planner);
-        let has_due = planner.sweep(&mut self.tail(replica, now), now_ms, max_work);
-        self.planner = planner;
-        if has_due {
-            self.send(replica, now, now_ms, wake);
+        self.writer.entry_bytes = replica.entry_bytes();
+        for operation in replica
+            .machine()
+            .with(|machine| entry::sweep(machine, now_ms, max_work))
+        {
+            self.push(now, None, &operation);
         }
+        self.send(&Context {
+            replica,
+            now,
+            now_ms,
+            wake,
+        });
     }
 
     /// Returns every token whose answer is known, and proposes the pending batches.
-    ///
-    /// # Panics
-    /// If an applied entry lacks the reply to an operation, which the state machine never allows.
     pub fn drain<D: Disk, T: Transport>(
         &mut self,
         replica: &Replica<D, T>,
         now: Instant,
         now_ms: u64,
         wake: &Rc<dyn Fn()>,
-        mut each: impl FnMut(K, Answer),
+        each: impl FnMut(K, Answer),
     ) {
-        self.take_outcomes(now, &mut each);
-        self.follow_progress(replica, now);
-        while let Some((&number, flight)) = self.flights.first_key_value()
-            && flight.deadline <= now
-        {
-            let flight = self.land(number).expect("invariant: it was looked at just now");
-            self.gave_up = true;
-            flight
-                .tokens
-                .into_iter()
-                .for_each(|(token, _)| each(token, Answer::InDoubt));
+        let mishaps = self.flights.mishaps;
+        if let Some((took, answered)) = self.flights.land(now, &mut self.answers) {
+            // So that the clients that this entry answered can join the writes batched meanwhile.
+            let gathered = self.writer.backlog().iter().map(|batch| batch.tokens.len()).sum();
+            self.wait = Some(self.linger.join(now, took, answered, gathered));
         }
-        let leads = replica.leads();
-        if self.confirmation.get() == Confirmation::Failed {
+        if self.next_deadline().is_some_and(|deadline| deadline <= now)
+            && let Some(progressed) = replica.progressed()
+        {
+            // Unsent batches keep their deadlines, which sheds load.
+            self.writer.extend_large(self.flights.extend(progressed));
+        }
+        self.flights.give_up(Some(now), &mut self.answers);
+        if self.flights.mishaps != mishaps {
+            replica.machine().rewind();
+        }
+        let has_failed = self.confirmation.get() == Confirmation::Failed;
+        if has_failed {
             self.confirmation.set(Confirmation::None);
-            while leads && let Some(mut never) = self.take_gathered() {
-                self.gave_up = true;
-                self.release(&mut never.flight, false);
-                let tokens = never.flight.tokens.into_iter();
-                tokens.for_each(|(token, _)| each(token, Answer::NoQuorum));
+        }
+        if self.writer.len() > 0 {
+            let leads = replica.leads();
+            if leads && has_failed {
+                self.refuse(None, || Answer::NoQuorum);
             }
+            self.refuse(leads.then_some(now), || Answer::NotProposed(replica.leader()));
         }
-        while let Some(front) = self.gathering.front()
-            && (!leads || front.flight.deadline <= now)
-        {
-            let Some(mut never) = self.take_gathered() else { break };
-            self.gave_up = true;
-            self.release(&mut never.flight, false);
-            let leader = replica.leader();
-            let tokens = never.flight.tokens.into_iter();
-            tokens.for_each(|(token, _)| each(token, Answer::NotProposed(leader)));
-        }
-        if std::mem::take(&mut self.gave_up) || self.led && !leads {
-            // The offered victims may never be evicted by this leader. Offering one twice is harmless.
-            replica.machine().with(|machine| machine.shard_mut().forget_proposals());
-        }
-        self.led = leads;
-        self.send(replica, now, now_ms, wake);
+        self.send(&Context {
+            replica,
+            now,
+            now_ms,
+            wake,
+        });
+        self.answers.drain(each);
     }
 
     /// Returns every token after the replica has gone. Proposals without an outcome are in doubt.
-    ///
-    /// # Panics
-    /// As [`Proposer::drain`].
-    pub fn abandon(&mut self, now: Instant, mut each: impl FnMut(K, Answer)) {
-        self.take_outcomes(now, &mut each);
-        while let Some((&number, _)) = self.flights.first_key_value() {
-            let flight = self.land(number).expect("invariant: it was looked at just now");
-            let tokens = flight.tokens.into_iter();
-            tokens.for_each(|(token, _)| each(token, Answer::InDoubt));
-        }
-        while let Some(mut never) = self.take_gathered() {
-            self.release(&mut never.flight, false);
-            let tokens = never.flight.tokens.into_iter();
-            tokens.for_each(|(token, _)| each(token, Answer::NotProposed(None)));
-        }
-        self.led = false;
-    }
-
-    /// Extends deadlines while a long append makes progress. Unsent entries keep theirs, which sheds load, unless they hold a large value,
-    /// which the client would have to upload again.
-    fn follow_progress<D: Disk, T: Transport>(&mut self, replica: &Replica<D, T>, now: Instant) {
-        if self.next_deadline().is_none_or(|deadline| now < deadline) {
-            return;
-        }
-        let Some(progressed) = replica.progressed() else { return };
-        let large = self
-            .gathering
-            .iter_mut()
-            .filter(|entry| entry.batch.len_bytes() > 2 * ENTRY_BYTES);
-        for flight in self.flights.values_mut().chain(large.map(|entry| &mut entry.flight)) {
-            flight.deadline = flight.deadline.max(progressed + self.timeout);
-        }
-    }
-
-    /// Whether another entry may be in flight.
-    fn has_room_in_flight<D: Disk, T: Transport>(&self, replica: &Replica<D, T>) -> bool {
-        let flying_bytes = || self.flights.values().map(|flight| flight.len_bytes).sum::<usize>();
-        // An entry with another behind it is full, and gains nothing by waiting.
-        self.flights.len() < PIPELINE || (self.gathering.len() > 1 && flying_bytes() < replica.window_bytes())
-    }
-
-    /// Returns the tokens whose outcome has arrived.
-    fn take_outcomes(&mut self, now: Instant, each: &mut impl FnMut(K, Answer)) {
-        self.landed.clear();
-        self.answered = self.answers.len();
-        for (token, answer) in self.answers.drain(..) {
-            each(token, answer);
-        }
-        loop {
-            let Some((number, outcome)) = self.outcomes.borrow_mut().pop_front() else {
-                return;
-            };
-            // An entry that timed out was already answered as in doubt.
-            let Some(flight) = self.land(number) else { continue };
-            match outcome {
-                Outcome::Applied { log_id, replies } => {
-                    self.start_linger(now, &flight);
-                    let index = log_id.index;
-                    if let Some(landed) = self.landed.last_mut() {
-                        landed.applied = replies.applying.map(|(began, ended)| (index, began, ended));
-                    }
-                    for (token, ordinal) in flight.tokens {
-                        let place = if active(Mutant::AnswersSwapped) {
-                            replies.replies.len() - 1 - ordinal as usize
-                        } else {
-                            ordinal as usize
-                        };
-                        let reply = replies.replies.get(place);
-                        let reply = reply
-                            .cloned()
-                            .expect("invariant: each operation of an entry is answered");
-                        each(token, Answer::Applied { index, reply });
-                    }
-                }
-                Outcome::NotProposed(leader) => {
-                    self.gave_up = true;
-                    for (token, _) in flight.tokens {
-                        each(token, Answer::NotProposed(leader));
-                    }
-                }
-                Outcome::InDoubt => flight
-                    .tokens
-                    .into_iter()
-                    .for_each(|(token, _)| each(token, Answer::InDoubt)),
-            }
-        }
+    pub fn abandon(&mut self, now: Instant, each: impl FnMut(K, Answer)) {
+        self.flights.land(now, &mut self.answers);
+        self.flights.give_up(None, &mut self.answers);
+        self.refuse(None, || Answer::NotProposed(None));
+        self.flights.mishaps += u64::from(self.writer.abandon());
+        self.retry_at = None;
+        self.answers.drain(each);
     }
 
     /// The earliest time at which an entry in flight becomes in doubt, or a pending batch is proposed or times out.
     #[inline]
     pub fn next_deadline(&self) -> Option<Instant> {
-        if self.flights.is_empty() && self.gathering.is_empty() && !self.reservation.is_due() {
+        let has_writes = !self.writer.backlog().is_empty() || self.jobs != Jobs::None;
+        let waits = self.flights.is_empty() && !self.held && self.confirmation.get() == Confirmation::None;
+        let wait = self.wait.as_deref().filter(|_| waits && has_writes).map(Wait::until);
+        let deadlines = [
+            self.flights.next_deadline(),
+            self.writer.next_deadline(),
+            wait,
+            self.retry_at,
+        ];
+        deadlines.into_iter().flatten().min()
+    }
+
+    /// Says whether jobs wait, of which so many have just arrived. Those end a linger as writes do.
+    pub(crate) fn expect_jobs(&mut self, jobs: Jobs, (now, arrived): (Instant, usize)) {
+        self.jobs = jobs;
+        if arrived > 0 {
+            self.linger.arrive(now, arrived);
+        }
+    }
+
+    /// Opens an entry for jobs, or goes on with the one that they have left open. Returns whether there is one.
+    pub(crate) fn open<D: Disk, T: Transport>(&mut self, cx: &Context<'_, D, T>) -> bool {
+        if self.writer.is_open() {
+            return self.check_open(cx.replica);
+        }
+        self.writer.entry_bytes = cx.replica.entry_bytes();
+        let Some(leader) = self.may_open(cx) else { return false };
+        let is_control = self
+            .writer
+            .backlog()
+            .front()
+            .is_some_and(|front| front.control.is_some());
+        // A shard's first entry must be its configuration.
+        let is_configured = cx.replica.machine().with(|machine| machine.shard().shard_time_ms() > 0);
+        if self.writer.is_starved() || !is_configured || (is_control && !self.follows_control) {
+            self.write_backlog(cx, leader);
+            return false;
+        }
+        self.begin(cx, leader);
+        true
+    }
+
+    /// Whether the entry that jobs have left open can still follow the log. If not, it has been given up.
+    pub(crate) fn check_open<D: Disk, T: Transport>(&mut self, replica: &Replica<D, T>) -> bool {
+        let is_next =
+            replica.machine().with(|machine| machine.has_open_entry()) && replica.leader_of_next().ok() == self.leader;
+        if self.writer.is_open() && !is_next {
+            replica.machine().rewind();
+            self.flights.mishaps += u64::from(self.writer.abandon());
+        }
+        self.writer.is_open()
+    }
+
+    /// Works with the open entry.
+    pub(crate) fn with_page<D: Disk, T: Transport, R>(
+        &mut self,
+        replica: &Replica<D, T>,
+        work: impl FnOnce(&mut Page<'_>) -> R,
+    ) -> Option<R> {
+        let machine = replica.machine();
+        machine.writing(|machine, history| Some(work(&mut self.writer.page(machine, history)?)))
+    }
+
+    /// Adds the backlog to the open entry, in which these jobs have run, and proposes that.
+    pub(crate) fn close<D: Disk, T: Transport>(&mut self, cx: &Context<'_, D, T>, jobs: Vec<Landing<K>>) {
+        self.writer.add_jobs(jobs);
+        let closing = |machine: &mut _, history: Option<&mut _>| self.writer.close(machine, history, cx.now);
+        let (Some(open), Some(leader)) = (cx.replica.machine().writing(closing), self.leader) else {
+            return;
+        };
+        self.follows_control = false;
+        if open.is_needed() {
+            self.flights.send_executed(cx, leader, open);
+        } else {
+            let index = cx.replica.machine().with(|machine| machine.executed_index());
+            self.answers.read(open.landings, index, leader.term);
+            (cx.wake)();
+        }
+        if self.writer.backlog().len() > 1 || cx.replica.machine().with(|machine| self.is_left(machine)) {
+            self.retry_at = Some(cx.now);
+        }
+    }
+
+    /// Proposes the next entry if one is due, unless that is left to jobs.
+    pub(crate) fn send<D: Disk, T: Transport>(&mut self, cx: &Context<'_, D, T>) {
+        if self.jobs == Jobs::None {
+            self.send_backlog(cx);
+        } else if self.flights.is_empty() && self.wait.is_none() && !self.held && !self.writer.is_open() {
+            // Their stage of this turn may be over.
+            self.retry_at = self.retry_at.or(self.writer.backlog().front().map(|_| cx.now));
+        }
+    }
+
+    /// Proposes the next entry if one is due, without jobs.
+    pub(crate) fn send_backlog<D: Disk, T: Transport>(&mut self, cx: &Context<'_, D, T>) {
+        self.retry_at = None;
+        if self.writer.is_open() || !cx.replica.machine().with(|machine| self.writer.has_work(machine)) {
+            self.wait.take_if(|wait| wait.until() <= cx.now);
+        } else if let Some(leader) = self.may_open(cx) {
+            self.write_backlog(cx, leader);
+        }
+    }
+
+    #[inline]
+    fn push(&mut self, now: Instant, token: Option<K>, operation: &Operation<'_>) {
+        if let Err((Some(token), error)) = self.writer.push(now, token, operation) {
+            self.answers.push(token, Answer::Refused(error));
+        }
+    }
+
+    /// Whether work is left that no outcome of an entry will bring up.
+    fn is_left(&self, machine: &generation_engine::machine::Machine) -> bool {
+        self.flights.is_empty() && self.writer.has_work(machine)
+    }
+
+    /// This leader, if it may open an entry now.
+    fn may_open<D: Disk, T: Transport>(&mut self, cx: &Context<'_, D, T>) -> Option<LeaderId> {
+        let (replica, now) = (cx.replica, cx.now);
+        self.retry_at = None;
+        self.wait.take_if(|wait| wait.until() <= now);
+        let is_due = if self.flights.is_empty() {
+            self.wait.is_none() || self.writer.backlog().len() > 1 || self.jobs == Jobs::Behind
+        } else {
+            self.has_room_in_flight(replica)
+        };
+        if !is_due || self.held || self.confirmation.get() != Confirmation::None || !replica.leads() {
             return None;
         }
-        let flying = self.flights.first_key_value().map(|(_, flight)| flight.deadline);
-        let gathering = self.gathering.front().map(|front| front.flight.deadline);
-        let waits = self.flights.is_empty() && !self.held && self.confirmation.get() == Confirmation::None;
-        let has_writes = !self.gathering.is_empty() || self.reservation.is_due();
-        let wait = self.wait.as_deref().filter(|_| waits && has_writes);
-        [flying, gathering, wait.map(Wait::until)].into_iter().flatten().min()
-    }
-
-    fn flight(&self, now: Instant) -> Flight<K> {
-        Flight {
-            tokens: Vec::new(),
-            bytes: 0,
-            records: 0,
-            by_database: None,
-            len_bytes: 0,
-            deadline: now + self.timeout,
-            proposed: now,
-            since: now,
-            first: None,
+        if !replica.is_confirmed() {
+            self.confirm(cx);
+            return None;
         }
-    }
-
-    /// Lingers, so that the clients that this entry answered can join the writes batched meanwhile.
-    fn start_linger(&mut self, now: Instant, landed: &Flight<K>) {
-        let gathered: usize = self
-            .gathering
-            .iter()
-            .map(|gathering| gathering.flight.tokens.len())
-            .sum();
-        let took = now.saturating_duration_since(landed.proposed);
-        self.wait = Some(self.linger.join(now, took, landed.tokens.len(), gathered));
-    }
-
-    /// Whether the pending batch should wait for more writes.
-    fn is_lingering(&self, now: Instant) -> bool {
-        self.gathering.len() == 1 && self.wait.as_ref().is_some_and(|wait| now < wait.until())
-    }
-
-    /// Proposes as many pending batches as are allowed.
-    pub(crate) fn send<D: Disk, T: Transport>(
-        &mut self,
-        replica: &Replica<D, T>,
-        now: Instant,
-        now_ms: u64,
-        wake: &Rc<dyn Fn()>,
-    ) {
-        // Jobs that rest keep their reservation, and a wait that is over must not wake the core meanwhile.
-        self.wait
-            .take_if(|wait| self.reservation.is_due() && wait.until() <= now);
-        let is_stopped = self.held || self.reservation.is_due() || self.confirmation.get() == Confirmation::UnderWay;
-        if self.gathering.is_empty() || is_stopped {
-            return;
-        }
-        if self.flights.is_empty() && self.is_lingering(now) {
-            return;
-        }
-        if replica.leads() && !replica.is_confirmed() {
-            self.confirmation.set(Confirmation::UnderWay);
-            let (confirmation, wake, replica) = (Rc::clone(&self.confirmation), Rc::clone(wake), replica.clone());
-            drop(Runtime::spawn(async move {
-                let confirmed = replica.renew().await;
-                confirmation.set(if confirmed {
-                    Confirmation::None
-                } else {
-                    Confirmation::Failed
-                });
-                wake();
-            }));
-            return;
-        }
-        // The writes that have waited for jobs share their round trip.
-        let mut follows_jobs = false;
-        while (follows_jobs || self.has_room_in_flight(replica))
-            && !self.reservation.is_due()
-            && let Some(Gathering {
-                batch,
-                mut flight,
-                stamp_ms,
-                ..
-            }) = self.take_gathered()
-        {
-            follows_jobs = stamp_ms.is_some();
-            flight.proposed = now;
-            flight.len_bytes = batch.len_bytes();
-            self.expected_bytes = flight.len_bytes.min(ENTRY_BYTES) * 9 / 8;
-            let number = self.next;
-            self.next += 1;
-            self.flights.insert(number, flight);
-            let time_ms = replica
-                .machine()
-                .with(|machine| machine.shard().shard_time_ms().max(stamp_ms.unwrap_or(now_ms)));
-            let time_ms = if active(Mutant::TimeBackwards) { now_ms } else { time_ms };
-            let (outcomes, wake) = (Rc::clone(&self.outcomes), Rc::clone(wake));
-            let entry = batch.finish(time_ms);
-            if active(Mutant::ReplyBeforeCommit) {
-                outcomes.borrow_mut().extend(guess(number, replica, &entry));
-                wake();
+        let leader = replica.leader_of_next().inspect_err(|&index| {
+            self.retry_at = Some(now + RETRY);
+            if index > std::mem::replace(&mut self.awaited, index) {
+                let (reached, wake) = (replica.machine().reached(index), Rc::clone(cx.wake));
+                drop(Runtime::spawn(async move {
+                    // An error means that the replica has stopped, which the next drain finds.
+                    let _ = reached.await;
+                    wake();
+                }));
             }
-            replica.propose(entry.into(), move |outcome| {
-                outcomes.borrow_mut().push_back((number, outcome));
-                wake();
+        });
+        leader.ok()
+    }
+
+    /// Whether another entry may be in flight.
+    fn has_room_in_flight<D: Disk, T: Transport>(&self, replica: &Replica<D, T>) -> bool {
+        // A batch with another behind it is full, and gains nothing by waiting.
+        let is_full = self.writer.backlog().len() > 1;
+        if self.yields || self.flights.len() >= WINDOW_ENTRIES || !(is_full || self.jobs == Jobs::Behind) {
+            return false;
+        }
+        let undo_bytes = replica.machine().with(|machine| machine.undo_bytes()) as usize;
+        let (bytes, window) = (self.flights.len_bytes(), replica.window_bytes());
+        let least = if self.jobs == Jobs::Behind { WINDOW_BYTES } else { 0 };
+        bytes < window.max(least) && undo_bytes < 2 * window.max(WINDOW_BYTES)
+    }
+
+    fn confirm<D: Disk, T: Transport>(&self, cx: &Context<'_, D, T>) {
+        self.confirmation.set(Confirmation::UnderWay);
+        let (confirmation, wake, replica) = (Rc::clone(&self.confirmation), Rc::clone(cx.wake), cx.replica.clone());
+        drop(Runtime::spawn(async move {
+            let confirmed = replica.renew().await;
+            confirmation.set(if confirmed {
+                Confirmation::None
+            } else {
+                Confirmation::Failed
             });
-            D::point(failpoints::ENTRY_PROPOSED);
-        }
+            wake();
+        }));
     }
 
-    fn take_gathered(&mut self) -> Option<Gathering<K>> {
-        let front = self.gathering.pop_front()?;
-        self.gathered_bytes -= front.batch.len_bytes();
-        self.reservation.advance();
-        Some(front)
+    fn begin<D: Disk, T: Transport>(&mut self, cx: &Context<'_, D, T>, leader: LeaderId) {
+        self.leader = Some(leader);
+        let machine = cx.replica.machine();
+        machine.with(|machine| self.writer.open(machine, cx.now, cx.now_ms));
     }
 
-    fn land(&mut self, number: u64) -> Option<Flight<K>> {
-        let mut flight = self.flights.remove(&number)?;
-        self.release(&mut flight, true);
-        Some(flight)
-    }
-
-    /// Ends an entry. The caller answers its tokens next.
-    fn release(&mut self, flight: &mut Flight<K>, was_proposed: bool) {
-        let start = self.answered;
-        self.answered += flight.tokens.len();
-        self.landed.push(Landed {
-            answers: start..self.answered,
-            first: flight.first.take(),
-            since: flight.since,
-            proposed: was_proposed.then_some(flight.proposed),
-            applied: None,
-        });
-        self.bytes -= flight.bytes;
-        self.records -= flight.records;
-    }
-
-    /// Appends and drains `writes`, behind the evictions that they need, and returns their growth. Those whose room is taken by writes in
-    /// flight are not proposed.
-    fn plan<D: Disk, T: Transport>(
-        &mut self,
-        replica: &Replica<D, T>,
-        now: Instant,
-        writes: &mut Vec<Write<'_, K>>,
-    ) -> Growth {
-        let mut planner = std::mem::take(&mut self.planner);
-        let (mut pending, mut whole) = ((0, 0), Some((0, 0)));
-        if !self.spares_all {
-            pending = self.pending(replica);
-            let operations = writes.iter().map(|write| &write.operation);
-            whole = planner.make_room_for(&mut self.tail(replica, now), operations, pending);
-        }
-        let (mut growth, has_quotas) = (whole.unwrap_or_default(), has_quotas(replica));
-        for Write { token, operation } in writes.drain(..) {
-            if whole.is_none() {
-                let Some(more) = planner.admit(&mut self.tail(replica, now), &operation, sum(pending, growth)) else {
-                    self.answers.push((token, Answer::NotProposed(None)));
-                    continue;
-                };
-                growth = sum(growth, more);
-            }
-            self.push_for(now, token, &operation);
-            if has_quotas && let Some(last) = self.gathering.back_mut() {
-                last.flight.count_by_database(&operation);
+    /// Proposes an entry without jobs.
+    fn write_backlog<D: Disk, T: Transport>(&mut self, cx: &Context<'_, D, T>, leader: LeaderId) {
+        let control = self.writer.backlog().front().and_then(|front| front.control);
+        if let Some(Control { is_rule: true, .. }) = control {
+            // They were screened by the rule that it replaces.
+            while let Some(parked) = self.writer.pop_parked_if(|_| true) {
+                self.answers.refuse(parked, || Answer::NotProposed(None));
             }
         }
-        self.planner = planner;
-        growth
-    }
-
-    /// The growth of the unapplied writes of this leader and of earlier ones, and what unapplied cuts take off the budget.
-    fn pending<D: Disk, T: Transport>(&self, replica: &Replica<D, T>) -> Growth {
-        let inherited = replica.inherited();
-        replica.machine().with(|machine| {
-            let mut pending = (self.bytes, self.records);
-            let applied = machine.shard().config().budget_bytes;
-            let mut lowest = self.expected_budget.map_or(applied, |budget| budget.min(applied));
-            for batch in inherited.iter().filter_map(|commands| Batch::parse(&commands.0).ok()) {
-                for operation in batch.operations() {
-                    let growth = match &operation {
-                        Operation::Command { command, .. } => machine.shard().growth(command),
-                        Operation::Atomic(atomic) => machine.shard().atomic_growth(atomic),
-                        Operation::Configure(configuration) | Operation::Reconfigure(configuration) => {
-                            lowest = lowest.min(configuration.budget_bytes);
-                            (0, 0)
-                        }
-                        Operation::OpenSession { .. }
-                        | Operation::ExpireSession { .. }
-                        | Operation::CloseSession { .. }
-                        | Operation::ClaimKey(_)
-                        | Operation::ExpireKeys
-                        | Operation::AllocateReplicaId
-                        | Operation::SetClockOffset(_)
-                        | Operation::SetDatabase(..)
-                        | Operation::Split(_)
-                        | Operation::RaiseIndex(_) => (0, 0),
-                    };
-                    pending = sum(pending, growth);
-                }
-            }
-            sum(pending, (applied - lowest, 0))
-        })
-    }
-
-    fn tail<'a, D: Disk, T: Transport>(&'a mut self, replica: &'a Replica<D, T>, now: Instant) -> Tail<'a, K, D, T> {
-        Tail {
-            proposer: self,
-            replica,
-            now,
-            precedes_batched: false,
+        self.begin(cx, leader);
+        if let Some(Control { budget_bytes, .. }) = control {
+            self.with_page(cx.replica, |page| {
+                let applied = page.entry.shard().config().budget_bytes;
+                page.entry.trim(applied.saturating_sub(budget_bytes.unwrap_or(applied)));
+            });
+        }
+        self.close(cx, Vec::new());
+        if let Some(control) = self.writer.pop_if(|front| control.and(front.control).is_some()) {
+            self.flights.send_control(cx, control);
+            (self.follows_control, self.retry_at) = (true, None);
         }
     }
-}
 
-fn has_quotas<D: Disk, T: Transport>(replica: &Replica<D, T>) -> bool {
-    replica.machine().with(|machine| machine.shard().has_quotas())
-}
-
-/// The current batch, as the planner sees it.
-struct Tail<'a, K, D: Disk, T: Transport> {
-    proposer: &'a mut Proposer<K>,
-    replica: &'a Replica<D, T>,
-    now: Instant,
-    /// It goes before the batched writes, whose victims are then still there.
-    precedes_batched: bool,
-}
-
-impl<K, D: Disk, T: Transport> Log for Tail<'_, K, D, T> {
-    fn with_machine<R>(&mut self, work: impl FnOnce(&mut Machine) -> R) -> R {
-        self.replica.machine().with(work)
-    }
-
-    fn append(&mut self, operation: &Operation<'_>) {
-        let pushed = self.proposer.push(self.now, operation);
-        pushed.expect("invariant: an eviction or an expiry fits an entry");
-    }
-
-    fn pending_by_database(&mut self) -> ByDatabase {
-        let mut pending = ByDatabase::default();
-        if self.precedes_batched {
-            pending = self.with_machine(|machine| machine.shard().offered_by_database());
+    /// Answers the writes that wait, as far as they are overdue at `now`; without that, all.
+    fn refuse(&mut self, now: Option<Instant>, answer: impl Fn() -> Answer + Copy) {
+        let is_due = |deadline| now.is_none_or(|now| deadline <= now);
+        while let Some(never) = self.writer.pop_parked_if(|front| is_due(front.arrival.deadline)) {
+            self.answers.refuse(never, answer);
         }
-        let gathering = self.proposer.gathering.iter().map(|entry| &entry.flight);
-        for added in self
-            .proposer
-            .flights
-            .values()
-            .chain(gathering)
-            .filter_map(|flight| flight.by_database.as_deref())
-        {
-            pending.iter_mut().zip(added).for_each(|(sum, bytes)| *sum += bytes);
+        while let Some(never) = self.writer.pop_if(|front| is_due(front.arrival.deadline)) {
+            self.answers.refuse(never, answer);
         }
-        for batch in self
-            .replica
-            .inherited()
-            .iter()
-            .filter_map(|commands| Batch::parse(&commands.0).ok())
-        {
-            batch
-                .operations()
-                .for_each(|operation| operation.add_max_cost(&mut pending));
-        }
-        pending
     }
-}
-
-/// For [`Mutant::ReplyBeforeCommit`]: the outcome that an entry of unconditional puts would have if it were committed next.
-fn guess<D: Disk, T: Transport>(number: u64, replica: &Replica<D, T>, entry: &[u8]) -> Option<(u64, Outcome)> {
-    let batch = Batch::parse(entry).ok()?;
-    let index = replica.last_index() + 1;
-    let replies = (0..)
-        .zip(batch.operations())
-        .map(|(position, operation)| match operation {
-            Operation::Command {
-                command:
-                    Command::Put {
-                        condition: Condition::None,
-                        ..
-                    },
-                ..
-            } => {
-                let version = Version::new(index, position);
-                Some(Reply::Outcome(Executed::Applied { version }))
-            }
-            _ => None,
-        });
-    let replies = Replies {
-        replies: replies.collect::<Option<_>>()?,
-        applying: None,
-    };
-    let log_id = LogId {
-        index,
-        ..replica.machine().applied()?
-    };
-    Some((number, Outcome::Applied { log_id, replies }))
 }

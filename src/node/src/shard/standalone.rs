@@ -1,67 +1,52 @@
-//! A shard without a log: each batch is applied as it is proposed. Callers collect its replies by token, as they would from a Raft group.
+//! A shard without a log: an entry is committed as soon as it has been executed.
 //!
 //! # Invariants
-//! - One call is one log entry with the next index, stamped with the node's clock unless shard time is ahead. What exceeds an entry
-//!   continues in the next.
-//! - Operations in sessions are an entry of their own, so that the other writes can be prefetched and applied as one batch.
+//! - An entry has the next index, and is stamped with the node's clock unless shard time is ahead. What exceeds it continues in the next.
+//! - While no job is under way, nothing could take an entry back or has to wait, so its writes need neither bytes nor an undo log.
 
-use generation_engine::batch::Operation;
+use std::time::Instant;
+
+use generation_engine::batch::{MAX_OPERATIONS, Operation};
 use generation_engine::machine::{Machine, Reply};
 use generation_engine::session::SessionLimits;
-use generation_engine::{Command, Shard, ShardConfig, Version};
+use generation_engine::{Command, Outcome, Shard, ShardConfig, Version};
 
 use super::allotment::Allotment;
-use super::planner::{Log, Planner, expiry};
+use super::entry::{self, Written, expiry};
+use super::group::Token;
+use super::group::withheld::Withheld;
+use super::writer::{LOCK_TIMEOUT, Landing, Page, Writer};
 use crate::raft::history::History;
+use crate::types::origin::Origin;
 use crate::types::time::{Reading, ShardClock, ShardTime};
 
-/// Most commands in one log entry: a position has 16 bits.
-const MAX_ENTRY_COMMANDS: usize = 1 << 16;
-
-/// See the module. `T` is the token that a reply comes back with.
+/// See the module.
 #[derive(Debug)]
-pub(crate) struct Standalone<T> {
-    state: State,
-    planner: Planner,
-    replies: Vec<(T, Reply)>,
-    /// Results of the batch being applied.
-    results: Vec<Reply>,
-    clock: ShardClock,
-    pub(crate) allotment: Allotment,
-    /// A paused job is reading it.
-    is_held: bool,
-}
-
-/// The state machine and its place in the log.
-#[derive(Debug)]
-struct State {
+pub(crate) struct Standalone {
     machine: Machine,
-    /// Commands in the current entry. When it is full, the next operation begins another.
-    position: usize,
-    /// The stamp of the next entry.
-    now_ms: u64,
-    entries: u64,
     /// Recent changes, while the shard is watched.
     history: Option<History>,
+    writer: Writer<Token>,
+    entries: u64,
+    /// `None`: the write was not executed.
+    replies: Vec<(Origin, Option<Reply>)>,
+    clock: ShardClock,
+    pub(crate) allotment: Allotment,
+    pub(crate) withheld: Withheld,
 }
 
-impl<T> Standalone<T> {
+impl Standalone {
     pub(crate) fn new(config: ShardConfig, sessions: SessionLimits) -> Self {
         Self {
-            state: State {
-                // Its only replica has the first id.
-                machine: Machine::new(config, sessions, 2),
-                position: 0,
-                now_ms: 0,
-                entries: 0,
-                history: None,
-            },
-            planner: Planner::default(),
+            // Its only replica has the first id.
+            machine: Machine::new(config, sessions, 2),
+            history: None,
+            writer: Writer::new(LOCK_TIMEOUT),
+            entries: 0,
             replies: Vec::new(),
-            results: Vec::new(),
             clock: ShardClock::default(),
             allotment: Allotment::default(),
-            is_held: false,
+            withheld: Withheld::default(),
         }
     }
 
@@ -76,177 +61,222 @@ impl<T> Standalone<T> {
     }
 
     pub(crate) fn shard(&self) -> &Shard {
-        self.state.machine.shard()
+        self.machine.shard()
     }
 
     /// The shard, for reads that update recency.
     pub(crate) fn shard_mut(&mut self) -> &mut Shard {
-        self.state.machine.shard_mut()
+        self.machine.shard_mut()
     }
 
     /// The whole state, for taking an image.
     pub(crate) fn machine_mut(&mut self) -> &mut Machine {
-        &mut self.state.machine
+        &mut self.machine
     }
 
-    /// Works with the history for watchers and the applied index.
+    /// Works with the history for watchers, and the index up to which they may be told.
     pub(crate) fn with_history(&mut self, work: impl FnOnce(&mut Option<History>, u64)) {
-        let index = self.shard().applied_index();
-        work(&mut self.state.history, index);
+        let shown = self.history.as_ref().map(History::shown);
+        work(&mut self.history, shown.unwrap_or(self.machine.shard().applied_index()));
+        if shown.is_none() && self.history.is_some() {
+            // It was not told what the open entry has changed.
+            self.rewind();
+        }
     }
 
     /// Log entries applied since the start.
     pub(crate) fn entries(&self) -> u64 {
-        self.state.entries
+        self.entries
     }
 
-    /// Keeps the sweep and the budget from changing the shard, while a paused job reads it. Callers must not write to it either.
-    pub(crate) fn hold(&mut self, is_held: bool) {
-        self.is_held = is_held;
-    }
-
+    /// Whether no job is under way, and no request waits for one.
     #[inline]
-    pub(crate) fn is_held(&self) -> bool {
-        self.is_held
+    pub(crate) fn is_idle(&self) -> bool {
+        self.writer.len() == 0 && !self.shard().has_lock() && self.withheld.is_empty()
     }
 
-    /// Applies and drains `batch`. `hashes` has the [`Shard::command_hash`] of each command.
-    pub(crate) fn propose(&mut self, now_ms: u64, batch: &mut Vec<(T, Command<'_>)>, mut hashes: &[u64]) {
-        let state = &mut self.state;
-        state.next_entry(now_ms);
+    /// Whether [`Standalone::flush`] has anything to do.
+    pub(crate) fn has_work(&self) -> bool {
+        !self.writer.is_open() && self.writer.has_work(&self.machine)
+    }
+
+    /// Executes and drains `batch`. `hashes` has the [`Shard::command_hash`] of each command.
+    pub(crate) fn propose(&mut self, times: (Instant, u64), batch: &mut Vec<(Origin, Command<'_>)>, hashes: &[u64]) {
+        if !self.is_idle() {
+            return self.write(times, batch.drain(..).map(|write| (Some(write.0), write.1.into())));
+        }
+        self.begin(times.1);
+        let mut entry = self.writer.unlogged(&mut self.machine, self.history.as_mut());
         let commands = batch.iter().map(|(_, command)| (0, command));
-        let fits = self.planner.make_room(state, commands, (0, 0)).is_some();
-        if state.history.is_some() || !fits {
-            let operations = batch.drain(..).map(|(token, command)| (token, command.into()));
-            return self.apply_each(operations, fits);
+        let fits = !entry.shard().evicts() || entry.make_room(&commands);
+        if !fits || entry.history.is_some() || entry.shard().positions() + batch.len() > MAX_OPERATIONS {
+            return self.execute(times.1, batch.drain(..).map(|write| (Some(write.0), write.1.into())));
         }
-        while !batch.is_empty() {
-            state.begin_if_full();
-            let count = batch.len().min(MAX_ENTRY_COMMANDS - state.position);
-            state.position += count;
-            let (shard, results) = (state.machine.shard_mut(), &mut self.results);
-            let commands = batch[..count].iter().map(|(_, command)| *command);
-            let hashes = hashes.split_off(..count).expect("invariant: a hash for each command");
-            shard.apply_batch_hashed(commands, hashes, |_, outcome| results.push(Reply::Outcome(outcome)));
-            let tokens = batch.drain(..count).map(|(token, _)| token);
-            self.replies.extend(tokens.zip(results.drain(..)));
-        }
+        let (replies, commands) = (&mut self.replies, batch.iter().map(|(_, command)| *command));
+        replies.reserve(batch.len());
+        self.machine
+            .shard_mut()
+            .apply_batch_hashed(commands, hashes, |place, outcome| {
+                replies.push((batch[place].0, Some(Reply::Outcome(outcome))));
+            });
+        batch.clear();
     }
 
-    /// Applies and drains operations of any kind.
-    pub(crate) fn propose_operations(&mut self, now_ms: u64, batch: &mut Vec<(T, Operation<'_>)>) {
-        self.state.next_entry(now_ms);
-        let operations = batch.iter().map(|(_, operation)| operation);
-        let fits = self
-            .planner
-            .make_room_for(&mut self.state, operations, (0, 0))
-            .is_some();
-        self.apply_each(batch.drain(..), fits);
+    /// Executes operations of any kind, or has them wait for a job.
+    pub(crate) fn write<'o>(
+        &mut self,
+        (now, now_ms): (Instant, u64),
+        writes: impl Iterator<Item = (Option<Origin>, Operation<'o>)>,
+    ) {
+        if self.is_idle() {
+            self.begin(now_ms);
+            return self.execute(now_ms, writes);
+        }
+        for (origin, operation) in writes {
+            if self.writer.is_full() || self.writer.push(now, origin.map(Token::Write), &operation).is_err() {
+                self.replies.extend(origin.map(|origin| (origin, None)));
+            }
+        }
+        self.writer.push_time(now);
+        self.flush(now, now_ms);
     }
 
     /// Advances shard time to the clock, and expires these entries, by hash and version.
-    pub(crate) fn propose_expiry(&mut self, now_ms: u64, expired: &[(u64, Version)]) {
-        self.state.next_entry(now_ms);
-        self.state.begin_if_full();
-        for &(hash, version) in expired {
-            self.state.append(&expiry(hash, version));
-        }
+    pub(crate) fn propose_expiry(&mut self, times: (Instant, u64), expired: impl Iterator<Item = (u64, Version)>) {
+        self.write(times, expired.map(|(hash, version)| (None, expiry(hash, version))));
     }
 
     /// Applies the next step towards the ordered budget, behind the evictions that it needs.
     pub(crate) fn step_budget(&mut self, now_ms: u64) {
-        let mut configuration = self.state.machine.head().configuration;
-        let budget_bytes = self.allotment.next(self.state.machine.shard());
+        let mut configuration = self.machine.head().configuration;
+        let budget_bytes = self.allotment.next(self.machine.shard());
         let applied = std::mem::replace(&mut configuration.budget_bytes, budget_bytes);
-        if applied == budget_bytes || self.is_held {
+        if applied == budget_bytes || self.writer.is_open() {
             return;
         }
-        self.state.next_entry(now_ms);
-        if applied > budget_bytes {
-            self.planner
-                .make_room(&mut self.state, std::iter::empty(), (applied - budget_bytes, 0));
-        }
-        self.state.append(&Operation::Configure(configuration));
+        self.begin(now_ms);
+        let mut entry = self.writer.unlogged(&mut self.machine, self.history.as_mut());
+        entry.trim(applied.saturating_sub(budget_bytes));
+        self.execute(now_ms, [(None, Operation::Configure(configuration))].into_iter());
     }
 
     /// One bounded step of the expiry sweep.
-    pub(crate) fn sweep(&mut self, now_ms: u64, max_work: usize) {
-        if self.is_held {
+    pub(crate) fn sweep(&mut self, times: (Instant, u64), max_work: usize) {
+        if self.writer.is_open() {
             return;
         }
-        self.state.next_entry(now_ms);
-        self.planner.sweep(&mut self.state, now_ms, max_work);
-    }
-
-    /// Takes the replies since the last call, in proposal order.
-    pub(crate) fn drain(&mut self, mut each: impl FnMut(&Shard, T, Reply)) {
-        for (token, reply) in self.replies.drain(..) {
-            each(self.state.machine.shard(), token, reply);
+        let due = entry::sweep(&mut self.machine, times.1, max_work);
+        if !due.is_empty() {
+            self.write(times, due.into_iter().map(|operation| (None, operation)));
         }
     }
 
-    fn apply_each<'o>(&mut self, operations: impl Iterator<Item = (T, Operation<'o>)>, fits: bool) {
-        for (token, operation) in operations {
-            if !fits {
-                // Nothing is ever pending here, so everything is admitted.
-                self.planner.admit(&mut self.state, &operation, (0, 0));
-            }
-            self.replies.push((token, self.state.apply(&operation)));
+    /// Takes the replies since the last call, in the order of execution.
+    #[inline]
+    pub(crate) fn drain(&mut self, mut each: impl FnMut(&Shard, Origin, Option<Reply>)) {
+        for (origin, reply) in self.replies.drain(..) {
+            each(self.machine.shard(), origin, reply);
         }
     }
-}
 
-impl State {
-    /// Makes the next operation begin a new entry.
-    fn next_entry(&mut self, now_ms: u64) {
-        (self.position, self.now_ms) = (MAX_ENTRY_COMMANDS, now_ms);
+    /// Opens an entry for jobs, unless one is open or the next belongs to other writes. Returns whether there is one.
+    pub(crate) fn open(&mut self, now: Instant, now_ms: u64) -> bool {
+        if !self.writer.is_open() && !self.writer.is_starved() {
+            self.writer.open(&mut self.machine, now, now_ms);
+        }
+        self.writer.is_open()
     }
 
-    fn begin_if_full(&mut self) {
-        if self.position < MAX_ENTRY_COMMANDS {
+    /// Whether the entry that was left open still is.
+    pub(crate) const fn check_open(&self) -> bool {
+        self.writer.is_open()
+    }
+
+    /// Works with the open entry.
+    pub(crate) fn with_page<R>(&mut self, work: impl FnOnce(&mut Page<'_>) -> R) -> Option<R> {
+        Some(work(&mut self.writer.page(&mut self.machine, self.history.as_mut())?))
+    }
+
+    /// Adds the writes that wait to the open entry, in which these jobs have run, and commits it.
+    pub(crate) fn close(&mut self, now: Instant, jobs: Vec<Landing<Token>>) {
+        self.writer.add_jobs(jobs);
+        let Some(open) = self.writer.close(&mut self.machine, self.history.as_mut(), now) else {
             return;
+        };
+        if open.is_needed() {
+            self.machine.commit_entry();
+            self.entries += 1;
+            self.show();
         }
-        let index = self.machine.shard().applied_index() + 1;
-        self.position = 0;
-        self.entries += 1;
-        self.machine.shard_mut().begin(index, self.now_ms);
+        let replies = open.landings.into_iter();
+        self.replies
+            .extend(replies.filter_map(|landing| Some((landing.token.origin()?, Some(landing.reply)))));
+    }
+
+    /// Executes an entry of the writes that wait and may go on, and refuses those that are overdue.
+    pub(crate) fn flush(&mut self, now: Instant, now_ms: u64) {
+        while let Some(late) = self.writer.pop_parked_if(|front| front.arrival.deadline <= now) {
+            let tokens = late.tokens.into_iter();
+            self.replies
+                .extend(tokens.filter_map(|(token, _)| Some((token.origin()?, None))));
+        }
+        if self.has_work() {
+            self.writer.open(&mut self.machine, now, now_ms);
+            self.close(now, Vec::new());
+        }
+    }
+
+    /// Takes back the open entry, if there is one.
+    pub(crate) fn rewind(&mut self) {
+        self.machine.rewind();
+        self.writer.abandon();
         if let Some(history) = &mut self.history {
-            // Watchers read it after the turn, when the entry is complete.
-            history.applied();
+            history.take_back(|index, _| index > self.machine.shard().current_index());
         }
     }
 
-    fn apply(&mut self, operation: &Operation<'_>) -> Reply {
-        if self.position + operation.positions() > MAX_ENTRY_COMMANDS {
-            self.position = MAX_ENTRY_COMMANDS;
-        }
-        self.begin_if_full();
-        self.position += operation.positions();
-        match &mut self.history {
-            None => self.machine.apply_operation(operation),
-            Some(history) => self
-                .machine
-                .apply_operation_telling(operation, |change| history.note(&change)),
-        }
-    }
-}
-
-impl Log for State {
-    fn with_machine<T>(&mut self, work: impl FnOnce(&mut Machine) -> T) -> T {
-        work(&mut self.machine)
+    /// Begins an entry for good.
+    #[inline]
+    fn begin(&mut self, now_ms: u64) {
+        let shard = self.machine.shard_mut();
+        shard.begin(shard.current_index() + 1, now_ms);
+        self.entries += 1;
     }
 
-    fn append(&mut self, operation: &Operation<'_>) {
-        self.apply(operation);
+    /// Executes writes in the entry that has been begun.
+    fn execute<'o>(&mut self, now_ms: u64, writes: impl Iterator<Item = (Option<Origin>, Operation<'o>)>) {
+        for (origin, operation) in writes {
+            let reply = loop {
+                match self
+                    .writer
+                    .unlogged(&mut self.machine, self.history.as_mut())
+                    .write(&operation)
+                {
+                    Written::Done(_, reply) => break Some(reply),
+                    Written::Dropped => break Some(Reply::Outcome(Outcome::NotFound)),
+                    Written::Locked => break None,
+                    Written::Full => self.begin(now_ms),
+                }
+            };
+            self.replies.extend(origin.map(|origin| (origin, reply)));
+        }
+        self.show();
+    }
+
+    fn show(&mut self) {
+        if let Some(history) = &mut self.history {
+            history.show(self.machine.told_index());
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use generation_engine::session::SessionWrite;
-    use generation_engine::{Condition, Outcome, Policy};
+    use generation_engine::{Condition, Policy};
 
     use super::*;
+    use crate::types::time::test_origin;
 
     fn put<'a>(key: &'a [u8], value: &'a [u8]) -> Command<'a> {
         Command::Put {
@@ -257,18 +287,23 @@ mod tests {
         }
     }
 
-    fn propose(replica: &mut Standalone<u32>, commands: &[Command<'_>]) -> Vec<(u32, Outcome)> {
-        let mut batch: Vec<_> = commands
+    const fn origin(place: u32) -> Origin {
+        Origin::Gather {
+            gather: place,
+            position: 0,
+        }
+    }
+
+    fn propose(replica: &mut Standalone, commands: &[Command<'_>]) -> Vec<(u32, Outcome)> {
+        let mut batch: Vec<_> = (0..).map(origin).zip(commands.iter().copied()).collect();
+        let hashes: Vec<u64> = commands
             .iter()
-            .enumerate()
-            .map(|(i, command)| (i as u32, *command))
+            .map(|command| replica.shard().command_hash(command))
             .collect();
-        let hash = |(_, command): &(u32, Command<'_>)| replica.shard().command_hash(command);
-        let hashes: Vec<u64> = batch.iter().map(hash).collect();
-        replica.propose(1_000, &mut batch, &hashes);
+        replica.propose((test_origin(), 1_000), &mut batch, &hashes);
         let mut outcomes = Vec::new();
-        replica.drain(|_, token, reply| match reply {
-            Reply::Outcome(outcome) => outcomes.push((token, outcome)),
+        replica.drain(|_, origin, reply| match (origin, reply) {
+            (Origin::Gather { gather, .. }, Some(Reply::Outcome(outcome))) => outcomes.push((gather, outcome)),
             other => panic!("{other:?}"),
         });
         outcomes
@@ -325,9 +360,9 @@ mod tests {
     #[test]
     fn more_than_one_entry_holds_goes_on_in_the_next() {
         let mut replica = Standalone::new(ShardConfig::default(), SessionLimits::default());
-        let commands = vec![put(b"k", b"v"); MAX_ENTRY_COMMANDS + 1];
+        let commands = vec![put(b"k", b"v"); MAX_OPERATIONS + 1];
         let outcomes = propose(&mut replica, &commands);
-        let (_, last) = outcomes[MAX_ENTRY_COMMANDS];
+        let (_, last) = outcomes[MAX_OPERATIONS];
         assert_eq!(
             last,
             Outcome::Applied {
@@ -405,7 +440,7 @@ mod tests {
 
     #[test]
     fn the_sweep_removes_what_is_due_as_a_log_entry() {
-        let mut replica: Standalone<u32> = Standalone::new(ShardConfig::default(), SessionLimits::default());
+        let mut replica = Standalone::new(ShardConfig::default(), SessionLimits::default());
         let command = Command::Put {
             key: b"k",
             value: b"v",
@@ -413,17 +448,17 @@ mod tests {
             condition: Condition::None,
         };
         propose(&mut replica, &[command]);
-        replica.sweep(4_999, 100);
+        replica.sweep((test_origin(), 4_999), 100);
         assert_eq!((replica.entries(), replica.shard().stats().records), (1, 1));
-        replica.sweep(5_000, 100);
-        replica.sweep(5_000, 100);
+        replica.sweep((test_origin(), 5_000), 100);
+        replica.sweep((test_origin(), 5_000), 100);
         assert_eq!((replica.entries(), replica.shard().stats().records), (2, 0));
         assert_eq!(replica.shard().shard_time_ms(), 5_000);
     }
 
     #[test]
     fn a_numbered_write_is_executed_once_and_the_sweep_ends_idle_sessions() {
-        let mut replica: Standalone<u32> = Standalone::new(ShardConfig::default(), SessionLimits::default());
+        let mut replica = Standalone::new(ShardConfig::default(), SessionLimits::default());
         let incr = |session| Operation::Command {
             command: Command::Incr { key: b"n", delta: 5 },
             database: 0,
@@ -435,12 +470,12 @@ mod tests {
             }),
         };
         let mut ask = |now_ms, operations: &[Operation<'_>]| {
-            let mut batch: Vec<_> = (0..).zip(operations.iter().copied()).collect();
-            replica.propose_operations(now_ms, &mut batch);
+            let writes = operations.iter().map(|operation| (Some(origin(0)), *operation));
+            replica.write((test_origin(), now_ms), writes);
             let mut replies = Vec::new();
-            replica.drain(|_, _, reply| replies.push(reply));
-            replica.sweep(now_ms, 100);
-            (replies, replica.state.machine.sessions().len())
+            replica.drain(|_, _, reply| replies.extend(reply));
+            replica.sweep((test_origin(), now_ms), 100);
+            (replies, replica.machine.sessions().len())
         };
         let five = Reply::Outcome(Outcome::Counter {
             version: Version::new(2, 0),

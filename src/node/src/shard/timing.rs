@@ -9,6 +9,9 @@ use generation_engine::batch::Operation;
 use generation_proto::Opcode;
 use generation_proto::diagnostics::Key;
 
+/// A request, with its database and its key.
+pub(crate) type Described = (Opcode, u8, Key);
+
 /// The ends of consecutive stages. A stage that was never completed lasts until the failure, and those after it are empty.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Timeline {
@@ -29,7 +32,7 @@ pub(crate) struct Landed {
     /// Its answers among those of one [`drain`](super::proposer::Proposer::drain).
     pub(crate) answers: Range<usize>,
     /// Its first request, with the database and the key.
-    pub(crate) first: Option<(Opcode, u8, Key)>,
+    pub(crate) first: Option<Described>,
     pub(crate) since: Instant,
     pub(crate) proposed: Option<Instant>,
     /// Its index, and when applying it began and ended.
@@ -57,7 +60,7 @@ impl Landed {
 }
 
 /// The request that an operation of a log entry stands for, if any.
-pub(super) fn describe(operation: &Operation<'_>) -> Option<(Opcode, u8, Key)> {
+pub(crate) fn describe(operation: &Operation<'_>) -> Option<Described> {
     let mut database = operation.database();
     let (opcode, key): (_, &[u8]) = match operation {
         Operation::Command { command, .. } => match command {

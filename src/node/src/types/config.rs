@@ -85,6 +85,8 @@ pub struct NodeLimits {
     pub sweep_interval: Duration,
     /// Steps in one full sweep of a shard.
     pub sweep_steps: u64,
+    /// For how long one script, block or command may run.
+    pub script_time: Duration,
     /// Client connections from one address to one core. An IPv6 /64 network counts as one address.
     pub connections_per_address: u32,
     /// Maximum distance from a session's oldest unanswered write to its newest, and so the number of replies retained. At most
@@ -141,6 +143,7 @@ impl Default for NodeLimits {
             drain: Duration::from_millis(750),
             sweep_interval: Duration::from_millis(100),
             sweep_steps: 100,
+            script_time: Duration::from_secs(5),
             connections_per_address: 4096,
             watch_history_bytes: 32 << 20,
             watch_linger: Duration::from_mins(1),

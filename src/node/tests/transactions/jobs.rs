@@ -1,20 +1,20 @@
-//! Jobs: steps run on the leader's overlay, and their effects are applied through log entries.
+//! Jobs: steps run in place at the leader, and a follower applies their effects.
 
-use generation_engine::atomic::{EffectsWriter, MAX_EFFECTS};
-use generation_engine::{Overlay, OverlayLimit};
+use generation_engine::atomic::{EffectsWriter, Stage};
+use generation_engine::collection::{LIST, ZSET};
+use generation_engine::{Admission, Misfit, Obstacle, Unit, UnitLimit};
+use generation_proto::collection::Kind;
 use generation_proto::job::JobReply;
 
 use super::*;
 
-const MAX_BYTES: usize = 8 << 20;
-
 /// A job that has run, with the index that it read.
-struct Job(EffectsWriter, u64);
+struct Job(EffectsWriter, u64, Stage);
 
 impl Job {
     fn operation(&self, seq: Option<u64>) -> Operation<'_> {
         Operation::Atomic(Atomic {
-            request: Request::Effects(self.0.finish(self.1, Some(b"results"))),
+            request: Request::Effects(self.0.finish(self.2, self.1, Some(b"results"))),
             database: 0,
             session: seq.map(|seq| SessionWrite {
                 session: 7,
@@ -26,22 +26,52 @@ impl Job {
     }
 }
 
+fn admission(stage: Stage) -> Admission {
+    Admission {
+        loan_bytes: u64::MAX,
+        is_worker: false,
+        is_checked: stage == Stage::Checked,
+        max_bytes: 8 << 20,
+    }
+}
+
 impl Replica {
-    fn overlay(&self) -> Overlay {
-        Overlay::new(self.machine.shard(), self.now_ms)
+    fn open(&mut self) {
+        self.changes.clear();
+        self.machine.open_entry(self.now_ms);
     }
 
-    /// Runs each list of steps as a unit, one step at a time.
-    fn job(&mut self, overlay: &mut Overlay, units: &[&[Step<'_>]]) -> Job {
-        let mut effects = EffectsWriter::default();
-        for unit in units {
-            for step in *unit {
-                let txn = tolerant(&[*step]);
-                overlay.execute(self.machine.shard_mut(), self.database, &txn).unwrap();
+    /// Runs each list of steps as a unit of the open entry, one step at a time.
+    fn try_job(&mut self, stage: Stage, units: &[&[Step<'_>]]) -> Result<Job, Misfit> {
+        let (mut unit, mut effects, shard) = (Unit::default(), EffectsWriter::default(), self.machine.shard_mut());
+        for steps in units {
+            unit.begin(shard);
+            for step in *steps {
+                unit.execute(shard, self.database, &tolerant(&[*step])).unwrap();
             }
-            overlay.keep(&mut effects, MAX_BYTES).unwrap();
+            let mut tell = |change: generation_engine::Change<'_>| {
+                self.changes.push((change.kind, change.key.to_vec(), change.continues));
+            };
+            let kept = unit.keep(shard, &mut effects, admission(stage), Some(&mut tell));
+            kept.inspect_err(|_| unit.discard(shard))?;
         }
-        Job(effects, overlay.index())
+        Ok(Job(effects, shard.current_index() - 1, stage))
+    }
+
+    /// A job that has run in an entry of its own, which was taken back.
+    fn job(&mut self, units: &[&[Step<'_>]]) -> Job {
+        self.open();
+        let job = self.try_job(Stage::Whole, units).unwrap();
+        self.machine.rewind();
+        job
+    }
+
+    /// The changes of each unit of the last entry, by key.
+    fn told(&self) -> Vec<BTreeMap<&[u8], ChangeKind>> {
+        let units = self.changes.split_inclusive(|(.., continues)| !continues);
+        units
+            .map(|unit| unit.iter().map(|(kind, key, _)| (&key[..], *kind)).collect())
+            .collect()
     }
 
     /// The value, the expiry and the pin of each key.
@@ -79,10 +109,10 @@ fn effects_leave_the_entries_and_events_that_their_transactions_would() {
         (seed >> 33) as usize % bound
     };
     let (keys, values) = ([A, B, C], [&b"1"[..], b"-7", b"text", b"", &[b'x'; 300]]);
-    let (mut direct, mut led) = (Replica::new(), Replica::new());
-    for _ in 0..4_000 {
+    let (mut direct, mut leader, mut led) = (Replica::new(), Replica::new(), Replica::new());
+    for round in 0..4_000 {
         direct.now_ms += below(200) as u64;
-        led.now_ms = direct.now_ms;
+        (leader.now_ms, led.now_ms) = (direct.now_ms, direct.now_ms);
         let mut units = vec![Vec::new(); 1 + below(4)];
         for unit in &mut units {
             for _ in 0..=below(4) {
@@ -111,16 +141,28 @@ fn effects_leave_the_entries_and_events_that_their_transactions_would() {
             .map(|unit| direct.atomic(Request::Txn(tolerant(unit))))
             .collect();
         direct.apply(&operations);
-        let (mut overlay, before) = (led.overlay(), led.machine.shard().used_bytes());
-        // Two jobs share the round.
+        let (before, hash) = (led.machine.shard().used_bytes(), leader.machine.state_hash());
+        // Two jobs share the entry.
         let lists: Vec<_> = units.iter().map(Vec::as_slice).collect();
         let (first, second) = lists.split_at(below(lists.len()));
-        let jobs = [led.job(&mut overlay, first), led.job(&mut overlay, second)];
+        let mut run = |stage| {
+            leader.machine.rewind();
+            leader.open();
+            Ok::<_, Misfit>([leader.try_job(stage, first)?, leader.try_job(stage, second)?])
+        };
+        // The older format cannot say everything.
+        let older = run(Stage::Checked).ok().filter(|_| round % 2 == 0);
+        let jobs = older.unwrap_or_else(|| run(Stage::Whole).unwrap());
+        assert_eq!(leader.machine.state_hash(), hash, "nothing is committed");
+        leader.machine.close_entry();
+        leader.machine.commit_entry();
         let operations = jobs.each_ref().map(|job| job.operation(None));
         let replies = led.apply(&operations);
         assert_eq!(applied(&replies[1]), (second.len() as u16, None));
         assert_eq!(led.entries(), direct.entries(), "{units:?}");
-        assert_eq!(led.changes, direct.changes, "{units:?}");
+        assert_eq!(led.told(), direct.told(), "{units:?}");
+        assert_eq!(led.changes, leader.changes, "{units:?}");
+        assert_eq!(led.machine.state_hash(), leader.machine.state_hash(), "{units:?}");
         let announced: u64 = operations.iter().map(Operation::max_cost).sum();
         assert!(led.machine.shard().used_bytes() <= before + announced, "{units:?}");
     }
@@ -130,7 +172,7 @@ fn effects_leave_the_entries_and_events_that_their_transactions_would() {
 fn effects_hold_only_directly_after_the_entry_that_they_read() {
     let mut replica = Replica::new();
     replica.steps(&[Step::put(A, b"1")]);
-    let job = replica.job(&mut replica.overlay(), &[&[incr(A, 1, 0, 9)]]);
+    let job = replica.job(&[&[incr(A, 1, 0, 9)]]);
     replica.apply(&[]);
     assert_eq!(replica.apply(&[job.operation(None)]), [Reply::Outdated]);
     assert_eq!(replica.value(A), Some(&b"1"[..]));
@@ -141,40 +183,95 @@ fn a_repeated_job_gets_its_first_results_and_voids_those_that_built_on_its_secon
     let mut replica = Replica::new();
     replica.apply(&[Operation::OpenSession { session: 7 }]);
     let count: &[&[Step<'_>]] = &[&[incr(A, 1, 0, 9)]];
-    let first = replica.job(&mut replica.overlay(), count);
+    let first = replica.job(count);
     let Reply::Effects(answer) = replica.apply(&[first.operation(Some(1))]).remove(0) else {
         panic!("not applied");
     };
     assert_eq!(JobReply::decode(answer.body()).unwrap().results, Some(&b"results"[..]));
-    let mut overlay = replica.overlay();
-    let [again, next] = [(); 2].map(|()| replica.job(&mut overlay, count));
+    replica.open();
+    let [again, next] = [(); 2].map(|()| replica.try_job(Stage::Whole, count).unwrap());
     let replies = replica.apply(&[again.operation(Some(1)), next.operation(Some(2))]);
     assert_eq!(replies, [Reply::Atomic(answer), Reply::Outdated]);
     assert_eq!(replica.value(A), Some(&b"1"[..]));
 }
 
 #[test]
-fn a_unit_that_does_not_fit_changes_nothing_and_voids_what_follows() {
+fn a_unit_that_does_not_fit_changes_nothing() {
     let mut replica = Replica::with(ShardConfig {
         policy: Policy::NoEvict,
         budget_bytes: 1_000,
         ..ShardConfig::default()
     });
-    let (mut overlay, long) = (replica.overlay(), [0; 2_000]);
-    let units: [&[Step<'_>]; 3] = [
-        &[Step::put(A, b"1")],
-        &[Step::put(A, b"2"), Step::put(B, &long)],
-        &[Step::put(C, b"3")],
-    ];
-    let first = replica.job(&mut overlay, &units);
-    assert!(overlay.is_full(replica.machine.shard()));
-    let second = replica.job(&mut overlay, &[&[Step::put(C, b"4")]]);
-    let replies = replica.apply(&[first.operation(None), second.operation(None)]);
-    assert_eq!(
-        (applied(&replies[0]), &replies[1]),
-        ((1, Some(Outcome::OutOfMemory)), &Reply::Outdated)
+    replica.open();
+    let units: [&[Step<'_>]; 2] = [&[Step::put(A, b"1")], &[Step::put(A, b"2"), Step::put(B, &[0; 2_000])]];
+    assert!(matches!(replica.try_job(Stage::Whole, &units), Err(Misfit::Room(need)) if need.bytes > 2_000));
+    assert_eq!([A, B].map(|key| replica.value(key)), [Some(&b"1"[..]), None]);
+}
+
+#[test]
+fn only_workers_may_use_the_reserve_of_a_full_shard() {
+    let mut replica = Replica::with(ShardConfig {
+        policy: Policy::NoEvict,
+        budget_bytes: 1 << 20,
+        ..ShardConfig::default()
+    });
+    replica.open();
+    let shard = replica.machine.shard_mut();
+    let mut number = 0_u32;
+    // A unit that edits each key, given with its kind: it removes the first element, or adds one of so many bytes.
+    let mut edit = |edits: &[(&[u8], u8, Option<usize>)]| {
+        let mut unit = Unit::default();
+        unit.begin(shard);
+        for &(name, kind, len) in edits {
+            number += 1;
+            let (mut key, id, value) = (
+                unit.open(shard, (0, name), false),
+                number.to_be_bytes(),
+                vec![0; len.unwrap_or(0)],
+            );
+            let element = [(if kind == LIST { &[][..] } else { &id[..] }, &value[..])];
+            let (ranks, added) = if len.is_some() {
+                (u64::MAX..u64::MAX, &element[..])
+            } else {
+                (0..1, &[][..])
+            };
+            unit.splice(shard, (&mut key, kind), &ranks, added).unwrap();
+            unit.close(shard, &mut key);
+        }
+        let kept = unit.keep(shard, &mut EffectsWriter::default(), admission(Stage::Whole), None);
+        kept.inspect_err(|_| unit.discard(shard)).is_ok()
+    };
+    let (push, pop, retry) = ((A, LIST, Some(100)), (A, LIST, None), (B, ZSET, Some(500)));
+    while edit(&[push]) {}
+    assert!(!edit(&[retry]), "nothing was taken");
+    for _ in 0..10 {
+        assert!(edit(&[pop, retry]) && edit(&[pop]));
+        assert!(!edit(&[push]) && !edit(&[(C, Kind::Hash as u8, Some(100))]));
+        assert!(edit(&[retry]));
+    }
+    let rescheduled = (0..1_000).take_while(|_| edit(&[retry])).count();
+    assert!(
+        rescheduled < 32 && edit(&[pop, retry]),
+        "half of the reserve is left for taking"
     );
-    assert_eq!([A, B, C].map(|key| replica.value(key)), [Some(&b"1"[..]), None, None]);
+}
+
+#[test]
+fn what_is_not_committed_cannot_be_read_and_is_taken_back() {
+    let mut replica = Replica::new();
+    replica.steps(&[Step::put(A, b"1"), Step::put(B, b"2"), Step::put(C, b"3")]);
+    let hash = replica.machine.state_hash();
+    replica.open();
+    let unit = [Step::put(A, b"4"), Step::new(B, Action::Delete)];
+    replica.try_job(Stage::Whole, &[&unit]).unwrap();
+    replica.machine.apply_operation(&Operation::OpenSession { session: 7 });
+    let obstacles = |replica: &Replica| [A, B, C].map(|key| replica.machine.shard().obstacle(0, key));
+    let uncommitted = Some(Obstacle::Uncommitted);
+    assert_eq!(obstacles(&replica), [uncommitted, uncommitted, None]);
+    replica.machine.rewind();
+    replica.machine.check();
+    assert_eq!((obstacles(&replica), replica.machine.state_hash()), ([None; 3], hash));
+    assert_eq!([A, B].map(|key| replica.value(key)), [Some(&b"1"[..]), Some(b"2")]);
 }
 
 #[test]
@@ -182,7 +279,7 @@ fn an_append_logs_only_what_it_appends() {
     let mut replica = Replica::new();
     replica.steps(&[Step::put(A, &vec![b'x'; 1 << 20])]);
     let append = Step::new(A, Action::Append { value: b"y" });
-    let job = replica.job(&mut replica.overlay(), &[&[append, append]]);
+    let job = replica.job(&[&[append, append]]);
     assert!(job.0.len_bytes() < 64);
     replica.apply(&[job.operation(None)]);
     assert!(replica.value(A).unwrap().ends_with(b"xxyy"));
@@ -191,13 +288,15 @@ fn an_append_logs_only_what_it_appends() {
 #[test]
 fn one_unit_spans_databases_and_watchers_see_all_of_it() {
     let mut replica = Replica::new();
-    let (mut overlay, mut effects) = (replica.overlay(), EffectsWriter::default());
+    replica.open();
+    let (mut unit, mut effects, shard) = (Unit::default(), EffectsWriter::default(), replica.machine.shard_mut());
+    unit.begin(shard);
     for (database, key) in [(0, A), (3, A), (0, B), (3, C)] {
-        let txn = only(&[Step::put(key, &[database])]);
-        overlay.execute(replica.machine.shard_mut(), database, &txn).unwrap();
+        unit.execute(shard, database, &only(&[Step::put(key, &[database])]))
+            .unwrap();
     }
-    overlay.keep(&mut effects, MAX_BYTES).unwrap();
-    replica.apply(&[Job(effects, 0).operation(None)]);
+    unit.keep(shard, &mut effects, admission(Stage::Whole), None).unwrap();
+    replica.apply(&[Job(effects, 0, Stage::Whole).operation(None)]);
     let puts = [(A, true), (A, true), (B, true), (C, false)]
         .map(|(key, continues)| (ChangeKind::Put, key.to_vec(), continues));
     assert_eq!(replica.changes, puts);
@@ -210,14 +309,15 @@ fn one_unit_spans_databases_and_watchers_see_all_of_it() {
 }
 
 #[test]
-fn a_unit_may_write_only_so_many_keys() {
-    let mut replica = Replica::new();
-    let mut overlay = replica.overlay();
-    let mut write = |number: usize| {
+fn a_unit_may_write_only_so_many_keys_between_two_parts() {
+    let (mut replica, mut unit) = (Replica::new(), Unit::default());
+    replica.open();
+    let shard = replica.machine.shard_mut();
+    unit.begin(shard);
+    let write = |number: usize| {
         let key = number.to_string();
-        let result = overlay.execute(replica.machine.shard_mut(), 0, &only(&[Step::put(key.as_bytes(), b"")]));
-        result.err()
+        let result = unit.execute(shard, 0, &only(&[Step::put(key.as_bytes(), b"")]));
+        result.err().map(|limit| (number, limit))
     };
-    assert_eq!((0..MAX_EFFECTS).find_map(&mut write), None);
-    assert_eq!(write(MAX_EFFECTS), Some(OverlayLimit::Keys));
+    assert_eq!((0..50_000).find_map(write), Some((48_000, UnitLimit::Keys)));
 }

@@ -489,13 +489,9 @@ fn making_room_spares_the_keys_of_the_transaction() {
             ..Program::default()
         })));
         let (shard, mut victims) = (replica.machine.shard_mut(), Vec::new());
-        let growth = shard.make_room_sparing(
-            operation.atomic().into_iter(),
-            (0, 0),
-            &mut victims,
-            |shard, pending, victims| shard.make_room(std::iter::empty(), pending, victims),
-        );
-        assert_eq!((growth.1, victims.len(), shard.stats().offered), (2, 2, 2));
+        let mut need = shard.need_of(&operation);
+        assert!(shard.offer_room(&mut need, &mut victims));
+        assert_eq!((need.records, victims.len(), shard.stats().offered), (2, 2, 2));
         let evictions = victims.iter().map(|victim| {
             Command::Evict {
                 hash: victim.hash,

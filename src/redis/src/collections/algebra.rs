@@ -146,7 +146,7 @@ impl Combination {
             call.spend_bytes(name.len());
             match merged.last_mut() {
                 Some((last, sum)) if last == name => {
-                    *sum = sortable((self.aggregate)(score_of(*sum), score_of(*score)))
+                    *sum = sortable((self.aggregate)(score_of(*sum), score_of(*score)));
                 }
                 _ => merged.push(call, &[name], *score)?,
             }

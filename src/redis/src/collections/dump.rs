@@ -46,13 +46,13 @@ pub(crate) fn dump(call: &mut Call<'_>) -> Outcome {
                 },
             )?;
             encoder.finish_in_steps(NEWEST_WRITTEN, &mut body, &mut |len| {
-                call.proceed(1 + len / BYTES_PER_WORK)
+                call.proceed(1 + len / BYTES_PER_WORK);
             })
         }
     };
     call.expect(body.len() / BYTES_PER_WORK)?;
     reply(Value::bulk(payload::encode_in_steps(head, &body, &mut |len| {
-        call.proceed(len / BYTES_PER_WORK)
+        call.proceed(len / BYTES_PER_WORK);
     })))
 }
 

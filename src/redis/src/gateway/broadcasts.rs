@@ -24,6 +24,8 @@ const MAX_LISTED_BYTES: usize = 8 << 20;
 
 const TOO_MANY: Error = Error::new("ERR too many channels match: give PUBSUB CHANNELS a narrower pattern");
 
+pub(super) const NOT_BUSY: Error = Error::new("NOTBUSY No scripts in execution right now.");
+
 const NO_TARGET: Error = Error::new(
     "ERR The client ID you want redirect to does not exist: it must be of the same identity, on the same node",
 );
@@ -107,6 +109,7 @@ impl Gateway {
             Question::ListClients => Value::Verbatim(String::from_utf8_lossy(answers).into_owned()),
             Question::ActOnClients { is_single: false } => Value::count(answers.len()),
             Question::ActOnClients { .. } if answers.is_empty() => Error::new("ERR No such client").into(),
+            Question::KillScript if answers.is_empty() => NOT_BUSY.into(),
             Question::Redirect(_) if answers.is_empty() => NO_TARGET.into(),
             Question::Redirect(options) => {
                 let client = &mut self.connections[id].client;
@@ -120,7 +123,7 @@ impl Gateway {
                 self.shared.outbox.confirm_flags((id, seq), flags, until);
                 return None;
             }
-            Question::ActOnClients { .. } | Question::Flags(..) => Value::OK,
+            Question::ActOnClients { .. } | Question::Flags(..) | Question::KillScript => Value::OK,
             Question::Channels | Question::CountPatterns | Question::CountSubscribers(_) => {
                 subscriptions(question, answers, |name| host.may_watch(id, name))
             }
@@ -202,7 +205,7 @@ impl Gateway {
                 Action::Kill if connection.client.number == filter.asker => connection.halt(),
                 Action::Kill => connection.abort(),
                 Action::Unblock(how) if connection.client.barrier.is_blocked() => {
-                    connection.client.interruption = Some(how)
+                    connection.client.interruption = Some(how);
                 }
                 Action::Unblock(_) => continue,
             }

@@ -16,7 +16,7 @@ use slab::Slab;
 use super::frames::frame;
 use super::sessions::{Sessions, Ticket};
 use crate::config::Node;
-use crate::job::program::{Asks, ProgramWriter};
+use crate::job::program::{Asks, ProgramWriter, as_retry};
 use crate::submission::{Chunks, Submission};
 use crate::value::{Error, Protocol};
 
@@ -194,7 +194,8 @@ impl Calls {
         let call = self.slab.remove(key);
         if let (Some(sessions), Some((shard, ticket))) = (&mut self.sessions, call.shard.zip(call.ticket)) {
             sessions.release(shard, ticket);
-            if reply.opcode == Opcode::Job.code() {
+            // The results of a job that has written nothing are short, or not kept.
+            if reply.opcode == Opcode::Job.code() && reply.meta.version != 0 {
                 sessions.note_kept(shard, ticket, reply.body.len());
             }
         }
@@ -312,7 +313,9 @@ impl Calls {
             (_, session) => {
                 let attempt = Attempt::of_status(reply.meta.status);
                 let is_write = reply.opcode == call.request.opcode() && call.request.is_write();
-                call.is_in_doubt |= is_write && attempt == Attempt::InDoubt;
+                if is_write && attempt == Attempt::InDoubt && !std::mem::replace(&mut call.is_in_doubt, true) {
+                    mark_retry(&mut call.request, &mut self.chunks);
+                }
                 attempt.may_resend(is_write, session.is_some())
             }
         };
@@ -346,5 +349,17 @@ impl Calls {
             Status::ReadOnly | Status::DiskFailed => Ending::Refused(error("MISCONF")),
             _ => Ending::Refused(error("ERR")),
         })
+    }
+}
+
+/// Has a job that is in doubt logged even if it writes nothing. Otherwise its earlier attempt could still run, and its reply be lost.
+fn mark_retry(request: &mut Submission, chunks: &mut Chunks) {
+    let Ok(decoded) = request.decode(&generation_proto::Limits::default()) else {
+        return;
+    };
+    if let Operation::Job(job) = decoded.operation
+        && let Some(program) = &as_retry(job.program)
+    {
+        *request = frame(chunks, Operation::Job(Job { program, ..job }), decoded.options).into();
     }
 }

@@ -39,6 +39,8 @@ pub(super) const COUNT: u8 = 5;
 pub(super) const MATCH_WITHIN: u8 = 6;
 pub(super) const REDIRECT: u8 = 7;
 pub(super) const FLAGS: u8 = 8;
+/// Followed by the name of the identity whose scripts are meant, unless all are.
+pub(super) const KILL: u8 = 9;
 
 /// Messages of a batch, and the bytes beyond which it takes no further one.
 const BATCH_MESSAGES: usize = 256;
@@ -76,6 +78,13 @@ pub struct Broadcast {
     pub request: Bytes,
 }
 
+impl Broadcast {
+    /// If a request is `SCRIPT KILL`, which the node answers with a byte for each script: the identity whose scripts it is for, or nothing.
+    pub fn script_kill(request: &[u8]) -> Option<&[u8]> {
+        request.strip_prefix(&[KILL])
+    }
+}
+
 /// The messages of one command, block or script.
 #[derive(Debug)]
 pub(super) struct Publication {
@@ -110,6 +119,8 @@ pub(super) enum Question {
     ActOnClients {
         is_single: bool,
     },
+    /// Whether any core has stopped a script.
+    KillScript,
     /// Whether the target of these options exists.
     Redirect(Options),
     /// Whether all cores apply these flags. It is repeated until they do, or until this time.
@@ -226,10 +237,10 @@ impl Outbox {
             first
                 .counts
                 .extend(counts.split_off(..lacking.min(counts.len())).unwrap_or_default());
-            let Some(first) = self
-                .publications
-                .pop_front_if(|first| first.counts.len() == first.publication.count)
-            else {
+            if first.counts.len() != first.publication.count {
+                break;
+            }
+            let Some(first) = self.publications.pop_front() else {
                 break;
             };
             complete.push((first.publication, first.counts));

@@ -34,7 +34,7 @@ impl Slowlog {
     pub(super) fn reply(self, body: &[u8], shared: &Shared) -> Option<Value<'static>> {
         let (board, mut slow) = (
             &shared.config.board,
-            Vec::from_iter(Report::decode(body).ok()?.detailed_slow()),
+            Report::decode(body).ok()?.detailed_slow().collect::<Vec<_>>(),
         );
         slow.retain(|(request, _)| request.time_ms > board.slowlog_reset_ms());
         slow.sort_by_key(|(request, _)| request.time_ms);

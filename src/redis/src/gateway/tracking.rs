@@ -282,7 +282,12 @@ impl Tracking {
             owed.after = Some(unanswered.end);
         }
         let (mut due, mut dropped) = (Vec::new(), Vec::new());
-        while let Some(owed) = tracker.owed.pop_front_if(|owed| owed.after <= Some(unanswered.start)) {
+        while tracker
+            .owed
+            .front()
+            .is_some_and(|owed| owed.after <= Some(unanswered.start))
+            && let Some(owed) = tracker.owed.pop_front()
+        {
             tracker.owed_bytes -= owed.key.as_ref().map_or(0, |(_, key)| OWED_BYTES + key.len());
             if owed.cause.is_some_and(|cause| tracker.own_writes.contains(&cause)) {
                 continue;

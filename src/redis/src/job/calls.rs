@@ -342,6 +342,10 @@ pub(super) struct ScriptCalls<'c, 'a> {
 }
 
 impl Commands for ScriptCalls<'_, '_> {
+    fn wants_pause(&self) -> bool {
+        self.calls.draft.wants_pause()
+    }
+
     fn call(&mut self, args: Args<'_>, protocol: Protocol) -> Result<Option<Value<'static>>, Error> {
         let command = match self.admit(args) {
             Ok(command) => command,

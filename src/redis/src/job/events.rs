@@ -54,7 +54,7 @@ impl<'a> Log<'a> {
                 class,
                 name: name.as_bytes(),
                 key,
-            })
+            });
         };
         match step.action {
             Action::Get => {}
@@ -110,7 +110,7 @@ impl<'a> Log<'a> {
                     }
                 }
                 (_, UnitResult::Published { messages, .. }) => {
-                    Event::decode_all(messages).for_each(|event| self.add(event))
+                    Event::decode_all(messages).for_each(|event| self.add(event));
                 }
                 _ => {}
             }

@@ -4,7 +4,7 @@
 //! ```text
 //! program  u8 RESP version and flags, string of sources, then each unit as a string
 //!          from format 7 on, the flags 16: it wants keyspace events, 32: its scripts need counts, 64: a string of counts follows the sources
-//! source   40 digits of the SHA-1, the script as a string
+//! source   40 digits of the SHA-1, the script as a string. A first one of 40 dashes, without a script, marks a [retry](is_retry).
 //! unit     u8 kind, u8 database, then by kind:
 //!          0 transaction  its body, as in the native protocol
 //!          1 command      one item
@@ -35,6 +35,9 @@ const SHORT_SCRIPT_BYTES: usize = 512;
 
 /// The digits of a SHA-1.
 const DIGEST_LEN: usize = 40;
+
+/// The source that marks a retry.
+const RETRY: &[u8; DIGEST_LEN + 4] = b"----------------------------------------\0\0\0\0";
 
 const TRANSACTION: u8 = 0;
 const COMMAND: u8 = 1;
@@ -264,6 +267,19 @@ impl<'a> Program<'a> {
             }
         }
     }
+}
+
+/// Whether an earlier attempt of a job may have been executed, or may be yet.
+pub fn is_retry(program: &[u8]) -> bool {
+    Program::parse(program).is_some_and(|program| program.sources.starts_with(RETRY))
+}
+
+/// A program with the mark of a [retry](is_retry). Leaders of format 6 pass over it.
+pub(crate) fn as_retry(mut program: &[u8]) -> Option<Vec<u8>> {
+    let mut out = vec![*program.split_off_first()?];
+    put_string(&mut out, &[RETRY, take_string(&mut program)?].concat());
+    out.extend_from_slice(program);
+    Some(out)
 }
 
 /// How many commands a job's program has. A script counts as one.

@@ -31,8 +31,11 @@ const SOURCE_BYTES: usize = 4 << 20;
 /// The work between commands after which a job pauses, and after which it starts no further unit, in Lua instructions.
 const SLICE_WORK: usize = 200_000;
 
-/// The work of a block after which it is stopped.
+/// The work of a block after which it is stopped, unless the runner is [unbounded](Runner::unbounded).
 const BLOCK_WORK: usize = 20_000_000;
+
+/// The longest reply of a unit, with its messages. It travels between nodes as one message.
+const MAX_REPLY_BYTES: usize = 32 << 20;
 
 /// Bytes of results after which no further unit starts.
 const FULL_RESULT_BYTES: usize = 32 << 10;
@@ -50,6 +53,7 @@ pub struct Runner {
     buffer: BytesMut,
     spans: Vec<Span>,
     stack: SpareStack,
+    is_bounded: bool,
 }
 
 /// A job under way. Dropping it cancels it.
@@ -117,6 +121,16 @@ impl Runner {
             buffer: BytesMut::new(),
             spans: Vec::new(),
             stack: SpareStack::default(),
+            is_bounded: true,
+        }
+    }
+
+    /// A runner that stops no unit for its work or its time. Its caller does that between slices.
+    #[must_use]
+    pub fn unbounded(self) -> Self {
+        Self {
+            is_bounded: false,
+            ..self
         }
     }
 
@@ -212,6 +226,30 @@ impl Runner {
     }
 }
 
+impl Run {
+    /// How many of its units have ended.
+    pub const fn units(&self) -> u16 {
+        self.finished.units
+    }
+
+    /// Its work so far, in Lua instructions.
+    pub const fn work(&self) -> usize {
+        self.work
+    }
+
+    /// Ends a job that has paused, whose current unit the caller takes back. `error` is the reply of that unit. Without one it has not run.
+    pub fn cut(&mut self, error: Option<&str>) -> Finished {
+        let mut finished = std::mem::take(&mut self.finished);
+        if let Some(error) = error {
+            let mut reply = Vec::new();
+            Value::Error(error.to_owned().into()).encode(Protocol::Resp2, &mut reply);
+            UnitResult::Reply(&reply).encode(&mut finished.results);
+            finished.units += 1;
+        }
+        finished
+    }
+}
+
 /// A job during one slice.
 struct Slice<'a> {
     runner: &'a mut Runner,
@@ -240,6 +278,9 @@ impl Slice<'_> {
             self.calls.draft.discard();
             self.calls.messages.clear();
             self.calls.pending = None;
+            if self.calls.draft.is_put_off() {
+                return true;
+            }
             let result = match halt {
                 Halt::NeedsFullJob => UnitResult::NeedsFullJob,
                 Halt::NeedsSlot(slot) => UnitResult::NeedsSlot(slot),
@@ -314,7 +355,6 @@ impl Slice<'_> {
 
     /// Runs a unit's items. Returns whether it has ended.
     fn items(&mut self, mut unit: Underway) -> Result<bool, Halt> {
-        let most_bytes = self.run.context.limits.max_txn_len();
         while self.run.script.is_some() || self.calls.pending.is_some() || !unit.items.is_empty() {
             self.calls.database = unit.database;
             let has_ended = match self.run.script.take() {
@@ -324,14 +364,14 @@ impl Slice<'_> {
                     unit.add(value, self.program.protocol)
                 }
                 None if self.calls.pending.is_some() => unit.add(self.calls.resume()?, self.program.protocol),
-                None if self.calls.work >= SLICE_WORK => false,
-                None if self.work() - unit.work > BLOCK_WORK => {
+                None if self.calls.work >= SLICE_WORK || self.calls.draft.wants_pause() => false,
+                None if self.runner.is_bounded && self.work() - unit.work > BLOCK_WORK => {
                     return Err(stopped(&format_args!("its commands exceeded {BLOCK_WORK} instructions")).into());
                 }
                 None => self.item(&mut unit)?,
             };
-            if unit.replies.len() + self.calls.messages.len() > most_bytes {
-                return Err(stopped(&format_args!("its reply exceeded {most_bytes} bytes")).into());
+            if unit.replies.len() + self.calls.messages.len() > MAX_REPLY_BYTES {
+                return Err(stopped(&format_args!("its reply exceeded {MAX_REPLY_BYTES} bytes")).into());
             }
             if !has_ended {
                 self.run.unit = Some(unit);
@@ -422,7 +462,7 @@ impl Slice<'_> {
         let runner = &mut *self.runner;
         let interpreter = self.run.interpreter.get_or_insert_with(|| {
             let idle = runner.idle.pop();
-            idle.unwrap_or_else(|| Interpreter::new(Rc::clone(&runner.clock)))
+            idle.unwrap_or_else(|| Interpreter::new(Rc::clone(&runner.clock)).bounded(runner.is_bounded))
         });
         let mut calls = ScriptCalls {
             calls: &mut self.calls,

@@ -5,7 +5,6 @@ mod model;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Instant;
 
 use generation_proto::Limits;
 use generation_proto::collection::Query;
@@ -64,9 +63,8 @@ struct Bench {
 
 impl Bench {
     /// Its clock stands still.
-    #[expect(clippy::disallowed_methods, reason = "an instant cannot be made otherwise")]
     fn new() -> Self {
-        let start = Instant::now();
+        let start = clock::start();
         Self {
             runner: Runner::new(Rc::new(move || start), 1),
             model: Model::default(),
@@ -110,7 +108,9 @@ impl Bench {
         bench.run(&words("pfadd hyperloglog a"));
         let mut places = words("geoadd geo");
         for text in texts() {
-            [b"1", b"1", &text[..]].into_iter().for_each(|word| places.push(word));
+            for word in [b"1", b"1", &text[..]] {
+                places.push(word);
+            }
         }
         bench.run(&places);
         bench
@@ -194,7 +194,7 @@ impl Bench {
         };
         let mut counted = 0;
         let answer = &mut |keys: &mut dyn super::Keyspace| {
-            counted = query::answer(&read, keys, setting, &mut body).unwrap().work
+            counted = query::answer(&read, keys, setting, &mut body).unwrap().work;
         };
         self.model.with_keys(&keys, answer).unwrap();
         let done = self.model.work.take().saturating_sub(20 * keys.len());
@@ -294,7 +294,9 @@ fn every_command_works_in_short_pieces(size: Size) {
                 repeats,
                 args: words(spec.name),
             };
-            arguments.iter().for_each(|argument| generator.add(argument, 0));
+            for argument in &arguments {
+                generator.add(argument, 0);
+            }
             let args = generator.args;
             if !seen.insert(args.args().iter().map(shown).collect::<Vec<_>>()) {
                 continue;
@@ -451,4 +453,14 @@ fn streams_share_a_reply_and_none_starves() {
         .map(|_| has(&bench.run(&words("xread streams a b 0 0")), "a"))
         .collect();
     assert_eq!(turns.len(), 2);
+}
+
+#[cfg(test)]
+mod clock {
+    use std::time::Instant;
+
+    #[expect(clippy::disallowed_methods, reason = "an instant cannot be made otherwise")]
+    pub(super) fn start() -> Instant {
+        Instant::now()
+    }
 }

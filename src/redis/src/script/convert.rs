@@ -6,8 +6,8 @@ use crate::number::{format_f64, parse_f64, parse_i64};
 use crate::parser::OwnedArgs;
 use crate::value::{Error, Protocol, Value};
 
-/// The bytes of one command of a script, and of its result: the largest value, and some more. Their callers copy them in one piece.
-pub(super) const MAX_BYTES: usize = 17 << 20;
+/// The bytes of one command of a script, and of its result: twice the largest value. Their callers copy them in one piece.
+pub(super) const MAX_BYTES: usize = 32 << 20;
 
 /// The bytes of an error or a status that are kept.
 const MAX_LINE_BYTES: usize = 64 << 10;

@@ -126,7 +126,8 @@ fn survives_under_a_limit_at_its_bound(durability: &str) {
     let nodes = [1, 2, 3].map(|id| Serving::start_node(&cluster, id));
     cluster.wait_until_alike(3);
     let memory = &cluster.status()["nodes"][0]["memory"];
-    let unused = ["scripts", "idempotency_keys"].map(|part| number(&memory["parts"][part]["limit_bytes"]));
+    let unused = ["scripts", "idempotency_keys", "old_versions", "waiters"]
+        .map(|part| number(&memory["parts"][part]["limit_bytes"]));
     let bound = number(&memory["bound_bytes"]) - unused.iter().sum::<u64>();
     assert!(bound < 256 * MIB, "{bound}");
     groups.extend(nodes.iter().filter_map(|node| Cgroup::around(node.pid(), bound)));

@@ -1,6 +1,6 @@
 //! The operations of one request, such as a block or a script, take effect at one point of their shard's order.
 //!
-//! Its writes are in one log entry with no other change between them, and are all executed or none. What it read was still current
+//! No other change comes between its writes, or none of its slot if they span log entries. All are executed or none. What it read was still current
 //! at its first write; if it only reads, all of that was current at once.
 //!
 //! Not seen: operations whose [versions](super::versions) are unknown, and reads that found nothing. [`bank`](super::bank) needs no
@@ -9,7 +9,7 @@
 use super::Report;
 use super::spans::{Span, spans};
 use super::versions::{Changes, Stamp, requests};
-use crate::history::{History, Op, Operation};
+use crate::history::{History, Op, Operation, database_of};
 
 /// See the module.
 pub(super) fn check(history: &History, report: &mut Report) {
@@ -34,10 +34,11 @@ pub(super) fn check(history: &History, report: &mut Report) {
         let wrong = shard.and_then(|(shard, keys)| {
             let (first, last) = (writes[0].1, writes[writes.len() - 1].1);
             let is_own = |key: &str| request.iter().any(|own| own.op.is_write() && own.op.key() == Some(key));
-            if first.1 >> 16 != last.1 >> 16 {
-                return Some("wrote in several log entries".to_owned());
-            }
-            if let Some((_, key)) = keys.range(first..last).find(|(_, key)| !is_own(key)) {
+            let slot = (first.1 >> 16 != last.1 >> 16)
+                .then(|| writes[0].0.op.key().map(slot_of))
+                .flatten();
+            let is_in_the_way = |key: &str| !is_own(key) && slot.is_none_or(|slot| slot == slot_of(key));
+            if let Some((_, key)) = keys.range(first..last).find(|(_, key)| is_in_the_way(key)) {
                 return Some(format!("was interrupted by a change of `{key}`"));
             }
             missing_put(&request, first, spans.get(shard)?, &changes)
@@ -46,6 +47,12 @@ pub(super) fn check(history: &History, report: &mut Report) {
             report.violation(format!("the request of operation {} {wrong}", request[0].id));
         }
     }
+}
+
+/// A key's database and tag. Keys without a tag are those of an unsharded database.
+fn slot_of(key: &str) -> (u8, &str) {
+    let (database, key) = database_of(key);
+    (database, key.split_once('}').map_or("", |(tag, _)| tag))
 }
 
 /// An unconditional put that is missing from a log entry which a watcher was told completely.

@@ -88,6 +88,7 @@ pub(super) const DOUBTS: Scenario = Scenario {
             timeout: Duration::from_secs(11),
             scripts_at_leader: true,
             keeps_connections: true,
+            has_ballast: false,
         });
         // The replies to what was sent just before are lost.
         plan.weather.distance = Duration::from_millis(10 + dice.below(30));
@@ -122,6 +123,7 @@ pub(super) fn with_redis(scenarios: &[Scenario], dice: &mut Dice) -> Plan {
 pub(super) fn add_clients(mut plan: Plan, dice: &mut Dice) -> Plan {
     let request_timeout = Duration::from_millis(1_000 + dice.below(2_000));
     plan.setup.redis_timeout = Some(request_timeout);
+    plan.setup.node_limits.script_time = Duration::from_millis(100);
     if dice.chance(500) {
         plan.setup.clock_read_cost = Duration::from_micros(1 + dice.below(20));
     }
@@ -131,6 +133,7 @@ pub(super) fn add_clients(mut plan: Plan, dice: &mut Dice) -> Plan {
         timeout: request_timeout + Duration::from_secs(1),
         scripts_at_leader: true,
         keeps_connections: false,
+        has_ballast: false,
     });
     (workload.keys, workload.counters) = (SLOTS * (2 + dice.below(2)), SLOTS * 2);
     (workload.agents, workload.operations) = (2, 300 + dice.below(500));

@@ -40,6 +40,8 @@ pub struct RedisClients {
     pub scripts_at_leader: bool,
     /// Whether every write must get a reply: no node dies, and no fault outlasts the nodes' retries.
     pub keeps_connections: bool,
+    /// Whether most scripts are long, and also write entries that expire to databases 2 and 3.
+    pub has_ballast: bool,
 }
 
 #[derive(Debug)]

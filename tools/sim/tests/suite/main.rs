@@ -15,6 +15,7 @@ mod forwarding;
 mod gossip;
 mod histories;
 mod idempotency;
+mod in_place;
 mod large;
 mod leaders;
 mod links;

@@ -152,6 +152,11 @@ fn fixed_seeds_hold_before_and_during_an_upgrade() {
 }
 
 #[test]
+fn fixed_seeds_hold_while_scripts_span_entries() {
+    holds("redis-long", 1..3);
+}
+
+#[test]
 fn lost_replies_are_only_a_delay() {
     holds("redis-doubts", 1..2);
 }

@@ -424,9 +424,9 @@ fn a_node_whose_snapshot_is_damaged_comes_back_with_another_replica_and_the_same
     assert_eq!(get(&mut sim, lane, &key_of(shard)).unwrap(), b"value 0");
 }
 
-/// What is on its way to the log cannot make room yet, and a cache is not full for good.
+/// What is on its way to the log has been executed, and so can make room.
 #[test]
-fn more_new_keys_at_once_than_a_cache_holds_may_be_tried_again() {
+fn more_new_keys_at_once_than_a_cache_holds_evict_each_other() {
     let mut setup = setup();
     setup.shard.max_records = Some(2);
     let (mut sim, lane) = complete_with(21, &setup);
@@ -441,10 +441,7 @@ fn more_new_keys_at_once_than_a_cache_holds_may_be_tried_again() {
     let under_way: Vec<u64> = under_way.collect();
     let answers = under_way.into_iter().map(|id| status(&wait(&mut sim, lane, id)));
     let answers: Vec<Status> = answers.collect();
-    assert_eq!(
-        answers,
-        [Status::Ok, Status::Ok, Status::Busy, Status::Busy, Status::Busy]
-    );
+    assert_eq!(answers, [Status::Ok; 5]);
     for key in &keys {
         assert_eq!(status(&call(&mut sim, lane, put(key))), Status::Ok);
     }
@@ -468,7 +465,13 @@ fn writes_that_come_faster_than_snapshots_make_room_may_be_tried_again() {
             RequestOptions::default(),
         )
     };
-    let under_way: Vec<u64> = (0..400).map(|_| put(&mut sim)).collect();
+    let under_way: Vec<u64> = (0..400)
+        .map(|_| {
+            // Some come while the journal is short of room.
+            sim.run_for(Duration::from_micros(100));
+            put(&mut sim)
+        })
+        .collect();
     let answers: Vec<Status> = under_way
         .into_iter()
         .map(|id| status(&wait(&mut sim, lane, id)))

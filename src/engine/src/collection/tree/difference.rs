@@ -60,6 +60,7 @@ mod tests {
     use super::super::{Order, Scrap};
     use super::*;
     use crate::collection::element;
+    use crate::collection::tree::Cut;
 
     #[test]
     fn a_version_holds_what_has_left_the_tree_and_little_more() {
@@ -70,11 +71,16 @@ mod tests {
         };
         let old = Tree::new(&run(100_000), Order::Position);
         let (mut new, scrap) = (old.clone(), &mut Scrap::default());
+        let cut = &mut Cut {
+            order: Order::Position,
+            scrap,
+            removed: None,
+        };
         let apart = |new: &Tree, most_nodes| old.apart_from(new, most_nodes, &mut 0).count;
         assert_eq!(apart(&new, 1_000), 0);
-        new.splice(100_000..100_000, &run(200_000), Order::Position, scrap);
+        new.splice(100_000..100_000, &run(200_000), cut);
         assert!(apart(&new, 100_000) <= 100);
-        new.splice(0..60_000, &[], Order::Position, scrap);
+        new.splice(0..60_000, &[], cut);
         assert!((60_000..60_200).contains(&apart(&new, 100_000)));
         assert!(apart(&new, 4) > 60_200, "a search that is cut short counts more");
         assert_eq!(apart(&Tree::new(&run(100_000), Order::Position), 100_000), 100_000);

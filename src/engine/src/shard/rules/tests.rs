@@ -6,7 +6,7 @@ use crate::databases::Database;
 use crate::machine::{Machine, Reply};
 use crate::session::SessionLimits;
 use crate::snapshot_file::payload::{decode_entry, decode_state, encode_entry, encode_state};
-use crate::{ByDatabase, Command, Condition, Outcome, Progress, ShardConfig, Version, Victim, cost};
+use crate::{Command, Condition, Outcome, Progress, ShardConfig, Version, Victim, cost};
 
 const BUDGET: u64 = 400_000;
 
@@ -70,7 +70,7 @@ fn put_until(machine: &mut Machine, (database, key): (u8, u32), len: usize, expi
         database,
     };
     let (shard, mut victims) = (machine.shard_mut(), Vec::new());
-    shard.make_quota_room(&std::iter::once(write), &ByDatabase::default(), &mut victims);
+    shard.make_quota_room(&std::iter::once((database, &command)), &mut victims);
     shard.make_room(std::iter::once((database, &command)), (0, 0), &mut victims);
     let evictions = victims
         .iter()
@@ -153,7 +153,7 @@ fn a_volatile_database_evicts_only_what_expires_and_refuses_once_that_is_gone() 
         expire(&mut machine, (1, 0), FAR_MS);
         assert!((1_000..3_000).all(|key| put_until(&mut machine, (1, key), 1_000, FAR_MS)));
         let kept: Vec<u32> = (0..=100).filter(|key| has(&mut machine, 1, *key)).collect();
-        assert_eq!(kept, Vec::from_iter(1..=100), "{policy:?}");
+        assert_eq!(kept, (1..=100).collect::<Vec<_>>(), "{policy:?}");
         assert_eq!(machine.shard().unevictable_bytes(1), 100 * cost(4, 1_000));
         copy(&mut machine).check();
 

@@ -19,7 +19,7 @@ const FEW_SLOTS: usize = 32;
 
 /// What a draft needs to know of the node that accepted its steps; the fields are those of [`Txn`].
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Bounds {
+pub(in crate::shard) struct Bounds {
     lead_ms: i64,
     max_value_len: u32,
     max_len: u32,
@@ -27,7 +27,7 @@ pub(super) struct Bounds {
 
 impl Bounds {
     /// For effects, which the leader has checked.
-    pub(super) const NONE: Self = Self {
+    pub(in crate::shard) const NONE: Self = Self {
         lead_ms: 0,
         max_value_len: u32::MAX,
         max_len: u32::MAX,
@@ -44,31 +44,24 @@ impl From<&Txn<'_>> for Bounds {
     }
 }
 
-/// Unlogged writes between a draft and the store.
-pub(super) trait Below {
-    /// The state of a key, if it has been written. [`Value::Stored`] stands for a stored collection too.
-    #[expect(clippy::option_option, reason = "a written key may be absent")]
-    fn entry(&self, database: u8, key: &[u8]) -> Option<Option<Entry<'_>>>;
-}
-
 /// Why a transaction aborts.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Fault {
-    pub(super) step: u16,
-    pub(super) reason: StepOutcome,
+pub(in crate::shard) struct Fault {
+    pub(in crate::shard) step: u16,
+    pub(in crate::shard) reason: StepOutcome,
 }
 
 /// An entry as the steps so far have left it.
 #[derive(Debug)]
-pub(super) struct Entry<'a> {
-    pub(super) value: Value<'a>,
-    pub(super) version: Version,
-    pub(super) expires_at_ms: u64,
-    pub(super) pinned: bool,
+pub(in crate::shard) struct Entry<'a> {
+    pub(in crate::shard) value: Value<'a>,
+    pub(in crate::shard) version: Version,
+    pub(in crate::shard) expires_at_ms: u64,
+    pub(in crate::shard) pinned: bool,
 }
 
 #[derive(Debug)]
-pub(super) enum Value<'a> {
+pub(in crate::shard) enum Value<'a> {
     /// The string that the store holds.
     Stored,
     /// With how much of it is as it was before the transaction.
@@ -82,7 +75,7 @@ impl<'a> Value<'a> {
     }
 
     /// The collection that a key had before the transaction.
-    pub(super) fn own(kind: u8, size: Size) -> Self {
+    fn own(kind: u8, size: Size) -> Self {
         let (origin, edits) = (Origin::Own, &[][..]);
         Self::Collection(Box::new(Contents {
             kind,
@@ -95,38 +88,38 @@ impl<'a> Value<'a> {
 
 /// A collection, which a draft only refers to.
 #[derive(Debug)]
-pub(super) struct Contents<'a> {
-    pub(super) kind: u8,
+pub(in crate::shard) struct Contents<'a> {
+    pub(in crate::shard) kind: u8,
     /// Another key is named by its slot.
-    pub(super) origin: Origin<usize>,
-    pub(super) edits: &'a [u8],
-    pub(super) size: Size,
+    pub(in crate::shard) origin: Origin<usize>,
+    pub(in crate::shard) edits: &'a [u8],
+    pub(in crate::shard) size: Size,
 }
 
 /// A key that the transaction has used.
 #[derive(Debug)]
-pub(super) struct Slot<'a> {
-    pub(super) database: u8,
-    pub(super) key: &'a [u8],
-    pub(super) hash: u64,
+pub(in crate::shard) struct Slot<'a> {
+    pub(in crate::shard) database: u8,
+    pub(in crate::shard) key: &'a [u8],
+    pub(in crate::shard) hash: u64,
     /// What the store holds, which may have expired.
-    pub(super) stored: Option<Ref>,
-    pub(super) was_live: bool,
+    pub(in crate::shard) stored: Option<Ref>,
+    pub(in crate::shard) was_live: bool,
     /// A get has named it.
-    pub(super) is_read: bool,
-    pub(super) entry: Option<Entry<'a>>,
+    pub(in crate::shard) is_read: bool,
+    pub(in crate::shard) entry: Option<Entry<'a>>,
     /// The version of its last write; absent if there was none.
-    pub(super) changed: Version,
+    pub(in crate::shard) changed: Version,
 }
 
 impl<'a> Slot<'a> {
     /// Whether the store must change. A key that was created and removed again leaves no trace.
-    pub(super) fn is_modified(&self) -> bool {
+    pub(in crate::shard) fn is_modified(&self) -> bool {
         !self.changed.is_absent() && (self.was_live || self.entry.is_some())
     }
 
     /// Its string, if it has one.
-    pub(super) fn value<'s>(&'s self, shard: &'s Shard) -> Option<&'s [u8]> {
+    pub(in crate::shard) fn value<'s>(&'s self, shard: &'s Shard) -> Option<&'s [u8]> {
         match &self.entry.as_ref()?.value {
             Value::Stored => self.stored.map(|entry| shard.store.view(entry).value),
             Value::String(string, _) => Some(string),
@@ -134,7 +127,7 @@ impl<'a> Slot<'a> {
         }
     }
 
-    pub(super) fn contents(&self) -> Option<&Contents<'a>> {
+    pub(in crate::shard) fn contents(&self) -> Option<&Contents<'a>> {
         match &self.entry.as_ref()?.value {
             Value::Collection(contents) => Some(contents),
             Value::Stored | Value::String(..) => None,
@@ -142,7 +135,7 @@ impl<'a> Slot<'a> {
     }
 
     /// What its entry counts against the budget, if it has one.
-    pub(super) fn cost(&self, shard: &Shard) -> u64 {
+    pub(in crate::shard) fn cost(&self, shard: &Shard) -> u64 {
         match self.contents() {
             Some(contents) => contents.size.cost(self.key.len()),
             None => shard.cost(self.key.len(), self.value(shard).map_or(0, <[u8]>::len)),
@@ -161,24 +154,23 @@ impl<'a> Slot<'a> {
 }
 
 /// See the module.
-pub(super) struct Draft<'s, 'a> {
+pub(in crate::shard) struct Draft<'s, 'a> {
     shard: &'s Shard,
-    below: Option<&'a dyn Below>,
     bounds: Bounds,
     now_ms: u64,
     /// The database of the next keys.
-    pub(super) database: u8,
-    pub(super) slots: Vec<Slot<'a>>,
+    pub(in crate::shard) database: u8,
+    pub(in crate::shard) slots: Vec<Slot<'a>>,
     /// The hash and the place of each slot after the first few.
     by_hash: BTreeSet<(u64, usize)>,
     /// The position of the next write.
-    pub(super) position: u32,
+    pub(in crate::shard) position: u32,
     /// The last step that wrote.
-    pub(super) last_writer: u16,
+    pub(in crate::shard) last_writer: u16,
     /// An entry that has expired by `now_ms`, but not by shard time.
-    pub(super) due: Option<Victim>,
+    pub(in crate::shard) due: Option<Victim>,
     /// Bytes of values that were returned or built, and the most there may be.
-    pub(super) copied: usize,
+    pub(in crate::shard) copied: usize,
     allowance: usize,
     /// The length of the answer, and the values in it.
     bare_len: usize,
@@ -186,10 +178,9 @@ pub(super) struct Draft<'s, 'a> {
 }
 
 impl<'s, 'a> Draft<'s, 'a> {
-    pub(super) fn new(shard: &'s Shard, bounds: Bounds, now_ms: u64, allowance: usize) -> Self {
+    pub(in crate::shard) fn new(shard: &'s Shard, bounds: Bounds, now_ms: u64, allowance: usize) -> Self {
         Self {
             shard,
-            below: None,
             bounds,
             now_ms,
             database: shard.store.database,
@@ -205,18 +196,8 @@ impl<'s, 'a> Draft<'s, 'a> {
         }
     }
 
-    /// A draft over writes that are not logged yet. It belongs to no log entry.
-    pub(super) fn above(shard: &'s Shard, below: &'a dyn Below, bounds: Bounds, now_ms: u64) -> Self {
-        Self {
-            below: Some(below),
-            // Before the first entry, position 0 would be the absent version.
-            position: 1,
-            ..Self::new(shard, bounds, now_ms, usize::MAX)
-        }
-    }
-
     /// Gives a key the state that a job has left it in.
-    pub(super) fn restore(&mut self, effect: &Effect<'a>) -> Result<(), StepOutcome> {
+    pub(in crate::shard) fn restore(&mut self, effect: &Effect<'a>) -> Result<(), StepOutcome> {
         self.database = effect.database;
         let slot = self.slot(effect.key);
         let Some(new) = effect.entry else {
@@ -269,7 +250,7 @@ impl<'s, 'a> Draft<'s, 'a> {
     }
 
     /// Runs the transaction up to its end, or to the step that aborts it.
-    pub(super) fn run(&mut self, program: Program<'a>) -> (AnswerWriter, Option<Fault>) {
+    pub(in crate::shard) fn run(&mut self, program: Program<'a>) -> (AnswerWriter, Option<Fault>) {
         self.bare_len = bare_len(program.most_steps());
         let mut is_misapplied = false;
         let succeeded = program.compares().all(|(key, test)| {
@@ -530,12 +511,6 @@ impl<'s, 'a> Draft<'s, 'a> {
             })
         });
         let was_live = entry.is_some();
-        let entry = match (self.below.and_then(|below| below.entry(database, key)), entry) {
-            (Some(Some(retimed)), Some(Entry { value, .. })) if matches!(retimed.value, Value::Stored) => {
-                Some(Entry { value, ..retimed })
-            }
-            (written, entry) => written.unwrap_or(entry),
-        };
         self.slots.push(Slot {
             database,
             key,

@@ -277,7 +277,9 @@ impl<D: Disk> Splitter<D> {
         });
         let is_near = entries.len() as u64 == lag
             && (is_overdue || entries.iter().map(bytes::Bytes::len).sum::<usize>() <= SEAL_LAG_BYTES);
-        if is_ready && is_near && ownership.is_settled() && self.has_room() {
+        // A seal within a long unit has no effect.
+        let has_lock = replica.machine().with(|machine| machine.shard().has_lock());
+        if is_ready && is_near && ownership.is_settled() && !has_lock && self.has_room() {
             if seals >= MAX_SEALS {
                 return Err("the new shard is too slow to take over".to_owned());
             }

@@ -196,7 +196,7 @@ impl Broadcasts {
                 has_gap,
                 request,
             } => {
-                if let Some(answer) = self.execute((from, round), has_gap, &request, gateway) {
+                if let Some(answer) = self.execute((from, round), has_gap, &request, (gateway, service)) {
                     self.hand_back((from, round), answer, service);
                 }
             }
@@ -206,13 +206,16 @@ impl Broadcasts {
     }
 
     /// Gives the gateway the request of a core's round. Returns its answer, unless that comes later.
-    fn execute(
+    fn execute<D: Disk>(
         &mut self,
         asker: (CoreId, u64),
         has_gap: bool,
         request: &Bytes,
-        gateway: &mut Gateway,
+        (gateway, service): (&mut Gateway, &mut Service<D>),
     ) -> Option<Vec<u8>> {
+        if let Some(identity) = Broadcast::script_kill(request) {
+            return Some(vec![1; service.kill_scripts(identity)]);
+        }
         if has_gap {
             gateway.messages_missed();
         }
@@ -280,7 +283,7 @@ impl Broadcasts {
             service.post(core, MeshMessage::Broadcast(mail));
             round.cores += 1;
         }
-        if let Some(answer) = self.execute((self.core, self.last_round), has_gap, request, gateway) {
+        if let Some(answer) = self.execute((self.core, self.last_round), has_gap, request, (gateway, service)) {
             round.cores -= 1;
             round.answers = answer;
         }

@@ -164,7 +164,7 @@ impl History {
             Some(page) => self.prepend(page),
             None => self.backfill.unavailable = self.backfill.unavailable.max(Some(gap.after)),
         }
-        self.applied();
+        self.wake();
     }
 
     /// Lets later watchers ask again for what could not be had: a replica that has it may have come back.
@@ -235,15 +235,19 @@ mod tests {
     fn complete() -> History {
         let mut history = History::new(0, 10, &Histories::new(8 << 20, || ()));
         for index in 11..=APPLIED {
-            history.note(&Change {
-                kind: KINDS[index as usize % KINDS.len()],
-                key: b"key",
-                value: &vec![index as u8; 200_000],
-                version: Version::new(index, 0),
-                expires_at_ms: index,
-                continues: index.is_multiple_of(2),
-                database: (index % 16) as u8,
-            });
+            history.hold(
+                index,
+                &Change {
+                    kind: KINDS[index as usize % KINDS.len()],
+                    key: b"key",
+                    value: &vec![index as u8; 200_000],
+                    version: Version::new(index, 0),
+                    expires_at_ms: index,
+                    continues: index.is_multiple_of(2),
+                    database: (index % 16) as u8,
+                },
+            );
+            history.show(index);
         }
         history
     }

@@ -94,6 +94,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
             .applied_index()
             .max(old.last_index() + state.index_offset());
         let index = recovery_index(placement, known_index).await;
+        state.shard_mut().abort_long();
         let records = state.shard().stats().records;
         adopt_slots(&mut state, placement, config);
         self.seed(placement, config, state, index).await;
@@ -175,6 +176,10 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         // The lost group did exist. With its mark, a seed that a crash leaves without a replica is not taken for restored data.
         self.retry(shard, async || self.mark(shard as u16, 1).await).await;
         state.renumber(config.next_replica_id);
+        // A child goes on with its parent's log.
+        if state.replayed_index().is_none() {
+            state.shard_mut().abort_long();
+        }
         let Some(staging) = self.retry(shard, async || self.open_staging(config).await).await else {
             return;
         };

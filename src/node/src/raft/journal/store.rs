@@ -120,19 +120,17 @@ impl<D: Disk> LogStore<D> {
         log.is_some_and(|log| log.promised_first(vote.leader_id.term, vote.leader_id.node_id))
     }
 
-    /// What clients have written behind the entry at `index`, as far as it is in memory, but for entries of the term `but`.
-    pub(crate) fn commands_behind(&self, index: u64, but: u64) -> Vec<Commands> {
+    /// The index of its last entry, and whether that has these commands, if any are given.
+    #[inline]
+    pub(crate) fn ends_with(&self, commands: Option<&[u8]>) -> (u64, bool) {
         let state = self.journal.0.state.borrow();
-        let kept = state.logs.get(&self.shard).map(|log| log.kept(index + 1, u64::MAX));
-        let others = kept
-            .into_iter()
-            .flatten()
-            .filter(|entry| entry.log_id.leader_id.term != but && !active(Mutant::InheritedUncounted));
-        let commands = others.filter_map(|entry| match &entry.payload {
-            Payload::Normal(commands) => Some(commands.clone()),
-            Payload::Blank | Payload::Membership(_) => None,
-        });
-        commands.collect()
+        let log = state.logs.get(&self.shard);
+        let last = log.and_then(|log| log.last).map_or(0, |last| last.index);
+        let has = |commands: &[u8]| {
+            let entry = log.and_then(|log| log.kept(last, u64::MAX).next());
+            entry.is_some_and(|entry| matches!(&entry.payload, Payload::Normal(own) if own.is_same(commands)))
+        };
+        (last, commands.is_none_or(has))
     }
 
     /// `Err` with what was promised to another leader.

@@ -1,11 +1,12 @@
 //! Taking a snapshot: slices of the image become chunks, chunks become a file, at the pace that [`Pace`] allows.
 
+use std::cell::RefCell;
 use std::io;
 use std::rc::Rc;
 
-use generation_engine::Progress;
 use generation_engine::snapshot_file::payload::{encode_entry, encode_state};
 use generation_engine::snapshot_file::{ChunkKind, Encoder, SnapshotHeader};
+use generation_engine::{LongImage, Progress};
 
 use super::Shared;
 use crate::env::disk::{Disk, File, Open};
@@ -25,6 +26,8 @@ const SLICE_RECORDS: usize = 256;
 pub(super) struct Image {
     pub(super) meta: SnapshotMeta,
     pub(super) generation: u64,
+    /// What is left to write of the long unit that was open.
+    pub(super) long: RefCell<Option<LongImage>>,
 }
 
 /// Writes the image that was begun. `Ok(None)`: the state was replaced meanwhile by a newer snapshot. After an error nothing of the
@@ -93,11 +96,21 @@ async fn file<D: Disk>(shared: &Rc<Shared<D>>, image: &Image, id: u128, path: &s
     let (mut offset, mut synced) = (0, 0);
     let mut payload = Vec::new();
     let mut done = Progress::More;
-    for kind in [ChunkKind::Keys, ChunkKind::Sessions, ChunkKind::Entries] {
+    for kind in [
+        ChunkKind::Long,
+        ChunkKind::Keys,
+        ChunkKind::Sessions,
+        ChunkKind::Entries,
+    ] {
         loop {
             while payload.len() < CHUNK_BYTES && done == Progress::More {
                 let before = payload.len();
                 let slice = shared.with_image(image, |machine| match kind {
+                    ChunkKind::Long => {
+                        let mut long = image.long.borrow_mut();
+                        long.as_mut()
+                            .map_or(Progress::Done, |long| long.slice(CHUNK_BYTES, &mut payload))
+                    }
                     ChunkKind::Keys => machine.sessions_mut().keys_mut().image_slice(CHUNK_BYTES, &mut payload),
                     ChunkKind::Sessions => machine.sessions_mut().image_slice(CHUNK_BYTES, &mut payload),
                     _ => machine

@@ -169,7 +169,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
             announced_commit,
             followers,
             entry_bytes: journal.entry_bytes(),
-            proposals_sent: Rc::new(Cell::new(true)),
+            proposals: Rc::default(),
             has_journal_failed: Cell::new(false),
             is_deferred: Cell::new(defers),
             contact: LeaderContact::new(CoreInstant::now()),

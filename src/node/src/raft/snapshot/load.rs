@@ -8,7 +8,7 @@ use generation_engine::machine::{Head, Machine};
 use generation_engine::session::SessionTable;
 use generation_engine::snapshot_file::payload::{decode_entry, decode_state};
 use generation_engine::snapshot_file::{ChunkKind, Decoder, chunk_len};
-use generation_engine::{Restore, Shard, ShardConfig};
+use generation_engine::{LongLoader, Restore, Shard, ShardConfig};
 
 use super::{Pace, SnapshotFile, damaged, meta};
 use crate::env::disk::{Disk, File};
@@ -27,6 +27,7 @@ pub(crate) struct Loaded {
 struct Parts {
     head: Head,
     sessions: SessionTable,
+    long: LongLoader,
     restore: Restore,
 }
 
@@ -91,8 +92,10 @@ fn assemble(config: &MachineConfig, parts: Option<Parts>, state_hash: u128) -> i
         head,
         sessions,
         restore,
+        long,
     } = parts.ok_or_else(|| damaged("it has no state"))?;
-    let shard = restore.finish().map_err(|error| damaged(&error.to_string()))?;
+    let mut shard = restore.finish().map_err(|error| damaged(&error.to_string()))?;
+    shard.load_long(long).map_err(|error| damaged(&error.to_string()))?;
     let next_replica_id = if active(Mutant::IdNotInSnapshot) {
         config.next_replica_id
     } else {
@@ -129,6 +132,7 @@ fn take(
             restore.set_eager(eager);
             *parts = Some(Parts {
                 restore,
+                long: LongLoader::default(),
                 sessions: SessionTable::new(head.configuration.sessions),
                 head,
             });
@@ -137,6 +141,7 @@ fn take(
             let loaded = parts.sessions.load(payload);
             loaded.map_err(|error| damaged(&error.to_string()))?;
         }
+        (ChunkKind::Long, Some(parts)) => parts.long.push(payload).map_err(|error| damaged(&error.to_string()))?,
         (ChunkKind::Keys, Some(parts)) => {
             let loaded = parts.sessions.keys_mut().load(payload);
             loaded.map_err(|error| damaged(&error.to_string()))?;

@@ -5,6 +5,7 @@
 //!
 //! # Invariants
 //! - Nothing here waits: a piece that is not ready is reported as such, and the client asks again.
+//! - An image holds no part of an unfinished script or block.
 //! - An image is read in order. The last piece is kept, so that a read whose reply was lost can be repeated.
 //! - A core holds at most [`MAX_IMAGES`] images of two pieces each, and releases one that is not read for [`IDLE`].
 
@@ -31,6 +32,9 @@ use crate::shard::local::Member;
 const MAX_IMAGES: usize = 32;
 
 const IDLE: Duration = Duration::from_secs(30);
+
+/// How often to look whether a long unit has ended. Their leader leaves longer gaps.
+const LONG_UNIT_POLL: Duration = Duration::from_millis(5);
 
 /// Entries of a shard in memory that one request visits, in slices of [`SLICE_RECORDS`].
 const WALKED_RECORDS: usize = 4_096;
@@ -125,7 +129,7 @@ impl<D: Disk> Images<D> {
         let source = match member {
             Member::Standalone(replica) => {
                 let mut of_shard = self.0.range((read.shard, 0)..=(read.shard, u64::MAX));
-                if of_shard.any(|(_, image)| image.is_walking()) {
+                if of_shard.any(|(_, image)| image.is_walking()) || !replica.shard().is_settled() {
                     return Ok(());
                 }
                 let Some(walk) = Walk::begin(replica.machine_mut(), read) else {
@@ -276,10 +280,13 @@ async fn open<D: Disk>(replica: Replica<D>) -> Result<Outgoing<D>, Refusal> {
         let message = "the replica cannot confirm that it is up to date";
         (Status::NoQuorum, message.to_owned())
     })?;
-    // A snapshot that is being written may have begun too early.
+    // A snapshot that is being written may have begun too early, or within a long unit.
     loop {
+        while replica.machine().with(|machine| machine.has_committed_parts()) && !replica.has_ended() {
+            Runtime::sleep(LONG_UNIT_POLL).await;
+        }
         match replica.take_snapshot().await {
-            Ok(index) if index >= confirmed.index => break,
+            Ok(index) if index >= confirmed.index && replica.machine().is_snapshot_whole() => break,
             Ok(_) => {}
             Err(error @ SnapshotError::NotWritten(_)) => return Err((Status::DiskFailed, error.to_string())),
             Err(SnapshotError::Stopped) => return Err(no_replica()),

@@ -226,7 +226,7 @@ impl Board {
         let mut left = match line.waiters.len().min(own_supply.try_into().unwrap_or(usize::MAX)) {
             0 => return,
             _ if own_supply == FOR_ALL => usize::MAX,
-            ..=IN_TURN => 1 << line.lapses.min(16),
+            1..=IN_TURN => 1 << line.lapses.min(16),
             entitled => entitled.min(TOGETHER) << line.lapses.min(16),
         };
         for &(_, waiter) in &line.waiters {
@@ -342,7 +342,9 @@ mod tests {
 
     /// Lets some waiters leave, and returns who is woken with these supplies of the lines `u` and `n`.
     fn step(board: &mut Board, left: &[u64], [urgent, normal]: [u64; 2], now: Instant) -> Vec<u64> {
-        left.iter().for_each(|number| board.remove(waiter(*number)));
+        for number in left {
+            board.remove(waiter(*number));
+        }
         board.pass_over(now);
         let (mut woken, supply) = (Vec::new(), &mut |name: &Bytes| {
             if name == "u" { urgent } else { normal }
@@ -357,7 +359,7 @@ mod tests {
     fn a_burst_wakes_as_many_as_it_serves_and_a_few_elements_go_in_turn() {
         let (mut board, now) = (board(["n"; 100]), test_origin());
         let first = step(&mut board, &[], [0, 90], now);
-        assert_eq!(first, Vec::from_iter(0..90));
+        assert_eq!(first, (0..90).collect::<Vec<_>>());
         assert_eq!(step(&mut board, &first[..50], [0, 40], now), [0; 0]);
         assert_eq!(step(&mut board, &first[50..], [0, 3], now), [90]);
         assert_eq!(step(&mut board, &[90], [0, 2], now), [91]);

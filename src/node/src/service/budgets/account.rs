@@ -312,7 +312,7 @@ pub(super) fn put_off_excess<D: Disk>(
                 // The shard counts a write that exceeds its whole budget as adding nothing.
                 _ if operation.max_cost() > room.budget_bytes => (operation.max_cost(), 0),
                 (Some((database, command)), _) => state.in_database(database, |state| state.needs(command)),
-                (_, Some(atomic)) => state.atomic_needs(atomic),
+                (_, Some(_)) => (state.need_of(operation).bytes, 0),
                 (None, None) => (0, 0),
             };
             let fits = bytes <= free_bytes;

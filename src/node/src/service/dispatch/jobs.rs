@@ -61,6 +61,9 @@ impl<D: Disk> Dispatcher<'_, '_, D> {
                 caller,
                 session: session.flatten(),
                 arrival: self.moment.now,
+                need: None,
+                is_long: false,
+                is_load: false,
             };
             self.jobs.submit(shard, queued, self.replies);
         }
@@ -83,6 +86,9 @@ impl<D: Disk> Dispatcher<'_, '_, D> {
                 caller: None,
                 session: session.flatten(),
                 arrival: self.moment.now,
+                need: None,
+                is_long: false,
+                is_load: true,
             };
             self.jobs.submit(Some(shard), queued, self.replies);
         }

@@ -10,9 +10,8 @@ use generation_proto::request::Scan;
 use generation_proto::{Consistency, ReplyOptions, Status};
 
 use super::{Executor, NOT_A_STRING};
-use crate::service::batcher::{Batch, Reader};
+use crate::service::batcher::Reader;
 use crate::shard::group::PageKind;
-use crate::shard::standalone::Standalone;
 use crate::types::origin::Origin;
 
 /// How fresh the state is that reads are served from.
@@ -109,27 +108,6 @@ impl Executor<'_> {
             });
             first = places.end;
         }
-    }
-
-    /// Answers the lookups that met an entry due by the clock but not by shard time. Its expiry is applied first.
-    pub(super) fn read_expired(&mut self, shard: u16, replica: &mut Standalone<Origin>, batch: &Batch<'_>) {
-        let mut late = std::mem::take(&mut self.scratch.expired);
-        if replica.is_held() {
-            return late
-                .iter()
-                .for_each(|(place, _)| self.replies.behind_job(batch.readers[*place].origin));
-        }
-        let hash = |&(place, version): &(usize, Version)| (batch.hashes[place], version);
-        let expired: Vec<_> = late.iter().map(hash).collect();
-        replica.propose_expiry(self.time.now_ms, &expired);
-        let mut meta = self.replies.meta(Status::NotFound);
-        meta.shard = shard;
-        meta.index = replica.shard().applied_index();
-        for (place, _) in late.drain(..) {
-            self.replies
-                .reply(batch.readers[place].origin, &meta, &ReplyOptions::default(), &[]);
-        }
-        self.scratch.expired = late;
     }
 
     /// Answers a page, and returns whether it met entries that are due by the clock but not by shard time. Only a leader may leave those out.

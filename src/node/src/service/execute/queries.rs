@@ -1,6 +1,6 @@
 //! Serves reads of collections. A long reply comes in parts, for which the shard retains the version that the first was read from.
 
-use generation_engine::{Overlay, Shard, Version, Victim};
+use generation_engine::{Shard, Version, Victim};
 use generation_proto::collection::Query;
 use generation_proto::{Limits, ReplyOptions, Status};
 
@@ -30,20 +30,18 @@ impl Executor<'_> {
             return None;
         }
         let (database, resumed) = (reader.database, Version::from(query.resume.version));
-        let mut overlay = Overlay::new(state, self.time.now_ms);
-        let opened: Vec<_> = if resumed.is_absent() {
+        let now_ms = self.time.now_ms;
+        let mut opened: Vec<_> = if resumed.is_absent() {
             query
                 .keys()
-                .map(|key| overlay.open(state, database, key, true))
+                .map(|key| state.open((database, key), now_ms, true))
                 .collect()
         } else {
-            overlay
-                .reopen(state, database, query.key(), resumed)
-                .into_iter()
-                .collect()
+            Vec::from_iter(state.reopen((database, query.key()), resumed, now_ms))
         };
-        if overlay.due().is_some() && !decides_alone {
-            return overlay.due();
+        let due = opened.iter().find_map(|key| key.due(state));
+        if due.is_some() && !decides_alone {
+            return due;
         }
         let Some(first) = opened.first() else {
             let message = "this replica no longer has that version of the collection: read it from its start";
@@ -52,13 +50,7 @@ impl Executor<'_> {
             return None;
         };
         let (version, expires_at_ms) = first.stamp(state).unwrap_or_default();
-        let mut keys = Keys {
-            overlay: &mut overlay,
-            shard: state,
-            opened: &opened,
-            limits: self.limits,
-            time: self.time,
-        };
+        let mut keys = Keys::new(state, &mut opened, self.limits, self.time);
         let setting = keys.setting(self.time.now_ms ^ self.stats.reads.rotate_left(41));
         let mut reply = std::mem::take(&mut self.scratch.query);
         match generation_redis::job::answer(&query, &mut keys, setting, &mut reply) {

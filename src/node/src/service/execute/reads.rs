@@ -3,7 +3,8 @@
 use std::cell::LazyCell;
 use std::time::Duration;
 
-use generation_engine::Version;
+use generation_engine::mutants::{Mutant, active};
+use generation_engine::{Shard, Version};
 use generation_proto::request::Scan;
 use generation_proto::{Consistency, ReplyOptions, Status};
 
@@ -12,17 +13,40 @@ use super::lookups::Freshness;
 use crate::env::disk::Disk;
 use crate::raft::replica::ReadError;
 use crate::raft::runtime::current;
+use crate::raft::samples::AccessSamples;
 use crate::service::batcher::{Batch, Reader, recycle};
 use crate::service::inbox::{Incoming, PAGE_WORK, WORK};
-use crate::shard::group::{self, Group, Read, Readiness, Refused, Token, What};
+use crate::shard::group::withheld;
+use crate::shard::group::{self, Executed, Group, Read, Readiness, Refused, Token, What};
 use crate::types::origin::Origin;
+
+/// The reads that a state could not answer.
+#[derive(Default)]
+pub(super) struct Left {
+    /// Each has met an entry, given by hash and version, that is due by the clock and not by shard time.
+    pub(super) expired: Vec<(Read, (u64, Version))>,
+    /// Their replies have no room.
+    pub(super) unserved: Vec<Read>,
+    /// A page has met such entries.
+    pub(super) is_page_late: bool,
+    /// The pages that only a leader may answer therefore.
+    undecided: Vec<Origin>,
+}
+
+const fn is_stale(read: &Read) -> bool {
+    matches!(read.consistency, Consistency::Stale { .. })
+}
 
 impl Executor<'_> {
     /// Serves the reads of a batch that need no confirmation, and queues the others in the group.
     pub(super) fn start_reads<D: Disk>(&mut self, shard: u16, group: &mut Group<D>, batch: &mut Batch<'_>) {
         let now = self.moment.now;
         let replica = group.replica();
-        if let Some(replica) = replica.as_ref().filter(|replica| replica.alone().is_some()) {
+        let is_settled = |replica: &group::Replica<D>| replica.machine().with(|machine| machine.shard().is_settled());
+        if let Some(replica) = replica
+            .as_ref()
+            .filter(|replica| replica.alone().is_some() && is_settled(replica))
+        {
             if !batch.keys.is_empty() {
                 replica.machine().with(|machine| {
                     let state = machine.shard_mut();
@@ -58,35 +82,17 @@ impl Executor<'_> {
                     self.expire_what_is_due(group);
                 }
             }
-        } else {
-            let lookups = batch.keys.iter().zip(&batch.readers);
-            let lookups = lookups.map(|(key, reader)| lasting(self.requests, reader, key));
-            if replica.is_some_and(|replica| group.takes_reads(&replica, lookups.len())) {
-                group.queue_all(lookups);
-            } else {
-                batch.relaxed.extend(lookups);
-            }
-            for (reader, kind, scan) in batch.pages.drain(..) {
-                let payload = self.requests[reader.place as usize].request.payload();
-                batch.relaxed.push(Read {
-                    origin: reader.origin,
-                    what: What::page(&scan, kind, payload),
-                    database: reader.database,
-                    consistency: Consistency::Linearizable,
-                    deadline: self.requests[reader.place as usize].deadline,
-                });
-            }
+            batch.keys.clear();
+        } else if replica
+            .is_some_and(|replica| replica.alone().is_none() && group.takes_reads(&replica, batch.keys.len()))
+        {
+            let lookups = batch.keys.drain(..).zip(&batch.readers);
+            group.queue_all(lookups.map(|(key, reader)| lasting(self.requests, reader, key)));
         }
-        if batch.relaxed.is_empty() && batch.txns.is_empty() {
+        if !batch.has_reads() {
             return;
         }
-        batch.relaxed.extend(batch.txns.drain(..).map(|(reader, what)| Read {
-            origin: reader.origin,
-            what,
-            database: reader.database,
-            consistency: Consistency::Linearizable,
-            deadline: None,
-        }));
+        self.make_lasting(batch);
         let (mut ready, mut oldest_ms) = (Vec::new(), 0);
         let since_boot: LazyCell<Duration> = LazyCell::new(|| current().since_boot());
         for read in batch.relaxed.drain(..) {
@@ -104,9 +110,50 @@ impl Executor<'_> {
         }
     }
 
-    /// Serves the reads whose confirmation, log index or room for a reply has come.
+    /// Makes all reads of a batch such as outlive their turn.
+    pub(super) fn make_lasting(&self, batch: &mut Batch<'_>) {
+        let lookups = batch.keys.drain(..).zip(&batch.readers);
+        batch
+            .relaxed
+            .extend(lookups.map(|(key, reader)| lasting(self.requests, reader, key)));
+        let pages = batch.pages.drain(..).map(|(reader, kind, scan)| {
+            let from = &self.requests[reader.place as usize];
+            (reader, What::page(&scan, kind, from.request.payload()), from.deadline)
+        });
+        let txns = batch.txns.drain(..).map(|(reader, what)| (reader, what, None));
+        batch
+            .relaxed
+            .extend(pages.chain(txns).map(|(reader, what, deadline)| Read {
+                origin: reader.origin,
+                what,
+                database: reader.database,
+                consistency: Consistency::Linearizable,
+                deadline,
+            }));
+    }
+
+    /// Answers a job that has taken no entry, once it is certain that this replica led when it ran.
+    pub(super) fn confirm_job<D: Disk>(&mut self, shard: u16, group: &mut Group<D>, origin: Origin, job: Executed) {
+        let read = Read {
+            origin,
+            what: What::Executed(Box::new(job)),
+            database: 0,
+            consistency: Consistency::Linearizable,
+            deadline: None,
+        };
+        match group.read_now(self.moment.now, &LazyCell::new(|| current().since_boot()), read) {
+            Readiness::Now(read, _) => self.serve(shard, group, vec![read], Freshness::AsAsked(0)),
+            Readiness::Never(origin, refused) => self.replies.not_executed(shard, origin, refused),
+            Readiness::Later => {}
+        }
+    }
+
+    /// Serves the reads whose confirmation, log index, commit or room for a reply has come.
     pub(super) fn resume_reads<D: Disk>(&mut self, shard: u16, group: &mut Group<D>) {
         let now = self.moment.now;
+        if !group.withheld.is_empty() {
+            self.resume_withheld(shard, group);
+        }
         let channels = self.replies.channels();
         // Skip the lookups of reads whose channels are still full.
         let has_room = |read: &mut Read| match read.origin {
@@ -190,99 +237,166 @@ impl Executor<'_> {
         };
         self.drop_late(&mut reads);
         self.leave_excess(group, &mut reads, freshness);
-        let deferred = std::mem::take(&mut self.scratch.deferred);
-        let mut expired = Vec::new();
-        let mut page_is_late = false;
-        let mut undecided = Vec::new();
         let leads = replica.leads();
+        if !replica.machine().with(|machine| machine.shard().is_settled()) {
+            self.withhold(shard, (group, &replica), &mut reads, freshness);
+        }
+        let is_executed = |read: &mut Read| matches!(read.what, What::Executed(_));
+        for read in reads.extract_if(.., is_executed) {
+            match read.what {
+                What::Executed(job)
+                    if leads && replica.term() == job.term && replica.machine().shard_index() >= job.index =>
+                {
+                    let (place, machine) = ((shard, job.index), replica.machine());
+                    machine.with(|machine| self.answer_write(place, read.origin, job.reply, machine.shard()));
+                }
+                _ => self.replies.outdated(read.origin),
+            }
+        }
         // If no leader is reachable, a stale read uses this node's clock for expiry.
-        let is_stale = |read: &Read| matches!(read.consistency, Consistency::Stale { .. });
         let is_cut_off = matches!(freshness, Freshness::Unconfirmed(_))
             || (reads.iter().any(is_stale) && group.is_cut_off(&replica));
-        let decides_alone = |read: &Read| is_cut_off && is_stale(read);
-        replica.machine().with(|machine| {
-            let state = machine.shard_mut();
-            let (mut keys, mut readers): (Vec<&[u8]>, _) = (
-                std::mem::take(&mut self.scratch.keys),
-                std::mem::take(&mut self.scratch.readers),
-            );
-            for (place, read) in reads.iter().enumerate() {
-                let reader = Reader {
-                    origin: read.origin,
-                    place: place as u32,
-                    consistency: read.consistency.code(),
-                    database: read.database,
-                };
-                match &read.what {
-                    What::Entry(key) if !self.may_read((shard, state), &reader, key) => {}
-                    What::Entry(key) => {
-                        keys.push(key);
-                        readers.push(reader);
-                    }
-                    what @ (What::Txn(_) | What::Query(_)) => {
-                        let due = self.read_keys(shard, state, (decides_alone(read), freshness), &reader, what);
-                        expired.extend(due.map(|due| (reader.place, (due.hash, due.version))));
-                    }
-                    What::Page {
-                        kind,
-                        limit,
-                        cursor,
-                        prefix,
-                    } => {
-                        let scan = Scan {
-                            shard,
-                            limit: *limit,
-                            cursor: *cursor,
-                            prefix,
-                        };
-                        let decides = leads || decides_alone(read);
-                        let is_late = self.read_page(state, (decides, freshness), &reader, *kind, &scan);
-                        page_is_late |= is_late && !decides_alone(read);
-                        undecided.extend((is_late && !decides).then_some(read.origin));
-                    }
-                }
-            }
-            self.read(shard, state, (&keys, None), &readers, freshness);
-            for (place, version) in self.scratch.expired.drain(..) {
-                let hash = state.hash_in(readers[place].database, keys[place]);
-                expired.push((readers[place].place, (hash, version)));
-            }
-            for (key, reader) in keys.iter().zip(&readers) {
-                group.samples.note(|| state.hash_in(reader.database, key));
-            }
-            readers.clear();
-            (self.scratch.keys, self.scratch.readers) = (recycle(keys, |_| &[][..]), readers);
+        let mut left = replica.machine().with(|machine| {
+            let (state, how) = ((shard, machine.shard_mut()), (leads, is_cut_off, freshness));
+            self.look_up(state, reads, how, Some(&mut group.samples))
         });
-        let mut left = std::mem::replace(&mut self.scratch.deferred, deferred);
-        let unserved = left.drain(..).map(|place| (place, None));
-        let expired = expired.into_iter().map(|(place, what)| (place, Some(what)));
-        let mut taken: Vec<_> = unserved.chain(expired).collect();
-        // In reverse order, so that the remaining positions stay valid.
-        taken.sort_unstable_by_key(|(place, _)| std::cmp::Reverse(*place));
-        let mut expired = Vec::new();
-        for (place, what) in taken {
-            let read = reads.swap_remove(place as usize);
-            if let Some(what) = what {
-                if decides_alone(&read) {
-                    self.expired_here(shard, &replica, &read, freshness);
-                } else {
-                    expired.push((read, what));
-                }
-                continue;
-            }
-            self.stay_heavy(&read);
-            group.postponed.extend([read], freshness.age_ms());
+        group.postponed.extend(left.unserved, freshness.age_ms());
+        for (read, _) in left.expired.extract_if(.., |(read, _)| is_cut_off && is_stale(read)) {
+            self.expired_here(shard, &replica, &read, freshness);
         }
-        if page_is_late {
+        if left.is_page_late {
             self.expire_what_is_due(group);
         }
-        for origin in undecided {
+        for origin in left.undecided {
             let refused = group.not_leading(self.moment.now, &replica);
             self.replies.not_executed(shard, origin, refused);
         }
-        if !expired.is_empty() {
-            self.expire_for(shard, group, &replica, expired);
+        if !left.expired.is_empty() {
+            self.expire_for(shard, group, &replica, left.expired);
         }
+    }
+
+    /// Takes out the reads that would see what is not final. Only a leader keeps them: it alone learns in good time that a unit has ended.
+    fn withhold<D: Disk>(
+        &mut self,
+        shard: u16,
+        (group, replica): (&mut Group<D>, &group::Replica<D>),
+        reads: &mut Vec<Read>,
+        freshness: Freshness,
+    ) {
+        let (now, leads, machine) = (self.moment.now, replica.leads(), replica.machine());
+        if !leads {
+            machine.rewind();
+        }
+        let obstacle = |read: &Read| machine.with(|machine| withheld::obstacle(machine.shard(), read));
+        for read in reads.extract_if(.., |read| obstacle(read).is_some() && !active(Mutant::EarlyReply)) {
+            match obstacle(&read).filter(|_| leads) {
+                Some(obstacle) => {
+                    if let Some(refused) = group.withheld.push(now, (read, obstacle), freshness.age_ms()) {
+                        self.replies.behind_job(refused.origin);
+                    }
+                }
+                None => self
+                    .replies
+                    .not_executed(shard, read.origin, group.not_leading(now, replica)),
+            }
+        }
+    }
+
+    fn resume_withheld<D: Disk>(&mut self, shard: u16, group: &mut Group<D>) {
+        let Some(replica) = group.replica() else { return };
+        let now = self.moment.now;
+        if group.withheld.is_overdue(now) {
+            replica.machine().rewind();
+        }
+        let ((reads, age_ms), late) = replica
+            .machine()
+            .with(|machine| group.withheld.take(machine.shard(), now));
+        for read in late {
+            self.replies.behind_job(read.origin);
+        }
+        if !reads.is_empty() {
+            self.serve(shard, group, reads, Freshness::AsAsked(age_ms));
+        }
+    }
+
+    /// Answers reads from a state, of a replica that `leads` or `is_cut_off` or neither.
+    pub(super) fn look_up(
+        &mut self,
+        (shard, state): (u16, &mut Shard),
+        mut reads: Vec<Read>,
+        (leads, is_cut_off, freshness): (bool, bool, Freshness),
+        samples: Option<&mut AccessSamples>,
+    ) -> Left {
+        let (deferred, mut left, mut expired) =
+            (std::mem::take(&mut self.scratch.deferred), Left::default(), Vec::new());
+        let (mut keys, mut readers): (Vec<&[u8]>, _) = (
+            std::mem::take(&mut self.scratch.keys),
+            std::mem::take(&mut self.scratch.readers),
+        );
+        for (place, read) in reads.iter().enumerate() {
+            let decides_alone = is_cut_off && is_stale(read);
+            let reader = Reader {
+                origin: read.origin,
+                place: place as u32,
+                consistency: read.consistency.code(),
+                database: read.database,
+            };
+            match &read.what {
+                What::Entry(key) if !self.may_read((shard, state), &reader, key) => {}
+                What::Entry(key) => {
+                    keys.push(key);
+                    readers.push(reader);
+                }
+                What::Page {
+                    kind,
+                    limit,
+                    cursor,
+                    prefix,
+                } => {
+                    let scan = Scan {
+                        shard,
+                        limit: *limit,
+                        cursor: *cursor,
+                        prefix,
+                    };
+                    let decides = leads || decides_alone;
+                    let is_late = self.read_page(state, (decides, freshness), &reader, *kind, &scan);
+                    left.is_page_late |= is_late && !decides_alone;
+                    left.undecided.extend((is_late && !decides).then_some(read.origin));
+                }
+                what => {
+                    let due = self.read_keys(shard, state, (decides_alone, freshness), &reader, what);
+                    expired.extend(due.map(|due| (reader.place, Some((due.hash, due.version)))));
+                }
+            }
+        }
+        self.read(shard, state, (&keys, None), &readers, freshness);
+        for (place, version) in self.scratch.expired.drain(..) {
+            let hash = state.hash_in(readers[place].database, keys[place]);
+            expired.push((readers[place].place, Some((hash, version))));
+        }
+        if let Some(samples) = samples {
+            for (key, reader) in keys.iter().zip(&readers) {
+                samples.note(|| state.hash_in(reader.database, key));
+            }
+        }
+        readers.clear();
+        (self.scratch.keys, self.scratch.readers) = (recycle(keys, |_| &[][..]), readers);
+        let unserved = std::mem::replace(&mut self.scratch.deferred, deferred);
+        expired.extend(unserved.into_iter().map(|place| (place, None)));
+        // In reverse order, so that the remaining positions stay valid.
+        expired.sort_unstable_by_key(|(place, _)| std::cmp::Reverse(*place));
+        for (place, entry) in expired {
+            let read = reads.swap_remove(place as usize);
+            if let Some(entry) = entry {
+                left.expired.push((read, entry));
+            } else {
+                self.stay_heavy(&read);
+                left.unserved.push(read);
+            }
+        }
+        left
     }
 
     /// A page that is postponed is still pending, so it still counts as heavy.
@@ -314,7 +428,7 @@ impl Executor<'_> {
     }
 
     /// Answers the reads whose deadline has passed, and removes them.
-    fn drop_late(&mut self, reads: &mut Vec<Read>) {
+    pub(super) fn drop_late(&mut self, reads: &mut Vec<Read>) {
         reads.retain(|read| {
             let late = self.moment.is_past(read.deadline);
             if late {

@@ -37,19 +37,9 @@ impl Executor<'_> {
         self.replies.reply(origin, &meta, &ReplyOptions::message(&reason), body);
     }
 
-    /// Answers a write of a shard whose state is at hand. `results` are those of a job.
+    /// Answers a write of a shard whose state is at hand.
     #[inline]
-    pub(in crate::service) fn answer_write(
-        &mut self,
-        (shard, index): (u16, u64),
-        origin: Origin,
-        (reply, results): (Reply, Option<&[u8]>),
-        state: &Shard,
-    ) {
-        let reply = match (reply, results) {
-            (Reply::Effects(answer), Some(results)) => Reply::Effects(answer.with_reply(results)),
-            (reply, _) => reply,
-        };
+    pub(super) fn answer_write(&mut self, (shard, index): (u16, u64), origin: Origin, reply: Reply, state: &Shard) {
         if lacks_room(&reply) {
             self.refuse_for_room((shard, index), origin, &reply, (u16::MAX, state));
         } else {

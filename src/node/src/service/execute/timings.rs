@@ -29,16 +29,11 @@ impl Executor<'_> {
             let waited = Waited {
                 shard,
                 timeline: landed.timeline(durable, now),
-                origins: answers.iter().filter_map(|(token, _)| match token {
-                    Token::Write(origin) => Some(*origin),
-                    Token::Job(job) => Some(job.0),
-                    Token::Expired(read) => Some(read.origin),
-                    Token::Configured => None,
-                }),
+                origins: answers.iter().filter_map(|(token, _)| token.origin()),
                 opcode: *opcode,
                 subject: Subject::of_operation(*opcode, *database, key.clone()),
                 failure: answers.first().and_then(|(_, answer)| match answer {
-                    Answer::Applied { .. } => None,
+                    Answer::Applied { .. } | Answer::Read { .. } => None,
                     Answer::InDoubt => Some(Status::InDoubt),
                     Answer::NoQuorum => Some(Status::NoQuorum),
                     Answer::NotProposed(_) | Answer::Refused(_) => Some(Status::Busy),
@@ -66,6 +61,7 @@ impl Executor<'_> {
                 program = query.map(|query| query.program);
                 (Opcode::Query, query.map(|query| query.key()).unwrap_or_default())
             }
+            What::Executed(_) => (Opcode::Job, &[][..]),
             What::Page { kind, prefix, .. } => match kind {
                 PageKind::Keys => (Opcode::Keys, &prefix[..]),
                 PageKind::Entries => (Opcode::Entries, &prefix[..]),

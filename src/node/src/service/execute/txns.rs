@@ -28,7 +28,9 @@ impl Executor<'_> {
         match what {
             What::Txn(body) => self.read_txn(shard, state, how, reader, body),
             What::Query(body) => self.query(shard, state, how, reader, body),
-            What::Entry(_) | What::Page { .. } => unreachable!("invariant: they are served otherwise"),
+            What::Entry(_) | What::Page { .. } | What::Executed(_) => {
+                unreachable!("invariant: they are served otherwise")
+            }
         }
     }
 

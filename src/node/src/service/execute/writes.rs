@@ -14,7 +14,7 @@ use crate::env::disk::Disk;
 use crate::raft::replica::SnapshotError;
 use crate::service::batcher::{Batch, recycle};
 use crate::service::replies::Replies;
-use crate::shard::group::{Group, Refused, Token};
+use crate::shard::group::{Executed, Group, Refused, Token};
 use crate::shard::proposer::{Answer, Write};
 use crate::types::origin::Origin;
 
@@ -77,6 +77,7 @@ impl Executor<'_> {
         group.throttle(now);
         let note = |token, answer| answers.push((token, answer));
         if let Some(replica) = group.replica() {
+            group.proposer.yield_to_reads(group.withheld.awaits_commit());
             group.proposer.drain(&replica, now, now_ms, &wake, note);
             group.advance_transfer(&replica);
             group.index_offset = replica.machine().with(|machine| machine.index_offset());
@@ -98,26 +99,15 @@ impl Executor<'_> {
         if let Answer::Applied { index, reply } = &answer
             && super::room::lacks_room(reply)
             && let Some(replica) = group.replica()
-            && let Some((origin, results)) = match &token {
-                Token::Write(origin) => Some((*origin, None)),
-                Token::Job(job) => Some((job.0, Some(&job.1[..]))),
-                Token::Configured | Token::Expired(_) => None,
-            }
+            && let Token::Write(origin) = token
         {
-            let (place, result) = ((shard, index + group.index_offset), (reply.clone(), results));
-            return replica
-                .machine()
-                .with(|machine| self.answer_write(place, origin, result, machine.shard()));
+            let place = (shard, index + group.index_offset);
+            let machine = replica.machine();
+            return machine.with(|machine| self.answer_write(place, origin, reply.clone(), machine.shard()));
         }
         let (origin, is_write) = match token {
             Token::Configured => return group.adjusted(&answer, self.moment.now),
             Token::Write(origin) => (origin, true),
-            Token::Job(job) => {
-                if let Answer::Applied { index, reply } = answer {
-                    return self.job_applied(shard, index + group.index_offset, job.0, reply, &job.1);
-                }
-                (job.0, true)
-            }
             Token::Expired(read) => {
                 if let Answer::Applied { .. } = answer {
                     // Look it up again, because the same log entry may have rewritten the key.
@@ -129,6 +119,10 @@ impl Executor<'_> {
         let now = self.moment.now;
         match answer {
             Answer::Applied { index, reply } => self.applied(shard, index + group.index_offset, origin, reply),
+            Answer::Read { index, term, reply } => {
+                let index = index + group.index_offset;
+                self.confirm_job(shard, group, origin, Executed { index, term, reply });
+            }
             Answer::NotProposed(_) => {
                 let replica = group.replica();
                 let refused = match replica {
@@ -146,21 +140,6 @@ impl Executor<'_> {
             Answer::InDoubt if is_write && !active(Mutant::DoubtRefused) => self.replies.in_doubt(shard, origin),
             // A read can be repeated, whether the expiry it waited for was committed or not.
             Answer::InDoubt | Answer::NoQuorum => self.replies.not_executed(shard, origin, Refused::NoQuorum),
-        }
-    }
-
-    /// Answers a job. The `results` of this run count only if its effects were applied.
-    pub(in crate::service) fn job_applied(
-        &mut self,
-        shard: u16,
-        index: u64,
-        origin: Origin,
-        reply: Reply,
-        results: &[u8],
-    ) {
-        match reply {
-            Reply::Effects(answer) => self.reply_atomic(shard, index, origin, &answer.with_reply(results)),
-            reply => self.applied(shard, index, origin, reply),
         }
     }
 

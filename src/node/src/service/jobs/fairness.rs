@@ -1,13 +1,8 @@
-//! How jobs share a core: with each other by identity, and with other requests by resting.
+//! How jobs share a core: one long job at a time, and rests for other requests.
 
-use std::collections::VecDeque;
-use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use generation_redis::job::Runner;
-
-use super::Queued;
-use crate::service::accounts::{Account, Claim};
 
 /// The work on jobs after which a turn takes no more, in Lua instructions: about 4 ms, or 1 ms beside other requests.
 const TURN_WORK: usize = 200_000;
@@ -19,50 +14,42 @@ const NEIGHBOUR_TIME: Duration = Duration::from_secs(1);
 /// The longest work that is followed by an equal rest.
 const MAX_REST: Duration = Duration::from_millis(4);
 
-/// The jobs that wait for one shard: a line for each identity.
-#[derive(Default)]
-pub(super) struct Lines(Vec<VecDeque<(Queued, Claim)>>);
+/// For how long long jobs may follow each other, and the gap that follows. Backups and splits begin in a gap.
+const BUSY_TIME: Duration = Duration::from_secs(1);
+const GAP: Duration = Duration::from_millis(100);
 
-impl Lines {
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    pub(super) fn push(&mut self, job: Queued, claim: Claim) {
-        match self.0.iter_mut().find(|line| Rc::ptr_eq(account(line), &job.account)) {
-            Some(line) => line.push_back((job, claim)),
-            None => self.0.push([(job, claim)].into()),
-        }
-    }
-
-    /// The least script time that any of the waiting identities has had lately.
-    pub(super) fn least_work(&self) -> Option<usize> {
-        self.0.iter().map(|line| account(line).script_work.get()).min()
-    }
-
-    /// The first job of that identity.
-    pub(super) fn pop(&mut self) -> Option<Queued> {
-        let place = (0..self.0.len()).min_by_key(|place| account(&self.0[*place]).script_work.get())?;
-        self.pop_from(place)
-    }
-
-    /// A job whose arrival `is_old`.
-    pub(super) fn pop_older(&mut self, is_old: impl Fn(Instant) -> bool) -> Option<Queued> {
-        self.pop_from(self.0.iter().position(|line| is_old(line[0].0.arrival))?)
-    }
-
-    fn pop_from(&mut self, place: usize) -> Option<Queued> {
-        let (job, _) = self.0[place].pop_front()?;
-        if self.0[place].is_empty() {
-            self.0.remove(place);
-        }
-        Some(job)
-    }
+/// A core's right to run one long job.
+#[derive(Debug, Default)]
+pub(super) struct Slot {
+    is_taken: bool,
+    /// Since when it has been taken without a gap, and when it was last released.
+    busy: Option<(Instant, Instant)>,
+    gap_until: Option<Instant>,
 }
 
-/// No line is empty.
-fn account(line: &VecDeque<(Queued, Claim)>) -> &Rc<Account> {
-    &line[0].0.account
+impl Slot {
+    pub(super) const fn is_free(&self) -> bool {
+        !self.is_taken && self.gap_until.is_none()
+    }
+
+    pub(super) const fn gap_until(&self) -> Option<Instant> {
+        self.gap_until
+    }
+
+    pub(super) fn advance(&mut self, now: Instant) {
+        self.gap_until.take_if(|until| *until <= now);
+    }
+
+    pub(super) fn take(&mut self, now: Instant) {
+        let since = self.busy.filter(|(_, released)| now < *released + GAP);
+        (self.is_taken, self.busy) = (true, Some(since.unwrap_or((now, now))));
+    }
+
+    pub(super) fn release(&mut self, now: Instant) {
+        let since = self.busy.map_or(now, |(since, _)| since);
+        (self.is_taken, self.busy) = (false, Some((since, now)));
+        self.gap_until = (since + BUSY_TIME <= now).then_some(now + GAP);
+    }
 }
 
 /// When jobs may run.

@@ -108,15 +108,13 @@ impl<D: Disk> Group<D> {
     /// The budget that the leader's next configuration must have.
     pub(super) fn next_budget(&mut self, replica: &Replica<D>) -> u64 {
         self.allotment.renew(leader_term(replica));
-        let budget = replica.machine().with(|machine| match machine.shard() {
+        replica.machine().with(|machine| match machine.shard() {
             shard if shard.shard_time_ms() == 0 => {
                 let initial = self.applied_budget(shard);
                 self.allotment.current_mut().first(initial)
             }
             shard => self.allotment.current_mut().next(shard),
-        });
-        self.proposer.expect_budget(self.allotment.current().step());
-        budget
+        })
     }
 
     /// Whether the shard seems unwritten only because its log may not have been applied yet. A first configuration would undo its budget.

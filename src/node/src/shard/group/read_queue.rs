@@ -12,6 +12,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use generation_engine::machine::Reply;
 use generation_proto::Consistency;
 use generation_proto::request::Scan;
 
@@ -48,6 +49,16 @@ pub(crate) enum What {
         cursor: u64,
         prefix: Bytes,
     },
+    /// Nothing more: a job has run at this leader, and has written nothing.
+    Executed(Box<Executed>),
+}
+
+/// The reply of a job, which holds if its replica still leads in `term`, and has committed the shard's `index`.
+#[derive(Debug, Clone)]
+pub(crate) struct Executed {
+    pub(crate) index: u64,
+    pub(crate) term: u64,
+    pub(crate) reply: Reply,
 }
 
 impl What {

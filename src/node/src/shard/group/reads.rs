@@ -184,7 +184,9 @@ impl<D: Disk> Group<D> {
 
     /// Takes all waiting reads after the replica has gone.
     pub(crate) fn stranded(&mut self) -> Vec<Read> {
-        self.reads.take_waiting()
+        let mut reads = self.reads.take_waiting();
+        reads.extend(self.withheld.drain());
+        reads
     }
 
     fn wait_for(&mut self, replica: &Replica<D>, now: Instant, index: u64, read: Read) {

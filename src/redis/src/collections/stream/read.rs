@@ -300,7 +300,7 @@ pub(crate) fn read(call: &mut Call<'_>, is_grouped: bool) -> Outcome {
         ) {
             (Some(reader), None) => deliver(call, reader, reading.is_unacknowledged, share, &mut taken)?,
             (Some(reader), Some(id)) => repeat(call, reader, id, share, &mut taken)?,
-            (None, id) => drop(after(call, (key, id.unwrap_or(LAST_ID)), share, &mut taken)?),
+            (None, id) => _ = after(call, (key, id.unwrap_or(LAST_ID)), share, &mut taken)?,
         }
         bytes += taken.rows.len_bytes();
         check_room(bytes, call.setting.limits)?;

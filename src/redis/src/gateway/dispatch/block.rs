@@ -7,7 +7,7 @@ use generation_proto::limits::MAX_TXN_STEPS;
 use generation_proto::txn::{Action, Compare, Relation, Step, Test};
 
 use super::handshake;
-use super::{Dispatcher, MAX_ARGUMENTS, Progress, only_slot, slots};
+use super::{Dispatcher, Progress, only_slot, slots};
 use crate::command::{Command, Flags, Kind, Stored, describe, selected};
 use crate::gateway::pipeline::State;
 use crate::gateway::render::{Piece, Render, render_block};
@@ -86,7 +86,6 @@ impl<'a> Part<'a> {
 #[derive(Debug, Default)]
 pub(super) struct Block {
     commands: Vec<Stored>,
-    arguments: usize,
     bytes: usize,
     /// A command was refused, so `EXEC` will be.
     is_spoiled: bool,
@@ -141,10 +140,13 @@ impl Block {
             command,
             args: args.owned(),
         };
-        (self.arguments, self.bytes) = (self.arguments + args.len(), self.bytes + stored.args.size());
-        if self.arguments > MAX_ARGUMENTS || self.bytes > max_bytes {
+        self.bytes += size_of::<Stored>() + stored.args.size();
+        if self.bytes > max_bytes {
             self.spoil();
-            return Err(format!("ERR a transaction may have {MAX_ARGUMENTS} arguments and {max_bytes} bytes").into());
+            return Err(format!(
+                "ERR a transaction may have {max_bytes} bytes: split it, or raise `redis.max_request`"
+            )
+            .into());
         }
         if command == Command::Info {
             if self.infos.len() == MAX_INFOS {
@@ -320,7 +322,7 @@ impl Dispatcher<'_> {
         for part in parts {
             match part {
                 Part::Command(stored, ..) | Part::Keyspace(stored) => {
-                    unit.add_command(stored.command, stored.args.args())
+                    unit.add_command(stored.command, stored.args.args());
                 }
                 Part::Script(stored, script) => unit.add_script(stored.command, stored.args.args(), Arc::clone(script)),
                 Part::Select(database) => unit.add_select(*database),

@@ -10,6 +10,8 @@ use std::sync::Arc;
 use super::{Dispatcher, Progress};
 use crate::command::{Command, Word, counted_keys};
 use crate::gateway::barrier::Barrier;
+use crate::gateway::broadcasts::NOT_BUSY;
+use crate::gateway::outbox::{KILL, Question, Scope};
 use crate::parser::Args;
 use crate::script::{Script, ScriptOwner, Sharing};
 use crate::value::{Error, Value};
@@ -50,6 +52,13 @@ impl Dispatcher<'_> {
     pub(super) fn script_command(&mut self, args: Args<'_>) -> Result<Progress, Error> {
         if self.fetches(std::iter::once((Command::Script, args))) {
             return Ok(Progress::Postponed);
+        }
+        if args.len() == 2 && Word::new(args.at(1)).as_str() == "kill" {
+            let is_administrator = self.host.is_administrator(self.client.id);
+            let only = self.client.identity.as_deref().filter(|_| !is_administrator);
+            let request = [&[KILL], only.unwrap_or_default().as_bytes()].concat();
+            self.host.audit(self.client.id, "ScriptKill");
+            return Ok(self.ask(Scope::Cluster, request, Question::KillScript));
         }
         let value = self.local_script_command(args)?;
         let scripts = self.shared.config.scripts.clone();
@@ -93,7 +102,7 @@ impl Dispatcher<'_> {
                 }
                 Ok(Value::OK)
             }
-            ("kill", 2) => Err(Error::new("NOTBUSY No scripts in execution right now.")),
+            ("kill", 2) => Err(NOT_BUSY),
             (name @ ("load" | "exists" | "kill"), _) => Err(Error::arity(&format!("script|{name}"))),
             _ => Err(Error::subcommand(args.at(1))),
         }

@@ -217,8 +217,7 @@ impl Calls<'_> {
     #[inline]
     fn end(&mut self, function: Function, ended: Ended) -> Started {
         self.work += ended.work;
-        // What fitted a quota is restored into it.
-        if function.command.is_none_or(|command| command.has(Flags::TAKES_JOBS)) {
+        if function.command.is_some_and(|command| command.has(Flags::TAKES_JOBS)) {
             self.draft.admit_to_reserve();
         }
         match ended.result {

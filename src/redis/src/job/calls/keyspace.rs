@@ -128,7 +128,7 @@ impl Calls<'_> {
         let listing = Listing {
             database: self.database,
             prefix: &walk.scan.glob.prefix(),
-            page: Some((walk.cursor, len)),
+            page: (walk.cursor, len),
         };
         walk.page.clear();
         let (next, entries) = self.draft.list(listing, &mut |key, kind| {

@@ -14,10 +14,12 @@ use crate::job::{Access, Draft, Element, Held, Keyspace, Listing};
 /// The most that one edit may add, unless it is one element or a stream's entry with its state.
 const EDIT_BYTES: usize = 256 << 10;
 
+type Pair = (Rc<[u8]>, Rc<[u8]>);
+
 #[derive(Clone)]
 enum Stored {
     String(Vec<u8>),
-    Collection(Kind, VecDeque<(Rc<[u8]>, Rc<[u8]>)>),
+    Collection(Kind, VecDeque<Pair>),
 }
 
 #[derive(Clone, Default)]
@@ -87,7 +89,7 @@ impl Draft for Model {
     }
 
     fn list(&mut self, listing: Listing<'_>, visit: &mut dyn FnMut(&[u8], u8)) -> Result<(u32, usize), String> {
-        let (cursor, len) = listing.page.expect("a listing has pages");
+        let (cursor, len) = listing.page;
         if cursor == 0 {
             self.listed = self.entries.keys().cloned().collect();
         }

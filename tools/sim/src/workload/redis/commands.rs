@@ -275,6 +275,9 @@ impl Author {
         } else {
             self.atomic(setup, slot)
         };
+        if setup.redis.is_some_and(|redis| redis.has_ballast) && self.dice.chance(600) {
+            return Command::script(ops, true).interrupted("ballast", self.dice.below(100_000), Failure::Possible);
+        }
         let kind = self.dice.below(200);
         if kind < 30 {
             return Command::script(ops, false).failing(Failure::Possible);

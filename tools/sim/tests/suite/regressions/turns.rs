@@ -53,6 +53,8 @@ fn every_shard_with_input_is_served_in_the_same_turn_and_frame() {
         let mut cluster = Cluster::new(1, NodeSetup { shards: 8, ..setup(1) });
         let slow = |disk: &mut generation_sim::DiskWeather| (disk.sync, disk.jitter_percent) = (SYNC, 0);
         cluster.sim.set_disk_weather(0, slow);
+        // A shard's first write follows the entry with its configuration.
+        write_together(&mut cluster, 0, &[0, 1, 2, 3, 4, 5, 6, 7]);
         cluster.pass(1);
         let (first, last) = write_together(&mut cluster, 0, &[0, 1, 2, 3, 4, 5, 6, 7]);
         assert_eq!(first, last);

@@ -172,9 +172,8 @@ impl Translator {
         let destination = self.rules.mapping.destination(self.database);
         let mut flush = None;
         match &name[..] {
-            b"" | b"ping" | b"replconf" | b"publish" | b"spublish" | b"script" => {}
-            // It has only stored its count.
-            b"pfcount" => {}
+            // `PFCOUNT` has only stored its count.
+            b"" | b"ping" | b"replconf" | b"publish" | b"spublish" | b"script" | b"pfcount" => {}
             b"multi" => self.is_in_block = true,
             b"exec" => self.is_in_block = false,
             b"select" => {

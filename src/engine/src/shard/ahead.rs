@@ -1,0 +1,171 @@
+//! A leader's shard is *ahead* while it holds the changes of log entries that are not committed. This module says what may be read
+//! meanwhile, and takes an entry back. [`crate::machine`] keeps the entries in order.
+
+use super::Shard;
+use super::long::Long;
+use super::undo::Undo;
+use crate::mutants::{Mutant, active};
+use crate::snapshot::Tolerated;
+
+/// Words of the filter of removed keys.
+const FILTER_WORDS: usize = 64;
+
+/// Why something cannot be read at present.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Obstacle {
+    /// It may show a change that is not committed.
+    Uncommitted,
+    /// A long unit has written to its slot, and has not ended.
+    Locked,
+}
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct Ahead {
+    /// The index and the shard time of the last committed entry, while later ones have been executed.
+    committed: Option<(u64, u64)>,
+    /// The changes of the open entry. They are recorded only while the shard is ahead.
+    pub(super) undo: Undo,
+    /// A bit for the hashes of the keys that were removed since the shard was last level with its log.
+    removed: [u64; FILTER_WORDS],
+    has_removed: bool,
+    /// The last entry that has ended a long unit, whose earlier parts count only with it.
+    pub(super) long_ended: u64,
+}
+
+impl Default for Ahead {
+    fn default() -> Self {
+        Self {
+            committed: None,
+            undo: Undo::default(),
+            removed: [0; _],
+            has_removed: false,
+            long_ended: 0,
+        }
+    }
+}
+
+impl Ahead {
+    #[inline]
+    pub(super) const fn is_recording(&self) -> bool {
+        self.committed.is_some()
+    }
+
+    pub(super) fn committed_index(&self) -> Option<u64> {
+        self.committed.map(|(index, _)| index)
+    }
+
+    #[inline]
+    pub(super) const fn note_removal(&mut self, hash: u64) {
+        let (word, bit) = filter_place(hash);
+        self.removed[word] |= bit;
+        self.has_removed = true;
+    }
+}
+
+const fn filter_place(hash: u64) -> (usize, u64) {
+    ((hash >> 6) as usize % FILTER_WORDS, 1 << (hash % 64))
+}
+
+/// What a shard was before a log entry, apart from its entries.
+#[derive(Debug)]
+pub(crate) struct Before {
+    index: u64,
+    time_ms: u64,
+    tolerated: Tolerated,
+    long: Option<Long>,
+}
+
+impl Before {
+    /// Whether no long unit was open, or else the index of its first part.
+    pub(crate) fn long_since(&self) -> Option<u64> {
+        self.long.as_ref().map(Long::first_index)
+    }
+}
+
+impl Shard {
+    /// Whether everything may be read: no change is uncommitted, and no long unit is open.
+    #[inline]
+    pub const fn is_settled(&self) -> bool {
+        self.ahead.committed.is_none() && self.long.is_none()
+    }
+
+    /// What keeps a key from being read, if anything does.
+    pub fn obstacle(&self, database: u8, key: &[u8]) -> Option<Obstacle> {
+        if self.is_in_long_unit(database, key) {
+            return Some(Obstacle::Locked);
+        }
+        let (index, time_ms) = self.ahead.committed?;
+        let hash = self.hash_in(database, key);
+        let is_changed = if let Some(entry) = self.store.find_in(database, hash, key) {
+            let view = self.store.view(entry);
+            view.version.index() > index || (view.expires_at_ms > time_ms && view.expires_at_ms <= self.time_ms)
+        } else {
+            let (word, bit) = filter_place(hash);
+            self.ahead.removed[word] & bit != 0 && !active(Mutant::DirtyMiss)
+        };
+        (is_changed || self.ahead.long_ended > index).then_some(Obstacle::Uncommitted)
+    }
+
+    /// What keeps the keys of some databases, a bit for each, from being listed or counted.
+    pub fn listing_obstacle(&self, databases: u16) -> Option<Obstacle> {
+        if self
+            .long
+            .as_ref()
+            .is_some_and(|long| self.covers(long.scope, databases))
+        {
+            return Some(Obstacle::Locked);
+        }
+        self.ahead.committed.map(|_| Obstacle::Uncommitted)
+    }
+
+    /// Begins the next log entry before it is committed.
+    pub(crate) fn begin_ahead(&mut self, time_ms: u64, undo: Undo) -> Before {
+        let before = Before {
+            index: self.index,
+            time_ms: self.time_ms,
+            tolerated: self.tolerated,
+            long: self.long.clone(),
+        };
+        self.ahead.committed.get_or_insert((self.index, self.time_ms));
+        self.ahead.undo = undo;
+        self.begin(self.index + 1, time_ms);
+        before
+    }
+
+    /// The changes of the entry that was begun last.
+    pub(crate) fn take_undo(&mut self) -> Undo {
+        std::mem::take(&mut self.ahead.undo)
+    }
+
+    /// Forgets how to take back the oldest uncommitted entry. `next` is what the shard was before the one after it, if there is one.
+    pub(crate) fn commit_ahead(&mut self, before: Before, undo: &mut Undo, next: Option<&Before>) {
+        undo.clear(self.store.scrap());
+        before
+            .long
+            .into_iter()
+            .for_each(|long| long.discard(self.store.scrap()));
+        match next {
+            Some(next) => self.ahead.committed = Some((next.index, next.time_ms)),
+            None => self.level(),
+        }
+    }
+
+    /// Takes back the newest uncommitted entry.
+    pub(crate) fn take_back(&mut self, before: Before, undo: &mut Undo) {
+        self.roll_back(undo, 0);
+        (self.index, self.time_ms, self.tolerated) = (before.index, before.time_ms, before.tolerated);
+        self.position = u32::from(u16::MAX) + 1;
+        self.set_long(before.long);
+        if self.ahead.committed_index() == Some(self.index) {
+            self.level();
+        }
+    }
+
+    fn level(&mut self) {
+        (self.ahead.committed, self.ahead.long_ended) = (None, 0);
+        if std::mem::take(&mut self.ahead.has_removed) {
+            self.ahead.removed = [0; _];
+        }
+    }
+}

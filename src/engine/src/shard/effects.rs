@@ -1,0 +1,146 @@
+//! Applies what a job did at the leader, from format 7 on. The leader has checked that it fits, and an effect replaces whatever its key
+//! holds, expired or not.
+
+use std::collections::VecDeque;
+
+use super::Shard;
+use super::changes::{Tell, Was, Written};
+use super::long::Saved;
+use super::undo::Stamp;
+use super::{MAX_EXPIRY_MS, view_digest};
+use crate::arena::Ref;
+use crate::atomic::effects::{Effect, NewEntry, NewValue, Origin, Stage, Unchanged};
+use crate::atomic::{Answer, Effects};
+use crate::collection::Collection;
+use crate::mutants::{Mutant, active};
+use crate::store::Lifetime;
+use crate::version::Version;
+
+impl Shard {
+    /// Applies a job's effects. Also returns whether all were applied. `None`: they belong to a long unit that is not open.
+    pub(crate) fn apply_effects(&mut self, effects: &Effects<'_>, mut tell: Tell<'_>) -> Option<(Answer, bool)> {
+        let (mut version, mut applied) = (Version::ABSENT, 0);
+        match effects.stage {
+            Stage::Checked => return Some(self.apply_checked(effects, tell)),
+            Stage::Whole => {
+                for unit in effects.units() {
+                    let is_told = applied == 0 || !active(Mutant::UnitsUntold);
+                    let (tell, position) = (tell.as_mut().filter(|_| is_told), self.position);
+                    version =
+                        version.max(self.apply_unit(unit, effects.has_copies, None, tell.map(|tell| &mut **tell as _)));
+                    if active(Mutant::UnitsShareVersion) {
+                        self.position = position;
+                    }
+                    applied += 1;
+                }
+            }
+            Stage::First(scope) | Stage::Part(scope) => {
+                let first = self.open_long(scope, matches!(effects.stage, Stage::First(_)))?;
+                let mut saved = Saved::default();
+                for unit in effects.units() {
+                    self.apply_unit(unit, effects.has_copies, Some((&mut saved, first)), None);
+                }
+                self.add_part(saved);
+            }
+            Stage::End => (version, applied) = (self.end_long(tell)?, 1),
+            Stage::Abort => self.abort_part(),
+        }
+        Some((Answer::of_job(version, applied, None, effects.reply), true))
+    }
+
+    /// Returns the highest version that it has assigned.
+    fn apply_unit<'a>(
+        &mut self,
+        unit: impl Iterator<Item = Effect<'a>> + Clone,
+        has_copies: bool,
+        mut saved: Option<(&mut Saved, Version)>,
+        tell: Tell<'_>,
+    ) -> Version {
+        let mut copies = VecDeque::new();
+        if has_copies {
+            copies.extend(
+                unit.clone()
+                    .filter_map(|effect| effect.source())
+                    .map(|(database, key)| {
+                        let entry = self.store.find_in(database, self.hash_in(database, key), key)?;
+                        Some(self.store.elements(entry)?.to_owned())
+                    }),
+            );
+        }
+        let (outer, mut version, mut written) = (self.store.database, Version::ABSENT, Vec::new());
+        for effect in unit {
+            let Effect { database, key, .. } = effect;
+            version = Version::new(self.index, self.position as u16);
+            self.position += 1;
+            self.store.database = database;
+            self.store.maintain();
+            let hash = self.hash(key);
+            let found = self.store.find(hash, key);
+            if let Some((saved, first)) = &mut saved {
+                saved.add(self, (database, key), found, [*first, version]);
+            }
+            if tell.is_some() {
+                let was = Was::of(self, found);
+                written.push(Written {
+                    database,
+                    key,
+                    version,
+                    was,
+                });
+            }
+            match (effect.entry, found) {
+                (Some(entry), _) => {
+                    let copy = effect.source().and_then(|_| copies.pop_front()?);
+                    self.apply_effect((hash, key, found), entry, copy, version);
+                }
+                (None, Some(entry)) => self.remove_entry(hash, entry),
+                (None, None) => {}
+            }
+        }
+        self.store.database = outer;
+        if let Some(tell) = tell {
+            self.tell_unit(&written, tell);
+        }
+        version
+    }
+
+    /// An effect that does not fit what its key holds is passed over. Only a damaged entry has one.
+    #[inline]
+    fn apply_effect(
+        &mut self,
+        (hash, key, found): (u64, &[u8], Option<Ref>),
+        new: NewEntry<'_>,
+        copy: Option<Collection>,
+        version: Version,
+    ) -> Option<()> {
+        let lifetime = Lifetime {
+            expires_at_ms: new.expires_at_ms.min(MAX_EXPIRY_MS),
+            is_pinned: new.pinned && new.expires_at_ms != 0,
+        };
+        match new.value {
+            NewValue::Same => self.retime(hash, found?, Stamp { version, lifetime }),
+            NewValue::String(Unchanged { front, back }, middle) => {
+                let joined;
+                let value = if (front, back) == (0, 0) {
+                    middle
+                } else {
+                    let old = self.store.view(found?);
+                    let old = (!old.is_collection && old.value.len() >= front.max(back)).then_some(old.value)?;
+                    joined = [&old[..front], middle, &old[old.len() - back..]].concat();
+                    &joined
+                };
+                let old = found.map(|old| (old, self.store.cost(old), view_digest(hash, &self.store.view(old))));
+                self.store_entry(version, hash, old, key, value, lifetime);
+            }
+            NewValue::Collection(rework) => {
+                let base = match rework.origin {
+                    Origin::Empty => Some(self.store.new_collection(rework.kind)),
+                    Origin::Own => self.store.view(found?).is_collection.then_some(None)?,
+                    Origin::Other(_) => Some(copy?),
+                };
+                self.store_collection((hash, key, found), (base, rework.edits), version, lifetime);
+            }
+        }
+        Some(())
+    }
+}

@@ -1,0 +1,183 @@
+//! The long unit in a snapshot, from format 7 on. Only a snapshot that is taken while one is open has such chunks.
+//!
+//! ```text
+//! first chunk   u16 slot, u16 databases, u64 first version, u8 1 while it is being aborted; then records, as in the other chunks
+//! record        u8 1 if it begins a part, u64 the version that the part gave the key, and what the key held, as an entry of
+//!               `crate::snapshot_file::payload`: with version 0 if it was absent, and in several records if it was a large collection
+//! ```
+
+use std::sync::Arc;
+
+use super::{Long, Saved};
+use crate::atomic::Scope;
+use crate::codec::Reader;
+use crate::collection::{Collection, Elements, LAST_KIND, Scrap, element};
+use crate::entry::Form;
+use crate::mutants::{Mutant, active};
+use crate::progress::Progress;
+use crate::shard::undo::{Old, Stamp};
+use crate::shard::{Shard, valid_key};
+use crate::snapshot::record::{decode_entry, encode_entry};
+use crate::snapshot::{Part, SnapshotEntry};
+use crate::store::Lifetime;
+use crate::version::Version;
+
+/// What an image has yet to write.
+#[derive(Debug)]
+pub struct LongImage {
+    long: Long,
+    has_begun: bool,
+    /// The next part, its next record, and the next rank of that.
+    next: (usize, usize, u64),
+}
+
+/// What makes bytes no image of a long unit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the image of an unfinished script or block has a truncated or invalid record")]
+pub struct LongImageError;
+
+/// Puts a long unit together from the slices of its image.
+#[derive(Debug, Default)]
+pub struct LongLoader {
+    long: Option<Long>,
+    parts: Vec<Saved>,
+    partial: Option<Collection>,
+}
+
+impl Shard {
+    /// The long unit as it is now, if one is open.
+    pub fn long_image(&self) -> Option<LongImage> {
+        let long = self.long.clone().filter(|_| !active(Mutant::UnitNotInSnapshot))?;
+        Some(LongImage {
+            long,
+            has_begun: false,
+            next: (0, 0, 0),
+        })
+    }
+
+    /// Gives a shard that was restored from a snapshot its long unit.
+    pub fn load_long(&mut self, loader: LongLoader) -> Result<(), LongImageError> {
+        let parts = loader.parts.into_iter().map(Arc::new).collect();
+        self.long = loader.long.map(|long| Long { parts, ..long });
+        loader.partial.map_or(Ok(()), |_| Err(LongImageError))
+    }
+}
+
+impl LongImage {
+    /// Appends whole records, some `max_bytes` of them.
+    pub fn slice(&mut self, max_bytes: usize, out: &mut Vec<u8>) -> Progress {
+        let (long, enough, mut run) = (&self.long, out.len() + max_bytes, Vec::new());
+        if !std::mem::replace(&mut self.has_begun, true) {
+            long.scope.encode(out);
+            out.extend(long.first.get().to_le_bytes());
+            out.push(long.is_aborting.into());
+        }
+        while let Some(part) = long.parts.get(self.next.0) {
+            let (number, place, rank) = self.next;
+            if out.len() >= enough {
+                return Progress::More;
+            }
+            let earlier = part.undo.get(place);
+            let mut entry = SnapshotEntry {
+                database: earlier.database,
+                key: earlier.key,
+                value: earlier.bytes,
+                part: None,
+                version: earlier.stamp.version,
+                expires_at_ms: earlier.stamp.lifetime.expires_at_ms,
+                is_pinned: earlier.stamp.lifetime.is_pinned,
+                recency: 0,
+            };
+            self.next = if place + 1 < part.undo.len() {
+                (number, place + 1, 0)
+            } else {
+                (number + 1, 0, 0)
+            };
+            if let Old::Whole(Form::Packed | Form::Tree, tree) = earlier.old {
+                let elements = Elements::of_stored(earlier.bytes, tree.as_deref());
+                run.clear();
+                let end = elements.copy_from(rank, max_bytes, &mut run);
+                let (kind, is_first, is_last) = (elements.kind(), rank == 0, end == elements.size().count);
+                (entry.value, entry.part) = (
+                    &run,
+                    Some(Part {
+                        kind,
+                        is_first,
+                        is_last,
+                    }),
+                );
+                if !is_last {
+                    self.next = (number, place, end);
+                }
+            }
+            out.push((place == 0 && rank == 0).into());
+            out.extend(part.versions[place].get().to_le_bytes());
+            encode_entry(&entry, out);
+        }
+        Progress::Done
+    }
+}
+
+impl LongLoader {
+    /// Takes the next slice.
+    pub fn push(&mut self, slice: &[u8]) -> Result<(), LongImageError> {
+        self.read(Reader::new(slice)).ok_or(LongImageError)
+    }
+
+    fn read(&mut self, mut reader: Reader<'_>) -> Option<()> {
+        if self.long.is_none() {
+            self.long = Some(Long {
+                scope: Scope::decode(&mut reader)?,
+                first: reader.version()?,
+                parts: Vec::new(),
+                is_aborting: reader.u8()? == 1,
+            });
+        }
+        while reader.remaining() > 0 {
+            if reader.u8()? == 1 {
+                self.parts.push(Saved::default());
+            }
+            let written = reader.version()?;
+            let entry = reader.with(|rest| {
+                let (entry, after) = decode_entry(rest)?;
+                *rest = after;
+                Some(entry)
+            })?;
+            self.add(written, &entry)?;
+        }
+        Some(())
+    }
+
+    fn add(&mut self, written: Version, entry: &SnapshotEntry<'_>) -> Option<()> {
+        let is_in_order = self.partial.is_some() == entry.part.is_some_and(|part| !part.is_first);
+        let is_possible = valid_key(entry.key) && (!entry.is_pinned || entry.expires_at_ms != 0);
+        let saved = self.parts.last_mut().filter(|_| is_in_order && is_possible)?;
+        let (name, expires_at_ms, is_pinned) = ((entry.database, entry.key), entry.expires_at_ms, entry.is_pinned);
+        let stamp = Stamp {
+            version: entry.version,
+            lifetime: Lifetime {
+                expires_at_ms,
+                is_pinned,
+            },
+        };
+        match entry.part {
+            _ if entry.version.is_absent() => _ = saved.undo.push(name, Old::Absent, stamp),
+            None => {
+                let bytes = saved.undo.push(name, Old::Whole(Form::String, None), stamp);
+                bytes.extend_from_slice(entry.value);
+            }
+            Some(part) => {
+                element::count(entry.value).filter(|_| (1..=LAST_KIND).contains(&part.kind))?;
+                let mut collection = self.partial.take().unwrap_or_else(|| Collection::new(part.kind));
+                collection.append(entry.value, &mut Scrap::default());
+                if !part.is_last {
+                    self.partial = Some(collection);
+                    return Some(());
+                }
+                saved.undo.push_collection(name, &collection, stamp);
+            }
+        }
+        saved.versions.push(written);
+        Some(())
+    }
+}

@@ -1,0 +1,165 @@
+//! Makes room for one write whose growth is known exactly, without evicting a key that it, or a paused job, uses.
+
+use super::rules::numbers;
+use super::txn::draft::Draft;
+use super::{ByDatabase, Shard};
+use crate::atomic::Request;
+use crate::batch::Operation;
+use crate::command::Victim;
+use crate::mutants::{Mutant, active};
+
+/// The most entries that one call offers, and that it passes over.
+const MAX_OFFERED: usize = 16_384;
+
+/// The room that a write needs.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Need {
+    /// What it adds to the shard, by [`Shard::cost`].
+    pub bytes: u64,
+    /// The entries that it adds.
+    pub records: u64,
+    /// What it adds to each database.
+    pub by_database: ByDatabase,
+    /// The hashes of the keys that it uses.
+    pub spared: Vec<u64>,
+    /// Entries that have expired, and must be removed before it.
+    pub expired: Vec<Victim>,
+}
+
+impl Shard {
+    /// Whether anything may have to be evicted for writes that add at most so many bytes and entries.
+    #[inline]
+    pub fn may_need_room(&self, (bytes, records): (u64, u64)) -> bool {
+        let is_crowded = |number: u8| self.store.census().usage[usize::from(number)].bytes + bytes > self.quota(number);
+        self.evicts()
+            && (self.over_budget(bytes, records) || (self.has_quotas() && numbers(self.rules.bounded).any(is_crowded)))
+    }
+
+    /// Whether a database that evicts nothing is above its quota.
+    pub fn exceeds_fixed_quota(&self, database: u8) -> bool {
+        let used = self.store.census().usage[usize::from(database)].bytes;
+        !self.is_evictable(database) && (1..used).contains(&self.quota(database))
+    }
+
+    /// What an operation would add if it were applied next.
+    pub fn need_of(&mut self, operation: &Operation<'_>) -> Need {
+        let mut need = Need::default();
+        match (operation.scoped_command(), operation.atomic()) {
+            (Some((database, command)), _) => self.in_database(database, |shard| {
+                (need.bytes, need.records) = shard.needs(command);
+                need.by_database[usize::from(database)] = need.bytes;
+                need.spared.extend(command.key().map(|key| shard.hash(key)));
+            }),
+            (_, Some(atomic)) => match &atomic.request {
+                Request::Txn(txn) => {
+                    let mut draft = Draft::new(self, txn.into(), self.time_ms, usize::MAX);
+                    (draft.database, draft.position) = (atomic.database, 1);
+                    let (mut added, mut freed) = ((0, 0), (0, 0));
+                    let is_aborted = draft.run(txn.program).1.is_some();
+                    for slot in draft.slots.iter().filter(|slot| slot.is_modified() && !is_aborted) {
+                        if slot.entry.is_some() {
+                            added = (added.0 + slot.cost(self), added.1 + 1);
+                        }
+                        if let Some(entry) = slot.stored {
+                            freed = (freed.0 + self.store.cost(entry), freed.1 + 1);
+                        }
+                    }
+                    (need.bytes, need.records) =
+                        (added.0.saturating_sub(freed.0), u64::saturating_sub(added.1, freed.1));
+                    need.by_database[usize::from(atomic.database)] = need.bytes;
+                    need.spared.extend(draft.slots.iter().map(|slot| slot.hash));
+                }
+                Request::Effects(_) => (need.bytes, need.records) = (atomic.max_cost(), atomic.max_records()),
+                Request::DeletePrefix(_) => {}
+            },
+            (None, None) => {}
+        }
+        need
+    }
+
+    /// Offers what has to go for a write, and a part of what a lowered limit leaves. Returns `false` if it has stopped early, so that
+    /// another call is to follow once those are gone. Nothing is offered for what can never fit.
+    pub fn offer_room(&mut self, need: &mut Need, victims: &mut Vec<Victim>) -> bool {
+        let (most_bytes, most_records) = (self.config.budget_bytes, self.config.max_records.unwrap_or(u64::MAX));
+        let exceeds_quota = |number: u8| {
+            let (place, held) = (usize::from(number), self.unevictable_bytes(number));
+            self.quota(number) > 0
+                && need.by_database[place] > 0
+                && held + need.by_database[place] > self.quota_ceiling(number)
+        };
+        if need.bytes > self.ceiling(most_bytes, self.tolerated.bytes)
+            || need.records > self.ceiling(most_records, self.tolerated.records)
+            || numbers(self.rules.governed).any(exceeds_quota)
+        {
+            return true;
+        }
+        need.spared.sort_unstable();
+        let mut choice = Choice {
+            named: &need.spared,
+            first: victims.len(),
+            victims,
+            spared: Vec::new(),
+            freed: (0, 0),
+        };
+        for number in numbers(self.rules.bounded).filter(|_| !active(Mutant::QuotaIgnored)) {
+            let (place, before) = (usize::from(number), choice.freed.0);
+            let (added, held) = (need.by_database[place], self.store.census().usage[place].bytes);
+            while held + added - (choice.freed.0 - before) > self.quota(number)
+                && choice.goes_on(choice.freed.0 - before < added)
+                && let Some((hash, version, _)) = self.store.give_up_in(number, |_| false)
+            {
+                choice.take(self, Victim { hash, version });
+            }
+        }
+        let (bytes, records) = (self.store.used_bytes() + need.bytes, self.store.len() + need.records);
+        while (bytes - choice.freed.0 > most_bytes || records - choice.freed.1 > most_records)
+            && choice.goes_on(choice.freed.0 < need.bytes || choice.freed.1 < need.records)
+            && !active(Mutant::BudgetIgnored)
+            && let Some((hash, version)) = self.store.give_up()
+        {
+            choice.take(self, Victim { hash, version });
+        }
+        for &entry in &choice.spared {
+            self.store.keep(entry);
+        }
+        choice.victims.len() - choice.first < MAX_OFFERED
+    }
+}
+
+/// The victims of one call.
+struct Choice<'a> {
+    named: &'a [u64],
+    victims: &'a mut Vec<Victim>,
+    first: usize,
+    /// They stay offered until the end, so that they are not chosen again.
+    spared: Vec<crate::arena::Ref>,
+    freed: (u64, u64),
+}
+
+impl Choice<'_> {
+    /// Whether to look for another victim, which `is_needed` by the write and not only by a lowered limit.
+    fn goes_on(&self, is_needed: bool) -> bool {
+        let most = if is_needed {
+            MAX_OFFERED
+        } else {
+            Shard::MAX_VICTIMS_PER_CALL
+        };
+        self.victims.len() - self.first < most && self.spared.len() < MAX_OFFERED
+    }
+
+    fn take(&mut self, shard: &Shard, victim: Victim) {
+        let entry = shard.store.find_version(victim.hash, victim.version);
+        let entry = entry.expect("invariant: it was offered just now");
+        let is_used = shard.hold.as_ref().is_some_and(|hold| hold.used.contains(&victim.hash));
+        // What an abort is going to put back must be there to be replaced.
+        let is_written = shard.long.as_ref().is_some_and(|long| {
+            let (database, key) = (shard.store.database_of(entry), shard.store.key(entry));
+            (victim.version >= long.first || shard.hold.is_none()) && shard.is_in_long_unit(database, key)
+        });
+        if is_used || is_written || self.named.binary_search(&victim.hash).is_ok() {
+            return self.spared.push(entry);
+        }
+        self.freed = (self.freed.0 + shard.store.cost(entry), self.freed.1 + 1);
+        self.victims.push(victim);
+    }
+}

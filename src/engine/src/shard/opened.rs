@@ -1,0 +1,142 @@
+//! Keys that a command has looked up, to read them or to [edit](super::Unit) them.
+
+use super::Shard;
+use super::undo::Stamp;
+use crate::arena::Ref;
+use crate::collection::{Collection, Elements};
+use crate::command::Victim;
+use crate::version::Version;
+
+/// A key that has been looked up. It is good until the shard is changed otherwise than through it.
+#[derive(Debug)]
+pub struct Opened<'k> {
+    pub(super) database: u8,
+    pub(super) key: &'k [u8],
+    pub(super) hash: u64,
+    /// Its entry, which may have expired.
+    pub(super) stored: Option<Ref>,
+    pub(super) is_live: bool,
+    pub(super) contents: Contents,
+}
+
+/// Where a key's collection is.
+#[derive(Debug)]
+pub(super) enum Contents {
+    InStore,
+    /// An earlier version is read in its place.
+    Retained(Collection),
+    /// It has been taken out of the store for edits.
+    Edited(Edited),
+}
+
+#[derive(Debug)]
+pub(super) struct Edited {
+    pub(super) collection: Collection,
+    /// The key's place among those that the unit has written.
+    pub(super) place: usize,
+    /// What its entry had and cost, and its elements then.
+    pub(super) stamp: Stamp,
+    pub(super) cost: u64,
+    pub(super) count: u64,
+}
+
+/// What a key holds.
+#[derive(Debug, Clone, Copy)]
+pub enum Held<'a> {
+    /// Nothing.
+    Absent,
+    /// A string.
+    String(&'a [u8]),
+    /// A collection.
+    Collection(Elements<'a>),
+}
+
+impl<'k> Opened<'k> {
+    /// Its database and key.
+    pub const fn name(&self) -> (u8, &'k [u8]) {
+        (self.database, self.key)
+    }
+
+    /// The version and the expiry of its entry, if it is present.
+    pub fn stamp(&self, shard: &Shard) -> Option<(Version, u64)> {
+        let view = shard.store.view(self.live()?);
+        Some((view.version, view.expires_at_ms))
+    }
+
+    /// Its entry, if that counts as absent although shard time has not reached its expiry. A linearizable read must wait until it has.
+    pub fn due(&self, shard: &Shard) -> Option<Victim> {
+        let entry = self
+            .stored
+            .filter(|&entry| !self.is_live && !shard.has_expired(entry))?;
+        let (hash, version) = (self.hash, shard.store.version(entry));
+        Some(Victim { hash, version })
+    }
+
+    /// What it holds.
+    #[inline]
+    pub fn held<'a>(&'a self, shard: &'a Shard) -> Held<'a> {
+        match (&self.contents, self.live()) {
+            (Contents::Retained(collection) | Contents::Edited(Edited { collection, .. }), _) => {
+                Held::Collection(collection.elements())
+            }
+            (Contents::InStore, None) => Held::Absent,
+            (Contents::InStore, Some(entry)) => {
+                let string = || Held::String(shard.store.view(entry).value);
+                shard.store.elements(entry).map_or_else(string, Held::Collection)
+            }
+        }
+    }
+
+    #[inline]
+    pub(super) fn live(&self) -> Option<Ref> {
+        self.stored.filter(|_| self.is_live)
+    }
+
+    /// Finds its entry again, after the shard has changed.
+    pub(super) fn refresh(&mut self, shard: &Shard) {
+        self.stored = shard.store.find_in(self.database, self.hash, self.key);
+        self.is_live = self.stored.is_some_and(|entry| !shard.has_expired(entry));
+    }
+}
+
+impl Shard {
+    /// Looks a key up at `now_ms` or shard time, whichever is later, and counts it as used. One that `is_read` counts as a hit or a miss.
+    #[inline]
+    pub fn open<'k>(&mut self, (database, key): (u8, &'k [u8]), now_ms: u64, is_read: bool) -> Opened<'k> {
+        let hash = self.hash_in(database, key);
+        let stored = self.store.find_in(database, hash, key);
+        let is_due = |entry| (1..=now_ms).contains(&self.store.expires_at_ms(entry));
+        let live = stored.filter(|&entry| !self.has_expired(entry) && !is_due(entry));
+        if is_read {
+            self.in_database(database, |shard| _ = shard.count_lookup(live));
+        } else if let Some(entry) = live {
+            self.store.touch(entry);
+        }
+        Opened {
+            database,
+            key,
+            hash,
+            stored,
+            is_live: live.is_some(),
+            contents: Contents::InStore,
+        }
+    }
+
+    /// Opens a collection for reading as it was at a version, if that is its current one or has been [retained](Shard::retain).
+    pub fn reopen<'k>(&mut self, (database, key): (u8, &'k [u8]), version: Version, now_ms: u64) -> Option<Opened<'k>> {
+        let mut opened = Opened {
+            database,
+            key,
+            hash: self.hash_in(database, key),
+            stored: None,
+            is_live: false,
+            contents: Contents::InStore,
+        };
+        opened.refresh(self);
+        match self.retained(database, key, version, now_ms) {
+            Some(collection) => opened.contents = Contents::Retained(collection),
+            None => _ = opened.stamp(self).filter(|stamp| stamp.0 == version)?,
+        }
+        Some(opened)
+    }
+}

@@ -1,0 +1,272 @@
+//! The writes of a unit: steps of transactions, and edits of keys that have been opened.
+
+use std::ops::Range;
+
+use super::{Source, Unit, UnitLimit};
+use crate::atomic::effects::{Origin, Unchanged};
+use crate::atomic::{Answer, Txn};
+use crate::collection::element::{Element, MAX_ELEMENT_BYTES};
+use crate::collection::{LIST, STREAM, ZSET, put_edit};
+use crate::shard::opened::{Contents, Edited, Held, Opened};
+use crate::shard::txn::draft::{Draft, Fault, Slot, Value};
+use crate::shard::undo::{Old, Stamp};
+use crate::shard::{Shard, view_digest};
+use crate::store::Lifetime;
+use crate::version::Version;
+
+/// An edit that removes more elements keeps the old collection, and not a copy of them.
+const COPIED_ELEMENTS: u64 = 64;
+
+impl Unit {
+    /// Runs a transaction. The versions that its answer gives for its writes are not those of their keys.
+    pub fn execute(&mut self, shard: &mut Shard, database: u8, txn: &Txn<'_>) -> Result<Answer, UnitLimit> {
+        let mut draft = Draft::new(shard, txn.into(), shard.time_ms, usize::MAX);
+        // Before the first entry, position 0 would be the absent version.
+        (draft.database, draft.position) = (database, 1);
+        let (writer, fault) = draft.run(txn.program);
+        let mut slots = draft.slots;
+        for slot in &slots {
+            self.note_use(shard, slot.hash, slot.stored, slot.was_live);
+        }
+        shard.note_reads(&slots);
+        if let Some(Fault { step, reason }) = fault {
+            return Ok(writer.abort(step, reason));
+        }
+        Self::check_positions(shard, slots.len())?;
+        let mut copies = shard.copies(&slots);
+        let mut lineages = Vec::new();
+        for slot in &slots {
+            if let Some(Origin::Other(source)) = slot.contents().map(|contents| contents.origin) {
+                let Slot { database, key, .. } = slots[source];
+                let place = self.find(shard, (database, key), slots[source].hash, slots[source].stored);
+                lineages.push((slot.changed, self.lineage((database, key), place)));
+            }
+        }
+        slots.retain(Slot::is_modified);
+        slots.sort_unstable_by_key(|slot| slot.changed);
+        for slot in &slots {
+            let stored = shard.store.find_in(slot.database, slot.hash, slot.key);
+            let (place, version) = self.touch(shard, (slot.database, slot.key), slot.hash, stored);
+            let lineage = lineages.iter().find(|(changed, _)| *changed == slot.changed);
+            match (slot.entry.as_ref().map(|entry| &entry.value), lineage) {
+                (None, _) => self.has_removed = true,
+                (Some(Value::String(string, unchanged)), _) => self.note_string(place, string.len(), *unchanged),
+                (Some(_), Some((_, (source, edits)))) => self.replace(place, source.clone(), edits),
+                (Some(_), None) => {}
+            }
+            let copy = copies.remove(&slot.changed);
+            shard.in_database(slot.database, |shard| shard.commit_slot(slot, version, copy));
+        }
+        Ok(writer.finish(Version::ABSENT))
+    }
+
+    /// [`Unit::execute`] while keys are open.
+    pub fn execute_beside(
+        &mut self,
+        shard: &mut Shard,
+        opened: &mut [Opened<'_>],
+        database: u8,
+        txn: &Txn<'_>,
+    ) -> Result<Answer, UnitLimit> {
+        for key in &mut *opened {
+            self.close(shard, key);
+        }
+        let answer = self.execute(shard, database, txn);
+        for key in opened {
+            key.refresh(shard);
+        }
+        answer
+    }
+
+    /// Replaces the elements of some ranks in a key that is absent or a collection of this kind. It is deleted with its last element.
+    pub fn splice(
+        &mut self,
+        shard: &mut Shard,
+        (key, kind): (&mut Opened<'_>, u8),
+        ranks: &Range<u64>,
+        added: &[Element<'_>],
+    ) -> Result<(), UnitLimit> {
+        if added
+            .iter()
+            .any(|(name, value)| name.len() + value.len() > MAX_ELEMENT_BYTES)
+        {
+            return Err(UnitLimit::Element);
+        }
+        if !matches!(key.contents, Contents::Edited(_)) {
+            self.take_out(shard, key, kind)?;
+        }
+        let Contents::Edited(edited) = &mut key.contents else {
+            unreachable!("invariant: it has been taken out")
+        };
+        let (name, count) = ((key.database, key.key), edited.collection.elements().size().count);
+        let ranks = ranks.start.min(count)..ranks.end.min(count);
+        let edits = &mut self.touched[edited.place].edits;
+        let (before, run_at) = (edits.len(), put_edit(edits, &ranks, added));
+        self.len_bytes += edits.len() - before;
+        let undo = &mut shard.ahead.undo;
+        let removed = if ranks.end - ranks.start > COPIED_ELEMENTS {
+            undo.push_collection(name, &edited.collection, edited.stamp);
+            None
+        } else {
+            let (start, added) = (ranks.start, added.len() as u32);
+            Some(undo.push(name, Old::Spliced { kind, start, added }, edited.stamp))
+        };
+        edited
+            .collection
+            .splice(ranks, &edits[run_at..], shard.store.scrap(), removed);
+        if edited.collection.elements().size().count == 0 {
+            self.close(shard, key);
+        }
+        Ok(())
+    }
+
+    /// Deletes a key, whatever it holds.
+    pub fn remove(&mut self, shard: &mut Shard, key: &mut Opened<'_>) -> Result<(), UnitLimit> {
+        self.close(shard, key);
+        if let Some(entry) = key.live() {
+            Self::check_positions(shard, 1)?;
+            self.touch(shard, key.name(), key.hash, key.stored);
+            shard.remove_entry(key.hash, entry);
+            (key.stored, key.is_live, self.has_removed) = (None, false, true);
+        }
+        Ok(())
+    }
+
+    /// Gives a key the value and the expiry of another, if that is present. A move also takes its pin, and deletes it.
+    pub fn copy(
+        &mut self,
+        shard: &mut Shard,
+        [from, to]: [&mut Opened<'_>; 2],
+        is_move: bool,
+    ) -> Result<(), UnitLimit> {
+        self.close(shard, from);
+        self.close(shard, to);
+        let Some(entry) = from.live() else { return Ok(()) };
+        Self::check_positions(shard, 2)?;
+        let lifetime = Lifetime {
+            expires_at_ms: shard.store.expires_at_ms(entry),
+            is_pinned: is_move && shard.store.is_pinned(entry),
+        };
+        let source = self.find(shard, from.name(), from.hash, from.stored);
+        let value = match from.held(shard) {
+            Held::Collection(elements) => Ok((elements.to_owned(), self.lineage(from.name(), source))),
+            Held::Absent | Held::String(_) => Err(shard.store.view(entry).value.to_vec()),
+        };
+        if is_move {
+            self.remove(shard, from)?;
+        }
+        let (place, version) = self.touch(shard, to.name(), to.hash, to.stored);
+        let (hash, key, found) = (to.hash, to.key, to.stored);
+        shard.in_database(to.database, |shard| match value {
+            Ok((collection, (source, edits))) => {
+                self.replace(place, source, &edits);
+                shard.store_collection((hash, key, found), (Some(collection), &[]), version, lifetime);
+            }
+            Err(string) => {
+                self.note_string(place, string.len(), Unchanged::default());
+                let old = found.map(|old| (old, shard.store.cost(old), view_digest(hash, &shard.store.view(old))));
+                shard.store_entry(version, hash, old, key, &string, lifetime);
+            }
+        });
+        to.refresh(shard);
+        Ok(())
+    }
+
+    /// Puts a collection that has been edited back into the store.
+    #[inline]
+    pub fn close(&mut self, shard: &mut Shard, key: &mut Opened<'_>) {
+        if !matches!(key.contents, Contents::Edited(_)) {
+            return;
+        }
+        let Contents::Edited(edited) = std::mem::replace(&mut key.contents, Contents::InStore) else {
+            return;
+        };
+        let (kind, count) = (
+            edited.collection.elements().kind(),
+            edited.collection.elements().size().count,
+        );
+        self.met.has_taken |= matches!(kind, LIST | ZSET) && count < edited.count;
+        self.met.has_produced |= matches!(kind, LIST | STREAM) && count > edited.count;
+        self.met.has_scheduled |= kind == ZSET && count > edited.count;
+        if count == 0 {
+            key.stored
+                .take()
+                .into_iter()
+                .for_each(|entry| shard.store.remove(key.hash, entry));
+            shard.ahead.note_removal(key.hash);
+            shard.store.recycle(edited.collection);
+            (key.is_live, self.has_removed) = (false, true);
+            return self.replace(edited.place, Source::Same, &[]);
+        }
+        let stamp = Stamp {
+            version: self.version_of(shard, edited.place),
+            ..edited.stamp
+        };
+        let place = (key.hash, key.key, key.stored.map(|entry| (entry, edited.cost)));
+        let entry = shard.in_database(key.database, |shard| {
+            shard.put_collection(place, edited.collection, stamp)
+        });
+        (key.stored, key.is_live) = (Some(entry), true);
+    }
+
+    /// Takes a key's collection out of the store and of the state hash, or makes a new one.
+    #[inline]
+    fn take_out(&mut self, shard: &mut Shard, key: &mut Opened<'_>, kind: u8) -> Result<(), UnitLimit> {
+        Self::check_positions(shard, 1)?;
+        let (place, _) = self.touch(shard, key.name(), key.hash, key.stored);
+        let edited = if let Some(entry) = key.live() {
+            if matches!(self.touched[place].source, Source::Same) {
+                self.touched[place].source = Source::Collection(Origin::Own);
+            }
+            let view = shard.store.view(entry);
+            let (stamp, cost) = (Stamp::of(&view), shard.store.cost(entry));
+            shard.digest = shard.digest.wrapping_sub(view_digest(key.hash, &view));
+            let collection = shard.store.take_collection(entry);
+            let count = collection.elements().size().count;
+            Edited {
+                collection,
+                place,
+                stamp,
+                cost,
+                count,
+            }
+        } else {
+            if let Some(expired) = key.stored.take() {
+                shard.remove_entry(key.hash, expired);
+                shard.counters.expirations += 1;
+            }
+            self.replace(place, Source::Collection(Origin::Empty), &[]);
+            Edited {
+                collection: shard.store.new_collection(kind),
+                place,
+                stamp: Stamp::default(),
+                cost: 0,
+                count: 0,
+            }
+        };
+        key.contents = Contents::Edited(edited);
+        Ok(())
+    }
+
+    /// Notes that a key has become a string of this length, of which so much is as before.
+    fn note_string(&mut self, place: usize, len: usize, unchanged: Unchanged) {
+        let kept = match self.touched[place].source {
+            Source::Same => unchanged,
+            Source::String(earlier) => earlier.and(unchanged),
+            Source::Collection(_) => Unchanged::default(),
+        };
+        self.replace(place, Source::String(kept), &[]);
+        self.len_bytes += len - unchanged.front - unchanged.back;
+        self.met.has_produced = true;
+    }
+
+    /// How another key gets the collection of one that has this place, or that the unit has not written.
+    fn lineage(&mut self, name: (u8, &[u8]), place: Option<usize>) -> (Source, Vec<u8>) {
+        let touched = place.map(|place| &self.touched[place]);
+        let edits = touched.map(|touched| touched.edits.clone()).unwrap_or_default();
+        match touched.map(|touched| &touched.source) {
+            Some(source @ Source::Collection(Origin::Empty | Origin::Other(_))) => (source.clone(), edits),
+            _ => (Source::Collection(Origin::Other(self.name(name))), edits),
+        }
+    }
+}

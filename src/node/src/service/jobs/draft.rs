@@ -1,0 +1,306 @@
+//! A shard as one job may use it: checks the caller's rights to each key, and ends the job's units.
+
+use generation_engine::atomic::{Answer, EffectsWriter};
+use generation_engine::mutants::{Mutant, active};
+use generation_engine::{Admission, Cursor, DATABASES, Misfit, Need, Shard, Unit};
+use generation_proto::Limits;
+use generation_proto::txn::{Outcome, Txn};
+use generation_redis::job::{Access as KeyAccess, Draft, Keyspace, Listing, out_of_memory, stopped};
+
+use super::Queued;
+use crate::cluster::databases::KnownDatabases;
+use crate::service::access::{Access, Caller, UNKNOWN_ADDRESS};
+use crate::service::atomic;
+use crate::service::keyspace::Keys;
+use crate::service::refusals::MISPLACED;
+use crate::shard::entry::Entry;
+use crate::shard::writer::ENTRY_BYTES;
+use crate::types::stats::NodeStats;
+use crate::types::time::ShardTime;
+
+/// Entries that a command may look at to list a page of keys.
+const PAGE_WORK: usize = 16 << 10;
+
+/// What a job takes in the log beside its effects and its reply: its head, and its units that have written nothing.
+const HEAD_BYTES: usize = 2 << 10;
+
+/// The keys that a job writes before it ends or pauses, unless one command writes more.
+pub(super) const FULL_KEYS: usize = 8_192;
+
+/// What a job has written so far. Its memory serves one job after the other.
+#[derive(Debug, Default)]
+pub(super) struct Work {
+    pub(super) unit: Unit,
+    /// Those of the units that have ended.
+    pub(super) effects: EffectsWriter,
+    /// Keys that the evictions behind the job are to spare.
+    pub(super) spared: Vec<u64>,
+    pub(super) fate: Fate,
+    /// One of its units has taken an entry for absent because of its expiry.
+    pub(super) has_met_expiry: bool,
+    /// The current unit takes jobs out of a queue.
+    pub(super) is_worker: bool,
+}
+
+impl Work {
+    /// Whether the current unit has written as much as one part takes.
+    pub(super) fn is_part_due(&self, terms: Terms) -> bool {
+        let (keys, len_bytes) = self.unit.unlogged();
+        keys >= FULL_KEYS || len_bytes >= terms.full_bytes()
+    }
+}
+
+/// What has become of a job's last unit, if it was not simply kept or refused.
+#[derive(Debug, Default)]
+pub(super) enum Fate {
+    #[default]
+    Usual,
+    /// It was discarded, and may run again when this much room has been made.
+    PutOff(Box<Need>),
+    /// It is long, and only its end has yet to be logged.
+    Complete,
+    /// It is long, and has failed.
+    Aborted,
+}
+
+/// What a shard allows the jobs of one log entry.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Terms {
+    pub(super) shard: u16,
+    /// Its replicas know long units, and leave it to their leader to check that a job fits.
+    pub(super) has_long_units: bool,
+    /// The bytes above which it has to ask for a larger budget.
+    pub(super) loan_bytes: u64,
+    /// The longest that the entry may become.
+    pub(super) max_bytes: usize,
+}
+
+impl Terms {
+    /// The room for the effects and the reply of one more job in `entry`.
+    pub(super) fn room_bytes(&self, entry: &Entry<'_>) -> usize {
+        self.max_bytes.saturating_sub(entry.extent().0 + HEAD_BYTES)
+    }
+
+    /// The length at which an entry takes no further unit, and a unit pauses.
+    pub(super) fn full_bytes(&self) -> usize {
+        ENTRY_BYTES.min(self.max_bytes / 4)
+    }
+
+    /// What a unit of a job may take.
+    pub(super) fn admission(&self, job: &Queued, work: &Work, max_bytes: usize) -> Admission {
+        Admission {
+            loan_bytes: if job.need.is_some() { u64::MAX } else { self.loan_bytes },
+            is_worker: work.is_worker,
+            is_checked: !self.has_long_units,
+            max_bytes,
+        }
+    }
+
+    /// The error for a unit whose writes cannot stay.
+    pub(super) fn error(&self, shard: &Shard, job: &Queued, misfit: &Misfit) -> String {
+        match misfit {
+            Misfit::Room(_) => out_of_memory(&shard.lack_of_room(self.shard, job.databases)),
+            Misfit::Pins => out_of_memory(Outcome::PinLimit.message()),
+            Misfit::Length if self.has_long_units => stopped(&format_args!(
+                "one of its commands wrote more than fits a log entry, {} MiB: raise `journal.segment`",
+                self.max_bytes >> 20
+            )),
+            Misfit::Length => {
+                stopped(&"it wrote more than `limits.max_value`, which holds until every node runs this release")
+            }
+        }
+    }
+}
+
+/// See the module.
+pub(super) struct JobDraft<'a, 'e> {
+    /// `None` for a job without keys.
+    pub(super) entry: Option<&'a mut Entry<'e>>,
+    pub(super) terms: Terms,
+    pub(super) databases: &'a KnownDatabases,
+    pub(super) job: &'a Queued,
+    pub(super) work: &'a mut Work,
+    pub(super) time: ShardTime,
+    pub(super) limits: Limits,
+    /// The answer to the last transaction.
+    pub(super) answer: Option<Answer>,
+    pub(super) access: &'a mut Access,
+    pub(super) stats: &'a mut NodeStats,
+}
+
+impl JobDraft<'_, '_> {
+    /// The state that a key of a database is in, if `check` lets the caller at it.
+    #[inline]
+    fn admit(
+        &mut self,
+        (database, key): (u8, &[u8]),
+        check: impl FnOnce(&Caller) -> Result<(), String>,
+    ) -> Result<(&mut Unit, &mut Shard), String> {
+        let is_admitted = self.covers(database)?;
+        let Some(entry) = self.entry.as_mut().filter(|_| is_admitted) else {
+            return Err("ERR internal error: the job was not admitted for this key".to_owned());
+        };
+        if let Some(caller) = &self.job.caller
+            && let Err(reason) = check(caller)
+        {
+            self.access.refused_job(caller, &reason, self.stats);
+            return Err(format!("NOPERM {reason}"));
+        }
+        let shard = entry.shard();
+        if !self.databases.admits((self.terms.shard, shard), database, key) {
+            return Err(format!("TRYAGAIN The command was not executed: {MISPLACED}"));
+        }
+        Ok((&mut self.work.unit, shard))
+    }
+}
+
+/// Whether a loan or evictions could make room for a unit that has been executed.
+fn may_fit(shard: &Shard, need: &Need) -> bool {
+    let is_over_quota = |number: u8| need.by_database[usize::from(number)] > 0 && shard.exceeds_fixed_quota(number);
+    !need.expired.is_empty() || !(0..DATABASES).any(is_over_quota)
+}
+
+impl Draft for JobDraft<'_, '_> {
+    fn execute(&mut self, database: u8, txn: Txn<'_>) -> Result<&[u8], String> {
+        let logged = atomic::txn(txn.body(), &self.limits, self.time);
+        let (unit, shard) = self.admit((database, txn.key()), |caller| caller.check(database, txn))?;
+        let answer = unit.execute(shard, database, &logged);
+        Ok(self.answer.insert(answer.map_err(|limit| stopped(&limit))?).body())
+    }
+
+    fn with_keys(
+        &mut self,
+        keys: &[(u8, &[u8], KeyAccess)],
+        run: &mut dyn FnMut(&mut dyn Keyspace),
+    ) -> Result<(), String> {
+        let mut open = |&(database, key, access)| {
+            let (unit, shard) = self.admit((database, key), |caller| caller.check_key(database, key, access))?;
+            Ok::<_, String>(unit.open(shard, (database, key), access == KeyAccess::Read))
+        };
+        let opened: &mut [_] = match keys {
+            [only] => &mut [open(only)?],
+            _ => &mut keys.iter().map(open).collect::<Result<Vec<_>, _>>()?,
+        };
+        if let Some(entry) = &mut self.entry {
+            Keys::new(entry.shard(), opened, self.limits, self.time).edit(&mut self.work.unit, run);
+        }
+        Ok(())
+    }
+
+    fn list(&mut self, listing: Listing<'_>, visit: &mut dyn FnMut(&[u8], u8)) -> Result<(u32, usize), String> {
+        let Listing { database, prefix, page } = listing;
+        let (unit, shard) = self.admit((database, prefix), |caller| caller.check_listing(database, prefix))?;
+        let visit = |key: &[u8], kind| {
+            if key.starts_with(prefix) {
+                visit(key, kind);
+            }
+        };
+        let (cursor, limit) = page;
+        let cursor = Cursor::from(u64::from(cursor) << Cursor::COARSE_BITS);
+        let next = unit.scan(shard, (database, cursor), (limit, PAGE_WORK), visit);
+        // The shard's other databases are passed over too.
+        let ratio = shard.stats().records / shard.database_stats(database).records.max(1);
+        let work = limit.saturating_mul(ratio as usize).clamp(1_024, PAGE_WORK);
+        Ok((next.map_or(0, |next| (next.get() >> Cursor::COARSE_BITS) as u32), work))
+    }
+
+    fn permits(&self, database: u8, txn: Txn<'_>) -> bool {
+        let caller = self.job.caller.as_ref();
+        caller.is_none_or(|caller| caller.check(database, txn).is_ok())
+    }
+
+    fn covers(&self, database: u8) -> Result<bool, String> {
+        Ok(self.job.databases >> database & 1 == 1)
+    }
+
+    fn check_publish(&mut self, database: u8, channel: &[u8]) -> Result<(), String> {
+        let Some(caller) = &self.job.caller else { return Ok(()) };
+        caller.check_publish(database, channel).map_err(|reason| {
+            self.access.refused_job(caller, &reason, self.stats);
+            format!("NOPERM {reason}")
+        })
+    }
+
+    fn admit_flush(&mut self, database: u8) -> Result<(), String> {
+        let who = (&*self.job.account.name, UNKNOWN_ADDRESS);
+        let verdict = self.access.admit_flush(who, ("FLUSHDB", Some(database)), self.stats);
+        verdict.map_err(|reason| format!("NOPERM {reason}"))
+    }
+
+    fn admit_to_reserve(&mut self) {
+        self.work.is_worker = true;
+    }
+
+    fn keep(&mut self) -> Result<(), String> {
+        let (Some(entry), work) = (&mut self.entry, &mut *self.work) else {
+            return Ok(());
+        };
+        work.has_met_expiry |= work.unit.met().has_expired;
+        if work.unit.is_long() {
+            if matches!(work.fate, Fate::Usual) {
+                work.fate = Fate::Complete;
+            }
+            return Ok(());
+        }
+        let mut max_bytes = self.terms.room_bytes(entry).saturating_sub(work.effects.len_bytes());
+        if !self.terms.has_long_units {
+            max_bytes = max_bytes.min(self.limits.max_txn_len());
+        }
+        let admission = self.terms.admission(
+            self.job,
+            work,
+            if work.unit.has_written() { max_bytes } else { usize::MAX },
+        );
+        let kept =
+            entry.telling(|machine, tell| work.unit.keep(machine.shard_mut(), &mut work.effects, admission, tell));
+        let Err(misfit) = kept else {
+            if entry.needs_room((0, 0)) {
+                work.spared.extend(work.unit.used());
+            }
+            work.unit.begin(entry.shard());
+            work.is_worker = false;
+            return Ok(());
+        };
+        let is_first = work.effects.units() == 0;
+        let may_wait = |need: &Need, shard: &Shard| (!is_first || self.job.need.is_none()) && may_fit(shard, need);
+        work.fate = match misfit {
+            Misfit::Room(need) if may_wait(&need, entry.shard()) => Fate::PutOff(need),
+            Misfit::Length if !is_first || entry.extent().1 > 0 => Fate::PutOff(Box::default()),
+            misfit => {
+                work.unit.discard(entry.shard());
+                return Err(self.terms.error(entry.shard(), self.job, &misfit));
+            }
+        };
+        Err(String::new())
+    }
+
+    fn discard(&mut self) {
+        let (Some(entry), work) = (&mut self.entry, &mut *self.work) else {
+            return;
+        };
+        work.is_worker = false;
+        if active(Mutant::StoppedScriptKept) && matches!(work.fate, Fate::Usual) && !work.unit.is_long() {
+            return;
+        }
+        work.unit.discard(entry.shard());
+        if work.unit.is_long() {
+            work.fate = Fate::Aborted;
+        }
+    }
+
+    fn is_put_off(&self) -> bool {
+        matches!(self.work.fate, Fate::PutOff(_))
+    }
+
+    fn is_full(&self) -> bool {
+        let Some(entry) = &self.entry else { return false };
+        let shard = entry.machine.shard();
+        self.work.unit.is_long()
+            || shard.positions() >= FULL_KEYS
+            || entry.extent().0 + self.work.effects.len_bytes() >= self.terms.full_bytes()
+    }
+
+    fn wants_pause(&self) -> bool {
+        self.terms.has_long_units && self.work.is_part_due(self.terms)
+    }
+}

@@ -1,0 +1,153 @@
+//! The jobs that wait for one shard: a line for each identity, and those that are parked because they cannot run yet.
+
+use std::cell::Cell;
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use super::Queued;
+use crate::service::accounts::{Account, Claim, Load};
+use crate::shard::writer::LOCK_TIMEOUT;
+use crate::types::queue::TakeFront as _;
+
+/// Jobs that wait on a core. Beyond its share of them, an identity is answered `Busy`.
+const MAX_QUEUED: Load = Load {
+    requests: 65_536,
+    bytes: 64 << 20,
+};
+
+/// How long a job may wait in its line.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// What waits in all lines of a core.
+pub(super) type Total = Rc<Cell<(usize, usize)>>;
+
+struct Waiting {
+    job: Queued,
+    deadline: Instant,
+    /// `None`: it has been admitted before, and comes back.
+    _claim: Option<Claim>,
+}
+
+/// See the module.
+pub(super) struct Lines {
+    /// None is empty.
+    ready: Vec<VecDeque<Waiting>>,
+    parked: VecDeque<Waiting>,
+    total: Total,
+}
+
+impl Lines {
+    pub(super) const fn new(total: Total) -> Self {
+        Self {
+            ready: Vec::new(),
+            parked: VecDeque::new(),
+            total,
+        }
+    }
+
+    /// Whether a job could start.
+    pub(super) fn has_ready(&self) -> bool {
+        !self.ready.is_empty()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.ready.is_empty() && self.parked.is_empty()
+    }
+
+    /// Adds a job at the end of its line. It comes back if too many wait.
+    pub(super) fn push(&mut self, job: Queued) -> Option<Queued> {
+        let (requests, bytes) = self.total.get();
+        let Some(claim) = job
+            .account
+            .jobs
+            .claim(MAX_QUEUED, Load { requests, bytes }, job.program.len())
+        else {
+            return Some(job);
+        };
+        let (deadline, claim) = (job.arrival + QUEUE_TIMEOUT, Some(claim));
+        self.total.set((requests + 1, bytes + job.program.len()));
+        self.line_of(&job).push_back(Waiting {
+            job,
+            deadline,
+            _claim: claim,
+        });
+        None
+    }
+
+    /// Puts a job back that has to run again.
+    pub(super) fn push_front(&mut self, job: Queued, now: Instant) {
+        let (deadline, claim) = (now + QUEUE_TIMEOUT, None);
+        self.total
+            .update(|(requests, bytes)| (requests + 1, bytes + job.program.len()));
+        self.line_of(&job).push_front(Waiting {
+            job,
+            deadline,
+            _claim: claim,
+        });
+    }
+
+    /// The least script time that any of the identities in line has had lately.
+    pub(super) fn least_work(&self) -> Option<usize> {
+        self.ready.iter().map(|line| account(line).script_work.get()).min()
+    }
+
+    /// The first job of that identity. Those before it that are `locked` out are parked.
+    pub(super) fn pop(&mut self, now: Instant, is_locked: impl Fn(&Queued) -> bool) -> Option<Queued> {
+        loop {
+            let place = (0..self.ready.len()).min_by_key(|place| account(&self.ready[*place]).script_work.get())?;
+            let mut next = self.pop_from(place)?;
+            if !is_locked(&next.job) {
+                return Some(self.dequeued(next));
+            }
+            next.deadline = (next.job.arrival + LOCK_TIMEOUT).max(now);
+            self.parked.push_back(next);
+        }
+    }
+
+    /// Puts the parked jobs back at the front of their lines.
+    pub(super) fn unpark(&mut self) {
+        while let Some(parked) = self.parked.pop_back() {
+            self.line_of(&parked.job).push_front(parked);
+        }
+    }
+
+    /// A job that is overdue at `now`; without that, any.
+    pub(super) fn pop_overdue(&mut self, now: Option<Instant>) -> Option<Queued> {
+        let is_due = |waiting: &Waiting| now.is_none_or(|now| waiting.deadline <= now);
+        let place = self.ready.iter().position(|line| is_due(&line[0]));
+        let next = place.and_then(|place| self.pop_from(place));
+        let next = next.or_else(|| self.parked.take_front_if(|parked| is_due(parked)))?;
+        Some(self.dequeued(next))
+    }
+
+    fn line_of(&mut self, job: &Queued) -> &mut VecDeque<Waiting> {
+        let place = self
+            .ready
+            .iter()
+            .position(|line| Rc::ptr_eq(account(line), &job.account));
+        let place = place.unwrap_or_else(|| {
+            self.ready.push(VecDeque::new());
+            self.ready.len() - 1
+        });
+        &mut self.ready[place]
+    }
+
+    fn pop_from(&mut self, place: usize) -> Option<Waiting> {
+        let next = self.ready[place].pop_front()?;
+        if self.ready[place].is_empty() {
+            self.ready.remove(place);
+        }
+        Some(next)
+    }
+
+    fn dequeued(&self, Waiting { job, .. }: Waiting) -> Queued {
+        self.total
+            .update(|(requests, bytes)| (requests - 1, bytes - job.program.len()));
+        job
+    }
+}
+
+fn account(line: &VecDeque<Waiting>) -> &Rc<Account> {
+    &line[0].job.account
+}

@@ -1,0 +1,219 @@
+//! A job whose only unit outlasts a slice. Its slot is held, and the shard's other work goes on between its slices.
+//!
+//! ```text
+//! slice ─▶ its writes, as a part ─▶ do the parts fit? ─▶ slice ─▶ … ─▶ the end, with the reply
+//!                                    └─▶ a loan, or evictions, or the unit is aborted
+//! ```
+//!
+//! # Invariants
+//! - Between two slices it has no unlogged writes, so its entry can be closed.
+//! - While it has only read, nothing is logged, and others may read its slot. That ends once it has met an entry which could expire under
+//!   it. From its first part on, its time stands still.
+//! - Once its slot is no longer held, the shard's writer aborts what it has logged.
+
+use std::time::Duration;
+
+use generation_engine::atomic::{Effects, Scope, Stage};
+use generation_engine::machine::Reply;
+use generation_engine::{Misfit, Need};
+use generation_redis::job::{Finished, Runner, stopped};
+
+use super::draft::Fate;
+use super::running::{Running, Tools, kept_results, session_of};
+use crate::shard::entry::{Entry, of_job};
+use crate::shard::group::Token;
+use crate::shard::writer::Landing;
+
+/// How many times its running time a job may take with its waits for the log and for other work.
+pub(in crate::service) const WAIT_FACTOR: u32 = 3;
+
+/// What a long unit asks for beyond its need, at most.
+const AHEAD_BYTES: u64 = 16 << 20;
+
+/// What a step has led to.
+pub(super) enum Step {
+    /// It needs another entry.
+    GoesOn,
+    /// The shard is to ask for so many more bytes first.
+    Borrows(u64),
+    /// It has ended, and is answered when the entry is committed.
+    Landed(Landing<Token>),
+    /// It has logged no part, or they are to be aborted. So it ends as any other job.
+    Ended(Finished),
+}
+
+/// See the module.
+pub(super) struct Long {
+    pub(super) running: Running,
+    /// Its leader's epoch and term, and how many of that one's entries had gone astray, when it began.
+    pub(super) basis: (Option<(u32, u64)>, u64),
+    /// It was asked to stop.
+    pub(super) is_killed: bool,
+    /// What it has done, once only its end has yet to be logged.
+    finished: Option<Finished>,
+    /// Its last part has not been found to fit, and whether a loan was asked for.
+    unchecked: Option<bool>,
+}
+
+/// The error for a job that has exceeded its time, if it has.
+pub(super) fn overtime(running: &Running, tools: &Tools<'_, '_>) -> Option<String> {
+    let (limit, now) = (tools.executor.node_limits.script_time, tools.executor.moment.now);
+    // Its work bounds it under a clock that stands still.
+    let spent = Some(running.spent).filter(|spent| !spent.is_zero());
+    let spent = spent.unwrap_or_else(|| Runner::time_of(running.run.work()));
+    let is_over = spent >= limit || now.saturating_duration_since(running.since) >= WAIT_FACTOR * limit;
+    is_over.then(|| {
+        let limit = limit.as_millis();
+        stopped(&format_args!(
+            "it ran for more than {limit} ms: split it, or raise `limits.script_time`"
+        ))
+    })
+}
+
+impl Long {
+    /// Takes a job that has just paused in its first unit.
+    pub(super) fn new(running: Running, basis: (Option<(u32, u64)>, u64), entry: Option<&mut Entry<'_>>) -> Self {
+        let long = Self {
+            running,
+            basis,
+            is_killed: false,
+            finished: None,
+            unchecked: None,
+        };
+        if let Some(entry) = entry {
+            entry.shard().hold(Some(long.scope()));
+        }
+        long
+    }
+
+    /// Runs a slice of a job without keys. Returns what it has done once it has ended.
+    pub(super) fn step_keyless(&mut self, tools: &mut Tools<'_, '_>) -> Option<Finished> {
+        match self.objection(tools) {
+            Some(error) => Some(self.running.cut(None, Some(&error))),
+            None => self.running.advance(None, tools),
+        }
+    }
+
+    /// Goes on in the open entry.
+    pub(super) fn step(&mut self, entry: &mut Entry<'_>, tools: &mut Tools<'_, '_>) -> Step {
+        let running = &mut self.running;
+        running.start = entry.shard().mark();
+        running.work.unit.resume(entry.shard());
+        if (self.finished.is_none() || self.is_killed)
+            && let Some(error) = self.objection(tools)
+        {
+            return self.fail(entry, &error);
+        }
+        if self.unchecked.is_some() {
+            return self.check(entry, tools);
+        }
+        let (running, now_ms) = (&mut self.running, entry.shard().shard_time_ms());
+        if !running.work.unit.is_long() {
+            running.time.now_ms = now_ms;
+        }
+        entry.shard().set_time_aside(running.time.now_ms);
+        let finished = running.advance(Some(entry), tools);
+        entry.shard().set_time_aside(now_ms);
+        match (finished, &running.work.fate) {
+            (Some(finished), Fate::Complete) => self.finished = Some(finished),
+            (Some(finished), Fate::Aborted) => {
+                running.work.effects.add_empty_unit();
+                return Step::Ended(finished);
+            }
+            (Some(finished), _) => return Step::Ended(finished),
+            (None, _) => {}
+        }
+        self.pause(entry, tools)
+    }
+
+    /// Logs what the slice that has just ended has written.
+    pub(super) fn pause(&mut self, entry: &mut Entry<'_>, tools: &mut Tools<'_, '_>) -> Step {
+        let (scope, limit) = (self.scope(), WAIT_FACTOR * tools.executor.node_limits.script_time);
+        let (work, now_ms) = (&mut *self.running.work, self.running.time.now_ms);
+        let (met, unit) = (work.unit.met(), &mut work.unit);
+        unit.pause(entry.shard());
+        let may_expire = |at_ms: u64| Duration::from_millis(at_ms.saturating_sub(now_ms)) <= 2 * limit;
+        let needs_time = met.has_expired || met.earliest_ms.is_some_and(may_expire);
+        if unit.has_written() || (needs_time && !unit.is_long()) {
+            let stage = if unit.is_long() {
+                Stage::Part(scope)
+            } else {
+                Stage::First(scope)
+            };
+            unit.encode_part(entry.shard(), &mut work.effects);
+            let part = work.effects.finish(stage, entry.shard().current_index() - 1, None);
+            let fits = work.effects.len_bytes() <= tools.terms.room_bytes(entry);
+            if !fits || entry.log(&of_job(part, None)).is_err() {
+                let error = tools.terms.error(entry.shard(), &self.running.job, &Misfit::Length);
+                return self.fail(entry, &error);
+            }
+            unit.keep_part(entry.shard(), scope, &part);
+            work.effects.clear();
+            self.unchecked = Some(false);
+        }
+        self.check(entry, tools)
+    }
+
+    /// Makes room for its parts, and logs its end if that is next.
+    fn check(&mut self, entry: &mut Entry<'_>, tools: &mut Tools<'_, '_>) -> Step {
+        let (running, terms) = (&mut self.running, tools.terms);
+        if let Some(has_asked) = self.unchecked {
+            let (mut admission, unit) = (terms.admission(&running.job, &running.work, 0), &running.work.unit);
+            let excess = entry.shard().used_bytes().saturating_sub(terms.loan_bytes);
+            if excess > 0 && unit.added_bytes() > 0 && !has_asked {
+                self.unchecked = Some(true);
+                return Step::Borrows(excess + unit.added_bytes().unsigned_abs().min(AHEAD_BYTES));
+            }
+            admission.loan_bytes = u64::MAX;
+            let mut used = u64::MAX;
+            while entry.needs_room((0, 0)) && std::mem::replace(&mut used, entry.shard().used_bytes()) != used {
+                if !entry.evict(&mut Need::default()) || entry.extent().1 >= 4 * super::draft::FULL_KEYS {
+                    return Step::GoesOn;
+                }
+            }
+            if let Err(misfit) = unit.check_parts(entry.shard(), admission) {
+                let error = terms.error(entry.shard(), &running.job, &misfit);
+                return self.fail(entry, &error);
+            }
+            self.unchecked = None;
+        }
+        let Some(finished) = &self.finished else {
+            return Step::GoesOn;
+        };
+        let kept = kept_results(&running.job, finished, true, terms.room_bytes(entry));
+        let end = Effects::empty(Stage::End, entry.shard().current_index() - 1, kept);
+        let Ok((ordinal, reply)) = entry.append(&of_job(end, session_of(&running.job))) else {
+            return Step::GoesOn;
+        };
+        Step::Landed(Landing {
+            token: Token::Write(running.job.origin),
+            ordinal: Some(ordinal),
+            reply: match reply {
+                Reply::Effects(answer) => Reply::Atomic(answer.with_reply(&finished.results)),
+                reply => reply,
+            },
+        })
+    }
+
+    fn objection(&self, tools: &mut Tools<'_, '_>) -> Option<String> {
+        let killed = || "ERR Script killed by user with SCRIPT KILL...".to_owned();
+        let error = self.is_killed.then(killed).or_else(|| overtime(&self.running, tools))?;
+        self.running.report(tools, tools.executor.moment.now);
+        Some(error)
+    }
+
+    fn fail(&mut self, entry: &mut Entry<'_>, error: &str) -> Step {
+        if !self.running.work.unit.has_written() {
+            // The evictions behind its last part are logged, and stay.
+            self.running.work.unit.resume(entry.shard());
+        }
+        self.running.work.effects.clear();
+        let finished = self.running.cut(Some(entry), Some(error));
+        self.running.start = entry.shard().mark();
+        Step::Ended(finished)
+    }
+
+    fn scope(&self) -> Scope {
+        self.running.job.scope()
+    }
+}

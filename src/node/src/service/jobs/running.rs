@@ -1,0 +1,217 @@
+//! A job that has started: runs its slices in its shard's open log entry, and logs what it has done.
+
+use std::time::{Duration, Instant};
+
+use generation_engine::atomic::{Answer, Effects, Stage};
+use generation_engine::machine::Reply;
+use generation_engine::mutants::{Mutant, active};
+use generation_engine::session::SessionWrite;
+use generation_engine::{Mark, Need, Unit, Version};
+use generation_redis::job::{Finished, Run, Runner};
+
+use super::Queued;
+use super::draft::{Fate, JobDraft, Terms, Work};
+use crate::raft::runtime::current;
+use crate::service::access::Access;
+use crate::service::execute::Executor;
+use crate::service::observe::EndedJob;
+use crate::shard::entry::{Entry, of_job};
+use crate::shard::group::Token;
+use crate::shard::writer::Landing;
+use crate::types::time::ShardTime;
+
+/// The longest results that are logged for a job that wrote, and for one that did not. The latter can run again if they are lost.
+const KEPT_RESULT_BYTES: usize = 4 << 20;
+const KEPT_READ_BYTES: usize = 256;
+
+/// What a slice works with.
+pub(super) struct Tools<'a, 's> {
+    pub(super) runner: &'a mut Runner,
+    pub(super) executor: &'a mut Executor<'s>,
+    pub(super) access: &'a mut Access,
+    pub(super) terms: Terms,
+}
+
+/// See the module.
+pub(super) struct Running {
+    pub(super) job: Queued,
+    pub(super) run: Run,
+    pub(super) work: Box<Work>,
+    /// Where its unlogged writes begin.
+    pub(super) start: Mark,
+    /// The time that its commands see.
+    pub(super) time: ShardTime,
+    /// When it started, and for how long it has run since.
+    pub(super) since: Instant,
+    pub(super) spent: Duration,
+    /// It needs a log entry even if it writes nothing.
+    pub(super) must_log: bool,
+}
+
+impl Running {
+    /// Starts a job in the open entry, or without one if it has no keys.
+    pub(super) fn start(
+        job: Queued,
+        mut work: Box<Work>,
+        entry: Option<&mut Entry<'_>>,
+        tools: &mut Tools<'_, '_>,
+    ) -> Self {
+        let executor = &*tools.executor;
+        let (mut time, mut start) = (executor.time, Mark::default());
+        work.effects.clear();
+        (work.fate, work.has_met_expiry, work.is_worker) = Default::default();
+        if let Some(entry) = entry {
+            work.unit.begin(entry.shard());
+            (start, time.now_ms) = (entry.shard().mark(), entry.shard().shard_time_ms());
+        }
+        let placed = (executor.limits, executor.databases.routing());
+        Self {
+            run: tools
+                .runner
+                .start(job.program.clone(), job.slot, placed, time.to_wall(time.now_ms)),
+            job,
+            work,
+            start,
+            time,
+            since: executor.moment.now,
+            spent: Duration::ZERO,
+            must_log: false,
+        }
+    }
+
+    /// Runs a slice. Returns what the job has done once it has ended.
+    pub(super) fn advance(&mut self, entry: Option<&mut Entry<'_>>, tools: &mut Tools<'_, '_>) -> Option<Finished> {
+        let executor = &mut *tools.executor;
+        let mut draft = JobDraft {
+            entry,
+            terms: tools.terms,
+            databases: executor.databases,
+            job: &self.job,
+            work: &mut self.work,
+            time: self.time,
+            limits: executor.limits,
+            answer: None,
+            access: tools.access,
+            stats: executor.stats,
+        };
+        let (before, began) = (tools.runner.work(), current().now());
+        let finished = tools.runner.advance(&mut self.run, &mut draft);
+        let (work, ended) = (tools.runner.work().wrapping_sub(before), current().now());
+        self.spent += ended.saturating_duration_since(began);
+        self.job.account.script_work.update(|sum| sum.saturating_add(work));
+        if finished.is_some() && !matches!(self.work.fate, Fate::PutOff(_)) {
+            self.report(tools, ended);
+        }
+        finished
+    }
+
+    /// Tells the observer that it has ended.
+    pub(super) fn report(&self, tools: &mut Tools<'_, '_>, end: Instant) {
+        tools.executor.observer.job_ended(&EndedJob {
+            shard: self.job.slot.map(|_| tools.terms.shard),
+            program: &self.job.program,
+            slowest_unit: 0,
+            identity: &self.job.account.name,
+            arrival: self.job.arrival,
+            end,
+            running: self.spent,
+        });
+    }
+
+    /// Takes back its current unit, and ends it with the units before that. `error` is the reply of that unit, if it has failed.
+    pub(super) fn cut(&mut self, entry: Option<&mut Entry<'_>>, error: Option<&str>) -> Finished {
+        if let Some(entry) = entry {
+            self.work.unit.discard(entry.shard());
+            if error.is_some() {
+                self.work.effects.add_empty_unit();
+            }
+        }
+        self.run.cut(error)
+    }
+
+    /// Takes back all that it has done in the open entry.
+    pub(super) fn undo(&mut self, entry: &mut Entry<'_>) {
+        let shard = entry.machine.shard_mut();
+        shard.return_to(self.start);
+        let first = Version::new(shard.current_index(), shard.positions() as u16).get();
+        if let Some(history) = &mut entry.history {
+            history.take_back(|_, version| version >= first);
+        }
+    }
+
+    /// Logs the units that it has kept, unless it needs no entry. Then evicts what they have left the shard with above its limits.
+    pub(super) fn log(&mut self, entry: &mut Entry<'_>, terms: Terms, finished: &Finished) -> Landing<Token> {
+        let (token, work) = (Token::Write(self.job.origin), &mut *self.work);
+        if work.effects.changes() == 0 && !self.must_log && !work.has_met_expiry {
+            let reply = Reply::Atomic(Answer::of_reads(finished.units, &finished.results));
+            return Landing {
+                token,
+                ordinal: None,
+                reply,
+            };
+        }
+        let room_bytes = terms.room_bytes(entry).saturating_sub(work.effects.len_bytes());
+        let kept = kept_results(&self.job, finished, work.effects.changes() > 0, room_bytes);
+        let stage = if terms.has_long_units {
+            Stage::Whole
+        } else {
+            Stage::Checked
+        };
+        let effects = work.effects.finish(stage, entry.shard().current_index() - 1, kept);
+        let (session, version) = (session_of(&self.job), Unit::last_version(entry.shard(), self.start));
+        let Some(answer) = entry.machine.finish_job(&effects, session.as_ref(), version) else {
+            self.undo(entry);
+            return decide(&self.job, entry);
+        };
+        let ordinal = entry.log(&of_job(effects, session));
+        let ordinal = ordinal.expect("invariant: each unit was admitted to the entry's room");
+        if entry.needs_room((0, 0)) {
+            let spared = std::mem::take(&mut work.spared);
+            entry.evict(&mut Need {
+                spared,
+                ..Need::default()
+            });
+        }
+        work.spared.clear();
+        let answer = if kept.is_some() {
+            answer
+        } else {
+            answer.with_reply(&finished.results)
+        };
+        Landing {
+            token,
+            ordinal: Some(ordinal),
+            reply: Reply::Atomic(answer),
+        }
+    }
+}
+
+/// The results that a job's session is to keep, if there is so much room for them.
+pub(super) fn kept_results<'f>(
+    job: &Queued,
+    finished: &'f Finished,
+    has_written: bool,
+    room_bytes: usize,
+) -> Option<&'f [u8]> {
+    let most = if has_written {
+        KEPT_RESULT_BYTES
+    } else {
+        KEPT_READ_BYTES
+    };
+    let is_kept = job.session.is_some() && finished.results.len() <= most.min(room_bytes);
+    (is_kept && !active(Mutant::JobReplyUnstored)).then_some(&finished.results[..])
+}
+
+pub(super) fn session_of(job: &Queued) -> Option<SessionWrite> {
+    job.session.filter(|_| !active(Mutant::JobSessionless))
+}
+
+/// Logs a job without effects, so that its session answers it.
+pub(super) fn decide(job: &Queued, entry: &mut Entry<'_>) -> Landing<Token> {
+    let appended = entry.append(&of_job(Effects::void((0, 0)), session_of(job))).ok();
+    Landing {
+        token: Token::Write(job.origin),
+        ordinal: appended.as_ref().map(|(ordinal, _)| *ordinal),
+        reply: appended.map_or(Reply::Outdated, |(_, reply)| reply),
+    }
+}

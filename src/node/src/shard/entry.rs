@@ -1,0 +1,272 @@
+//! The log entry that a leader is writing. Each operation is executed as it is added, so evictions are chosen on the state that it meets.
+//!
+//! # Invariants
+//! - The victims that make room for a write precede it in the entry, so every replica removes the same entries at the same position.
+//! - No key that a transaction or a paused job uses is evicted for it.
+//! - A write to a locked slot is not executed.
+
+use generation_engine::atomic::{Atomic, Effects, Request, Stage};
+use generation_engine::batch::{BatchWriter, MAX_OPERATIONS, Operation, PushError};
+use generation_engine::machine::{Machine, Reply};
+use generation_engine::mutants::{Mutant, active};
+use generation_engine::session::SessionWrite;
+use generation_engine::{Change, Command, Need, Shard, Tell, Version, Victim};
+
+use crate::raft::history::History;
+
+/// Parts of a long unit that one entry takes back.
+const ABORTED_PARTS: usize = 4;
+
+/// What writes may add to a shard, in bytes and in entries.
+pub(crate) type Growth = (u64, u64);
+
+pub(crate) const fn sum(a: Growth, b: Growth) -> Growth {
+    (a.0 + b.0, a.1 + b.1)
+}
+
+/// The most that an operation adds.
+#[inline]
+pub(crate) fn growth(operation: &Operation<'_>) -> Growth {
+    (operation.max_cost(), operation.max_records())
+}
+
+/// The operation that removes an expired entry.
+pub(crate) fn expiry(hash: u64, version: Version) -> Operation<'static> {
+    Command::Expire { hash, version }.into()
+}
+
+/// The operation of a job's effects.
+pub(crate) const fn of_job(effects: Effects<'_>, session: Option<SessionWrite>) -> Operation<'_> {
+    Operation::Atomic(Atomic {
+        request: Request::Effects(effects),
+        database: 0,
+        session,
+    })
+}
+
+/// What became of a write.
+#[derive(Debug)]
+pub(crate) enum Written {
+    /// It was executed, and has this ordinal.
+    Done(u32, Reply),
+    /// It is the expiry of a locked entry. The entry's time alone hides that from reads.
+    Dropped,
+    /// It has to wait for a lock.
+    Locked,
+    /// It has to wait for the next entry.
+    Full,
+}
+
+/// See the module.
+pub(crate) struct Entry<'a> {
+    pub(crate) machine: &'a mut Machine,
+    pub(crate) history: Option<&'a mut History>,
+    /// Its bytes. `None`: nobody needs them.
+    pub(crate) batch: Option<&'a mut BatchWriter>,
+    /// Empty between uses.
+    pub(crate) victims: &'a mut Vec<Victim>,
+    pub(crate) may_evict: bool,
+}
+
+impl Entry<'_> {
+    #[inline]
+    pub(crate) fn shard(&mut self) -> &mut Shard {
+        self.machine.shard_mut()
+    }
+
+    /// Its length so far, and the positions that it may have used.
+    pub(crate) fn extent(&self) -> (usize, usize) {
+        let batch = self.batch.as_ref().map(|batch| (batch.len_bytes(), batch.positions()));
+        batch.unwrap_or((0, self.machine.shard().positions()))
+    }
+
+    /// Calls `work` with the state, and with who is to be told of its changes.
+    #[inline]
+    pub(crate) fn telling<T>(&mut self, work: impl FnOnce(&mut Machine, Tell<'_>) -> T) -> T {
+        let Some(history) = &mut self.history else {
+            return work(self.machine, None);
+        };
+        let index = self.machine.shard().current_index();
+        let result = work(
+            self.machine,
+            Some(&mut |change: Change<'_>| history.hold(index, &change)),
+        );
+        if self.machine.shard_mut().take_untold() {
+            history.lose(index);
+        }
+        result
+    }
+
+    /// Adds an operation that has been executed otherwise, and returns its ordinal.
+    pub(crate) fn log(&mut self, operation: &Operation<'_>) -> Result<u32, PushError> {
+        self.batch.as_mut().map_or(Ok(0), |batch| batch.push(operation))
+    }
+
+    /// Adds and executes an operation, whatever room it needs.
+    #[inline]
+    pub(crate) fn append(&mut self, operation: &Operation<'_>) -> Result<(u32, Reply), PushError> {
+        if self.machine.shard().positions() + operation.positions() > MAX_OPERATIONS {
+            return Err(PushError::Full);
+        }
+        let ordinal = self.log(operation)?;
+        let reply = self.telling(|machine, tell| match tell {
+            None => machine.apply_operation(operation),
+            Some(tell) => machine.apply_operation_telling(operation, tell),
+        });
+        Ok((ordinal, reply))
+    }
+
+    /// Makes room for operations that add at most `most`. Returns whether all may follow as they are. If not, each must go through
+    /// [`Entry::write`].
+    #[inline]
+    pub(crate) fn plan<'o, 'c: 'o>(
+        &mut self,
+        operations: impl Iterator<Item = &'o Operation<'c>> + Clone,
+        most: Growth,
+    ) -> bool {
+        if self.shard().has_lock() {
+            return false;
+        }
+        !self.needs_room(most)
+            || (operations.clone().all(|operation| operation.atomic().is_none())
+                && self.make_room(&operations.filter_map(Operation::scoped_command)))
+    }
+
+    /// Whether anything may have to be evicted for writes that add at most so much.
+    #[inline]
+    pub(crate) fn needs_room(&self, most: Growth) -> bool {
+        self.may_evict && self.machine.shard().may_need_room(most)
+    }
+
+    /// Evicts for commands, each with its database. Returns whether that is enough for all of them.
+    pub(crate) fn make_room<'o, 'c: 'o>(
+        &mut self,
+        commands: &(impl Iterator<Item = (u8, &'o Command<'c>)> + Clone),
+    ) -> bool {
+        let shard = self.machine.shard_mut();
+        let is_within_quotas = !shard.has_quotas() || shard.make_quota_room(commands, self.victims);
+        let (bytes, records) = shard.make_room(commands.clone(), (0, 0), self.victims);
+        // Without eviction, apply refuses what does not fit.
+        let fits = is_within_quotas && (shard.has_room(bytes, records) || active(Mutant::BudgetIgnored));
+        self.remove_victims() && fits
+    }
+
+    /// Executes one write behind the evictions that it needs.
+    pub(crate) fn write(&mut self, operation: &Operation<'_>) -> Written {
+        if self.shard().has_lock() && self.is_locked(operation) {
+            return match operation.command() {
+                Some(Command::Expire { .. }) => Written::Dropped,
+                _ => Written::Locked,
+            };
+        }
+        let most = growth(operation);
+        if most != (0, 0) && self.needs_room(most) {
+            let mut need = self.shard().need_of(operation);
+            if !self.evict(&mut need) {
+                return Written::Full;
+            }
+        }
+        let appended = self.append(operation);
+        appended.map_or(Written::Full, |(ordinal, reply)| Written::Done(ordinal, reply))
+    }
+
+    /// Removes what has to go for a write. Returns `false` if the next entry has to go on with that.
+    pub(crate) fn evict(&mut self, need: &mut Need) -> bool {
+        for Victim { hash, version } in std::mem::take(&mut need.expired) {
+            if self.append(&expiry(hash, version)).is_err() {
+                return false;
+            }
+        }
+        let is_enough = !self.may_evict || self.machine.shard_mut().offer_room(need, self.victims);
+        self.remove_victims() && is_enough
+    }
+
+    /// Evicts what exceeds the shard's limits, with `cut_bytes` less budget. Returns `false` if the next entry has to go on with that.
+    #[inline]
+    pub(crate) fn trim(&mut self, cut_bytes: u64) -> bool {
+        !self.needs_room((cut_bytes, 0))
+            || self.evict(&mut Need {
+                bytes: cut_bytes,
+                ..Need::default()
+            })
+    }
+
+    /// Takes back some parts of a long unit whose job is gone.
+    #[inline]
+    pub(crate) fn abort_orphan(&mut self) {
+        for _ in 0..ABORTED_PARTS {
+            if !has_orphan(self.shard()) {
+                return;
+            }
+            let step = Effects::empty(Stage::Abort, self.shard().current_index() - 1, None);
+            if self.append(&of_job(step, None)).is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Returns whether the entry had room for all.
+    fn remove_victims(&mut self) -> bool {
+        if self.victims.is_empty() {
+            return true;
+        }
+        let mut victims = std::mem::take(self.victims);
+        let has_room = victims.drain(..).all(|Victim { hash, version }| {
+            let command = Command::Evict { hash, version };
+            if active(Mutant::EvictionUnlogged) {
+                self.shard().apply(&command);
+                return true;
+            }
+            self.append(&command.into()).is_ok()
+        });
+        *self.victims = victims;
+        self.shard().forget_proposals();
+        has_room
+    }
+
+    fn is_locked(&self, operation: &Operation<'_>) -> bool {
+        let shard = self.machine.shard();
+        match operation {
+            Operation::Command {
+                command: Command::Expire { hash, version },
+                ..
+            } => shard.is_version_locked(*hash, *version),
+            Operation::Command { command, database, .. } => {
+                command.key().is_some_and(|key| shard.is_locked(*database, key))
+            }
+            Operation::Atomic(Atomic { request, database, .. }) => match request {
+                Request::Txn(txn) => txn.program.keys().any(|key| shard.is_locked(*database, key)),
+                Request::DeletePrefix(_) => shard.is_database_locked(*database),
+                Request::Effects(_) => false,
+            },
+            _ => false,
+        }
+    }
+}
+
+/// Whether a leader has to abort a long unit.
+#[inline]
+pub(crate) fn has_orphan(shard: &Shard) -> bool {
+    shard.has_orphan() && !active(Mutant::AbortForgotten)
+}
+
+/// Sessions expired by one step of the sweep.
+const SESSIONS_PER_SWEEP: usize = 256;
+
+/// Examines at most `max_work` entries. Returns the expiries of those, and of the sessions and idempotency keys, that are due.
+pub(crate) fn sweep(machine: &mut Machine, now_ms: u64, max_work: usize) -> Vec<Operation<'static>> {
+    let (mut victims, mut sessions) = (Vec::new(), Vec::new());
+    let shard = machine.shard_mut();
+    shard.propose_expired(now_ms, max_work, &mut victims);
+    // Until they are executed, they take room. Proposing one twice is harmless.
+    if !victims.is_empty() {
+        shard.forget_proposals();
+        victims.retain(|victim| !shard.has_lock() || !shard.is_version_locked(victim.hash, victim.version));
+    }
+    let table = machine.sessions();
+    table.propose_expired(now_ms, SESSIONS_PER_SWEEP, &mut sessions);
+    let entries = victims.into_iter().map(|victim| expiry(victim.hash, victim.version));
+    let sessions = sessions.into_iter().map(|session| Operation::ExpireSession { session });
+    let keys = table.has_expired_keys(now_ms).then_some(Operation::ExpireKeys);
+    entries.chain(sessions).chain(keys).collect()
+}

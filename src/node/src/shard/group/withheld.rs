@@ -1,0 +1,119 @@
+//! Reads that may be served, and would see what is not final: an uncommitted change, or the slot of a long unit.
+
+use std::time::{Duration, Instant};
+
+use generation_engine::atomic::Program;
+use generation_engine::{Obstacle, Shard};
+use generation_proto::Limits;
+use generation_proto::collection::Query;
+
+use super::read_queue::{PageKind, Read, What};
+use crate::shard::writer::LOCK_TIMEOUT;
+
+/// The most reads of a shard that wait. More are answered `Busy`.
+const MAX_READS: usize = 16_384;
+
+/// How long a read waits for a commit. Then the state is rewound for it, because its leader may be cut off.
+const COMMIT_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// What keeps a read from being served, if anything does.
+pub(crate) fn obstacle(state: &Shard, read: &Read) -> Option<Obstacle> {
+    let of_key = |key| state.obstacle(read.database, key);
+    match &read.what {
+        What::Entry(key) => of_key(key),
+        What::Txn(body) => Program::parse(body)?.keys().filter_map(of_key).max(),
+        What::Query(body) => Query::decode(body, &Limits::default())
+            .ok()?
+            .keys()
+            .filter_map(of_key)
+            .max(),
+        What::Page {
+            kind: PageKind::Count(databases),
+            ..
+        } => state.listing_obstacle(*databases),
+        What::Page { .. } => state.listing_obstacle(1 << read.database),
+        What::Executed(job) => (job.index > state.applied_index()).then_some(Obstacle::Uncommitted),
+    }
+}
+
+/// See the module. Each read stands with the end of its wait.
+#[derive(Debug, Default)]
+pub(crate) struct Withheld {
+    uncommitted: Vec<(Instant, Read)>,
+    locked: Vec<(Instant, Read)>,
+    /// The shard's committed index when they were last looked at, and the start of its long unit.
+    seen: (u64, Option<u64>),
+    /// The maximum age of the state when they arrived.
+    age_ms: u32,
+}
+
+impl Withheld {
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.uncommitted.is_empty() && self.locked.is_empty()
+    }
+
+    /// Whether any wait for a commit.
+    pub(crate) fn awaits_commit(&self) -> bool {
+        !self.uncommitted.is_empty()
+    }
+
+    /// Whether one has waited too long for a commit.
+    pub(crate) fn is_overdue(&self, now: Instant) -> bool {
+        self.uncommitted.first().is_some_and(|(until, _)| *until <= now)
+    }
+
+    #[inline]
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        let firsts = [self.uncommitted.first(), self.locked.first()];
+        firsts.into_iter().flatten().map(|(until, _)| *until).min()
+    }
+
+    /// Adds a read that arrived when the state was at most `age_ms` old. It comes back if too many wait.
+    pub(crate) fn push(&mut self, now: Instant, (read, obstacle): (Read, Obstacle), age_ms: u32) -> Option<Read> {
+        if self.uncommitted.len() + self.locked.len() >= MAX_READS {
+            return Some(read);
+        }
+        self.age_ms = if self.is_empty() {
+            age_ms
+        } else {
+            self.age_ms.max(age_ms)
+        };
+        match obstacle {
+            Obstacle::Uncommitted => self.uncommitted.push((now + COMMIT_TIMEOUT, read)),
+            Obstacle::Locked => self.locked.push((now + LOCK_TIMEOUT, read)),
+        }
+        None
+    }
+
+    /// Takes the reads whose obstacle has gone or changed, with a bound on the state's age, and then those that have timed out.
+    pub(crate) fn take(&mut self, state: &Shard, now: Instant) -> ((Vec<Read>, u32), Vec<Read>) {
+        let (index, long) = std::mem::replace(&mut self.seen, (state.applied_index(), state.long_since()));
+        let (mut free, mut late) = (Vec::new(), Vec::new());
+        let lists = [
+            (&mut self.uncommitted, Obstacle::Uncommitted, index != self.seen.0),
+            (
+                &mut self.locked,
+                Obstacle::Locked,
+                long != self.seen.1 || long.is_none(),
+            ),
+        ];
+        for (reads, kind, has_changed) in lists {
+            if has_changed || state.is_settled() || reads.first().is_some_and(|(until, _)| *until <= now) {
+                let is_free = |(_, read): &mut (Instant, Read)| obstacle(state, read) != Some(kind);
+                free.extend(reads.extract_if(.., is_free).map(|(_, read)| read));
+                let overdue = reads.partition_point(|(until, _)| *until <= now);
+                late.extend(reads.drain(..overdue).map(|(_, read)| read));
+            }
+        }
+        ((free, self.age_ms), late)
+    }
+
+    /// Takes all.
+    pub(crate) fn drain(&mut self) -> impl Iterator<Item = Read> {
+        self.uncommitted
+            .drain(..)
+            .chain(self.locked.drain(..))
+            .map(|(_, read)| read)
+    }
+}

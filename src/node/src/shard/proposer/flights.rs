@@ -1,0 +1,288 @@
+//! The entries that a leader has proposed, and the answers that their outcomes give.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use generation_engine::machine::Reply;
+use generation_engine::mutants::{Mutant, active};
+
+use super::{Answer, Context};
+use crate::env::disk::Disk;
+use crate::raft::network::Transport;
+use crate::raft::replica::Outcome;
+use crate::raft::types::{LeaderId, LogId, Replies};
+use crate::shard::timing::Landed;
+use crate::shard::writer::{Arrival, Gathered, Landing, Open};
+use crate::types::failpoints;
+use crate::types::queue::TakeFront as _;
+
+/// An entry that was proposed.
+#[derive(Debug)]
+struct Flight<K> {
+    number: u64,
+    /// The index at which it was executed, if it was.
+    index: Option<u64>,
+    len_bytes: usize,
+    landings: Vec<Landing<K>>,
+    arrival: Arrival,
+    proposed: Instant,
+}
+
+/// Answers that have yet to be drained.
+#[derive(Debug)]
+pub(super) struct Answers<K> {
+    tokens: Vec<(K, Answer)>,
+    /// The entries that they belong to, and those of the last drain.
+    landing: Vec<Landed>,
+    landed: Vec<Landed>,
+}
+
+impl<K> Default for Answers<K> {
+    fn default() -> Self {
+        Self {
+            tokens: Vec::new(),
+            landing: Vec::new(),
+            landed: Vec::new(),
+        }
+    }
+}
+
+impl<K> Answers<K> {
+    pub(super) fn landed(&self) -> &[Landed] {
+        &self.landed
+    }
+
+    pub(super) fn push(&mut self, token: K, answer: Answer) {
+        self.tokens.push((token, answer));
+    }
+
+    /// Answers writes that were never executed.
+    pub(super) fn refuse(&mut self, never: Gathered<K>, answer: impl Fn() -> Answer) {
+        self.note(never.tokens.len(), never.arrival, None);
+        self.tokens
+            .extend(never.tokens.into_iter().map(|(token, _)| (token, answer())));
+    }
+
+    /// Answers the jobs of an entry that was not needed.
+    pub(super) fn read(&mut self, landings: Vec<Landing<K>>, index: u64, term: u64) {
+        let answer = |Landing { token, reply, .. }| (token, Answer::Read { index, term, reply });
+        self.tokens.extend(landings.into_iter().map(answer));
+    }
+
+    #[inline]
+    pub(super) fn drain(&mut self, mut each: impl FnMut(K, Answer)) {
+        self.landed.clear();
+        std::mem::swap(&mut self.landed, &mut self.landing);
+        self.tokens.drain(..).for_each(|(token, answer)| each(token, answer));
+    }
+
+    /// Notes an entry whose answers are added next.
+    fn note(&mut self, count: usize, arrival: Arrival, proposed: Option<Instant>) {
+        self.landing.push(Landed {
+            answers: self.tokens.len()..self.tokens.len() + count,
+            first: arrival.first,
+            since: arrival.since,
+            proposed,
+            applied: None,
+        });
+    }
+
+    /// Answers an entry that was proposed and did not land, or nobody knows. What has only read can be repeated.
+    fn fail(&mut self, flight: Flight<K>, answer: &Answer) {
+        self.note(flight.landings.len(), flight.arrival, Some(flight.proposed));
+        self.tokens
+            .extend(flight.landings.into_iter().map(|landing| match landing.ordinal {
+                None if *answer == Answer::InDoubt => (landing.token, Answer::NoQuorum),
+                _ => (landing.token, answer.clone()),
+            }));
+    }
+}
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct Flights<K> {
+    flying: VecDeque<Flight<K>>,
+    next: u64,
+    /// Unprocessed outcomes, by the number of their entry.
+    outcomes: Rc<RefCell<VecDeque<(u64, Outcome)>>>,
+    timeout: Duration,
+    /// Executed entries that have not landed where they were executed.
+    pub(super) mishaps: u64,
+}
+
+impl<K> Flights<K> {
+    pub(super) fn new(timeout: Duration) -> Self {
+        Self {
+            flying: VecDeque::new(),
+            next: 0,
+            outcomes: Rc::default(),
+            timeout,
+            mishaps: 0,
+        }
+    }
+
+    #[inline]
+    pub(super) fn len(&self) -> usize {
+        self.flying.len()
+    }
+
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.flying.is_empty()
+    }
+
+    pub(super) fn len_bytes(&self) -> usize {
+        self.flying.iter().map(|flight| flight.len_bytes).sum()
+    }
+
+    #[inline]
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        self.flying.front().map(|flight| flight.arrival.deadline)
+    }
+
+    /// Extends the deadlines after a long append has made progress, and returns the new one.
+    pub(super) fn extend(&mut self, progressed: Instant) -> Instant {
+        let deadline = progressed + self.timeout;
+        for flight in &mut self.flying {
+            flight.arrival.deadline = flight.arrival.deadline.max(deadline);
+        }
+        deadline
+    }
+
+    /// Proposes the entry that has just been closed.
+    pub(super) fn send_executed<D: Disk, T: Transport>(
+        &mut self,
+        cx: &Context<'_, D, T>,
+        leader: LeaderId,
+        mut open: Open<K>,
+    ) {
+        let time_ms = if active(Mutant::TimeBackwards) {
+            cx.now_ms
+        } else {
+            open.time_ms
+        };
+        let bytes = Bytes::from(open.batch.finish(time_ms));
+        let index = cx.replica.machine().note_executed(bytes.clone());
+        if active(Mutant::AnswersSwapped) {
+            let replies: Vec<_> = open.landings.iter().map(|landing| landing.reply.clone()).collect();
+            let swapped = open.landings.iter_mut().zip(replies.into_iter().rev());
+            swapped.for_each(|(landing, reply)| landing.reply = reply);
+        }
+        if active(Mutant::ReplyBeforeCommit) {
+            let (log_id, replies) = (LogId::new(leader, index), Replies::default());
+            self.done(cx)(Outcome::Applied { log_id, replies });
+        }
+        let len_bytes = bytes.len();
+        cx.replica.propose_executed(bytes, leader, self.done(cx));
+        self.add::<D>(cx.now, (Some(index), len_bytes), open.landings, open.arrival);
+    }
+
+    /// Proposes a change of the configuration.
+    pub(super) fn send_control<D: Disk, T: Transport>(&mut self, cx: &Context<'_, D, T>, control: Gathered<K>) {
+        let time_ms = cx.replica.machine().with(|machine| machine.shard().shard_time_ms());
+        let bytes = Bytes::from(control.batch.finish(time_ms.max(cx.now_ms)));
+        let len_bytes = bytes.len();
+        cx.replica.propose(bytes, self.done(cx));
+        let landings = control.tokens.into_iter().map(|(token, ordinal)| Landing {
+            token,
+            ordinal: Some(ordinal),
+            reply: Reply::Outdated,
+        });
+        self.add::<D>(cx.now, (None, len_bytes), landings.collect(), control.arrival);
+    }
+
+    /// Answers the entries whose outcome has arrived. Returns how long the last one that was applied took, and how many tokens all had.
+    #[inline]
+    pub(super) fn land(&mut self, now: Instant, answers: &mut Answers<K>) -> Option<(Duration, usize)> {
+        let mut applied = None;
+        loop {
+            let Some((number, outcome)) = self.outcomes.borrow_mut().pop_front() else {
+                return applied;
+            };
+            // An entry that timed out was already answered as in doubt.
+            let place = self.flying.iter().position(|flight| flight.number == number);
+            let Some(flight) = place.and_then(|place| self.flying.remove(place)) else {
+                continue;
+            };
+            match outcome {
+                Outcome::Applied { log_id, replies } => {
+                    let answered = applied.map_or(0, |(_, answered)| answered) + flight.landings.len();
+                    applied = Some((now.saturating_duration_since(flight.proposed), answered));
+                    self.mishaps += u64::from(flight.index.is_some_and(|index| index != log_id.index));
+                    flight.land(log_id.index, &replies, answers);
+                }
+                Outcome::NotProposed(leader) => self.fail(flight, &Answer::NotProposed(leader), answers),
+                Outcome::InDoubt => self.fail(flight, &Answer::InDoubt, answers),
+            }
+        }
+    }
+
+    /// Answers as in doubt the entries that are overdue at `now`; without that, all.
+    #[inline]
+    pub(super) fn give_up(&mut self, now: Option<Instant>, answers: &mut Answers<K>) {
+        let is_due = |flight: &mut Flight<K>| now.is_none_or(|now| flight.arrival.deadline <= now);
+        while let Some(flight) = self.flying.take_front_if(is_due) {
+            self.fail(flight, &Answer::InDoubt, answers);
+        }
+    }
+
+    fn fail(&mut self, flight: Flight<K>, answer: &Answer, answers: &mut Answers<K>) {
+        self.mishaps += u64::from(flight.index.is_some());
+        answers.fail(flight, answer);
+    }
+
+    /// What gets the outcome of the next entry.
+    fn done<D: Disk, T>(&self, cx: &Context<'_, D, T>) -> impl FnOnce(Outcome) + use<K, D, T> + 'static {
+        let (outcomes, wake, number) = (Rc::clone(&self.outcomes), Rc::clone(cx.wake), self.next);
+        move |outcome| {
+            outcomes.borrow_mut().push_back((number, outcome));
+            wake();
+        }
+    }
+
+    fn add<D: Disk>(
+        &mut self,
+        now: Instant,
+        (index, len_bytes): (Option<u64>, usize),
+        landings: Vec<Landing<K>>,
+        arrival: Arrival,
+    ) {
+        self.flying.push_back(Flight {
+            number: self.next,
+            index,
+            len_bytes,
+            landings,
+            arrival,
+            proposed: now,
+        });
+        self.next += 1;
+        D::point(failpoints::ENTRY_PROPOSED);
+    }
+}
+
+impl<K> Flight<K> {
+    /// Answers an entry that was applied at `index`. Only if it was not executed there does it need the `replies` of that.
+    fn land(self, index: u64, replies: &Replies, answers: &mut Answers<K>) {
+        answers.note(self.landings.len(), self.arrival, Some(self.proposed));
+        if let Some(landed) = answers.landing.last_mut() {
+            landed.applied = replies.applying.map(|(began, ended)| (index, began, ended));
+        }
+        answers.tokens.extend(self.landings.into_iter().map(|landing| {
+            let reply = match landing.ordinal {
+                _ if self
+                    .index
+                    .is_some_and(|own| own == index || active(Mutant::ProposalAcrossTerms)) =>
+                {
+                    Some(landing.reply)
+                }
+                Some(ordinal) => replies.replies.get(ordinal as usize).cloned(),
+                None => Some(Reply::Outdated),
+            };
+            let answer = reply.map_or(Answer::InDoubt, |reply| Answer::Applied { index, reply });
+            (landing.token, answer)
+        }));
+    }
+}

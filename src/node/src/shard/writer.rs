@@ -1,0 +1,478 @@
+//! The one path of every write, standalone or replicated: it waits in the backlog, and is executed in the next log entry.
+//!
+//! ```text
+//! writes ─▶ backlog ─────────────────▶ ┐
+//! jobs ─▶ open ─▶ they run in place ─▶ close ─▶ the entry's bytes, and the reply for each token
+//! ```
+//!
+//! # Invariants
+//! - Writes are executed in the order of their arrival, except that those on a locked slot are parked until it is free.
+//! - An operation that [changes the configuration](Operation::is_control) is a batch of its own, and is not executed here.
+//! - A batch holds half a megabyte, or one longer write. So does an entry, beside the effects of jobs.
+//! - The backlog holds writes as the log does, so a batch that needs no evictions between its writes becomes the entry without a copy.
+//!
+//! Not here: when an entry may be opened, and what becomes of it.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use generation_engine::batch::{Batch, BatchWriter, MAX_OPERATIONS, Operation, PushError, Spare};
+use generation_engine::machine::{Machine, Reply};
+use generation_engine::{Outcome, Victim};
+
+use super::entry::{Entry, Growth, Written, growth, has_orphan, sum};
+use super::timing::{Described, describe};
+use crate::raft::history::History;
+use crate::types::memory::Charge;
+use crate::types::queue::TakeFront as _;
+
+/// The size above which further writes go into the next entry, because an entry is written and sent as a whole.
+pub(crate) const ENTRY_BYTES: usize = 512 << 10;
+
+/// The most bytes of writes that wait.
+const BACKLOG_BYTES: usize = 32 << 20;
+
+/// How long a request waits for a locked slot. The node that has forwarded it waits longer.
+pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_secs(9);
+
+/// When the requests of a batch or an entry came.
+#[derive(Debug, Clone)]
+pub(super) struct Arrival {
+    pub(super) since: Instant,
+    pub(super) deadline: Instant,
+    /// The first of them.
+    pub(super) first: Option<Described>,
+}
+
+/// Writes that wait together.
+#[derive(Debug)]
+pub(super) struct Gathered<K> {
+    pub(super) batch: BatchWriter,
+    /// With the ordinal of each one's operation.
+    pub(super) tokens: Vec<(K, u32)>,
+    pub(super) arrival: Arrival,
+    /// The most that they add to the shard.
+    most: Growth,
+    pub(super) control: Option<Control>,
+}
+
+/// What a change of the configuration asks of the entry before it.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Control {
+    /// The budget that it sets.
+    pub(super) budget_bytes: Option<u64>,
+    /// It may place a database elsewhere.
+    pub(super) is_rule: bool,
+}
+
+/// A token with the reply that it gets once its entry is committed.
+#[derive(Debug)]
+pub(crate) struct Landing<K> {
+    pub(crate) token: K,
+    /// That of its operation. `None`: it has only read.
+    pub(crate) ordinal: Option<u32>,
+    pub(crate) reply: Reply,
+}
+
+/// An entry that is being written.
+#[derive(Debug)]
+pub(crate) struct Open<K> {
+    pub(super) batch: BatchWriter,
+    pub(super) time_ms: u64,
+    pub(super) arrival: Arrival,
+    pub(super) landings: Vec<Landing<K>>,
+    /// Something depends on its time, so it is logged even without operations.
+    is_timed: bool,
+}
+
+impl<K> Open<K> {
+    /// Whether it has to be logged.
+    pub(super) fn is_needed(&self) -> bool {
+        self.is_timed || !self.batch.is_empty()
+    }
+}
+
+/// What jobs work with while an entry is open.
+pub(crate) struct Page<'a> {
+    pub(crate) entry: Entry<'a>,
+    /// The longest that the entry may become.
+    pub(crate) max_bytes: usize,
+    arrival: &'a mut Arrival,
+}
+
+impl Page<'_> {
+    /// Notes when a job has come, and what the first has written, for diagnostics.
+    pub(crate) fn describe(&mut self, since: Instant, first: Option<Described>) {
+        self.arrival.since = self.arrival.since.min(since);
+        self.arrival.first = self.arrival.first.take().or(first);
+    }
+}
+
+/// See the module. `K` is the token that a reply comes back with.
+#[derive(Debug)]
+pub(crate) struct Writer<K> {
+    backlog: VecDeque<Gathered<K>>,
+    parked: VecDeque<Gathered<K>>,
+    len_bytes: Charge,
+    open: Option<Open<K>>,
+    /// The first batch found no room behind the jobs of the last entry.
+    is_starved: bool,
+    pub(super) may_evict: bool,
+    /// The largest entry that the journal accepts.
+    pub(super) entry_bytes: usize,
+    /// The likely size of the next batch: a little more than the last.
+    expected_bytes: usize,
+    timeout: Duration,
+    victims: Vec<Victim>,
+    spare: Spare,
+}
+
+impl<K> Writer<K> {
+    /// A write that has waited for `timeout` is overdue.
+    pub(super) fn new(timeout: Duration) -> Self {
+        Self {
+            backlog: VecDeque::new(),
+            parked: VecDeque::new(),
+            len_bytes: Charge::default(),
+            open: None,
+            is_starved: false,
+            may_evict: true,
+            entry_bytes: usize::MAX,
+            expected_bytes: 0,
+            timeout,
+            victims: Vec::new(),
+            spare: Spare::default(),
+        }
+    }
+
+    /// Counts the backlog of a new writer on `charge`.
+    pub(super) fn count_on(&mut self, charge: Charge) {
+        self.len_bytes = charge;
+    }
+
+    /// The batches that wait for the next entries, the first one first.
+    #[inline]
+    pub(super) const fn backlog(&self) -> &VecDeque<Gathered<K>> {
+        &self.backlog
+    }
+
+    /// The batches that wait, for an entry or for a lock, and the open entry.
+    #[inline]
+    pub(super) fn len(&self) -> usize {
+        self.backlog.len() + self.parked.len() + usize::from(self.open.is_some())
+    }
+
+    #[inline]
+    pub(super) const fn is_open(&self) -> bool {
+        self.open.is_some()
+    }
+
+    /// Whether the backlog is too large to accept more writes.
+    pub(super) fn is_full(&self) -> bool {
+        self.len_bytes.get() >= BACKLOG_BYTES
+    }
+
+    /// Whether the next entry belongs to the backlog alone.
+    pub(super) const fn is_starved(&self) -> bool {
+        self.is_starved
+    }
+
+    /// What the writes that wait may add.
+    pub(super) fn pending_bytes(&self) -> u64 {
+        self.backlog.iter().map(|gathered| gathered.most.0).sum()
+    }
+
+    /// Whether an entry would have anything to execute.
+    #[inline]
+    pub(super) fn has_work(&self, machine: &Machine) -> bool {
+        !self.backlog.is_empty()
+            || has_orphan(machine.shard())
+            || (!self.parked.is_empty() && !machine.shard().has_lock())
+    }
+
+    /// When the first write that waits is overdue.
+    #[inline]
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        let fronts = [self.backlog.front(), self.parked.front()];
+        fronts.into_iter().flatten().map(|front| front.arrival.deadline).min()
+    }
+
+    /// Adds a write to the backlog. The token of one that cannot be logged comes back.
+    #[inline]
+    pub(super) fn push(
+        &mut self,
+        now: Instant,
+        token: Option<K>,
+        operation: &Operation<'_>,
+    ) -> Result<(), (Option<K>, PushError)> {
+        let sizes = (self.entry_bytes, self.expected_bytes);
+        let added = gather(&mut self.backlog, (now, now + self.timeout), sizes, token, operation)?;
+        self.len_bytes += added;
+        Ok(())
+    }
+
+    /// Has the next entry logged even if it is empty, which advances shard time.
+    pub(super) fn push_time(&mut self, now: Instant) {
+        if self.backlog.back().is_none_or(|last| last.control.is_some()) {
+            let empty = Gathered::new((now, now + self.timeout), self.entry_bytes);
+            self.len_bytes += empty.batch.len_bytes();
+            self.backlog.push_back(empty);
+        }
+    }
+
+    /// Extends the deadlines of batches with a large value, which the client would have to upload again.
+    pub(super) fn extend_large(&mut self, deadline: Instant) {
+        let large = self.backlog.iter_mut();
+        for gathered in large.filter(|gathered| gathered.batch.len_bytes() > 2 * ENTRY_BYTES) {
+            gathered.arrival.deadline = gathered.arrival.deadline.max(deadline);
+        }
+    }
+
+    /// Takes the first batch of the backlog, if `is_wanted` holds for it.
+    pub(super) fn pop_if(&mut self, is_wanted: impl FnOnce(&mut Gathered<K>) -> bool) -> Option<Gathered<K>> {
+        let front = self.backlog.take_front_if(is_wanted)?;
+        self.len_bytes -= front.batch.len_bytes();
+        Some(front)
+    }
+
+    /// Takes the first parked batch, if `is_wanted` holds for it.
+    pub(super) fn pop_parked_if(&mut self, is_wanted: impl FnOnce(&mut Gathered<K>) -> bool) -> Option<Gathered<K>> {
+        let front = self.parked.take_front_if(is_wanted)?;
+        self.len_bytes -= front.batch.len_bytes();
+        Some(front)
+    }
+
+    /// Opens the next entry, stamped with `now_ms` unless shard time is ahead of that.
+    pub(super) fn open(&mut self, machine: &mut Machine, now: Instant, now_ms: u64) {
+        machine.open_entry(now_ms);
+        self.open = Some(Open {
+            batch: BatchWriter::within(self.entry_bytes),
+            time_ms: machine.shard().shard_time_ms(),
+            arrival: Arrival {
+                since: now,
+                deadline: now + self.timeout,
+                first: None,
+            },
+            landings: Vec::new(),
+            is_timed: false,
+        });
+    }
+
+    /// The open entry, if there is one.
+    pub(super) fn page<'a>(
+        &'a mut self,
+        machine: &'a mut Machine,
+        history: Option<&'a mut History>,
+    ) -> Option<Page<'a>> {
+        let open = self.open.as_mut()?;
+        Some(Page {
+            entry: Entry {
+                machine,
+                history,
+                batch: Some(&mut open.batch),
+                victims: &mut self.victims,
+                may_evict: self.may_evict,
+            },
+            max_bytes: self.entry_bytes,
+            arrival: &mut open.arrival,
+        })
+    }
+
+    /// An entry that has been begun for good, and whose bytes nobody needs.
+    #[inline]
+    pub(super) fn unlogged<'a>(&'a mut self, machine: &'a mut Machine, history: Option<&'a mut History>) -> Entry<'a> {
+        Entry {
+            machine,
+            history,
+            batch: None,
+            victims: &mut self.victims,
+            may_evict: true,
+        }
+    }
+
+    /// Gives up the open entry, which the state no longer has. Returns whether there was one.
+    pub(super) fn abandon(&mut self) -> bool {
+        self.open.take().is_some()
+    }
+
+    /// Adds the replies of the jobs that have run in the open entry.
+    pub(super) fn add_jobs(&mut self, landings: Vec<Landing<K>>) {
+        if let Some(open) = &mut self.open {
+            open.landings = landings;
+        }
+    }
+
+    /// Executes what waits, as far as the open entry has room, and closes that. One that is not [needed](Open::is_needed) is taken back.
+    pub(super) fn close(
+        &mut self,
+        machine: &mut Machine,
+        mut history: Option<&mut History>,
+        now: Instant,
+    ) -> Option<Open<K>> {
+        self.page(machine, history.as_deref_mut())?.entry.abort_orphan();
+        if !machine.shard().has_lock() {
+            while let Some(mut parked) = self.parked.pop_back() {
+                parked.arrival.deadline = now + self.timeout;
+                self.backlog.push_front(parked);
+            }
+        }
+        self.is_starved = false;
+        let start_bytes = self.open.as_ref()?.batch.len_bytes();
+        while self.open.as_ref()?.batch.len_bytes() < start_bytes + ENTRY_BYTES
+            && let Some(gathered) = self.pop_if(|front| front.control.is_none())
+        {
+            self.expected_bytes = gathered.batch.len_bytes().min(ENTRY_BYTES) * 9 / 8;
+            if let Some(rest) = self.execute(machine, history.as_deref_mut(), gathered, now) {
+                self.len_bytes += rest.batch.len_bytes();
+                self.backlog.push_front(rest);
+                self.is_starved = true;
+                break;
+            }
+        }
+        let open = self.open.take()?;
+        if open.is_needed() {
+            machine.close_entry();
+        } else {
+            machine.cancel_entry();
+        }
+        Some(open)
+    }
+
+    /// Executes a batch in the open entry. Returns what found no room there.
+    fn execute(
+        &mut self,
+        machine: &mut Machine,
+        history: Option<&mut History>,
+        mut gathered: Gathered<K>,
+        now: Instant,
+    ) -> Option<Gathered<K>> {
+        let open = self.open.as_mut()?;
+        let mut entry = Entry {
+            machine,
+            history,
+            batch: Some(&mut open.batch),
+            victims: &mut self.victims,
+            may_evict: self.may_evict,
+        };
+        open.arrival.since = open.arrival.since.min(gathered.arrival.since);
+        open.arrival.first = open.arrival.first.take().or(gathered.arrival.first.take());
+        open.arrival.deadline = open.arrival.deadline.min(gathered.arrival.deadline);
+        open.is_timed |= gathered.batch.is_empty();
+        gathered.batch.stamp(0);
+        let parsed = Batch::parse_in(gathered.batch.bytes(), std::mem::take(&mut self.spare));
+        let parsed = parsed.expect("invariant: the batch was encoded here");
+        let (landings, mut tokens) = (&mut open.landings, gathered.tokens.into_iter().peekable());
+        landings.reserve(tokens.len());
+        let mut token_of = |place: usize| {
+            tokens
+                .next_if(|(_, ordinal)| *ordinal as usize == place)
+                .map(|(token, _)| token)
+        };
+        let is_planned = entry.plan(parsed.as_slice().iter(), gathered.most)
+            && entry.machine.shard().positions() + gathered.batch.positions() <= MAX_OPERATIONS;
+        let batch = entry
+            .batch
+            .as_ref()
+            .filter(|batch| is_planned && batch.has_room_for(&gathered.batch));
+        if let Some(first) = batch.map(|batch| batch.operations()) {
+            let each = |place, reply| {
+                let ordinal = Some((first + place) as u32);
+                landings.extend(token_of(place).map(|token| Landing { token, ordinal, reply }));
+            };
+            entry.telling(|machine, tell| machine.apply_operations(parsed.as_slice(), each, tell));
+            self.spare = parsed.into_spare();
+            open.batch.append(gathered.batch);
+            return None;
+        }
+        let (mut rest, sizes) = (VecDeque::new(), (self.entry_bytes, 0));
+        for (place, operation) in parsed.as_slice().iter().enumerate() {
+            let written = if rest.is_empty() {
+                entry.write(operation)
+            } else {
+                Written::Full
+            };
+            let (token, since) = (token_of(place), gathered.arrival.since);
+            // Each has been in a batch, so it fits one.
+            let (ordinal, reply) = match written {
+                Written::Done(ordinal, reply) => (Some(ordinal), reply),
+                Written::Dropped => (None, Reply::Outcome(Outcome::NotFound)),
+                Written::Locked => {
+                    let times = (since, now + LOCK_TIMEOUT);
+                    self.len_bytes += gather(&mut self.parked, times, sizes, token, operation).unwrap_or(0);
+                    continue;
+                }
+                Written::Full => {
+                    let _ = gather(&mut rest, (since, gathered.arrival.deadline), sizes, token, operation);
+                    continue;
+                }
+            };
+            open.is_timed = true;
+            landings.extend(token.map(|token| Landing { token, ordinal, reply }));
+        }
+        debug_assert!(rest.len() <= 1, "the rest of a batch is one batch");
+        rest.pop_front()
+    }
+}
+
+impl<K> Gathered<K> {
+    fn new((since, deadline): (Instant, Instant), entry_bytes: usize) -> Self {
+        Self {
+            batch: BatchWriter::within(entry_bytes),
+            tokens: Vec::new(),
+            arrival: Arrival {
+                since,
+                deadline,
+                first: None,
+            },
+            most: (0, 0),
+            control: None,
+        }
+    }
+}
+
+/// Adds a write to the last of some batches, or to a new one with these times. Returns the bytes that they have grown by.
+#[inline]
+fn gather<K>(
+    batches: &mut VecDeque<Gathered<K>>,
+    times: (Instant, Instant),
+    (entry_bytes, expected_bytes): (usize, usize),
+    token: Option<K>,
+    operation: &Operation<'_>,
+) -> Result<usize, (Option<K>, PushError)> {
+    let control = operation.is_control().then_some(Control {
+        budget_bytes: match operation {
+            Operation::Configure(wanted) | Operation::Reconfigure(wanted) => Some(wanted.budget_bytes),
+            _ => None,
+        },
+        is_rule: matches!(operation, Operation::SetDatabase(..)),
+    });
+    let is_open =
+        |last: &&mut Gathered<K>| last.batch.len_bytes() < ENTRY_BYTES && last.control.is_none() && control.is_none();
+    let pushed = batches
+        .back_mut()
+        .filter(is_open)
+        .map(|last| (last.batch.len_bytes(), last.batch.push(operation)));
+    let (before, ordinal) = match pushed {
+        Some((before, Ok(ordinal))) => (before, ordinal),
+        None | Some((_, Err(PushError::Full))) => {
+            let mut new = Gathered::new(times, entry_bytes);
+            new.batch.reserve(expected_bytes);
+            new.control = control;
+            if let Err(error) = new.batch.push(operation) {
+                return Err((token, error));
+            }
+            batches.push_back(new);
+            (0, 0)
+        }
+        Some((_, Err(error))) => return Err((token, error)),
+    };
+    let Some(last) = batches.back_mut() else { return Ok(0) };
+    last.most = sum(last.most, growth(operation));
+    if let Some(token) = token {
+        last.tokens.push((token, ordinal));
+        if last.arrival.first.is_none() {
+            last.arrival.first = describe(operation);
+        }
+    }
+    Ok(last.batch.len_bytes() - before)
+}
