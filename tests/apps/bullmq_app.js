@@ -55,4 +55,14 @@ async function check() {
   process.exit(0);
 }
 
-await { work, produce, check }[process.argv[2]]();
+// The first job with a retention removes all older ones, in one script.
+async function retain() {
+  const [queue, events] = [new Queue("trial", { connection }), new QueueEvents("trial", { connection, lastEventId: "0" })];
+  await events.waitUntilReady();
+  new Worker("trial", async () => "done", { connection }).on("error", report);
+  const job = await queue.add("retained", {}, { removeOnComplete: 100 });
+  assert.equal(await job.waitUntilFinished(events), "done");
+  process.exit(0);
+}
+
+await { work, produce, check, retain }[process.argv[2]]();

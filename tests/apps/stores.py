@@ -102,9 +102,9 @@ class Store(abc.ABC):
 class Generation(Store):
     name = "Generation"
 
-    def __init__(self) -> None:
+    def __init__(self, *options: str) -> None:
         super().__init__()
-        self.cluster = Cluster("--nodes", "3")
+        self.cluster = Cluster("--nodes", "3", *options)
         try:
             self.cluster.run("database", "set", "1", "--unsharded", "--policy", "no-evict")
             self.password, self.sentinels = self.cluster.token, [self.address(node) for node in NODES]
