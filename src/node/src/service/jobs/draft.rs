@@ -1,6 +1,6 @@
 //! A shard as one job may use it: checks the caller's rights to each key, and ends the job's units.
 
-use generation_engine::atomic::{Answer, EffectsWriter};
+use generation_engine::atomic::{Answer, EffectsWriter, MAX_EFFECTS};
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::{Admission, Cursor, DATABASES, Misfit, Need, Shard, Unit};
 use generation_proto::Limits;
@@ -106,7 +106,7 @@ impl Terms {
                 self.max_bytes >> 20
             )),
             Misfit::Length => {
-                stopped(&"it wrote more than `limits.max_value`, which holds until every node runs this release")
+                stopped(&"it wrote more than `limits.max_value` or 16,384 keys, the limits until the upgrade ends")
             }
         }
     }
@@ -244,7 +244,10 @@ impl Draft for JobDraft<'_, '_> {
         }
         let mut max_bytes = self.terms.room_bytes(entry).saturating_sub(work.effects.len_bytes());
         if !self.terms.has_long_units {
-            max_bytes = max_bytes.min(self.limits.max_txn_len());
+            // No leader of format 6 logs a larger unit, so its replicas are not given one.
+            let is_within = work.effects.changes() + work.unit.unlogged().0 <= MAX_EFFECTS;
+            let most_bytes = if is_within { self.limits.max_txn_len() } else { 0 };
+            max_bytes = max_bytes.min(most_bytes);
         }
         let admission = self.terms.admission(
             self.job,
