@@ -15,8 +15,8 @@ const report = (/** @type {Error} */ error) => console.error(error.message);
 function work() {
   /** @param {import("bullmq").Job} job */
   const run = async (job) => {
+    if (job.opts.attempts === 2 && job.attemptsMade === 0) throw new Error("as intended");
     if (job.name === "recorded") appendFileSync(trial.runs, `${job.data} ${Date.now() / 1000}\n`);
-    if (job.name === "flaky" && job.attemptsMade === 0) throw new Error("as intended");
     return job.name === "parent" ? Object.values(await job.getChildrenValues()) : job.data;
   };
   // A job whose reply was lost is taken back when its lock has expired.
@@ -27,8 +27,9 @@ function work() {
 async function produce() {
   const queue = new Queue("trial", { connection }).on("error", report);
   for (let number = trial.first ?? 0; number < trial.count; number++) {
+    const attempts = trial.flaky && number % 2 === 1 ? 2 : 1;
     await queue
-      .add("recorded", number, { delay: number % 10 === 9 ? 100 : 0, removeOnComplete: 100 })
+      .add("recorded", number, { delay: number % 10 === 9 ? 100 : 0, removeOnComplete: 100, attempts })
       .then(() => appendFileSync(trial.acknowledged, `${number}\n`), report);
     if (trial.pause > 0) await setTimeout(trial.pause * 1000);
   }

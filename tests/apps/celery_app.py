@@ -2,9 +2,9 @@
 
 import sys
 
-from celery import Celery, chord
+from celery import Celery, Task, chord
 
-from connections import SOCKET_TIMEOUT, produce, record, trial
+from connections import SOCKET_TIMEOUT, is_flaky, produce, record, trial
 
 settings = trial()
 password, database = settings["password"], settings["database"]
@@ -28,6 +28,13 @@ def job(number: int) -> None:
     record(number)
 
 
+@app.task(name="flaky", bind=True)  # type: ignore[untyped-decorator]
+def flaky(task: Task, number: int) -> None:
+    if task.request.retries == 0:
+        raise task.retry(countdown=0)
+    record(number)
+
+
 @app.task(name="total")  # type: ignore[untyped-decorator]
 def total(numbers: list[int]) -> int:
     return sum(numbers)
@@ -35,7 +42,7 @@ def total(numbers: list[int]) -> int:
 
 if __name__ == "__main__" and sys.argv[1] == "produce":
     # A result that nobody asks for is still stored and published.
-    produce(lambda number: app.send_task("job", [number], ignore_result=False))
+    produce(lambda number: app.send_task("flaky" if is_flaky(number) else "job", [number], ignore_result=False))
 elif __name__ == "__main__":
     assert total.delay([1, 2]).get(timeout=60) == 3
     assert total.apply_async([[3, 4]], countdown=0.2).get(timeout=60) == 7

@@ -12,6 +12,8 @@ import redis
 # Without it a client waits for as long as its node is frozen. It must be longer than a library's blocking pops.
 SOCKET_TIMEOUT = 3
 
+tried: set[int] = set()
+
 
 def trial() -> Any:
     return json.loads(os.environ["TRIAL"])
@@ -35,6 +37,18 @@ def record(number: int) -> None:
 def backlog() -> int:
     acknowledged, runs = (Path(trial()[name]).read_text().count("\n") for name in ("acknowledged", "runs"))
     return acknowledged - runs
+
+
+def record_again(number: int) -> None:
+    """Fails at its first attempt."""
+    if number not in tried:
+        tried.add(number)
+        raise RuntimeError("as intended")
+    record(number)
+
+
+def is_flaky(number: int) -> bool:
+    return bool(trial().get("flaky")) and number % 2 == 1
 
 
 def produce(enqueue: Callable[[int], object]) -> None:

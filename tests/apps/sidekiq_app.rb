@@ -14,6 +14,8 @@ REDIS = {
   network_timeout: 3
 }.freeze
 
+TRIED = []
+
 Redis.silence_deprecations = true
 Sidekiq.logger.level = Logger::WARN
 Sidekiq.configure_client { |config| config.redis = REDIS }
@@ -34,6 +36,17 @@ class Recorded
   end
 end
 
+class Flaky < Recorded
+  sidekiq_retry_in { 1 }
+
+  def perform(number)
+    return super if TRIED.include?(number)
+
+    TRIED << number
+    raise "as intended"
+  end
+end
+
 class Failing
   include Sidekiq::Worker
   sidekiq_options retry: 0
@@ -46,7 +59,7 @@ end
 def produce
   TRIAL["count"].times do |number|
     begin
-      Recorded.perform_async(number)
+      (TRIAL["flaky"] && number.odd? ? Flaky : Recorded).perform_async(number)
       append("acknowledged", number)
     rescue Redis::BaseError => e
       warn "job #{number} was not acknowledged: #{e.inspect}"

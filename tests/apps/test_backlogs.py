@@ -4,7 +4,6 @@ import contextlib
 import itertools
 import json
 import os
-import signal
 import subprocess
 import threading
 import unittest
@@ -15,7 +14,7 @@ from typing import Any
 import huey
 import redis
 import rq
-from harness import wait_until
+from harness import TIMEOUT
 
 import trial
 from stores import Generation
@@ -72,20 +71,21 @@ class Backlogs(unittest.TestCase):
 
 @long_only
 class FullDatabase(unittest.TestCase):
-    def test_sidekiq_and_bullmq_drain_while_sessions_take_all_free_room(self) -> None:
+    def test_workers_start_and_run_and_retry_every_job_while_sessions_take_all_free_room(self) -> None:
         with Generation() as store, contextlib.ExitStack() as stack:
-            store.cluster.run("database", "set", "1", "--quota", "8MiB")
-            libraries = [library for library in trial.LIBRARIES if library.name in ("Sidekiq", "BullMQ")]
-            applications = [stack.enter_context(trial.Application(library, store)) for library in libraries]
+            store.cluster.run("database", "set", "1", "--quota", "16MiB")
+            applications = [stack.enter_context(trial.Application(library, store)) for library in trial.LIBRARIES]
             for application in applications:
-                application.check()
-                application.worker.send_signal(signal.SIGSTOP)
-                application.produce(pause=0, jobs=20)
-            wait_until("20 jobs each", lambda: all(len(each.acknowledged()) == 20 for each in applications))
+                application.worker.kill()
+                application.worker.wait()
+                application.produce(pause=0, jobs=20, flaky=True)
+            for application in applications:
+                assert application.producer and application.producer.wait(TIMEOUT) == 0
             with kept_full(store):
-                for application in applications:
-                    application.worker.send_signal(signal.SIGCONT)
-                wait_until("all jobs have run", lambda: not any(each.missing() for each in applications))
+                workers = [each.start_worker() for each in applications]
+                self.assertEqual([len(each.acknowledged()) for each in applications], [20] * len(applications))
+                trial.wait_for_all(applications, "the jobs", lambda each: not each.missing())
+                self.assertEqual([worker.poll() for worker in workers], [None] * len(workers))
 
 
 @contextlib.contextmanager

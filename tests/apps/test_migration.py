@@ -84,11 +84,14 @@ class Migration(unittest.TestCase):
         new = {"sentinels": [["127.0.0.1", self.new.port(1)]], "master": "db1", "password": token, "database": 1}
         shell = self.start_shell(token)
 
-        application = self.start("work", old), self.start("produce", old, pause=0.01, count=10**6)
+        # A slow machine would never catch up with a producer that does not end.
+        worker, producer = self.start("work", old), self.start("produce", old, pause=0.01, count=5 * JOBS)
         self.await_more("runs")
         self.run_step(shell, follow)
-        self.await_more("runs")
-        self.stop(*application)
+        producer.wait(TIMEOUT)
+        producer = self.start("produce", old, pause=0.05, first=5 * JOBS, count=10**6)
+        wait_until("later jobs", lambda: max(self.numbers("runs")) >= 6 * JOBS)
+        self.stop(worker, producer)
         self.run_step(shell, switch)
 
         application = self.start("work", new), self.start("produce", new, pause=0.01, first=10**6, count=10**7)

@@ -4,7 +4,7 @@ A library has a program with three roles, which reads its settings as JSON from 
 
 - `work` runs jobs. A job appends its number to the file `runs`, with the time.
 - `produce` enqueues the numbers from 0 on, pausing `pause` seconds after each, until it has tried `count` or is ended.
-  It appends those that were acknowledged to the file `acknowledged`.
+  It appends those that were acknowledged to the file `acknowledged`. With `flaky`, odd jobs fail once and are retried.
 - `check` uses the library's other features, beside a worker and without faults, and fails if one does not work.
 """
 
@@ -97,7 +97,7 @@ class Application:
         for name in ("runs", "acknowledged"):
             (self.directory / name).touch()
         self.producer: subprocess.Popen[bytes] | None = None
-        self.worker = self.start(library.worker)
+        self.start_worker()
 
     def __enter__(self) -> Self:
         return self
@@ -116,6 +116,10 @@ class Application:
         with (self.directory / "log").open("a") as log:
             return subprocess.Popen(command, cwd=HERE, env=environment, stdout=log, stderr=log)
 
+    def start_worker(self) -> subprocess.Popen[bytes]:
+        self.worker = self.start(self.library.worker)
+        return self.worker
+
     def check(self) -> None:
         self.producer = self.start([*self.library.program, "check"])
         assert self.producer.wait(TIMEOUT) == 0, f"a feature of {self.library.name} does not work"
@@ -123,15 +127,16 @@ class Application:
     def restart_worker(self) -> None:
         self.worker.terminate()
         self.worker.wait(TIMEOUT)
-        self.worker = self.start(self.library.worker)
+        self.start_worker()
         self.check()
 
-    def produce(self, pause: float, jobs: int = 10**9, backlog: int = 0) -> None:
-        self.producer = self.start([*self.library.program, "produce"], pause=pause, count=jobs, backlog=backlog)
+    def produce(self, pause: float, jobs: int = 10**9, backlog: int = 0, flaky: bool = False) -> None:
+        command = [*self.library.program, "produce"]
+        self.producer = self.start(command, pause=pause, count=jobs, backlog=backlog, flaky=flaky)
 
     def lines(self, name: str) -> list[str]:
         if self.worker.poll() is not None:
-            self.worker = self.start(self.library.worker)
+            self.start_worker()
         return (self.directory / name).read_text().split("\n")[:-1]
 
     def acknowledged(self) -> list[int]:

@@ -106,7 +106,9 @@ class Cluster:
     def stop(self) -> None:
         self.process.terminate()
         self.process.communicate()
+        diverged = list(self.data.rglob("quarantine/*"))
         shutil.rmtree(self.directory)
+        assert not diverged, f"a replica has diverged: {diverged}"
 
     def run(self, *arguments: str) -> str:
         return subprocess.check_output([GENERATION, *arguments], cwd=self.directory, text=True).strip()

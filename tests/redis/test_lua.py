@@ -7,8 +7,12 @@ import json
 import os
 import random
 import re
+import signal
+import threading
+import time
 import unittest
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from harness import Cluster, Command, Error, Valkey, Wire, Word
@@ -315,6 +319,25 @@ class Nodes(unittest.TestCase):
         drawn += draw(1)
         self.assertEqual({type(number) for number in drawn}, {int})
         self.assertEqual(len(set(drawn)), 8)
+
+    def test_pipelined_scripts_run_once_while_their_nodes_are_preempted(self) -> None:
+        wire, is_done = self.cluster.connect(), threading.Event()
+
+        def preempt() -> None:
+            while not is_done.wait(0.002):
+                for number in (signal.SIGSTOP, signal.SIGCONT):
+                    for node in self.cluster.nodes:
+                        self.cluster.signal(node, number)
+                    time.sleep(0.003 if number == signal.SIGSTOP else 0)
+
+        script = "for _ = 1, 19 do redis.call('INCR', KEYS[1]) end return redis.call('INCR', KEYS[1])"
+        with ThreadPoolExecutor() as pool:
+            pool.submit(preempt)
+            try:
+                replies = wire.pipeline([["EVAL", script, 1, "preempted"]] * 100)
+            finally:
+                is_done.set()
+        self.assertEqual(replies, list(range(20, 2_001, 20)))
 
     def test_hostile_scripts_end_and_the_node_goes_on(self) -> None:
         sparse = ", ".join(f"[{2**power}] = 1" for power in range(29, -1, -1))

@@ -15,6 +15,7 @@ mod run;
 #[cfg(test)]
 mod tests;
 mod uses;
+mod workers;
 
 use generation_proto::Status;
 use generation_proto::txn::{Txn, TxnReply};
@@ -25,6 +26,7 @@ pub use self::program::{commands_in, is_retry, program_of_load};
 pub use self::query::{Answered, answer};
 pub use self::run::{Finished, Run, Runner};
 pub use self::uses::{Use, command_of_operation, command_of_query, command_of_transaction, visit_uses};
+pub use self::workers::{is_requeued, is_workers_key};
 pub use crate::collections::waiting::Awaited;
 pub use crate::collections::{Access, Element, Held, Keyspace, Setting};
 

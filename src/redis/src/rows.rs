@@ -5,7 +5,7 @@ use generation_proto::Limits;
 use crate::value::{Error, PAGE, Protocol, Value, put_length};
 
 /// The memory for a command's reply, and for each sequence of elements that it keeps, unless two of the longest values need more.
-const ROOM_BYTES: usize = 128 << 20;
+pub(crate) const ROOM_BYTES: usize = 128 << 20;
 
 /// What encoding a value counts as, in Lua instructions, and the bytes that count as one.
 const VALUE_WORK: usize = 6;

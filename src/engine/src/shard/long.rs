@@ -81,6 +81,8 @@ pub(super) struct Hold {
     scope: Scope,
     /// The hashes of the keys that it has used, as far as they could be evicted.
     pub(super) used: BTreeSet<u64>,
+    /// [`Scrap::shared_bytes`] when it began.
+    shared_bytes: u64,
 }
 
 impl Shard {
@@ -98,10 +100,21 @@ impl Shard {
 
     /// Keeps other writes away from a paused job's slot, or lets them at it again.
     pub fn hold(&mut self, scope: Option<Scope>) {
+        let shared_bytes = self.store.scrap().shared_bytes;
         self.hold = scope.map(|scope| Hold {
             scope,
             used: BTreeSet::new(),
+            shared_bytes,
         });
+    }
+
+    /// About the memory that only an abort of this replica's long unit would need: copies, and the old pages of collections.
+    pub fn saved_bytes(&mut self) -> u64 {
+        let (Some(long), Some(hold)) = (&self.long, &self.hold) else {
+            return 0;
+        };
+        let copied: u64 = long.parts.iter().map(|part| part.undo.copied_bytes()).sum();
+        copied + self.store.scrap().shared_bytes.saturating_sub(hold.shared_bytes)
     }
 
     /// Whether a job of this replica holds a slot.

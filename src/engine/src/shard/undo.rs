@@ -88,7 +88,12 @@ impl Undo {
 
     /// About the memory that it keeps alive.
     pub(crate) const fn len_bytes(&self) -> u64 {
-        (self.records.len() * size_of::<Record>() + self.bytes.len()) as u64 + self.tree_bytes
+        self.copied_bytes() + self.tree_bytes
+    }
+
+    /// That without its trees, which may share their pages with the store.
+    pub(super) const fn copied_bytes(&self) -> u64 {
+        (self.records.len() * size_of::<Record>() + self.bytes.len()) as u64
     }
 
     pub(super) fn get(&self, place: usize) -> Earlier<'_> {

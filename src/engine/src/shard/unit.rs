@@ -169,6 +169,12 @@ impl Unit {
         (self.touched.len(), self.len_bytes)
     }
 
+    /// Those keys, each with its edits if it is a collection. An edit holds the elements that it adds as they are.
+    pub fn writes(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let each = self.touched.iter();
+        each.map(|touched| (&self.names[touched.name.1.clone()], &touched.edits[..]))
+    }
+
     /// What it has met so far.
     pub const fn met(&self) -> Met {
         self.met

@@ -44,6 +44,7 @@ impl Config {
         // The kernel doubles both of a socket's buffers.
         let base = PROCESS_BYTES + per_core(CORE_BYTES + 4 * self.network.socket_buffer.as_u64()) + per_shard(MIB / 2);
         let in_flight = per_shard(2 * (self.limits.max_value.as_u64() + MIB));
+        let jobs = (RedisConfig::RUNNER_BYTES + NodeLimits::QUEUED_JOB_BYTES) as u64 + NodeLimits::SAVED_BYTES;
         MemoryBound {
             parts: vec![
                 ("base", base),
@@ -59,7 +60,7 @@ impl Config {
                 ("buffers", per_core(self.buffer_bytes(cores))),
                 ("connections", per_core(connections)),
                 ("http", http),
-                ("scripts", per_core(RedisConfig::RUNNER_BYTES as u64)),
+                ("scripts", per_core(jobs)),
                 ("redis", self.redis.memory_bound(cores, self.unfinished_bytes(cores))),
             ],
         }
@@ -191,12 +192,12 @@ mod tests {
     #[test]
     fn the_bound_is_the_documented_one_and_the_warning_names_a_setting_that_fits() {
         let mut config = parse("");
-        assert_eq!(config.memory_bound(1).total_bytes(), 5_100 * MIB);
-        assert_eq!(config.memory_warning(1, 5_100 * MIB), None);
-        let warning = config.memory_warning(1, 4_700 * MIB).unwrap();
+        assert_eq!(config.memory_bound(1).total_bytes(), 5_356 * MIB);
+        assert_eq!(config.memory_warning(1, 5_356 * MIB), None);
+        let warning = config.memory_warning(1, 4_956 * MIB).unwrap();
         assert!(warning.contains("`limits.connections_per_core` to 9984"), "{warning}");
         config.limits.connections_per_core = 9_984;
-        assert_eq!(config.memory_warning(1, 4_700 * MIB), None);
+        assert_eq!(config.memory_warning(1, 4_956 * MIB), None);
     }
 
     #[test]

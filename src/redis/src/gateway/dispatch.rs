@@ -4,6 +4,7 @@
 //! key by key, what spans shards, and what changes the identity or the protocol.
 
 mod block;
+mod bulk;
 mod client;
 mod cluster;
 mod configure;
@@ -31,9 +32,9 @@ use super::render::Render;
 use super::shared::{Host, Leaders, Shared};
 use super::tasks::Task;
 use crate::command::{Command, Flags, Kind, Word, describe, selected};
-use crate::job::NEEDS_UPGRADE;
 use crate::job::program::Unit;
 use crate::job::query::without_keys;
+use crate::job::{NEEDS_UPGRADE, is_workers_key};
 use crate::parser::Args;
 use crate::plan::Plan;
 use crate::submission::Submission;
@@ -140,6 +141,13 @@ impl Dispatcher<'_> {
         Ok(Progress::Taken)
     }
 
+    /// Adds the job of one command.
+    fn command_job(&mut self, command: Command, args: Args<'_>, slot: u16) -> Result<Progress, Error> {
+        let mut unit = Unit::command(self.client.database);
+        unit.add_command(command, args);
+        self.job(unit, slot)
+    }
+
     /// Runs plans key by key, each in its database, as a barrier.
     pub(super) fn gather(&mut self, plans: Vec<(u8, Plan<'_>)>, is_block: bool) -> Result<Progress, Error> {
         if !self.shared.config.cross_slot {
@@ -198,7 +206,8 @@ impl Dispatcher<'_> {
                 .placement
                 .home(self.client.database)
                 .is_some();
-            block.add(command, args, is_unsharded, self.shared.config.max_request_bytes)?;
+            let room = (self.shared.config.max_request_bytes, !self.client.modes.any());
+            block.add(command, args, is_unsharded, room)?;
             return Ok(self.reply(&Value::status("QUEUED")));
         }
         match command.spec().kind {
@@ -260,6 +269,10 @@ impl Dispatcher<'_> {
                 if matches!(command, Command::Rename | Command::RenameNx) && slot_of(self, args.at(2)) != slot {
                     return Err(Error::CROSS_SLOT);
                 }
+                // Only a job may use the reserve of a full database, and a worker that cannot take its lock exits.
+                if step.condition == Test::Absent && is_workers_key(step.key) {
+                    return self.command_job(command, args, slot);
+                }
                 let steps = std::slice::from_ref(&step);
                 let request = self.shared.frames.steps((slot, database), steps, &limits)?;
                 Ok(self.request(request, Render::Command(shape), slot))
@@ -292,15 +305,9 @@ impl Dispatcher<'_> {
                 if let Ok(frame) = self.shared.frames.transaction(database, &compares, &steps, &limits) {
                     return Ok(self.request(frame.into(), Render::Succeeded, slot));
                 }
-                let mut unit = Unit::command(database);
-                unit.add_command(command, args);
-                self.job(unit, slot)
+                self.command_job(command, args, slot)
             }
-            Plan::AddFloat(key, _) => {
-                let mut unit = Unit::command(database);
-                unit.add_command(command, args);
-                self.job(unit, slot_of(self, key))
-            }
+            Plan::AddFloat(key, _) => self.command_job(command, args, slot_of(self, key)),
             Plan::Call(_) => self.call(command, args),
             // A load balancer checks its nodes with it.
             Plan::Reply(_) if command == Command::Ping && self.host.is_cut_off() => Err(CUT_OFF),

@@ -101,7 +101,7 @@ impl Unit {
         self.databases |= command.target(args).map_or(0, |database| 1 << database);
     }
 
-    /// Adds a command that is encoded already, and stays in its database.
+    /// Adds commands that are encoded already, and stay in their database.
     pub(crate) fn add_item(&mut self, item: &[u8]) {
         self.bytes.extend_from_slice(item);
     }
@@ -150,7 +150,7 @@ impl Unit {
 }
 
 /// Appends the item of a command with so many arguments.
-pub(super) fn put_command<'a>(out: &mut Vec<u8>, count: usize, arguments: impl Iterator<Item = &'a [u8]>) {
+pub(crate) fn put_command<'a>(out: &mut Vec<u8>, count: usize, arguments: impl Iterator<Item = &'a [u8]>) {
     out.push(ITEM_COMMAND);
     out.extend((count as u32).to_le_bytes());
     arguments.for_each(|argument| put_string(out, argument));

@@ -69,6 +69,8 @@ pub struct Run {
     command: Option<Box<Pending>>,
     interpreter: Option<Interpreter>,
     finished: Finished,
+    /// It ends with the unit that has paused. That may be long, and nothing shares a long unit's job.
+    has_paused: bool,
     work: usize,
     messages: Vec<u8>,
     _lane: Rc<()>,
@@ -105,8 +107,8 @@ pub struct Finished {
 }
 
 impl Runner {
-    /// The most memory that a runner takes, in bytes.
-    pub const MEMORY_BYTES: usize = LANES * MEMORY_BYTES + SOURCE_BYTES;
+    /// The most memory that a runner takes, in bytes. Only the job that is long has the time to fill a command's room.
+    pub const MEMORY_BYTES: usize = LANES * MEMORY_BYTES + SOURCE_BYTES + crate::rows::ROOM_BYTES;
 
     /// The clock bounds scripts, and `seed` is the secret behind their random numbers.
     pub fn new(clock: Clock, seed: u128) -> Self {
@@ -171,6 +173,7 @@ impl Runner {
             command: None,
             interpreter: None,
             finished: Finished::default(),
+            has_paused: false,
             work: 0,
             messages: Vec::new(),
             _lane: Rc::clone(&self.lanes),
@@ -212,6 +215,7 @@ impl Runner {
             self.buffer = buffer;
         }
         if !has_ended {
+            run.has_paused = true;
             return None;
         }
         self.idle.extend(run.interpreter.take());
@@ -298,7 +302,8 @@ impl Slice<'_> {
 
     fn next_unit(&mut self) -> Option<Bytes> {
         let (units, finished) = (self.program.units, &self.run.finished);
-        let is_full = self.work() >= SLICE_WORK
+        let is_full = self.run.has_paused
+            || self.work() >= SLICE_WORK
             || finished.results.len() >= FULL_RESULT_BYTES
             || finished.units == u16::MAX
             || self.calls.draft.is_full();

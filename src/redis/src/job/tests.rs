@@ -391,6 +391,34 @@ fn long_commands_of_a_script_pause_it_and_give_their_whole_reply() {
 }
 
 #[test]
+fn a_job_ends_with_a_script_that_has_paused_for_lack_of_time() {
+    let (start, readings) = (clock::start(), std::cell::Cell::new(0));
+    let clock = move || start + std::time::Duration::from_millis(2) * readings.replace(readings.get() + 1);
+    let (mut runner, mut model, mut program) = (
+        Runner::new(Rc::new(clock), 1),
+        Model::default(),
+        ProgramWriter::default(),
+    );
+    let script = Script::new(b"redis.call('rpush', 'a', 1) return redis.call('rpush', 'a', 2)").unwrap();
+    let mut unit = Unit::command(0);
+    unit.add_script(Command::Eval, words("eval - 0").args(), Arc::new(script));
+    program.add(&unit, true);
+    program.add(&unit, true);
+    let (program, slot) = (
+        program.finish(Protocol::Resp2, Asks::default()),
+        generation_proto::slot::slot_of(b"a"),
+    );
+    let mut run = runner.start(program.into(), Some(slot), Default::default(), 1_000);
+    assert!(runner.advance(&mut run, &mut model).is_none());
+    let finished = (0..100).find_map(|_| runner.advance(&mut run, &mut model)).unwrap();
+    assert_eq!(finished.units, 1);
+    assert_eq!(
+        UnitResult::take(&mut &finished.results[..]),
+        Some(UnitResult::Reply(b":2\r\n"))
+    );
+}
+
+#[test]
 fn a_command_with_more_keys_than_are_open_at_once_sees_each() {
     let (mut bench, numbers) = (Bench::new(), 0..200);
     for number in numbers.clone() {

@@ -24,7 +24,7 @@ const LONG_EDITS: usize = 256;
 pub struct Admission {
     /// The bytes above which the shard should first ask for a larger budget.
     pub loan_bytes: u64,
-    /// One of its commands takes jobs out of a queue, whether or not it has found any.
+    /// It is a worker's, such as one whose commands take jobs out of a queue, whether or not they have found any.
     pub is_worker: bool,
     /// Replicas will check its effects by the rules of [`crate::format::JOBS`], which know no reserve above a limit.
     pub is_checked: bool,

@@ -1,6 +1,6 @@
 //! The reserve above a quota or a budget that evicts nothing, which lets a full queue be drained. Only a leader knows of it.
 //!
-//! - A unit that takes a job may use all of it.
+//! - A unit that takes a job, or that its caller knows to be a worker's, may use all of it.
 //! - Some libraries then put the job into a sorted set with another unit, to mark it as taken or to retry it. Such a unit may use half of
 //!   the reserve, as far as the jobs that were taken from its full database have left it credit.
 //! - No other write may use it.

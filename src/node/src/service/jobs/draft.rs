@@ -5,7 +5,9 @@ use generation_engine::mutants::{Mutant, active};
 use generation_engine::{Admission, Cursor, DATABASES, Misfit, Need, Shard, Unit};
 use generation_proto::Limits;
 use generation_proto::txn::{Outcome, Txn};
-use generation_redis::job::{Access as KeyAccess, Draft, Keyspace, Listing, out_of_memory, stopped};
+use generation_redis::job::{
+    Access as KeyAccess, Draft, Keyspace, Listing, is_requeued, is_workers_key, out_of_memory, stopped,
+};
 
 use super::Queued;
 use crate::cluster::databases::KnownDatabases;
@@ -38,7 +40,7 @@ pub(super) struct Work {
     pub(super) fate: Fate,
     /// One of its units has taken an entry for absent because of its expiry.
     pub(super) has_met_expiry: bool,
-    /// The current unit takes jobs out of a queue.
+    /// The current unit is a worker's, and may use the reserve of a full database.
     pub(super) is_worker: bool,
 }
 
@@ -249,13 +251,17 @@ impl Draft for JobDraft<'_, '_> {
             let most_bytes = if is_within { self.limits.max_txn_len() } else { 0 };
             max_bytes = max_bytes.min(most_bytes);
         }
-        let admission = self.terms.admission(
-            self.job,
-            work,
-            if work.unit.has_written() { max_bytes } else { usize::MAX },
-        );
-        let kept =
-            entry.telling(|machine, tell| work.unit.keep(machine.shard_mut(), &mut work.effects, admission, tell));
+        let max_bytes = if work.unit.has_written() { max_bytes } else { usize::MAX };
+        let kept = loop {
+            let admission = self.terms.admission(self.job, work, max_bytes);
+            let kept =
+                entry.telling(|machine, tell| work.unit.keep(machine.shard_mut(), &mut work.effects, admission, tell));
+            let is_workers = |(key, edits)| is_workers_key(key) || is_requeued(edits);
+            if work.is_worker || !matches!(kept, Err(Misfit::Room(_))) || !work.unit.writes().any(is_workers) {
+                break kept;
+            }
+            work.is_worker = true;
+        };
         let Err(misfit) = kept else {
             if entry.needs_room((0, 0)) {
                 work.spared.extend(work.unit.used());

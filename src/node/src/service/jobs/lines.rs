@@ -8,12 +8,13 @@ use std::time::{Duration, Instant};
 use super::Queued;
 use crate::service::accounts::{Account, Claim, Load};
 use crate::shard::writer::LOCK_TIMEOUT;
+use crate::types::config::NodeLimits;
 use crate::types::queue::TakeFront as _;
 
 /// Jobs that wait on a core. Beyond its share of them, an identity is answered `Busy`.
 const MAX_QUEUED: Load = Load {
     requests: 65_536,
-    bytes: 64 << 20,
+    bytes: NodeLimits::QUEUED_JOB_BYTES,
 };
 
 /// How long a job may wait in its line.

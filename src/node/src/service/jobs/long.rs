@@ -6,29 +6,35 @@
 //! ```
 //!
 //! # Invariants
+//! - Its job ends with its unit, whatever has made that pause.
 //! - Between two slices it has no unlogged writes, so its entry can be closed.
 //! - While it has only read, nothing is logged, and others may read its slot. That ends once it has met an entry which could expire under
 //!   it. From its first part on, its time stands still.
+//! - What it has replaced is kept for an abort. Beyond an allowance, that has to fit its shard's budget beside the entries.
 //! - Once its slot is no longer held, the shard's writer aborts what it has logged.
 
 use std::time::Duration;
 
+use generation_engine::Misfit;
 use generation_engine::atomic::{Effects, Scope, Stage};
 use generation_engine::machine::Reply;
-use generation_engine::{Misfit, Need};
-use generation_redis::job::{Finished, Runner, stopped};
+use generation_redis::job::{Finished, Runner, out_of_memory, stopped};
 
 use super::draft::Fate;
 use super::running::{Running, Tools, kept_results, session_of};
 use crate::shard::entry::{Entry, of_job};
 use crate::shard::group::Token;
 use crate::shard::writer::Landing;
+use crate::types::config::NodeLimits;
 
 /// How many times its running time a job may take with its waits for the log and for other work.
 pub(in crate::service) const WAIT_FACTOR: u32 = 3;
 
 /// What a long unit asks for beyond its need, at most.
 const AHEAD_BYTES: u64 = 16 << 20;
+
+const SAVED_TOO_MUCH: &str = "the script or block has changed nothing, because its shard has no room to keep all that it replaces until it \
+                              ends: split it, or raise `memory.budget`";
 
 /// What a step has led to.
 pub(super) enum Step {
@@ -159,21 +165,28 @@ impl Long {
         let (running, terms) = (&mut self.running, tools.terms);
         if let Some(has_asked) = self.unchecked {
             let (mut admission, unit) = (terms.admission(&running.job, &running.work, 0), &running.work.unit);
-            let excess = entry.shard().used_bytes().saturating_sub(terms.loan_bytes);
-            if excess > 0 && unit.added_bytes() > 0 && !has_asked {
+            let charged = entry.shard().saved_bytes().saturating_sub(NodeLimits::SAVED_BYTES);
+            let (excess, added) = (
+                (entry.shard().used_bytes() + charged).saturating_sub(terms.loan_bytes),
+                unit.added_bytes().max(0).unsigned_abs() + charged,
+            );
+            if excess > 0 && added > 0 && !has_asked {
                 self.unchecked = Some(true);
-                return Step::Borrows(excess + unit.added_bytes().unsigned_abs().min(AHEAD_BYTES));
+                return Step::Borrows(excess + added.min(AHEAD_BYTES));
             }
             admission.loan_bytes = u64::MAX;
             let mut used = u64::MAX;
-            while entry.needs_room((0, 0)) && std::mem::replace(&mut used, entry.shard().used_bytes()) != used {
-                if !entry.evict(&mut Need::default()) || entry.extent().1 >= 4 * super::draft::FULL_KEYS {
+            while entry.needs_room((charged, 0)) && std::mem::replace(&mut used, entry.shard().used_bytes()) != used {
+                if !entry.trim(charged) || entry.extent().1 >= 4 * super::draft::FULL_KEYS {
                     return Step::GoesOn;
                 }
             }
             if let Err(misfit) = unit.check_parts(entry.shard(), admission) {
                 let error = terms.error(entry.shard(), &running.job, &misfit);
                 return self.fail(entry, &error);
+            }
+            if charged > 0 && !entry.shard().has_room(charged, 0) {
+                return self.fail(entry, &out_of_memory(SAVED_TOO_MUCH));
             }
             self.unchecked = None;
         }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use generation_proto::limits::MAX_TXN_STEPS;
 use generation_proto::txn::{Action, Compare, Relation, Step, Test};
 
+use super::bulk::Bulk;
 use super::handshake;
 use super::{Dispatcher, Progress, only_slot, slots};
 use crate::command::{Command, Flags, Kind, Stored, describe, selected};
@@ -25,6 +26,9 @@ const MAX_WATCHES: usize = MAX_TXN_STEPS / 2;
 const MAX_ATOMIC_STEPS: usize = 8_192;
 const STEP_BYTES: usize = 32;
 
+/// Commands of a block after which its edits of collections are kept in [bulk](Bulk).
+const BULK_AFTER: usize = 256;
+
 /// `INFO` commands of one block.
 const MAX_INFOS: usize = 16;
 
@@ -37,6 +41,7 @@ enum Part<'a> {
     Script(&'a Stored, Arc<Script>),
     /// A command about all keys of its database, or one that publishes.
     Keyspace(&'a Stored),
+    Bulk(&'a Bulk),
     Select(u8),
     Reply(Value<'static>),
 }
@@ -45,7 +50,7 @@ impl<'a> Part<'a> {
     fn steps(&self) -> &[Step<'a>] {
         match self {
             Self::Command(_, _, plan) => plan.steps().map_or(&[], |(steps, _)| steps),
-            Self::Script(..) | Self::Keyspace(_) | Self::Select(_) | Self::Reply(_) => &[],
+            Self::Script(..) | Self::Keyspace(_) | Self::Bulk(_) | Self::Select(_) | Self::Reply(_) => &[],
         }
     }
 
@@ -53,7 +58,7 @@ impl<'a> Part<'a> {
     fn is_steps(&self) -> bool {
         match self {
             Self::Command(_, _, plan) => matches!(plan, Plan::Reply(_)) || plan.steps().is_some(),
-            Self::Script(..) | Self::Keyspace(_) => false,
+            Self::Script(..) | Self::Keyspace(_) | Self::Bulk(_) => false,
             Self::Select(_) | Self::Reply(_) => true,
         }
     }
@@ -64,7 +69,7 @@ impl<'a> Part<'a> {
             Self::Command(_, database, plan) => (database, plan),
             Self::Reply(value) => (0, Plan::Reply(value)),
             Self::Select(_) => (0, Plan::Reply(Value::OK)),
-            Self::Script(..) | Self::Keyspace(_) => unreachable!("invariant: only a job runs it"),
+            Self::Script(..) | Self::Keyspace(_) | Self::Bulk(_) => unreachable!("invariant: only a job runs it"),
         }
     }
 
@@ -77,7 +82,7 @@ impl<'a> Part<'a> {
             }
             Self::Reply(value) => Piece::Value(value.clone()),
             Self::Select(_) => Piece::Value(Value::OK),
-            Self::Script(..) | Self::Keyspace(_) => unreachable!("invariant: only a job runs it"),
+            Self::Script(..) | Self::Keyspace(_) | Self::Bulk(_) => unreachable!("invariant: only a job runs it"),
         }
     }
 }
@@ -86,6 +91,10 @@ impl<'a> Part<'a> {
 #[derive(Debug, Default)]
 pub(super) struct Block {
     commands: Vec<Stored>,
+    /// The other commands, each run with the number of those that come before it.
+    bulks: Vec<(usize, Bulk)>,
+    /// It has selected a database.
+    has_selected: bool,
     bytes: usize,
     /// A command was refused, so `EXEC` will be.
     is_spoiled: bool,
@@ -99,12 +108,13 @@ impl Block {
         self.bytes
     }
 
+    /// All its commands, if its connection tracks keys.
     pub(super) fn commands(&self) -> &[Stored] {
         &self.commands
     }
 
-    pub(super) const fn len(&self) -> usize {
-        self.commands.len()
+    pub(super) fn len(&self) -> usize {
+        self.commands.len() + self.bulks.iter().map(|(_, bulk)| bulk.len()).sum::<usize>()
     }
 
     /// Takes the reply to its next `INFO`.
@@ -124,7 +134,7 @@ impl Block {
         command: Command,
         args: Args<'_>,
         is_unsharded: bool,
-        max_bytes: usize,
+        (max_bytes, may_be_bulk): (usize, bool),
     ) -> Result<(), Error> {
         if !command.has(Flags::IN_BLOCKS) || (command.is_keyspace() && !is_unsharded) {
             self.spoil();
@@ -136,11 +146,20 @@ impl Block {
             let name = command.spec().name;
             return Err(format!("ERR Command '{name}' not allowed inside a transaction{cure}").into());
         }
-        let stored = Stored {
-            command,
-            args: args.owned(),
-        };
-        self.bytes += size_of::<Stored>() + stored.args.size();
+        let before = self.commands.len();
+        if before >= BULK_AFTER && may_be_bulk && !self.has_selected && Bulk::takes(command, args) {
+            if self.bulks.last().is_none_or(|(own, _)| *own != before) {
+                self.bulks.push((before, Bulk::default()));
+                self.bytes += size_of::<(usize, Bulk)>();
+            }
+            let last = self.bulks.last_mut().map(|(_, bulk)| bulk.add(command, args));
+            self.bytes += last.unwrap_or(0);
+        } else {
+            let args = args.owned();
+            self.bytes += size_of::<Stored>() + args.size();
+            self.commands.push(Stored { command, args });
+            self.has_selected |= command == Command::Select;
+        }
         if self.bytes > max_bytes {
             self.spoil();
             return Err(format!(
@@ -153,9 +172,8 @@ impl Block {
                 self.spoil();
                 return Err(format!("ERR a transaction may have {MAX_INFOS} INFO commands").into());
             }
-            self.infos.push(self.commands.len());
+            self.infos.push(before);
         }
-        self.commands.push(stored);
         Ok(())
     }
 }
@@ -214,13 +232,18 @@ impl Dispatcher<'_> {
 
     fn run_block(&mut self, block: &Block, watches: &[Watch]) -> Result<Progress, Error> {
         let (commands, mut figures) = (&block.commands, block.figures.iter().cloned());
-        let slot = self.slot_of_block(commands, watches);
+        let slot = self.slot_of_block(block, watches);
         let (mut database, entries) = (self.client.database, self.pipeline.seqs().end);
-        let parts = commands.iter().map(|stored| match stored.command {
-            Command::Info => Part::Reply(figures.next().expect("invariant: each has been answered")),
-            _ => self.part(stored, &mut database),
-        });
-        let parts = parts.collect();
+        let (mut parts, mut bulks) = (Vec::with_capacity(commands.len()), block.bulks.iter().peekable());
+        for (count, stored) in (1..).zip(commands) {
+            parts.push(match stored.command {
+                Command::Info => Part::Reply(figures.next().expect("invariant: each has been answered")),
+                _ => self.part(stored, &mut database),
+            });
+            if let Some((_, bulk)) = bulks.next_if(|(before, _)| *before == count) {
+                parts.push(Part::Bulk(bulk));
+            }
+        }
         let progress = self.run_parts(parts, slot, watches)?;
         if progress == Progress::Taken && database != self.client.database {
             let added = self.pipeline.get(entries).map(|entry| &entry.state);
@@ -236,19 +259,22 @@ impl Dispatcher<'_> {
     }
 
     /// The slot of all keys of a block, if they have the same one.
-    fn slot_of_block(&self, commands: &[Stored], watches: &[Watch]) -> Option<u16> {
+    fn slot_of_block(&self, block: &Block, watches: &[Watch]) -> Option<u16> {
         let (placement, mut database) = (&self.shared.context.routing.placement, self.client.database);
         let watched = watches
             .iter()
             .map(|(key, _)| placement.slot_of(self.client.transaction.watched_database(), key));
-        let of_commands = commands.iter().filter_map(|Stored { command, args }| {
+        let home = placement.home(database);
+        let of_bulks = block.bulks.iter().flat_map(|(_, bulk)| bulk.slots());
+        let of_bulks = of_bulks.map(|slot| home.unwrap_or(slot));
+        let of_commands = block.commands.iter().filter_map(|Stored { command, args }| {
             if *command == Command::Select {
                 database = selected(args.args()).unwrap_or(database);
             }
             let has_keys = !matches!(command.spec().kind, Kind::Constant | Kind::Server) || command.is_keyspace();
             has_keys.then(|| slots(placement, database, command.keys(args.args())))
         });
-        only_slot(watched.chain(of_commands.flatten()))
+        only_slot(watched.chain(of_bulks).chain(of_commands.flatten()))
     }
 
     /// Whether plain steps are too many, or too long, to run as one unit.
@@ -325,6 +351,7 @@ impl Dispatcher<'_> {
                     unit.add_command(stored.command, stored.args.args());
                 }
                 Part::Script(stored, script) => unit.add_script(stored.command, stored.args.args(), Arc::clone(script)),
+                Part::Bulk(bulk) => unit.add_item(bulk.items()),
                 Part::Select(database) => unit.add_select(*database),
                 Part::Reply(value) => unit.add_reply(value, self.pipeline.protocol),
             }
