@@ -17,6 +17,9 @@ use super::{Exit, Failure, Globals, serve};
     `generation cluster can-stop` before you stop a node. One live node is enough for an answer, which names the \
     nodes that do not respond and the shards without a majority. The exit code is 5 if no node responds.")]
 pub struct Args {
+    /// Also show each part of the nodes' memory, with its limit.
+    #[arg(long)]
+    memory: bool,
     #[command(flatten)]
     connection: Connection,
 }
@@ -42,6 +45,8 @@ pub fn run(args: &Args, globals: &Globals) -> Result<Exit, Failure> {
     }
     serve::print(&if globals.json {
         format!("{}\n", status.json())
+    } else if args.memory {
+        status.text_with_memory()
     } else {
         status.text()
     })

@@ -62,9 +62,14 @@ impl Memory {
         })
     }
 
-    /// Indented lines: the total, the measured parts, and the others.
-    pub(crate) fn text(&self) -> String {
+    /// Indented lines: the total, and `with_parts` the measured parts and the others.
+    pub(crate) fn text(&self, with_parts: bool) -> String {
         let iec = |bytes| ByteSize::b(bytes).display().iec();
+        let (resident, bound) = (iec(self.resident_bytes), iec(self.bound_bytes()));
+        let total = format!("  memory: {resident} resident, bound {bound}\n");
+        if !with_parts {
+            return total;
+        }
         let (mut measured, mut reserved) = (Vec::new(), Vec::new());
         for &(name, limit, used) in &self.parts {
             let (name, limit) = (name.replace('_', " "), iec(limit));
@@ -74,12 +79,6 @@ impl Memory {
             }
         }
         let rows: Vec<String> = measured.chunks(3).map(|row| row.join(", ")).collect();
-        format!(
-            "  memory: {} resident, bound {}\n    {}\n    reserved: {}\n",
-            iec(self.resident_bytes),
-            iec(self.bound_bytes()),
-            rows.join("\n    "),
-            reserved.join(", ")
-        )
+        format!("{total}    {}\n    reserved: {}\n", rows.join("\n    "), reserved.join(", "))
     }
 }

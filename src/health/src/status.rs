@@ -212,6 +212,15 @@ impl Status {
 
     /// The report for people.
     pub fn text(&self) -> String {
+        self.report(false)
+    }
+
+    /// [`Status::text`] with each part of the nodes' memory.
+    pub fn text_with_memory(&self) -> String {
+        self.report(true)
+    }
+
+    fn report(&self, with_memory: bool) -> String {
         let (map, mut text) = (&self.map, String::new());
         let views: Vec<ShardView> = map
             .shards
@@ -256,7 +265,7 @@ impl Status {
                     sum("expirations"),
                 );
             }
-            text.extend(Memory::of(&self.survey, id).map(|memory| memory.text()));
+            text.extend(Memory::of(&self.survey, id).map(|memory| memory.text(with_memory)));
             if let Some((version @ 1.., age_ms)) = self.policy(id) {
                 let _ = writeln!(text, "  access policy {version}, age {} s", age_ms / 1000);
             }
