@@ -1,11 +1,13 @@
 //! What is backed up comes back.
 
 use std::fs;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
 
 use super::{Entries, assert_fails, complete, destination, entries, fill, import, json, run, version};
 use crate::processes::{Cluster, wait_until};
 
-const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/backup-1");
+const DATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data");
 
 #[test]
 fn a_cluster_is_restored_into_another_shape_with_higher_versions() {
@@ -126,7 +128,7 @@ fn the_snapshots_of_a_stopped_node_are_restored() {
 #[test]
 fn a_backup_of_format_1_is_restored_whole() {
     let cluster = Cluster::start(&["--durability", "memory"]);
-    let restored = json(&cluster, &format!("backup restore {FIXTURE}"));
+    let restored = json(&cluster, &format!("backup restore {DATA}/backup-1"));
     assert_eq!(
         (&restored[0]["restored"], &restored[0]["expired"]),
         (&103.into(), &1.into())
@@ -137,9 +139,29 @@ fn a_backup_of_format_1_is_restored_whole() {
         assert_eq!(entry.get("key") == Some(&"lasting".into()), !entry["ttl_ms"].is_null());
         entry.retain(|name, _| name.starts_with("key") || name.starts_with("value"));
     }
-    let expected = fs::read_to_string(format!("{FIXTURE}/entries.ndjson")).unwrap();
+    let expected = fs::read_to_string(format!("{DATA}/backup-1/entries.ndjson")).unwrap();
     assert_eq!(found.len(), expected.lines().count());
     for line in expected.lines() {
         assert!(found.contains(&serde_json::from_str(line).unwrap()), "{line}");
     }
+}
+
+#[test]
+fn a_backup_of_format_3_is_restored_with_its_collections() {
+    let cluster = Cluster::start(&["--durability", "memory"]);
+    let restored = json(&cluster, &format!("backup restore {DATA}/backup-3"));
+    assert_eq!(restored[0]["restored"], 161);
+    let fixture = |name: &str| fs::read_to_string(format!("{DATA}/format-6/{name}")).unwrap();
+    let entry = |line: &str| {
+        let entry: serde_json::Value = serde_json::from_str(line).unwrap();
+        let text = |name: &str| entry[name].as_str().unwrap().to_owned();
+        (text("key"), text("value"))
+    };
+    assert!(entries(&cluster) == fixture("entries.ndjson").lines().map(entry).collect::<Entries>());
+
+    let (mut socket, mut replies) = (TcpStream::connect(cluster.redis(1)).unwrap(), String::new());
+    let commands = format!("AUTH {}\n{}QUIT\n", cluster.token(), fixture("queries.redis"));
+    socket.write_all(commands.replace('\n', "\r\n").as_bytes()).unwrap();
+    socket.read_to_string(&mut replies).unwrap();
+    assert_eq!(replies.replace('\r', ""), format!("+OK\n{}+OK\n", fixture("replies.txt")));
 }
