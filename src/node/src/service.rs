@@ -77,7 +77,6 @@ use self::admin::Admin;
 use self::admission::Admission;
 use self::batcher::Batcher;
 use self::blocking::Blocking;
-pub(crate) use self::blocking::KIND as BLOCKING_KIND;
 use self::budgets::Budgets;
 pub(crate) use self::channels::{Channel, Channels};
 use self::clients::Clients;
@@ -87,7 +86,7 @@ use self::dispatch::Dispatcher;
 use self::execute::{Executor, Scratch};
 use self::expiry::Sweeper;
 use self::forward::Forwarder;
-pub(crate) use self::forward::{KIND as FORWARD_KIND, Mailbox};
+pub(crate) use self::forward::Mailbox;
 use self::inbox::Inbox;
 pub(crate) use self::inbox::{Intake, Moment};
 use self::jobs::Jobs;
@@ -99,11 +98,10 @@ use self::replies::Replies;
 use self::router::Router;
 use self::throttle::Throttle;
 use self::watches::{Sink, Watches};
-use crate::cluster::affinity;
 use crate::cluster::databases::KnownDatabases;
 use crate::env::disk::Disk;
 use crate::env::{CoreId, Env};
-use crate::peers::{PeerId, Peers};
+use crate::peers::{Kind, PeerId, Peers};
 use crate::raft::history::Histories;
 use crate::raft::network::Transport as _;
 use crate::shard::assignment::Assignment;
@@ -785,7 +783,7 @@ impl<D: Disk> Service<D> {
             let member = (usize::from(shard) < self.router.capacity()).then(|| self.shards.member(shard));
             member?.group()?.role()
         };
-        let send = |node, shard, report| context.transport.tell(node, shard, affinity::KIND, report);
+        let send = |node, shard, report| context.transport.tell(node, shard, Kind::Affinity.code(), report);
         context.leadership.affinity().tick(now, role_of, send);
     }
 

@@ -18,7 +18,8 @@
 //! (`service::sticky`).
 //!
 //! # Peer message
-//! Kind [`KIND`], one-way, from a follower to the shard's leader. Older releases ignore it. Further bytes are ignored.
+//! [`Kind::Affinity`](crate::peers::Kind::Affinity), one-way, from a follower to the shard's leader. Older releases ignore it.
+//! Further bytes are ignored.
 //! ```text
 //! u64 sticky requests a second, little-endian
 //! ```
@@ -28,9 +29,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-
-/// The peer message kind of a follower's report.
-pub(crate) const KIND: u8 = 82;
 
 /// Time between two samples.
 const SAMPLE: Duration = Duration::from_millis(500);

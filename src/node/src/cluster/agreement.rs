@@ -5,7 +5,7 @@
 //! The controller's members collect announcements too, to learn when the records' format can be raised.
 //!
 //! # Announcement
-//! A request of kind [`KIND`] to core 0, under the controller's shard number; the reply has the same form. Later releases may append fields.
+//! A request of [`Kind::Agreement`] to core 0, under the controller's shard number; the reply has the same form. Later releases may append fields.
 //! ```text
 //!  0  u8   newest format that the node supports
 //!  1  u8   format that it knows to be in use
@@ -34,14 +34,11 @@ use openraft_rt::AsyncRuntime as _;
 
 use crate::cluster::budgets::SharedBudgets;
 use crate::cluster::databases::KnownDatabases;
-use crate::peers::{PeerError, PeerId, Peers};
+use crate::peers::{Kind, PeerError, PeerId, Peers};
 use crate::raft::runtime::Runtime;
 use crate::types::config::CoreConfig;
 use crate::types::mesh::Agreed;
 use crate::types::view::{CONTROLLER, View};
-
-/// The peer message kind of announcements.
-pub(crate) const KIND: u8 = 80;
 
 /// How long an exchange of announcements may take.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -265,7 +262,7 @@ impl Agreement {
             let call = peers.call(
                 PeerId { node, core: 0 },
                 CONTROLLER,
-                KIND,
+                Kind::Agreement.code(),
                 self.own().encode(),
                 now + TIMEOUT,
             );

@@ -10,9 +10,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use generation_engine::budget::Ledger;
 
-/// The peer message kind of budget messages. They travel between cores 0, under the controller's shard number.
-pub(crate) const KIND: u8 = 100;
-
 /// Messages that wait for the service. More are dropped; their senders repeat them.
 const MAX_MAIL: usize = 4_096;
 

@@ -29,13 +29,10 @@ use self::flaps::Flaps;
 use self::report::Report;
 use self::silence::Silences;
 use crate::env::CoreId;
-use crate::peers::{Liveness, PeerId, Peers};
+use crate::peers::{Kind, Liveness, PeerId, Peers};
 use crate::types::config::{CoreConfig, Timing};
 use crate::types::fitness::{DiskFault, DiskState, Fitness};
 use crate::types::view::CONTROLLER;
-
-/// The peer message kind of a report.
-pub(crate) const KIND: u8 = 81;
 
 /// How often a report is repeated, and for how long one counts.
 const REPEAT: Duration = Duration::from_millis(500);
@@ -181,9 +178,12 @@ impl Assessor {
         let message = report.encode();
         for node in nodes {
             // If it is lost, it is repeated or the last one expires.
-            let _ = self
-                .peers
-                .send(PeerId { node, core: 0 }, CONTROLLER, KIND, message.clone());
+            let _ = self.peers.send(
+                PeerId { node, core: 0 },
+                CONTROLLER,
+                Kind::Fitness.code(),
+                message.clone(),
+            );
         }
         self.sent = (report, now);
     }

@@ -28,15 +28,12 @@ use openraft_rt::AsyncRuntime as _;
 
 use crate::env::disk::Disk;
 use crate::peers::quiesce::{Action, Follower, Local, Quiescence, first_in_line};
-use crate::peers::{Liveness, PeerId, Peers};
+use crate::peers::{Kind, Liveness, PeerId, Peers};
 use crate::raft::network::Transport as _;
 use crate::raft::runtime::Runtime;
 use crate::raft::shards::Shards;
 use crate::raft::transport::PeerReplica as Replica;
 use crate::raft::transport::PeerTransport;
-
-/// The peer message kind of the quiescing protocol.
-pub(crate) const KIND: u8 = 64;
 
 /// Idle time after which a leader proposes to quiesce.
 const IDLE: Duration = Duration::from_secs(1);
@@ -315,9 +312,12 @@ impl<D: Disk> Quiescer<D> {
                 Action::Send(node, message) => {
                     if let Some(to) = self.transport.at(node, shard) {
                         // If the message is lost, the replica stays awake or a heartbeat wakes it.
-                        let _ = self
-                            .peers
-                            .send(to, shard, KIND, Bytes::copy_from_slice(&message.to_bytes()));
+                        let _ = self.peers.send(
+                            to,
+                            shard,
+                            Kind::Quiesce.code(),
+                            Bytes::copy_from_slice(&message.to_bytes()),
+                        );
                     }
                 }
                 Action::StopClock => replica.raft().runtime_config().tick(false),

@@ -30,10 +30,11 @@ use generation_engine::cluster::splits::Pending;
 use generation_engine::split::{Attempt, Pruning, Split};
 use openraft_rt::{AsyncRuntime as _, Instant as _, Oneshot as _, OneshotSender as _};
 
-use self::message::{Ask, KIND, Reply};
+use self::message::{Ask, Reply};
 use self::parent::Source;
 use super::quiescer::Quiescer;
 use crate::env::disk::Disk;
+use crate::peers::Kind;
 use crate::raft::history::Histories;
 use crate::raft::machine::MachineConfig;
 use crate::raft::network::Transport as _;
@@ -222,7 +223,7 @@ impl<D: Disk> Splitter<D> {
             let call = parts
                 .transport
                 .is_alive(node)
-                .then(|| parts.transport.call(node, shard, KIND, payload, deadline));
+                .then(|| parts.transport.call(node, shard, Kind::Split.code(), payload, deadline));
             call?.await.ok()?
         } else if core == parts.cores.0 {
             Box::pin(self.answer(shard, payload)).await

@@ -2,12 +2,12 @@
 //! is one client with one direct channel, whose replies reach the gateway while the service executes.
 
 pub(crate) mod broadcast;
-pub(crate) mod directory;
-pub(crate) mod envelope;
+mod directory;
+mod envelope;
 pub(crate) mod farewell;
 mod feeds;
 mod listener;
-pub(crate) mod sharing;
+mod sharing;
 mod socket;
 
 use std::cell::{OnceCell, RefCell};

@@ -1,6 +1,7 @@
 //! Node to node: calls, messages and signs of life between the cores of a cluster's nodes, over QUIC on the node's own port.
 //!
 //! What flows is opaque here: a message has a shard, a kind and a payload, and both are the replica layer's business.
+//! `Kind` lists the kinds.
 //!
 //! # For the replica layer
 //! [`Peers`] is a handle (`Rc`) to one core's part. It is used from that core's executor only.
@@ -51,6 +52,7 @@ mod bulk;
 mod calls;
 mod detector;
 mod exchange;
+mod kind;
 mod lane;
 mod link;
 mod payload;
@@ -81,6 +83,7 @@ use crate::types::config::CoreConfig;
 use crate::types::mesh::PeerLiveness;
 pub(crate) use exchange::MAX_DATAGRAM_PAYLOAD_BYTES;
 use exchange::{Delivery, Exchange};
+pub(crate) use kind::Kind;
 use link::Service;
 
 /// The name a dialled node's certificate is asked about. Nodes are known by the URI in their certificates and verifiers pay no

@@ -32,12 +32,7 @@ use super::shards::Shards;
 use super::types::{LogId, ReplicaId, Vote};
 use super::wire::{self, Wire};
 use crate::env::disk::Disk;
-
-/// A replica asks for another's state.
-pub(crate) const AUDIT: u8 = 11;
-
-/// A leader tells a follower that it has lost entries.
-pub(crate) const ROLLED_BACK: u8 = 12;
+use crate::peers::Kind;
 
 /// How often a replica whose state changes is compared.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -101,7 +96,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         }
     }
 
-    /// Answers [`AUDIT`], at once.
+    /// Answers [`Kind::Audit`], at once.
     pub(crate) fn report(&self, shard: u16, mut payload: Bytes) -> Bytes {
         let replica = self.addressed(shard, &mut payload);
         let report = replica
@@ -118,7 +113,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         wire::reply(report.as_ref())
     }
 
-    /// Takes in [`ROLLED_BACK`].
+    /// Takes in [`Kind::RolledBack`].
     pub(crate) fn rolled_back(&self, shard: u16, mut payload: Bytes) {
         let Some(replica) = self.addressed(shard, &mut payload) else {
             return;
@@ -147,7 +142,9 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         for (id, place) in rolled_back {
             if can_replace || active(Mutant::NeededVoterDiscarded) || !members.voters.contains(&id) {
                 let request = wire::request(id, &());
-                replica.transport().tell(place.node, shard, ROLLED_BACK, request);
+                replica
+                    .transport()
+                    .tell(place.node, shard, Kind::RolledBack.code(), request);
             } else {
                 let replica = replica.clone();
                 self.spawn(async move { replica.readmit(vote, id).await });
@@ -299,7 +296,10 @@ impl<D: Disk, T: Transport> Replica<D, T> {
             .filter(|(id, place)| replicas.contains(id) && **id != self.config().id && transport.is_alive(place.node));
         let calls = others.map(async |(&id, place)| {
             let request = wire::request(id, &Index(index));
-            let reply = transport.call(place.node, shard, AUDIT, request, deadline).await.ok()?;
+            let reply = transport
+                .call(place.node, shard, Kind::Audit.code(), request, deadline)
+                .await
+                .ok()?;
             Some((id, wire::read_reply::<Report>(reply).ok()??))
         });
         join_all(calls).await.into_iter().flatten().collect()

@@ -23,9 +23,6 @@ use generation_engine::{Change, ChangeKind, Version};
 use self::backfill::Backfill;
 use crate::types::queue::TakeFront as _;
 
-/// The peer message kind by which a replica announces that it is watched.
-pub(crate) const WATCHED: u8 = 65;
-
 /// Approximate bytes per change, beside its key and value.
 const OVERHEAD: usize = 64;
 

@@ -62,8 +62,9 @@ use super::runtime::{CoreInstant, LocalOneshot, Runtime};
 use super::shards::{Durability, Shards, ShardsError};
 use super::snapshot;
 use super::types::{LogId, Place, ReplicaId, Replies, is_none, none_since, recoveries_of};
-use super::wire::{self, Join, JoinReply, kind};
+use super::wire::{self, Join, JoinReply};
 use crate::env::disk::Disk;
+use crate::peers::Kind;
 use crate::types::failpoints;
 use crate::types::view::CONTROLLER;
 use generation_engine::mutants::{Mutant, active};
@@ -453,7 +454,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
             let call = self
                 .0
                 .transport
-                .call(node, shard, kind::JOIN, wire::message(&join), deadline);
+                .call(node, shard, Kind::Join.code(), wire::message(&join), deadline);
             let answer = call.await.ok().and_then(|reply| wire::read_reply(reply).ok().flatten());
             (node, answer)
         };

@@ -3,7 +3,7 @@
 //! # What a commit costs
 //! openraft tells each follower of every commit in an append without entries, and waits for the answer. Where no entry follows at
 //! once, that would be half of all messages. The answer says nothing new: the follower has confirmed before that its log is the
-//! leader's up to there. So such an append becomes a message without an answer ([`kind::COMMIT`]) that leaves with whatever its node
+//! leader's up to there. So such an append becomes a message without an answer ([`Kind::Commit`]) that leaves with whatever its node
 //! says next. It is held for a moment first, and dropped if an append follows, which names the commit too. One that is lost is made good by the next append or heartbeat, which name the commit too. openraft hears nothing of it:
 //! what it has not seen answered counts for no lease.
 
@@ -38,9 +38,9 @@ use super::machine::Hurry;
 use super::runtime::{CoreInstant, Runtime, uncancelled};
 use super::snapshot::{Outgoing, Pace, SnapshotFile};
 use super::types::{LeaderId, Place, ReplicaId, Types, Vote};
-use super::wire::{self, Chunks, ChunksReply, Wire, kind};
+use super::wire::{self, Chunks, ChunksReply, Wire};
 use crate::env::disk::Disk;
-use crate::peers::{LinkState, Payload};
+use crate::peers::{Kind, LinkState, Payload};
 use crate::types::failpoints;
 
 /// Bounds of [`flight_bytes`]. A single entry or snapshot chunk may be longer.
@@ -279,9 +279,10 @@ impl<T: Transport> Route<T> {
         self.note(rpc);
         let (node, message) = (self.follower.place.node, wire::request(self.to, rpc));
         if self.follower.has_waiting_reads() {
-            self.transport.tell_at_once(node, self.shard, kind::COMMIT, message);
+            self.transport
+                .tell_at_once(node, self.shard, Kind::Commit.code(), message);
         } else {
-            self.transport.tell(node, self.shard, kind::COMMIT, message);
+            self.transport.tell(node, self.shard, Kind::Commit.code(), message);
         }
     }
 
@@ -299,12 +300,12 @@ impl<T: Transport> Route<T> {
         let answer = match delivery {
             Delivery::Reliable => {
                 transport
-                    .call_in_pieces(node, self.shard, kind::APPEND, request, deadline)
+                    .call_in_pieces(node, self.shard, Kind::Append.code(), request, deadline)
                     .await
             }
             Delivery::Datagram => {
                 transport
-                    .call_unreliably(node, self.shard, kind::APPEND, request, deadline)
+                    .call_unreliably(node, self.shard, Kind::Append.code(), request, deadline)
                     .await
             }
         };
@@ -403,9 +404,11 @@ impl<T: Transport, D: Disk> Target<T, D> {
         let (route, action) = (&self.route, RPCTypes::InstallSnapshot);
         let request = wire::request(route.to, chunks).into();
         if !route.transport.reports_loss() {
-            return route.ask(action, kind::SNAPSHOT, request, SNAPSHOT_PATIENCE).await;
+            return route
+                .ask(action, Kind::Snapshot.code(), request, SNAPSHOT_PATIENCE)
+                .await;
         }
-        let call = route.ask(action, kind::SNAPSHOT, request, MAX_DURATION);
+        let call = route.ask(action, Kind::Snapshot.code(), request, MAX_DURATION);
         route.while_progressing(action, call, |_| Ok(())).await
     }
 
@@ -504,7 +507,7 @@ impl<T: Transport, D: Disk> RaftNetworkV2<Types> for Target<T, D> {
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let answer = self
             .route
-            .ask_in_election(RPCTypes::Vote, kind::VOTE, &rpc, &option)
+            .ask_in_election(RPCTypes::Vote, Kind::Vote.code(), &rpc, &option)
             .await;
         D::point(failpoints::VOTE_ANSWERED);
         answer
@@ -517,7 +520,7 @@ impl<T: Transport, D: Disk> RaftNetworkV2<Types> for Target<T, D> {
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let asking = self
             .route
-            .ask_in_election(RPCTypes::Vote, kind::PRE_VOTE, &rpc, &option);
+            .ask_in_election(RPCTypes::Vote, Kind::PreVote.code(), &rpc, &option);
         let mut response: VoteResponse<Types> = asking.await?;
         // openraft adopts a greater vote without this flag. With it, a vote for the same candidate seems greater, and adopting that
         // cancels the round and restarts the election timer.
@@ -544,7 +547,7 @@ impl<T: Transport, D: Disk> RaftNetworkV2<Types> for Target<T, D> {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
         self.route
-            .ask_in_election(RPCTypes::TransferLeader, kind::TRANSFER, &req, &option)
+            .ask_in_election(RPCTypes::TransferLeader, Kind::Transfer.code(), &req, &option)
             .await
     }
 }
@@ -621,9 +624,9 @@ mod tests {
                 .await;
             let matched: Vec<_> = results.unwrap().map(|result| result.unwrap().unwrap()).collect().await;
             assert_eq!(matched, [Some(at(4)), Some(at(6)), Some(at(7))]);
-            assert_eq!(*transport.calls.borrow(), [kind::APPEND; 3]);
+            assert_eq!(*transport.calls.borrow(), [Kind::Append.code(); 3]);
             // Of the three notifications, only the one that nothing follows is sent.
-            assert_eq!(*transport.told.borrow(), [kind::COMMIT]);
+            assert_eq!(*transport.told.borrow(), [Kind::Commit.code()]);
             assert_eq!(committed.get(), 6);
             // A stream of its own, as a heartbeat is, is always answered.
             let input = stream::iter([append(7, 0, 7)]);

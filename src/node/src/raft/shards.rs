@@ -45,6 +45,7 @@ use super::snapshot::{self, Pacing};
 use super::types::{Place, ReplicaId};
 use super::wire;
 use crate::env::disk::Disk;
+use crate::peers::Kind;
 pub use crate::types::config::Durability;
 use crate::types::ids::CoreId;
 use crate::types::memory::Gauge;
@@ -403,13 +404,13 @@ impl<D: Disk, T: Transport> Shards<D, T> {
 
     /// Answers a request of another node's.
     pub async fn handle(&self, shard: u16, kind: u8, payload: Bytes) -> Bytes {
-        if kind == wire::kind::JOIN {
+        if kind == Kind::Join.code() {
             return Box::pin(self.join(shard, payload)).await;
         }
         let Some(replica) = self.replica(shard) else {
             return wire::reply(None::<&()>);
         };
-        let fills_journal = kind == wire::kind::APPEND && payload.len() > SMALL_APPEND_BYTES;
+        let fills_journal = kind == Kind::Append.code() && payload.len() > SMALL_APPEND_BYTES;
         if fills_journal && !self.wait_for_memory(shard, &replica).await {
             // The leader sends it again.
             return wire::reply(None::<&()>);

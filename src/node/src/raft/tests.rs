@@ -31,7 +31,8 @@ use super::shards::{Durability, Shards, ShardsConfig};
 use super::snapshot::{Outgoing, load};
 use super::testing::{Bench, MemoryDisk};
 use super::types::{Commands, Entry, LeaderId, LogId, Payload, Place, Types, Vote};
-use super::wire::{self, Chunks, ChunksReply, kind};
+use super::wire::{self, Chunks, ChunksReply};
+use crate::peers::Kind;
 
 /// Nobody else is there.
 #[derive(Clone)]
@@ -782,7 +783,7 @@ fn a_replica_that_catches_up_leaves_most_of_its_core_to_others() {
                     leader_commit: before,
                 };
                 let began = super::runtime::Ambient::now(&bench);
-                let reply = replica.handle(kind::APPEND, wire::request(1, &request)).await;
+                let reply = replica.handle(Kind::Append.code(), wire::request(1, &request)).await;
                 let reply: Option<AppendEntriesResponse<Types>> = wire::read_reply(reply).unwrap();
                 assert!(matches!(reply, Some(AppendEntriesResponse::Success)), "{reply:?}");
                 super::runtime::Ambient::now(&bench) - began

@@ -31,6 +31,7 @@ use super::runtime::{CoreInstant, Runtime};
 use super::shards::Shards;
 use super::types::ReplicaId;
 use crate::env::disk::Disk;
+use crate::peers::Kind;
 use crate::types::view::{CONTROLLER, View, record_key};
 
 /// How long a group may be in joint consensus before its leader assumes that the change was abandoned.
@@ -129,7 +130,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
             let call = self
                 .0
                 .transport
-                .call(node, CONTROLLER, super::wire::kind::RECORDS, version, deadline);
+                .call(node, CONTROLLER, Kind::Records.code(), version, deadline);
             let changed = Cluster::clone(&known).apply_delta(&call.await.ok()?).ok()?;
             Some(changed.contains(&record_key(shard)))
         });

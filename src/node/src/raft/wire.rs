@@ -13,8 +13,8 @@
 //!  6 ReadIndex     nothing more
 //!  8 Confirm       vote
 //!  9 Commit        as Append, without entries, and without an answer
-//! 10 Uses          not to a replica, and without an answer: u64 hashes of keys whose entries the sender has served
-//! 105 Order        not to a replica, and empty. The reply is u64 hashes of keys, hottest last
+//! 10 AccessSamples not to a replica, and without an answer: u64 hashes of keys whose entries the sender has served
+//! 105 EvictionOrder not to a replica, and empty. The reply is u64 hashes of keys, hottest last
 //!
 //! join      0  u64  node that has nothing of the shard, or a replica without a vote. This is not to a replica: it may ask anybody
 //!           8  u64  its replica, 0 if it has none
@@ -44,34 +44,6 @@ use openraft::raft::{
 use super::membership;
 use super::types::{Commands, Entry, LeaderId, LogId, Payload, Place, ReplicaId, Types, Vote};
 use crate::peers::Payload as Pieces;
-
-/// What a request is about.
-pub(crate) mod kind {
-    /// To the controller, with a u64 version: the records above it.
-    pub(crate) const RECORDS: u8 = 70;
-    /// A candidate asks for a vote.
-    pub(crate) const VOTE: u8 = 1;
-    /// A candidate asks whether it would get one.
-    pub(crate) const PRE_VOTE: u8 = 2;
-    /// Entries, or none: a heartbeat.
-    pub(crate) const APPEND: u8 = 3;
-    /// Chunks of a snapshot.
-    pub(crate) const SNAPSHOT: u8 = 4;
-    /// Leadership is handed over.
-    pub(crate) const TRANSFER: u8 = 5;
-    /// A follower asks up to where it must have applied to answer a read.
-    pub(crate) const READ_INDEX: u8 = 6;
-    /// A node wants to have a replica, or its replica a vote.
-    pub(crate) const JOIN: u8 = 7;
-    /// A leader asks whether the replica still follows it.
-    pub(crate) const CONFIRM: u8 = 8;
-    /// A leader says what is committed.
-    pub(crate) const COMMIT: u8 = 9;
-    /// A follower says which entries it has served.
-    pub(crate) const USES: u8 = 10;
-    /// A replica asks for the hot end of another's eviction order.
-    pub(crate) const ORDER: u8 = 105;
-}
 
 /// Bytes that are no message of this protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

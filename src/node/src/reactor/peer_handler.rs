@@ -1,4 +1,6 @@
 //! Routes the requests and messages of other nodes to the part of this core that handles their kind.
+//!
+//! The matches for a shard's requests and messages have no wildcard, so a new [`Kind`] does not compile until it is routed.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -6,26 +8,21 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::yielding::SharedAssessor;
-use crate::cluster::affinity;
-use crate::cluster::agreement::{self, Agreement};
-use crate::cluster::budgets;
-use crate::cluster::controller::{self, Controller};
-use crate::cluster::fitness;
+use crate::cluster::agreement::Agreement;
+use crate::cluster::controller::Controller;
 use crate::cluster::leadership::Leadership;
-use crate::cluster::quiescer::{self, Quiescer};
-use crate::cluster::splitter::{self, Splitter};
+use crate::cluster::quiescer::Quiescer;
+use crate::cluster::splitter::Splitter;
 use crate::env::Env;
 use crate::env::disk::Disk as _;
-use crate::frontend::redis::{SharedListener, directory, envelope, sharing};
-use crate::peers::{Answer, Handler, Liveness, PeerId, Peers, Request};
-use crate::raft::history::{self, Histories, backfill};
-use crate::raft::joining::sole_voter::STANDING;
+use crate::frontend::redis::SharedListener;
+use crate::peers::{Answer, Handler, Kind, Liveness, PeerId, Peers, Request};
+use crate::raft::history::{Histories, backfill};
 use crate::raft::replica::Replica;
 use crate::raft::shards::Shards;
 use crate::raft::transport::PeerTransport;
-use crate::raft::{audit, wire};
-use crate::service::{BLOCKING_KIND, FORWARD_KIND, Mailbox};
-use crate::shard::assignment::{self, Assignment};
+use crate::service::Mailbox;
+use crate::shard::assignment::Assignment;
 use crate::shard::confirmer;
 use crate::shard::relocator::Relocator;
 use crate::types::failpoints;
@@ -65,7 +62,7 @@ impl<E: Env> PeerHandler<E> {
         let _ = self.peers.send(
             from,
             shard,
-            assignment::KIND,
+            Kind::Assignment.code(),
             Bytes::copy_from_slice(&core.to_le_bytes()),
         );
         false
@@ -98,20 +95,19 @@ impl<E: Env> PeerHandler<E> {
     }
 
     /// Handles a request to the controller.
-    fn request_to_controller(&self, from: u64, kind: u8, payload: Bytes, answer: Answer) {
+    fn request_to_controller(&self, from: u64, code: u8, payload: Bytes, answer: Answer) {
         // Dropping the answer refuses the request.
         let Some(controller) = self.controller.clone() else {
             return;
         };
-        match kind {
-            wire::kind::CONFIRM => answer.reply(controller.shards.confirm(CONTROLLER, payload)),
-            audit::AUDIT => answer.reply(controller.shards.report(CONTROLLER, payload)),
-            STANDING => answer.reply(controller.shards.standing(CONTROLLER, payload)),
+        match Kind::from_code(code) {
+            Some(Kind::Confirm) => answer.reply(controller.shards.confirm(CONTROLLER, payload)),
+            Some(Kind::Audit) => answer.reply(controller.shards.report(CONTROLLER, payload)),
+            Some(Kind::Standing) => answer.reply(controller.shards.standing(CONTROLLER, payload)),
             // A request without a version is part of the comparison that `may_inform` waits for.
-            controller::kind::RECORDS | controller::kind::ASK
-                if !payload.is_empty() && !controller.may_inform(from) => {}
-            controller::kind::RECORDS => answer.reply(controller.records_above(&payload)),
-            controller::kind::ASK => {
+            Some(Kind::Records | Kind::Admin) if !payload.is_empty() && !controller.may_inform(from) => {}
+            Some(Kind::Records) => answer.reply(controller.records_above(&payload)),
+            Some(Kind::Admin) => {
                 let asked = Rc::clone(&controller);
                 controller
                     .shards
@@ -122,148 +118,206 @@ impl<E: Env> PeerHandler<E> {
                 let shards = controller.shards.clone();
                 controller
                     .shards
-                    .spawn(async move { answer.reply(shards.handle(CONTROLLER, kind, payload).await) });
+                    .spawn(async move { answer.reply(shards.handle(CONTROLLER, code, payload).await) });
             }
         }
     }
 
-    fn message_to_controller(&self, from: PeerId, kind: u8, payload: Bytes) {
+    /// Handles a request about a shard other than the controller.
+    #[inline]
+    fn request_to_shard(&self, from: PeerId, shard: u16, code: u8, payload: Bytes, answer: Answer) {
+        let is_here = self.is_here(from, shard);
+        match Kind::from_code(code) {
+            // It may be about the whole node, and a core without the shard says so.
+            Some(Kind::Split) => {
+                let splitter = Rc::clone(&self.splitter);
+                self.shards
+                    .spawn(async move { answer.reply(splitter.answer(shard, payload).await) });
+            }
+            // Dropping the answer refuses the request.
+            _ if !is_here => {}
+            Some(Kind::Confirm) => answer.reply(self.shards.confirm(shard, payload)),
+            Some(Kind::EvictionOrder) => answer.reply(self.shards.eviction_order(shard)),
+            Some(Kind::Backfill) => answer.reply(self.retained_changes(shard, &payload)),
+            Some(Kind::Standing) => answer.reply(self.shards.standing(shard, payload)),
+            Some(Kind::Audit) => answer.reply(self.shards.report(shard, payload)),
+            // The replica answers Raft's requests, and gives every other kind the empty reply.
+            Some(
+                Kind::Vote
+                | Kind::PreVote
+                | Kind::Append
+                | Kind::Snapshot
+                | Kind::Transfer
+                | Kind::ReadIndex
+                | Kind::Join
+                | Kind::Commit
+                | Kind::AccessSamples
+                | Kind::RolledBack
+                | Kind::Quiesce
+                | Kind::Watched
+                | Kind::Assignment
+                | Kind::Records
+                | Kind::Admin
+                | Kind::Report
+                | Kind::Agreement
+                | Kind::Fitness
+                | Kind::Affinity
+                | Kind::Forward
+                | Kind::ConfirmBatch
+                | Kind::Scripts
+                | Kind::Endpoints
+                | Kind::Blocking
+                | Kind::Broadcast
+                | Kind::Budgets
+                | Kind::ReadIndexBatch,
+            )
+            | None => {
+                self.quiescer.active(shard, self.env.now());
+                let shards = self.shards.clone();
+                self.shards.spawn(async move {
+                    answer.reply(shards.handle(shard, code, payload).await);
+                    E::Disk::point(failpoints::ANSWERED);
+                });
+            }
+        }
+    }
+
+    fn message_to_controller(&self, from: PeerId, kind: Option<Kind>, payload: Bytes) {
         let Some(controller) = &self.controller else { return };
         let now = self.env.now();
         match kind {
-            quiescer::KIND => controller.quiescer.message(from, CONTROLLER, &payload, now),
-            audit::ROLLED_BACK => controller.shards.rolled_back(CONTROLLER, payload),
-            controller::kind::REPORT => controller.receive_report(from.node, payload, now),
-            wire::kind::COMMIT => {
+            Some(Kind::Quiesce) => controller.quiescer.message(from, CONTROLLER, &payload, now),
+            Some(Kind::RolledBack) => controller.shards.rolled_back(CONTROLLER, payload),
+            Some(Kind::Report) => controller.receive_report(from.node, payload, now),
+            Some(Kind::Commit) => {
                 let shards = controller.shards.clone();
                 controller.shards.spawn(async move {
                     // The sender expects no reply.
-                    let _ = shards.handle(CONTROLLER, kind, payload).await;
+                    let _ = shards.handle(CONTROLLER, Kind::Commit.code(), payload).await;
                 });
             }
             _ => {}
+        }
+    }
+
+    /// Handles a one-way message about a shard other than the controller.
+    #[inline]
+    fn message_to_shard(&self, from: PeerId, shard: u16, kind: Option<Kind>, payload: Bytes) {
+        match kind {
+            Some(Kind::Assignment) => self.learn(from.node, shard, &payload),
+            _ if !self.is_here(from, shard) => {}
+            Some(Kind::Quiesce) => self.quiescer.message(from, shard, &payload, self.env.now()),
+            Some(Kind::Watched) => {
+                self.histories.watched_elsewhere(shard);
+                if let Some(replica) = self.shards.replica(shard) {
+                    replica.hurry_followers(WATCHED_FOR);
+                }
+            }
+            Some(Kind::Commit) => {
+                let shards = self.shards.clone();
+                self.shards.spawn(async move {
+                    // The sender expects no reply.
+                    let _ = shards.handle(shard, Kind::Commit.code(), payload).await;
+                });
+            }
+            Some(Kind::RolledBack) => self.shards.rolled_back(shard, payload),
+            Some(Kind::Affinity) => {
+                let affinity = self.leadership.affinity();
+                affinity.receive(shard, from.node, &payload, self.env.now());
+            }
+            Some(Kind::AccessSamples) => self.shards.used(shard, payload),
+            Some(
+                Kind::Vote
+                | Kind::PreVote
+                | Kind::Append
+                | Kind::Snapshot
+                | Kind::Transfer
+                | Kind::ReadIndex
+                | Kind::Join
+                | Kind::Confirm
+                | Kind::Audit
+                | Kind::Standing
+                | Kind::Backfill
+                | Kind::Records
+                | Kind::Admin
+                | Kind::Report
+                | Kind::Agreement
+                | Kind::Fitness
+                | Kind::Forward
+                | Kind::ConfirmBatch
+                | Kind::Scripts
+                | Kind::Endpoints
+                | Kind::Blocking
+                | Kind::Broadcast
+                | Kind::Budgets
+                | Kind::EvictionOrder
+                | Kind::Split
+                | Kind::ReadIndexBatch,
+            )
+            | None => {}
         }
     }
 }
 
 impl<E: Env> Handler for PeerHandler<E> {
     fn request(&self, request: Request) {
-        if request.kind == FORWARD_KIND {
-            return self.mailbox.deliver(request);
-        }
-        if request.kind == confirmer::KIND {
-            let bitmap = confirmer::answer(&self.shards, &request.payload);
-            return request.reply(bitmap);
-        }
-        if request.kind == confirmer::FOLLOWER_KIND {
-            let now = self.env.now();
-            let wake = |shard| self.quiescer.active(shard, now);
-            let indexes = confirmer::answer_follower(&self.shards, &request.payload, wake);
-            return request.reply(indexes);
-        }
-        let (from, shard, kind) = (request.from, request.shard, request.kind);
-        let (payload, answer) = request.into_answer();
-        if (shard, kind) == (CONTROLLER, agreement::KIND) {
-            return answer.reply(self.agreement.answer(from.node, &payload));
-        }
-        if (shard, kind) == (CONTROLLER, sharing::KIND) {
-            let scripts = self.listener.get().map(|(config, _)| config.scripts.answer(&payload));
-            return answer.reply(scripts.unwrap_or_default().into());
-        }
-        if (shard, kind) == (CONTROLLER, directory::KIND) {
-            let endpoints = self.listener.get().map(|(config, _)| config.endpoints.encode());
-            return answer.reply(endpoints.unwrap_or_default().into());
-        }
-        if (shard, kind) == (CONTROLLER, envelope::KIND) {
-            return match self.listener.get() {
-                Some((_, arrivals)) => arrivals.request(from, payload, answer),
-                None => answer.reply(Bytes::new()),
-            };
-        }
-        if kind == wire::kind::PRE_VOTE && self.quiescer.is_recovering(self.env.now()) {
-            // Dropping the answer grants nothing, and the candidate asks again.
-            return;
-        }
-        if shard == CONTROLLER {
-            return self.request_to_controller(from.node, kind, payload, answer);
-        }
-        // It may be about the whole node, and a core without the shard says so.
-        if kind == splitter::message::KIND {
-            self.is_here(from, shard);
-            let splitter = Rc::clone(&self.splitter);
-            return self
-                .shards
-                .spawn(async move { answer.reply(splitter.answer(shard, payload).await) });
-        }
-        if !self.is_here(from, shard) {
-            // Dropping the answer refuses the request.
-            return;
-        }
-        if kind == wire::kind::CONFIRM {
-            answer.reply(self.shards.confirm(shard, payload));
-            return;
-        }
-        if kind == wire::kind::ORDER {
-            return answer.reply(self.shards.eviction_order(shard));
-        }
-        if kind == backfill::KIND {
-            return answer.reply(self.retained_changes(shard, &payload));
-        }
-        if kind == STANDING {
-            return answer.reply(self.shards.standing(shard, payload));
-        }
-        if kind == audit::AUDIT {
-            return answer.reply(self.shards.report(shard, payload));
-        }
-        self.quiescer.active(shard, self.env.now());
-        let shards = self.shards.clone();
-        self.shards.spawn(async move {
-            answer.reply(shards.handle(shard, kind, payload).await);
-            E::Disk::point(failpoints::ANSWERED);
-        });
-    }
-
-    fn message(&self, from: PeerId, shard: u16, kind: u8, payload: Bytes) {
-        if (shard, kind) == (CONTROLLER, budgets::KIND) {
-            return self.agreement.budgets.receive(from.node, payload);
-        }
-        if (shard, kind) == (CONTROLLER, BLOCKING_KIND) {
-            return self.mailbox.blocking.borrow_mut().push(payload);
-        }
-        if let (CONTROLLER, fitness::KIND, Some(assessor)) = (shard, kind, &self.assessor) {
-            return assessor.borrow_mut().receive(from.node, &payload, self.env.now());
-        }
-        if shard == CONTROLLER {
-            return self.message_to_controller(from, kind, payload);
-        }
-        if kind == assignment::KIND {
-            return self.learn(from.node, shard, &payload);
-        }
-        if !self.is_here(from, shard) {
-            return;
-        }
-        match kind {
-            quiescer::KIND => self.quiescer.message(from, shard, &payload, self.env.now()),
-            history::WATCHED => {
-                self.histories.watched_elsewhere(shard);
-                if let Some(replica) = self.shards.replica(shard) {
-                    replica.hurry_followers(WATCHED_FOR);
+        let (from, shard, code) = (request.from, request.shard, request.kind);
+        match (Kind::from_code(code), shard) {
+            (Some(Kind::Forward), _) => self.mailbox.deliver(request),
+            (Some(Kind::ConfirmBatch), _) => {
+                let bitmap = confirmer::answer(&self.shards, &request.payload);
+                request.reply(bitmap);
+            }
+            (Some(Kind::ReadIndexBatch), _) => {
+                let now = self.env.now();
+                let wake = |shard| self.quiescer.active(shard, now);
+                let indexes = confirmer::answer_follower(&self.shards, &request.payload, wake);
+                request.reply(indexes);
+            }
+            (Some(Kind::Agreement), CONTROLLER) => {
+                let announcement = self.agreement.answer(from.node, &request.payload);
+                request.reply(announcement);
+            }
+            (Some(Kind::Scripts), CONTROLLER) => {
+                let scripts = self
+                    .listener
+                    .get()
+                    .map(|(config, _)| config.scripts.answer(&request.payload));
+                request.reply(scripts.unwrap_or_default().into());
+            }
+            (Some(Kind::Endpoints), CONTROLLER) => {
+                let endpoints = self.listener.get().map(|(config, _)| config.endpoints.encode());
+                request.reply(endpoints.unwrap_or_default().into());
+            }
+            (Some(Kind::Broadcast), CONTROLLER) => {
+                let (payload, answer) = request.into_answer();
+                match self.listener.get() {
+                    Some((_, arrivals)) => arrivals.request(from, payload, answer),
+                    None => answer.reply(Bytes::new()),
                 }
             }
-            wire::kind::COMMIT => {
-                let shards = self.shards.clone();
-                self.shards.spawn(async move {
-                    // The sender expects no reply.
-                    let _ = shards.handle(shard, kind, payload).await;
-                });
+            // Dropping the request grants nothing, and the candidate asks again.
+            (Some(Kind::PreVote), _) if self.quiescer.is_recovering(self.env.now()) => {}
+            (_, CONTROLLER) => {
+                let (payload, answer) = request.into_answer();
+                self.request_to_controller(from.node, code, payload, answer);
             }
-            audit::ROLLED_BACK => self.shards.rolled_back(shard, payload),
-            affinity::KIND => {
-                let affinity = self.leadership.affinity();
-                affinity.receive(shard, from.node, &payload, self.env.now());
+            _ => {
+                let (payload, answer) = request.into_answer();
+                self.request_to_shard(from, shard, code, payload, answer);
             }
-            wire::kind::USES => self.shards.used(shard, payload),
-            _ => {}
+        }
+    }
+
+    fn message(&self, from: PeerId, shard: u16, code: u8, payload: Bytes) {
+        match (Kind::from_code(code), shard, &self.assessor) {
+            (Some(Kind::Budgets), CONTROLLER, _) => self.agreement.budgets.receive(from.node, payload),
+            (Some(Kind::Blocking), CONTROLLER, _) => self.mailbox.blocking.borrow_mut().push(payload),
+            (Some(Kind::Fitness), CONTROLLER, Some(assessor)) => {
+                assessor.borrow_mut().receive(from.node, &payload, self.env.now());
+            }
+            (kind, CONTROLLER, _) => self.message_to_controller(from, kind, payload),
+            (kind, ..) => self.message_to_shard(from, shard, kind, payload),
         }
     }
 

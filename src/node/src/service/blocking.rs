@@ -12,7 +12,7 @@
 //!   been cut off from their shard for [`CUT_OFF`]. Its attempt then finds the keys, or fails.
 //!
 //! # Peer message
-//! Kind [`KIND`], from format 6 on, between the cores that the shard has on both nodes. Numbers are little-endian.
+//! [`Kind::Blocking`], from format 6 on, between the cores that the shard has on both nodes. Numbers are little-endian.
 //! ```text
 //! message  u8 0 waits, 1 wake-ups; u16 shard; u64 node and u16 core of the waiters; then one after the other
 //! wait     u64 waiter, u64 microseconds waited, u16 number of lines (0: it waits no more), each after its u32 length
@@ -36,14 +36,11 @@ use super::map::ShardMap;
 use super::replies::Replies;
 use super::router::Router;
 use crate::env::disk::Disk;
-use crate::peers::{PeerId, Peers};
+use crate::peers::{Kind, PeerId, Peers};
 use crate::raft::network::Transport as _;
 use crate::shard::local::LocalShards;
 use crate::types::mesh::MeshMessage;
 use crate::types::view::CONTROLLER;
-
-/// The peer message kind.
-pub(crate) const KIND: u8 = 94;
 
 const REPEAT: Duration = Duration::from_secs(1);
 
@@ -366,7 +363,7 @@ impl Blocking {
                 core: core.unwrap_or(0),
             };
             // What is lost is repeated.
-            let _ = self.peers.send(to, CONTROLLER, KIND, message);
+            let _ = self.peers.send(to, CONTROLLER, Kind::Blocking.code(), message);
         } else if head.verb == WAKES {
             while self.take_wake(&mut items).is_some() {}
         } else {

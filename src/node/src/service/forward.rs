@@ -14,7 +14,7 @@
 //! - Forwarded traffic takes a bounded share of a peer link, so that replication keeps its room.
 //!
 //! # Peer message
-//! Kind [`KIND`], from [`format::SERVICE`] on: one request as in [`wire`], or several as a [`bundle`].
+//! [`Kind::Forward`], from [`format::SERVICE`] on: one request as in [`wire`], or several as a [`bundle`].
 
 mod bundle;
 mod calls;
@@ -40,13 +40,10 @@ use super::map::ShardMap;
 use super::observe::Observer;
 use super::replies::Replies;
 use crate::env::disk::Disk;
-use crate::peers::{Answer, PeerError, PeerId, Peers, Request};
+use crate::peers::{Answer, Kind, PeerError, PeerId, Peers, Request};
 use crate::shard::group::{GroupContext, Refused};
 use crate::types::origin::{ChannelRef, Origin};
 use crate::types::stats::NodeStats;
-
-/// The peer message kind of a forwarded request.
-pub(crate) const KIND: u8 = 90;
 
 /// Tickets of a core, and the bytes of their requests. More are answered `Busy`. Those of other cores' clients count there instead.
 const MAX_TICKETS: usize = 1 << 17;
@@ -560,7 +557,7 @@ impl<D: Disk> Forwarder<D> {
         let core = self.context.views.core(node, shard).unwrap_or(0);
         let call = self
             .peers
-            .call_in_pieces(PeerId { node, core }, shard, KIND, payload, timeout);
+            .call_in_pieces(PeerId { node, core }, shard, Kind::Forward.code(), payload, timeout);
         self.calls.push((serial, keys), call);
     }
 

@@ -29,9 +29,6 @@ const LOOK: Duration = Duration::from_micros(500);
 /// Messages taken from the mesh at once.
 const MESSAGES: usize = 256;
 
-/// The peer message kind by which a node announces a shard's core. Payload: u16 core.
-pub(crate) const KIND: u8 = 66;
-
 /// One core's copy of the assignment. Clones share state.
 #[derive(Debug, Clone)]
 pub(crate) struct Assignment(Rc<Inner>);

@@ -10,7 +10,7 @@
 //! - Majorities are counted per shard.
 //!
 //! # Peer messages
-//! Kind [`KIND`] from format 4 on, and [`FOLLOWER_KIND`] from format 6 on. Numbers are little-endian.
+//! [`Kind::ConfirmBatch`] from format 4 on, and [`Kind::ReadIndexBatch`] from format 6 on. Numbers are little-endian.
 //! ```text
 //! request:              for each round: u16 shard, u64 follower's replica, u64 term, u64 leader's replica
 //! reply to a leader:    one bit for each round, from the lowest bit of the first byte: 1 if the replica follows that leader
@@ -30,17 +30,13 @@ use generation_engine::mutants::{Mutant, active};
 use smallvec::SmallVec;
 
 use crate::env::disk::Disk;
-use crate::peers::{Call, PeerId, Peers};
+use crate::peers::{Call, Kind, PeerId, Peers};
 use crate::raft::replica::{ReadError, ReadQuorum};
 use crate::raft::runtime::current;
 use crate::raft::shards::Shards;
 use crate::raft::transport::{PeerReplica as Replica, PeerTransport};
 use crate::raft::types::{LeaderId, LogId, ReplicaId, Vote};
 use crate::shard::timing::Timeline;
-
-/// The peer message kinds of a leader's request, and of a follower's.
-pub(crate) const KIND: u8 = 91;
-pub(crate) const FOLLOWER_KIND: u8 = 122;
 
 const ROUND_BYTES: usize = 26;
 
@@ -100,7 +96,7 @@ struct Round<D: Disk> {
 /// The rounds that one peer core is asked about.
 struct Batch<D: Disk> {
     to: PeerId,
-    kind: u8,
+    kind: Kind,
     rounds: SmallVec<[Rc<Round<D>>; 4]>,
     hedge_at: Instant,
 }
@@ -108,7 +104,7 @@ struct Batch<D: Disk> {
 impl<D: Disk> Batch<D> {
     /// The read index of a round, if the reply confirms it.
     fn read_index(&self, position: usize, reply: &[u8]) -> Option<u64> {
-        if self.kind == KIND {
+        if self.kind == Kind::ConfirmBatch {
             let follows = reply.get(position / 8)? >> (position % 8) & 1 == 1;
             follows.then_some(self.rounds[position].read_index)
         } else {
@@ -160,7 +156,7 @@ impl<D: Disk> Confirmer<D> {
                 read_index: 0,
                 missing: Cell::new(1),
             });
-            self.add((to, FOLLOWER_KIND), hedge_at, (shard, follower), round);
+            self.add((to, Kind::ReadIndexBatch), hedge_at, (shard, follower), round);
         } else {
             self.linearize(reads, None);
         }
@@ -194,7 +190,12 @@ impl<D: Disk> Confirmer<D> {
             missing: Cell::new(quorum.needed),
         });
         for &((.., to), follower, rtt) in &reachable[..quorum.needed] {
-            self.add((to, KIND), hedge_at(now, rtt), (shard, follower), Rc::clone(&round));
+            self.add(
+                (to, Kind::ConfirmBatch),
+                hedge_at(now, rtt),
+                (shard, follower),
+                Rc::clone(&round),
+            );
         }
     }
 
@@ -207,7 +208,7 @@ impl<D: Disk> Confirmer<D> {
     /// Adds a round to this turn's request to a core.
     fn add(
         &mut self,
-        (to, kind): (PeerId, u8),
+        (to, kind): (PeerId, Kind),
         hedge_at: Instant,
         (shard, follower): (u16, ReplicaId),
         round: Rc<Round<D>>,
@@ -244,7 +245,7 @@ impl<D: Disk> Confirmer<D> {
             let request = self.buffer.split().freeze().into();
             let call = self
                 .peers
-                .call_unreliably(batch.to, 0, batch.kind, request, batch.hedge_at);
+                .call_unreliably(batch.to, 0, batch.kind.code(), request, batch.hedge_at);
             self.sent.push((batch, call));
         }
     }

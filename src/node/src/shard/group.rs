@@ -63,6 +63,7 @@ use self::snapshots::SnapshotRequests;
 use self::transfer::Transfer;
 use self::withheld::Withheld;
 use crate::env::disk::Disk;
+use crate::peers::Kind;
 use crate::raft::network::Transport as _;
 use crate::raft::samples::AccessSamples;
 use crate::raft::shards::Space;
@@ -70,7 +71,7 @@ use crate::raft::shards::throttle::{self, Gate};
 pub(crate) use crate::raft::transport::PeerReplica as Replica;
 use crate::raft::transport::PeerTransport;
 use crate::raft::types::ReplicaId;
-use crate::raft::wire::{self, kind};
+use crate::raft::wire;
 use crate::shard::meter::Meter;
 use crate::shard::proposer::{self, Proposer};
 use crate::types::origin::Origin;
@@ -349,17 +350,17 @@ impl<D: Disk> Group<D> {
     pub(crate) fn send_samples(&mut self, now: Instant, replicas: usize) {
         self.samples.share_with(replicas);
         if let Some(hashes) = self.samples.take(now) {
-            self.notify_replicas(kind::USES, &wire::message(&wire::Uses(hashes)));
+            self.notify_replicas(Kind::AccessSamples, &wire::message(&wire::Uses(hashes)));
         }
     }
 
-    fn notify_replicas(&self, kind: u8, message: &Bytes) {
+    fn notify_replicas(&self, kind: Kind, message: &Bytes) {
         let Some(replica) = self.replica() else { return };
         let members = replica.members();
         for place in members.all.values().filter(|place| place.node != self.context.node) {
             self.context
                 .transport
-                .tell(place.node, self.shard, kind, message.clone());
+                .tell(place.node, self.shard, kind.code(), message.clone());
         }
     }
 

@@ -34,6 +34,7 @@ use openraft_rt::{
 
 use crate::env::CoreId;
 use crate::env::disk::Disk;
+use crate::peers::Kind;
 use crate::raft::handover::{Parted, Piece, SnapshotCopy};
 use crate::raft::joining::Placement;
 use crate::raft::journal::LogCopy;
@@ -43,7 +44,7 @@ use crate::raft::runtime::{CoreInstant, LocalMpsc, LocalOneshot, MpscReceiver, M
 use crate::raft::shards::{Shards, Space};
 use crate::raft::transport::PeerReplica as Replica;
 use crate::raft::transport::PeerTransport;
-use crate::shard::assignment::{self, Assignment};
+use crate::shard::assignment::Assignment;
 use crate::types::failpoints;
 use crate::types::mesh::{MeshMessage, Relocation};
 
@@ -208,7 +209,7 @@ impl<D: Disk> Relocator<D> {
 
     fn tell_of(&self, node: u64, shard: u16) {
         let core = Bytes::copy_from_slice(&self.parts.core.to_le_bytes());
-        self.parts.transport.tell(node, shard, assignment::KIND, core);
+        self.parts.transport.tell(node, shard, Kind::Assignment.code(), core);
     }
 
     /// Whether this core owns a shard.

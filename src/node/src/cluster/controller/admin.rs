@@ -17,10 +17,10 @@ use generation_proto::Status;
 use generation_proto::cluster::{Founding, NodeInfo, Sizing, Survivor, Verb};
 use openraft_rt::{AsyncRuntime as _, Instant as _, Mutex as _};
 
+use super::Controller;
 use super::writing::WriteError;
-use super::{Controller, kind};
 use crate::env::disk::Disk;
-use crate::peers::{PeerError, PeerId};
+use crate::peers::{Kind, PeerError, PeerId};
 use crate::raft::runtime::{CoreInstant, Runtime};
 use crate::types::view::CONTROLLER;
 
@@ -36,7 +36,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Attempts at a change that conflicts with concurrent ones.
 const ATTEMPTS: usize = 5;
 
-/// Size of a forwarded request's header: the question's code and the sender's version of the records.
+/// Size of a forwarded request's header: the question's code as u8, and the sender's version of the records as u64. The request is refused
+/// if a record that it would change is newer than that version.
 const ASK_HEAD: usize = 9;
 
 /// The reply to an administrator: a body, or a status with a message.
@@ -163,7 +164,7 @@ impl<D: Disk> Controller<D> {
                 let to = PeerId { node, core: 0 };
                 let call = self
                     .peers
-                    .call(to, CONTROLLER, kind::ASK, payload.freeze(), until.get());
+                    .call(to, CONTROLLER, Kind::Admin.code(), payload.freeze(), until.get());
                 let reply = call.await;
                 *is_in_doubt |= matches!(
                     reply,

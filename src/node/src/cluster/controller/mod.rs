@@ -113,15 +113,6 @@ const LEADER_SILENCE: Duration = Duration::from_secs(2);
 /// Timeout of a request to another node.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The kinds of peer message for the controller's shard number, besides those of Raft.
-pub(crate) mod kind {
-    pub(crate) use crate::raft::wire::kind::RECORDS;
-    /// A forwarded admin request: u8 question, u64 version, body. It is refused if a record that it would change is newer than the version.
-    pub(crate) const ASK: u8 = 71;
-    /// A node's report. It has no reply.
-    pub(crate) const REPORT: u8 = 72;
-}
-
 /// This node's configuration at its start.
 #[derive(Debug, Clone)]
 struct LocalNode {

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use openraft::Instant as _;
 
-use super::{Controller, PEER_TIMEOUT, kind};
+use super::{Controller, PEER_TIMEOUT};
 use crate::env::disk::Disk;
-use crate::peers::PeerId;
+use crate::peers::{Kind, PeerId};
 use crate::raft::runtime::CoreInstant;
 use crate::types::view::CONTROLLER;
 
@@ -134,7 +134,11 @@ impl<D: Disk> Controller<D> {
             }
             let to = PeerId { node, core: 0 };
             let payload = Bytes::copy_from_slice(&version.to_le_bytes());
-            let Ok(records) = self.peers.call(to, CONTROLLER, kind::RECORDS, payload, deadline).await else {
+            let Ok(records) = self
+                .peers
+                .call(to, CONTROLLER, Kind::Records.code(), payload, deadline)
+                .await
+            else {
                 all_answered = false;
                 continue;
             };

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
+use super::Controller;
 use super::report::{Led, Report};
-use super::{Controller, kind};
 use crate::env::CoreId;
 use crate::env::disk::Disk;
-use crate::peers::PeerId;
+use crate::peers::{Kind, PeerId};
 use crate::raft::joining::LAG;
 use crate::raft::replica::Replica;
 use crate::raft::shards::Shards;
@@ -182,7 +182,9 @@ impl<D: Disk> Controller<D> {
         for node in recipients {
             let to = PeerId { node, core: 0 };
             // A lost report is repeated.
-            let _ = self.peers.send_along(to, CONTROLLER, kind::REPORT, bytes.clone());
+            let _ = self
+                .peers
+                .send_along(to, CONTROLLER, Kind::Report.code(), bytes.clone());
         }
     }
 

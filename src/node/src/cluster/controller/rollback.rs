@@ -24,10 +24,10 @@ use generation_engine::{Cursor, EntryRef, Version};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::recovery::state_of;
-use super::{Controller, PEER_TIMEOUT, TICK_INTERVAL, kind};
+use super::{Controller, PEER_TIMEOUT, TICK_INTERVAL};
 use crate::env::disk::Disk;
 use crate::env::rooted::Rooted;
-use crate::peers::PeerId;
+use crate::peers::{Kind, PeerId};
 use crate::raft::joining::deferral;
 use crate::raft::machine::MachineConfig;
 use crate::raft::runtime::{CoreInstant, Runtime};
@@ -185,7 +185,9 @@ impl<D: Disk> Controller<D> {
 
     async fn fetch_records(&self, node: u64) -> Option<Cluster> {
         let (to, deadline) = (PeerId { node, core: 0 }, (CoreInstant::now() + PEER_TIMEOUT).get());
-        let call = self.peers.call(to, CONTROLLER, kind::RECORDS, Bytes::new(), deadline);
+        let call = self
+            .peers
+            .call(to, CONTROLLER, Kind::Records.code(), Bytes::new(), deadline);
         let mut records = Cluster::new();
         records.apply_delta(&call.await.ok()?).ok()?;
         Some(records)

@@ -1,4 +1,4 @@
-//! The messages of a split. They go to a shard's core, under [`KIND`], from format 6 on.
+//! The messages of a split. They go to a shard's core, under [`Kind::Split`](crate::peers::Kind::Split), from format 6 on.
 //!
 //! Little-endian. *Text* is UTF-8 to the end.
 //! ```text
@@ -12,9 +12,6 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use generation_engine::slots::Slots;
 use generation_engine::split::{Attempt, Seal};
-
-/// The peer message kind.
-pub(crate) const KIND: u8 = 114;
 
 /// A request about one attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]

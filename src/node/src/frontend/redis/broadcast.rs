@@ -18,11 +18,11 @@ use bytes::{Buf as _, Bytes};
 use generation_engine::format;
 use generation_redis::{Board, Broadcast, Gateway, Scope};
 
-use super::envelope::{Envelope, KIND};
+use super::envelope::Envelope;
 use super::farewell::Departures;
 use crate::env::CoreId;
 use crate::env::disk::Disk;
-use crate::peers::{Answer, Liveness, PeerId, Peers};
+use crate::peers::{Answer, Kind, Liveness, PeerId, Peers};
 use crate::service::Service;
 use crate::shard::group::GroupContext;
 use crate::types::mesh::{BroadcastMail, MeshMessage};
@@ -324,9 +324,13 @@ impl Broadcasts {
             };
             let payload = payloads[usize::from(envelope.has_missed)].get_or_insert_with(|| envelope.wrap(request));
             let core = self.core % member.cores;
-            let call = self
-                .peers
-                .call(PeerId { node, core }, CONTROLLER, KIND, payload.clone(), now + TIMEOUT);
+            let call = self.peers.call(
+                PeerId { node, core },
+                CONTROLLER,
+                Kind::Broadcast.code(),
+                payload.clone(),
+                now + TIMEOUT,
+            );
             let (arrivals, ready) = (Rc::clone(&self.arrivals), Rc::clone(&context.ready));
             context.shards.spawn(async move {
                 let answer = Arrival::Answer(number, node, call.await.ok());

@@ -1,6 +1,6 @@
 //! Collects the addresses of the other nodes' Redis listeners, from [`format::JOBS`] on.
 //!
-//! The question is an empty request of kind [`KIND`] to core 0, under the controller's shard number. `generation_redis` defines the answer.
+//! The question is an empty request of [`Kind::Endpoints`] to core 0, under the controller's shard number. `generation_redis` defines the answer.
 //! A node without a listener answers with none. A core asks only after one of its clients has.
 
 use std::cell::RefCell;
@@ -15,12 +15,9 @@ use generation_proto::Map;
 use generation_redis::{Endpoint, Endpoints, Topology};
 
 use crate::env::disk::Disk;
-use crate::peers::{PeerId, Peers};
+use crate::peers::{Kind, PeerId, Peers};
 use crate::shard::group::GroupContext;
 use crate::types::view::CONTROLLER;
-
-/// The peer message kind.
-pub(crate) const KIND: u8 = 93;
 
 /// How long an answer is awaited, and after how long a question without one is repeated.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -88,7 +85,9 @@ impl Directory {
 
     fn ask<D: Disk>(&self, context: &GroupContext<D>, node: u64, now: Instant) {
         let peer = PeerId { node, core: 0 };
-        let call = self.peers.call(peer, CONTROLLER, KIND, Bytes::new(), now + TIMEOUT);
+        let call = self
+            .peers
+            .call(peer, CONTROLLER, Kind::Endpoints.code(), Bytes::new(), now + TIMEOUT);
         let listings = Rc::clone(&self.listings);
         context.shards.spawn(async move {
             let answer = call.await;

@@ -1,16 +1,13 @@
 //! The peer message that carries a broadcast.
 //!
-//! A request of kind [`KIND`] under the controller's shard number, from format 6 on. Numbers are little-endian. A node without a listener
-//! answers with nothing.
+//! A request of [`Kind::Broadcast`](crate::peers::Kind::Broadcast) under the controller's shard number, from format 6 on. Numbers are
+//! little-endian. A node without a listener answers with nothing.
 //! ```text
 //! u8 flags, u64 random number of the sending core's run, u64 number of the batch (0: no messages), the request
 //! flags  1 messages were missed; from format 7 on: 2 it is for every core, 4 it is a farewell, whose request is the u16 number of cores
 //! ```
 
 use bytes::{Buf as _, Bytes};
-
-/// The peer message kind.
-pub(crate) const KIND: u8 = 98;
 
 /// What precedes a request.
 #[derive(Debug, Clone, Copy, Default)]

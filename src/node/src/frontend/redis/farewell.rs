@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use generation_engine::format;
 
-use super::envelope::{Envelope, KIND};
+use super::envelope::Envelope;
 use crate::env::CoreId;
 use crate::env::disk::Disk;
-use crate::peers::{Liveness, PeerId, Peers};
+use crate::peers::{Kind, Liveness, PeerId, Peers};
 use crate::shard::group::GroupContext;
 use crate::types::view::CONTROLLER;
 
@@ -71,7 +71,7 @@ impl Farewell {
                 },
                 envelope.wrap(&cores.to_le_bytes()),
             );
-            let call = peers.call(to, CONTROLLER, KIND, payload, now + TIMEOUT);
+            let call = peers.call(to, CONTROLLER, Kind::Broadcast.code(), payload, now + TIMEOUT);
             let (unconfirmed, ready) = (Rc::clone(unconfirmed), Rc::clone(&context.ready));
             unconfirmed.update(|count| count + 1);
             context.shards.spawn(async move {

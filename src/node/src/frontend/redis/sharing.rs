@@ -1,6 +1,6 @@
 //! Carries messages between the script caches of nodes, from [`format::JOBS`] on.
 //!
-//! A message is a request of kind [`KIND`] to core 0, under the controller's shard number. `generation_redis` defines its bytes. A node
+//! A message is a request of [`Kind::Scripts`] to core 0, under the controller's shard number. `generation_redis` defines its bytes. A node
 //! without a Redis listener answers with none.
 
 use std::cell::RefCell;
@@ -12,12 +12,9 @@ use generation_engine::format;
 use generation_redis::{ConnectionId, Sharing};
 
 use crate::env::disk::Disk;
-use crate::peers::{PeerId, Peers};
+use crate::peers::{Kind, PeerId, Peers};
 use crate::shard::group::GroupContext;
 use crate::types::view::CONTROLLER;
-
-/// The peer message kind.
-pub(crate) const KIND: u8 = 92;
 
 /// How long a client waits for a node that does not answer. That node asks for the script when it needs it.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -57,7 +54,7 @@ impl Exchanges {
             self.peers.call(
                 PeerId { node, core: 0 },
                 CONTROLLER,
-                KIND,
+                Kind::Scripts.code(),
                 message.clone(),
                 now + TIMEOUT,
             )

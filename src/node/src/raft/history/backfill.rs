@@ -4,7 +4,7 @@
 //! while the missing changes are fetched, newest first, a page at a time.
 //!
 //! # Peer message
-//! Kind [`KIND`], from format 6 on. Numbers are little-endian.
+//! [`Kind::Backfill`](crate::peers::Kind::Backfill), from format 6 on. Numbers are little-endian.
 //! ```text
 //! request:  u32 epoch, u64 after, u64 until
 //! reply:    u8 0: the changes after `after` are not retained; 1: `until` is not applied yet; 2: a page follows
@@ -17,9 +17,6 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use generation_engine::{ChangeKind, DATABASES};
 
 use super::{History, Remembered, end_of};
-
-/// The peer message kind of a request for retained changes.
-pub(crate) const KIND: u8 = 67;
 
 /// Bytes of a page after which no change is added.
 const PAGE_BYTES: usize = 1 << 20;

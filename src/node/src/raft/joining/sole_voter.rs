@@ -31,6 +31,7 @@ use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::{PAUSE, deferral};
 use crate::env::disk::Disk;
+use crate::peers::Kind;
 use crate::raft::integrity::Health;
 use crate::raft::machine::MachineConfig;
 use crate::raft::network::Transport;
@@ -41,9 +42,6 @@ use crate::raft::shards::Shards;
 use crate::raft::types::{ReplicaId, recoveries_of};
 use crate::raft::wire::{self, Wire};
 use crate::types::view::CONTROLLER;
-
-/// A node asks for another's [`Standing`].
-pub(crate) const STANDING: u8 = 13;
 
 /// Timeout of that request.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -268,13 +266,16 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         let calls = nodes.filter(|node| transport.is_alive(*node)).map(async |node| {
             // An older release takes the first field for a replica id. It refuses the unknown kind even if that matches.
             let request = wire::request(own, &());
-            let reply = transport.call(node, shard, STANDING, request, deadline).await.ok()?;
+            let reply = transport
+                .call(node, shard, Kind::Standing.code(), request, deadline)
+                .await
+                .ok()?;
             Some((node, wire::read_reply(reply).ok()?))
         });
         join_all(calls).await.into_iter().flatten().collect()
     }
 
-    /// Answers [`STANDING`], at once.
+    /// Answers [`Kind::Standing`], at once.
     pub(crate) fn standing(&self, shard: u16, mut payload: Bytes) -> Bytes {
         let standing = payload.try_get_u64_le().ok().map(|asker| {
             let replica = self.replica(shard);

@@ -7,11 +7,12 @@ use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::Replica;
 use crate::env::disk::Disk;
+use crate::peers::Kind;
 use crate::raft::network::Transport;
 use crate::raft::runtime::{CoreInstant, Runtime};
 use crate::raft::snapshot::Pace;
 use crate::raft::types::Types;
-use crate::raft::wire::{self, kind};
+use crate::raft::wire;
 
 /// A learner that gets a longer append is catching up, and yields most of its core to other work.
 const CATCHING_UP_BYTES: usize = 64 << 10;
@@ -22,20 +23,23 @@ const MAX_PENDING_APPENDS: u32 = 128;
 impl<D: Disk, T: Transport> Replica<D, T> {
     /// Answers a request from another node.
     pub async fn handle(&self, kind: u8, mut payload: Bytes) -> Bytes {
+        let Some(kind) = Kind::from_code(kind) else {
+            return wire::reply(None::<&()>);
+        };
         match wire::addressee(&mut payload) {
             // openraft would log every request to an ended replica as an error.
             Ok(to) if to == self.0.config.id && !self.has_ended() && !self.0.integrity.health().is_condemned() => {}
             _ => return wire::reply(None::<&()>),
         }
         // Nobody else leads or campaigns in a sole voter's group, unless its disk was rolled back and has forgotten its votes.
-        if self.0.sole_voter.is_unproven() && kind != kind::READ_INDEX {
+        if self.0.sole_voter.is_unproven() && kind != Kind::ReadIndex {
             return wire::reply(None::<&()>);
         }
-        if let kind::APPEND | kind::COMMIT | kind::SNAPSHOT = kind {
+        if let Kind::Append | Kind::Commit | Kind::Snapshot = kind {
             self.0.contact.heard(CoreInstant::now());
         }
         let raft = &self.0.raft;
-        if active(Mutant::AppendUnseen) && kind == kind::APPEND {
+        if active(Mutant::AppendUnseen) && kind == Kind::Append {
             let (raft, request) = (raft.clone(), wire::read(payload));
             drop(Runtime::spawn(async move {
                 if let Ok(request) = request {
@@ -46,19 +50,19 @@ impl<D: Disk, T: Transport> Replica<D, T> {
         }
         // The rare arms are boxed, so that an append's task does not carry their state.
         match kind {
-            kind::VOTE => match wire::read(payload) {
+            Kind::Vote => match wire::read(payload) {
                 Ok(request) => wire::reply(Box::pin(self.vote(request)).await.as_ref()),
                 Err(_) => wire::reply(None::<&()>),
             },
-            kind::PRE_VOTE => match wire::read(payload) {
+            Kind::PreVote => match wire::read(payload) {
                 Ok(request) => wire::reply(Box::pin(self.pre_vote(request)).await.as_ref()),
                 Err(_) => wire::reply(None::<&()>),
             },
-            kind::CONFIRM => match wire::read(payload) {
+            Kind::Confirm => match wire::read(payload) {
                 Ok(vote) => wire::reply(Some(&self.follows(vote))),
                 Err(_) => wire::reply(None::<&()>),
             },
-            kind::APPEND | kind::COMMIT => {
+            Kind::Append | Kind::Commit => {
                 let hurries = || self.0.machine.hurries();
                 // No write waits for a learner, so it must not delay the shards that this core leads.
                 let pace = (payload.len() > CATCHING_UP_BYTES && !self.votes()).then(|| Pace::new(&hurries));
@@ -71,18 +75,18 @@ impl<D: Disk, T: Transport> Replica<D, T> {
                 }
                 reply
             }
-            kind::TRANSFER => match wire::read(payload) {
+            Kind::Transfer => match wire::read(payload) {
                 Ok(request) => {
                     self.0.contact.transfer_began(CoreInstant::now());
                     wire::reply(Box::pin(raft.handle_transfer_leader(request)).await.ok().as_ref())
                 }
                 Err(_) => wire::reply(None::<&()>),
             },
-            kind::SNAPSHOT => match wire::read(payload) {
+            Kind::Snapshot => match wire::read(payload) {
                 Ok(chunks) => wire::reply(Box::pin(self.receive_snapshot(chunks)).await.as_ref()),
                 Err(_) => wire::reply(None::<&()>),
             },
-            kind::READ_INDEX => wire::reply(Some(&Box::pin(self.read_index()).await)),
+            Kind::ReadIndex => wire::reply(Some(&Box::pin(self.read_index()).await)),
             _ => wire::reply(None::<&()>),
         }
     }

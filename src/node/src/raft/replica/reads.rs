@@ -25,10 +25,11 @@ use super::Replica;
 use super::lease::Lease;
 use super::status::Leader;
 use crate::env::disk::Disk;
+use crate::peers::Kind;
 use crate::raft::network::Transport;
 use crate::raft::runtime::{CoreInstant, OneshotReceiver, Runtime, current, yield_now};
 use crate::raft::types::{LeaderId, LogId, ReplicaId, StoredMembership, Vote};
-use crate::raft::wire::{self, ReadIndexReply, kind};
+use crate::raft::wire::{self, ReadIndexReply};
 
 /// For how long followers are sent entries without delay after one of them has asked for a round or is to become leader.
 pub(super) const HURRY_FOR: Duration = Duration::from_millis(100);
@@ -294,7 +295,9 @@ impl<D: Disk, T: Transport> Replica<D, T> {
         let (shard, transport) = (self.0.config.machine.shard as u16, &self.0.transport);
         let asked = others.into_iter().map(async |(id, node)| {
             let request = wire::request(id, &vote);
-            let answer = transport.call(node, shard, kind::CONFIRM, request, deadline).await;
+            let answer = transport
+                .call(node, shard, Kind::Confirm.code(), request, deadline)
+                .await;
             let answer = answer.ok().and_then(|answer| wire::read_reply::<bool>(answer).ok()?);
             (id, answer)
         });
@@ -361,10 +364,13 @@ impl<D: Disk, T: Transport> Replica<D, T> {
         let deadline = CoreInstant::now() + self.read_timeout();
         let request = wire::request(leader.replica, &());
         let shard = self.0.config.machine.shard as u16;
-        let call = self
-            .0
-            .transport
-            .call(leader.place.node, shard, kind::READ_INDEX, request, deadline.get());
+        let call = self.0.transport.call(
+            leader.place.node,
+            shard,
+            Kind::ReadIndex.code(),
+            request,
+            deadline.get(),
+        );
         let reply = match call.await {
             Ok(reply) => reply,
             Err(_) if awaits_election() => return Err(ReadError::NotLeader(None)),

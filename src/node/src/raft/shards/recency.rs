@@ -14,11 +14,12 @@ use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::Shards;
 use crate::env::disk::Disk;
+use crate::peers::Kind;
 use crate::raft::network::Transport;
 use crate::raft::replica::Replica;
 use crate::raft::runtime::{CoreInstant, Runtime};
 use crate::raft::samples;
-use crate::raft::wire::{self, Uses, kind};
+use crate::raft::wire::{self, Uses};
 
 /// Hashes in one fetched order.
 const MAX_ORDER: usize = 32 << 10;
@@ -91,7 +92,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         let others = others.filter(|(id, place)| **id != own && transport.is_alive(place.node));
         let (_, place) = others.max_by_key(|(id, _)| **id == leader)?;
         let deadline = (CoreInstant::now() + TIMEOUT).get();
-        let reply = transport.call(place.node, shard, kind::ORDER, Bytes::new(), deadline);
+        let reply = transport.call(place.node, shard, Kind::EvictionOrder.code(), Bytes::new(), deadline);
         let Uses(hashes) = wire::read_reply(reply.await.ok()?).ok()??;
         for slice in hashes[..hashes.len().min(MAX_ORDER)].chunks(samples::MOST) {
             note_uses(replica, slice);

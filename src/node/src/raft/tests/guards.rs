@@ -24,7 +24,7 @@ async fn append(replica: &Alone, vote: Vote, prev_log_id: Option<LogId>, entries
         entries,
         leader_commit: None,
     };
-    let reply = replica.handle(kind::APPEND, wire::request(1, &request)).await;
+    let reply = replica.handle(Kind::Append.code(), wire::request(1, &request)).await;
     let reply: Option<AppendEntriesResponse<Types>> = wire::read_reply(reply).unwrap();
     assert!(matches!(reply, Some(AppendEntriesResponse::Success)), "{reply:?}");
 }
@@ -42,18 +42,18 @@ fn a_lease_that_was_ended_by_mistake_holds_again_once_the_leader_is_heard() {
     let bench = Bench::new();
     bench.run(async {
         let (journal, replica) = follower(&bench).await;
-        assert!(!ask(&replica, kind::PRE_VOTE, false).await.vote_granted);
+        assert!(!ask(&replica, Kind::PreVote.code(), false).await.vote_granted);
         replica.end_lease().await;
         Runtime::sleep(Duration::from_millis(1)).await;
-        assert!(ask(&replica, kind::PRE_VOTE, false).await.vote_granted);
+        assert!(ask(&replica, Kind::PreVote.code(), false).await.vote_granted);
 
         append(&replica, Vote::new_committed(1, 2), None, Vec::new()).await;
         Runtime::sleep(Duration::from_millis(1)).await;
-        for kind in [kind::PRE_VOTE, kind::VOTE] {
+        for kind in [Kind::PreVote.code(), Kind::Vote.code()] {
             assert!(!ask(&replica, kind, false).await.vote_granted);
         }
         Runtime::sleep(Timing::default().election_max).await;
-        assert!(ask(&replica, kind::VOTE, false).await.vote_granted);
+        assert!(ask(&replica, Kind::Vote.code(), false).await.vote_granted);
         journal.stop();
     });
 }
@@ -63,13 +63,13 @@ fn a_delayed_transfer_does_not_depose_a_newer_leader() {
     let bench = Bench::new();
     bench.run(async {
         let (journal, replica) = follower(&bench).await;
-        assert!(ask(&replica, kind::VOTE, true).await.vote_granted, "in time");
+        assert!(ask(&replica, Kind::Vote.code(), true).await.vote_granted, "in time");
         journal.stop();
 
         let (journal, replica) = follower(&bench).await;
         let newer = Vote::new_committed(2, 3);
         append(&replica, newer, None, Vec::new()).await;
-        assert_eq!(ask(&replica, kind::VOTE, true).await.vote, newer);
+        assert_eq!(ask(&replica, Kind::Vote.code(), true).await.vote, newer);
         journal.stop();
     });
 }
@@ -80,7 +80,7 @@ struct Split(Rc<Cell<bool>>);
 
 impl Transport for Split {
     async fn call(&self, node: u64, _: u16, kind: u8, _: Bytes, _: Instant) -> Result<Bytes, CallError> {
-        if kind == kind::VOTE {
+        if kind == Kind::Vote.code() {
             self.0.set(true);
             return Err(CallError::Unreachable(node));
         }
@@ -154,7 +154,7 @@ fn a_snapshot_that_the_log_already_covers_is_not_installed() {
                 offset: 0,
                 bytes: disk.file(&file.path).borrow().clone().into(),
             };
-            replica.handle(kind::SNAPSHOT, wire::request(2, &chunks)).await;
+            replica.handle(Kind::Snapshot.code(), wire::request(2, &chunks)).await;
             Runtime::sleep(Duration::from_secs(1)).await;
             assert_eq!(replica.machine().applied(), Some(last));
             assert_eq!(replica.machine().snapshot_index(), (!is_covered).then_some(index));

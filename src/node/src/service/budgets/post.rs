@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::cluster::budgets::KIND;
 use crate::cluster::budgets::message::Message;
 use crate::env::disk::Disk;
-use crate::peers::{PeerId, Peers};
+use crate::peers::{Kind, PeerId, Peers};
 use crate::service::inbox::Moment;
 use crate::service::replies::Replies;
 use crate::service::router::Router;
@@ -109,9 +108,9 @@ impl Post {
         let to = PeerId { node, core: 0 };
         // What is lost is repeated.
         let _ = if is_urgent {
-            self.peers.send(to, CONTROLLER, KIND, payload)
+            self.peers.send(to, CONTROLLER, Kind::Budgets.code(), payload)
         } else {
-            self.peers.send_along(to, CONTROLLER, KIND, payload)
+            self.peers.send_along(to, CONTROLLER, Kind::Budgets.code(), payload)
         };
     }
 }

@@ -10,8 +10,9 @@ use openraft_rt::AsyncRuntime as _;
 
 use super::{Group, Replica};
 use crate::env::disk::Disk;
-use crate::raft::history::backfill::{self, Fetched, Gap, Page};
-use crate::raft::history::{self, History};
+use crate::peers::Kind;
+use crate::raft::history::History;
+use crate::raft::history::backfill::{Fetched, Gap, Page};
 use crate::raft::network::Transport as _;
 use crate::raft::runtime::{Runtime, current};
 use crate::raft::transport::PeerTransport;
@@ -25,7 +26,7 @@ const FETCH_PAUSE: Duration = Duration::from_millis(50);
 impl<D: Disk> Group<D> {
     /// Announces to the other replicas that this one is watched.
     pub(crate) fn announce_watched(&self) {
-        self.notify_replicas(history::WATCHED, &Bytes::new());
+        self.notify_replicas(Kind::Watched, &Bytes::new());
     }
 
     /// Whether the shard may change without this replica's knowledge, so that its silence would mislead a watcher.
@@ -84,7 +85,7 @@ async fn fetch<D: Disk>(
             }
             let until = current().now() + FETCH_TIMEOUT;
             let reply = transport
-                .call(node, shard, backfill::KIND, request.clone(), until)
+                .call(node, shard, Kind::Backfill.code(), request.clone(), until)
                 .await;
             match reply.map(|reply| Fetched::decode(&reply, gap)) {
                 Ok(Fetched::Page(page)) => return Some(page),
