@@ -24,6 +24,7 @@ pub use program::{MAX_STEPS, Program};
 
 use crate::codec::{Reader, code};
 use crate::config::{DATABASES, MAX_KEY_BYTES};
+use crate::format::Feature;
 use crate::sequence::SessionWrite;
 
 /// Most entries that one step of a deletion by prefix examines.
@@ -50,7 +51,7 @@ pub enum Request<'a> {
     Txn(Txn<'a>),
     /// One step of a deletion by prefix.
     DeletePrefix(DeletePrefix<'a>),
-    /// What a job did at the leader. Each effect names its own database. Needs [`crate::format::JOBS`].
+    /// What a job did at the leader. Each effect names its own database. Needs [`Feature::Jobs`].
     Effects(Effects<'a>),
 }
 
@@ -148,14 +149,14 @@ impl<'a> Atomic<'a> {
         }
     }
 
-    /// The oldest format that has it.
-    pub(crate) const fn format(&self) -> u8 {
+    /// The feature that its log encoding needs.
+    pub(crate) const fn feature(&self) -> Feature {
         match self.request {
-            Request::Txn(_) | Request::DeletePrefix(_) => crate::format::ATOMIC,
+            Request::Txn(_) | Request::DeletePrefix(_) => Feature::Transactions,
             Request::Effects(Effects {
                 stage: Stage::Checked, ..
-            }) => crate::format::JOBS,
-            Request::Effects(_) => crate::format::QUEUES,
+            }) => Feature::Jobs,
+            Request::Effects(_) => Feature::LongUnits,
         }
     }
 

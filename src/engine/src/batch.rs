@@ -69,7 +69,7 @@ use crate::codec::{code, put_at};
 use crate::command::{Command, Condition};
 use crate::config::{DATABASES, MAX_KEY_BYTES, MAX_VALUE_BYTES, Policy};
 use crate::databases::Rule;
-use crate::format;
+use crate::format::{self, Feature};
 use crate::session::keys::Claim;
 use crate::session::{SESSION_WINDOW, SessionLimits, SessionWrite};
 use crate::split::Split;
@@ -133,10 +133,10 @@ pub enum Operation<'a> {
         command: Command<'a>,
         /// Its number in its client's session.
         session: Option<SessionWrite>,
-        /// The database of its keys, below [`DATABASES`]. Any but 0 needs [`format::ATOMIC`].
+        /// The database of its keys, below [`DATABASES`]. Any but 0 needs [`Feature::Databases`].
         database: u8,
     },
-    /// A transaction, a step of a deletion by prefix, or a job's effects. Needs at least [`format::ATOMIC`].
+    /// A transaction, a step of a deletion by prefix, or a job's effects. Needs at least [`Feature::Transactions`].
     Atomic(Atomic<'a>),
     /// Opens a session; opening an open one again changes nothing but its activity.
     OpenSession {
@@ -153,23 +153,23 @@ pub enum Operation<'a> {
         /// The session.
         session: u128,
     },
-    /// Binds an idempotency key to a request, unless it stands for another. Needs [`format::JOBS`].
+    /// Binds an idempotency key to a request, unless it stands for another. Needs [`Feature::IdempotencyKeys`].
     ClaimKey(Claim),
-    /// Forgets some of the idempotency keys that have expired. Needs [`format::JOBS`].
+    /// Forgets some of the idempotency keys that have expired. Needs [`Feature::IdempotencyKeys`].
     ExpireKeys,
     /// Replaces the configuration, unless that would change the policy of a shard that holds entries.
     Configure(Configuration),
     /// Draws the next replica id of the shard.
     AllocateReplicaId,
-    /// Replaces the configuration, including the policy. Needs [`format::SETTINGS`].
+    /// Replaces the configuration, including the policy. Needs [`Feature::ClusterSettings`].
     Reconfigure(Configuration),
-    /// Records by how many milliseconds shard time is ahead of the wall clock. Needs [`format::SETTINGS`].
+    /// Records by how many milliseconds shard time is ahead of the wall clock. Needs [`Feature::ClockOffset`].
     SetClockOffset(u64),
-    /// Raises the index that versions are made from to this one, unless it is higher. Needs [`format::RESTORE`].
+    /// Raises the index that versions are made from to this one, unless it is higher. Needs [`Feature::Restore`].
     RaiseIndex(u64),
-    /// Replaces the rule of the database with this number. Needs [`format::JOBS`].
+    /// Replaces the rule of the database with this number. Needs [`Feature::DatabaseSettings`].
     SetDatabase(u8, Rule),
-    /// A step of a split. Needs [`format::JOBS`].
+    /// A step of a split. Needs [`Feature::Splits`].
     Split(Split<'a>),
 }
 
@@ -387,13 +387,13 @@ impl BatchWriter {
         }
         self.buffer.reserve(most);
         if let database @ 1.. = operation.database() {
-            self.version = self.version.max(format::ATOMIC);
+            self.require(Feature::Databases);
             self.buffer.extend([code::DATABASE, database]);
         }
         match operation {
             Operation::Command { command, session, .. } => self.command(command, session.as_ref()),
             Operation::Atomic(atomic) => {
-                self.version = self.version.max(atomic.format());
+                self.require(atomic.feature());
                 self.open(atomic.code(), 0, atomic.session.as_ref());
                 atomic.encode(&mut self.buffer);
             }
@@ -401,13 +401,13 @@ impl BatchWriter {
             Operation::ExpireSession { session } => self.about_session(code::SESSION_EXPIRE, *session),
             Operation::CloseSession { session } => self.about_session(code::SESSION_CLOSE, *session),
             Operation::ClaimKey(claim) => {
-                self.version = self.version.max(format::JOBS);
+                self.require(Feature::IdempotencyKeys);
                 self.about_session(code::KEY_CLAIM, claim.key);
                 self.buffer.extend(claim.request.to_le_bytes());
                 claim.share.encode(&mut self.buffer);
             }
             Operation::ExpireKeys => {
-                self.version = self.version.max(format::JOBS);
+                self.require(Feature::IdempotencyKeys);
                 self.buffer.extend([code::KEYS_EXPIRE, 0]);
             }
             Operation::Configure(configuration) => {
@@ -416,27 +416,27 @@ impl BatchWriter {
             }
             Operation::AllocateReplicaId => self.buffer.extend([code::ALLOCATE_REPLICA_ID, 0]),
             Operation::Reconfigure(configuration) => {
-                self.version = self.version.max(format::SETTINGS);
+                self.require(Feature::ClusterSettings);
                 self.buffer.extend([code::RECONFIGURE, 0]);
                 configuration.encode(&mut self.buffer);
             }
             Operation::SetClockOffset(offset_ms) => {
-                self.version = self.version.max(format::SETTINGS);
+                self.require(Feature::ClockOffset);
                 self.buffer.extend([code::SET_CLOCK_OFFSET, 0]);
                 self.buffer.extend(offset_ms.to_le_bytes());
             }
             Operation::SetDatabase(number, rule) => {
-                self.version = self.version.max(format::JOBS);
+                self.require(Feature::DatabaseSettings);
                 self.buffer.extend([code::SET_DATABASE, 0, *number]);
                 rule.encode(&mut self.buffer);
             }
             Operation::Split(split) => {
-                self.version = self.version.max(format::JOBS);
+                self.require(Feature::Splits);
                 self.buffer.extend([code::SPLIT, 0]);
                 split.encode(&mut self.buffer);
             }
             Operation::RaiseIndex(index) => {
-                self.version = self.version.max(format::RESTORE);
+                self.require(Feature::Restore);
                 self.buffer.extend([code::RAISE_INDEX, 0]);
                 self.buffer.extend(index.min(&MAX_RAISED_INDEX).to_le_bytes());
             }
@@ -551,7 +551,7 @@ impl BatchWriter {
         put_at(&mut head, 26, ((write.seq - write.first_unacked) as u16).to_le_bytes());
         self.buffer.extend_from_slice(&head);
         if let Some(share) = write.share {
-            self.version = self.version.max(format::JOBS);
+            self.require(Feature::IdempotencyKeys);
             share.encode(&mut self.buffer);
         }
     }
@@ -564,6 +564,12 @@ impl BatchWriter {
         if let Condition::IfVersion(version) = condition {
             self.buffer.extend(version.get().to_le_bytes());
         }
+    }
+
+    /// Raises the entry's version to a format that has `feature`.
+    #[inline]
+    fn require(&mut self, feature: Feature) {
+        self.version = self.version.max(feature.format());
     }
 
     fn about_session(&mut self, code: u8, session: u128) {

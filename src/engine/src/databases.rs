@@ -29,7 +29,7 @@ pub use shortage::Shortage;
 
 use crate::codec::Reader;
 use crate::config::{DATABASES, Policy, SHARD_BYTES};
-use crate::format;
+use crate::format::Feature;
 use crate::slots::{SLOTS, Slots};
 use crate::units::{parse_size, size_text};
 
@@ -66,8 +66,8 @@ impl Retention {
     /// The first format that has it.
     pub const fn format(self) -> u8 {
         match self {
-            Self::Default | Self::Evict | Self::NoEvict => format::JOBS,
-            Self::Volatile => format::QUEUES,
+            Self::Default | Self::Evict | Self::NoEvict => Feature::DatabaseSettings.format(),
+            Self::Volatile => Feature::VolatileRetention.format(),
         }
     }
 

@@ -1,29 +1,150 @@
 //! Format versions: which log entries, files and peer messages a release understands.
 //!
-//! A cluster uses a format only once every node supports it, and never returns to an older one.
+//! A cluster uses a format only once every node supports it, and never returns to an older one. Code asks whether a [`Feature`] is
+//! [supported](supports), and only [`Feature::format`] knows which format has added it.
 
 /// The format of the first release.
 pub const FIRST: u8 = 1;
 
-/// Adds the log operations `Reconfigure` and `SetClockOffset`, cluster settings, and the peer messages that compare replicas.
+/// Format 2, which adds cluster settings among other [features](Feature::format).
 pub const SETTINGS: u8 = 2;
 
-/// Adds the log operation `RaiseIndex`, and snapshots with an index offset.
+/// Format 3, which adds restores among other [features](Feature::format).
 pub const RESTORE: u8 = 3;
 
-/// Adds the peer message that forwards a request to a shard's leader, and the access policy in the cluster's records.
+/// Format 4, which adds forwarding among other [features](Feature::format).
 pub const SERVICE: u8 = 4;
 
-/// Adds transactions, pinned entries, numbered databases, and shard budgets that follow the nodes' budgets.
+/// Format 5, which adds transactions among other [features](Feature::format).
 pub const ATOMIC: u8 = 5;
 
-/// Adds jobs that run at a shard's leader, their effects in the log, the peer message that shares Redis scripts, and the table of
-/// idempotency keys.
-/// Also the settings of databases, collections, and splits of shards.
+/// Format 6, which adds jobs among other [features](Feature::format).
 pub const JOBS: u8 = 6;
 
-/// Adds what `docs/compatibility.md` lists for format 7, most of it for job queues with a backlog.
+/// Format 7, which adds long scripts among other [features](Feature::format).
 pub const QUEUES: u8 = 7;
 
 /// The newest format that this release supports.
 pub const NEWEST: u8 = QUEUES;
+
+/// Something that a node may write or send only once all nodes understand it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Feature {
+    /// Cluster settings, and the log operation `Reconfigure`.
+    ClusterSettings,
+    /// The log operation `SetClockOffset`.
+    ClockOffset,
+    /// The peer messages that compare replicas.
+    Audits,
+    /// The log operation `RaiseIndex`, and snapshots with an index offset.
+    Restore,
+    /// The peer message that forwards a request to a shard's leader.
+    Forwarding,
+    /// The peer message by which leaders confirm the reads of many shards.
+    ConfirmBatches,
+    /// The access policy in the cluster's records.
+    AccessPolicy,
+    /// Transactions, deletion by prefix and pinned entries.
+    Transactions,
+    /// Numbered databases, and grants on them.
+    Databases,
+    /// Forwarded writes that share a peer message.
+    Bundles,
+    /// Shard budgets that follow the nodes' budgets.
+    SharedBudgets,
+    /// DNS names of nodes in the cluster's records.
+    NodeNames,
+    /// The peer message that fetches another replica's eviction order.
+    EvictionOrders,
+    /// Jobs that run at a shard's leader, their effects in the log, and collections.
+    Jobs,
+    /// The peer message that shares Redis scripts.
+    SharedScripts,
+    /// The peer message that collects the addresses of Redis listeners.
+    RedisEndpoints,
+    /// The peer message that carries published messages.
+    PubSub,
+    /// The table of idempotency keys.
+    IdempotencyKeys,
+    /// The settings of databases.
+    DatabaseSettings,
+    /// Limits of roles in the access policy.
+    RoleLimits,
+    /// Splits of shards.
+    Splits,
+    /// Connections through a third node.
+    Relays,
+    /// The peer message that reports a node's faults.
+    FitnessReports,
+    /// The peer message that fetches the history of watches.
+    Backfill,
+    /// The peer message by which followers confirm the reads of many shards.
+    ReadIndexBatches,
+    /// Longer bundles of forwarded writes.
+    LongBundles,
+    /// The leaders of a static cluster are spread over its cores.
+    SpreadLeaders,
+    /// The Redis commands and options that `docs/compatibility.md` lists for format 7.
+    QueueCommands,
+    /// Scripts and blocks that span log entries, and the reserve above a quota.
+    LongUnits,
+    /// The cluster setting `notify_keyspace_events`.
+    KeyspaceEvents,
+    /// Redis commands that ask all nodes.
+    ClusterBroadcasts,
+    /// The peer message by which the Redis listener of a stopping node takes leave.
+    Farewells,
+    /// Splits between unsharded databases.
+    DatabaseSplits,
+    /// The policy `volatile` of a database.
+    VolatileRetention,
+    /// Denials in the access policy.
+    Denials,
+}
+
+impl Feature {
+    /// The first format that has it.
+    #[inline]
+    pub const fn format(self) -> u8 {
+        match self {
+            Self::ClusterSettings | Self::ClockOffset | Self::Audits => SETTINGS,
+            Self::Restore => RESTORE,
+            Self::Forwarding | Self::ConfirmBatches | Self::AccessPolicy => SERVICE,
+            Self::Transactions
+            | Self::Databases
+            | Self::Bundles
+            | Self::SharedBudgets
+            | Self::NodeNames
+            | Self::EvictionOrders => ATOMIC,
+            Self::Jobs
+            | Self::SharedScripts
+            | Self::RedisEndpoints
+            | Self::PubSub
+            | Self::IdempotencyKeys
+            | Self::DatabaseSettings
+            | Self::RoleLimits
+            | Self::Splits
+            | Self::Relays
+            | Self::FitnessReports
+            | Self::Backfill
+            | Self::ReadIndexBatches
+            | Self::LongBundles
+            | Self::SpreadLeaders => JOBS,
+            Self::QueueCommands
+            | Self::LongUnits
+            | Self::KeyspaceEvents
+            | Self::ClusterBroadcasts
+            | Self::Farewells
+            | Self::DatabaseSplits
+            | Self::VolatileRetention
+            | Self::Denials => QUEUES,
+        }
+    }
+}
+
+/// Whether a cluster that uses `format` may use `feature`.
+#[inline]
+pub const fn supports(format: u8, feature: Feature) -> bool {
+    format >= feature.format()
+}

@@ -19,7 +19,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use generation_engine::format;
+use generation_engine::format::Feature;
 use generation_proto::close_code;
 
 use generation_redis::job::Runner;
@@ -452,7 +452,7 @@ impl<E: Env> Core<E> {
 
     fn set_agreed(&mut self, agreed: Option<&Agreed>) {
         if let Some(agreed) = agreed {
-            self.peers.set_relaying(agreed.format >= format::JOBS);
+            self.peers.set_relaying(agreed.supports(Feature::Relays));
         }
         if let Some(max_value_len) = agreed.and_then(|agreed| self.service.set_agreed(agreed)) {
             self.connections.allow_values(max_value_len);

@@ -6,8 +6,9 @@ use generation_client::{Client, Error as ClientError, Rejected};
 use generation_engine::PINNED_SHARE;
 use generation_engine::budget::MIN_SHARE;
 use generation_engine::databases::{Database, Databases, Retention, Shortage};
+use generation_engine::format::Feature;
 use generation_engine::settings::Key;
-use generation_engine::{Policy, cost, format};
+use generation_engine::{Policy, cost};
 use generation_proto::map::NodeState;
 use generation_proto::placement::Placement;
 use generation_proto::{Map, SlotTable};
@@ -324,7 +325,7 @@ impl Node {
                     .find(|(key, _)| key == name)
                     .map(|(_, value)| *value)
             };
-            let is_shared = get("node.format").is_none_or(|in_use| in_use >= format::ATOMIC.into());
+            let is_shared = get("node.format").is_none_or(|in_use| in_use >= Feature::SharedBudgets.format().into());
             let is_held = |number: &usize| {
                 map.shards[*number]
                     .replicas

@@ -18,7 +18,7 @@ use std::time::Duration;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use generation_client::{Client, ClientConfig};
 use generation_host::config::EXPECTED_NODES;
-use generation_node::format;
+use generation_node::format::{self, Feature};
 use generation_node::records::preflight;
 use generation_node::settings::Key;
 use generation_proto::cluster::{Founding, NodeInfo, Sizing, Verb, encode_setting};
@@ -674,7 +674,8 @@ async fn check_upgraded(client: &Client, name: &str) -> Result<(), Failure> {
     }
     let records = client.ask_cluster(None, Verb::Records, &[]).await.ok();
     let cluster = records.and_then(|records| generation_node::records::Cluster::decode(&records).ok());
-    if cluster.is_some_and(|cluster| cluster.config().is_some_and(|config| config.format < format::SETTINGS)) {
+    let config = cluster.as_ref().and_then(|cluster| cluster.config());
+    if config.is_some_and(|config| !config.supports(Feature::ClusterSettings)) {
         let message = format!(
             "{name} can be set once every node is up and upgraded; `generation status` names those that are not"
         );

@@ -54,7 +54,7 @@ impl Scope {
     }
 }
 
-/// What effects are of their job. All but the first kind need [`crate::format::QUEUES`], and are not refused for lack of room: the
+/// What effects are of their job. All but the first kind need [`crate::format::Feature::LongUnits`], and are not refused for lack of room: the
 /// leader has checked that on the same state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {

@@ -6,7 +6,7 @@ use super::splits::Splits;
 use super::step::Step;
 use super::view::Cluster;
 use crate::databases::{self, Database, Databases, Setting};
-use crate::format;
+use crate::format::Feature;
 
 /// The key of the record.
 pub const KEY: &[u8] = super::view::DATABASES_KEY;
@@ -43,7 +43,9 @@ pub fn step(cluster: &Cluster, number: u8, database: Database, text: String) -> 
 /// Changes a database's setting, or begins to change its placement. The wall clock keeps revisions growing even if the records are
 /// recovered from an older copy than the shards.
 pub fn set(cluster: &Cluster, number: u8, (name, value): (&str, &str), unix_ms: u64) -> Result<Option<Step>, String> {
-    let config = cluster.config().filter(|config| config.format >= format::JOBS);
+    let config = cluster
+        .config()
+        .filter(|config| config.supports(Feature::DatabaseSettings));
     let config = config.ok_or("databases can be set once every node runs this release: finish the upgrade first")?;
     let all = of(cluster);
     let current = all.get(usize::from(number));

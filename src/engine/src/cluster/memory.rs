@@ -16,7 +16,7 @@ use super::step::Step;
 use super::view::Cluster;
 use crate::budget::Topology;
 use crate::codec::u64_at;
-use crate::format;
+use crate::format::Feature;
 use crate::settings::Key;
 
 /// The key of the record.
@@ -57,7 +57,7 @@ fn step(cluster: &Cluster, next: &Rows, text: String) -> Option<Step> {
 
 /// Whether the cluster records its nodes' budgets.
 pub fn is_recorded(cluster: &Cluster) -> bool {
-    cluster.config().is_some_and(|config| config.format >= format::ATOMIC)
+    cluster.supports(Feature::SharedBudgets)
 }
 
 /// A node's recorded budget in bytes.

@@ -39,7 +39,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
 use crate::codec::Reader;
-use crate::format;
+use crate::format::{self, Feature};
 use crate::settings::Settings;
 
 /// The format version that is written, and the only one that is read.
@@ -115,13 +115,18 @@ pub struct Config {
     pub format: u8,
     /// Settings of all nodes and shards. For a key that is not set, each shard keeps the value that it has.
     pub settings: Settings,
-    /// Redis's flags for keyspace notifications, from [`format::QUEUES`] on. `None`: each node's file decides.
+    /// Redis's flags for keyspace notifications, with [`Feature::KeyspaceEvents`]. `None`: each node's file decides.
     pub keyspace_events: Option<String>,
     /// Additions of later releases.
     pub later: Later,
 }
 
 impl Config {
+    /// Whether the cluster's format has `feature`.
+    pub const fn supports(&self, feature: Feature) -> bool {
+        format::supports(self.format, feature)
+    }
+
     /// A cluster with the default limits: two minutes, two replicas on their way a node, sixteen altogether.
     pub fn new(name: impl Into<String>, id: u128, shards: u16, replication: u8) -> Self {
         Self {
@@ -157,7 +162,7 @@ impl Config {
         if let Some(flags) = &self.keyspace_events {
             out.push(1);
             put_text(&mut out, "keyspace_events", flags)?;
-        } else if self.format >= format::QUEUES && !self.later.0.is_empty() {
+        } else if self.supports(Feature::KeyspaceEvents) && !self.later.0.is_empty() {
             out.push(0);
         }
         put_later(&mut out, &self.later)?;
@@ -181,7 +186,7 @@ impl Config {
             config.format = fields.need("format", Reader::u8)?;
             let settings = fields.need("settings", |rest| rest.take(Settings::BYTES)?.first_chunk())?;
             config.settings = Settings::decode(settings);
-            if config.format >= format::QUEUES && fields.rest.remaining() > 0 {
+            if config.supports(Feature::KeyspaceEvents) && fields.rest.remaining() > 0 {
                 config.keyspace_events = match fields.need("keyspace_events", Reader::u8)? {
                     0 if fields.rest.remaining() > 0 => None,
                     1 => Some(fields.text("keyspace_events")?),
@@ -212,7 +217,7 @@ impl Config {
         if !REPLICATION_FACTORS.contains(&self.replication) {
             return wrong("replication", "must be 1, 3 or 5");
         }
-        if self.keyspace_events.is_some() && self.format < format::QUEUES {
+        if self.keyspace_events.is_some() && !self.supports(Feature::KeyspaceEvents) {
             return wrong("keyspace_events", "need format 7");
         }
         if self.moves_per_node == 0 {

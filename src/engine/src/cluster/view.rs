@@ -12,6 +12,7 @@ use super::records::{
     Config, Controller, KeyError, Node, RECORD_VERSION, Record, RecordError, RecordKey, Shard, key_of, parse_key,
 };
 use crate::databases::{self, Databases};
+use crate::format::Feature;
 use crate::version::Version;
 
 /// The key of the record with the databases' settings.
@@ -189,6 +190,11 @@ impl Cluster {
     /// What is so of the cluster as a whole; `None` before it is founded.
     pub fn config(&self) -> Option<&Config> {
         self.config.as_ref()
+    }
+
+    /// Whether the cluster has a configuration, and its format has `feature`.
+    pub fn supports(&self, feature: Feature) -> bool {
+        self.config().is_some_and(|config| config.supports(feature))
     }
 
     /// The value and the version of the access policy's record, if there is one.

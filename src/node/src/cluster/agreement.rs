@@ -26,7 +26,7 @@ use bytes::Bytes;
 use generation_engine::batch::Configuration;
 use generation_engine::cluster::memory;
 use generation_engine::databases::{self, Databases};
-use generation_engine::format;
+use generation_engine::format::{self, Feature};
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::settings::{Key, Settings};
 use generation_proto::peer::Refusal;
@@ -77,7 +77,7 @@ impl Announcement {
                 slot: Some(0),
                 // A node that cannot read a policy would take all settings for their defaults.
                 retention: Some(database.retention)
-                    .filter(|retention| retention.format() <= self.in_use.max(format::JOBS))
+                    .filter(|retention| retention.format() <= self.in_use.max(Feature::DatabaseSettings.format()))
                     .unwrap_or(databases::Retention::NoEvict),
                 ..database
             });
@@ -186,7 +186,7 @@ impl Agreement {
 
     /// Whether shards borrow budget from each other.
     pub(crate) fn shares_budgets(&self) -> bool {
-        self.get().format >= format::ATOMIC
+        self.get().supports(Feature::SharedBudgets)
     }
 
     /// The memory budget in this node's file, in bytes.

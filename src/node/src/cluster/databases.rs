@@ -14,8 +14,9 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use generation_engine::databases::{self, Database, Databases, Setting, Vote};
+use generation_engine::format::Feature;
 use generation_engine::slots::Slots;
-use generation_engine::{DATABASES, Rule, Shard, format};
+use generation_engine::{DATABASES, Rule, Shard};
 use generation_proto::placement::{Placement, Routing};
 
 use crate::types::databases::{Answered, DatabasesConfig, Standing};
@@ -179,7 +180,7 @@ impl KnownDatabases {
         let ranges = Slots::founded(self.shards);
         self.next.set(
             (0..DATABASES)
-                .filter(|_| agreed.format >= format::JOBS)
+                .filter(|_| agreed.supports(Feature::DatabaseSettings))
                 .find_map(|number| {
                     let (database, file) = (&current[usize::from(number)], &files[usize::from(number)]);
                     let votes = standings.iter().map(|standing| &standing.votes[..]);
@@ -261,6 +262,7 @@ impl KnownDatabases {
 #[cfg(test)]
 mod tests {
     use generation_engine::databases::Retention;
+    use generation_engine::format;
     use generation_engine::settings::Settings;
     use generation_engine::{Command, Condition, ShardConfig};
 

@@ -17,7 +17,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use generation_engine::format;
+use generation_engine::format::{self, Feature};
 use generation_proto::shares::{Holder, Shares};
 use generation_redis::{
     Authority, CROWDED, Config, ConnectionId, Feed, Gateway, Host, Leaders, Node, Port, Sharing, State,
@@ -187,17 +187,20 @@ impl RedisFrontend {
         let (limits, session_window) = service.write_limits();
         let (now, unix_ms) = (moment.now, moment.clock.wall_ms);
         let format = service.groups().map(|groups| groups.agreement.get().format);
-        gateway.set_upgraded(format.is_none_or(|format| format >= format::QUEUES));
+        let supports = |feature| format.is_none_or(|format| format::supports(format, feature));
+        gateway.set_upgraded(supports(Feature::QueueCommands));
         gateway.begin(generation_redis::Moment {
             now,
             unix_ms,
             limits,
             session_window,
             routing: *service.routing(),
-            leaders: match format {
-                None | Some(format::JOBS..) => Leaders::RunJobs,
-                Some(format::ATOMIC) => Leaders::RunTransactions,
-                Some(_) => Leaders::Unknown,
+            leaders: if supports(Feature::Jobs) {
+                Leaders::RunJobs
+            } else if supports(Feature::Transactions) {
+                Leaders::RunTransactions
+            } else {
+                Leaders::Unknown
             },
         });
         gateway.set_ranges(service.ranges());

@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Instant;
 
-use generation_engine::format;
+use generation_engine::format::Feature;
 
 use crate::cluster::fitness::Assessor;
 use crate::cluster::fitness::disk::DiskWatch;
@@ -84,7 +84,7 @@ impl<D: Disk> Yielding<D> {
     /// Assesses the nodes, on core 0, and passes a change on to all cores.
     pub(super) fn assess(&self, service: &mut Service<D>, now: Instant, is_stopping: bool) {
         let Some(assessor) = &self.assessor else { return };
-        let may_report = self.context.agreement.get().format >= format::JOBS;
+        let may_report = self.context.agreement.get().supports(Feature::FitnessReports);
         let fitness = assessor.borrow_mut().assess(now, is_stopping, may_report);
         let leadership = &self.context.leadership;
         if fitness == *leadership.fitness() {

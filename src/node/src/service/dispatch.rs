@@ -15,9 +15,10 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use generation_engine::atomic::{Atomic, Request as AtomicRequest};
+use generation_engine::format::Feature;
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::session::{self, SessionWrite};
-use generation_engine::{Command, Condition, Version, batch, format};
+use generation_engine::{Command, Condition, Version, batch};
 use generation_proto::access::Verb as AccessVerb;
 use generation_proto::backup::Backup;
 use generation_proto::diagnostics::Topic;
@@ -572,7 +573,7 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
     /// Whether every node understands log entries with numbered databases and transactions.
     fn has_atomic_format(&self) -> bool {
         let context = self.shards.context();
-        context.is_none_or(|context| context.agreement.get().format >= format::ATOMIC)
+        context.is_none_or(|context| context.agreement.get().supports(Feature::Transactions))
     }
 
     fn open_session(&mut self, origin: Origin, request: ShardSession) {

@@ -14,7 +14,7 @@
 //! - Forwarded traffic takes a bounded share of a peer link, so that replication keeps its room.
 //!
 //! # Peer message
-//! [`Kind::Forward`], from [`format::SERVICE`] on: one request as in [`wire`], or several as a [`bundle`].
+//! [`Kind::Forward`], with [`Feature::Forwarding`]: one request as in [`wire`], or several as a [`bundle`].
 
 mod bundle;
 mod calls;
@@ -26,7 +26,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use generation_engine::format;
+use generation_engine::format::Feature;
 use generation_engine::mutants::{Mutant, active};
 use generation_proto::{Decoder, Frame, Opcode, OpcodeKind, Reply, Side, Status, reply};
 use slab::Slab;
@@ -77,7 +77,7 @@ pub(super) const fn is_forwardable(opcode: Opcode) -> bool {
     }
 }
 
-/// Whether an operation is forwarded only once the cluster uses [`format::ATOMIC`], because an older leader could not execute it.
+/// Whether an operation is forwarded only once the cluster supports [`Feature::Transactions`], because an older leader could not execute it.
 pub(super) const fn needs_atomic_format(opcode: Opcode) -> bool {
     match opcode {
         Opcode::Txn | Opcode::TxnRead | Opcode::DeletePrefix | Opcode::Job | Opcode::Query | Opcode::Load => true,
@@ -445,7 +445,7 @@ impl<D: Disk> Forwarder<D> {
         ticket.queued = cx.now;
         if node == own {
             self.execute_here(cx, key);
-        } else if self.context.agreement.get().format < format::SERVICE {
+        } else if !self.context.agreement.get().supports(Feature::Forwarding) {
             let message =
                 "another node leads the shard, and requests are forwarded only once every node runs this release";
             self.end(cx, key, |replies, shard, origin| {
@@ -544,7 +544,8 @@ impl<D: Disk> Forwarder<D> {
         };
         let payload = if let [key] = &keys[..] {
             let (frame, left) = request(key);
-            let is_counted = is_about_whole_shard(frame.opcode) && self.context.agreement.get().format >= format::JOBS;
+            let is_counted =
+                is_about_whole_shard(frame.opcode) && self.context.agreement.get().supports(Feature::Splits);
             wire::request(frame, left, is_counted.then(|| cx.map.published() as u16))
         } else {
             bundle::join(keys.iter().map(request), bytes).into()

@@ -25,7 +25,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use generation_engine::format;
+use generation_engine::format::{self, Feature};
 use generation_engine::mutants::{Mutant, active};
 use smallvec::SmallVec;
 
@@ -144,9 +144,17 @@ impl<D: Disk> Confirmer<D> {
 
     /// Starts a round, with the messages of the cluster's `format`.
     pub(super) fn start(&mut self, reads: Reads<D>, format: u8) {
-        if let Some(quorum) = reads.replica.read_quorum().filter(|_| format >= format::SERVICE) {
+        let supports = |feature| format::supports(format, feature);
+        if let Some(quorum) = reads
+            .replica
+            .read_quorum()
+            .filter(|_| supports(Feature::ConfirmBatches))
+        {
             self.ask_followers(reads, &quorum);
-        } else if let Some((leader, node)) = reads.replica.leader_to_pair_with().filter(|_| format >= format::JOBS)
+        } else if let Some((leader, node)) = reads
+            .replica
+            .leader_to_pair_with()
+            .filter(|_| supports(Feature::ReadIndexBatches))
             && let Some((to, rtt)) = self.reach(node, reads.shard)
         {
             let (shard, follower, hedge_at) = (reads.shard, reads.replica.config().id, hedge_at(reads.started, rtt));

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use generation_engine::format;
+use generation_engine::format::Feature;
 
 use crate::env::disk::Disk;
 use crate::peers::Peers;
@@ -44,7 +44,7 @@ impl Upkeep {
         }
         let agreed = agreement.get();
         self.mark(context, agreed.format, now);
-        if agreed.format >= format::ATOMIC {
+        if agreed.supports(Feature::EvictionOrders) {
             context.shards.fetch_eviction_orders();
         }
         if let Some(round) = self.auditor.due(now) {
@@ -57,7 +57,7 @@ impl Upkeep {
                 let configured = heads.find(|head| head.time_ms > 0);
                 agreement.compare(configured.map(|head| head.configuration), &view);
             }
-            if agreed.format >= format::SETTINGS {
+            if agreed.supports(Feature::Audits) {
                 context.shards.audit(round);
                 if let Some(controller) = &context.controller {
                     controller.shards.audit(round);

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use generation_engine::DATABASES;
 use generation_engine::cluster::Cluster;
 use generation_engine::databases::{Database, Vote};
+use generation_engine::format::{self, Feature};
 use generation_engine::settings::Settings;
 use generation_proto::Frame;
 use generation_proto::map::Shard;
@@ -239,6 +240,14 @@ pub struct Agreed {
     pub(crate) is_informed: bool,
     /// With a fixed node list: the settings of each database that a majority of the files has.
     pub(crate) databases: [Option<Database>; DATABASES as usize],
+}
+
+impl Agreed {
+    /// Whether all nodes understand `feature`.
+    #[inline]
+    pub(crate) const fn supports(&self, feature: Feature) -> bool {
+        format::supports(self.format, feature)
+    }
 }
 
 /// A shard as its leader sees it.

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use generation_engine::cluster::records::{Cause, NodeState, RecordKey, Recovery};
 use generation_engine::cluster::splits::{Cut, Pending, Splits};
 use generation_engine::cluster::{Cluster, leaders};
-use generation_engine::format;
+use generation_engine::format::{self, Feature};
 use generation_engine::slots::Slots;
 use generation_engine::split::Attempt;
 
@@ -307,7 +307,9 @@ impl View {
             return leaders(cluster, fit);
         }
         let mut led: BTreeMap<u64, usize> = fit.iter().map(|node| (*node, 0)).collect();
-        let round = self.round_over_cores().filter(|_| format >= format::JOBS);
+        let round = self
+            .round_over_cores()
+            .filter(|_| format::supports(format, Feature::SpreadLeaders));
         let mut leaders: Vec<Option<u64>> = (self.targets.iter().enumerate())
             .map(|(shard, targets)| {
                 let shift = round.map_or(0, |(shards, shifts)| shard / shards % shifts);

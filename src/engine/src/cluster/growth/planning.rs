@@ -8,7 +8,7 @@ use crate::cluster::placement::{Layout, with};
 use crate::cluster::records::{Config, NodeState};
 use crate::cluster::splits::{MAX_SHARDS, Pending, Splits};
 use crate::cluster::{Cluster, Observed, Step, memory};
-use crate::format;
+use crate::format::Feature;
 use crate::units::{milliseconds, size_text};
 
 /// The name under which a [`Request`] travels as a change of a setting.
@@ -317,6 +317,6 @@ pub fn set_auto(cluster: &Cluster, value: &str) -> Result<Step, String> {
 }
 
 fn upgraded(cluster: &Cluster) -> Result<&Config, String> {
-    let config = cluster.config().filter(|config| config.format >= format::JOBS);
+    let config = cluster.config().filter(|config| config.supports(Feature::Splits));
     config.ok_or_else(|| "shards can be split once every node runs this release: finish the upgrade first".to_owned())
 }

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use crate::cluster::Cluster;
 use crate::cluster::splits::{Cut, Splits};
 use crate::databases::Database;
-use crate::format;
+use crate::format::Feature;
 use crate::slots::Slots;
 
 /// What an operator wants.
@@ -49,7 +49,7 @@ pub(super) struct Homes(Vec<u16>);
 
 impl Homes {
     pub(super) fn of(cluster: &Cluster) -> Self {
-        let separates = cluster.config().is_some_and(|config| config.format >= format::QUEUES);
+        let separates = cluster.supports(Feature::DatabaseSplits);
         let databases = cluster.databases();
         let mut slots: Vec<u16> = databases
             .iter()

@@ -5,7 +5,7 @@ use crate::cluster::memory;
 use crate::cluster::records::{Config, NodeState, REPLICATION_FACTORS, Record};
 use crate::cluster::step::Step;
 use crate::cluster::view::Cluster;
-use crate::format;
+use crate::format::Feature;
 use crate::settings::Key;
 use crate::units::milliseconds;
 
@@ -179,7 +179,7 @@ pub fn set_config(cluster: &Cluster, key: &str, value: &str) -> Result<Vec<Step>
             ));
         }
         Setting::KeyspaceEvents if value == "unset" => next.keyspace_events = None,
-        Setting::KeyspaceEvents if now.format < format::QUEUES => {
+        Setting::KeyspaceEvents if !now.supports(Feature::KeyspaceEvents) => {
             return Err(Refusal::Upgrading { key: setting.name() });
         }
         Setting::KeyspaceEvents => {
@@ -191,7 +191,9 @@ pub fn set_config(cluster: &Cluster, key: &str, value: &str) -> Result<Vec<Step>
             next.keyspace_events = Some(value.to_owned());
         }
         // A leader of the first release would override it with its own file.
-        Setting::Shared(key) if now.format < format::SETTINGS => return Err(Refusal::Upgrading { key: key.name() }),
+        Setting::Shared(key) if !now.supports(Feature::ClusterSettings) => {
+            return Err(Refusal::Upgrading { key: key.name() });
+        }
         Setting::Shared(key) => next.settings = now.settings.with(key, key.parse(value, now.shards).map_err(refuse)?),
     }
     let mut steps = Vec::new();

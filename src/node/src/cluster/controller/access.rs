@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use generation_access::messages::{self, Current, Source, Versioned, Written};
 use generation_engine::cluster::{ACCESS_POLICY_KEY, Step};
-use generation_engine::format;
+use generation_engine::format::Feature;
 use generation_proto::Status;
 
 use super::admin::refused;
@@ -51,23 +51,23 @@ impl<D: Disk> Controller<D> {
     /// The change that `Write` asks for, and its reply. The node that received the request has validated the policy.
     pub(super) fn write_policy(&self, body: &[u8]) -> Result<(Vec<Step>, Bytes), (Status, String)> {
         let cluster = self.records.get();
-        if cluster.config().is_none_or(|config| config.format < format::SERVICE) {
+        if !cluster.supports(Feature::AccessPolicy) {
             return Err(refused(
                 "an access policy needs every node to run this release: start the nodes that are down, and upgrade the older ones",
             ));
         }
         let wanted: Versioned = messages::decode(body).map_err(|error| refused(error.0))?;
-        if wanted.policy.names_databases() && cluster.config().is_none_or(|config| config.format < format::ATOMIC) {
+        if wanted.policy.names_databases() && !cluster.supports(Feature::Databases) {
             return Err(refused(
                 "grants on databases need every node to run this release: start the nodes that are down, and upgrade the older ones",
             ));
         }
-        if !wanted.policy.limits.is_empty() && cluster.config().is_none_or(|config| config.format < format::JOBS) {
+        if !wanted.policy.limits.is_empty() && !cluster.supports(Feature::RoleLimits) {
             return Err(refused(
                 "limits of roles need every node to run this release: start the nodes that are down, and upgrade the older ones",
             ));
         }
-        if !wanted.policy.deny.is_empty() && cluster.config().is_none_or(|config| config.format < format::QUEUES) {
+        if !wanted.policy.deny.is_empty() && !cluster.supports(Feature::Denials) {
             return Err(refused(
                 "denials need every node to run this release: start the nodes that are down, and upgrade the older ones",
             ));

@@ -11,7 +11,7 @@ use std::time::Instant;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use generation_engine::cluster::records::NodeState;
 use generation_engine::cluster::{Observed, Step, name_key};
-use generation_engine::format;
+use generation_engine::format::Feature;
 use generation_proto::Status;
 use generation_proto::cluster::NodeInfo;
 
@@ -57,7 +57,7 @@ impl<D: Disk> Controller<D> {
             let recorded = others.filter_map(|node| Some((node.id, cluster.name_of(node.id)?.to_owned())));
             book.set_names(recorded.collect());
         }
-        let is_supported = cluster.config().is_some_and(|config| config.format >= format::ATOMIC);
+        let is_supported = cluster.supports(Feature::NodeNames);
         let is_current = cluster.name_of(own) == book.own_name();
         drop(cluster);
         if !is_supported || is_current || !names.storing.begin(now) {

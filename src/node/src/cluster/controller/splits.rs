@@ -14,6 +14,7 @@ use generation_engine::cluster::planner::plan;
 use generation_engine::cluster::records::NodeState;
 use generation_engine::cluster::splits::{MAX_FAILURES, Pending, Splits};
 use generation_engine::cluster::{Cluster, Observed, Step, databases, memory};
+use generation_engine::format::Feature;
 use generation_proto::Status;
 use generation_proto::cluster::decode_setting;
 use openraft_rt::{Instant as _, Mutex as _};
@@ -157,7 +158,7 @@ impl<D: Disk> Controller<D> {
         let Some(request) = request.filter(|request| request.wanted != Wanted::Cancel) else {
             return Ok(());
         };
-        if self.agreement.get().format < generation_engine::format::JOBS {
+        if !self.agreement.get().supports(Feature::Splits) {
             return Ok(());
         }
         if !request.is_forced

@@ -1,4 +1,4 @@
-//! What a node reports to its peers while anything is wrong, from [`JOBS`](generation_engine::format::JOBS) on. Numbers are little-endian.
+//! What a node reports to its peers while anything is wrong, from format 6 on. Numbers are little-endian.
 //!
 //! ```text
 //! u8 disk fault (0: none), u8 is stopping, u32 milliseconds of a journal write, { u64 node that it finds silent }

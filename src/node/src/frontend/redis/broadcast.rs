@@ -15,7 +15,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, Bytes};
-use generation_engine::format;
+use generation_engine::format::Feature;
 use generation_redis::{Board, Broadcast, Gateway, Scope};
 
 use super::envelope::Envelope;
@@ -302,12 +302,12 @@ impl Broadcasts {
             Scope::Delivery { has_gap } => (number, has_gap),
             _ => (0, false),
         };
-        let may_call = context.agreement.get().format
-            >= if scope == Scope::Cluster {
-                format::QUEUES
-            } else {
-                format::JOBS
-            };
+        let feature = if scope == Scope::Cluster {
+            Feature::ClusterBroadcasts
+        } else {
+            Feature::PubSub
+        };
+        let may_call = context.agreement.get().supports(feature);
         let mut payloads: [Option<Bytes>; 2] = Default::default();
         let view = context.views.get();
         for (&node, member) in view.members.iter().filter(|(node, _)| **node != context.node) {

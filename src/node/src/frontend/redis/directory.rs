@@ -1,4 +1,4 @@
-//! Collects the addresses of the other nodes' Redis listeners, from [`format::JOBS`] on.
+//! Collects the addresses of the other nodes' Redis listeners, with [`Feature::RedisEndpoints`].
 //!
 //! The question is an empty request of [`Kind::Endpoints`] to core 0, under the controller's shard number. `generation_redis` defines the answer.
 //! A node without a listener answers with none. A core asks only after one of its clients has.
@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use generation_engine::format;
+use generation_engine::format::Feature;
 use generation_proto::Map;
 use generation_redis::{Endpoint, Endpoints, Topology};
 
@@ -63,7 +63,7 @@ impl Directory {
             leaders: map.shards.iter().map(|shard| shard.leader).collect(),
             is_cut_off: false,
         };
-        let Some(context) = groups.filter(|context| context.agreement.get().format >= format::JOBS) else {
+        let Some(context) = groups.filter(|context| context.agreement.get().supports(Feature::RedisEndpoints)) else {
             return Some(topology);
         };
         let is_up = |node: u64| node != context.node && self.peers.is_alive(node);

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use generation_engine::format;
+use generation_engine::format::Feature;
 
 use super::envelope::Envelope;
 use crate::env::CoreId;
@@ -49,7 +49,7 @@ impl Farewell {
         now: Instant,
     ) {
         let unconfirmed = self.unconfirmed.insert(Rc::default());
-        let Some(context) = context.filter(|context| context.agreement.get().format >= format::QUEUES) else {
+        let Some(context) = context.filter(|context| context.agreement.get().supports(Feature::Farewells)) else {
             return;
         };
         let view = context.views.get();

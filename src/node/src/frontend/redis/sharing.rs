@@ -1,4 +1,4 @@
-//! Carries messages between the script caches of nodes, from [`format::JOBS`] on.
+//! Carries messages between the script caches of nodes, with [`Feature::SharedScripts`].
 //!
 //! A message is a request of [`Kind::Scripts`] to core 0, under the controller's shard number. `generation_redis` defines its bytes. A node
 //! without a Redis listener answers with none.
@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use generation_engine::format;
+use generation_engine::format::Feature;
 use generation_redis::{ConnectionId, Sharing};
 
 use crate::env::disk::Disk;
@@ -44,7 +44,7 @@ impl Exchanges {
         sharing: &Sharing,
         now: Instant,
     ) -> bool {
-        if context.agreement.get().format < format::JOBS {
+        if !context.agreement.get().supports(Feature::SharedScripts) {
             return false;
         }
         let (view, message) = (context.views.get(), Bytes::copy_from_slice(&sharing.message));

@@ -3,10 +3,11 @@
 use std::time::Instant;
 
 use bytes::BytesMut;
+use generation_engine::Version;
 use generation_engine::batch::{MAX_RAISED_INDEX, Operation};
+use generation_engine::format::Feature;
 use generation_engine::machine::Machine;
 use generation_engine::settings::{Key, Settings};
-use generation_engine::{Version, format};
 use generation_proto::Status;
 use generation_proto::backup::{Backup, Description, MAX_PIECE_LEN, Piece};
 
@@ -123,7 +124,7 @@ impl<D: Disk> Backups<D> {
 
 fn can_restore<D: Disk>(shards: &LocalShards<D>) -> bool {
     let context = shards.context();
-    context.is_none_or(|context| context.agreement.get().format >= format::RESTORE)
+    context.is_none_or(|context| context.agreement.get().supports(Feature::Restore))
 }
 
 fn describe<D: Disk>(cx: &mut BackupContext<'_, D>, shard: u16) {

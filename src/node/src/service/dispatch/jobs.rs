@@ -1,7 +1,7 @@
 //! Takes a job to its shard's leader. It is the one request that admission changes: its caller's identity and grants are appended.
 
 use bytes::Bytes;
-use generation_engine::format;
+use generation_engine::format::Feature;
 use generation_proto::collection::Load;
 use generation_proto::job::Job;
 use generation_proto::{Frame, Status};
@@ -97,7 +97,7 @@ impl<D: Disk> Dispatcher<'_, '_, D> {
     /// Whether every node runs jobs and knows collections. If not, the request has been refused.
     pub(super) fn runs_jobs(&mut self, origin: Origin) -> bool {
         let context = self.shards.context();
-        let is_upgraded = context.is_none_or(|context| context.agreement.get().format >= format::JOBS);
+        let is_upgraded = context.is_none_or(|context| context.agreement.get().supports(Feature::Jobs));
         if !is_upgraded {
             // A new cluster is in this state too, until its nodes have heard from each other.
             let message = "collections, and scripts at their shard's leader, start once every node runs this release";

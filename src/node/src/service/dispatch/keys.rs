@@ -1,8 +1,9 @@
 //! Requests with the option `idempotency`: the claim of a key, and the writes under it.
 
+use generation_engine::batch;
+use generation_engine::format::Feature;
 use generation_engine::session::KeyShare;
 use generation_engine::session::keys::Claim;
-use generation_engine::{batch, format};
 use generation_proto::{Idempotency, Operation, Request, ShardSession, Status};
 
 use super::Dispatcher;
@@ -20,7 +21,7 @@ impl<D: Disk> Dispatcher<'_, '_, D> {
         const OLD_FORMAT: &str = "the option `idempotency` starts once every node runs this release";
         let is_claim = matches!(request.operation, Operation::OpenSession(_));
         let context = self.shards.context();
-        if context.is_some_and(|context| context.agreement.get().format < format::JOBS) {
+        if context.is_some_and(|context| !context.agreement.get().supports(Feature::IdempotencyKeys)) {
             // The sender of a claim falls back on a session. A write follows a claim, so this node is about to learn of the format.
             let status = if is_claim {
                 Status::UnsupportedOption

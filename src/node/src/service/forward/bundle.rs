@@ -1,6 +1,6 @@
 //! Short writes that go to one shard in one turn share a peer call. They would share a log entry anyway, so none waits longer.
 //!
-//! From [`format::ATOMIC`] on. Numbers are little-endian.
+//! Needs [`Feature::Bundles`]. Numbers are little-endian.
 //! ```text
 //! request:  5 zero bytes (a request with opcode 0), then for each write a u32 length and its request
 //! reply:    5 zero bytes, then for each write a u32 length and its reply; an empty one leaves it in doubt
@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use generation_engine::format;
+use generation_engine::format::{self, Feature};
 use generation_proto::{Frame, Opcode};
 
 use super::wire::{self, REPLY_HEAD_BYTES, REQUEST_HEAD_BYTES};
@@ -36,13 +36,15 @@ impl Limits {
 
     /// `None`: this format has no bundles.
     pub(super) const fn of(format: u8) -> Option<Self> {
-        match format {
-            format::JOBS.. => Some(Self::NEWEST),
-            format::ATOMIC => Some(Self {
+        if format::supports(format, Feature::LongBundles) {
+            Some(Self::NEWEST)
+        } else if format::supports(format, Feature::Bundles) {
+            Some(Self {
                 bundle_bytes: 4 << 10,
                 write_bytes: 1 << 10,
-            }),
-            _ => None,
+            })
+        } else {
+            None
         }
     }
 

@@ -5,8 +5,9 @@
 use std::time::{Duration, Instant};
 
 use generation_engine::batch::Operation;
+use generation_engine::format::Feature;
 use generation_engine::settings::Key;
-use generation_engine::{Policy, Rule, format};
+use generation_engine::{Policy, Rule};
 
 use super::{Group, Replica, Token};
 use crate::env::disk::Disk;
@@ -86,7 +87,7 @@ impl<D: Disk> Group<D> {
     fn next_adjustment(&mut self, replica: &Replica<D>, reading: &Reading) -> Option<Operation<'static>> {
         let agreed = self.context.agreement.get();
         let head = replica.machine().with(|machine| machine.head());
-        let may_reconfigure = agreed.format >= format::SETTINGS;
+        let may_reconfigure = agreed.supports(Feature::ClusterSettings);
         let mut wanted = agreed.decided.applied_to(head.configuration);
         if !may_reconfigure {
             wanted.policy = head.configuration.policy;

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use generation_engine::format;
+use generation_engine::format::Feature;
 use generation_engine::mutants::{Mutant, active};
 use openraft_rt::AsyncRuntime as _;
 
@@ -39,7 +39,7 @@ impl<D: Disk> Group<D> {
 
     /// Fetches a page of the changes that the history lacks from the other replicas. Returns `false` if none can be asked.
     pub(crate) fn backfill(&self, now: Instant) -> bool {
-        let may_ask = self.context.agreement.get().format >= format::JOBS && !active(Mutant::HistoryUnfetched);
+        let may_ask = self.context.agreement.get().supports(Feature::Backfill) && !active(Mutant::HistoryUnfetched);
         let Some(replica) = self.replica().filter(|_| may_ask) else {
             return false;
         };

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use generation_engine::format;
+use generation_engine::format::{self, Feature};
 
 use super::Member;
 use crate::env::disk::Disk;
@@ -13,7 +13,8 @@ use crate::shard::writer::{Landing, Page};
 impl<D: Disk> Member<D> {
     /// Whether all of the shard's replicas know long units, and leave it to their leader to check that a job fits.
     pub(crate) fn has_long_units(&self) -> bool {
-        self.group().is_none_or(|group| group.format() >= format::QUEUES)
+        self.group()
+            .is_none_or(|group| format::supports(group.format(), Feature::LongUnits))
     }
 
     /// How often what had been executed has not reached the log as it was.
