@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use generation_engine::{Command, Condition, Outcome, Policy, Progress, Shard, ShardConfig, Victim};
+use generation_proto::splitmix;
 use hashbrown::HashTable;
 use rapidhash::v3::{RapidSecrets, rapidhash_v3_seeded};
 
@@ -67,15 +68,14 @@ pub fn use_huge_pages() {
     }
 }
 
-/// `SplitMix64` (Steele et al., OOPSLA '14).
+/// A seeded generator.
 #[derive(Debug, Clone)]
 pub struct Random(pub u64);
 
 impl Random {
     /// The next 64 bits.
     pub fn draw(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        mix(self.0)
+        splitmix::next(&mut self.0)
     }
 
     /// Uniform below `limit`.
@@ -89,17 +89,11 @@ impl Random {
     }
 }
 
-fn mix(mut z: u64) -> u64 {
-    z = (z ^ z >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ z >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ z >> 31
-}
-
 /// The 16-byte key number `n`.
 pub fn key(n: u64) -> [u8; 16] {
     let mut key = [0; 16];
     key[..8].copy_from_slice(&n.to_le_bytes());
-    key[8..].copy_from_slice(&mix(n).to_le_bytes());
+    key[8..].copy_from_slice(&splitmix::mix(n).to_le_bytes());
     key
 }
 

@@ -36,11 +36,12 @@ pub mod request;
 pub mod retry;
 pub mod shares;
 pub mod slot;
+pub mod splitmix;
 pub mod status;
 pub mod trace;
 pub mod txn;
 pub mod watch;
-mod wire;
+pub mod wire;
 
 pub use error::RequestError;
 pub use frame::{Decoder, Frame, FrameError, Side};

@@ -1,4 +1,4 @@
-//! Reading fixed-size little-endian parts off the front of a byte slice.
+//! Reading fixed-size little-endian parts off the front of a byte slice, for every crate that knows this one.
 
 use zerocopy::{FromBytes, Immutable, KnownLayout, Unaligned};
 
@@ -14,8 +14,15 @@ where
     Some(value)
 }
 
+/// Takes `N` bytes off the front of `bytes`. `None` when there are too few.
+#[inline]
+pub fn take_array<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
+    take_bytes(bytes, N)?.try_into().ok()
+}
+
 /// Takes `len` bytes off the front of `bytes`. `None` when there are too few.
-pub(crate) fn take_bytes<'a>(bytes: &mut &'a [u8], len: usize) -> Option<&'a [u8]> {
+#[inline]
+pub fn take_bytes<'a>(bytes: &mut &'a [u8], len: usize) -> Option<&'a [u8]> {
     let (head, rest) = bytes.split_at_checked(len)?;
     *bytes = rest;
     Some(head)

@@ -8,6 +8,8 @@
 
 use std::borrow::Cow;
 
+use generation_proto::wire::take_array;
+
 const END: u8 = 0xff;
 const LISTPACK_HEAD_LEN: usize = 6;
 const UNKNOWN_COUNT: u16 = u16::MAX;
@@ -48,15 +50,15 @@ impl<'a> Elements<'a> {
     /// `None` if the container is damaged.
     pub(crate) fn new(packing: Packing, whole: &'a [u8]) -> Option<Self> {
         let mut rest = whole;
-        let first = u32::from_le_bytes(take(&mut rest)?) as usize;
+        let first = u32::from_le_bytes(take_array(&mut rest)?) as usize;
         let count = if packing == Packing::Intset {
-            let count = u32::from_le_bytes(take(&mut rest)?);
+            let count = u32::from_le_bytes(take_array(&mut rest)?);
             matches!(first, 2 | 4 | 8).then_some(Some(count as usize))?
         } else {
             if packing == Packing::Ziplist {
-                take::<4>(&mut rest)?;
+                take_array::<4>(&mut rest)?;
             }
-            let count = u16::from_le_bytes(take(&mut rest)?);
+            let count = u16::from_le_bytes(take_array(&mut rest)?);
             rest = rest.strip_suffix(&[END]).filter(|_| first == whole.len())?;
             (count != UNKNOWN_COUNT).then_some(count.into())
         };
@@ -94,10 +96,6 @@ impl<'a> Iterator for Elements<'a> {
     }
 }
 
-fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
-    rest.split_off(..N)?.try_into().ok()
-}
-
 fn text<'a>(rest: &mut &'a [u8], len: usize) -> Option<Element<'a>> {
     rest.split_off(..len).map(Element::Text)
 }
@@ -110,7 +108,7 @@ fn integer<'a>(rest: &mut &[u8], width: usize) -> Option<Element<'a>> {
 }
 
 fn listpack_element<'a>(rest: &mut &'a [u8]) -> Option<Element<'a>> {
-    let (before, [first]) = (rest.len(), take(rest)?);
+    let (before, [first]) = (rest.len(), take_array(rest)?);
     let element = match first {
         0..0x80 => Element::Number(first.into()),
         0x80..0xc0 => text(rest, usize::from(first & 0x3f))?,
@@ -120,7 +118,7 @@ fn listpack_element<'a>(rest: &mut &'a [u8]) -> Option<Element<'a>> {
             text(rest, len.into())?
         }
         0xf0 => {
-            let len = u32::from_le_bytes(take(rest)?);
+            let len = u32::from_le_bytes(take_array(rest)?);
             text(rest, len as usize)?
         }
         0xf1..=0xf3 => integer(rest, usize::from(first - 0xef))?,
@@ -145,10 +143,10 @@ pub(crate) const fn is_disputed(text_len: usize) -> bool {
 }
 
 fn ziplist_element<'a>(rest: &mut &'a [u8]) -> Option<Element<'a>> {
-    if take(rest)? == [0xfe] {
-        take::<4>(rest)?;
+    if take_array(rest)? == [0xfe] {
+        take_array::<4>(rest)?;
     }
-    let [first] = take(rest)?;
+    let [first] = take_array(rest)?;
     match first {
         0..0x40 => text(rest, first.into()),
         0x40..0x80 => {
@@ -156,7 +154,7 @@ fn ziplist_element<'a>(rest: &mut &'a [u8]) -> Option<Element<'a>> {
             text(rest, len.into())
         }
         0x80 => {
-            let len = u32::from_be_bytes(take(rest)?);
+            let len = u32::from_be_bytes(take_array(rest)?);
             text(rest, len as usize)
         }
         0xc0 => integer(rest, 2),

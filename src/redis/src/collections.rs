@@ -352,14 +352,11 @@ impl<'a> Call<'a> {
         self.work.set(self.work.get() + work);
     }
 
-    /// A number below `bound`, by `SplitMix64` (Steele, Lea and Flood, OOPSLA 2014).
+    /// A number below `bound`.
     fn draw(&mut self, bound: u64) -> u64 {
         self.spend(1);
-        self.setting.seed = self.setting.seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut bits = self.setting.seed;
-        bits = (bits ^ bits >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        bits = (bits ^ bits >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((u128::from(bits ^ bits >> 31) * u128::from(bound)) >> 64) as u64
+        let bits = generation_proto::splitmix::next(&mut self.setting.seed);
+        ((u128::from(bits) * u128::from(bound)) >> 64) as u64
     }
 
     /// An argument in lower case; empty if there is none.

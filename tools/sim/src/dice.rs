@@ -1,6 +1,8 @@
 //! The simulator's only source of chance.
 
-/// A splitmix64 generator (Steele, Lea, Flood, OOPSLA '14): small, seeded, the same on every machine.
+use generation_proto::splitmix;
+
+/// A seeded generator, the same on every machine.
 #[derive(Debug, Clone)]
 pub struct Dice(u64);
 
@@ -12,11 +14,7 @@ impl Dice {
 
     /// The next number.
     pub fn roll(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+        splitmix::next(&mut self.0)
     }
 
     /// A number below `bound`, 0 when `bound` is 0.

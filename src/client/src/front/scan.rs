@@ -17,6 +17,7 @@ use generation_proto::limits::MAX_BATCH;
 use generation_proto::reply::{Page, PageEntry, ReplyError};
 use generation_proto::{Operation, RequestOptions, request};
 
+use super::answer::Answer;
 use super::attempt::To;
 use super::options::{common_options, database_option, read_options};
 use super::state::Inner;
@@ -246,14 +247,7 @@ impl Scan {
         } else {
             Operation::Keys(scan)
         };
-        let consistency = self.consistency.as_ref().unwrap_or(&inner.settings.consistency);
-        let options = RequestOptions {
-            database: self.database,
-            ..RequestOptions::default()
-        };
-        let answer = inner
-            .call(To::Shard(shard), operation, options, Some(consistency), self.timeout)
-            .await?;
+        let answer = self.call(shard, operation).await?;
         let body = answer.body();
         let (page, entries) = Page::decode(&body).map_err(|error| answer.malformed(&error))?;
         if page.done {
@@ -282,8 +276,6 @@ impl Scan {
 
     /// Learns of the splits of the shards before `end` that this scan has not listed. Another client may have listed them by a newer map.
     async fn probe(&self, end: u16) -> Result<(), Error> {
-        let inner = &self.client;
-        let consistency = self.consistency.as_ref().unwrap_or(&inner.settings.consistency);
         for shard in self.finished.load(Ordering::Relaxed)..end {
             let operation = Operation::Keys(request::Scan {
                 shard,
@@ -291,16 +283,23 @@ impl Scan {
                 cursor: 0,
                 prefix: &self.prefix,
             });
-            let options = RequestOptions {
-                database: self.database,
-                ..RequestOptions::default()
-            };
-            let answer = inner
-                .call(To::Shard(shard), operation, options, Some(consistency), self.timeout)
-                .await?;
-            inner.catch_up_with(&answer.meta, self.timeout).await?;
+            let answer = self.call(shard, operation).await?;
+            self.client.catch_up_with(&answer.meta, self.timeout).await?;
         }
         Ok(())
+    }
+
+    /// Sends a request to a shard with this scan's database, consistency and timeout.
+    async fn call(&self, shard: u16, operation: Operation<'_>) -> Result<Answer, Error> {
+        let inner = &self.client;
+        let consistency = self.consistency.as_ref().unwrap_or(&inner.settings.consistency);
+        let options = RequestOptions {
+            database: self.database,
+            ..RequestOptions::default()
+        };
+        inner
+            .call(To::Shard(shard), operation, options, Some(consistency), self.timeout)
+            .await
     }
 
     /// The page of a listing, and the number of collections that it leaves out.

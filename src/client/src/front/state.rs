@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
-use generation_proto::Map;
+use generation_proto::{Map, splitmix};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -293,11 +293,7 @@ impl fmt::Debug for Inner {
     }
 }
 
-/// `SplitMix64` (G. Steele, D. Lea, C. Flood: Fast splittable pseudorandom number generators, 2014): for jitter, not for secrets.
+/// The next number of a generator that threads share: for jitter, not for secrets.
 fn next_random(state: &AtomicU64) -> u64 {
-    const GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;
-    let mut z = state.fetch_add(GAMMA, Ordering::Relaxed).wrapping_add(GAMMA);
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
+    splitmix::next(&mut state.fetch_add(splitmix::GAMMA, Ordering::Relaxed))
 }

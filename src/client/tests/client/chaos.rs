@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use generation_client::{Client, State};
 use generation_proto::options::ReplyOptions;
-use generation_proto::{Status, close_code};
+use generation_proto::{Status, close_code, splitmix};
 
 use crate::fake::{Act, Authority, FakeNode};
 
@@ -16,10 +16,7 @@ const ADDITIONS: u64 = 150;
 
 /// A step of `SplitMix64`: the order of requests is the scheduler's, but what happens to the n-th one is fixed.
 fn mixed(n: u64) -> u64 {
-    let mut z = n.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
+    splitmix::mix(n.wrapping_mul(splitmix::GAMMA))
 }
 
 fn act(n: u64) -> Act {

@@ -52,7 +52,7 @@ use self::connections::ConnectionTable;
 use self::datagrams::Datagrams;
 pub(crate) use self::datagrams::MAX_DATAGRAM_PAYLOAD_BYTES;
 use self::linger::Linger;
-use self::links::{Jitter, LinkTable};
+use self::links::LinkTable;
 use self::monitor::Monitor;
 use self::nodes::NodeTable;
 use self::relay::Relaying;
@@ -123,7 +123,8 @@ pub(super) struct Exchange {
     linger: Linger<ConnectionKey>,
     datagrams: Datagrams,
     timers: Timers,
-    jitter: Jitter,
+    /// State of the generator for the backoff between dials and the choice of relays.
+    random: u64,
     /// The time of the reactor's latest call.
     now: Instant,
     stopped: bool,
@@ -159,7 +160,7 @@ impl Exchange {
             linger: Linger::default(),
             datagrams: Datagrams::default(),
             timers: Timers::new(now),
-            jitter: Jitter::new(random),
+            random,
             now,
             stopped: false,
             decoded: Vec::new(),

@@ -27,6 +27,7 @@
 use std::time::{Duration, Instant};
 
 use generation_proto::peer::{Quiesce, QuiesceVerb};
+use generation_proto::splitmix;
 
 use super::Liveness;
 
@@ -302,12 +303,11 @@ pub fn first_in_line(shard: u16, leader: u64, order: &[u64]) -> Option<u64> {
 }
 
 /// The order in which the replicas of a shard take over, different from shard to shard so that a dead node's leaderships spread.
-/// The finaliser of splitmix64 (Steele, Lea, Flood, OOPSLA '14).
 fn rank(shard: u16, node: u64) -> (u64, u64) {
-    let mut z = node ^ u64::from(shard).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    (z ^ (z >> 31), node)
+    (
+        splitmix::mix(node ^ u64::from(shard).wrapping_mul(splitmix::GAMMA)),
+        node,
+    )
 }
 
 #[cfg(test)]

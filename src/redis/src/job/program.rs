@@ -443,7 +443,7 @@ pub(crate) fn take_string<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
 }
 
 fn take_u32(rest: &mut &[u8]) -> Option<u32> {
-    rest.split_off(..4)?.try_into().ok().map(u32::from_le_bytes)
+    generation_proto::wire::take_array(rest).map(u32::from_le_bytes)
 }
 
 fn take_database(rest: &mut &[u8]) -> Option<u8> {

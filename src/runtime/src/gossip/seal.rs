@@ -25,6 +25,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use generation_proto::wire::take_array;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hkdf::Prk;
 use zerocopy::little_endian::{U16, U64};
@@ -420,18 +421,13 @@ impl Opener {
 
 /// The address in front of a message, and where the message begins.
 fn address(bytes: &[u8]) -> Option<(SocketAddr, usize)> {
-    let (&family, rest) = bytes.split_first()?;
-    let (ip, rest): (IpAddr, &[u8]) = match family {
-        4 => rest
-            .split_first_chunk::<4>()
-            .map(|(ip, rest)| (IpAddr::from(*ip), rest))?,
-        6 => rest
-            .split_first_chunk::<16>()
-            .map(|(ip, rest)| (IpAddr::from(*ip), rest))?,
+    let mut rest = bytes;
+    let ip = match take_array(&mut rest)? {
+        [4] => IpAddr::from(take_array::<4>(&mut rest)?),
+        [6] => IpAddr::from(take_array::<16>(&mut rest)?),
         _ => return None,
     };
-    let (port, rest) = rest.split_first_chunk::<2>()?;
-    let addr = SocketAddr::new(ip, u16::from_le_bytes(*port));
+    let addr = SocketAddr::new(ip, u16::from_le_bytes(take_array(&mut rest)?));
     Some((addr, bytes.len() - rest.len()))
 }
 

@@ -13,6 +13,7 @@
 //! It does not look into the blocks: what chitchat makes of their content is its own affair, and its task is supervised.
 
 use chitchat::{ChitchatMessage, Deserializable as _};
+use generation_proto::wire::{take_array, take_bytes};
 
 /// Most nodes of a digest. A message with a digest of all and something to tell must fit into 65,507 bytes, or chitchat fails.
 pub(super) const MAX_NODES: usize = 1_000;
@@ -37,65 +38,47 @@ pub(super) fn read(bytes: &[u8]) -> Result<ChitchatMessage, Malformed> {
 }
 
 fn check(bytes: &[u8]) -> Result<(), Malformed> {
-    let (prefix, mut rest) = bytes.split_at_checked(PREFIX_BYTES).ok_or(Malformed)?;
-    match prefix[PREFIX_BYTES - 1] {
-        0 => digest(&mut rest),
-        1 => digest(&mut rest).and_then(|()| delta(&mut rest)),
-        2 => delta(&mut rest),
-        3 => Ok(()),
-        _ => Err(Malformed),
-    }
+    let mut rest = bytes;
+    let passed = match take_array::<PREFIX_BYTES>(&mut rest) {
+        Some([.., 0]) => digest(&mut rest),
+        Some([.., 1]) => digest(&mut rest).and_then(|()| delta(&mut rest)),
+        Some([.., 2]) => delta(&mut rest),
+        Some([.., 3]) => Some(()),
+        _ => None,
+    };
+    passed.ok_or(Malformed)
 }
 
-fn digest(rest: &mut &[u8]) -> Result<(), Malformed> {
-    let count = usize::from(number(rest)?);
-    if count > MAX_NODES {
-        return Err(Malformed);
-    }
-    for _ in 0..count {
-        let id = usize::from(number(rest)?);
-        if id > MAX_ID_BYTES {
-            return Err(Malformed);
-        }
-        skip(rest, id + size_of::<u64>())?;
-        let ip = match take(rest, 1)? {
+fn digest(rest: &mut &[u8]) -> Option<()> {
+    for _ in 0..length(rest).filter(|count| *count <= MAX_NODES)? {
+        let id = length(rest).filter(|id| *id <= MAX_ID_BYTES)?;
+        take_bytes(rest, id + size_of::<u64>())?;
+        let ip = match take_array(rest)? {
             [4] => 4,
             [6] => 16,
-            _ => return Err(Malformed),
+            _ => return None,
         };
-        skip(rest, ip + size_of::<u16>() + 3 * size_of::<u64>())?;
+        take_bytes(rest, ip + size_of::<u16>() + 3 * size_of::<u64>())?;
     }
-    Ok(())
+    Some(())
 }
 
-fn delta(rest: &mut &[u8]) -> Result<(), Malformed> {
+fn delta(rest: &mut &[u8]) -> Option<()> {
     for _ in 0..=MAX_BLOCKS {
-        match take(rest, 1)? {
-            [0] => return Ok(()),
+        match take_array(rest)? {
+            [0] => return Some(()),
             [1 | 2] => {
-                let len = usize::from(number(rest)?);
-                skip(rest, len)?;
+                let len = length(rest)?;
+                take_bytes(rest, len)?;
             }
-            _ => return Err(Malformed),
+            _ => return None,
         }
     }
-    Err(Malformed)
+    None
 }
 
-fn take<'a>(rest: &mut &'a [u8], len: usize) -> Result<&'a [u8], Malformed> {
-    let (taken, left) = rest.split_at_checked(len).ok_or(Malformed)?;
-    *rest = left;
-    Ok(taken)
-}
-
-fn skip(rest: &mut &[u8], len: usize) -> Result<(), Malformed> {
-    take(rest, len).map(drop)
-}
-
-fn number(rest: &mut &[u8]) -> Result<u16, Malformed> {
-    let (number, left) = rest.split_first_chunk().ok_or(Malformed)?;
-    *rest = left;
-    Ok(u16::from_le_bytes(*number))
+fn length(rest: &mut &[u8]) -> Option<usize> {
+    take_array(rest).map(u16::from_le_bytes).map(usize::from)
 }
 
 #[cfg(test)]

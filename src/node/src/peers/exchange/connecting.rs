@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use generation_proto::close_code;
 use generation_proto::peer::{PEER_VERSION, PeerHello};
+use generation_proto::{close_code, splitmix};
 use generation_quic::{CloseReason, ConnectTarget, ConnectionKey, Driver, StreamId};
 
 use super::connections::Connection;
@@ -418,7 +418,7 @@ impl Exchange {
 
     /// Backs off after a failed dial, and fails the calls that waited for it.
     pub(super) fn dial_failed(&mut self, link_index: usize) {
-        let jitter = self.jitter.next();
+        let jitter = splitmix::next(&mut self.random);
         let link = &mut self.links[link_index];
         link.failed(self.now, &self.config.limits, jitter);
         if link.accepted.is_none() {

@@ -19,8 +19,8 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use generation_engine::mutants::{Mutant, active};
-use generation_proto::close_code;
 use generation_proto::peer::{Class, control};
+use generation_proto::{close_code, splitmix};
 use generation_quic::{ConnectionKey, Driver};
 
 use super::Exchange;
@@ -259,7 +259,7 @@ impl Exchange {
         if relays.is_empty() {
             return;
         }
-        let first = self.jitter.next() as usize % relays.len();
+        let first = splitmix::next(&mut self.random) as usize % relays.len();
         relays.rotate_left(first);
         relays.sort_by_key(|&index| self.nodes[index].is_relayed);
         let probe = self.envelope(Verb::Probe, to).encode(&[]);
