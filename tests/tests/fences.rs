@@ -51,11 +51,9 @@ fn the_service_and_the_client_front_have_no_import_cycle() {
 #[test]
 fn no_crate_has_an_import_cycle() {
     /// The crate and the parent module of each cycle that is tolerated.
-    const EXEMPT: [(&str, &str); 2] = [
+    const EXEMPT: [(&str, &str); 1] = [
         // Two re-exports at released paths. The test of the layers allows nothing else.
         ("src/node", ""),
-        // The machine, its stack and its libraries call each other.
-        ("src/lua", ""),
     ];
     let root = workspace_root();
     let files = layout::committed_files(&root);

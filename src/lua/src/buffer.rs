@@ -2,7 +2,7 @@
 
 use std::ops::Deref;
 
-use crate::machine::Context;
+use crate::context::Context;
 use crate::meter::{BYTES_PER_STEP, PIECE_BYTES};
 use crate::stack::Stack;
 

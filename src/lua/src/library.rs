@@ -14,9 +14,7 @@ mod random;
 mod sealed;
 mod strings;
 
-use std::cell::{Cell, RefCell};
-
-use crate::stack::{Function, Index, Reference, Stack};
+use crate::stack::{Function, Index, Stack};
 
 /// How deep patterns, JSON and packed values may nest. Each level takes native stack.
 const MAX_DEPTH: usize = 1_000;
@@ -26,23 +24,6 @@ const REMOVED: [&str; 6] = ["dofile", "loadfile", "print", "getfenv", "setfenv",
 
 /// Adds to the table of a library, which is at the top.
 type Fill = fn(&Stack<'_>);
-
-/// What the libraries keep outside Lua.
-#[derive(Default)]
-pub(crate) struct Libraries {
-    /// The writable table behind `_G`.
-    globals: Cell<Option<Reference>>,
-    random: Cell<random::Generator>,
-    json: RefCell<json::Instances>,
-}
-
-impl Libraries {
-    /// Forgets what the previous task has set.
-    pub(crate) fn reset(&self, seed: u128) {
-        self.random.set(random::Generator::new(seed));
-        self.json.borrow_mut().reset();
-    }
-}
 
 pub(crate) fn open(stack: &Stack<'_>) {
     const GLOBALS: Index = 1;

@@ -11,9 +11,10 @@ use std::cell::Cell;
 use std::ffi::{CString, c_int, c_void};
 use std::{mem, ptr, slice};
 
+use crate::context::{Context, Event};
 use crate::ffi;
-use crate::machine::{Context, Event};
 use crate::meter::PIECE_BYTES;
+use crate::reference::Reference;
 
 /// A slot: from 1 at the bottom, or from -1 at the top.
 pub type Index = c_int;
@@ -64,10 +65,6 @@ impl Type {
         }
     }
 }
-
-/// A value that is kept for the life of its machine, out of the reach of scripts.
-#[derive(Debug, Clone, Copy)]
-pub struct Reference(c_int);
 
 /// See the module.
 pub struct Stack<'a> {

@@ -6,6 +6,7 @@ mod decode;
 mod encode;
 
 use super::MAX_DEPTH;
+use crate::library_state::{JSON_DEFAULTS, JsonSettings};
 use crate::stack::{Function, Index, Stack, Type};
 
 /// The instances that one task may make.
@@ -48,28 +49,15 @@ impl Setting {
 
 /// By [`Setting`].
 #[derive(Clone, Copy)]
-struct Settings([u32; 9]);
+struct Settings(JsonSettings);
 
 impl Settings {
-    const DEFAULT: Self = Self([0, 2, 10, 1_000, 1_000, 14, 1, 0, 1]);
-
     fn get(&self, setting: Setting) -> usize {
         self.0[setting as usize] as usize
     }
 
     fn depth(&self, setting: Setting) -> usize {
         self.get(setting).min(MAX_DEPTH)
-    }
-}
-
-/// The settings of `cjson`, and of the instances that the task has made.
-#[derive(Default)]
-pub(super) struct Instances(Vec<Settings>);
-
-impl Instances {
-    pub(super) fn reset(&mut self) {
-        self.0.clear();
-        self.0.push(Settings::DEFAULT);
     }
 }
 
@@ -117,11 +105,11 @@ fn fill(stack: &Stack<'_>, instance: usize) {
 
 fn new(stack: &Stack<'_>) -> Index {
     let instances = &stack.context().libraries.json;
-    let instance = instances.borrow().0.len();
+    let instance = instances.borrow().len();
     if instance > MAX_INSTANCES {
         stack.stop(format!("it made more than {MAX_INSTANCES} instances of cjson"));
     }
-    instances.borrow_mut().0.push(Settings::DEFAULT);
+    instances.borrow_mut().push(JSON_DEFAULTS);
     stack.push_table(0);
     fill(stack, instance);
     1
@@ -132,7 +120,7 @@ fn instance(stack: &Stack<'_>) -> (usize, Settings) {
     stack.push_upvalue(1);
     let instance = stack.check_integer(-1).unsigned_abs() as usize;
     stack.pop(1);
-    (instance, stack.context().libraries.json.borrow().0[instance])
+    (instance, Settings(stack.context().libraries.json.borrow()[instance]))
 }
 
 fn only_argument(stack: &Stack<'_>) -> Settings {
@@ -171,7 +159,7 @@ fn configure(stack: &Stack<'_>, settings: &[Setting]) -> Index {
             (Values::OneOf(_), value @ (0 | 1)) => stack.push_boolean(value == 1),
             (Values::OneOf(choices), value) => stack.push_string(choices[value as usize]),
         }
-        stack.context().libraries.json.borrow_mut().0[number] = current;
+        stack.context().libraries.json.borrow_mut()[number] = current.0;
     }
     count
 }
