@@ -11,10 +11,11 @@
 //! | `nodes`, `links`, `connections` | the three tables |
 //! | `membership` | changes of the node list |
 //! | `connecting`, `locating` | dialling, accepting and closing |
-//! | `certificates`, `renewal`, `strangers` | authentication, certificate renewal, unlisted nodes |
+//! | `certificates`, `renewal` | authentication, certificate renewal |
+//! | `strangers`, `expulsion` | unlisted nodes, and peers that do not list this one |
 //! | `reading`, `writing`, `linger`, `datagrams` | messages |
 //! | `monitor`, `liveness`, `unmonitored` | failure detection |
-//! | `relay` | connections through a third node |
+//! | `relay`, `routes` | connections through a third node |
 //! | `clock_sync`, `measuring` | clock offsets, round trips and counters |
 //! | `timers` | when the reactor must take a turn |
 
@@ -23,6 +24,7 @@ mod clock_sync;
 mod connecting;
 mod connections;
 mod datagrams;
+mod expulsion;
 mod linger;
 mod links;
 mod liveness;
@@ -34,14 +36,17 @@ mod nodes;
 mod reading;
 mod relay;
 mod renewal;
+mod routes;
 mod strangers;
 mod timers;
 mod unmonitored;
 mod writing;
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use generation_access::Policy;
 use generation_proto::close_code;
 use generation_proto::peer::{ALPN_PEER, Class, Message, Refusal};
 use generation_quic::{ConnectionKey, Driver, Event};
@@ -51,12 +56,13 @@ use self::clock_sync::ClockSync;
 use self::connections::ConnectionTable;
 use self::datagrams::Datagrams;
 pub(crate) use self::datagrams::MAX_DATAGRAM_PAYLOAD_BYTES;
+use self::expulsion::Expulsion;
 use self::linger::Linger;
 use self::links::LinkTable;
 use self::monitor::Monitor;
 use self::nodes::NodeTable;
-use self::relay::Relaying;
 use self::renewal::Renewal;
+use self::routes::Routes;
 use self::strangers::Strangers;
 use self::timers::Timers;
 use super::calls::{Calls, Placed};
@@ -116,8 +122,9 @@ pub(super) struct Exchange {
     pub(super) deliveries: Vec<Delivery>,
     certificates: Certificates,
     renewal: Renewal,
-    pub(super) relaying: Relaying,
-    strangers: Strangers,
+    pub(super) routes: Routes,
+    pub(super) strangers: Strangers,
+    pub(super) expulsion: Expulsion,
     pub(super) monitor: Monitor,
     clock_sync: ClockSync,
     linger: Linger<ConnectionKey>,
@@ -153,8 +160,9 @@ impl Exchange {
             deliveries: Vec::new(),
             certificates: Certificates::new(config.authorize.clone(), config.access.certificates.clone()),
             renewal: Renewal::default(),
-            relaying: Relaying::default(),
-            strangers: Strangers::default(),
+            routes: Routes::default(),
+            strangers: Strangers::new(config),
+            expulsion: Expulsion::new(config.node),
             monitor: Monitor::new(core, &peers.limits, now),
             clock_sync: ClockSync::new(now),
             linger: Linger::default(),
@@ -287,7 +295,7 @@ impl Exchange {
         let Some(index) = self.connections.index_of(key) else {
             return match event {
                 Event::Connected if driver.alpn(key).as_deref() == Some(ALPN_PEER) => self.accept(driver, key),
-                _ if self.stranger_event(driver, key, event) => Routed::Peer,
+                _ if self.strangers.event(now, driver, key, event) => Routed::Peer,
                 _ => Routed::Other,
             };
         };
@@ -319,7 +327,7 @@ impl Exchange {
             }
         }
         self.read_datagrams(now_ms, driver);
-        self.relaying.take_delivered() || self.connections.readable_lanes() > 0
+        self.routes.take_delivered() || self.connections.readable_lanes() > 0
     }
 
     /// Runs due timers, and hands all queued output to the transport. Returns whether there is more to do at once.
@@ -366,7 +374,9 @@ impl Exchange {
         } else if self.timers.is_measurement_due(now) {
             self.measure(now_ms, driver);
         }
-        self.expire_strangers(driver);
+        if let Some(deadline) = self.strangers.expire(now, driver) {
+            self.timers.tick_by(deadline);
+        }
         for link in self.links.take_dial_requests() {
             self.dial(driver, link);
         }
@@ -407,9 +417,33 @@ impl Exchange {
         }
     }
 
+    /// Reviews refusals and renewals, and closes the connections whose certificates are no longer valid under `policy`.
+    pub(super) fn review(&mut self, now: Instant, now_ms: u64, driver: &mut Driver, policy: &Arc<Policy>) {
+        self.expulsion.review(now, &self.nodes);
+        self.strangers.review(now, &self.nodes);
+        self.follow_renewals(now, driver, self.certificates.renewals());
+        if !self.certificates.update(now_ms, policy) {
+            return;
+        }
+        self.now = now;
+        let open = self.connections.iter().filter(|(_, connection)| connection.open);
+        let keys: Vec<ConnectionKey> = open.map(|(_, connection)| connection.key).collect();
+        for key in keys {
+            if let Err(reason) = self.certificates.node_id(driver, key) {
+                self.violation(driver, key, close_code::UNAUTHORIZED, &reason);
+            }
+        }
+    }
+
+    /// See [`Expulsion::is_expelled`].
+    pub(super) fn is_expelled(&self) -> bool {
+        self.expulsion.is_expelled(&self.nodes)
+    }
+
     pub(super) fn shut_down(&mut self, now: Instant, driver: &mut Driver) {
         self.now = now;
         self.stopped = true;
+        self.strangers.stop();
         self.write_datagrams(driver);
         let keys: Vec<ConnectionKey> = self.connections.iter().map(|(_, connection)| connection.key).collect();
         for key in keys {

@@ -396,12 +396,12 @@ impl Peers {
 
     /// Sets whether unlisted nodes that know this node's data directory are reported by [`Peers::take_stranger`]. They are refused either way.
     pub(crate) fn note_strangers(&self, is_enabled: bool) {
-        self.shared.exchange.borrow_mut().note_strangers(is_enabled);
+        self.shared.exchange.borrow_mut().strangers.set_enabled(is_enabled);
     }
 
     /// Sets the nodes that have been removed from the cluster for good. They are told so when they dial.
     pub(crate) fn set_gone(&self, nodes: BTreeSet<u64>) {
-        self.shared.exchange.borrow_mut().set_gone(nodes);
+        self.shared.exchange.borrow_mut().expulsion.set_gone(nodes);
     }
 
     /// Whether the peers say that this node was removed from the cluster. Only core 0 knows.
@@ -411,12 +411,12 @@ impl Peers {
 
     /// Takes the next unlisted node that is reported, among those that have dialled this core.
     pub(crate) fn take_stranger(&self) -> Option<PeerNode> {
-        self.shared.exchange.borrow_mut().take_stranger()
+        self.shared.exchange.borrow_mut().strangers.take_reported()
     }
 
     /// Sets whether a node that does not respond is sought through other nodes.
     pub(crate) fn set_relaying(&self, is_enabled: bool) {
-        self.shared.exchange.borrow_mut().relaying.is_enabled = is_enabled;
+        self.shared.exchange.borrow_mut().routes.set_enabled(is_enabled);
     }
 
     /// Takes a datagram that the driver has addressed to a [`tunnel`] address. It leaves with the next flush.

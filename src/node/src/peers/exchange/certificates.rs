@@ -1,15 +1,12 @@
-//! Refuses and closes the connections of nodes whose certificate is revoked, has expired, or has lost its authority.
+//! Judges whether a node's certificate is revoked, has expired, or has lost its authority.
 
 use std::cell::Cell;
 use std::sync::Arc;
-use std::time::Instant;
 
 use generation_access::Policy;
-use generation_proto::close_code;
 use generation_quic::{ConnectionKey, Driver};
 use rustls::pki_types::CertificateDer;
 
-use super::Exchange;
 use crate::types::access::CertificateCheck;
 use crate::types::identity::{Authorize, Role};
 
@@ -57,6 +54,25 @@ impl Certificates {
         }
     }
 
+    /// The number of changes of this node's certificate.
+    pub(super) fn renewals(&self) -> u64 {
+        self.check.as_ref().map_or(0, |check| check.renewals())
+    }
+
+    /// Judges certificates by `policy` from here on. Returns whether the open connections must be checked again.
+    pub(super) fn update(&mut self, now_ms: u64, policy: &Arc<Policy>) -> bool {
+        let Some(check) = &self.check else { return false };
+        let removals = check.removals();
+        self.now_ms = now_ms;
+        let is_same = Arc::ptr_eq(&self.policy, policy) && self.removals == removals;
+        if is_same && now_ms < self.next_expiry_ms.get() {
+            return false;
+        }
+        (self.policy, self.removals) = (Arc::clone(policy), removals);
+        self.next_expiry_ms.set(u64::MAX);
+        true
+    }
+
     /// Checks the chain of a node.
     fn admit(&self, node: &str, chain: &[CertificateDer<'_>]) -> Result<(), String> {
         let Some(check) = &self.check else { return Ok(()) };
@@ -72,32 +88,5 @@ impl Certificates {
         }
         self.next_expiry_ms.update(|next| next.min(facts.expires_ms));
         Ok(())
-    }
-}
-
-impl Exchange {
-    /// Judges certificates by `policy` from here on.
-    pub(in crate::peers) fn review(&mut self, now: Instant, now_ms: u64, driver: &mut Driver, policy: &Arc<Policy>) {
-        self.review_strangers(now);
-        let renewals = self.certificates.check.as_ref().map_or(0, |check| check.renewals());
-        self.follow_renewals(now, driver, renewals);
-        let certificates = &mut self.certificates;
-        let Some(check) = &certificates.check else { return };
-        let removals = check.removals();
-        certificates.now_ms = now_ms;
-        let is_same = Arc::ptr_eq(&certificates.policy, policy) && certificates.removals == removals;
-        if is_same && now_ms < certificates.next_expiry_ms.get() {
-            return;
-        }
-        (certificates.policy, certificates.removals) = (Arc::clone(policy), removals);
-        certificates.next_expiry_ms.set(u64::MAX);
-        self.now = now;
-        let open = self.connections.iter().filter(|(_, connection)| connection.open);
-        let keys: Vec<ConnectionKey> = open.map(|(_, connection)| connection.key).collect();
-        for key in keys {
-            if let Err(reason) = self.certificates.node_id(driver, key) {
-                self.violation(driver, key, close_code::UNAUTHORIZED, &reason);
-            }
-        }
     }
 }

@@ -68,7 +68,9 @@ impl Exchange {
         if let Ok(id) = named
             && self.nodes.index_of(id).is_none()
         {
-            return self.refuse_unlisted(driver, key, id);
+            return self
+                .strangers
+                .refuse(self.now, driver, key, id, self.expulsion.is_gone(id));
         }
         let known = named.and_then(|id| self.nodes.index_of(id).ok_or_else(|| strangers::refusal(id)));
         let verdict = known.and_then(|node| {
@@ -354,12 +356,12 @@ impl Exchange {
             _ => None,
         };
         let id = self.nodes[node].id;
-        self.note_expulsion(id, reason);
+        self.expulsion.note_closed(self.now, &self.nodes, id, reason);
         match code {
             Some(close_code::WRONG_NODE) => {
                 tracing::warn!(node = id, %reason, "a peer reports an identity mismatch with this node");
             }
-            Some(close_code::UNAUTHORIZED) if self.strangers.keeps_refusing(id, self.now) => {
+            Some(close_code::UNAUTHORIZED) if self.expulsion.keeps_refusing(id, self.now) => {
                 tracing::info!(node = id, %reason, "a peer refused this node");
             }
             _ => tracing::debug!(node = id, %reason, "peer connection ended"),

@@ -14,8 +14,7 @@
 //! - A message passes one relay. Longer paths exist because the connections to the relay may be relayed themselves.
 //! - A probe never causes other probes, unless its destination is known to be reached through a relay.
 
-use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 use generation_engine::mutants::{Mutant, active};
@@ -25,13 +24,11 @@ use generation_quic::{ConnectionKey, Driver};
 
 use super::Exchange;
 use super::connections::Connection;
+use super::routes::PROBE_AFTER;
 use crate::peers::PeerId;
 use crate::peers::lane::PROMPT;
 use crate::peers::link::{Pending, Service};
 use crate::peers::tunnel::{self, Envelope, Verb};
-
-/// How long a dial or a route may go without a response before relays are probed, and the time between two rounds of probes.
-const PROBE_AFTER: Duration = Duration::from_millis(200);
 
 /// Failed dials after which a node is probably down, and each further dial gets only one round of probes.
 const HOPEFUL_DIALS: u32 = 3;
@@ -42,47 +39,10 @@ const PROBED_RELAYS: usize = 4;
 /// Bytes queued for a connection above which relayed messages are dropped, as by a router's full queue.
 const QUEUE_BYTES: usize = 1 << 20;
 
-/// How this core reaches a core whose link is broken.
-#[derive(Debug, Default)]
-struct Route {
-    /// The link to the relay.
-    via: Option<usize>,
-    /// When the oldest datagram was sent after which nothing has arrived by this route.
-    unanswered_since: Option<Instant>,
-    /// When the last round of probes was sent, until one is answered.
-    probed_at: Option<Instant>,
-}
-
-impl Route {
-    fn through(via: usize) -> Self {
-        Self {
-            via: Some(via),
-            ..Self::default()
-        }
-    }
-}
-
-/// See the module.
-#[derive(Debug, Default)]
-pub(in crate::peers) struct Relaying {
-    /// Every node understands relayed messages.
-    pub(in crate::peers) is_enabled: bool,
-    /// By link.
-    routes: BTreeMap<usize, Route>,
-    /// The driver was given datagrams, so it may have events.
-    has_delivered: bool,
-}
-
-impl Relaying {
-    pub(super) const fn take_delivered(&mut self) -> bool {
-        std::mem::replace(&mut self.has_delivered, false)
-    }
-}
-
 impl Exchange {
     /// Schedules the first probes for a direct dial that has just begun.
     pub(super) fn expect_response(&mut self) {
-        if self.relaying.is_enabled {
+        if self.routes.is_enabled() {
             self.timers.tick_by(self.now + PROBE_AFTER);
         }
     }
@@ -96,8 +56,7 @@ impl Exchange {
         if !self.needs_relay(driver, link) {
             return;
         }
-        let probed_at = self.relaying.routes.get(&link).and_then(|route| route.probed_at);
-        let probed_at = probed_at.filter(|at| *at > began);
+        let probed_at = self.routes.probed_at(link).filter(|at| *at > began);
         if probed_at.is_some() && self.links[link].failures() >= HOPEFUL_DIALS {
             return;
         }
@@ -113,10 +72,8 @@ impl Exchange {
     pub(in crate::peers) fn send_relayed(&mut self, now: Instant, to: PeerId, datagram: &[u8]) {
         self.now = now;
         let Ok(link) = self.nodes.link_of(to) else { return };
-        let route = self.relaying.routes.entry(link).or_default();
-        route.unanswered_since.get_or_insert(now);
-        let (via, may_probe) = (route.via, route.probed_at.is_none_or(|at| at + PROBE_AFTER <= now));
-        if may_probe && self.is_route_silent(link) {
+        let via = self.routes.via(link);
+        if self.routes.note_sent(link, now) && self.is_route_silent(link) {
             self.probe(link);
         }
         if let Some(via) = via {
@@ -148,19 +105,19 @@ impl Exchange {
         let Some(link) = self.nodes.link_of(source).ok().filter(|_| !is_from_source) else {
             return;
         };
-        let route = self.relaying.routes.entry(link).or_default();
         match verb {
             Verb::Probe => self.pass(via, Verb::Reached, self.envelope(Verb::Reached, source).encode(&[])),
-            Verb::Reached if route.probed_at.is_some() => {
-                *route = Route::through(via);
+            Verb::Reached if self.routes.probed_at(link).is_some() => {
+                self.routes.set_via(link, via);
                 self.dial_relayed(driver, link);
             }
             Verb::Reached => {}
             Verb::Datagram => {
-                if route.via == Some(via) || self.local.id.node > source.node || self.is_route_silent(link) {
-                    self.relaying.routes.insert(link, Route::through(via));
+                if self.routes.via(link) == Some(via) || self.local.id.node > source.node || self.is_route_silent(link)
+                {
+                    self.routes.set_via(link, via);
                 }
-                self.relaying.has_delivered = true;
+                self.routes.note_delivered();
                 // Only a stateless reset can seem to be another core's, and the peer repeats that.
                 let _ = driver.handle_datagram(self.now, tunnel::address(source), None, 0, BytesMut::from(datagram));
             }
@@ -215,7 +172,7 @@ impl Exchange {
 
     /// The node that relays a link's traffic, once a direct dial has failed again.
     pub(super) fn relay_of(&self, link: usize) -> Option<u64> {
-        let via = self.relaying.routes.get(&link)?.via?;
+        let via = self.routes.via(link)?;
         (self.is_relayed(link) && self.links[link].failures() > 0).then(|| self.links[via].peer.node)
     }
 
@@ -236,14 +193,12 @@ impl Exchange {
                 || self.nodes[link.node].is_relayed
                 || link.pending.iter().any(|message| message.class != Class::Control)
         };
-        self.relaying.is_enabled && self.preferred(index).is_none() && link.dialled.is_none_or(is_silent) && is_wanted()
+        self.routes.is_enabled() && self.preferred(index).is_none() && link.dialled.is_none_or(is_silent) && is_wanted()
     }
 
     fn is_route_silent(&self, link: usize) -> bool {
-        self.relaying.routes.get(&link).is_none_or(|route| {
-            route.via.is_none_or(|via| self.preferred(via).is_none())
-                || route.unanswered_since.is_some_and(|at| at + PROBE_AFTER <= self.now)
-        })
+        self.routes
+            .is_silent(link, self.now, |via| self.preferred(via).is_some())
     }
 
     /// Sends a round of probes through random neighbours, by preference those that are reached directly.
@@ -255,7 +210,7 @@ impl Exchange {
         let mut relays: Vec<usize> = (0..self.nodes.len())
             .filter(|&index| index != target && self.nodes[index].is_alive() && self.nodes[index].is_near())
             .collect();
-        self.relaying.routes.entry(link).or_default().probed_at = Some(self.now);
+        self.routes.note_probed(link, self.now);
         if relays.is_empty() {
             return;
         }
