@@ -5,13 +5,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use generation_access::messages::{self, Current, Source, Versioned, Written};
-use generation_engine::cluster::{ACCESS_POLICY_KEY, Step};
+use generation_engine::cluster::{ACCESS_POLICY_KEY, Cluster, Step};
 use generation_engine::format::Feature;
 use generation_proto::Status;
 
-use super::admin::refused;
-use super::{Controller, MAX_RECORD_BYTES};
-use crate::env::disk::Disk;
+use super::MAX_RECORD_BYTES;
+use super::refusal::refused;
 
 const _: () = assert!(
     generation_access::MAX_POLICY_BYTES + 64 <= MAX_RECORD_BYTES,
@@ -34,93 +33,75 @@ impl PolicyState {
             announced_version: Cell::new(0),
         }
     }
+
+    /// For how long the records have not been known to be current. `is_current`: they are now.
+    pub(super) fn age(&self, now: Instant, is_current: bool) -> Duration {
+        if is_current {
+            self.confirmed_at.set(now);
+        }
+        now.saturating_duration_since(self.confirmed_at.get())
+    }
+
+    /// Whether the policy has changed since the last call, and its record is within the `persisted` version.
+    pub(super) fn take_change(&self, cluster: &Cluster, persisted: u64) -> bool {
+        let record = cluster.access_policy().map_or(0, |(_, record)| record);
+        record <= persisted && self.announced_version.replace(record) != record
+    }
 }
 
-impl<D: Disk> Controller<D> {
-    /// The reply to `Read`. It is empty if no policy is stored.
-    pub(super) fn read_policy(&self) -> Result<Bytes, (Status, String)> {
-        let current = self.stored_policy()?.map(|Versioned { version, policy }| Current {
-            version,
-            source: Source::Controller,
-            has_controller: true,
-            policy,
-        });
-        Ok(current.as_ref().map(messages::encode).unwrap_or_default().into())
-    }
+/// The reply to `Read`. It is empty if no policy is stored.
+pub(super) fn read_policy(cluster: &Cluster) -> Result<Bytes, (Status, String)> {
+    let current = stored_policy(cluster)?.map(|Versioned { version, policy }| Current {
+        version,
+        source: Source::Controller,
+        has_controller: true,
+        policy,
+    });
+    Ok(current.as_ref().map(messages::encode).unwrap_or_default().into())
+}
 
-    /// The change that `Write` asks for, and its reply. The node that received the request has validated the policy.
-    pub(super) fn write_policy(&self, body: &[u8]) -> Result<(Vec<Step>, Bytes), (Status, String)> {
-        let cluster = self.records.get();
-        if !cluster.supports(Feature::AccessPolicy) {
-            return Err(refused(
-                "an access policy needs every node to run this release: start the nodes that are down, and upgrade the older ones",
-            ));
-        }
-        let wanted: Versioned = messages::decode(body).map_err(|error| refused(error.0))?;
-        if wanted.policy.names_databases() && !cluster.supports(Feature::Databases) {
-            return Err(refused(
-                "grants on databases need every node to run this release: start the nodes that are down, and upgrade the older ones",
-            ));
-        }
-        if !wanted.policy.limits.is_empty() && !cluster.supports(Feature::RoleLimits) {
-            return Err(refused(
-                "limits of roles need every node to run this release: start the nodes that are down, and upgrade the older ones",
-            ));
-        }
-        if !wanted.policy.deny.is_empty() && !cluster.supports(Feature::Denials) {
-            return Err(refused(
-                "denials need every node to run this release: start the nodes that are down, and upgrade the older ones",
-            ));
-        }
-        let reply = |stored, version| Bytes::from(messages::encode(&Written { stored, version }));
-        let version = match self.stored_policy()? {
-            Some(stored) if stored.policy == wanted.policy => return Ok((Vec::new(), reply(true, stored.version))),
-            Some(stored) if stored.version != wanted.version => return Ok((Vec::new(), reply(false, stored.version))),
-            Some(stored) => stored.version + 1,
-            None => 1,
-        };
-        let step = Step {
-            key: ACCESS_POLICY_KEY.to_vec(),
-            expected_version: cluster.access_policy().map_or(0, |(_, record)| record),
-            value: messages::encode(&Versioned { version, ..wanted }),
-            text: format!("access policy version {version}"),
-        };
-        Ok((vec![step], reply(true, version)))
+/// The change that `Write` asks for, and its reply. The node that received the request has validated the policy.
+pub(super) fn write_policy(cluster: &Cluster, body: &[u8]) -> Result<(Vec<Step>, Bytes), (Status, String)> {
+    if !cluster.supports(Feature::AccessPolicy) {
+        return Err(refused(
+            "an access policy needs every node to run this release: start the nodes that are down, and upgrade the older ones",
+        ));
     }
+    let wanted: Versioned = messages::decode(body).map_err(|error| refused(error.0))?;
+    if wanted.policy.names_databases() && !cluster.supports(Feature::Databases) {
+        return Err(refused(
+            "grants on databases need every node to run this release: start the nodes that are down, and upgrade the older ones",
+        ));
+    }
+    if !wanted.policy.limits.is_empty() && !cluster.supports(Feature::RoleLimits) {
+        return Err(refused(
+            "limits of roles need every node to run this release: start the nodes that are down, and upgrade the older ones",
+        ));
+    }
+    if !wanted.policy.deny.is_empty() && !cluster.supports(Feature::Denials) {
+        return Err(refused(
+            "denials need every node to run this release: start the nodes that are down, and upgrade the older ones",
+        ));
+    }
+    let reply = |stored, version| Bytes::from(messages::encode(&Written { stored, version }));
+    let version = match stored_policy(cluster)? {
+        Some(stored) if stored.policy == wanted.policy => return Ok((Vec::new(), reply(true, stored.version))),
+        Some(stored) if stored.version != wanted.version => return Ok((Vec::new(), reply(false, stored.version))),
+        Some(stored) => stored.version + 1,
+        None => 1,
+    };
+    let step = Step {
+        key: ACCESS_POLICY_KEY.to_vec(),
+        expected_version: cluster.access_policy().map_or(0, |(_, record)| record),
+        value: messages::encode(&Versioned { version, ..wanted }),
+        text: format!("access policy version {version}"),
+    };
+    Ok((vec![step], reply(true, version)))
+}
 
-    /// For how long this node has been behind, or out of contact with a majority of the controller.
-    pub(crate) fn policy_age(&self, now: Instant) -> Duration {
-        let own = self.own.info.node;
-        let in_contact = self.views.with(|view| {
-            let members = view.controller.iter();
-            let alive = members.filter(|node| **node == own || self.peers.is_alive(**node));
-            view.controller.is_empty() || alive.count() > view.controller.len() / 2
-        });
-        if in_contact
-            && !self
-                .pulls
-                .is_behind(self.records.persisted_version(), self.newest_announced())
-        {
-            self.policy.confirmed_at.set(now);
-        }
-        now.saturating_duration_since(self.policy.confirmed_at.get())
-    }
-
-    /// Whether the persisted policy has changed since the last call. Every node must then be notified at once: gossip takes too long
-    /// for a revocation.
-    pub(super) fn take_policy_change(&self) -> bool {
-        let record = self.records.get().access_policy().map_or(0, |(_, record)| record);
-        let is_member = self.views.with(|view| view.controller.contains(&self.own.info.node));
-        record <= self.records.persisted_version()
-            && self.policy.announced_version.replace(record) != record
-            && is_member
-    }
-
-    fn stored_policy(&self) -> Result<Option<Versioned>, (Status, String)> {
-        let cluster = self.records.get();
-        let stored = cluster.access_policy().map(|(value, _)| messages::decode(value));
-        stored
-            .transpose()
-            .map_err(|error| refused(format!("cannot read the stored policy: {error}")))
-    }
+fn stored_policy(cluster: &Cluster) -> Result<Option<Versioned>, (Status, String)> {
+    let stored = cluster.access_policy().map(|(value, _)| messages::decode(value));
+    stored
+        .transpose()
+        .map_err(|error| refused(format!("cannot read the stored policy: {error}")))
 }

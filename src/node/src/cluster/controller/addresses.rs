@@ -4,21 +4,19 @@
 //! [`AddressBook`], so it finds its peers after a restart even if all their addresses have changed and the controller has no leader.
 
 use std::cell::Cell;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use generation_engine::cluster::records::NodeState;
-use generation_engine::cluster::{Observed, Step, name_key};
+use generation_engine::cluster::{Cluster, Observed, Step, name_key};
 use generation_engine::format::Feature;
 use generation_proto::Status;
 use generation_proto::cluster::NodeInfo;
 
-use super::Controller;
-use super::admin::{Question, refused};
+use super::refusal::refused;
 use super::retry::Retry;
-use crate::env::disk::Disk;
+use crate::peers::Peers;
 use crate::types::host::AddressBook;
 
 /// Longest name: 253 bytes, a final dot, a colon and a port.
@@ -41,84 +39,80 @@ impl Names {
             storing: Retry::default(),
         }
     }
-}
 
-impl<D: Disk> Controller<D> {
-    /// Gives the address book the recorded names, and has this node's record corrected in the background.
-    pub(super) fn sync_names(self: &Rc<Self>, now: Instant) {
-        let names = &self.names;
-        let Some(book) = &names.book else { return };
-        let own = self.own.info.node;
-        let cluster = self.records.get();
-        if names.version.replace(cluster.version()) != cluster.version() {
+    /// Gives the address book the recorded names. If the record of node `own` is to be corrected now, it returns the request's body, and
+    /// the caller reports the end of the request to [`Names::end_request`].
+    pub(super) fn sync(&self, cluster: &Cluster, own: u64, now: Instant) -> Option<Bytes> {
+        let book = self.book.as_ref()?;
+        if self.version.replace(cluster.version()) != cluster.version() {
             let others = cluster
                 .nodes()
                 .filter(|node| node.id != own && node.state != NodeState::Gone);
             let recorded = others.filter_map(|node| Some((node.id, cluster.name_of(node.id)?.to_owned())));
             book.set_names(recorded.collect());
         }
-        let is_supported = cluster.supports(Feature::NodeNames);
         let is_current = cluster.name_of(own) == book.own_name();
-        drop(cluster);
-        if !is_supported || is_current || !names.storing.begin(now) {
-            return;
+        if !cluster.supports(Feature::NodeNames) || is_current || !self.storing.begin(now) {
+            return None;
         }
         let mut body = BytesMut::new();
         body.put_u64_le(own);
         body.extend_from_slice(book.own_name().unwrap_or_default().as_bytes());
-        let this = Rc::clone(self);
-        self.shards.spawn(async move {
-            if let Err((_, message)) = this.ask_controller(Question::Name, body.freeze()).await {
-                tracing::warn!(message, "cannot store this node's DNS name in the cluster metadata");
-            }
-            this.names.storing.end();
-        });
+        Some(body.freeze())
     }
 
-    /// The change that [`Question::Name`] asks for. The body is a u64 node and its name, which is empty if it has none.
-    pub(super) fn write_name(&self, body: &[u8]) -> Result<(Vec<Step>, Bytes), (Status, String)> {
-        let parsed = body
-            .split_first_chunk()
-            .and_then(|(node, name)| Some((u64::from_le_bytes(*node), std::str::from_utf8(name).ok()?)));
-        let cluster = self.records.get();
-        let is_valid = |(node, name): &(u64, &str)| {
-            let is_printable = name.bytes().all(|byte| byte.is_ascii_graphic());
-            cluster.node(*node).is_some() && name.len() <= MAX_NAME_BYTES && is_printable
+    pub(super) fn end_request(&self) {
+        self.storing.end();
+    }
+}
+
+/// The change that [`Question::Name`](super::Question::Name) asks for. The body is a u64 node and its name, which is empty if it has none.
+pub(super) fn write_name(cluster: &Cluster, body: &[u8]) -> Result<(Vec<Step>, Bytes), (Status, String)> {
+    let parsed = body
+        .split_first_chunk()
+        .and_then(|(node, name)| Some((u64::from_le_bytes(*node), std::str::from_utf8(name).ok()?)));
+    let is_valid = |(node, name): &(u64, &str)| {
+        let is_printable = name.bytes().all(|byte| byte.is_ascii_graphic());
+        cluster.node(*node).is_some() && name.len() <= MAX_NAME_BYTES && is_printable
+    };
+    let (node, name) = parsed
+        .filter(is_valid)
+        .ok_or_else(|| refused("invalid DNS name, or unknown node"))?;
+    let step = (cluster.name_of(node).unwrap_or_default() != name).then(|| Step {
+        key: name_key(node),
+        expected_version: cluster.name_version(node),
+        value: name.as_bytes().to_vec(),
+        text: format!("node {node} advertises the name `{name}`"),
+    });
+    Ok((Vec::from_iter(step), Bytes::new()))
+}
+
+/// `seen` for judging the return of a member at a new address. A node that is recorded at that address but answers from another one
+/// does not count as its owner: otherwise nodes that have swapped addresses would wait for each other forever.
+pub(super) fn without_former_owner(
+    cluster: &Cluster,
+    mut seen: Observed,
+    info: &NodeInfo,
+    own: &NodeInfo,
+    peers: &Peers,
+) -> Observed {
+    if cluster.node(info.node).is_none() {
+        return seen;
+    }
+    let recorded = cluster
+        .nodes()
+        .filter(|node| node.id != info.node && node.addr == info.addr);
+    for other in recorded {
+        let actual = if other.id == own.node {
+            Some(own.addr)
+        } else {
+            peers.answers_at(other.id)
         };
-        let (node, name) = parsed
-            .filter(is_valid)
-            .ok_or_else(|| refused("invalid DNS name, or unknown node"))?;
-        let step = (cluster.name_of(node).unwrap_or_default() != name).then(|| Step {
-            key: name_key(node),
-            expected_version: cluster.name_version(node),
-            value: name.as_bytes().to_vec(),
-            text: format!("node {node} advertises the name `{name}`"),
-        });
-        Ok((Vec::from_iter(step), Bytes::new()))
-    }
-
-    /// `seen` for judging the return of a member at a new address. A node that is recorded at that address but answers from another one
-    /// does not count as its owner: otherwise nodes that have swapped addresses would wait for each other forever.
-    pub(super) fn without_former_owner(&self, mut seen: Observed, info: &NodeInfo) -> Observed {
-        let cluster = self.records.get();
-        if cluster.node(info.node).is_none() {
-            return seen;
+        if actual.is_some_and(|actual| actual != other.addr)
+            && let Some(seen) = seen.nodes.get_mut(&other.id)
+        {
+            seen.alive = false;
         }
-        let recorded = cluster
-            .nodes()
-            .filter(|node| node.id != info.node && node.addr == info.addr);
-        for other in recorded {
-            let actual = if other.id == self.own.info.node {
-                Some(self.own.info.addr)
-            } else {
-                self.peers.answers_at(other.id)
-            };
-            if actual.is_some_and(|actual| actual != other.addr)
-                && let Some(seen) = seen.nodes.get_mut(&other.id)
-            {
-                seen.alive = false;
-            }
-        }
-        seen
     }
+    seen
 }

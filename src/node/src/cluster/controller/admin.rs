@@ -17,8 +17,9 @@ use generation_proto::Status;
 use generation_proto::cluster::{Founding, NodeInfo, Sizing, Survivor, Verb};
 use openraft_rt::{AsyncRuntime as _, Instant as _, Mutex as _};
 
-use super::Controller;
+use super::refusal::refused;
 use super::writing::WriteError;
+use super::{Controller, access, addresses};
 use crate::env::disk::Disk;
 use crate::peers::{Kind, PeerError, PeerId};
 use crate::raft::runtime::{CoreInstant, Runtime};
@@ -77,10 +78,6 @@ impl Question {
     }
 }
 
-pub(super) fn refused(message: impl Into<String>) -> (Status, String) {
-    (Status::InvalidArgument, message.into())
-}
-
 pub(super) fn malformed(verb: Verb) -> (Status, String) {
     (Status::Malformed, format!("malformed body in {verb:?} request"))
 }
@@ -100,7 +97,8 @@ impl<D: Disk> Controller<D> {
             Verb::Records => Ok(self.records.get().encode().into()),
             Verb::Found => {
                 if let Some(sizing) = Sizing::decode(&body) {
-                    return self.resize(sizing);
+                    let is_member = self.records.version() > 0 || self.views.with(|view| !view.controller.is_empty());
+                    return self.resizer.resize(sizing, is_member);
                 }
                 self.resizer.check()?;
                 match Survivor::decode(&body) {
@@ -380,9 +378,9 @@ impl<D: Disk> Controller<D> {
             self.load_applied_records();
             let (changes, answer) = match question {
                 Question::Cluster(verb) => self.changes(verb, body)?,
-                Question::ReadPolicy => (Vec::new(), self.read_policy()?),
-                Question::WritePolicy => self.write_policy(body)?,
-                Question::Name => self.write_name(body)?,
+                Question::ReadPolicy => (Vec::new(), access::read_policy(&self.records.get())?),
+                Question::WritePolicy => access::write_policy(&self.records.get(), body)?,
+                Question::Name => addresses::write_name(&self.records.get(), body)?,
             };
             if changes.iter().any(|change| change.expected_version > known) && !active(Mutant::LateOrderObeyed) {
                 return Err((Status::ConditionFailed, self.records.version().to_string()));

@@ -3,31 +3,43 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use generation_engine::cluster::{Step, databases};
+use generation_engine::cluster::{Cluster, Step, databases};
 use generation_proto::Status;
 
-use super::Controller;
-use super::admin::refused;
+use super::refusal::refused;
 use super::report::Report;
-use crate::env::disk::Disk;
+use super::reporting::PeerReports;
+use crate::cluster::databases::Ballots;
+use crate::types::view::Views;
 
-impl<D: Disk> Controller<D> {
-    /// The step that changes a setting, if it is a database's.
-    pub(super) fn set_database(&self, name: &str, value: &str) -> Option<Result<Vec<Step>, (Status, String)>> {
-        let (number, name) = databases::parse_name(name)?;
-        let step = databases::set(
-            &self.records.get(),
-            number,
-            (name, value),
-            self.views.unix_ms().unwrap_or(0),
-        );
-        Some(step.map(Vec::from_iter).map_err(refused))
-    }
+/// The step that changes a setting, if it is a database's.
+pub(super) fn set(
+    cluster: &Cluster,
+    views: &Views,
+    name: &str,
+    value: &str,
+) -> Option<Result<Vec<Step>, (Status, String)>> {
+    let (number, name) = databases::parse_name(name)?;
+    let step = databases::set(cluster, number, (name, value), views.unix_ms().unwrap_or(0));
+    Some(step.map(Vec::from_iter).map_err(refused))
+}
 
+/// The changes of placement that wait for the shards' votes.
+#[derive(Debug, Default)]
+pub(super) struct Placements {
+    ballots: Ballots,
+}
+
+impl Placements {
     /// The step that ends a change of placement, if one can end. A vote is a committed fact, so a former leader's counts too.
-    pub(super) fn settle_databases(&self, now: Instant) -> Option<Step> {
-        let cluster = self.records.get();
-        let all = databases::of(&cluster);
+    pub(super) fn settle(
+        &self,
+        cluster: &Cluster,
+        reports: &PeerReports,
+        own_report: impl FnOnce() -> Report,
+        now: Instant,
+    ) -> Option<Step> {
+        let all = databases::of(cluster);
         if all.iter().all(|database| !database.is_changing) {
             return None;
         }
@@ -42,20 +54,20 @@ impl<D: Disk> Controller<D> {
                 known.extend(led.votes.iter().filter(is_current));
             }
         };
-        self.reports.for_each_recent(now, &mut add);
-        add(0, &self.own_report());
+        reports.for_each_recent(now, &mut add);
+        add(0, &own_report());
         (0..).zip(&all).find_map(|(number, database)| {
             let of_shards = cluster
                 .shards()
                 .map(|shard| votes.get(&shard.number).map_or(&[][..], Vec::as_slice));
-            let next = self.planner.ballots.settle((number, database), of_shards, now)?;
+            let next = self.ballots.settle((number, database), of_shards, now)?;
             let text = match (next.is_unsharded, database.is_unsharded) {
                 (true, false) => "is unsharded",
                 (false, true) => "is sharded",
                 _ => "keeps its placement: it has keys, or a shard did not answer",
             };
             Some(databases::step(
-                &cluster,
+                cluster,
                 number,
                 next,
                 format!("database {number} {text}"),

@@ -7,11 +7,9 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::Controller;
 use super::report::Led;
 use crate::env::CoreId;
-use crate::env::disk::Disk;
-use crate::peers::PeerId;
+use crate::peers::{PeerId, Peers};
 use crate::types::gossip::{Change, Event, Fact, Gossip, LeaderHint, Update};
 use crate::types::view::CONTROLLER;
 
@@ -57,7 +55,7 @@ impl Gossiping {
     }
 
     /// Publishes this node's leaderships and version of the records, as far as they have changed.
-    fn publish(&self, led: &[Led], cores: CoreId, records: u64) {
+    pub(super) fn publish(&self, led: &[Led], cores: CoreId, records: u64) {
         let Some(gossip) = &self.gossip else { return };
         let mut leads: Leads = (0..cores).map(|core| (core, Vec::new())).collect();
         for led in led.iter().filter(|led| led.shard != CONTROLLER) {
@@ -77,6 +75,17 @@ impl Gossiping {
             gossip.publish(Update::Tell(Fact::RecordsVersion(records)));
         }
         *published = (leads, records);
+    }
+
+    /// Processes the pending events, and passes the nodes' liveness to `peers`. Returns whether leader hints may have changed.
+    pub(super) fn receive(&self, view_version: u64, peers: &Peers) -> bool {
+        // Gossip may report a node before it is in the view, so a new view gets the liveness of all nodes.
+        let is_new = self.view_version.replace(view_version) != view_version;
+        let hints_version = self.hints_version.get();
+        for (node, alive) in self.poll(is_new) {
+            peers.hear_say(node, alive);
+        }
+        self.hints_version.get() != hints_version
     }
 
     /// Processes the pending events. Returns the liveness of the nodes for which it has changed, or of `all`.
@@ -139,29 +148,6 @@ impl Gossiping {
                 let (node, core) = (*node, *core);
                 hints.extend(leads.iter().map(|hint| (*hint, PeerId { node, core })));
             }
-        }
-    }
-}
-
-impl<D: Disk> Controller<D> {
-    pub(super) fn gossip(&self) {
-        if !self.gossiping.is_on() {
-            return;
-        }
-        let led = self.reporter.led();
-        self.gossiping
-            .publish(&led, self.own.info.cores, self.records.persisted_version());
-        drop(led);
-        // Gossip may report a node before it is in the view, so a new view gets the liveness of all nodes.
-        let version = self.views.with(|view| view.version);
-        let is_new = self.gossiping.view_version.replace(version) != version;
-        let hints_version = self.gossiping.hints_version.get();
-        let liveness = self.gossiping.poll(is_new);
-        if self.gossiping.hints_version.get() != hints_version {
-            self.reports.note_new_hints();
-        }
-        for (node, alive) in liveness {
-            self.peers.hear_say(node, alive);
         }
     }
 }

@@ -16,9 +16,9 @@
 //! |---|---|
 //! | `records`, `persisted`, `pulling` | this node's copy of the records, its file, and fetching newer ones |
 //! | `writing` | changing records through the log |
-//! | `report`, `reporting`, `gossiping`, `silence` | what nodes know of each other |
-//! | `planning`, `stalls`, `memory`, `settings`, `splits` | the leader's own decisions |
-//! | `admin`, `access`, `sizing`, `addresses` | requests of administrators and nodes |
+//! | `report`, `reporting`, `gossiping`, `silence`, `roster` | what nodes know of each other |
+//! | `planning`, `stalls`, `memory`, `settings`, `databases`, `splits`, `quotas` | the leader's own decisions |
+//! | `admin`, `access`, `sizing`, `addresses`, `refusal` | requests of administrators and nodes |
 //! | `recovery`, `rollback` | repairs outside the log |
 //!
 //! Not here: what to change (`generation_engine::cluster`), and moving replicas to where the records put them (`raft::joining`).
@@ -35,10 +35,12 @@ mod pulling;
 mod quotas;
 mod records;
 mod recovery;
+mod refusal;
 pub(crate) mod report;
 mod reporting;
 mod retry;
 mod rollback;
+mod roster;
 mod settings;
 mod silence;
 mod sizing;
@@ -52,7 +54,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
+use generation_engine::budget::Topology;
 use generation_engine::cluster::Cluster;
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::{Policy, ShardConfig};
@@ -64,13 +67,15 @@ use self::access::PolicyState;
 use self::addresses::Names;
 pub(crate) use self::admin::{Answer, Question};
 use self::gossiping::Gossiping;
+use self::memory::BudgetGate;
 use self::planning::Planner;
-use self::pulling::PullSchedule;
+use self::pulling::Puller;
 use self::records::RecordStore;
 pub(crate) use self::reporting::led_by;
 use self::reporting::{PeerReports, Reporter};
 use self::retry::Retry;
 use self::rollback::Rollback;
+use self::roster::Roster;
 use self::silence::Silence;
 use self::sizing::Resizer;
 use crate::cluster::agreement::Agreement;
@@ -158,12 +163,14 @@ pub(crate) struct Controller<D: Disk> {
     records: RecordStore<D>,
     /// Held from reading the records that a decision depends on until its change is written.
     deciding: LocalMutex<()>,
-    pulls: PullSchedule,
+    roster: Roster,
+    puller: Puller,
     reporter: Reporter,
     reports: PeerReports,
     gossiping: Gossiping,
     silence: Silence,
     planner: Planner,
+    budgets: BudgetGate,
     /// Attempts to correct this node's record.
     own_record: Retry,
     policy: PolicyState,
@@ -257,21 +264,23 @@ impl<D: Disk> Controller<D> {
         );
         let controller = Rc::new(Self {
             own: LocalNode::new(config, replication, zone, cores),
+            budgets: BudgetGate::new(Rc::clone(&agreement.budgets)),
             agreement,
+            roster: Roster::new(config.node, views.clone()),
+            puller: Puller::new(config.node, peers.clone(), views.clone(), now),
             peers,
             views: views.clone(),
             shards,
             quiescer,
             records: RecordStore::new(disk, cluster),
             deciding: LocalMutex::new(()),
-            pulls: PullSchedule::new(now),
             reporter: Reporter::new(now),
             reports: PeerReports::default(),
             gossiping: Gossiping::new(config.gossip.clone()),
             rollback: Rollback::default(),
             splitting: splits::Splitting::new(splitter, now),
             names: Names::new(config.peers.addresses.clone()),
-            resizer: Resizer::new(config.restarter.clone(), has_replicas),
+            resizer: Resizer::new(config, has_replicas),
             silence: Silence::default(),
             planner: Planner::new(now),
             own_record: Retry::after(now),
@@ -390,7 +399,10 @@ impl<D: Disk> Controller<D> {
         // A sole voter has all records, or else must not mix another history into its own.
         let is_planted = active(Mutant::MemberNeverPulls) && self.replica().is_some();
         if (is_behind || !self.replica().is_some_and(has_leader)) && self.unproven().is_none() && !is_planted {
-            self.pull_if_due(now).await;
+            let ahead = self.reports.nodes_ahead_of(self.records.version());
+            self.puller
+                .pull_if_due(&self.records, self.newest_announced(), &ahead, now)
+                .await;
         }
         self.persist_records().await;
         self.restart_group().await;
@@ -407,6 +419,74 @@ impl<D: Disk> Controller<D> {
             self.splitting.reset();
         }
         self.update_own_record(now);
+    }
+
+    /// Answers another node's pull with the records above its version.
+    pub(crate) fn records_above(&self, payload: &[u8]) -> Bytes {
+        let since = payload.try_into().map_or(0, u64::from_le_bytes);
+        self.records.get().encode_delta(since).into()
+    }
+
+    /// The newest version of the records that any node has announced.
+    fn newest_announced(&self) -> u64 {
+        self.gossiping.newest_records().max(self.reports.newest_records())
+    }
+
+    fn gossip(&self) {
+        self.gossiping.publish(
+            &self.reporter.led(),
+            self.own.info.cores,
+            self.records.persisted_version(),
+        );
+        if self
+            .gossiping
+            .receive(self.views.with(|view| view.version), &self.peers)
+        {
+            self.reports.note_new_hints();
+        }
+    }
+
+    /// Gives the address book the recorded names, and has this node's record corrected in the background.
+    fn sync_names(self: &Rc<Self>, now: Instant) {
+        let Some(body) = self.names.sync(&self.records.get(), self.own.info.node, now) else {
+            return;
+        };
+        let this = Rc::clone(self);
+        self.shards.spawn(async move {
+            if let Err((_, message)) = this.ask_controller(Question::Name, body).await {
+                tracing::warn!(message, "cannot store this node's DNS name in the cluster metadata");
+            }
+            this.names.end_request();
+        });
+    }
+
+    /// The nodes' budgets and the placement, by the newest records.
+    pub(crate) fn topology(&self) -> Option<Topology> {
+        generation_engine::cluster::memory::topology(&self.records.get())
+    }
+
+    /// Whether a majority confirms that this node leads. If so, its records are current.
+    pub(crate) async fn confirm_leadership(&self) -> bool {
+        let Some(replica) = self.replica() else { return false };
+        self.quiescer.asked(CONTROLLER, CoreInstant::now().get());
+        let is_confirmed = replica.linearize().await.is_ok();
+        self.load_applied_records();
+        is_confirmed && self.leads()
+    }
+
+    /// For how long this node has been behind, or out of contact with a majority of the controller.
+    pub(crate) fn policy_age(&self, now: Instant) -> Duration {
+        let own = self.own.info.node;
+        let in_contact = self.views.with(|view| {
+            let members = view.controller.iter();
+            let alive = members.filter(|node| **node == own || self.peers.is_alive(**node));
+            view.controller.is_empty() || alive.count() > view.controller.len() / 2
+        });
+        let is_behind = || {
+            self.puller
+                .is_behind(self.records.persisted_version(), self.newest_announced())
+        };
+        self.policy.age(now, in_contact && !is_behind())
     }
 
     /// Transfers leadership if this node should no longer be a member. Only the next leader can remove its vote.
@@ -444,18 +524,5 @@ impl<D: Disk> Controller<D> {
         if self.records.persist().await {
             self.wake();
         }
-    }
-
-    /// The other nodes, ascending.
-    fn others(&self) -> Vec<u64> {
-        let own = self.own.info.node;
-        self.views
-            .with(|view| view.members.keys().copied().filter(|node| *node != own).collect())
-    }
-
-    fn others_in_controller(&self) -> Vec<u64> {
-        let own = self.own.info.node;
-        let members: Vec<u64> = self.views.with(|view| view.controller.clone());
-        members.into_iter().filter(|node| *node != own).collect()
     }
 }

@@ -17,11 +17,12 @@ use generation_proto::cluster::{
 };
 use openraft_rt::Instant as _;
 
-use super::Controller;
-use super::admin::{Question, malformed, refused};
+use super::admin::{Question, malformed};
+use super::databases::Placements;
+use super::refusal::refused;
 use super::report::{Led, Report};
 use super::stalls::Stalls;
-use crate::cluster::databases::Ballots;
+use super::{Controller, addresses, databases, memory, settings};
 use crate::env::disk::Disk;
 use crate::raft::runtime::CoreInstant;
 use crate::types::clocks::Clocks;
@@ -49,7 +50,7 @@ pub(super) struct Planner {
     leaderless: Stalls<u16, u32>,
     /// Live nodes that report outdated records, with the version.
     outdated: Stalls<u64, u64>,
-    pub(super) ballots: Ballots,
+    placements: Placements,
 }
 
 impl Planner {
@@ -59,7 +60,7 @@ impl Planner {
             clocks: RefCell::default(),
             leaderless: Stalls::default(),
             outdated: Stalls::default(),
-            ballots: Ballots::default(),
+            placements: Placements::default(),
         }
     }
 
@@ -148,7 +149,7 @@ impl<D: Disk> Controller<D> {
         };
         self.reports.for_each_recent(now, &mut add_report);
         add_report(own, &own_report);
-        self.observe_memory(&cluster, &mut seen);
+        self.budgets.observe(&cluster, &mut seen);
         // Counted per group and not per report, because a former leader's report may list the shard too.
         for group in seen.shards.values() {
             for voter in &group.voters {
@@ -168,14 +169,22 @@ impl<D: Disk> Controller<D> {
         }
         let seen = self.observe(now);
         let planned = plan(&self.records.get(), &seen);
-        self.note_rebalancing(&self.records.get(), &seen, &planned, now);
-        for step in planned
-            .steps
-            .into_iter()
-            .chain(self.upgrade())
-            .chain(self.settle_databases(now))
-        {
-            if !self.has_budget_for(&step, CoreInstant::now().get()) {
+        let is_stuck = planned
+            .stuck
+            .iter()
+            .any(|stuck| !is_passing(&self.records.get(), &seen, stuck));
+        self.budgets
+            .note_rebalancing(&self.records.get(), &seen, &planned, is_stuck, now);
+        let upgrade = settings::upgrade(&self.records.get(), &self.views.get(), &self.agreement, &self.peers);
+        let settled = self
+            .planner
+            .placements
+            .settle(&self.records.get(), &self.reports, || self.own_report(), now);
+        for step in planned.steps.into_iter().chain(upgrade).chain(settled) {
+            if !self
+                .budgets
+                .admits(&self.records.get(), &step, CoreInstant::now().get())
+            {
                 continue;
             }
             tracing::info!(step = step.text, "controller is updating a record");
@@ -183,17 +192,6 @@ impl<D: Disk> Controller<D> {
             if self.write_records(vec![step]).await.is_err() {
                 return;
             }
-        }
-    }
-
-    /// Whether something is stuck only until a report arrives: that of a new leader, or a new node's budget.
-    pub(super) fn is_passing(cluster: &Cluster, seen: &Observed, stuck: &Stuck) -> bool {
-        match (&stuck.reason, stuck.about) {
-            (Reason::NoLeader { .. }, RecordKey::Shard(shard)) => {
-                seen.leaderless_ms.get(&shard).is_none_or(|ms| *ms < UNREPORTED_MS)
-            }
-            (Reason::NoCandidate { .. }, _) => !Self::unrecorded(cluster, seen).is_empty(),
-            _ => false,
         }
     }
 
@@ -235,7 +233,7 @@ impl<D: Disk> Controller<D> {
             Verb::Join => {
                 let info = NodeInfo::decode(body).ok_or_else(|| malformed(verb))?;
                 self.may_join(&info)?;
-                let seen = self.without_former_owner(seen, &info);
+                let seen = addresses::without_former_owner(&cluster, seen, &info, &self.own.info, &self.peers);
                 let mut node = Node::new(info.node, info.addr, info.zone, info.cores, info.directory);
                 let known = cluster.node(info.node);
                 node.generation = known.map_or(1, |known| known.generation);
@@ -267,7 +265,7 @@ impl<D: Disk> Controller<D> {
             Verb::Rebalance => {
                 let steps = plan(&cluster, &seen).steps.into_iter();
                 Ok(steps
-                    .filter(|step| self.has_budget_for(step, CoreInstant::now().get()))
+                    .filter(|step| self.budgets.admits(&cluster, step, CoreInstant::now().get()))
                     .collect())
             }
             Verb::Recover => {
@@ -284,13 +282,13 @@ impl<D: Disk> Controller<D> {
             }
             Verb::Configure => {
                 let (name, value) = decode_setting(body).ok_or_else(|| malformed(verb))?;
-                if let Some(steps) = self.set_database(name, value) {
+                if let Some(steps) = databases::set(&cluster, &self.views, name, value) {
                     return Ok((steps?, Bytes::new()));
                 }
                 if let Some(changes) = self.set_splits(&seen, name, value) {
                     return changes.map_err(refused);
                 }
-                self.check_capacity(name, value)?;
+                settings::check_capacity(&self.agreement, &self.views.get(), name, value)?;
                 preflight::set_config(&cluster, name, value)
             }
             Verb::Progress => {
@@ -301,7 +299,7 @@ impl<D: Disk> Controller<D> {
                 let (passing, stuck): (Vec<_>, Vec<_>) = planned
                     .stuck
                     .iter()
-                    .partition(|stuck| Self::is_passing(&cluster, &seen, stuck));
+                    .partition(|stuck| is_passing(&cluster, &seen, stuck));
                 let awaited = passing
                     .iter()
                     .map(|stuck| format!("{}: waiting for a node's report", stuck.about));
@@ -311,7 +309,7 @@ impl<D: Disk> Controller<D> {
                     .chain(self.split_progress(&cluster));
                 let progress = Progress {
                     leader: self.own.info.node,
-                    steps: steps.chain(Self::unrecorded(&cluster, &seen)).collect(),
+                    steps: steps.chain(memory::unrecorded(&cluster, &seen)).collect(),
                     stuck: stuck
                         .iter()
                         .map(ToString::to_string)
@@ -326,6 +324,17 @@ impl<D: Disk> Controller<D> {
         };
         let steps = steps.map_err(|refusal| refused(refusal.to_string()))?;
         Ok((steps, Bytes::new()))
+    }
+}
+
+/// Whether something is stuck only until a report arrives: that of a new leader, or a new node's budget.
+fn is_passing(cluster: &Cluster, seen: &Observed, stuck: &Stuck) -> bool {
+    match (&stuck.reason, stuck.about) {
+        (Reason::NoLeader { .. }, RecordKey::Shard(shard)) => {
+            seen.leaderless_ms.get(&shard).is_none_or(|ms| *ms < UNREPORTED_MS)
+        }
+        (Reason::NoCandidate { .. }, _) => !memory::unrecorded(cluster, seen).is_empty(),
+        _ => false,
     }
 }
 

@@ -4,13 +4,17 @@ use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use openraft::Instant as _;
+use generation_engine::cluster::Cluster;
+use openraft_rt::{AsyncRuntime as _, Instant as _};
 
-use super::{Controller, PEER_TIMEOUT};
+use super::records::RecordStore;
+use super::roster::Roster;
+use super::{PEER_TIMEOUT, TICK_INTERVAL};
 use crate::env::disk::Disk;
-use crate::peers::{Kind, PeerId};
-use crate::raft::runtime::CoreInstant;
-use crate::types::view::CONTROLLER;
+use crate::peers::{Kind, PeerId, Peers};
+use crate::raft::runtime::{CoreInstant, Runtime};
+use crate::types::peers::PeerNode;
+use crate::types::view::{CONTROLLER, Views};
 
 /// Interval between pulls while no newer records are announced.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
@@ -22,9 +26,12 @@ const INTERVAL_PER_NODE: Duration = Duration::from_millis(1);
 /// controller's members are unreachable.
 const MAX_NON_MEMBERS: usize = 4;
 
+/// Attempts to fetch the records of a stranger that has dialled.
+const STRANGER_ATTEMPTS: usize = 5;
+
 /// When to pull, and from which nodes outside the controller.
 #[derive(Debug)]
-pub(super) struct PullSchedule {
+struct PullSchedule {
     last_pull_at: Cell<Instant>,
     /// The newest announced version that no node could supply. It may be that of another cluster.
     unavailable: Cell<u64>,
@@ -35,7 +42,7 @@ pub(super) struct PullSchedule {
 }
 
 impl PullSchedule {
-    pub(super) const fn new(now: Instant) -> Self {
+    const fn new(now: Instant) -> Self {
         Self {
             last_pull_at: Cell::new(now),
             unavailable: Cell::new(0),
@@ -44,13 +51,11 @@ impl PullSchedule {
         }
     }
 
-    /// Whether `announced` is newer than version `own`, and may be available.
-    pub(super) fn is_behind(&self, own: u64, announced: u64) -> bool {
+    fn is_behind(&self, own: u64, announced: u64) -> bool {
         announced > own.max(self.unavailable.get())
     }
 
-    /// Forgets the unavailable version, after the records were replaced by another history.
-    pub(super) fn reset(&self) {
+    fn reset(&self) {
         self.unavailable.set(0);
     }
 
@@ -88,44 +93,94 @@ impl PullSchedule {
     }
 }
 
-impl<D: Disk> Controller<D> {
-    /// Answers another node's pull with the records above its version.
-    pub(crate) fn records_above(&self, payload: &[u8]) -> Bytes {
-        let since = payload.try_into().map_or(0, u64::from_le_bytes);
-        self.records.get().encode_delta(since).into()
+/// See the module.
+#[derive(Debug)]
+pub(super) struct Puller {
+    own: u64,
+    peers: Peers,
+    views: Views,
+    roster: Roster,
+    schedule: PullSchedule,
+}
+
+impl Puller {
+    pub(super) fn new(own: u64, peers: Peers, views: Views, now: Instant) -> Self {
+        Self {
+            own,
+            peers,
+            roster: Roster::new(own, views.clone()),
+            views,
+            schedule: PullSchedule::new(now),
+        }
     }
 
-    /// The newest version of the records that any node has announced.
-    pub(super) fn newest_announced(&self) -> u64 {
-        self.gossiping.newest_records().max(self.reports.newest_records())
+    /// Whether `announced` is newer than version `own`, and may be available.
+    pub(super) fn is_behind(&self, own: u64, announced: u64) -> bool {
+        self.schedule.is_behind(own, announced)
+    }
+
+    /// Forgets the unavailable version, after the records were replaced by another history.
+    pub(super) fn reset(&self) {
+        self.schedule.reset();
+    }
+
+    /// Fetches all records of a node.
+    pub(super) async fn fetch_records(&self, node: u64) -> Option<Cluster> {
+        let (to, deadline) = (PeerId { node, core: 0 }, (CoreInstant::now() + PEER_TIMEOUT).get());
+        let call = self
+            .peers
+            .call(to, CONTROLLER, Kind::Records.code(), Bytes::new(), deadline);
+        let mut records = Cluster::new();
+        records.apply_delta(&call.await.ok()?).ok()?;
+        Some(records)
+    }
+
+    /// Makes a stranger a peer of this core for as long as it takes to fetch its records.
+    pub(super) async fn fetch_from_stranger(&self, stranger: PeerNode) -> Option<Cluster> {
+        let members = || self.views.with(|view| view.others(self.own));
+        let (node, mut nodes) = (stranger.id, members());
+        if nodes.iter().any(|member| member.id == node) {
+            return None;
+        }
+        nodes.push(stranger);
+        self.peers.set_nodes(&nodes);
+        let mut records = None;
+        for _ in 0..STRANGER_ATTEMPTS {
+            records = self.fetch_records(node).await;
+            if records.is_some() {
+                break;
+            }
+            Runtime::sleep(TICK_INTERVAL).await;
+        }
+        self.peers.set_nodes(&members());
+        records
     }
 
     /// Fetches newer records if a pull is due. It asks the controller's members first and then a few other nodes, because every member that
     /// this node knows may have been replaced while it was down.
-    pub(super) async fn pull_if_due(&self, now: Instant) {
-        let version = self.records.version();
-        let newer = self.reports.nodes_ahead_of(version);
-        let newest = self.newest_announced();
-        let is_behind = self.pulls.is_behind(version, newest);
+    /// `newest` is the newest announced version, and `newer` are the nodes that have reported one above this node's.
+    pub(super) async fn pull_if_due<D: Disk>(&self, store: &RecordStore<D>, newest: u64, newer: &[u64], now: Instant) {
+        let version = store.version();
+        let is_behind = self.schedule.is_behind(version, newest);
         if !self
-            .pulls
+            .schedule
             .begin(now, self.views.with(|view| view.members.len()), is_behind)
         {
             return;
         }
-        let mut members = self.others_in_controller();
+        let mut members = self.roster.others_in_controller();
         if !members.is_empty() {
             // Spreads the pulls over the members.
-            let first = self.own.info.node % members.len() as u64;
+            let first = self.own % members.len() as u64;
             members.rotate_left(first as usize);
         }
-        let mut others = self.others();
+        let mut others = self.roster.others();
         others.retain(|node| !members.contains(node));
         let non_members = others.len();
         others.retain(|node| self.peers.is_alive(*node));
         let mut all_answered = others.len() == non_members;
-        let others = self.pulls.next_non_members(self.own.info.node, others, &newer);
-        let empty_answers = self.pulls.empty_answers.take();
+        let others = self.schedule.next_non_members(self.own, others, newer);
+        let empty_answers = self.schedule.empty_answers.take();
         let deadline = now + PEER_TIMEOUT;
         for node in members.iter().chain(&others).copied() {
             if !self.peers.is_alive(node) || CoreInstant::now().get() >= deadline {
@@ -142,9 +197,9 @@ impl<D: Disk> Controller<D> {
                 all_answered = false;
                 continue;
             };
-            let taken = self.records.apply_delta(&records);
+            let taken = store.apply_delta(&records);
             match taken {
-                Ok(()) if self.records.version() > version => return,
+                Ok(()) if store.version() > version => return,
                 // Only a member's empty answer ends the pull: a non-member may be as far behind as this node.
                 Ok(()) if members.contains(&node) && !is_behind => return,
                 Ok(()) => {}
@@ -152,7 +207,8 @@ impl<D: Disk> Controller<D> {
             }
         }
         if all_answered {
-            self.pulls.note_empty(newest, empty_answers + others.len(), non_members);
+            self.schedule
+                .note_empty(newest, empty_answers + others.len(), non_members);
         }
     }
 }

@@ -3,6 +3,7 @@
 //! Not here: the rule (`generation_engine::cluster::growth::quotas`).
 
 use std::cell::RefCell;
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
@@ -13,7 +14,8 @@ use generation_engine::cluster::{Cluster, databases};
 use generation_engine::databases::{Databases, Shortage};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
-use super::Controller;
+use super::records::RecordStore;
+use crate::cluster::splitter::Splitter;
 use crate::cluster::splitter::message::{Ask, Reply};
 use crate::env::disk::Disk;
 use crate::raft::runtime::{CoreInstant, Runtime};
@@ -36,9 +38,12 @@ pub(super) enum Fit {
     Unknown(u16),
 }
 
-/// The last count: what was wanted with which shards and databases, when, and its outcome.
-#[derive(Debug, Default)]
-pub(super) struct Weighed(RefCell<Option<(About, Instant, Fit)>>);
+/// See the module.
+pub(super) struct QuotaCheck<D: Disk> {
+    splitter: Rc<Splitter<D>>,
+    /// The last count: what was wanted with which shards and databases, when, and its outcome.
+    last: RefCell<Option<(About, Instant, Fit)>>,
+}
 
 type About = (Wanted, u16, Databases);
 
@@ -46,10 +51,17 @@ fn about(cluster: &Cluster, wanted: Wanted) -> About {
     (wanted, cluster.shard_count(), databases::of(cluster))
 }
 
-impl Weighed {
+impl<D: Disk> QuotaCheck<D> {
+    pub(super) const fn new(splitter: Rc<Splitter<D>>) -> Self {
+        Self {
+            splitter,
+            last: RefCell::new(None),
+        }
+    }
+
     /// Has the entries counted again.
     pub(super) fn forget(&self) {
-        self.0.take();
+        self.last.take();
     }
 
     /// The outcome for what is `wanted`, if it still stands.
@@ -57,48 +69,51 @@ impl Weighed {
         if quotas::divided(cluster) == 0 {
             return Some(Fit::Fits);
         }
-        let (known, at, fit) = (*self.0.borrow())?;
+        let (known, at, fit) = (*self.last.borrow())?;
         (known == about(cluster, wanted) && CoreInstant::now().get() < at + LIFETIME).then_some(fit)
     }
-}
 
-impl<D: Disk> Controller<D> {
     /// The shortage that is found in the time that an operator's request has.
-    pub(super) async fn quick_shortage(&self, wanted: Wanted) -> Option<Shortage> {
+    pub(super) async fn quick_shortage(&self, records: &RecordStore<D>, wanted: Wanted) -> Option<Shortage> {
         let mut found = None;
         // What was found until the timeout counts.
-        let _ = Runtime::timeout(REQUEST_PATIENCE, self.find_shortage(wanted, &mut found)).await;
+        let _ = Runtime::timeout(REQUEST_PATIENCE, self.find_shortage(records, wanted, &mut found)).await;
         found
     }
 
     /// Whether what is `wanted` fits, however long it takes to find out.
-    pub(super) async fn fit(&self, weighed: &Weighed, wanted: Wanted) -> Fit {
-        if let Some(fit) = weighed.get(&self.records.get(), wanted) {
+    pub(super) async fn fit(&self, records: &RecordStore<D>, wanted: Wanted) -> Fit {
+        if let Some(fit) = self.get(&records.get(), wanted) {
             return fit;
         }
-        let (about, mut found) = (about(&self.records.get(), wanted), None);
-        let fit = match (self.find_shortage(wanted, &mut found).await, found) {
+        let (about, mut found) = (about(&records.get(), wanted), None);
+        let fit = match (self.find_shortage(records, wanted, &mut found).await, found) {
             (_, Some(shortage)) => Fit::Short(shortage),
             (Some(silent), None) => return Fit::Unknown(silent),
             (None, None) => Fit::Fits,
         };
-        weighed.0.replace(Some((about, CoreInstant::now().get(), fit)));
+        self.last.replace(Some((about, CoreInstant::now().get(), fit)));
         fit
     }
 
     /// Adds each shortage to `found`. Returns a shard that has not answered, if there is one.
-    async fn find_shortage(&self, wanted: Wanted, found: &mut Option<Shortage>) -> Option<u16> {
-        let divided = quotas::divided(&self.records.get());
+    async fn find_shortage(
+        &self,
+        records: &RecordStore<D>,
+        wanted: Wanted,
+        found: &mut Option<Shortage>,
+    ) -> Option<u16> {
+        let divided = quotas::divided(&records.get());
         if divided == 0 {
             return None;
         }
-        let divisions = quotas::divisions(&self.records.get(), wanted);
+        let divisions = quotas::divisions(&records.get(), wanted);
         let weigh = async |division| (self.weigh(&division, divided).await, division);
         let (mut weighed, mut silent) = (stream::iter(divisions).map(weigh).buffer_unordered(AT_ONCE), None);
         while let Some((weights, division)) = weighed.next().await {
             match weights {
                 Some(weights) => {
-                    let more = division.shortage(&self.records.get(), &weights);
+                    let more = division.shortage(&records.get(), &weights);
                     *found = found.take().into_iter().chain(more).reduce(Shortage::and);
                 }
                 None => silent = Some(division.shard),
@@ -112,7 +127,7 @@ impl<D: Disk> Controller<D> {
         while let Some(from) = next {
             let runs = division.runs.clone();
             let ask = Ask::Weigh { databases, runs, from };
-            let (_, reply) = self.splitting.splitter.ask_leader(division.shard, 0, &ask).await?;
+            let (_, reply) = self.splitter.ask_leader(division.shard, 0, &ask).await?;
             let Reply::Weights(rest, more) = reply else { return None };
             weights.add_encoded(&more)?;
             next = rest;

@@ -19,7 +19,8 @@ use generation_proto::cluster::{Founding, Survivor};
 use openraft_rt::{Instant as _, Mutex as _};
 
 use super::Controller;
-use super::admin::{Answer, refused};
+use super::admin::Answer;
+use super::refusal::refused;
 use crate::env::disk::Disk;
 use crate::raft::machine::MachineConfig;
 use crate::raft::runtime::CoreInstant;

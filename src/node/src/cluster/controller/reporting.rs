@@ -169,15 +169,19 @@ impl<D: Disk> Controller<D> {
 
     pub(super) fn send_report(&self, now: Instant) {
         let report = self.own_report();
-        let is_urgent = self.take_policy_change();
+        // Every node is notified of a new policy at once: gossip takes too long for a revocation.
+        let is_urgent = self
+            .policy
+            .take_change(&self.records.get(), self.records.persisted_version())
+            && self.views.with(|view| view.controller.contains(&self.own.info.node));
         let Some(bytes) = self.reporter.take_due(now, report, is_urgent) else {
             return;
         };
         // With gossip, nodes outside the controller learn what they need from that.
         let recipients = if self.gossiping.is_on() && !is_urgent {
-            self.others_in_controller()
+            self.roster.others_in_controller()
         } else {
-            self.others()
+            self.roster.others()
         };
         for node in recipients {
             let to = PeerId { node, core: 0 };
@@ -194,7 +198,7 @@ impl<D: Disk> Controller<D> {
             .silence
             .is_outdated(self.peers.liveness_version(), self.views.with(|view| view.version))
         {
-            let others = self.others();
+            let others = self.roster.others();
             self.reports.retain(&others);
             self.silence.update(now, &others, |node| self.peers.is_alive(node));
         }

@@ -17,26 +17,20 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use bytes::Bytes;
 use generation_engine::cluster::Cluster;
 use generation_engine::cluster::records::{RecordKey, key_of};
 use generation_engine::{Cursor, EntryRef, Version};
 use openraft_rt::{AsyncRuntime as _, Instant as _};
 
 use super::recovery::state_of;
-use super::{Controller, PEER_TIMEOUT, TICK_INTERVAL};
+use super::{Controller, TICK_INTERVAL};
 use crate::env::disk::Disk;
 use crate::env::rooted::Rooted;
-use crate::peers::{Kind, PeerId};
 use crate::raft::joining::deferral;
 use crate::raft::machine::MachineConfig;
 use crate::raft::runtime::{CoreInstant, Runtime};
 use crate::raft::transport::PeerReplica;
-use crate::types::peers::PeerNode;
 use crate::types::view::CONTROLLER;
-
-/// Attempts to fetch the records of a stranger that has dialled.
-const STRANGER_ATTEMPTS: usize = 5;
 
 /// How far the first id of a restarted group is above the log index of the newest record, to clear the ids that the lost group drew.
 const ID_MARGIN: u64 = 1 << 16;
@@ -63,7 +57,7 @@ impl<D: Disk> Controller<D> {
         }
         self.rollback
             .is_waiting
-            .set(self.unproven().is_some() && !self.others().is_empty());
+            .set(self.unproven().is_some() && !self.roster.others().is_empty());
         let this = Rc::clone(self);
         self.shards.spawn(async move {
             this.peers.note_strangers(true);
@@ -124,7 +118,7 @@ impl<D: Disk> Controller<D> {
             }
             let compared = |node: &u64| self.rollback.compared.borrow().contains(node);
             let is_late = CoreInstant::now() >= started + deferral::timeout(&replica.config().timing);
-            if is_late || self.others().iter().all(compared) {
+            if is_late || self.roster.others().iter().all(compared) {
                 self.rollback.is_waiting.set(false);
             }
             Runtime::sleep(TICK_INTERVAL).await;
@@ -134,17 +128,17 @@ impl<D: Disk> Controller<D> {
     /// A node that proves the replica superseded, and its records.
     async fn find_other_history(&self, replica: &PeerReplica<Rooted<D>>) -> Option<(u64, Cluster)> {
         if let Some(node) = replica.sole_voter().witness()
-            && let Some(records) = self.fetch_records(node).await
+            && let Some(records) = self.puller.fetch_records(node).await
         {
             return Some((node, records));
         }
         // Until then the state may lack entries of its own log.
         replica.alone()?;
         let is_new = |node: u64| !self.rollback.compared.borrow().contains(&node);
-        for node in self.others() {
+        for node in self.roster.others() {
             if is_new(node)
                 && self.peers.is_alive(node)
-                && let Some(records) = self.fetch_records(node).await
+                && let Some(records) = self.puller.fetch_records(node).await
                 && self.proves_rollback(replica, node, &records).await
             {
                 return Some((node, records));
@@ -156,7 +150,7 @@ impl<D: Disk> Controller<D> {
         if !is_new(node) || self.records.get().node(node).is_some() {
             return None;
         }
-        let records = self.fetch_from_stranger(stranger).await?;
+        let records = self.puller.fetch_from_stranger(stranger).await?;
         self.proves_rollback(replica, node, &records)
             .await
             .then_some((node, records))
@@ -183,37 +177,6 @@ impl<D: Disk> Controller<D> {
         replica.sole_voter().witness() == Some(node)
     }
 
-    async fn fetch_records(&self, node: u64) -> Option<Cluster> {
-        let (to, deadline) = (PeerId { node, core: 0 }, (CoreInstant::now() + PEER_TIMEOUT).get());
-        let call = self
-            .peers
-            .call(to, CONTROLLER, Kind::Records.code(), Bytes::new(), deadline);
-        let mut records = Cluster::new();
-        records.apply_delta(&call.await.ok()?).ok()?;
-        Some(records)
-    }
-
-    /// Makes a stranger a peer of this core for as long as it takes to fetch its records.
-    async fn fetch_from_stranger(&self, stranger: PeerNode) -> Option<Cluster> {
-        let members = || self.views.with(|view| view.others(self.own.info.node));
-        let (node, mut nodes) = (stranger.id, members());
-        if nodes.iter().any(|member| member.id == node) {
-            return None;
-        }
-        nodes.push(stranger);
-        self.peers.set_nodes(&nodes);
-        let mut records = None;
-        for _ in 0..STRANGER_ATTEMPTS {
-            records = self.fetch_records(node).await;
-            if records.is_some() {
-                break;
-            }
-            Runtime::sleep(TICK_INTERVAL).await;
-        }
-        self.peers.set_nodes(&members());
-        records
-    }
-
     /// Puts `records` in the place of this node's, durably. Returns `false` if the disk fails.
     async fn replace_records(&self, records: Cluster) -> bool {
         if !self.records.overwrite(records).await {
@@ -223,7 +186,7 @@ impl<D: Disk> Controller<D> {
             "this node's disk was rolled back to a copy from when it was the controller's only member: its cluster \
              metadata is replaced by that of its peers, and administrative changes made through it since are lost"
         );
-        self.pulls.reset();
+        self.puller.reset();
         self.rollback.is_replaced.set(true);
         self.wake();
         true
@@ -234,7 +197,7 @@ impl<D: Disk> Controller<D> {
         if !self.shards.has_discarded(CONTROLLER) || self.pending_restart().is_some() {
             return;
         }
-        let others = self.others();
+        let others = self.roster.others();
         let answers = self
             .shards
             .standings(CONTROLLER, self.own.info.node, others.iter().copied())
@@ -246,7 +209,7 @@ impl<D: Disk> Controller<D> {
             return;
         }
         for node in &others {
-            let Some(records) = self.fetch_records(*node).await else {
+            let Some(records) = self.puller.fetch_records(*node).await else {
                 return;
             };
             if records.version() > self.records.version() {
@@ -256,7 +219,7 @@ impl<D: Disk> Controller<D> {
         self.persist_records().await;
         let version = self.records.version();
         if self.records.persisted_version() < version
-            || self.others() != others
+            || self.roster.others() != others
             || !self.shards.has_discarded(CONTROLLER)
         {
             return;

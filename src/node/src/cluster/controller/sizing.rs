@@ -10,13 +10,15 @@ use bytes::BytesMut;
 use generation_proto::Status;
 use generation_proto::cluster::{Sizing, SizingReply};
 
-use super::Controller;
-use super::admin::{Answer, refused};
-use crate::env::disk::Disk;
+use super::admin::Answer;
+use super::refusal::refused;
+use crate::types::config::CoreConfig;
 use crate::types::host::{Layout, Restarter};
 
 /// What a controller needs to change its node's layout.
 pub(super) struct Resizer {
+    node: u64,
+    current: Layout,
     restarter: Option<Arc<dyn Restarter>>,
     /// Some core had a replica when the node started.
     has_replicas: bool,
@@ -24,9 +26,14 @@ pub(super) struct Resizer {
 }
 
 impl Resizer {
-    pub(super) const fn new(restarter: Option<Arc<dyn Restarter>>, has_replicas: bool) -> Self {
+    pub(super) fn new(config: &CoreConfig, has_replicas: bool) -> Self {
         Self {
-            restarter,
+            node: config.node,
+            current: Layout {
+                shards: config.shards,
+                epoch: config.epoch,
+            },
+            restarter: config.restarter.clone(),
             has_replicas,
             is_restarting: Cell::new(false),
         }
@@ -40,20 +47,14 @@ impl Resizer {
         }
         Ok(())
     }
-}
 
-impl<D: Disk> Controller<D> {
     /// Answers a [`Sizing`], and has the node restart if it runs with another layout.
-    pub(super) fn resize(&self, sizing: Sizing) -> Answer {
-        let node = self.own.info.node;
-        let current = Layout {
-            shards: self.own.info.shards,
-            epoch: self.own.epoch,
-        };
-        let is_member = self.records.version() > 0 || self.views.with(|view| !view.controller.is_empty());
-        let restarter = self.resizer.restarter.as_ref().filter(|_| !is_member);
+    /// `is_member`: the node has records, or knows a controller.
+    pub(super) fn resize(&self, sizing: Sizing, is_member: bool) -> Answer {
+        let (node, current) = (self.node, self.current);
+        let restarter = self.restarter.as_ref().filter(|_| !is_member);
         let shards = match restarter {
-            Some(restarter) if !self.resizer.has_replicas => restarter.shards_for(&sizing).map_err(refused)?,
+            Some(restarter) if !self.has_replicas => restarter.shards_for(&sizing).map_err(refused)?,
             _ if [0, current.shards].contains(&sizing.shards) => current.shards,
             _ => {
                 return Err(refused(format!(
@@ -67,7 +68,7 @@ impl<D: Disk> Controller<D> {
         let restarter = restarter.filter(|_| wanted != current);
         if let Some(restarter) = restarter {
             tracing::info!(shards, epoch, "restarting with the cluster's shard count and epoch");
-            self.resizer.is_restarting.set(true);
+            self.is_restarting.set(true);
             restarter.restart(wanted);
         }
         let mut out = BytesMut::new();

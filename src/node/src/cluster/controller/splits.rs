@@ -13,15 +13,15 @@ use generation_engine::cluster::growth::{self, Request, Wanted, quotas};
 use generation_engine::cluster::planner::plan;
 use generation_engine::cluster::records::NodeState;
 use generation_engine::cluster::splits::{MAX_FAILURES, Pending, Splits};
-use generation_engine::cluster::{Cluster, Observed, Step, databases, memory};
+use generation_engine::cluster::{Cluster, Observed, Step, databases};
 use generation_engine::format::Feature;
 use generation_proto::Status;
 use generation_proto::cluster::decode_setting;
 use openraft_rt::{Instant as _, Mutex as _};
 
 use super::Controller;
-use super::admin::refused;
-use super::quotas::{Fit, Weighed};
+use super::quotas::{Fit, QuotaCheck};
+use super::refusal::refused;
 use super::stalls::Stalls;
 use crate::cluster::splitter::Splitter;
 use crate::cluster::splitter::message::{Ask, Reply};
@@ -53,13 +53,13 @@ enum Wait {
 
 /// What the leader remembers of splits.
 pub(super) struct Splitting<D: Disk> {
-    pub(super) splitter: Rc<Splitter<D>>,
+    splitter: Rc<Splitter<D>>,
     is_busy: Cell<bool>,
     /// Each with the version or the attempt that it is about.
     waits: Stalls<Wait, u64>,
     considered_at: Cell<Instant>,
     progress: RefCell<String>,
-    weighed: Weighed,
+    quotas: QuotaCheck<D>,
     /// Why an automatic split that is due does not begin.
     hindrance: RefCell<Option<String>>,
 }
@@ -67,12 +67,12 @@ pub(super) struct Splitting<D: Disk> {
 impl<D: Disk> Splitting<D> {
     pub(super) fn new(splitter: Rc<Splitter<D>>, now: Instant) -> Self {
         Self {
+            quotas: QuotaCheck::new(Rc::clone(&splitter)),
             splitter,
             is_busy: Cell::new(false),
             waits: Stalls::default(),
             considered_at: Cell::new(now),
             progress: RefCell::default(),
-            weighed: Weighed::default(),
             hindrance: RefCell::default(),
         }
     }
@@ -172,8 +172,12 @@ impl<D: Disk> Controller<D> {
         if growth::request(&self.records.get(), &self.observe(CoreInstant::now().get()), request).is_err() {
             return Ok(());
         }
-        self.splitting.weighed.forget();
-        let shortage = self.quick_shortage(request.wanted).await;
+        self.splitting.quotas.forget();
+        let shortage = self
+            .splitting
+            .quotas
+            .quick_shortage(&self.records, request.wanted)
+            .await;
         shortage.map_or(Ok(()), |shortage| Err(refused(quotas::refusal(&shortage))))
     }
 
@@ -215,7 +219,7 @@ impl<D: Disk> Controller<D> {
 
     /// Records the `next` split, once its nodes have room for the copy. It ends the splits if a quota does not allow it.
     async fn begin_split(&self, next: Wanted) {
-        let fit = self.fit(&self.splitting.weighed, next).await;
+        let fit = self.splitting.quotas.fit(&self.records, next).await;
         self.change_splits(|cluster, splits| {
             let now = CoreInstant::now().get();
             if splits.goal <= cluster.shard_count() || splits.pending(cluster).is_some() {
@@ -224,7 +228,7 @@ impl<D: Disk> Controller<D> {
             // The records may have changed since the entries were counted.
             let count = cluster.shard_count();
             let next = Wanted::recorded(&splits, count).first(count);
-            let uncounted = match (self.splitting.weighed.get(cluster, next), fit) {
+            let uncounted = match (self.splitting.quotas.get(cluster, next), fit) {
                 (Some(Fit::Fits), _) => None,
                 (Some(Fit::Short(shortage)), _) => return Some(splits.give_up(cluster, &quotas::refusal(&shortage))),
                 (_, Fit::Unknown(shard)) => Some(format!("shard {shard} does not answer")),
@@ -236,15 +240,7 @@ impl<D: Disk> Controller<D> {
                     return Err("the placement of a database is changing".to_owned());
                 }
                 let Pending { parent, targets, .. } = &proposal.pending;
-                let mut open = self.agreement.budgets.open.borrow_mut();
-                let is_admitted = open
-                    .as_mut()
-                    .zip(memory::topology(cluster))
-                    .is_some_and(|(open, topology)| {
-                        let now_ms = open.now_ms(now);
-                        open.has_news = true;
-                        open.ledger.admit_copy(&topology, *parent, targets, now_ms)
-                    });
+                let is_admitted = self.budgets.admits_copy(cluster, *parent, targets, now);
                 let lacking = format!("waiting for nodes {targets:?} to set memory aside for a copy of shard {parent}");
                 is_admitted.then_some(proposal).ok_or(lacking)
             });
@@ -394,7 +390,7 @@ impl<D: Disk> Controller<D> {
         if let Some(clients) = self.old_clients().await {
             return Err(format!("{clients}: upgrade them"));
         }
-        match self.fit(&self.splitting.weighed, wanted).await {
+        match self.splitting.quotas.fit(&self.records, wanted).await {
             Fit::Fits => {}
             Fit::Short(shortage) => return Err(quotas::refusal(&shortage)),
             Fit::Unknown(shard) => return Err(format!("shard {shard} does not answer")),
