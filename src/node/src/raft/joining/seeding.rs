@@ -154,7 +154,7 @@ impl<D: Disk, T: Transport> Shards<D, T> {
         loop {
             let next = state.log_index() + 1;
             let entries = log.limited_get_log_entries(next, u64::MAX).await?;
-            if entries.first().is_none_or(|first| first.log_id.index != next) {
+            if entries.is_empty() {
                 return Ok(());
             }
             for Entry { log_id, payload } in entries {

@@ -21,6 +21,7 @@ enum Source<D: Disk> {
 }
 
 /// Reads the entries from `start` to before `end` that the log has, in order; stops after the one that passes `limit` bytes.
+/// The first is later than `start` if that was purged, and the others follow it without a gap.
 pub(super) async fn entries<D: Disk>(
     journal: &Journal<D>,
     shard: u32,

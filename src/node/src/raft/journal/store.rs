@@ -230,8 +230,14 @@ impl<D: Disk> RaftLogReader<Types> for LogStore<D> {
         Ok(self.vote())
     }
 
+    /// Returns nothing if the entry at `start` was purged. A replication stream may outlive a purge, and would send later entries as if they
+    /// began at `start`. An error would stop the replica, whereas openraft sends a heartbeat for an empty result.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        self.read(start, end, READ_BYTES).await
+        let mut entries = self.read(start, end, READ_BYTES).await?;
+        if entries.first().is_some_and(|first| first.log_id.index != start) {
+            entries.clear();
+        }
+        Ok(entries)
     }
 }
 
@@ -306,6 +312,9 @@ impl<D: Disk> RaftLogStorage<Types> for LogStore<D> {
             let Some(log) = state.logs.get_mut(&shard) else {
                 return Err(retired(shard));
             };
+            if let Some(end) = log.last.filter(|end| entry.log_id.index > end.index + 1) {
+                return Err(gap(shard, end.index, entry.log_id.index));
+            }
             let (kind, payload) = log::to_record(&entry);
             let log_id = to_journal(&entry.log_id);
             if payload.len() > largest {
@@ -380,6 +389,12 @@ impl<D: Disk> RaftLogStorage<Types> for LogStore<D> {
         D::point(failpoints::LOG_PURGED);
         Ok(())
     }
+}
+
+#[cold]
+fn gap(shard: u32, last: u64, index: u64) -> io::Error {
+    let message = format!("entry {index} would leave a gap in the log of shard {shard}, which ends at {last}");
+    io::Error::new(io::ErrorKind::InvalidInput, message)
 }
 
 fn retired(shard: u32) -> io::Error {

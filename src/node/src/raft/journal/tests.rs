@@ -105,6 +105,28 @@ fn one_turn_is_one_sync_and_survives() {
 }
 
 #[test]
+fn a_gap_is_neither_read_for_replication_nor_appended() {
+    let bench = Bench::new();
+    let disk = MemoryDisk::on(&bench);
+    bench.run(async {
+        let journal = Journal::open(bench.ambient(), disk.clone(), config()).await.unwrap();
+        let mut store = journal.shard(0, 1);
+        store
+            .blocking_append((0..6).map(|index| entry(1, index, 100)))
+            .await
+            .unwrap();
+        store.purge(log_id(1, 2)).await.unwrap();
+        assert!(store.limited_get_log_entries(2, 6).await.unwrap().is_empty());
+        assert_eq!(store.limited_get_log_entries(3, 6).await.unwrap().len(), 3);
+
+        let refused = store.append([entry(1, 7, 100)], IOFlushed::noop()).await.unwrap_err();
+        assert_eq!(refused.kind(), std::io::ErrorKind::InvalidInput);
+        assert_eq!(indexes(&mut store).await, [(1, 3), (1, 4), (1, 5)]);
+        journal.stop();
+    });
+}
+
+#[test]
 fn the_open_segment_is_written_while_the_next_file_is_allocated() {
     let bench = Bench::new();
     let disk = MemoryDisk::on(&bench);

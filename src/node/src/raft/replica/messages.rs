@@ -11,7 +11,7 @@ use crate::peers::Kind;
 use crate::raft::network::Transport;
 use crate::raft::runtime::{CoreInstant, Runtime};
 use crate::raft::snapshot::Pace;
-use crate::raft::types::Types;
+use crate::raft::types::{LogId, Types};
 use crate::raft::wire;
 
 /// A learner that gets a longer append is catching up, and yields most of its core to other work.
@@ -99,9 +99,15 @@ impl<D: Disk, T: Transport> Replica<D, T> {
         }
     }
 
-    /// Appends a leader's entries, unless they contradict what this replica has committed.
+    /// Appends a leader's entries, unless they have a gap or contradict what this replica has committed.
     async fn append(&self, request: AppendEntriesRequest<Types>) -> Option<AppendEntriesResponse<Types>> {
         let entries = request.entries.iter().map(|entry| entry.log_id);
+        // openraft checks this in debug builds only.
+        let first = request.prev_log_id.map_or(0, |previous| previous.index.wrapping_add(1));
+        let is_misplaced = |(log_id, offset): (LogId, u64)| log_id.index != first.wrapping_add(offset);
+        if entries.clone().zip(0..).any(is_misplaced) {
+            return None;
+        }
         if self.is_contradicted(
             request.vote,
             entries.chain(request.prev_log_id).chain(request.leader_commit),

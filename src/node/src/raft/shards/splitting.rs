@@ -60,7 +60,7 @@ impl<D: Disk, T: Transport> Replica<D, T> {
         while from + entries.len() as u64 <= to && bytes < max_bytes {
             let next = from + entries.len() as u64;
             let read = log.limited_get_log_entries(next, to + 1).await.ok()?;
-            read.first().filter(|first| first.log_id.index == next)?;
+            read.first()?;
             for entry in read {
                 let operations = match entry.payload {
                     Payload::Normal(commands) => commands.0,

@@ -59,6 +59,29 @@ fn a_lease_that_was_ended_by_mistake_holds_again_once_the_leader_is_heard() {
 }
 
 #[test]
+fn an_append_with_a_gap_is_refused_and_the_replica_goes_on() {
+    let bench = Bench::new();
+    bench.run(async {
+        let (journal, replica) = follower(&bench).await;
+        let (vote, prev_log_id) = (Vote::new_committed(1, 2), Some(entry(0, Payload::Blank).log_id));
+        let blanks = |indexes: [u64; 2]| Vec::from(indexes.map(|index| entry(index, Payload::Blank)));
+        for indexes in [[2, 3], [1, 3]] {
+            let request = AppendEntriesRequest {
+                vote,
+                prev_log_id,
+                entries: blanks(indexes),
+                leader_commit: None,
+            };
+            let reply = replica.handle(Kind::Append.code(), wire::request(1, &request)).await;
+            let reply: Option<AppendEntriesResponse<Types>> = wire::read_reply(reply).unwrap();
+            assert!(reply.is_none(), "{indexes:?}: {reply:?}");
+        }
+        append(&replica, vote, prev_log_id, blanks([1, 2])).await;
+        journal.stop();
+    });
+}
+
+#[test]
 fn a_delayed_transfer_does_not_depose_a_newer_leader() {
     let bench = Bench::new();
     bench.run(async {
