@@ -110,7 +110,8 @@ impl Machine {
         self.shared.context.meter.borrow().slice()
     }
 
-    /// Says whether a task is stopped after [`MAX_STEPS`](crate::MAX_STEPS) or [`MAX_TIME`](crate::MAX_TIME), as at first. If not, that is up to the caller.
+    /// Says whether a task is stopped after [`MAX_STEPS`](crate::MAX_STEPS) or [`MAX_TIME`](crate::MAX_TIME), as at first. If not,
+    /// that is up to the caller.
     pub fn set_bounded(&self, is_bounded: bool) {
         self.shared.context.meter.borrow_mut().is_bounded = is_bounded;
     }

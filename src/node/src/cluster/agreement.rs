@@ -5,7 +5,8 @@
 //! The controller's members collect announcements too, to learn when the records' format can be raised.
 //!
 //! # Announcement
-//! A request of [`Kind::Agreement`] to core 0, under the controller's shard number; the reply has the same form. Later releases may append fields.
+//! A request of [`Kind::Agreement`] to core 0, under the controller's shard number; the reply has the same form.
+//! Later releases may append fields.
 //! ```text
 //!  0  u8   newest format that the node supports
 //!  1  u8   format that it knows to be in use

@@ -1,6 +1,7 @@
 //! Collects the addresses of the other nodes' Redis listeners, with [`Feature::RedisEndpoints`].
 //!
-//! The question is an empty request of [`Kind::Endpoints`] to core 0, under the controller's shard number. `generation_redis` defines the answer.
+//! The question is an empty request of [`Kind::Endpoints`] to core 0, under the controller's shard number.
+//! `generation_redis` defines the answer.
 //! A node without a listener answers with none. A core asks only after one of its clients has.
 
 use std::cell::RefCell;
