@@ -5,7 +5,8 @@
 //! The controller's members collect announcements too, to learn when the records' format can be raised.
 //!
 //! # Announcement
-//! A request of kind [`KIND`] to core 0, under the controller's shard number; the reply has the same form. Later releases may append fields.
+//! A request of [`Kind::Agreement`] to core 0, under the controller's shard number; the reply has the same form.
+//! Later releases may append fields.
 //! ```text
 //!  0  u8   newest format that the node supports
 //!  1  u8   format that it knows to be in use
@@ -26,7 +27,7 @@ use bytes::Bytes;
 use generation_engine::batch::Configuration;
 use generation_engine::cluster::memory;
 use generation_engine::databases::{self, Databases};
-use generation_engine::format;
+use generation_engine::format::{self, Feature};
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::settings::{Key, Settings};
 use generation_proto::peer::Refusal;
@@ -34,14 +35,11 @@ use openraft_rt::AsyncRuntime as _;
 
 use crate::cluster::budgets::SharedBudgets;
 use crate::cluster::databases::KnownDatabases;
-use crate::peers::{PeerError, PeerId, Peers};
+use crate::peers::{Kind, PeerError, PeerId, Peers};
 use crate::raft::runtime::Runtime;
 use crate::types::config::CoreConfig;
 use crate::types::mesh::Agreed;
 use crate::types::view::{CONTROLLER, View};
-
-/// The peer message kind of announcements.
-pub(crate) const KIND: u8 = 80;
 
 /// How long an exchange of announcements may take.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -80,7 +78,7 @@ impl Announcement {
                 slot: Some(0),
                 // A node that cannot read a policy would take all settings for their defaults.
                 retention: Some(database.retention)
-                    .filter(|retention| retention.format() <= self.in_use.max(format::JOBS))
+                    .filter(|retention| retention.format() <= self.in_use.max(Feature::DatabaseSettings.format()))
                     .unwrap_or(databases::Retention::NoEvict),
                 ..database
             });
@@ -189,7 +187,7 @@ impl Agreement {
 
     /// Whether shards borrow budget from each other.
     pub(crate) fn shares_budgets(&self) -> bool {
-        self.get().format >= format::ATOMIC
+        self.get().supports(Feature::SharedBudgets)
     }
 
     /// The memory budget in this node's file, in bytes.
@@ -265,7 +263,7 @@ impl Agreement {
             let call = peers.call(
                 PeerId { node, core: 0 },
                 CONTROLLER,
-                KIND,
+                Kind::Agreement.code(),
                 self.own().encode(),
                 now + TIMEOUT,
             );

@@ -15,14 +15,14 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, Bytes};
-use generation_engine::format;
+use generation_engine::format::Feature;
 use generation_redis::{Board, Broadcast, Gateway, Scope};
 
-use super::envelope::{Envelope, KIND};
+use super::envelope::Envelope;
 use super::farewell::Departures;
 use crate::env::CoreId;
 use crate::env::disk::Disk;
-use crate::peers::{Answer, Liveness, PeerId, Peers};
+use crate::peers::{Answer, Kind, Liveness, PeerId, Peers};
 use crate::service::Service;
 use crate::shard::group::GroupContext;
 use crate::types::mesh::{BroadcastMail, MeshMessage};
@@ -302,12 +302,12 @@ impl Broadcasts {
             Scope::Delivery { has_gap } => (number, has_gap),
             _ => (0, false),
         };
-        let may_call = context.agreement.get().format
-            >= if scope == Scope::Cluster {
-                format::QUEUES
-            } else {
-                format::JOBS
-            };
+        let feature = if scope == Scope::Cluster {
+            Feature::ClusterBroadcasts
+        } else {
+            Feature::PubSub
+        };
+        let may_call = context.agreement.get().supports(feature);
         let mut payloads: [Option<Bytes>; 2] = Default::default();
         let view = context.views.get();
         for (&node, member) in view.members.iter().filter(|(node, _)| **node != context.node) {
@@ -324,9 +324,13 @@ impl Broadcasts {
             };
             let payload = payloads[usize::from(envelope.has_missed)].get_or_insert_with(|| envelope.wrap(request));
             let core = self.core % member.cores;
-            let call = self
-                .peers
-                .call(PeerId { node, core }, CONTROLLER, KIND, payload.clone(), now + TIMEOUT);
+            let call = self.peers.call(
+                PeerId { node, core },
+                CONTROLLER,
+                Kind::Broadcast.code(),
+                payload.clone(),
+                now + TIMEOUT,
+            );
             let (arrivals, ready) = (Rc::clone(&self.arrivals), Rc::clone(&context.ready));
             context.shards.spawn(async move {
                 let answer = Arrival::Answer(number, node, call.await.ok());

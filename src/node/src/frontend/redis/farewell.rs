@@ -6,12 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use generation_engine::format;
+use generation_engine::format::Feature;
 
-use super::envelope::{Envelope, KIND};
+use super::envelope::Envelope;
 use crate::env::CoreId;
 use crate::env::disk::Disk;
-use crate::peers::{Liveness, PeerId, Peers};
+use crate::peers::{Kind, Liveness, PeerId, Peers};
 use crate::shard::group::GroupContext;
 use crate::types::view::CONTROLLER;
 
@@ -49,7 +49,7 @@ impl Farewell {
         now: Instant,
     ) {
         let unconfirmed = self.unconfirmed.insert(Rc::default());
-        let Some(context) = context.filter(|context| context.agreement.get().format >= format::QUEUES) else {
+        let Some(context) = context.filter(|context| context.agreement.get().supports(Feature::Farewells)) else {
             return;
         };
         let view = context.views.get();
@@ -71,7 +71,7 @@ impl Farewell {
                 },
                 envelope.wrap(&cores.to_le_bytes()),
             );
-            let call = peers.call(to, CONTROLLER, KIND, payload, now + TIMEOUT);
+            let call = peers.call(to, CONTROLLER, Kind::Broadcast.code(), payload, now + TIMEOUT);
             let (unconfirmed, ready) = (Rc::clone(unconfirmed), Rc::clone(&context.ready));
             unconfirmed.update(|count| count + 1);
             context.shards.spawn(async move {

@@ -1,6 +1,6 @@
-//! Carries messages between the script caches of nodes, from [`format::JOBS`] on.
+//! Carries messages between the script caches of nodes, with [`Feature::SharedScripts`].
 //!
-//! A message is a request of kind [`KIND`] to core 0, under the controller's shard number. `generation_redis` defines its bytes. A node
+//! A message is a request of [`Kind::Scripts`] to core 0, under the controller's shard number. `generation_redis` defines its bytes. A node
 //! without a Redis listener answers with none.
 
 use std::cell::RefCell;
@@ -8,16 +8,13 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use generation_engine::format;
+use generation_engine::format::Feature;
 use generation_redis::{ConnectionId, Sharing};
 
 use crate::env::disk::Disk;
-use crate::peers::{PeerId, Peers};
+use crate::peers::{Kind, PeerId, Peers};
 use crate::shard::group::GroupContext;
 use crate::types::view::CONTROLLER;
-
-/// The peer message kind.
-pub(crate) const KIND: u8 = 92;
 
 /// How long a client waits for a node that does not answer. That node asks for the script when it needs it.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -47,7 +44,7 @@ impl Exchanges {
         sharing: &Sharing,
         now: Instant,
     ) -> bool {
-        if context.agreement.get().format < format::JOBS {
+        if !context.agreement.get().supports(Feature::SharedScripts) {
             return false;
         }
         let (view, message) = (context.views.get(), Bytes::copy_from_slice(&sharing.message));
@@ -57,7 +54,7 @@ impl Exchanges {
             self.peers.call(
                 PeerId { node, core: 0 },
                 CONTROLLER,
-                KIND,
+                Kind::Scripts.code(),
                 message.clone(),
                 now + TIMEOUT,
             )

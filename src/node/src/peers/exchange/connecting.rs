@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use generation_proto::close_code;
 use generation_proto::peer::{PEER_VERSION, PeerHello};
+use generation_proto::{close_code, splitmix};
 use generation_quic::{CloseReason, ConnectTarget, ConnectionKey, Driver, StreamId};
 
 use super::connections::Connection;
@@ -68,7 +68,9 @@ impl Exchange {
         if let Ok(id) = named
             && self.nodes.index_of(id).is_none()
         {
-            return self.refuse_unlisted(driver, key, id);
+            return self
+                .strangers
+                .refuse(self.now, driver, key, id, self.expulsion.is_gone(id));
         }
         let known = named.and_then(|id| self.nodes.index_of(id).ok_or_else(|| strangers::refusal(id)));
         let verdict = known.and_then(|node| {
@@ -354,12 +356,12 @@ impl Exchange {
             _ => None,
         };
         let id = self.nodes[node].id;
-        self.note_expulsion(id, reason);
+        self.expulsion.note_closed(self.now, &self.nodes, id, reason);
         match code {
             Some(close_code::WRONG_NODE) => {
                 tracing::warn!(node = id, %reason, "a peer reports an identity mismatch with this node");
             }
-            Some(close_code::UNAUTHORIZED) if self.strangers.keeps_refusing(id, self.now) => {
+            Some(close_code::UNAUTHORIZED) if self.expulsion.keeps_refusing(id, self.now) => {
                 tracing::info!(node = id, %reason, "a peer refused this node");
             }
             _ => tracing::debug!(node = id, %reason, "peer connection ended"),
@@ -418,7 +420,7 @@ impl Exchange {
 
     /// Backs off after a failed dial, and fails the calls that waited for it.
     pub(super) fn dial_failed(&mut self, link_index: usize) {
-        let jitter = self.jitter.next();
+        let jitter = splitmix::next(&mut self.random);
         let link = &mut self.links[link_index];
         link.failed(self.now, &self.config.limits, jitter);
         if link.accepted.is_none() {
