@@ -199,7 +199,6 @@ impl Entries {
     }
 
     /// Key and value of an entry that has an extent.
-    #[cold]
     fn extent(&self, slot: &Slot) -> (&[u8], &[u8]) {
         let (number, key_len) = entry::extent(slot);
         let extent = self.extents[number as usize].as_deref();

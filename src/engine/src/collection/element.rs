@@ -5,6 +5,7 @@
 //! varint   seven bits a byte, lowest first; the highest bit says that another follows
 //! ```
 
+use std::cmp::Ordering;
 use std::ops::Range;
 
 /// The most bytes of one element, name and value together. With others beside it, it still fits an entry of a snapshot.
@@ -76,32 +77,58 @@ pub(super) fn encoded(mut run: &[u8]) -> impl Iterator<Item = &[u8]> {
 
 /// Where the elements of these ranks are in a run of `count`.
 pub(super) fn span(run: &[u8], count: u64, ranks: &Range<u64>) -> Range<usize> {
-    let skip = |from: usize, rank: u64, elements: u64| {
+    let offset = |from: usize, rank: u64, elements: u64| {
         if rank >= count {
             return run.len();
         }
-        from + encoded(&run[from..])
-            .take(elements as usize)
-            .map(<[u8]>::len)
-            .sum::<usize>()
+        run.len() - skip(&run[from..], elements).len()
     };
-    let start = skip(0, ranks.start, ranks.start);
-    start..skip(start, ranks.end, ranks.end - ranks.start)
+    let start = offset(0, ranks.start, ranks.start);
+    start..offset(start, ranks.end, ranks.end - ranks.start)
+}
+
+/// What follows so many elements of a run.
+#[inline]
+fn skip(run: &[u8], elements: u64) -> &[u8] {
+    let mut at = 0;
+    for _ in 0..elements {
+        at = match (run.get(at), run.get(at + 1)) {
+            (Some(&name_len), Some(&value_len)) if name_len | value_len < 0x80 => {
+                at + 2 + usize::from(name_len + value_len)
+            }
+            _ => after_long(run, at),
+        };
+    }
+    run.get(at..).unwrap_or_default()
+}
+
+/// Where the element ends that begins `at`.
+#[inline(never)]
+fn after_long(run: &[u8], at: usize) -> usize {
+    let mut rest = run.get(at..).unwrap_or_default();
+    take(&mut rest).map_or(run.len(), |_| run.len() - rest.len())
 }
 
 /// In a run that is ordered by name: how many elements are before `name`, and its value.
 #[inline]
 pub(super) fn search<'a>(run: &'a [u8], name: &[u8]) -> (u64, Option<&'a [u8]>) {
-    let (wanted, mut rank) = (prefix::<4>(name), 0);
-    for (own, value) in each(run) {
-        // Most names differ within their first bytes, which compare without a call.
-        match prefix::<4>(own).cmp(&wanted).then_with(|| own.cmp(name)) {
-            std::cmp::Ordering::Less => rank += 1,
-            std::cmp::Ordering::Equal => return (rank, Some(value)),
-            std::cmp::Ordering::Greater => break,
+    let (wanted, mut rank, mut at) = (prefix::<8>(name) as u64, 0, 0);
+    loop {
+        // Most names differ within their first bytes. What follows a short one only makes it seem later than it is.
+        while let Some(&[name_len, value_len, ref first @ ..]) =
+            run.get(at..at + 10).and_then(<[u8]>::first_chunk::<10>)
+            && name_len | value_len < 0x80
+            && u64::from_be_bytes(*first) < wanted
+        {
+            (rank, at) = (rank + 1, at + 2 + usize::from(name_len + value_len));
+        }
+        let mut rest = run.get(at..).unwrap_or_default();
+        match take(&mut rest).map(|(own, value)| (own.cmp(name), value)) {
+            Some((Ordering::Less, _)) => (rank, at) = (rank + 1, run.len() - rest.len()),
+            Some((Ordering::Equal, value)) => return (rank, Some(value)),
+            Some((Ordering::Greater, _)) | None => return (rank, None),
         }
     }
-    (rank, None)
 }
 
 /// The first `N` bytes of a name, padded with zeros, as a number. Where two differ, they are in the order of their names.
@@ -122,7 +149,7 @@ pub(super) fn visit<'a>(
     is_backwards: bool,
     visit: &mut dyn FnMut(&'a [u8], &'a [u8]) -> bool,
 ) -> bool {
-    let mut chosen = each(run).take(ranks.end as usize).skip(ranks.start as usize);
+    let mut chosen = each(skip(run, ranks.start)).take(ranks.end.saturating_sub(ranks.start) as usize);
     if is_backwards && ranks.end - ranks.start > 1 {
         let chosen: Vec<_> = chosen.collect();
         return chosen.into_iter().rev().all(|(name, value)| visit(name, value));

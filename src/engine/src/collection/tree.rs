@@ -78,21 +78,23 @@ impl Sum {
         }
     }
 
+    /// The sum after some of its elements have given way to others. Its digest holds only in the order of names.
+    #[inline]
+    const fn exchanged(self, removed: Self, added: Self) -> Self {
+        Self {
+            count: self.count - removed.count + added.count,
+            bytes: self.bytes - removed.bytes + added.bytes,
+            digest: self.digest.wrapping_sub(removed.digest).wrapping_add(added.digest),
+            power: 1,
+        }
+    }
+
     /// The sum of a leaf whose `span`, which begins at `rank`, is replaced by `added`. It hashes no more of the leaf than it must.
     fn replaced(self, leaf: &[u8], (rank, span): (u64, Range<usize>), added: &[u8], order: Order) -> Self {
         let (removed, added) = (Self::of(&leaf[span.clone()], order), Self::of(added, order));
-        let (count, bytes) = (
-            self.count - removed.count + added.count,
-            self.bytes - removed.bytes + added.bytes,
-        );
+        let exchanged = self.exchanged(removed, added);
         if order == Order::Name {
-            let digest = self.digest.wrapping_sub(removed.digest).wrapping_add(added.digest);
-            return Self {
-                count,
-                bytes,
-                digest,
-                power: 1,
-            };
+            return exchanged;
         }
         let weight = BASE.wrapping_pow(rank as u32);
         let others = self.digest.wrapping_sub(weight.wrapping_mul(removed.digest));
@@ -104,12 +106,11 @@ impl Sum {
         let shift = added.power.wrapping_mul(INVERSE.wrapping_pow(removed.count as u32));
         let after = others.wrapping_sub(before).wrapping_mul(shift);
         Self {
-            count,
-            bytes,
             digest: before
                 .wrapping_add(weight.wrapping_mul(added.digest))
                 .wrapping_add(after),
             power: self.power.wrapping_mul(shift),
+            ..exchanged
         }
     }
 }
@@ -339,6 +340,7 @@ impl Tree {
             place += 1;
         }
         let (first, mut left, mut added) = (place, ranks.end - ranks.start, added);
+        let (len, before) = (children.len(), children[first].sum);
         while left > 0 || !added.is_empty() {
             let count = children[place].sum.count;
             let removed = left.min(count - start);
@@ -361,16 +363,26 @@ impl Tree {
             }
             (start, left, added) = (0, left - removed, &[]);
         }
-        if !ranks.is_empty() {
-            for place in (first.max(1)..=first + 1).rev() {
-                merge(children, place);
+        // Most edits stay within one child.
+        let changed = children
+            .get(first)
+            .filter(|_| place == first + 1 && children.len() == len);
+        let after = changed.map(|child| child.sum);
+        if !ranks.is_empty() && after.is_none_or(|after| after.count < before.count || after.bytes < before.bytes) {
+            merge(children, first + 1);
+            if first > 0 {
+                merge(children, first);
             }
         }
         if children.len() > FANOUT {
             let nodes = branches(std::mem::take(children));
             return self.become_first(nodes);
         }
-        (self.prefix, self.sum) = (children.first().map_or(0, |child| child.prefix), total(children));
+        self.prefix = children.first().map_or(0, |child| child.prefix);
+        self.sum = match after {
+            Some(after) if cut.order == Order::Name => self.sum.exchanged(before, after),
+            _ => total(children),
+        };
         Vec::new()
     }
 
