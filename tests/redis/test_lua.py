@@ -44,6 +44,7 @@ local function try(...) return shown(pcall(...)) end
 # One script a line.
 CASES = r"""
 return {1/3 .. '', 1e15 .. '', 1700000000000 * 4096 .. '', tostring(2^53), table.concat({0.1 + 0.2}), #'\x41'}
+return {1 .. '', 9 .. '', 10 .. '', 99999999999999 .. '', 1e14 .. '', 0 .. '', -7 .. '', 100.5 .. '', 1 / 0 .. ''}
 return {tonumber('0x1F'), tonumber(' 1e2 '), tonumber('z', 36), tostring(tonumber('1a')), '10' + 1, 7 % -3}
 return string.format('%5.2f|%d|%x|%s|%q|%-5s|%e', 1.005, 2^40, 255, 1.5, 'a\0\n"', 'ab', 1e300)
 return {'a\0b' < 'a\0c', 'a' < 'a\0', '' < 'a', math.mod(7, 3), string.gfind == string.gmatch, table.maxn({[9] = 1})}

@@ -177,6 +177,21 @@ static inline unsigned long meter_strtoul(const char *text, char **end, int base
 #undef sprintf
 #define sprintf(...) (meter_charge(24), sprintf(__VA_ARGS__))
 
+/* Most numbers that become text are small integers, for which the C library takes thousands of instructions. */
+static inline void number_to_text(char *text, double number) {
+  if (!(number >= 1 && number < 1e14 && number == (double)(int64_t)number)) {
+    sprintf(text, LUA_NUMBER_FMT, number);
+    return;
+  }
+  meter_charge(24);
+  int64_t rest = (int64_t)number;
+  for (int64_t power = 1; power <= rest; power *= 10) text++;
+  for (*text = '\0'; rest > 0; rest /= 10) *--text = (char)('0' + rest % 10);
+}
+
+#undef lua_number2str
+#define lua_number2str number_to_text
+
 /*
  * Interning. From 32 bytes on Lua hashes only a sample of a string, so strings that differ in a few bytes share one chain, and making them
  * takes quadratic time. Shorter ones keep Lua's hash, and with it their order in `pairs`.
