@@ -220,6 +220,12 @@ impl<'a> Step<'a> {
         };
         std::iter::once(self.key).chain(to)
     }
+
+    /// Checks it as [`Program::build`] does.
+    #[inline]
+    pub fn check(&self, limits: &Limits) -> Result<(), RequestError> {
+        check_step(self, limits)
+    }
 }
 
 /// A transaction to be encoded.

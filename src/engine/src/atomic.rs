@@ -18,9 +18,9 @@ pub(crate) mod effects;
 mod growth;
 pub(crate) mod program;
 
-pub use answer::Answer;
+pub use answer::{Answer, StepOutcome, StepResult};
 pub use effects::{Effects, EffectsWriter, MAX_EFFECTS, Scope, Stage};
-pub use program::{MAX_STEPS, Program};
+pub use program::{Action, ExpireIf, Expiry, MAX_STEPS, Program, Relation, Step, Test};
 
 use crate::codec::{Reader, code};
 use crate::config::{DATABASES, MAX_KEY_BYTES};
@@ -66,6 +66,36 @@ pub struct Txn<'a> {
     pub max_value_len: u32,
     /// The longest answer, and the most bytes of values that the steps may build.
     pub max_len: u32,
+}
+
+/// What steps need to know of the node that accepted them.
+#[derive(Debug, Clone, Copy)]
+pub struct Bounds {
+    /// As [`Txn::lead_ms`].
+    pub lead_ms: i64,
+    /// As [`Txn::max_value_len`].
+    pub max_value_len: u32,
+    /// As [`Txn::max_len`].
+    pub max_len: u32,
+}
+
+impl Bounds {
+    /// For effects, which the leader has checked.
+    pub(crate) const NONE: Self = Self {
+        lead_ms: 0,
+        max_value_len: u32::MAX,
+        max_len: u32::MAX,
+    };
+}
+
+impl From<&Txn<'_>> for Bounds {
+    fn from(txn: &Txn<'_>) -> Self {
+        Self {
+            lead_ms: txn.lead_ms,
+            max_value_len: txn.max_value_len,
+            max_len: txn.max_len,
+        }
+    }
 }
 
 /// Examines the entries from `cursor` on, in hash order, and deletes those with the prefix.

@@ -79,6 +79,10 @@ impl Memory {
             }
         }
         let rows: Vec<String> = measured.chunks(3).map(|row| row.join(", ")).collect();
-        format!("{total}    {}\n    reserved: {}\n", rows.join("\n    "), reserved.join(", "))
+        format!(
+            "{total}    {}\n    reserved: {}\n",
+            rows.join("\n    "),
+            reserved.join(", ")
+        )
     }
 }

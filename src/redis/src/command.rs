@@ -21,17 +21,14 @@ use crate::value::{Error, PAGE, shown};
 use crate::word::database;
 pub(crate) use crate::word::{Word, integer};
 
-/// No command has a longer name, in bytes.
-const MAX_NAME_LEN: usize = 24;
-
 const BUCKETS: usize = 1_024;
 
 /// The commands by the hash of their name, with linear probing.
 static BY_NAME: [Option<Command>; BUCKETS] = {
     let (mut table, mut row) = ([None; BUCKETS], 0);
     while row < SPECS.len() {
-        assert!(SPECS[row].name.len() <= MAX_NAME_LEN && 2 * row < BUCKETS);
-        let mut bucket = bucket_of(SPECS[row].name.as_bytes());
+        assert!(SPECS[row].name.len() >= 3 && 2 * row < BUCKETS);
+        let mut bucket = Outline::of(SPECS[row].name.as_bytes()).bucket();
         while table[bucket].is_some() {
             bucket = (bucket + 1) % BUCKETS;
         }
@@ -41,13 +38,44 @@ static BY_NAME: [Option<Command>; BUCKETS] = {
     table
 };
 
-/// A hash that ignores case.
-const fn bucket_of(mut name: &[u8]) -> usize {
-    let mut hash = 0_u32;
-    while let [byte, rest @ ..] = name {
-        (hash, name) = ((hash ^ (*byte | 0x20) as u32).wrapping_mul(0x9e37_79b1), rest);
+/// The outline of each command's name, and whether no other text has it but that name in another case.
+static OUTLINES: [(Outline, bool); Command::ALL.len()] = {
+    let (mut outlines, mut row) = ([(Outline::of(&[]), false); Command::ALL.len()], 0);
+    while row < SPECS.len() {
+        let name = SPECS[row].name.as_bytes();
+        let (mut letters, mut rest) = (0, name);
+        while let [b'a'..=b'z', others @ ..] = rest {
+            (letters, rest) = (letters + 1, others);
+        }
+        outlines[row] = (Outline::of(name), letters == name.len() && letters <= size_of::<u64>());
+        row += 1;
     }
-    (hash >> (u32::BITS - BUCKETS.ilog2())) as usize
+    outlines
+};
+
+/// The first and the last four bytes of a name, each with the bit of lower case set, and its length.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Outline(u64, usize);
+
+impl Outline {
+    #[inline]
+    const fn of(name: &[u8]) -> Self {
+        let ends = match (name.first_chunk(), name.last_chunk(), name) {
+            (Some(first), Some(last), _) => {
+                (u32::from_le_bytes(*first) as u64) << 32 | u32::from_le_bytes(*last) as u64
+            }
+            (_, _, &[first, second, third]) => u32::from_le_bytes([first, second, third, 0]) as u64,
+            // No name is shorter.
+            _ => 0,
+        };
+        Self(ends | 0x2020_2020_2020_2020, name.len())
+    }
+
+    #[inline]
+    const fn bucket(self) -> usize {
+        let hash = self.0.wrapping_add(self.1 as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        (hash >> (u64::BITS - BUCKETS.ilog2())) as usize
+    }
 }
 
 /// Redis's commands that are left out, by the feature that they belong to.
@@ -105,10 +133,12 @@ impl Command {
     }
 
     fn look_up(name: &[u8]) -> Option<Self> {
-        let mut bucket = (name.len() <= MAX_NAME_LEN).then(|| bucket_of(name))?;
+        let outline = Outline::of(name);
+        let mut bucket = outline.bucket();
         loop {
             let command = BY_NAME[bucket]?;
-            if command.spec().name.as_bytes().eq_ignore_ascii_case(name) {
+            let (own, is_whole) = OUTLINES[command as usize];
+            if own == outline && (is_whole || command.spec().name.as_bytes().eq_ignore_ascii_case(name)) {
                 return Some(command);
             }
             bucket = (bucket + 1) % BUCKETS;
@@ -134,20 +164,25 @@ impl Command {
     }
 
     /// Its keys. A command with an invalid number of keys has none.
+    #[inline]
     pub(crate) fn keys(self, args: Args<'_>) -> impl Iterator<Item = &[u8]> {
         self.spec().keys.positions(args).map(move |index| args.at(index))
     }
 
     /// The keys that its function uses, in order, each with its database and what the caller must be allowed.
+    #[inline]
     pub(crate) fn uses(self, args: Args<'_>, database: u8) -> impl Iterator<Item = (u8, &[u8], Access)> {
         let (spec, target) = (self.spec(), self.target(args).unwrap_or(database));
-        let all = self
-            .keys(args)
-            .chain((spec.keys == Keys::FirstTwice).then(|| args.at(1)));
-        all.enumerate().map(move |(place, key)| {
+        spec.keys.used_positions(args).enumerate().map(move |(place, index)| {
             let access = spec.permission.of_key(place == 0);
-            (if place == 0 { database } else { target }, key, access)
+            (if place == 0 { database } else { target }, args.at(index), access)
         })
+    }
+
+    /// What the caller must be allowed, if its first argument is its only key.
+    #[inline]
+    pub(crate) fn use_of_only_key(self) -> Option<Access> {
+        (self.spec().keys == Keys::First).then(|| self.spec().permission.of_key(true))
     }
 
     /// The database that it writes to, if its arguments name one.
@@ -223,7 +258,9 @@ mod tests {
             assert_eq!(Command::find(name.to_uppercase().as_bytes()), Some(command));
             assert_eq!(Command::find(format!("{name}?").as_bytes()), None);
         }
-        assert_eq!([Command::find(b""), Command::find(b"eval\x7fro")], [None, None]);
+        for other in ["", "ge", "eval\x7fro", "zrangeXXscore", "h\x13et", "de\x0c"] {
+            assert_eq!(Command::find(other.as_bytes()), None, "{other:?}");
+        }
     }
 
     #[test]

@@ -17,15 +17,17 @@ mod tests;
 mod uses;
 mod workers;
 
-use generation_proto::Status;
-use generation_proto::txn::{Txn, TxnReply};
+use generation_proto::txn::{Outcome, Program, Step, StepResult, Txn, TxnReply};
+use generation_proto::{Limits, Status};
 
 pub use self::element::ElementChange;
 use self::program::UnitResult;
 pub use self::program::{commands_in, is_retry, program_of_load};
 pub use self::query::{Answered, answer};
 pub use self::run::{Finished, Run, Runner};
-pub use self::uses::{Use, command_of_operation, command_of_query, command_of_transaction, visit_uses};
+pub use self::uses::{
+    Use, command_of_operation, command_of_query, command_of_transaction, units_in, visit_some_uses, visit_uses,
+};
 pub use self::workers::{is_requeued, is_workers_key};
 pub use crate::collections::waiting::Awaited;
 pub use crate::collections::{Access, Element, Held, Keyspace, Setting};
@@ -51,6 +53,27 @@ pub struct Listing<'a> {
 pub trait Draft {
     /// Runs a transaction as a part of the current unit, and returns the body of its reply.
     fn execute(&mut self, database: u8, txn: Txn<'_>) -> Result<&[u8], String>;
+
+    /// Runs a step that is within `limits`, as a transaction of only that step does. The inner error is why that aborts.
+    fn step(
+        &mut self,
+        database: u8,
+        step: &Step<'_>,
+        limits: &Limits,
+    ) -> Result<Result<StepResult<'_>, Outcome>, String> {
+        let program = Program {
+            continue_on_error: true,
+            then: std::slice::from_ref(step),
+            ..Program::default()
+        };
+        let mut buffer = bytes::BytesMut::new();
+        let txn = program
+            .build_spanning(limits, &mut buffer)
+            .map_err(|error| stopped(&error))?;
+        let reply = TxnReply::decode(self.execute(database, txn)?).map_err(|error| stopped(&error))?;
+        let reason = reply.abort.map_or(Outcome::TooLarge, |abort| abort.reason);
+        Ok(reply.results.first().copied().ok_or(reason))
+    }
 
     /// Calls `run` with some keys as the current unit sees them, each given with its database and with what the caller must be allowed.
     /// Its edits are a part of that unit.
@@ -116,16 +139,22 @@ pub fn out_of_memory(reason: &str) -> String {
     )
 }
 
-/// What became of a job's units and of their steps, for counting. An error that has no status of its own is `InvalidArgument`.
-pub fn statuses(mut results: &[u8]) -> impl Iterator<Item = Status> {
-    std::iter::from_fn(move || UnitResult::take(&mut results)).flat_map(|result| {
-        let (body, status) = match result {
-            UnitResult::Transaction(body) => (body, None),
-            UnitResult::Reply(reply) | UnitResult::Published { reply, .. } => (&[][..], Some(status_of(reply))),
-            UnitResult::NeedsFullJob | UnitResult::NeedsSlot(_) | UnitResult::NeedsCounts(_) => (&[][..], None),
-        };
-        TxnReply::statuses(body).chain(status)
-    })
+/// What became of a job's units and of their steps, each status once. An error that has no status of its own is `InvalidArgument`.
+pub fn statuses(mut results: &[u8]) -> Vec<Status> {
+    let mut statuses = Vec::new();
+    let mut add = |status| {
+        if !statuses.contains(&status) {
+            statuses.push(status);
+        }
+    };
+    while let Some(result) = UnitResult::take(&mut results) {
+        match result {
+            UnitResult::Transaction(body) => TxnReply::statuses(body).for_each(&mut add),
+            UnitResult::Reply(reply) | UnitResult::Published { reply, .. } => add(status_of(reply)),
+            UnitResult::NeedsFullJob | UnitResult::NeedsSlot(_) | UnitResult::NeedsCounts(_) => {}
+        }
+    }
+    statuses
 }
 
 fn status_of(reply: &[u8]) -> Status {

@@ -34,7 +34,13 @@ pub(crate) fn put_i64(out: &mut Vec<u8>, number: i64) {
     if number < 0 {
         out.push(b'-');
     }
-    let (mut digits, mut at, mut left) = ([0; 20], 20, number.unsigned_abs());
+    put_u64(out, number.unsigned_abs());
+}
+
+/// Appends a natural number in decimal.
+#[inline]
+pub(crate) fn put_u64(out: &mut Vec<u8>, number: u64) {
+    let (mut digits, mut at, mut left) = ([0; 20], 20, number);
     while left >= 10 {
         at -= 1;
         digits[at] = b'0' + (left % 10) as u8;
@@ -115,6 +121,10 @@ pub(crate) fn format_f64(number: f64) -> String {
 
 /// Reads a score or a timeout. Infinities are numbers, and what overflows to one is not.
 pub(crate) fn parse_f64(text: &[u8]) -> Option<f64> {
+    // Both ways round to the nearest.
+    if let Some(integer) = parse_i64(text) {
+        return Some(integer as f64);
+    }
     let text = str::from_utf8(text).ok()?;
     let number: f64 = text.parse().ok()?;
     (number.is_finite() || text.contains(['i', 'I'])).then_some(number)

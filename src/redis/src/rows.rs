@@ -111,6 +111,6 @@ impl Rows {
         self.out.extend_from_slice(&head);
         self.out.copy_within(..len, head.len());
         self.out[..head.len()].copy_from_slice(&head);
-        Value::Encoded(self.out)
+        Value::Encoded(self.out.into())
     }
 }

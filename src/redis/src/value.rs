@@ -138,7 +138,7 @@ pub(crate) enum Value<'a> {
     /// A message to a subscriber.
     Push(Vec<Value<'a>>),
     /// A reply that is already in its reader's protocol.
-    Encoded(Vec<u8>),
+    Encoded(Cow<'a, [u8]>),
 }
 
 impl Value<'_> {
@@ -171,7 +171,7 @@ impl Value<'_> {
             Self::Set(values) => Value::Set(all(values)),
             Self::Map(values) => Value::Map(all(values)),
             Self::Push(values) => Value::Push(all(values)),
-            Self::Encoded(bytes) => Value::Encoded(bytes),
+            Self::Encoded(bytes) => Value::Encoded(bytes.into_owned().into()),
         }
     }
 
@@ -180,6 +180,7 @@ impl Value<'_> {
         match self {
             Self::Bulk(bytes) => put_bulk(out, bytes),
             Self::Status(text) if text == "OK" => out.extend_from_slice(b"+OK\r\n"),
+            Self::Encoded(bytes) => out.extend_from_slice(bytes),
             _ => self.encode_other(protocol, out),
         }
     }

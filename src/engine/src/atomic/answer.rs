@@ -30,7 +30,8 @@ pub(crate) const fn bare_len(results: usize) -> usize {
 
 /// What became of a step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum StepOutcome {
+#[expect(missing_docs, reason = "they are the protocol's")]
+pub enum StepOutcome {
     Done = 0,
     NotFound = 1,
     ConditionFailed = 2,
@@ -46,14 +47,19 @@ pub(crate) enum StepOutcome {
 
 /// A step's result beside its value.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct StepResult {
-    pub(crate) outcome: StepOutcome,
-    pub(crate) previous: Version,
-    pub(crate) version: Version,
-    /// By the wall clock.
-    pub(crate) expires_at_ms: u64,
-    pub(crate) pinned: bool,
-    pub(crate) number: i64,
+pub struct StepResult {
+    /// What became of it.
+    pub outcome: StepOutcome,
+    /// The key's version before it.
+    pub previous: Version,
+    /// The key's version after it.
+    pub version: Version,
+    /// The key's expiry after it, by the wall clock.
+    pub expires_at_ms: u64,
+    /// Whether the key is pinned after it.
+    pub pinned: bool,
+    /// A counter, a length, or the negative kind of a collection.
+    pub number: i64,
 }
 
 /// What an atomic operation answers. A function of the log alone, and cheap to clone.

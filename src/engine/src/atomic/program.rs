@@ -26,10 +26,12 @@ pub struct Program<'a> {
 
 /// Holds if an ordering is, or is not, this one.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Relation(Ordering, bool);
+pub struct Relation(pub Ordering, pub bool);
 
+/// A condition on a key.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Test<'a> {
+#[expect(missing_docs, reason = "they are the protocol's")]
+pub enum Test<'a> {
     Always,
     Absent,
     Present,
@@ -37,16 +39,20 @@ pub(crate) enum Test<'a> {
     Value(Relation, &'a [u8]),
 }
 
+/// The expiry that a write gives a key, in milliseconds.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Expiry {
+#[expect(missing_docs, reason = "they are the protocol's")]
+pub enum Expiry {
     Never,
     Keep,
     After(u64),
     At(u64),
 }
 
+/// A condition on a key's expiry.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum ExpireIf {
+#[expect(missing_docs, reason = "they are the protocol's")]
+pub enum ExpireIf {
     Always,
     Unset,
     Set,
@@ -55,8 +61,10 @@ pub(crate) enum ExpireIf {
     SetAndEarlier,
 }
 
+/// What a step does.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Action<'a> {
+#[expect(missing_docs, reason = "they are the protocol's")]
+pub enum Action<'a> {
     Get,
     Put {
         value: &'a [u8],
@@ -87,12 +95,17 @@ pub(crate) enum Action<'a> {
     },
 }
 
+/// One step of a transaction.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Step<'a> {
-    pub(crate) key: &'a [u8],
-    pub(crate) condition: Test<'a>,
-    pub(crate) action: Action<'a>,
-    pub(crate) returns_value: bool,
+pub struct Step<'a> {
+    /// Not empty.
+    pub key: &'a [u8],
+    /// Unless it holds, the step does nothing.
+    pub condition: Test<'a>,
+    /// What it does.
+    pub action: Action<'a>,
+    /// Its result has the key's earlier value.
+    pub returns_value: bool,
 }
 
 impl Relation {

@@ -10,13 +10,13 @@ pub(super) mod draft;
 
 use std::collections::BTreeMap;
 
-use self::draft::{Bounds, Draft, Fault, Slot, Value};
+use self::draft::{Draft, Fault, Slot, Value};
 use super::rules::{Delta, numbers};
 use super::undo::Stamp;
 use super::{Change, ChangeKind, Shard, Tell, view_digest};
 use crate::atomic::answer::StepOutcome;
 use crate::atomic::effects::Origin;
-use crate::atomic::{Answer, Effects, Txn};
+use crate::atomic::{Answer, Bounds, Effects, Txn};
 use crate::collection::Collection;
 use crate::command::Victim;
 use crate::config::DATABASES;

@@ -249,7 +249,9 @@ impl Unit {
             }
         }
         self.names.clear();
-        self.by_hash.clear();
+        if !self.by_hash.is_empty() {
+            self.by_hash.clear();
+        }
         (self.has_removed, self.len_bytes) = (false, 0);
         if let Some((saved, _)) = &mut self.saved {
             *saved = Saved::default();

@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use bytes::BytesMut;
 use generation_engine::collection::{self, Elements};
 use generation_engine::{Held as Stored, Opened, Shard, Unit};
 use generation_proto::Limits;
 use generation_proto::collection::Kind;
-use generation_proto::txn::{Action, ExpireIf, Expiry, Program, Step, TxnReply};
+use generation_proto::txn::{Action, ExpireIf, Expiry, Step};
 use generation_redis::job::{Element, Held, Keyspace, Setting, stopped};
 
 use super::atomic;
@@ -104,22 +103,18 @@ impl<'a, 'k> Keys<'a, 'k> {
 
     /// Runs one step of a transaction on a key.
     fn step(&mut self, key: usize, action: Action<'_>) -> Result<(), String> {
-        let ((database, key), mut buffer) = (self.opened[key].name(), BytesMut::new());
-        let program = Program {
-            then: &[Step::new(key, action)],
-            ..Program::default()
-        };
-        let txn = program
-            .build(&self.limits, &mut buffer)
-            .map_err(|error| stopped(&error))?;
-        let (unit, txn) = (
-            self.unit.as_mut().ok_or(READ_ONLY)?,
-            atomic::txn(txn.body(), &self.limits, self.time),
+        let (database, key) = self.opened[key].name();
+        let (step, place) = (
+            Step::new(key, action),
+            (database, atomic::bounds(&self.limits, self.time)),
         );
-        let answer = unit.execute_beside(self.shard, self.opened, database, &txn);
-        let answer = answer.map_err(|limit| stopped(&limit))?;
-        let abort = TxnReply::decode(answer.body()).ok().and_then(|reply| reply.abort);
-        abort.map_or(Ok(()), |abort| Err(stopped(&abort.reason.message())))
+        step.check(&self.limits).map_err(|error| stopped(&error))?;
+        let unit = self.unit.as_mut().ok_or(READ_ONLY)?;
+        let outcome = unit.step_beside(self.shard, self.opened, place, &atomic::step(&step));
+        match atomic::outcome(outcome.map_err(|limit| stopped(&limit))?) {
+            reason if reason.is_error() => Err(stopped(&reason.message())),
+            _ => Ok(()),
+        }
     }
 }
 

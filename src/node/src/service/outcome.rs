@@ -45,7 +45,10 @@ fn of_body(opcode: u8, body: &[u8]) -> u8 {
         Some(Opcode::Job | Opcode::Load) => {
             JobReply::decode(body).map_or(Status::Internal.code(), |reply| match reply.refusal {
                 Some(refusal) => refusal.status().code(),
-                None => worst(generation_redis::job::statuses(reply.results.unwrap_or_default()).map(Status::code)),
+                None => {
+                    let statuses = generation_redis::job::statuses(reply.results.unwrap_or_default());
+                    worst(statuses.into_iter().map(Status::code))
+                }
             })
         }
         _ => worst(MultiResult::decode_all(body).map_while(|result| Some(result.ok()?.status))),

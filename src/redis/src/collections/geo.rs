@@ -50,7 +50,7 @@ fn shown_place(call: &Call<'_>, place: Place) -> Value<'static> {
         let text = text.trim_end_matches('0').trim_end_matches('.');
         match call.protocol {
             Protocol::Resp2 => Value::bulk(text),
-            Protocol::Resp3 => Value::Encoded(format!(",{text}\r\n").into()),
+            Protocol::Resp3 => Value::Encoded(format!(",{text}\r\n").into_bytes().into()),
         }
     };
     Value::Array(vec![shown(place.longitude), shown(place.latitude)])

@@ -31,7 +31,11 @@ const EMPTY_MEMBER_BYTES: usize = 6;
 /// The hash has a fixed key, so stored elements and cursors mean the same in every cluster. Members that collide cost a search nothing.
 pub(super) fn name_of(head: &[u8], member: &[u8]) -> Vec<u8> {
     let position = SipHasher13::new().hash(member) as u32;
-    [head, &position.to_be_bytes(), member].concat()
+    let mut name = Vec::with_capacity(head.len() + POSITION_LEN + member.len());
+    name.extend_from_slice(head);
+    name.extend_from_slice(&position.to_be_bytes());
+    name.extend_from_slice(member);
+    name
 }
 
 /// The member of a stored name without a head.

@@ -12,6 +12,7 @@ use generation_proto::collection::Kind::Stream;
 use generation_proto::collection::stream::{Fields, Id, Record, STATE, State, entry_name};
 
 use super::{Call, End, Outcome, Shape, count, ranged, reply};
+use crate::number::put_u64;
 use crate::value::{Error, Value};
 use crate::word::integer;
 
@@ -104,7 +105,11 @@ fn parse_bound(text: &[u8], is_last: bool) -> Result<Id, Error> {
 }
 
 fn shown(id: Id) -> Value<'static> {
-    Value::bulk(id.to_string())
+    let mut text = Vec::with_capacity(24);
+    put_u64(&mut text, id.ms());
+    text.push(b'-');
+    put_u64(&mut text, id.0 as u64);
+    Value::bulk(text)
 }
 
 /// An entry as replies show it.
@@ -227,8 +232,9 @@ pub(crate) fn add(call: &mut Call<'_>) -> Outcome {
             ));
         }
     };
-    let mut fields = Vec::new();
-    call.check_len(args.from(options.end + 1).map(<[u8]>::len).sum())?;
+    let len_bytes = args.from(options.end + 1).map(<[u8]>::len).sum();
+    call.check_len(len_bytes)?;
+    let mut fields = Vec::with_capacity(len_bytes + size_of::<u32>() * args.len());
     args.from(options.end + 1)
         .for_each(|text| Fields::put(&mut fields, text));
     (state.last_id, state.entries_added) = (id, state.entries_added.saturating_add(1));

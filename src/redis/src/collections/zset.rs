@@ -138,10 +138,10 @@ pub(super) fn store(call: &mut Call<'_>, key: usize, mut members: Members) -> Ou
 pub(crate) fn add(call: &mut Call<'_>, is_incrby: bool) -> Outcome {
     let args = call.args;
     let (mut flags, mut at) = ([false, false, false, false, false, is_incrby], 2);
-    while let Some(flag) = ["nx", "xx", "gt", "lt", "ch", "incr"]
-        .iter()
-        .position(|flag| *flag == call.word(at).as_str())
-    {
+    while let Some(flag) = ["nx", "xx", "gt", "lt", "ch", "incr"].iter().position(|flag| {
+        args.get(at)
+            .is_some_and(|word| word.eq_ignore_ascii_case(flag.as_bytes()))
+    }) {
         (flags[flag], at) = (true, at + 1);
     }
     let [nx, xx, gt, lt, counts_changes, is_added] = flags;

@@ -87,13 +87,32 @@ impl Keys {
 
     /// Their positions. A command with an invalid number of keys has none.
     #[inline]
-    pub(super) fn positions(self, args: Args<'_>) -> impl Iterator<Item = usize> + use<> {
+    pub(super) fn positions(self, args: Args<'_>) -> Positions {
+        if self == Self::First {
+            return Positions {
+                has_first: true,
+                others: 0..0,
+                step: 1,
+            };
+        }
+        self.find_positions(args)
+    }
+
+    /// As [`Keys::positions`], with a key once for each of its databases.
+    #[inline]
+    pub(super) fn used_positions(self, args: Args<'_>) -> Positions {
+        let mut positions = self.positions(args);
+        positions.has_first |= self == Self::FirstTwice;
+        positions
+    }
+
+    fn find_positions(self, args: Args<'_>) -> Positions {
         let counted = |at: usize| -> Range<usize> {
             let count = integer(args.at(at)).ok().and_then(|count| usize::try_from(count).ok());
             at + 1..at + 1 + count.filter(|count| *count < args.len() - at).unwrap_or(0)
         };
         let first_and = |other: Option<usize>| other.map_or((1..2, 1), |other| (1..other + 1, other - 1));
-        let (indexes, step) = match self {
+        let (others, step) = match self {
             Self::None => (0..0, 1),
             Self::First | Self::FirstTwice => (1..2, 1),
             Self::Two => (1..3, 1),
@@ -114,7 +133,32 @@ impl Keys {
             Self::AllButLast => (1..args.len() - 1, 1),
             Self::Streams => (Reading::new(args).map_or(0..0, |reading| reading.keys), 1),
         };
-        let first = (self == Self::FirstAndCounted && !indexes.is_empty()).then_some(1);
-        first.into_iter().chain(indexes.step_by(step))
+        Positions {
+            has_first: self == Self::FirstAndCounted && !others.is_empty(),
+            others,
+            step,
+        }
+    }
+}
+
+/// The positions of a command's keys.
+pub(super) struct Positions {
+    /// The first argument comes before the others.
+    has_first: bool,
+    others: Range<usize>,
+    step: usize,
+}
+
+impl Iterator for Positions {
+    type Item = usize;
+
+    #[inline]
+    fn next(&mut self) -> Option<usize> {
+        if std::mem::take(&mut self.has_first) {
+            return Some(1);
+        }
+        let next = Some(self.others.start).filter(|next| *next < self.others.end)?;
+        self.others.start += self.step;
+        Some(next)
     }
 }

@@ -207,7 +207,7 @@ impl Blocked {
                     let Some(reply) = reply else { return false };
                     self.is_asking = false;
                     if let Some(reply) = self.take(reply, shared) {
-                        break Value::Encoded(reply);
+                        break Value::Encoded(reply.into());
                     }
                 }
                 Phase::Attempting(_) if is_gone && self.command.spec().kind != Kind::Read => return false,

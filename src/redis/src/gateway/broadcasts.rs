@@ -218,7 +218,7 @@ impl Gateway {
         self.shared.counters.published += counts.len() as u64;
         for (publication, counts) in self.shared.outbox.delivered(counts) {
             let reply = match publication.reply {
-                Some(reply) => Value::Encoded(with_counts(&reply, &publication.messages, &counts)),
+                Some(reply) => Value::Encoded(with_counts(&reply, &publication.messages, &counts).into()),
                 None => Value::count(counts[0]),
             };
             self.end_entry(publication.connection, publication.seq, &reply);

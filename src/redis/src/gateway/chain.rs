@@ -68,7 +68,7 @@ pub(super) fn build(pipeline: &mut Pipeline, first: u64, shared: &mut Shared) ->
     seq = first;
     for _ in 0..count {
         let entry = pipeline.get_mut(seq)?;
-        entry.state = State::Chained(Box::new(std::mem::replace(&mut entry.state, State::Started)));
+        entry.state = std::mem::replace(&mut entry.state, State::Started).chained();
         seq = entry.next;
     }
     let job = Job {

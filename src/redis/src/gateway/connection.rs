@@ -639,7 +639,7 @@ impl Connection {
         }
         let (mut seq, mut unsent) = (first, None);
         for fate in chain::fates(reply).take(count) {
-            let Some(State::Chained(held)) = self.pipeline.begin(seq) else {
+            let Some(held) = self.pipeline.begin(seq).and_then(State::unchained) else {
                 // The connection has ended.
                 return;
             };
@@ -647,16 +647,16 @@ impl Connection {
             let (this, next) = (seq, entry.next);
             seq = next;
             let value = match (ending, fate) {
-                (Ending::Executed, Fate::Result(UnitResult::Reply(bytes))) => Some(Value::Encoded(bytes.to_vec())),
+                (Ending::Executed, Fate::Result(UnitResult::Reply(bytes))) => Some(Value::Encoded(bytes.into())),
                 (Ending::Executed, Fate::Result(UnitResult::Transaction(body))) => {
                     entry.render.body(body, reply.meta.server_time_ms)
                 }
                 (Ending::Executed, Fate::Result(UnitResult::Published { reply, messages })) => {
-                    if let State::HeldJob(unit) = *held {
+                    if let State::HeldJob(unit) = held {
                         shared.counters.scripts += unit.scripts.len() as u64;
                     }
                     if !self.hold_messages(this, reply, messages) {
-                        self.finish(this, &Value::Encoded(reply.to_vec()), shared);
+                        self.finish(this, &Value::Encoded(reply.into()), shared);
                     }
                     continue;
                 }
@@ -664,7 +664,7 @@ impl Connection {
                     entry.resends += 1;
                     // The scripts behind it would ask for counts again.
                     entry.is_alone |= entry.resends >= chain::MAX_RECOUNTS;
-                    entry.state = State::Chained(held);
+                    entry.state = held.chained();
                     self.ask_for_counts(this, channels, shared);
                     continue;
                 }
@@ -680,12 +680,12 @@ impl Connection {
                         entry.slot = slot;
                     }
                     entry.resends += u8::from(this == first || matches!(fate, Fate::Result(_)));
-                    (entry.state, unsent) = (*held, unsent.or(Some(this)));
+                    (entry.state, unsent) = (held, unsent.or(Some(this)));
                     continue;
                 }
                 // The reason may concern only one of them.
                 (Ending::Refused(_), _) if count > 1 => {
-                    (entry.state, entry.is_alone, unsent) = (*held, true, Some(first));
+                    (entry.state, entry.is_alone, unsent) = (held, true, Some(first));
                     continue;
                 }
                 _ => {
@@ -693,7 +693,7 @@ impl Connection {
                     continue;
                 }
             };
-            if let State::HeldJob(unit) = *held {
+            if let State::HeldJob(unit) = held {
                 shared.counters.scripts += unit.scripts.len() as u64;
             }
             match value {

@@ -143,9 +143,7 @@ impl Dispatcher<'_> {
 
     /// Adds the job of one command.
     fn command_job(&mut self, command: Command, args: Args<'_>, slot: u16) -> Result<Progress, Error> {
-        let mut unit = Unit::command(self.client.database);
-        unit.add_command(command, args);
-        self.job(unit, slot)
+        self.job(Unit::of(self.client.database, command, args), slot)
     }
 
     /// Runs plans key by key, each in its database, as a barrier.
@@ -208,7 +206,7 @@ impl Dispatcher<'_> {
                 .is_some();
             let room = (self.shared.config.max_request_bytes, !self.client.modes.any());
             block.add(command, args, is_unsharded, room)?;
-            return Ok(self.reply(&Value::status("QUEUED")));
+            return Ok(self.reply(&Value::Encoded(b"+QUEUED\r\n".into())));
         }
         match command.spec().kind {
             Kind::Read | Kind::Write | Kind::Constant => self.data(command, args),
@@ -282,8 +280,7 @@ impl Dispatcher<'_> {
                 match slot.map(|slot| (slot, self.shared.frames.steps((slot, database), &steps, &limits))) {
                     Some((slot, Ok(request))) => Ok(self.request(request, Render::Command(shape), slot)),
                     Some((slot, Err(_))) if self.shared.context.routing.placement.home(database).is_some() => {
-                        let mut unit = Unit::command(database);
-                        unit.add_command(command, args);
+                        let unit = Unit::of(database, command, args);
                         if self.exceeds_job(&unit, steps.len()) && self.shared.config.cross_slot {
                             return self.gather(vec![(database, Plan::Many(steps, shape))], false);
                         }

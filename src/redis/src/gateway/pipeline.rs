@@ -45,14 +45,37 @@ pub(super) enum State {
     Held(Submission),
     HeldJob(Box<Unit>),
     Started,
-    /// In a chain, with the state that it returns to if the chain does not run it.
-    Chained(Box<State>),
+    /// In a chain, and held again if the chain does not run it.
+    Chained(Submission),
+    ChainedJob(Box<Unit>),
     Split(Box<Split>),
     Parts(Box<Parts>),
     /// Its reply, among the parked ones.
     Done(Range<usize>),
     /// It gets no reply, so the connection ends here.
     Lost,
+}
+
+impl State {
+    /// That of a held entry which joins a chain.
+    #[inline]
+    pub(super) fn chained(self) -> Self {
+        match self {
+            Self::Held(request) => Self::Chained(request),
+            Self::HeldJob(unit) => Self::ChainedJob(unit),
+            other => other,
+        }
+    }
+
+    /// The state that it had before its chain, if it is in one.
+    #[inline]
+    pub(super) fn unchained(self) -> Option<Self> {
+        match self {
+            Self::Chained(request) => Some(Self::Held(request)),
+            Self::ChainedJob(unit) => Some(Self::HeldJob(unit)),
+            _ => None,
+        }
+    }
 }
 
 #[derive(Debug)]

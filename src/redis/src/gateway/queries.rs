@@ -55,7 +55,5 @@ pub(super) fn entry(
             return Ok(Entry::of_request(frame.into(), Render::Query, (slot, database)));
         }
     }
-    let mut unit = Unit::command(database);
-    unit.add_command(command, args);
-    Entry::of_job(unit, (slot, database))
+    Entry::of_job(Unit::of(database, command, args), (slot, database))
 }

@@ -65,7 +65,7 @@ impl Render {
         if let Self::Query = self {
             return QueryReply::decode(reply.body)
                 .ok()
-                .map(|part| Value::Encoded(part.bytes.to_vec()));
+                .map(|part| Value::Encoded(part.bytes.into()));
         }
         self.of_transaction(transaction(reply), unix_ms)
     }

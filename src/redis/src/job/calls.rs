@@ -6,7 +6,7 @@ mod keyspace;
 
 use bytes::BytesMut;
 use generation_proto::collection::Load;
-use generation_proto::txn::{Action, Expiry, Outcome, Program, Step, StepResult, Txn, TxnReply};
+use generation_proto::txn::{Action, Expiry, Outcome, Program, Step, StepResult, Txn};
 
 use self::each::Steps;
 use self::function::{Function, Sliced};
@@ -67,7 +67,6 @@ pub(super) enum Pending {
 /// The draft of one job, as commands use it.
 pub(super) struct Calls<'a> {
     pub(super) draft: &'a mut dyn Draft,
-    pub(super) buffer: &'a mut BytesMut,
     pub(super) stack: &'a mut SpareStack,
     /// The command that has paused.
     pub(super) pending: Option<Box<Pending>>,
@@ -237,12 +236,13 @@ impl Calls<'_> {
             None => command.keys(args).map(Step::get).collect(),
         };
         self.work += STEP_WORK * steps.len();
+        let mut buffer = BytesMut::new();
         steps.iter().all(|step| {
             let program = Program {
                 then: &[*step],
                 ..Program::default()
             };
-            let txn = program.build_spanning(&self.context.limits, self.buffer);
+            let txn = program.build_spanning(&self.context.limits, &mut buffer);
             txn.is_ok_and(|txn| self.draft.permits(self.database, txn))
         })
     }
@@ -263,28 +263,24 @@ impl Calls<'_> {
     }
 
     pub(super) fn step<T>(&mut self, step: Step<'_>, take: impl FnOnce(StepResult<'_>) -> T) -> Result<T, Halt> {
-        let program = Program {
-            continue_on_error: true,
-            then: &[step],
-            ..Program::default()
-        };
         // The slots of a command's keys have been checked.
-        let txn = program.build_spanning(&self.context.limits, self.buffer);
-        let txn = txn.map_err(|error| stopped(&error))?;
-        self.work += STEP_WORK + txn.body().len() / BYTES_PER_WORK;
-        let body = self.draft.execute(self.database, txn)?;
-        self.work += body.len() / BYTES_PER_WORK;
-        let reply = TxnReply::decode(body).map_err(|_| Halt::malformed())?;
-        let result = reply.results.first().copied();
-        // A write into a long value copies it.
-        if let (Action::Append { .. } | Action::SetRange { .. }, Some(result)) = (step.action, result) {
-            self.work += result.number.unsigned_abs() as usize / BYTES_PER_WORK;
-        }
-        if self.asks.wants_events && result.is_some_and(|result| result.outcome == Outcome::Done) {
+        step.check(&self.context.limits).map_err(|error| stopped(&error))?;
+        self.work += STEP_WORK + step.key.len() / BYTES_PER_WORK;
+        let result = self.draft.step(self.database, &step, &self.context.limits)?;
+        let result = result.map_err(|reason| Halt::Failed(error_of(reason)))?;
+        let written = match step.action {
+            Action::Put { value, .. } => value.len(),
+            // A write into a long value copies it.
+            Action::Append { value } | Action::SetRange { value, .. } => {
+                value.len() + result.number.unsigned_abs() as usize
+            }
+            _ => 0,
+        };
+        self.work += (written + result.value.map_or(0, <[u8]>::len)) / BYTES_PER_WORK;
+        if self.asks.wants_events && result.outcome == Outcome::Done {
             Log::of_unit(&mut self.messages, &self.context.limits, self.context.unix_ms).add_step(self.database, &step);
         }
-        let reason = reply.abort.map_or(Outcome::TooLarge, |abort| abort.reason);
-        result.map(take).ok_or_else(|| Halt::Failed(error_of(reason)))
+        Ok(take(result))
     }
 
     fn rendered(&mut self, step: Step<'_>, shape: Shape) -> Result<Value<'static>, Halt> {
@@ -337,13 +333,15 @@ pub(crate) fn without_value(result: &StepResult<'_>) -> StepResult<'static> {
 pub(super) struct ScriptCalls<'c, 'a> {
     pub(super) calls: &'c mut Calls<'a>,
     pub(super) is_read_only: bool,
+    /// The work of the job's commands at which its slice ends.
+    pub(super) pause_at: usize,
     /// Why the script was stopped, if a command did that.
     pub(super) halt: Option<Halt>,
 }
 
 impl Commands for ScriptCalls<'_, '_> {
     fn wants_pause(&self) -> bool {
-        self.calls.draft.wants_pause()
+        self.calls.work >= self.pause_at || self.calls.draft.wants_pause()
     }
 
     fn call(&mut self, args: Args<'_>, protocol: Protocol) -> Result<Option<Value<'static>>, Error> {

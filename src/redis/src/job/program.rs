@@ -80,11 +80,18 @@ pub(crate) struct Unit {
 impl Unit {
     /// A unit that takes exactly one item.
     pub(crate) fn command(database: u8) -> Self {
-        Self::new(COMMAND, database)
+        Self::new(COMMAND, database, 128)
+    }
+
+    /// The unit of one command.
+    pub(crate) fn of(database: u8, command: Command, args: Args<'_>) -> Self {
+        let mut unit = Self::new(COMMAND, database, args.len_bytes() + 16);
+        unit.add_command(command, args);
+        unit
     }
 
     pub(crate) fn block(database: u8, watched_database: u8, watches: &[Watch]) -> Self {
-        let mut unit = Self::new(BLOCK, database);
+        let mut unit = Self::new(BLOCK, database, 256);
         unit.bytes.push(watched_database);
         unit.databases |= u16::from(!watches.is_empty()) << watched_database;
         let start = begin_string(&mut unit.bytes);
@@ -137,8 +144,8 @@ impl Unit {
         Parsed::new(&self.bytes).expect("invariant: it was encoded here")
     }
 
-    fn new(kind: u8, database: u8) -> Self {
-        let mut bytes = Vec::with_capacity(128);
+    fn new(kind: u8, database: u8, capacity: usize) -> Self {
+        let mut bytes = Vec::with_capacity(capacity);
         bytes.extend([kind, database]);
         Self {
             bytes,

@@ -1,10 +1,11 @@
 //! Runs jobs in slices, so that a long one yields to the rest of its core.
 
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use generation_proto::Limits;
 use generation_proto::placement::Routing;
 use siphasher::sip128::SipHasher13;
@@ -50,7 +51,8 @@ pub struct Runner {
     seed: u128,
     runs: u64,
     work: usize,
-    buffer: BytesMut,
+    /// Memory for the next unit.
+    replies: Vec<u8>,
     spans: Vec<Span>,
     stack: SpareStack,
     is_bounded: bool,
@@ -86,8 +88,8 @@ struct Paused {
 
 /// A command or block that has started.
 struct Underway {
-    /// The items that have not started.
-    items: Bytes,
+    /// The items that have not started, within the program.
+    items: Range<usize>,
     database: u8,
     is_block: bool,
     /// The replies so far, and their number.
@@ -120,7 +122,7 @@ impl Runner {
             seed,
             runs: 0,
             work: 0,
-            buffer: BytesMut::new(),
+            replies: Vec::new(),
             spans: Vec::new(),
             stack: SpareStack::default(),
             is_bounded: true,
@@ -182,7 +184,7 @@ impl Runner {
 
     /// Runs a job for one slice, on the same draft each time. Returns what it has done once it has ended.
     pub fn advance(&mut self, run: &mut Run, draft: &mut dyn Draft) -> Option<Finished> {
-        let (bytes, mut buffer) = (run.program.clone(), std::mem::take(&mut self.buffer));
+        let bytes = run.program.clone();
         let Some(program) = Program::parse(&bytes) else {
             return Some(Finished::default());
         };
@@ -190,7 +192,6 @@ impl Runner {
         let mut slice = Slice {
             calls: Calls {
                 draft,
-                buffer: &mut buffer,
                 stack: &mut stack,
                 pending: run.command.take(),
                 context: run.context,
@@ -211,9 +212,6 @@ impl Runner {
         (run.messages, run.command) = (slice.calls.messages, slice.calls.pending);
         self.stack = stack;
         (run.work, self.work) = (run.work + work, self.work.wrapping_add(work));
-        if buffer.capacity() <= FULL_RESULT_BYTES {
-            self.buffer = buffer;
-        }
         if !has_ended {
             run.has_paused = true;
             return None;
@@ -259,18 +257,18 @@ struct Slice<'a> {
     runner: &'a mut Runner,
     run: &'a mut Run,
     calls: Calls<'a>,
-    bytes: &'a Bytes,
+    bytes: &'a [u8],
     program: Program<'a>,
 }
 
-impl Slice<'_> {
+impl<'a> Slice<'a> {
     /// Runs units. Returns whether the job has ended, as opposed to paused.
     fn units(&mut self) -> bool {
         loop {
             let ended = match self.run.unit.take() {
                 Some(unit) => self.items(unit),
                 None => match self.next_unit() {
-                    Some(unit) => self.begin(&unit),
+                    Some(unit) => self.begin(unit),
                     None => return true,
                 },
             };
@@ -300,7 +298,7 @@ impl Slice<'_> {
         }
     }
 
-    fn next_unit(&mut self) -> Option<Bytes> {
+    fn next_unit(&mut self) -> Option<&'a [u8]> {
         let (units, finished) = (self.program.units, &self.run.finished);
         let is_full = self.run.has_paused
             || self.work() >= SLICE_WORK
@@ -313,11 +311,11 @@ impl Slice<'_> {
         let mut rest = &units[units.len() - self.run.left.unwrap_or(units.len())..];
         let unit = take_string(&mut rest)?;
         self.run.left = Some(rest.len());
-        Some(self.bytes.slice_ref(unit))
+        Some(unit)
     }
 
-    /// Starts a unit. Returns whether it has ended.
-    fn begin(&mut self, unit: &Bytes) -> Result<bool, Halt> {
+    /// Starts the unit that was taken last. Returns whether it has ended.
+    fn begin(&mut self, unit: &[u8]) -> Result<bool, Halt> {
         let parsed = Parsed::new(unit).ok_or_else(Halt::malformed)?;
         self.calls.database = parsed.database;
         let is_block = match parsed.kind {
@@ -329,7 +327,7 @@ impl Slice<'_> {
                 if let Some(value) = self.calls.load(parsed.rest, self.program.protocol)? {
                     return self.answer(&value);
                 }
-                self.run.unit = Some(Underway::new(Bytes::new(), parsed.database, false, self.work()));
+                self.run.unit = Some(self.underway(0..0, parsed.database, false));
                 return Ok(false);
             }
             Kind::Block(watches) => {
@@ -340,12 +338,20 @@ impl Slice<'_> {
             }
             Kind::Command => false,
         };
-        self.items(Underway::new(
-            unit.slice_ref(parsed.rest),
-            parsed.database,
+        let end = self.bytes.len() - self.run.left.unwrap_or(0);
+        let unit = self.underway(end - parsed.rest.len()..end, parsed.database, is_block);
+        self.items(unit)
+    }
+
+    fn underway(&mut self, items: Range<usize>, database: u8, is_block: bool) -> Underway {
+        Underway {
+            items,
+            database,
             is_block,
-            self.work(),
-        ))
+            replies: std::mem::take(&mut self.runner.replies),
+            count: 0,
+            work: self.work(),
+        }
     }
 
     fn is_unchanged(&mut self, watches: Watches<'_>) -> Result<bool, Halt> {
@@ -385,22 +391,27 @@ impl Slice<'_> {
         }
         self.calls.check_counts()?;
         if unit.is_block {
-            let mut head = Vec::new();
-            put_length(&mut head, b'*', unit.count);
-            unit.replies.splice(..0, head);
+            let len = unit.replies.len();
+            put_length(&mut unit.replies, b'*', unit.count);
+            let head_len = unit.replies.len() - len;
+            unit.replies.rotate_right(head_len);
         }
         let (reply, messages) = (&unit.replies[..], &std::mem::take(&mut self.calls.messages)[..]);
         let result = match messages {
             [] => UnitResult::Reply(reply),
             _ => UnitResult::Published { reply, messages },
         };
-        self.end(result, reply.len() + messages.len())
+        let ended = self.end(result, reply.len() + messages.len());
+        if unit.replies.capacity() <= FULL_RESULT_BYTES {
+            unit.replies.clear();
+            self.runner.replies = unit.replies;
+        }
+        ended
     }
 
     /// Starts a unit's next item. Returns whether that has ended.
     fn item(&mut self, unit: &mut Underway) -> Result<bool, Halt> {
-        let (items, mut spans) = (unit.items.clone(), std::mem::take(&mut self.runner.spans));
-        let mut rest = &items[..];
+        let (mut rest, mut spans) = (&self.bytes[unit.items.clone()], std::mem::take(&mut self.runner.spans));
         let value = match Item::take(&mut rest, &mut spans).ok_or_else(Halt::malformed)? {
             Item::Reply(reply) => Some(Value::Encoded(reply.into())),
             Item::Select(database) => {
@@ -425,7 +436,7 @@ impl Slice<'_> {
             }
         };
         let has_ended = unit.add(value, self.program.protocol);
-        unit.items = items.slice_ref(rest);
+        unit.items.start = unit.items.end - rest.len();
         if spans.capacity() <= 256 {
             self.runner.spans = spans;
         }
@@ -470,6 +481,7 @@ impl Slice<'_> {
             idle.unwrap_or_else(|| Interpreter::new(Rc::clone(&runner.clock)).bounded(runner.is_bounded))
         });
         let mut calls = ScriptCalls {
+            pause_at: self.calls.work + SLICE_WORK,
             calls: &mut self.calls,
             is_read_only,
             halt: None,
@@ -515,17 +527,6 @@ impl Slice<'_> {
 }
 
 impl Underway {
-    const fn new(items: Bytes, database: u8, is_block: bool, work: usize) -> Self {
-        Self {
-            items,
-            database,
-            is_block,
-            replies: Vec::new(),
-            count: 0,
-            work,
-        }
-    }
-
     /// Takes an item's reply, and returns whether there was one.
     fn add(&mut self, value: Option<Value<'_>>, protocol: Protocol) -> bool {
         let Some(value) = value else { return false };

@@ -28,11 +28,29 @@ pub struct Use<'a> {
 
 /// Visits the uses of a job's program in order, until `visit` breaks. What cannot be read is left out.
 pub fn visit_uses(program: &[u8], visit: &mut dyn FnMut(Use<'_>) -> ControlFlow<()>) {
-    let mut units = Program::parse(program).map_or(&[][..], |program| program.units);
-    let parsed = std::iter::from_fn(|| take_string(&mut units).and_then(Parsed::new));
-    let _ = parsed
-        .enumerate()
+    visit_some_uses(program, (0, 1), visit);
+}
+
+/// [`visit_uses`] for the unit at `first` and for every `stride`th after it. The others are not read.
+pub fn visit_some_uses(
+    program: &[u8],
+    (first, stride): (usize, usize),
+    visit: &mut dyn FnMut(Use<'_>) -> ControlFlow<()>,
+) {
+    let chosen = units_of(program).enumerate().skip(first).step_by(stride);
+    let _ = chosen
+        .map_while(|(place, unit)| Some((place, Parsed::new(unit)?)))
         .try_for_each(|(place, unit)| visit_unit(place, &unit, visit));
+}
+
+/// How many units a job's program has.
+pub fn units_in(program: &[u8]) -> usize {
+    units_of(program).count()
+}
+
+fn units_of(program: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let mut units = Program::parse(program).map_or(&[][..], |program| program.units);
+    std::iter::from_fn(move || take_string(&mut units))
 }
 
 fn visit_unit(place: usize, unit: &Parsed<'_>, visit: &mut dyn FnMut(Use<'_>) -> ControlFlow<()>) -> ControlFlow<()> {

@@ -35,7 +35,7 @@ pub(super) fn from_lua(stack: &Stack<'_>, client_protocol: Protocol, script_prot
         _ => {
             stack.truncate(result);
             encoder.value(0);
-            Value::Encoded(encoder.out.into_vec())
+            Value::Encoded(encoder.out.into_vec().into())
         }
     }
 }

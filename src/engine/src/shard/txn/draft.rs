@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use crate::arena::Ref;
-use crate::atomic::Txn;
+use crate::atomic::Bounds;
 use crate::atomic::answer::{AnswerWriter, StepOutcome, StepResult, bare_len};
 use crate::atomic::effects::{Effect, NewValue, Origin, Rework, Unchanged};
 use crate::atomic::program::{Action, ExpireIf, Expiry, Program, Step, Test};
@@ -16,33 +16,6 @@ use crate::version::Version;
 
 /// Slots that are searched one by one. More have an index.
 const FEW_SLOTS: usize = 32;
-
-/// What a draft needs to know of the node that accepted its steps; the fields are those of [`Txn`].
-#[derive(Debug, Clone, Copy)]
-pub(in crate::shard) struct Bounds {
-    lead_ms: i64,
-    max_value_len: u32,
-    max_len: u32,
-}
-
-impl Bounds {
-    /// For effects, which the leader has checked.
-    pub(in crate::shard) const NONE: Self = Self {
-        lead_ms: 0,
-        max_value_len: u32::MAX,
-        max_len: u32::MAX,
-    };
-}
-
-impl From<&Txn<'_>> for Bounds {
-    fn from(txn: &Txn<'_>) -> Self {
-        Self {
-            lead_ms: txn.lead_ms,
-            max_value_len: txn.max_value_len,
-            max_len: txn.max_len,
-        }
-    }
-}
 
 /// Why a transaction aborts.
 #[derive(Debug, Clone, Copy)]
@@ -184,7 +157,7 @@ impl<'s, 'a> Draft<'s, 'a> {
             bounds,
             now_ms,
             database: shard.store.database,
-            slots: Vec::new(),
+            slots: Vec::with_capacity(4),
             by_hash: BTreeSet::new(),
             position: shard.position,
             last_writer: 0,
@@ -265,7 +238,13 @@ impl<'s, 'a> Draft<'s, 'a> {
         }
         for (number, step) in (0..).zip(program.steps(succeeded)) {
             let position = self.position;
-            let reason = self.step(&step, &mut writer);
+            let reason = match self.step(&step, |value| writer.begin(value)) {
+                Ok(result) => {
+                    writer.end(&result);
+                    result.outcome
+                }
+                Err(reason) => reason,
+            };
             if self.position != position {
                 self.last_writer = number;
             }
@@ -281,14 +260,18 @@ impl<'s, 'a> Draft<'s, 'a> {
         (writer, None)
     }
 
-    fn step(&mut self, step: &Step<'a>, writer: &mut AnswerWriter) -> StepOutcome {
+    /// Runs a step, after it has shown the value that the step returns. The error is why that value cannot be returned.
+    #[inline]
+    pub(in crate::shard) fn step(
+        &mut self,
+        step: &Step<'a>,
+        show: impl FnOnce(Option<&[u8]>),
+    ) -> Result<StepResult, StepOutcome> {
         let mut at = self.slot(step.key);
         let previous = self.slots[at].version();
         let returned = if step.returns_value { self.len(at) } else { 0 };
-        if let Err(reason) = self.copy(returned, 0) {
-            return reason;
-        }
-        writer.begin(self.slots[at].value(self.shard).filter(|_| step.returns_value));
+        self.copy(returned, 0)?;
+        show(step.returns_value.then(|| self.slots[at].value(self.shard)).flatten());
         let mut number = 0;
         let result = if self.slots[at].contents().is_some() && needs_string(step) {
             Err(StepOutcome::WrongType)
@@ -299,7 +282,7 @@ impl<'s, 'a> Draft<'s, 'a> {
         };
         let outcome = result.err().unwrap_or(StepOutcome::Done);
         let (expires_at_ms, pinned) = self.slots[at].lifetime();
-        writer.end(&StepResult {
+        Ok(StepResult {
             outcome,
             previous,
             version: self.slots[at].version(),
@@ -309,8 +292,7 @@ impl<'s, 'a> Draft<'s, 'a> {
             },
             pinned,
             number,
-        });
-        outcome
+        })
     }
 
     /// Does what a step says, or nothing. A rename moves `at` to its new key.
@@ -482,10 +464,16 @@ impl<'s, 'a> Draft<'s, 'a> {
     fn slot(&mut self, key: &'a [u8]) -> usize {
         let (shard, database) = (self.shard, self.database);
         let hash = shard.hash_in(database, key);
-        let indexed = self.by_hash.range((hash, 0)..=(hash, usize::MAX)).map(|(_, at)| *at);
-        let is_it = |slot: &Slot<'_>| slot.hash == hash && slot.key == key && slot.database == database;
-        let mut places = (0..self.slots.len().min(FEW_SLOTS)).chain(indexed);
-        if let Some(at) = places.find(|&at| is_it(&self.slots[at])) {
+        let is_it = |at: &usize| {
+            let slot = &self.slots[*at];
+            slot.hash == hash && slot.key == key && slot.database == database
+        };
+        let mut found = (0..self.slots.len().min(FEW_SLOTS)).find(is_it);
+        if found.is_none() && !self.by_hash.is_empty() {
+            let indexed = self.by_hash.range((hash, 0)..=(hash, usize::MAX));
+            found = indexed.map(|(_, at)| *at).find(is_it);
+        }
+        if let Some(at) = found {
             return at;
         }
         if self.slots.len() >= FEW_SLOTS {

@@ -3,10 +3,11 @@
 use std::ops::Range;
 
 use super::{Source, Unit, UnitLimit};
+use crate::arena::Ref;
 use crate::atomic::effects::{Origin, Unchanged};
-use crate::atomic::{Answer, Txn};
+use crate::atomic::{Answer, Bounds, Step, StepOutcome, StepResult, Txn};
 use crate::collection::element::{Element, MAX_ELEMENT_BYTES};
-use crate::collection::{LIST, STREAM, ZSET, put_edit};
+use crate::collection::{Collection, LIST, STREAM, ZSET, put_edit};
 use crate::shard::opened::{Contents, Edited, Held, Opened};
 use crate::shard::txn::draft::{Draft, Fault, Slot, Value};
 use crate::shard::undo::{Old, Stamp};
@@ -20,19 +21,57 @@ const COPIED_ELEMENTS: u64 = 64;
 impl Unit {
     /// Runs a transaction. The versions that its answer gives for its writes are not those of their keys.
     pub fn execute(&mut self, shard: &mut Shard, database: u8, txn: &Txn<'_>) -> Result<Answer, UnitLimit> {
-        let mut draft = Draft::new(shard, txn.into(), shard.time_ms, usize::MAX);
+        let mut draft = Self::draft(shard, database, txn.into());
+        let (writer, fault) = draft.run(txn.program);
+        self.commit(draft.slots, shard, fault.is_none())?;
+        Ok(match fault {
+            Some(Fault { step, reason }) => writer.abort(step, reason),
+            None => writer.finish(Version::ABSENT),
+        })
+    }
+
+    /// Runs a step as a transaction of only that step does, and shows the value that it returns. The inner error is why that aborts.
+    pub fn step(
+        &mut self,
+        shard: &mut Shard,
+        (database, bounds): (u8, Bounds),
+        step: &Step<'_>,
+        show: impl FnOnce(Option<&[u8]>),
+    ) -> Result<Result<StepResult, StepOutcome>, UnitLimit> {
+        let mut draft = Self::draft(shard, database, bounds);
+        let result = match draft.step(step, show) {
+            Ok(result) if result.outcome == StepOutcome::TooLarge => Err(result.outcome),
+            result => result,
+        };
+        self.commit(draft.slots, shard, result.is_ok())?;
+        Ok(result)
+    }
+
+    #[inline]
+    fn draft<'s, 'a>(shard: &'s Shard, database: u8, bounds: Bounds) -> Draft<'s, 'a> {
+        let mut draft = Draft::new(shard, bounds, shard.time_ms, usize::MAX);
         // Before the first entry, position 0 would be the absent version.
         (draft.database, draft.position) = (database, 1);
-        let (writer, fault) = draft.run(txn.program);
-        let mut slots = draft.slots;
+        draft
+    }
+
+    /// Notes what a draft has used, and writes what it has changed if it is to take effect.
+    fn commit(&mut self, mut slots: Vec<Slot<'_>>, shard: &mut Shard, takes_effect: bool) -> Result<(), UnitLimit> {
         for slot in &slots {
             self.note_use(shard, slot.hash, slot.stored, slot.was_live);
         }
         shard.note_reads(&slots);
-        if let Some(Fault { step, reason }) = fault {
-            return Ok(writer.abort(step, reason));
+        if !takes_effect {
+            return Ok(());
         }
         Self::check_positions(shard, slots.len())?;
+        // Only a rename copies a collection, and only a write makes references stale.
+        if let [only] = &slots[..] {
+            if only.is_modified() {
+                self.write(shard, (only, only.stored), None, None);
+            }
+            return Ok(());
+        }
         let mut copies = shard.copies(&slots);
         let mut lineages = Vec::new();
         for slot in &slots {
@@ -46,36 +85,51 @@ impl Unit {
         slots.sort_unstable_by_key(|slot| slot.changed);
         for slot in &slots {
             let stored = shard.store.find_in(slot.database, slot.hash, slot.key);
-            let (place, version) = self.touch(shard, (slot.database, slot.key), slot.hash, stored);
             let lineage = lineages.iter().find(|(changed, _)| *changed == slot.changed);
-            match (slot.entry.as_ref().map(|entry| &entry.value), lineage) {
-                (None, _) => self.has_removed = true,
-                (Some(Value::String(string, unchanged)), _) => self.note_string(place, string.len(), *unchanged),
-                (Some(_), Some((_, (source, edits)))) => self.replace(place, source.clone(), edits),
-                (Some(_), None) => {}
-            }
-            let copy = copies.remove(&slot.changed);
-            shard.in_database(slot.database, |shard| shard.commit_slot(slot, version, copy));
+            self.write(
+                shard,
+                (slot, stored),
+                lineage.map(|(_, lineage)| lineage),
+                copies.remove(&slot.changed),
+            );
         }
-        Ok(writer.finish(Version::ABSENT))
+        Ok(())
     }
 
-    /// [`Unit::execute`] while keys are open.
-    pub fn execute_beside(
+    /// Gives a key, which has this entry, the state of its slot. If it takes another's collection, that comes with its lineage.
+    fn write(
+        &mut self,
+        shard: &mut Shard,
+        (slot, stored): (&Slot<'_>, Option<Ref>),
+        lineage: Option<&(Source, Vec<u8>)>,
+        copy: Option<Collection>,
+    ) {
+        let (place, version) = self.touch(shard, (slot.database, slot.key), slot.hash, stored);
+        match (slot.entry.as_ref().map(|entry| &entry.value), lineage) {
+            (None, _) => self.has_removed = true,
+            (Some(Value::String(string, unchanged)), _) => self.note_string(place, string.len(), *unchanged),
+            (Some(_), Some((source, edits))) => self.replace(place, source.clone(), edits),
+            (Some(_), None) => {}
+        }
+        shard.in_database(slot.database, |shard| shard.commit_slot(slot, version, copy));
+    }
+
+    /// [`Unit::step`] while keys are open.
+    pub fn step_beside(
         &mut self,
         shard: &mut Shard,
         opened: &mut [Opened<'_>],
-        database: u8,
-        txn: &Txn<'_>,
-    ) -> Result<Answer, UnitLimit> {
+        place: (u8, Bounds),
+        step: &Step<'_>,
+    ) -> Result<StepOutcome, UnitLimit> {
         for key in &mut *opened {
             self.close(shard, key);
         }
-        let answer = self.execute(shard, database, txn);
+        let result = self.step(shard, place, step, |_| ());
         for key in opened {
             key.refresh(shard);
         }
-        answer
+        Ok(result?.map_or_else(|reason| reason, |result| result.outcome))
     }
 
     /// Replaces the elements of some ranks in a key that is absent or a collection of this kind. It is deleted with its last element.

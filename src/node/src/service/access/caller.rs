@@ -12,7 +12,7 @@ use std::net::SocketAddr;
 use bytes::{Buf as _, BufMut as _, Bytes};
 use generation_access::Permission;
 use generation_proto::keyspace::databases_in;
-use generation_proto::txn::Txn;
+use generation_proto::txn::{Step, Txn};
 use generation_redis::job::Access;
 
 use super::{Principal, rules};
@@ -70,6 +70,13 @@ impl Caller {
     pub(in crate::service) fn check(&self, database: u8, txn: Txn<'_>) -> Result<(), String> {
         let allows = |permission, key: &[u8]| self.allows(database, permission, key);
         rules::check_txn(database, txn, allows).map_err(|lack| lack.message(&self.name))
+    }
+
+    /// Checks a step likewise.
+    pub(in crate::service) fn check_step(&self, database: u8, step: &Step<'_>) -> Result<(), String> {
+        let allows = |permission, key: &[u8]| self.allows(database, permission, key);
+        rules::check_keys(database, rules::needs_of(|| std::iter::once(*step)), allows)
+            .map_err(|lack| lack.message(&self.name))
     }
 
     /// Checks a command's use of a key likewise.

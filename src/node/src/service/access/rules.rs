@@ -104,9 +104,16 @@ pub(super) fn check_txn(
     allows: impl Fn(Permission, &[u8]) -> bool,
 ) -> Result<(), Lack<'_>> {
     let compared = txn.compares().map(|compare| (Permission::Read, compare.key));
-    let written = txn.written_keys().map(|key| (Permission::Write, key));
-    let read = txn.steps().filter(Step::reads).map(|step| (Permission::Read, step.key));
-    check_keys(database, compared.chain(written).chain(read), allows)
+    check_keys(database, compared.chain(needs_of(|| txn.steps())), allows)
+}
+
+/// The permissions that some steps need.
+pub(super) fn needs_of<'a, S: Iterator<Item = Step<'a>>>(
+    steps: impl Fn() -> S,
+) -> impl Iterator<Item = (Permission, &'a [u8])> {
+    let written = steps().filter(Step::writes).flat_map(|step| step.keys());
+    let read = steps().filter(Step::reads).map(|step| (Permission::Read, step.key));
+    written.map(|key| (Permission::Write, key)).chain(read)
 }
 
 /// Checks a permission for each of some keys.

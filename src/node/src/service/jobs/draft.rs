@@ -4,7 +4,7 @@ use generation_engine::atomic::{Answer, EffectsWriter, MAX_EFFECTS};
 use generation_engine::mutants::{Mutant, active};
 use generation_engine::{Admission, Cursor, DATABASES, Misfit, Need, Shard, Unit};
 use generation_proto::Limits;
-use generation_proto::txn::{Outcome, Txn};
+use generation_proto::txn::{Outcome, Step, StepResult, Txn};
 use generation_redis::job::{
     Access as KeyAccess, Draft, Keyspace, Listing, is_requeued, is_workers_key, out_of_memory, stopped,
 };
@@ -126,6 +126,8 @@ pub(super) struct JobDraft<'a, 'e> {
     pub(super) limits: Limits,
     /// The answer to the last transaction.
     pub(super) answer: Option<Answer>,
+    /// The value that the last step has returned.
+    pub(super) value: Option<Vec<u8>>,
     pub(super) access: &'a mut Access,
     pub(super) stats: &'a mut NodeStats,
 }
@@ -168,6 +170,24 @@ impl Draft for JobDraft<'_, '_> {
         let (unit, shard) = self.admit((database, txn.key()), |caller| caller.check(database, txn))?;
         let answer = unit.execute(shard, database, &logged);
         Ok(self.answer.insert(answer.map_err(|limit| stopped(&limit))?).body())
+    }
+
+    fn step(
+        &mut self,
+        database: u8,
+        step: &Step<'_>,
+        limits: &Limits,
+    ) -> Result<Result<StepResult<'_>, Outcome>, String> {
+        let (place, mut returned) = ((database, atomic::bounds(limits, self.time)), None);
+        let (unit, shard) = self.admit((database, step.key), |caller| caller.check_step(database, step))?;
+        let result = unit.step(shard, place, &atomic::step(step), |value| {
+            returned = value.map(<[u8]>::to_vec)
+        });
+        self.value = returned;
+        Ok(match result.map_err(|limit| stopped(&limit))? {
+            Ok(result) => Ok(atomic::result(&result, self.value.as_deref())),
+            Err(reason) => Err(atomic::outcome(reason)),
+        })
     }
 
     fn with_keys(

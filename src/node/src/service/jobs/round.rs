@@ -221,7 +221,7 @@ impl Round {
                 self.first
                     .get_or_insert_with(|| (running.job.arrival, describe(&of_job(effects, None))));
                 let mut landing = running.log(entry, terms, finished);
-                if running.job.is_load && statuses(&finished.results).any(|status| status == Status::OutOfMemory) {
+                if running.job.is_load && statuses(&finished.results).contains(&Status::OutOfMemory) {
                     landing.reply = Reply::Atomic(Answer::of_no_room());
                 }
                 *if landing.ordinal.is_some() {

@@ -91,6 +91,7 @@ impl Running {
             time: self.time,
             limits: executor.limits,
             answer: None,
+            value: None,
             access: tools.access,
             stats: executor.stats,
         };

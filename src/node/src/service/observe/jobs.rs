@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 use generation_proto::Opcode;
 use generation_proto::collection::Query;
 use generation_proto::diagnostics::SlowRequest;
-use generation_redis::job::{commands_in, visit_uses};
+use generation_redis::job::{commands_in, units_in, visit_some_uses, visit_uses};
 
 use super::{Observer, Subject, micros};
 use crate::raft::runtime::current;
 use crate::types::origin::Origin;
 
-/// The keys of a sampled job that are counted. They stand for all.
+/// The units of a sampled job that are read, and the keys of those that are counted. They stand for all.
 const SAMPLED_KEYS: usize = 8;
 
 /// The work from which a query is timed, in Lua instructions: some tens of microseconds.
@@ -80,23 +80,28 @@ impl Observer {
 
     /// Counts the keys of a job that a client of this core has sent, as a sample of this weight.
     pub(super) fn count_job(&mut self, program: &[u8], weight: u64) {
-        let mut count = 0_usize;
-        visit_uses(program, &mut |used| {
+        let (units, mut count) = (self.choose_among(units_in(program)), 0_usize);
+        visit_some_uses(program, units, &mut |used| {
             count += usize::from(!used.key.is_empty());
             ControlFlow::Continue(())
         });
-        let stride = count.div_ceil(SAMPLED_KEYS).max(1);
-        let (chosen, mut place) = (self.sampler.below(stride as u32) as usize, 0);
-        visit_uses(program, &mut |used| {
+        let ((chosen, stride), mut place) = (self.choose_among(count), 0);
+        let weight = weight * (units.1 * stride) as u64;
+        visit_some_uses(program, units, &mut |used| {
             if !used.key.is_empty() {
                 if place % stride == chosen {
-                    self.hot
-                        .count((used.database, used.key), weight * stride as u64, used.is_write);
+                    self.hot.count((used.database, used.key), weight, used.is_write);
                 }
                 place += 1;
             }
             ControlFlow::Continue(())
         });
+    }
+
+    /// The first of a sample among so many, and the distance to the next.
+    fn choose_among(&mut self, count: usize) -> (usize, usize) {
+        let stride = count.div_ceil(SAMPLED_KEYS).max(1);
+        (self.sampler.below(stride as u32) as usize, stride)
     }
 
     #[cold]

@@ -94,7 +94,7 @@ impl Connection {
             self.abort();
             return false;
         }
-        self.pipeline.push_reply(&Value::Encoded(message));
+        self.pipeline.push_reply(&Value::Encoded(message.into()));
         self.client.subscriptions.note_parked(&self.pipeline);
         true
     }
@@ -155,14 +155,14 @@ impl Connection {
     /// Sends that entry again.
     pub(in crate::gateway) fn resume_with_counts(&mut self, seq: u64, counts: Vec<u8>, shared: &mut Shared) {
         self.pending -= 1;
-        if let Some(State::Chained(mut held)) = self.pipeline.begin(seq)
+        if let Some(mut held) = self.pipeline.begin(seq).and_then(State::unchained)
             && let Some(entry) = self.pipeline.get_mut(seq)
         {
-            if let State::HeldJob(unit) = &mut *held {
+            if let State::HeldJob(unit) = &mut held {
                 // A script that chooses its channels by their counts needs the earlier ones too.
                 unit.counts.splice(..0, counts);
             }
-            entry.state = *held;
+            entry.state = held;
             self.start(seq, shared);
         }
     }

@@ -64,7 +64,7 @@ impl Connection {
             shared.calls.start(owner, Target::Slot(entry.slot), frame.into(), times);
         }
         match part {
-            Some((last, true)) => self.finish(seq, &Value::Encoded(last), shared),
+            Some((last, true)) => self.finish(seq, &Value::Encoded(last.into()), shared),
             Some((part, false)) => self.pipeline.output = part,
             None => {}
         }

@@ -319,7 +319,7 @@ impl Round<'_> {
         connection.pending -= 1;
         self.changed.push(job.connection);
         match result {
-            Ok(reply) => connection.finish(job.seq, &Value::Encoded(reply), self.shared),
+            Ok(reply) => connection.finish(job.seq, &Value::Encoded(reply.into()), self.shared),
             Err(ending) => connection.fail(job.seq, ending, self.shared),
         }
     }

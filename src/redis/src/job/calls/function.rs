@@ -91,7 +91,10 @@ impl Calls<'_> {
     /// Starts a function, whose keys are of a valid length. Its own errors are its reply, unless it has edited a key.
     #[inline]
     pub(super) fn start(&mut self, function: Function, args: Args<'_>) -> Started {
-        let keys = function.keys(args, self.database);
+        let keys: &[_] = match function.command.and_then(Command::use_of_only_key) {
+            Some(access) => &[(self.database, args.at(1), access)],
+            None => &function.keys(args, self.database),
+        };
         for &(database, key, _) in keys.iter().take(1 + WINDOW) {
             if database == self.database {
                 self.check_slot(key)?;
@@ -105,7 +108,7 @@ impl Calls<'_> {
         let setting = self.context.setting(self.database, self.draw_seed());
         if let Some(budget) = function.budget(args) {
             let (mut ended, mut edits) = (None, self.asks.wants_events.then(Edits::default));
-            self.with_keys(&keys, edits.as_mut(), &mut |keys| {
+            self.with_keys(keys, edits.as_mut(), &mut |keys| {
                 let mut call = Call::new(
                     Keys::Whole(keys),
                     (function.name(), args),
@@ -125,7 +128,7 @@ impl Calls<'_> {
             }
         }
         let events = self.asks.wants_events.then(|| (Edits::default(), args.owned()));
-        let (args, keys) = (args.owned(), window(&keys, 0));
+        let (args, keys) = (args.owned(), window(keys, 0));
         let fiber = Fiber::new(self.stack, move |lease, budget| {
             let (args, keys) = (args.args(), function.keys(args.args(), setting.database));
             let mut call = Call::new(

@@ -163,5 +163,8 @@ fn a_backup_of_format_3_is_restored_with_its_collections() {
     let commands = format!("AUTH {}\n{}QUIT\n", cluster.token(), fixture("queries.redis"));
     socket.write_all(commands.replace('\n', "\r\n").as_bytes()).unwrap();
     socket.read_to_string(&mut replies).unwrap();
-    assert_eq!(replies.replace('\r', ""), format!("+OK\n{}+OK\n", fixture("replies.txt")));
+    assert_eq!(
+        replies.replace('\r', ""),
+        format!("+OK\n{}+OK\n", fixture("replies.txt"))
+    );
 }
