@@ -42,7 +42,11 @@ fn under_load(mut round: impl FnMut() + Send, meanwhile: impl FnOnce()) {
 fn pipeline() -> redis::Pipeline {
     let mut pipeline = redis::pipe();
     for key in KEYS.repeat(10) {
-        pipeline.set(key, "v").get(key);
+        pipeline.set(key, "v");
+    }
+    // Each read between writes would wait for a round trip.
+    for key in KEYS.repeat(10) {
+        pipeline.get(key);
     }
     pipeline
 }
@@ -69,7 +73,16 @@ fn run(cluster: &Cluster, line: &str) -> String {
 
 #[test]
 fn leaders_follow_a_redis_client_until_its_node_is_drained() {
-    let cluster = Cluster::start(&["--nodes", "3", "--shards", "3", "--cores", "2"]);
+    let cluster = Cluster::start(&[
+        "--nodes",
+        "3",
+        "--shards",
+        "3",
+        "--cores",
+        "2",
+        "--durability",
+        "memory",
+    ]);
     cluster.wait_until_leaders_are_spread(3);
     let client = redis::Client::open(format!("redis://:{}@{}", cluster.token(), cluster.redis(2))).unwrap();
     let (mut connection, pipeline) = (client.get_connection().unwrap(), pipeline());
