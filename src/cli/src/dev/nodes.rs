@@ -92,8 +92,9 @@ pub(super) fn start(
         SocketAddr::new(wanted.ip(), if is_free { wanted.port() } else { 0 })
     });
     let mut command = Command::new(program);
-    // Its configuration file alone decides.
-    for variable in generation_host::config::Sources::variables() {
+    // Its configuration file decides everything but its limits.
+    for variable in generation_host::config::Sources::variables().filter(|name| !name.starts_with("GENERATION_LIMITS_"))
+    {
         command.env_remove(variable);
     }
     let mut child = command

@@ -110,6 +110,8 @@ struct Node<'a> {
     sentinel: Option<Host>,
     /// The most memory that its process takes, by the number of its cores.
     memory_bounds: Vec<(u16, u64)>,
+    /// Its memory budget, in bytes.
+    budget: u64,
 }
 
 /// Runs `generation setup`.
@@ -384,6 +386,7 @@ fn plan<'a>(args: &'a Args, record: &mut Record) -> Result<Vec<Node<'a>>, Failur
                 .listen
                 .map(|listen| (host.at(listen.port()), config.redis.tls)),
             sentinel: config.redis.sentinel_listen.map(|listen| host.at(listen.port())),
+            budget: config.memory.budget.as_u64(),
             memory_bounds: memory_bounds(config),
         });
     }
@@ -506,9 +509,11 @@ fn next_steps(out: &Path, nodes: &[Node<'_>], is_addition: bool) -> String {
         let _ = writeln!(
             text,
             "\n3. Make a database for queues, and a token for Redis clients.\n\n   \
-             generation database set 1 --unsharded --policy no-evict --quota 256MiB\n   \
+             generation database set 1 --unsharded --policy no-evict --quota {}\n   \
              generation access token create app --role client\n\n\
              Their URL is {url}/1, or that of any other node. They must trust {}.",
+            // With its workers' reserve it fills the budget.
+            exact_size(ByteSize(nodes[0].budget / 4)),
             out.join("client/ca.pem").display()
         );
     }

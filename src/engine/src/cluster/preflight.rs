@@ -298,7 +298,7 @@ fn suggestion(nearest: Option<&'static str>) -> String {
 
 fn names() -> String {
     let names: Vec<&str> = SETTINGS.iter().map(|setting| setting.name()).collect();
-    names.join(", ")
+    format!("{}, {}", names.join(", "), super::growth::AUTO_SETTING)
 }
 
 fn config(cluster: &Cluster) -> Result<&Config, Refusal> {
