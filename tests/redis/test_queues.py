@@ -82,6 +82,37 @@ class Queues(Base):
 
         wait_until("the slow script", is_logged)
 
+    def test_a_full_queue_loses_no_job_when_all_fail_and_results_alone_keep_their_quota(self) -> None:
+        # The cache leaves the queue's shard no free memory.
+        cluster = self.start("--nodes", "3", "--shards", "3", "--memory", "12MiB", "--durability", "memory")
+        cluster.run(*QUEUES)
+        wire, cache = self.in_database(), cluster.connect()
+        cache.pipeline([["SET", number, "x" * 20_000] for number in range(700)])
+        jobs = [f'{{"jid":{number},"args":["{"x" * 1_000}"]' for number in range(1_200)]
+        accepted = sum(isinstance(reply, int) for reply in wire.pipeline([["LPUSH", "queue", job] for job in jobs]))
+        self.assertIn(accepted, range(700, 1_100))
+        failure = f',"error_message":"{"y" * 300}","failed_at":1800000000.5,"retry_count":0}}'
+        for job in jobs[:accepted]:
+            replies = wire.pipeline([["RPOP", "queue"], ["ZADD", "retry", 1, job + failure]])
+            self.assertEqual(replies, [job.encode(), 1])
+        self.assertRegex(wire("LPUSH", "queue", jobs[0]), "^OOM ")
+
+        wire("DEL", "retry")
+        results = [["SETEX", f"celery-task-meta-{number}", 900, "x" * 10_000] for number in range(150)]
+        self.assertIn(wire.pipeline(results).count("OK"), range(90, 105))
+
+    def test_a_long_block_or_command_of_plain_writes_is_atomic(self) -> None:
+        cluster = self.start("--nodes", "3", "--shards", "3", "--durability", "memory")
+        cluster.run(*QUEUES)
+        wire, keys = self.in_database(), [f"key:{number}" for number in range(10_000)]
+        block = wire.pipeline([["MULTI"], *[["SET", key, "x" * 100] for key in keys], ["EXEC"]])[-1]
+        for reply in (block, wire("MSET", *[word for key in keys for word in (key, "x" * 100)])):
+            self.assertRegex(str(reply)[:100], "^OOM command not allowed")
+        self.assertEqual(wire("DBSIZE"), 0)
+        cluster.run("database", "set", "1", "--quota", "none")
+        keys = [f"key:{number}" for number in range(50_000)]
+        self.assertEqual([wire("MSET", *[word for key in keys for word in (key, 1)]), wire("DEL", *keys)], ["OK", 50_000])
+
     def test_flushes_are_logged_and_can_be_denied_to_a_role(self) -> None:
         log = self.enterContext(tempfile.NamedTemporaryFile("a"))
         cluster = self.cluster = Cluster("--nodes", "3", "--shards", "3", "--durability", "memory", log=log)

@@ -66,8 +66,8 @@ pub use config::{DATABASES, MAX_KEY_BYTES, MAX_VALUE_BYTES, PINNED_SHARE, Policy
 pub use databases::Rule;
 pub use progress::Progress;
 pub use shard::{
-    Admission, ByDatabase, Change, ChangeKind, Cursor, EntryRef, Held, LongImage, LongImageError, LongLoader, Mark,
-    Met, Misfit, Need, Obstacle, Opened, Restore, RestoreError, Shard, Surveyed, Tell, Unit, UnitLimit, Weight,
+    Admission, ByDatabase, Change, ChangeKind, Claim, Cursor, EntryRef, Held, LongImage, LongImageError, LongLoader,
+    Mark, Met, Misfit, Need, Obstacle, Opened, Restore, RestoreError, Shard, Surveyed, Tell, Unit, UnitLimit, Weight,
     Weights,
 };
 pub use snapshot::{Part, SnapshotBusy, SnapshotEntry, SnapshotHead, Tolerated};

@@ -95,6 +95,8 @@ pub struct Node {
     pub is_replicated: bool,
     /// Whether acknowledged writes are on disk.
     pub is_durable: bool,
+    /// How long a script may run.
+    pub script_time: Duration,
     /// Bytes that all connections of this core may buffer. Above it, those with the most are closed.
     pub buffer_bytes: usize,
     /// Random bits for session ids.

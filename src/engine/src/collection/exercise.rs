@@ -105,7 +105,7 @@ impl Pair {
         let (unit, shard) = (&mut self.unit, self.leader.shard_mut());
         let admission = Admission {
             loan_bytes: u64::MAX,
-            is_worker: false,
+            claim: crate::Claim::None,
             is_checked: job.len() % 2 == 1,
             max_bytes: 1 << 20,
         };

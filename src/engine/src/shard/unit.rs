@@ -17,6 +17,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 pub use self::ending::{Admission, Misfit};
+pub use self::reserve::Claim;
 pub(super) use self::reserve::Credits;
 use super::changes::Was;
 use super::long::Saved;

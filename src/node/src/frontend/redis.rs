@@ -126,6 +126,7 @@ impl RedisFrontend {
             cores: env.cores(),
             shards: config.shards,
             is_replicated: replication.is_some(),
+            script_time: config.node_limits.script_time,
             is_durable: replication.is_some_and(|replication| replication.durability == Durability::Sync),
             buffer_bytes: config
                 .node_limits

@@ -43,13 +43,14 @@ fn of_body(opcode: u8, body: &[u8]) -> u8 {
     match Opcode::from_code(opcode) {
         Some(Opcode::Txn | Opcode::TxnRead) => worst(TxnReply::statuses(body).map(Status::code)),
         Some(Opcode::Job | Opcode::Load) => {
-            JobReply::decode(body).map_or(Status::Internal.code(), |reply| match reply.refusal {
-                Some(refusal) => refusal.status().code(),
-                None => {
-                    let statuses = generation_redis::job::statuses(reply.results.unwrap_or_default());
-                    worst(statuses.into_iter().map(Status::code))
-                }
-            })
+            let Ok(reply) = JobReply::decode(body) else {
+                return Status::Internal.code();
+            };
+            if let Some(refusal) = reply.refusal {
+                return refusal.status().code();
+            }
+            let statuses = generation_redis::job::statuses(reply.results.unwrap_or_default());
+            worst(statuses.into_iter().map(Status::code))
         }
         _ => worst(MultiResult::decode_all(body).map_while(|result| Some(result.ok()?.status))),
     }

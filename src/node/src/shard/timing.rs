@@ -9,8 +9,8 @@ use generation_engine::batch::Operation;
 use generation_proto::Opcode;
 use generation_proto::diagnostics::Key;
 
-/// A request, with its database and its key.
-pub(crate) type Described = (Opcode, u8, Key);
+/// A request, with its Redis command if only it knows that, its database and its key.
+pub(crate) type Described = (Opcode, Option<&'static str>, u8, Key);
 
 /// The ends of consecutive stages. A stage that was never completed lasts until the failure, and those after it are empty.
 #[derive(Debug, Clone, Copy)]
@@ -93,7 +93,7 @@ pub(crate) fn describe(operation: &Operation<'_>) -> Option<Described> {
         | Operation::Split(_)
         | Operation::RaiseIndex(_) => return None,
     };
-    Some((opcode, database, Key::new(key)))
+    Some((opcode, None, database, Key::new(key)))
 }
 
 #[cfg(test)]

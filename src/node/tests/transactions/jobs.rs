@@ -29,7 +29,7 @@ impl Job {
 fn admission(stage: Stage) -> Admission {
     Admission {
         loan_bytes: u64::MAX,
-        is_worker: false,
+        claim: generation_engine::Claim::None,
         is_checked: stage == Stage::Checked,
         max_bytes: 8 << 20,
     }

@@ -281,7 +281,7 @@ impl Dispatcher<'_> {
                     Some((slot, Ok(request))) => Ok(self.request(request, Render::Command(shape), slot)),
                     Some((slot, Err(_))) if self.shared.context.routing.placement.home(database).is_some() => {
                         let unit = Unit::of(database, command, args);
-                        if self.exceeds_job(&unit, steps.len()) && self.shared.config.cross_slot {
+                        if self.exceeds_job(&unit, steps.iter()) && self.shared.config.cross_slot {
                             return self.gather(vec![(database, Plan::Many(steps, shape))], false);
                         }
                         self.job(unit, slot)

@@ -24,7 +24,7 @@ pub(super) const MAX_DEPTH: usize = 1_024;
 pub(super) const NO_SLOT: u16 = u16::MAX;
 
 /// The longest command, script call or block that runs as a job. With its sources and its caller's grants, it is one message between nodes.
-const MAX_JOB_BYTES: usize = generation_proto::peer::MAX_PAYLOAD_LEN - (1 << 20);
+pub(super) const MAX_JOB_BYTES: usize = generation_proto::peer::MAX_PAYLOAD_LEN - (1 << 20);
 
 /// Lists by which an entry finds its predecessor. Slots share them.
 const BUCKETS: usize = 128;

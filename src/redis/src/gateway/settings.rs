@@ -72,9 +72,11 @@ fn settings(figures: &Figures, shared: &Shared) -> Vec<(&'static str, String, Re
     let policy = Run("generation database set N --policy evict|volatile|no-evict");
     let max_value = Run("generation cluster config set max_value SIZE");
     let events = Run("CONFIG SET notify-keyspace-events FLAGS");
+    let script_ms = shared.node.script_time.as_millis().to_string();
     vec![
         ("appendfsync", "always".to_owned(), Fixed),
         ("appendonly", flag(shared.node.is_durable), Edit("durability")),
+        ("busy-reply-threshold", script_ms.clone(), Edit("limits.script_time")),
         (
             "client-query-buffer-limit",
             config.max_request_bytes.to_string(),
@@ -87,6 +89,7 @@ fn settings(figures: &Figures, shared: &Shared) -> Vec<(&'static str, String, Re
         ),
         ("databases", DATABASES.to_string(), Fixed),
         ("latency-monitor-threshold", "0".to_owned(), Fixed),
+        ("lua-time-limit", script_ms, Edit("limits.script_time")),
         (
             "maxclients",
             config.max_connections.to_string(),

@@ -229,6 +229,11 @@ impl Runner {
 }
 
 impl Run {
+    /// What it runs.
+    pub fn program(&self) -> &[u8] {
+        &self.program
+    }
+
     /// How many of its units have ended.
     pub const fn units(&self) -> u16 {
         self.finished.units

@@ -48,7 +48,7 @@ impl Unit {
     }
 
     #[inline]
-    fn draft<'s, 'a>(shard: &'s Shard, database: u8, bounds: Bounds) -> Draft<'s, 'a> {
+    fn draft<'a>(shard: &Shard, database: u8, bounds: Bounds) -> Draft<'_, 'a> {
         let mut draft = Draft::new(shard, bounds, shard.time_ms, usize::MAX);
         // Before the first entry, position 0 would be the absent version.
         (draft.database, draft.position) = (database, 1);

@@ -1,6 +1,6 @@
 //! Ends a unit, or a part of a long one: checks that its writes fit, and encodes their net effect.
 
-use super::{Source, Touched, Unit};
+use super::{Claim, Source, Touched, Unit};
 use crate::arena::Ref;
 use crate::atomic::answer::StepOutcome;
 use crate::atomic::effects::{Effect, NewEntry, NewValue, Origin, Rework};
@@ -24,8 +24,8 @@ const LONG_EDITS: usize = 256;
 pub struct Admission {
     /// The bytes above which the shard should first ask for a larger budget.
     pub loan_bytes: u64,
-    /// It is a worker's, such as one whose commands take jobs out of a queue, whether or not they have found any.
-    pub is_worker: bool,
+    /// What it may have of the reserve above a limit.
+    pub claim: Claim,
     /// Replicas will check its effects by the rules of [`crate::format::JOBS`], which know no reserve above a limit.
     pub is_checked: bool,
     /// The most that it may take in the log.
@@ -191,7 +191,7 @@ impl Unit {
                 || is_over(admission.loan_bytes)
                 || !expired.is_empty() =>
             {
-                Err(Misfit::Room(Box::new(self.need(expired))))
+                Err(Misfit::Room(Box::new(self.need(shard, admission, expired))))
             }
             _ => Ok(()),
         }
@@ -208,7 +208,7 @@ impl Unit {
         dropped.collect()
     }
 
-    fn need(&self, expired: Vec<Victim>) -> Need {
+    fn need(&self, shard: &Shard, admission: Admission, expired: Vec<Victim>) -> Need {
         let positive = |amount: i64| amount.max(0).cast_unsigned();
         let mut need = Need {
             bytes: positive(self.growth.total.0),
@@ -218,7 +218,9 @@ impl Unit {
             ..Need::default()
         };
         for (number, delta) in self.growth.each() {
-            need.by_database[usize::from(number)] = positive(delta.bytes);
+            // What the reserve above its quota takes needs room only in the shard.
+            let [is_reserved, _] = self.fits_reserves(shard, admission, (number, delta));
+            need.by_database[usize::from(number)] = if is_reserved { 0 } else { positive(delta.bytes) };
         }
         need
     }

@@ -5,6 +5,7 @@ use std::time::Instant;
 use generation_engine::atomic::Program;
 use generation_proto::diagnostics::Key;
 use generation_proto::{Opcode, Status};
+use generation_redis::job::command_of_operation;
 
 use super::Executor;
 use crate::env::disk::Disk;
@@ -18,7 +19,7 @@ impl Executor<'_> {
     pub(super) fn observe_entries<D: Disk>(&mut self, shard: u16, group: &Group<D>, answers: &[(Token, Answer)]) {
         let now = self.moment.now;
         for landed in group.proposer.landed() {
-            let Some((opcode, database, key)) =
+            let Some((opcode, command, database, key)) =
                 landed.first.as_ref().filter(|_| self.observer.wants(landed.since, now))
             else {
                 continue;
@@ -31,7 +32,11 @@ impl Executor<'_> {
                 timeline: landed.timeline(durable, now),
                 origins: answers.iter().filter_map(|(token, _)| token.origin()),
                 opcode: *opcode,
-                subject: Subject::of_operation(*opcode, *database, key.clone()),
+                subject: Subject::new(
+                    command.or_else(|| command_of_operation(*opcode)),
+                    *database,
+                    key.clone(),
+                ),
                 failure: answers.first().and_then(|(_, answer)| match answer {
                     Answer::Applied { .. } | Answer::Read { .. } => None,
                     Answer::InDoubt => Some(Status::InDoubt),

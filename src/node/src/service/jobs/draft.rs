@@ -2,11 +2,11 @@
 
 use generation_engine::atomic::{Answer, EffectsWriter, MAX_EFFECTS};
 use generation_engine::mutants::{Mutant, active};
-use generation_engine::{Admission, Cursor, DATABASES, Misfit, Need, Shard, Unit};
+use generation_engine::{Admission, Claim, Cursor, DATABASES, Misfit, Need, Shard, Unit};
 use generation_proto::Limits;
 use generation_proto::txn::{Outcome, Step, StepResult, Txn};
 use generation_redis::job::{
-    Access as KeyAccess, Draft, Keyspace, Listing, is_requeued, is_workers_key, out_of_memory, stopped,
+    Access as KeyAccess, Draft, Keyspace, Listing, is_requeued, is_results_key, is_workers_key, out_of_memory, stopped,
 };
 
 use super::Queued;
@@ -40,8 +40,8 @@ pub(super) struct Work {
     pub(super) fate: Fate,
     /// One of its units has taken an entry for absent because of its expiry.
     pub(super) has_met_expiry: bool,
-    /// The current unit is a worker's, and may use the reserve of a full database.
-    pub(super) is_worker: bool,
+    /// What the current unit may have of the reserve of a full database.
+    pub(super) claim: Claim,
 }
 
 impl Work {
@@ -92,7 +92,7 @@ impl Terms {
     pub(super) fn admission(&self, job: &Queued, work: &Work, max_bytes: usize) -> Admission {
         Admission {
             loan_bytes: if job.need.is_some() { u64::MAX } else { self.loan_bytes },
-            is_worker: work.is_worker,
+            claim: work.claim,
             is_checked: !self.has_long_units,
             max_bytes,
         }
@@ -164,6 +164,17 @@ fn may_fit(shard: &Shard, need: &Need) -> bool {
     !need.expired.is_empty() || !(0..DATABASES).any(is_over_quota)
 }
 
+/// The claim of a unit that has written a key, with these edits if it is a collection.
+fn claim_of((key, edits): (&[u8], &[u8])) -> Claim {
+    if is_workers_key(key) || is_requeued(edits) {
+        Claim::Worker
+    } else if is_results_key(key) {
+        Claim::Result
+    } else {
+        Claim::None
+    }
+}
+
 impl Draft for JobDraft<'_, '_> {
     fn execute(&mut self, database: u8, txn: Txn<'_>) -> Result<&[u8], String> {
         let logged = atomic::txn(txn.body(), &self.limits, self.time);
@@ -181,7 +192,7 @@ impl Draft for JobDraft<'_, '_> {
         let (place, mut returned) = ((database, atomic::bounds(limits, self.time)), None);
         let (unit, shard) = self.admit((database, step.key), |caller| caller.check_step(database, step))?;
         let result = unit.step(shard, place, &atomic::step(step), |value| {
-            returned = value.map(<[u8]>::to_vec)
+            returned = value.map(<[u8]>::to_vec);
         });
         self.value = returned;
         Ok(match result.map_err(|limit| stopped(&limit))? {
@@ -250,7 +261,7 @@ impl Draft for JobDraft<'_, '_> {
     }
 
     fn admit_to_reserve(&mut self) {
-        self.work.is_worker = true;
+        self.work.claim = Claim::Worker;
     }
 
     fn keep(&mut self) -> Result<(), String> {
@@ -276,18 +287,20 @@ impl Draft for JobDraft<'_, '_> {
             let admission = self.terms.admission(self.job, work, max_bytes);
             let kept =
                 entry.telling(|machine, tell| work.unit.keep(machine.shard_mut(), &mut work.effects, admission, tell));
-            let is_workers = |(key, edits)| is_workers_key(key) || is_requeued(edits);
-            if work.is_worker || !matches!(kept, Err(Misfit::Room(_))) || !work.unit.writes().any(is_workers) {
+            if work.claim != Claim::None || !matches!(kept, Err(Misfit::Room(_))) {
                 break kept;
             }
-            work.is_worker = true;
+            work.claim = work.unit.writes().map(claim_of).max().unwrap_or_default();
+            if work.claim == Claim::None {
+                break kept;
+            }
         };
         let Err(misfit) = kept else {
             if entry.needs_room((0, 0)) {
                 work.spared.extend(work.unit.used());
             }
             work.unit.begin(entry.shard());
-            work.is_worker = false;
+            work.claim = Claim::None;
             return Ok(());
         };
         let is_first = work.effects.units() == 0;
@@ -307,7 +320,7 @@ impl Draft for JobDraft<'_, '_> {
         let (Some(entry), work) = (&mut self.entry, &mut *self.work) else {
             return;
         };
-        work.is_worker = false;
+        work.claim = Claim::None;
         if active(Mutant::StoppedScriptKept) && matches!(work.fate, Fate::Usual) && !work.unit.is_long() {
             return;
         }

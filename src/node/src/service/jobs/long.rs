@@ -71,7 +71,7 @@ pub(super) fn overtime(running: &Running, tools: &Tools<'_, '_>) -> Option<Strin
     is_over.then(|| {
         let limit = limit.as_millis();
         stopped(&format_args!(
-            "it ran for more than {limit} ms: split it, or raise `limits.script_time`"
+            "it ran for more than {limit} ms: split it, or raise `limits.script_time` in each node's configuration"
         ))
     })
 }

@@ -5,14 +5,16 @@
 //! - A first unit that pauses becomes [long](super::long). If it cannot, it is *pinned*: the entry stays open for it, for a short while.
 //! - Nothing follows a long unit's step in its entry, so that watchers can be told of all entries before the next one.
 
+use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use generation_engine::Need;
-use generation_engine::atomic::{Answer, Stage};
+use generation_engine::atomic::Answer;
 use generation_engine::machine::{Reply, Standing};
 use generation_engine::mutants::{Mutant, active};
-use generation_proto::Status;
-use generation_redis::job::{Finished, is_retry, statuses, stopped};
+use generation_proto::diagnostics::Key;
+use generation_proto::{Opcode, Status};
+use generation_redis::job::{Finished, is_retry, statuses, stopped, visit_uses};
 
 use super::Queued;
 use super::draft::{FULL_KEYS, Fate, Work};
@@ -21,9 +23,9 @@ use super::lines::Lines;
 use super::long::{Long, Step, overtime};
 use super::running::{Running, Tools, decide};
 use crate::service::execute::BULK_BYTES;
-use crate::shard::entry::{Entry, of_job};
+use crate::shard::entry::Entry;
 use crate::shard::group::{Refused, Token};
-use crate::shard::timing::{Described, describe};
+use crate::shard::timing::Described;
 use crate::shard::writer::{Landing, Page};
 use crate::types::origin::Origin;
 
@@ -217,9 +219,8 @@ impl Round {
                 executor.replies.not_executed(terms.shard, running.job.origin, refused);
             }
             (_, None) => {
-                let effects = running.work.effects.finish(Stage::Whole, 0, None);
                 self.first
-                    .get_or_insert_with(|| (running.job.arrival, describe(&of_job(effects, None))));
+                    .get_or_insert_with(|| (running.job.arrival, describe(running.run.program())));
                 let mut landing = running.log(entry, terms, finished);
                 if running.job.is_load && statuses(&finished.results).contains(&Status::OutOfMemory) {
                     landing.reply = Reply::Atomic(Answer::of_no_room());
@@ -243,4 +244,18 @@ impl Round {
 /// Whether a job that pauses now becomes long.
 fn may_be_long(entry: &Entry<'_>, slot: &Slot) -> bool {
     slot.is_free() && !entry.machine.shard().has_lock()
+}
+
+/// A job's first command that has a key.
+fn describe(program: &[u8]) -> Option<Described> {
+    let mut first = None;
+    visit_uses(program, &mut |used| {
+        first = Some((Opcode::Job, Some(used.command), used.database, Key::new(used.key)));
+        if used.key.is_empty() {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
+        }
+    });
+    first
 }

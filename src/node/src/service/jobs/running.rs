@@ -59,7 +59,7 @@ impl Running {
         let executor = &*tools.executor;
         let (mut time, mut start) = (executor.time, Mark::default());
         work.effects.clear();
-        (work.fate, work.has_met_expiry, work.is_worker) = Default::default();
+        (work.fate, work.has_met_expiry, work.claim) = Default::default();
         if let Some(entry) = entry {
             work.unit.begin(entry.shard());
             (start, time.now_ms) = (entry.shard().mark(), entry.shard().shard_time_ms());

@@ -71,7 +71,7 @@ impl Subject {
         (subject, key.and_then(|key| slot_of(database, key)))
     }
 
-    fn new(command: Option<&str>, database: u8, key: Key) -> Self {
+    pub(in crate::service) fn new(command: Option<&str>, database: u8, key: Key) -> Self {
         let mut detail = Detail::of_database(database);
         command.unwrap_or_default().clone_into(&mut detail.command);
         Self { key, detail }

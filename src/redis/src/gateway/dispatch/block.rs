@@ -10,7 +10,7 @@ use super::bulk::Bulk;
 use super::handshake;
 use super::{Dispatcher, Progress, only_slot, slots};
 use crate::command::{Command, Flags, Kind, Stored, describe, selected};
-use crate::gateway::pipeline::State;
+use crate::gateway::pipeline::{MAX_JOB_BYTES, State};
 use crate::gateway::render::{Piece, Render, render_block};
 use crate::gateway::shared::Leaders;
 use crate::job::program::{Unit, Watch};
@@ -22,7 +22,7 @@ use crate::value::{Error, Value};
 /// Keys that one connection watches.
 const MAX_WATCHES: usize = MAX_TXN_STEPS / 2;
 
-/// Steps of a plain block that still runs atomically, and what each takes in the log beside its arguments, at most.
+/// Steps of a plain block that runs atomically if it reads values or has to fit one log entry, and what each takes in the log beside its arguments, at most.
 const MAX_ATOMIC_STEPS: usize = 8_192;
 const STEP_BYTES: usize = 32;
 
@@ -277,9 +277,15 @@ impl Dispatcher<'_> {
         only_slot(watched.chain(of_bulks).chain(of_commands.flatten()))
     }
 
-    /// Whether plain steps are too many, or too long, to run as one unit.
-    pub(super) fn exceeds_job(&self, unit: &Unit, steps: usize) -> bool {
-        steps > MAX_ATOMIC_STEPS || unit.len_bytes() + steps * STEP_BYTES > self.shared.context.limits.max_txn_len()
+    /// Whether plain steps are too many, or too long, to run as one unit. The length of values that are read is not known beforehand.
+    pub(super) fn exceeds_job<'a>(&self, unit: &Unit, steps: impl Iterator<Item = &'a Step<'a>>) -> bool {
+        let (count, reads) = steps.fold((0, false), |(count, reads), step| {
+            (count + 1, reads || step.returns_value)
+        });
+        if self.shared.is_upgraded && !reads {
+            return unit.len_bytes() > MAX_JOB_BYTES;
+        }
+        count > MAX_ATOMIC_STEPS || unit.len_bytes() + count * STEP_BYTES > self.shared.context.limits.max_txn_len()
     }
 
     fn part<'a>(&mut self, stored: &'a Stored, database: &mut u8) -> Part<'a> {
@@ -328,10 +334,10 @@ impl Dispatcher<'_> {
             return Ok(progress);
         }
         let unit = self.unit(&parts, watches);
-        // What works key by key without a tag must not fail with one. The length of values that are read is not known beforehand.
+        // What works key by key without a tag must not fail with one.
         let is_sharded = self.shared.context.routing.placement.home(database).is_none();
         let may_fail = self.shared.leaders == Leaders::RunTransactions
-            || self.exceeds_job(&unit, steps().count())
+            || self.exceeds_job(&unit, steps())
             || (is_sharded && is_in_one_database && steps().any(|step| step.returns_value));
         if may_gather && may_fail && self.shared.config.cross_slot {
             return gather(self, parts);
