@@ -10,6 +10,9 @@ use crate::LoadError;
 /// How long connecting may take at least: nodes share few processors here.
 const CONNECT: Duration = Duration::from_secs(3);
 
+/// Attempts to connect, where a failure would end the run.
+const ATTEMPTS: usize = 10;
+
 /// What a client of the cluster is made from, which may take so long for a request, and to connect where that is longer than usual.
 pub fn builder(config: &Path, timeout: Duration) -> Result<ClientBuilder, LoadError> {
     let config = ClientConfig::load(config).map_err(|error| LoadError::Client(error.to_string()))?;
@@ -20,6 +23,16 @@ pub fn builder(config: &Path, timeout: Duration) -> Result<ClientBuilder, LoadEr
 /// A client of the cluster, made from that.
 pub async fn connect(config: &Path, timeout: Duration) -> Result<Client, LoadError> {
     Ok(builder(config, timeout)?.connect().await?)
+}
+
+/// [`connect`] that outlasts a time in which the nodes get no processor.
+pub async fn connect_patiently(config: &Path, timeout: Duration) -> Result<Client, LoadError> {
+    for _ in 1..ATTEMPTS {
+        if let Ok(client) = connect(config, timeout).await {
+            return Ok(client);
+        }
+    }
+    connect(config, timeout).await
 }
 
 /// Runs a future to its end on this thread.

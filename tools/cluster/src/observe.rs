@@ -9,12 +9,14 @@ use futures_util::future::join_all;
 use generation_client::{Client, ClientConfig, Map, NodeStats};
 
 use crate::LoadError;
-use crate::client::{block_on, connect};
+use crate::client::{block_on, connect, connect_patiently};
 
 /// How often nodes are asked while something is waited for.
 const STEP: Duration = Duration::from_millis(50);
 /// How long an answer may take.
 const ANSWER: Duration = Duration::from_secs(2);
+/// The same where nothing asks again.
+const PATIENT_ANSWER: Duration = Duration::from_secs(10);
 /// Entries of the log that a replica may be behind another and still count as caught up: more arrive while nodes are asked.
 const CAUGHT_UP_ENTRIES: u64 = 256;
 
@@ -121,7 +123,7 @@ pub struct Leaders {
 /// Who leads, by the map.
 pub fn leaders(config: &Path) -> Result<Leaders, LoadError> {
     block_on(async {
-        let client = connect(config, ANSWER).await?;
+        let client = connect_patiently(config, PATIENT_ANSWER).await?;
         let map = client
             .map()
             .await
@@ -157,7 +159,7 @@ pub fn wait_until_even(config: &Path, patience: Duration) -> Result<Option<Durat
 /// Bytes of gossip that each node has sent since its start, of those that say so.
 pub fn gossip_bytes(config: &Path) -> Result<BTreeMap<u64, u64>, LoadError> {
     block_on(async {
-        let client = connect(config, ANSWER).await?;
+        let client = connect_patiently(config, PATIENT_ANSWER).await?;
         let answers = client.stats().await;
         client.close().await;
         let bytes =

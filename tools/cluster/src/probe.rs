@@ -15,7 +15,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use generation_client::Client;
 use generation_cluster_load::LoadError;
-use generation_cluster_load::client::{block_on, connect};
+use generation_cluster_load::client::{block_on, connect_patiently};
 use serde::Serialize;
 use tokio::time::MissedTickBehavior;
 
@@ -146,7 +146,7 @@ async fn probe(
     began: Instant,
     over: &AtomicBool,
 ) -> Result<Vec<ShardProbes>, LoadError> {
-    let client = connect(config, settings.timeout).await?;
+    let client = connect_patiently(config, settings.timeout).await?;
     let names = names(&client, shards).await?;
     let shards = (0..)
         .zip(names)
@@ -222,7 +222,7 @@ fn outages(acknowledged_s: &[f64], end_s: f64, least_ms: f64) -> Vec<Outage> {
 
 /// Looks for every acknowledged write, and counts those that are not there or are something else.
 pub(crate) async fn lost(config: &Path, probes: &[ShardProbes]) -> Result<u64, LoadError> {
-    let client = connect(config, SEARCH).await?;
+    let client = connect_patiently(config, SEARCH).await?;
     let mut lost = 0;
     for ShardProbes {
         keys: (name, numbers), ..
