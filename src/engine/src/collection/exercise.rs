@@ -8,7 +8,7 @@ use super::engine::batch::{Batch, BatchWriter, Operation};
 use super::engine::collection::LIST;
 use super::engine::machine::Machine;
 use super::engine::session::SessionLimits;
-use super::engine::{Admission, Held, LongLoader, Progress, Restore, Shard, ShardConfig, Unit};
+use super::engine::{Admission, Claim, Held, LongLoader, Progress, Restore, Shard, ShardConfig, Unit};
 
 const KEYS: u8 = 3;
 
@@ -105,7 +105,7 @@ impl Pair {
         let (unit, shard) = (&mut self.unit, self.leader.shard_mut());
         let admission = Admission {
             loan_bytes: u64::MAX,
-            claim: crate::Claim::None,
+            claim: Claim::None,
             is_checked: job.len() % 2 == 1,
             max_bytes: 1 << 20,
         };

@@ -79,6 +79,7 @@ fn serve(data: &[u8]) {
         shards: 2,
         is_replicated: false,
         is_durable: false,
+        script_time: std::time::Duration::from_secs(5),
         buffer_bytes: 1 << 28,
         seed: 1,
         script_seed: 2,
