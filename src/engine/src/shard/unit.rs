@@ -16,8 +16,7 @@ mod reserve;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-pub use self::ending::{Admission, Misfit};
-pub use self::reserve::Claim;
+pub use self::ending::{Admission, Claim, Misfit};
 pub(super) use self::reserve::Credits;
 use super::changes::Was;
 use super::long::Saved;

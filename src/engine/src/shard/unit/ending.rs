@@ -1,6 +1,6 @@
 //! Ends a unit, or a part of a long one: checks that its writes fit, and encodes their net effect.
 
-use super::{Claim, Source, Touched, Unit};
+use super::{Source, Touched, Unit};
 use crate::arena::Ref;
 use crate::atomic::answer::StepOutcome;
 use crate::atomic::effects::{Effect, NewEntry, NewValue, Origin, Rework};
@@ -30,6 +30,18 @@ pub struct Admission {
     pub is_checked: bool,
     /// The most that it may take in the log.
     pub max_bytes: usize,
+}
+
+/// What the caller knows of a unit that gives it a claim to the reserve.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub enum Claim {
+    /// Nothing.
+    #[default]
+    None,
+    /// It stores a job's result, which may be in another database than the job.
+    Result,
+    /// It is a worker's, such as one whose commands take jobs out of a queue, whether or not they have found any.
+    Worker,
 }
 
 /// Why a unit's writes cannot stay.

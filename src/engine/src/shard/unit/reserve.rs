@@ -5,7 +5,7 @@
 //!   unit may use half of the reserve, as far as the jobs that were taken from its full database have left it credit.
 //! - No other write may use it.
 
-use super::{Admission, Unit};
+use super::{Admission, Claim, Unit};
 use crate::config::DATABASES;
 use crate::shard::Shard;
 use crate::shard::rules::Delta;
@@ -23,18 +23,6 @@ const CREDIT_BYTES: u64 = 4 << 10;
 
 /// By database: the bytes that may be added to sorted sets above a limit.
 pub(in crate::shard) type Credits = [u64; DATABASES as usize];
-
-/// What the caller knows of a unit that gives it a claim to the reserve.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub enum Claim {
-    /// Nothing.
-    #[default]
-    None,
-    /// It stores a job's result, which may be in another database than the job.
-    Result,
-    /// It is a worker's, such as one whose commands take jobs out of a queue, whether or not they have found any.
-    Worker,
-}
 
 fn margin_of(limit: u64) -> u64 {
     MAX_BYTES.min(limit / SHARE)
