@@ -87,6 +87,20 @@ class FullDatabase(unittest.TestCase):
                 trial.wait_for_all(applications, "the jobs", lambda each: not each.missing())
                 self.assertEqual([worker.poll() for worker in workers], [None] * len(workers))
 
+    def test_a_backlog_that_fills_its_quota_is_drained_although_its_jobs_fail_at_first(self) -> None:
+        for library in trial.LIBRARIES:
+            with self.subTest(library.name), Generation() as store, trial.Application(library, store) as application:
+                application.worker.kill()
+                application.worker.wait()
+                application.produce(pause=0, jobs=400, flaky=True)
+                assert application.producer and application.producer.wait(TIMEOUT) == 0
+                client = redis.Redis(*store.address(1), db=1, password=store.password)
+                used = sum(client.memory_usage(key) or 0 for key in client.scan_iter())
+                store.cluster.run("database", "set", "1", "--quota", str(max(used, 64 << 10)))
+                worker = application.start_worker()
+                trial.wait_for_all([application], "the jobs", lambda each: not each.missing())
+                self.assertEqual([len(application.acknowledged()), worker.poll()], [400, None])
+
 
 @contextlib.contextmanager
 def kept_full(store: Generation) -> Iterator[None]:

@@ -3,13 +3,14 @@
 //! A producer or a session writes none of these. Only a unit that has not fitted is looked at.
 
 /// Parts of the names of keys that only workers write.
-const NAME_PARTS: [&[u8]; 9] = [
+const NAME_PARTS: [&[u8]; 10] = [
     // Celery: bindings.
     b"_kombu.binding.",
     // RQ: registration, heartbeats, locks, and what became of a job.
     b"rq:worker",
-    b"rq:clean_registries:",
-    b"rq:scheduler-lock:",
+    b"rq:clean_",
+    b":intermediate:first_seen:",
+    b"rq:scheduler",
     b"rq:execution",
     b"rq:wip:",
     b"rq:results:",
