@@ -98,7 +98,7 @@ class Queues(Base):
         self.assertRegex(wire("LPUSH", "queue", jobs[0]), "^OOM ")
 
         wire("DEL", "retry")
-        results = [["SETEX", f"celery-task-meta-{number}", 900, "x" * 10_000] for number in range(150)]
+        results: Any = [["SETEX", f"celery-task-meta-{number}", 900, "x" * 10_000] for number in range(150)]
         self.assertIn(wire.pipeline(results).count("OK"), range(90, 105))
 
     def test_a_long_block_or_command_of_plain_writes_is_atomic(self) -> None:
@@ -111,7 +111,8 @@ class Queues(Base):
         self.assertEqual(wire("DBSIZE"), 0)
         cluster.run("database", "set", "1", "--quota", "none")
         keys = [f"key:{number}" for number in range(50_000)]
-        self.assertEqual([wire("MSET", *[word for key in keys for word in (key, 1)]), wire("DEL", *keys)], ["OK", 50_000])
+        self.assertEqual(wire("MSET", *[word for key in keys for word in (key, 1)]), "OK")
+        self.assertEqual(wire("DEL", *keys), 50_000)
 
     def test_flushes_are_logged_and_can_be_denied_to_a_role(self) -> None:
         log = self.enterContext(tempfile.NamedTemporaryFile("a"))
