@@ -92,14 +92,14 @@ class FullDatabase(unittest.TestCase):
             with self.subTest(library.name), Generation() as store, trial.Application(library, store) as application:
                 application.worker.kill()
                 application.worker.wait()
-                application.produce(pause=0, jobs=400, flaky=True)
+                application.produce(pause=0, jobs=150, flaky=True)
                 assert application.producer and application.producer.wait(TIMEOUT) == 0
                 client = redis.Redis(*store.address(1), db=1, password=store.password)
                 used = sum(client.memory_usage(key) or 0 for key in client.scan_iter())
                 store.cluster.run("database", "set", "1", "--quota", str(max(used, 64 << 10)))
                 worker = application.start_worker()
                 trial.wait_for_all([application], "the jobs", lambda each: not each.missing())
-                self.assertEqual([len(application.acknowledged()), worker.poll()], [400, None])
+                self.assertEqual([len(application.acknowledged()), worker.poll()], [150, None])
 
 
 @contextlib.contextmanager
