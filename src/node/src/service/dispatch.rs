@@ -493,8 +493,9 @@ impl<'t, D: Disk> Dispatcher<'_, 't, D> {
     fn write(&mut self, shard: u16, origin: Origin, command: Command<'t>, options: &RequestOptions) {
         let database = options.database;
         if database != 0 && !self.has_atomic_format() {
-            let message = "databases 1 to 15 need every node to run this release: finish the upgrade first";
-            return self.reject(origin, Status::UnsupportedOption, message);
+            // A node that has just joined is in this state too, until it has the cluster's records.
+            let message = "databases 1 to 15 start once every node runs this release";
+            return self.replies.refuse(origin, Status::Busy, message);
         }
         let operation = |session| batch::Operation::Command {
             command,

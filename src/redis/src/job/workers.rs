@@ -75,7 +75,13 @@ mod tests {
 
     #[test]
     fn what_producers_and_sessions_write_is_no_workers() {
-        for key in ["unacked", "app:unacked_mutex", "rq:workers", "bull:a:stalled"] {
+        for key in [
+            "unacked",
+            "app:unacked_mutex",
+            "rq:workers",
+            "rq:clean_started_registry:default",
+            "bull:a:stalled",
+        ] {
             assert!(is_workers_key(key.as_bytes()), "{key}");
         }
         for key in [

@@ -182,3 +182,30 @@ fn a_forwarded_transaction_is_counted_by_its_outcome_where_its_client_is() {
         assert_eq!(count, (node == entry).then_some(1));
     }
 }
+
+/// A node cannot tell an old cluster from one whose format it has yet to learn.
+#[test]
+fn a_write_to_another_database_may_be_repeated_until_the_format_has_databases() {
+    let old_release = Some(OldRelease {
+        format: format::ATOMIC - 1,
+        until: Duration::from_secs(1),
+    });
+    let mut cluster = Cluster::new(3, NodeSetup { old_release, ..setup() });
+    let elsewhere = RequestOptions {
+        database: 1,
+        ..RequestOptions::default()
+    };
+    assert_eq!(counter(&mut cluster, RequestOptions::default()), 1);
+    for node in 0..3 {
+        let lane = admin(&mut cluster, node);
+        assert_eq!(
+            status(&call_with(&mut cluster.sim, lane, INCR, elsewhere)),
+            Status::Busy
+        );
+    }
+    for node in 0..3 {
+        cluster.restart_with(node, |_| ());
+        cluster.pass(2);
+    }
+    assert_eq!(counter(&mut cluster, elsewhere), 1);
+}
