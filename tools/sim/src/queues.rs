@@ -204,6 +204,8 @@ impl Queue {
 pub(crate) struct Queues {
     all: Vec<Queue>,
     drills: Vec<Drill>,
+    /// How long a link takes.
+    distance: Duration,
     /// When the audit must be over.
     audit_until: Option<Instant>,
     is_late: bool,
@@ -212,7 +214,12 @@ pub(crate) struct Queues {
 
 impl Queues {
     /// `shape` is the number of nodes and of their cores; `patience` is how long a client waits for a reply.
-    pub(crate) fn new(sim: &mut Sim, shape: (usize, u16), patience: Duration, seed: u64) -> Self {
+    pub(crate) fn new(
+        sim: &mut Sim,
+        shape: (usize, u16),
+        (patience, distance): (Duration, Duration),
+        seed: u64,
+    ) -> Self {
         let client = sim.client(generation_quic::Limits::default());
         let caller = || Caller::new(client, shape, patience);
         let worker = || Worker {
@@ -231,6 +238,7 @@ impl Queues {
         Self {
             all: [Kind::List, Kind::SortedSet, Kind::Stream].map(queue).into(),
             drills: (0..DRILLS).map(|number| Drill::new(number, caller)).collect(),
+            distance,
             audit_until: None,
             is_late: false,
             dice: Dice::new(seed),
@@ -270,7 +278,7 @@ impl Queues {
                 what,
             })
         });
-        let of_drills = drill::fault(&self.drills).map(|what| Violation { property: "wake", what });
+        let of_drills = drill::fault(&self.drills, self.distance).map(|what| Violation { property: "wake", what });
         let late = self.is_late.then(|| Violation {
             property: "recovery",
             what: "the queues could not be drained".to_owned(),

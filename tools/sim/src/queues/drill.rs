@@ -13,6 +13,9 @@ const STEP: Duration = Duration::from_millis(700);
 /// How soon after the push most clients must have their element. One that polled would take longer.
 const PROMPT: Duration = Duration::from_millis(250);
 
+/// The links that the push, its commit, the wake-up, the pop, its commit and its reply cross, one after the other.
+const HOPS: u32 = 10;
+
 /// Callers, in the order in which they act.
 const LEAVER: usize = 0;
 const FIRST: usize = 1;
@@ -90,9 +93,9 @@ impl Drill {
     }
 }
 
-/// What was wrong with the drills.
-pub(super) fn fault(drills: &[Drill]) -> Option<String> {
-    let (mut judged, mut slow) = (0, 0);
+/// What was wrong with the drills, on links that take this long.
+pub(super) fn fault(drills: &[Drill], distance: Duration) -> Option<String> {
+    let (prompt, mut judged, mut slow) = (PROMPT + HOPS * distance, 0, 0);
     for drill in drills.iter().filter(|drill| !drill.is_void) {
         let [Some((first, delay)), Some((second, _))] = &drill.got else {
             continue;
@@ -104,7 +107,7 @@ pub(super) fn fault(drills: &[Drill]) -> Option<String> {
             ));
         }
         judged += 1;
-        slow += usize::from(*delay > PROMPT);
+        slow += usize::from(*delay > prompt);
     }
-    (slow > 1 && 2 * slow > judged).then(|| format!("{slow} of {judged} pushes took over {PROMPT:?} to wake a client"))
+    (slow > 1 && 2 * slow > judged).then(|| format!("{slow} of {judged} pushes took over {prompt:?} to wake a client"))
 }
