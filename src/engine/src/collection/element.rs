@@ -92,11 +92,14 @@ pub(super) fn span(run: &[u8], count: u64, ranks: &Range<u64>) -> Range<usize> {
 fn skip(run: &[u8], elements: u64) -> &[u8] {
     let mut at = 0;
     for _ in 0..elements {
-        at = match (run.get(at), run.get(at + 1)) {
-            (Some(&name_len), Some(&value_len)) if name_len | value_len < 0x80 => {
-                at + 2 + usize::from(name_len + value_len)
-            }
-            _ => after_long(run, at),
+        let (name_len, value_len) = match run.get(at..at + 2) {
+            Some(&[name_len, value_len]) => (usize::from(name_len), usize::from(value_len)),
+            _ => return &[],
+        };
+        at = if name_len | value_len < 0x80 {
+            at + 2 + name_len + value_len
+        } else {
+            after_long(run, at)
         };
     }
     run.get(at..).unwrap_or_default()

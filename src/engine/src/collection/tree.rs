@@ -9,12 +9,13 @@
 //! - A [`Sum`] depends on the elements and their order, never on the shape of the tree.
 
 mod difference;
+mod sum;
 
 use std::ops::Range;
 use std::sync::Arc;
 
-use rapidhash::v3::{DEFAULT_RAPID_SECRETS, rapidhash_v3_seeded};
-
+pub(super) use self::sum::Order;
+use self::sum::{Exchange, Sum};
 use super::element;
 use crate::cpu;
 
@@ -24,99 +25,9 @@ const LEAF_BYTES: u64 = 4 << 10;
 /// Children of a branch. Copying one touches each of them.
 const FANOUT: usize = 16;
 
-/// The base of the polynomial that is a list's digest, and its inverse modulo 2^64.
-const BASE: u64 = 0x9e37_79b9_7f4a_7c15;
-const INVERSE: u64 = 0xf1de_83e1_9937_733d;
-
-const _: () = assert!(BASE.wrapping_mul(INVERSE) == 1, "elements can move towards the front");
-
-/// What decides the order of elements.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Order {
-    /// Their names, so the digest is a sum.
-    Name,
-    /// Their positions, which the digest must cover.
-    Position,
-}
-
-/// What is known of some elements that follow one another.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Sum {
-    pub(super) count: u64,
-    pub(super) bytes: u64,
-    pub(super) digest: u64,
-    /// The weight of the element after them.
-    power: u64,
-}
-
-impl Sum {
-    const EMPTY: Self = Self {
-        count: 0,
-        bytes: 0,
-        digest: 0,
-        power: 1,
-    };
-
-    fn of(run: &[u8], order: Order) -> Self {
-        element::encoded(run).fold(Self::EMPTY, |sum, bytes| {
-            sum.then(Self {
-                count: 1,
-                bytes: bytes.len() as u64,
-                digest: rapidhash_v3_seeded(bytes, &DEFAULT_RAPID_SECRETS),
-                power: if order == Order::Name { 1 } else { BASE },
-            })
-        })
-    }
-
-    #[inline]
-    const fn then(self, next: Self) -> Self {
-        Self {
-            count: self.count + next.count,
-            bytes: self.bytes + next.bytes,
-            digest: self.digest.wrapping_add(self.power.wrapping_mul(next.digest)),
-            power: self.power.wrapping_mul(next.power),
-        }
-    }
-
-    /// The sum after some of its elements have given way to others. Its digest holds only in the order of names.
-    #[inline]
-    const fn exchanged(self, removed: Self, added: Self) -> Self {
-        Self {
-            count: self.count - removed.count + added.count,
-            bytes: self.bytes - removed.bytes + added.bytes,
-            digest: self.digest.wrapping_sub(removed.digest).wrapping_add(added.digest),
-            power: 1,
-        }
-    }
-
-    /// The sum of a leaf whose `span`, which begins at `rank`, is replaced by `added`. It hashes no more of the leaf than it must.
-    fn replaced(self, leaf: &[u8], (rank, span): (u64, Range<usize>), added: &[u8], order: Order) -> Self {
-        let (removed, added) = (Self::of(&leaf[span.clone()], order), Self::of(added, order));
-        let exchanged = self.exchanged(removed, added);
-        if order == Order::Name {
-            return exchanged;
-        }
-        let weight = BASE.wrapping_pow(rank as u32);
-        let others = self.digest.wrapping_sub(weight.wrapping_mul(removed.digest));
-        let before = if span.end == leaf.len() {
-            others
-        } else {
-            Self::of(&leaf[..span.start], order).digest
-        };
-        let shift = added.power.wrapping_mul(INVERSE.wrapping_pow(removed.count as u32));
-        let after = others.wrapping_sub(before).wrapping_mul(shift);
-        Self {
-            digest: before
-                .wrapping_add(weight.wrapping_mul(added.digest))
-                .wrapping_add(after),
-            power: self.power.wrapping_mul(shift),
-            ..exchanged
-        }
-    }
-}
-
 #[derive(Debug, Clone)]
 enum Node {
+    /// A run as long as its sum says, and room for it to grow.
     Leaf(Arc<[u8]>),
     Branch(Arc<Vec<Tree>>),
 }
@@ -195,6 +106,9 @@ impl Tree {
 
     /// Replaces the elements of these ranks, which it has, by a run.
     pub(super) fn splice(&mut self, ranks: Range<u64>, added: &[u8], cut: &mut Cut<'_>) {
+        if self.splice_in_place(&ranks, added, cut).is_some() {
+            return;
+        }
         let mut siblings = self.splice_node(ranks, added, cut);
         if !siblings.is_empty() {
             siblings.insert(0, self.clone());
@@ -212,7 +126,8 @@ impl Tree {
         let (prefix, mut rank, mut tree) = (element::prefix::<16>(name), 0, self);
         loop {
             match &tree.node {
-                Node::Leaf(run) => {
+                Node::Leaf(block) => {
+                    let run = run_in(block, tree.sum);
                     cpu::prefetch_bytes(&run[..run.len().min(LEAF_BYTES as usize / 4)]);
                     let (within, value) = element::search(run, name);
                     return (rank + within, value);
@@ -236,20 +151,21 @@ impl Tree {
         visit: &mut impl FnMut(&'a [u8], Range<u64>) -> bool,
     ) -> bool {
         let children = match &self.node {
-            Node::Leaf(run) => return visit(run, ranks.clone()),
+            Node::Leaf(block) => return visit(run_in(block, self.sum), ranks.clone()),
+            Node::Branch(_) if ranks.is_empty() => return true,
             Node::Branch(children) => children,
         };
-        let mut edge = if is_backwards { self.sum.count } else { 0 };
-        let each = |child: &'a Self| {
-            let start = if is_backwards { edge - child.sum.count } else { edge };
-            edge = if is_backwards { start } else { start + child.sum.count };
-            let within = ranks.start.saturating_sub(start)..ranks.end.saturating_sub(start).min(child.sum.count);
-            within.is_empty() || child.visit(&within, is_backwards, visit)
+        let [(first, start), (last, end)] = [ranks.start, ranks.end - 1].map(|rank| locate(children, self.sum, rank));
+        let each = |place: usize| {
+            let child = &children[place];
+            let start = if place == first { start } else { 0 };
+            let end = if place == last { end + 1 } else { child.sum.count };
+            child.visit(&(start..end), is_backwards, visit)
         };
         if is_backwards {
-            children.iter().rev().all(each)
+            (first..last + 1).rev().all(each)
         } else {
-            children.iter().all(each)
+            (first..last + 1).all(each)
         }
     }
 
@@ -257,8 +173,13 @@ impl Tree {
     pub(super) fn check(&self, order: Order) -> usize {
         assert_eq!(self.prefix, element::prefix::<16>(self.first_name()), "a stale prefix");
         match &self.node {
-            Node::Leaf(run) => {
-                assert_eq!(self.sum, Sum::of(run, order), "a leaf is miscounted");
+            Node::Leaf(block) => {
+                assert_eq!(
+                    self.sum,
+                    Sum::of(run_in(block, self.sum), order),
+                    "a leaf is miscounted"
+                );
+                assert!(block.len() <= room_for(self.sum.bytes as usize), "a leaf wastes memory");
                 assert!(fits_leaf(self.sum) || self.sum.count == 1, "a leaf is too large");
                 0
             }
@@ -302,7 +223,7 @@ impl Tree {
 
     fn first_name(&self) -> &[u8] {
         match &self.node {
-            Node::Leaf(run) => element::each(run).next().unwrap_or_default().0,
+            Node::Leaf(block) => element::each(run_in(block, self.sum)).next().unwrap_or_default().0,
             Node::Branch(children) => children[0].first_name(),
         }
     }
@@ -314,14 +235,38 @@ impl Tree {
         }
     }
 
+    /// Makes an edit that leaves the shape of the tree alone and meets no shared branch, as most do. `None`: it has changed nothing.
+    fn splice_in_place(&mut self, ranks: &Range<u64>, added: &[u8], cut: &mut Cut<'_>) -> Option<Exchange> {
+        let Node::Branch(children) = &mut self.node else {
+            return self.edit_leaf(ranks, added, cut);
+        };
+        let children = Arc::get_mut(children)?;
+        let (place, start) = locate(children, self.sum, ranks.start);
+        let (child, removed) = (&children[place], ranks.end - ranks.start);
+        if start + removed > child.sum.count {
+            return None;
+        }
+        if removed > 0 && matches!(child.node, Node::Leaf(_)) {
+            let left = child.sum.count - removed;
+            let may_merge = |place: usize| {
+                let sum = children.get(place).map(|neighbour| neighbour.sum);
+                sum.is_some_and(|sum| left + sum.count <= LEAF_ELEMENTS / 2 && sum.bytes <= LEAF_BYTES / 2)
+            };
+            if left == 0 || may_merge(place + 1) || may_merge(place.wrapping_sub(1)) {
+                return None;
+            }
+        }
+        let exchange = children[place].splice_in_place(&(start..start + removed), added, cut)?;
+        self.prefix = children[0].prefix;
+        self.sum = exchange.applied(self.sum, ranks).unwrap_or_else(|| total(children));
+        Some(exchange)
+    }
+
     /// Returns the nodes that follow this one, if it has grown too large. It may be left empty.
     fn splice_node(&mut self, ranks: Range<u64>, added: &[u8], cut: &mut Cut<'_>) -> Vec<Self> {
         let is_shared = self.is_shared();
         let children = match &mut self.node {
-            Node::Leaf(_) => {
-                cut.scrap.shared_bytes += if is_shared { self.sum.bytes } else { 0 };
-                return self.splice_leaf(&ranks, added, cut);
-            }
+            Node::Leaf(_) => return self.splice_leaf(&ranks, added, cut),
             Node::Branch(children) => children,
         };
         if is_shared {
@@ -334,13 +279,8 @@ impl Tree {
             }
         }
         let children = Arc::make_mut(children);
-        let (mut place, mut start) = (0, ranks.start);
-        while start >= children[place].sum.count && place + 1 < children.len() {
-            start -= children[place].sum.count;
-            place += 1;
-        }
+        let (mut place, mut start) = locate(children, self.sum, ranks.start);
         let (first, mut left, mut added) = (place, ranks.end - ranks.start, added);
-        let (len, before) = (children.len(), children[first].sum);
         while left > 0 || !added.is_empty() {
             let count = children[place].sum.count;
             let removed = left.min(count - start);
@@ -363,12 +303,7 @@ impl Tree {
             }
             (start, left, added) = (0, left - removed, &[]);
         }
-        // Most edits stay within one child.
-        let changed = children
-            .get(first)
-            .filter(|_| place == first + 1 && children.len() == len);
-        let after = changed.map(|child| child.sum);
-        if !ranks.is_empty() && after.is_none_or(|after| after.count < before.count || after.bytes < before.bytes) {
+        if !ranks.is_empty() {
             merge(children, first + 1);
             if first > 0 {
                 merge(children, first);
@@ -379,53 +314,121 @@ impl Tree {
             return self.become_first(nodes);
         }
         self.prefix = children.first().map_or(0, |child| child.prefix);
-        self.sum = match after {
-            Some(after) if cut.order == Order::Name => self.sum.exchanged(before, after),
-            _ => total(children),
-        };
+        self.sum = total(children);
         Vec::new()
     }
 
     fn splice_leaf(&mut self, ranks: &Range<u64>, added: &[u8], cut: &mut Cut<'_>) -> Vec<Self> {
-        let order = cut.order;
+        if self.edit_leaf(ranks, added, cut).is_some() {
+            return Vec::new();
+        }
+        cut.scrap.shared_bytes += if self.is_shared() { self.sum.bytes } else { 0 };
         // A long element is not copied for the sake of its neighbours.
         if ranks.is_empty() && !fits_leaf(self.sum) {
-            let mut nodes = leaves(added, order);
+            let mut nodes = leaves(added, cut.order);
             nodes.insert(if ranks.start == 0 { nodes.len() } else { 0 }, self.clone());
             return self.become_first(nodes);
         }
-        let Node::Leaf(leaf) = &mut self.node else {
+        let Node::Leaf(block) = &self.node else {
             unreachable!("invariant: it is a leaf")
         };
-        let span = element::span(leaf, self.sum.count, ranks);
+        let run = run_in(block, self.sum);
+        let span = element::span(run, self.sum.count, ranks);
         if let Some(removed) = &mut cut.removed {
-            removed.extend_from_slice(&leaf[span.clone()]);
+            removed.extend_from_slice(&run[span.clone()]);
         }
-        let (len, end) = (leaf.len() - span.len() + added.len(), span.start + added.len());
-        let sum =
-            (len as u64 <= LEAF_BYTES).then(|| self.sum.replaced(leaf, (ranks.start, span.clone()), added, order));
-        let Some(sum) = sum.filter(|sum| fits_leaf(*sum)) else {
-            let run = [&leaf[..span.start], added, &leaf[span.end..]].concat();
-            return self.become_first(leaves(&run, order));
+        let run = [&run[..span.start], added, &run[span.end..]].concat();
+        self.become_first(leaves(&run, cut.order))
+    }
+
+    /// Makes an edit after which this leaf still fits. `None`: it has changed nothing.
+    fn edit_leaf(&mut self, ranks: &Range<u64>, added: &[u8], cut: &mut Cut<'_>) -> Option<Exchange> {
+        let Node::Leaf(block) = &mut self.node else {
+            unreachable!("invariant: it is a leaf")
         };
-        if let Some(run) = Arc::get_mut(leaf).filter(|run| run.len() == len) {
-            run[span].copy_from_slice(added);
-        } else {
-            let mut new: Arc<[u8]> = std::iter::repeat_n(0, len).collect();
-            let run = Arc::get_mut(&mut new).expect("invariant: it is new");
-            run[..span.start].copy_from_slice(&leaf[..span.start]);
-            run[span.start..end].copy_from_slice(added);
-            run[end..].copy_from_slice(&leaf[span.end..]);
-            *leaf = new;
+        let run = run_in(block, self.sum);
+        let span = element::span(run, self.sum.count, ranks);
+        let (old_len, len, end) = (
+            run.len(),
+            run.len() - span.len() + added.len(),
+            span.start + added.len(),
+        );
+        if len as u64 > LEAF_BYTES {
+            return None;
         }
-        (self.prefix, self.sum) = (first_prefix(leaf), sum);
-        Vec::new()
+        let exchange = Exchange::new(&run[span.clone()], added, cut.order);
+        let sum = exchange.applied(self.sum, ranks);
+        let sum = sum.unwrap_or_else(|| exchange.applied_after(self.sum, Sum::of(&run[..span.start], cut.order)));
+        if !fits_leaf(sum) {
+            return None;
+        }
+        if let Some(removed) = &mut cut.removed {
+            removed.extend_from_slice(&run[span.clone()]);
+        }
+        let room = room_for(len);
+        if let Some(block) = Arc::get_mut(block).filter(|block| (len..=room).contains(&block.len())) {
+            if len != old_len && end < len {
+                block.copy_within(span.end..old_len, end);
+            }
+            block[span.start..end].copy_from_slice(added);
+        } else {
+            cut.scrap.shared_bytes += if Arc::strong_count(block) > 1 {
+                self.sum.bytes
+            } else {
+                0
+            };
+            let mut new: Arc<[u8]> = std::iter::repeat_n(0, room).collect();
+            let run = Arc::get_mut(&mut new).expect("invariant: it is new");
+            run[..span.start].copy_from_slice(&block[..span.start]);
+            run[span.start..end].copy_from_slice(added);
+            run[end..len].copy_from_slice(&block[span.end..old_len]);
+            *block = new;
+        }
+        if span.start == 0 {
+            self.prefix = first_prefix(&block[..len]);
+        }
+        self.sum = sum;
+        Some(exchange)
     }
 
     /// Becomes the first of some nodes, and returns the others.
     fn become_first(&mut self, mut nodes: Vec<Self>) -> Vec<Self> {
         *self = nodes.remove(0);
         nodes
+    }
+}
+
+/// The run of a leaf that has this sum.
+#[inline]
+fn run_in(block: &[u8], sum: Sum) -> &[u8] {
+    &block[..sum.bytes as usize]
+}
+
+/// The room that a run of this length gets from the allocator anyway, which has four sizes for each doubling.
+#[inline]
+const fn room_for(len: usize) -> usize {
+    const COUNTERS: usize = 2 * size_of::<usize>();
+    let last = len + COUNTERS - 1;
+    (last | ((1 << (last.ilog2() - 2)) - 1)) + 1 - COUNTERS
+}
+
+/// The child that has a rank of their `sum`, or the last, and the rank within it.
+#[inline]
+fn locate(children: &[Tree], sum: Sum, rank: u64) -> (usize, u64) {
+    if rank < sum.count / 2 {
+        let (mut place, mut rank) = (0, rank);
+        while let Some(later) = rank.checked_sub(children[place].sum.count) {
+            (place, rank) = (place + 1, later);
+        }
+        return (place, rank);
+    }
+    let (mut place, mut start) = (children.len(), sum.count);
+    loop {
+        place -= 1;
+        start -= children[place].sum.count;
+        if start <= rank {
+            return (place, rank - start);
+        }
     }
 }
 
@@ -476,8 +479,8 @@ fn merge(children: &mut Vec<Tree>, place: usize) {
     };
     let sum = left.sum.then(right.sum);
     children[place - 1] = match (&left.node, &right.node) {
-        (Node::Leaf(left), Node::Leaf(right)) if sum.count <= LEAF_ELEMENTS / 2 && sum.bytes <= LEAF_BYTES / 2 => {
-            Tree::leaf(&[&left[..], right].concat(), sum)
+        (Node::Leaf(first), Node::Leaf(second)) if sum.count <= LEAF_ELEMENTS / 2 && sum.bytes <= LEAF_BYTES / 2 => {
+            Tree::leaf(&[run_in(first, left.sum), run_in(second, right.sum)].concat(), sum)
         }
         (Node::Branch(left), Node::Branch(right)) if left.len() + right.len() <= FANOUT / 2 => {
             Tree::branch([&left[..], right].concat())
