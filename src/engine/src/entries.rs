@@ -26,6 +26,15 @@ impl View<'_> {
     pub(crate) const fn is_pinned(&self) -> bool {
         self.flags & entry::PINNED != 0
     }
+
+    /// What it counts against the budget, under a key of this length.
+    #[inline]
+    pub(crate) fn cost(&self, key_len: usize) -> u64 {
+        if self.is_collection {
+            return Size::of_stored(self.value).cost(key_len);
+        }
+        cost(key_len, self.value.len())
+    }
 }
 
 /// The page-wise lower bounds of expiry times are in units of 2^10 ms from the epoch, rounded down; they last until 2109, and

@@ -383,8 +383,14 @@ impl Shard {
 
     /// Counts entries as used that another replica has served, by the hashes of their keys. What is not here is passed over.
     pub fn note_uses(&mut self, hashes: &[u64]) {
+        // Most reads are of few keys, which are looked up once.
+        let mut recent = [None; 256];
         for &hash in hashes {
-            if let Some(entry) = self.store.find_hash(hash) {
+            let known = &mut recent[usize::from(hash as u8)];
+            if known.is_none_or(|(own, _)| own != hash) {
+                *known = self.store.find_hash(hash).map(|entry| (hash, entry));
+            }
+            if let Some((_, entry)) = *known {
                 self.store.touch(entry);
             }
         }

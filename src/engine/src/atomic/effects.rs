@@ -341,6 +341,7 @@ impl<'a> Rework<'a> {
         put_counted(out, self.edits);
     }
 
+    #[inline]
     fn decode(reader: &mut Reader<'a>) -> Option<Self> {
         let kind = reader.u8().filter(|kind| (1..=LAST_KIND).contains(kind))?;
         let origin = match reader.u8()? {

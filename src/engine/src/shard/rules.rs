@@ -140,9 +140,11 @@ impl Shard {
 
     /// The bytes and the number of the entries that their databases' policies keep. `None` unless the shard has both kinds of entry.
     pub fn protected(&self) -> Option<(u64, u64)> {
+        if !self.is_governed() || self.rules.evictable == 0 {
+            return None;
+        }
         let held = numbers(!self.rules.evictable | self.rules.volatile).map(|number| self.protected_in(number));
-        let is_mixed = self.is_governed() && self.rules.evictable != 0;
-        held.reduce(|a, b| (a.0 + b.0, a.1 + b.1)).filter(|_| is_mixed)
+        held.reduce(|a, b| (a.0 + b.0, a.1 + b.1))
     }
 
     /// The bytes of a database's entries that no eviction removes.
@@ -176,12 +178,18 @@ impl Shard {
 
     /// The bytes and the number of the entries that an evicting shard cannot evict.
     pub fn fixed(&self) -> (u64, u64) {
-        let (protected, pins) = (self.protected().unwrap_or_default(), self.evictable_pins());
+        let Some(protected) = self.protected() else {
+            return self.pinned();
+        };
+        let pins = self.pinned_in(self.rules.evictable);
         (protected.0 + pins.0, protected.1 + pins.1)
     }
 
     /// The bytes and the number of the pinned entries of some databases.
     pub(super) fn pinned_in(&self, databases: u16) -> (u64, u64) {
+        if self.pinned().1 == 0 {
+            return (0, 0);
+        }
         let pinned = numbers(databases).map(|number| self.store.census().usage[usize::from(number)].pinned);
         pinned.fold((0, 0), |a, b| (a.0 + b.0, a.1 + b.1))
     }
@@ -270,7 +278,11 @@ impl Shard {
             };
             fixed = (fixed.0 + added.0, fixed.1 + added.1);
         }
-        let pinned = self.pinned_in(!self.rules.governed);
+        let pinned = if shared_pins.0 > 0 || shared_pins.1 > 0 {
+            self.pinned_in(!self.rules.governed)
+        } else {
+            (0, 0)
+        };
         if exceeds(pinned.0, shared_pins.0, budget / PINNED_SHARE)
             || exceeds(pinned.1, shared_pins.1, max_records.div_ceil(PINNED_SHARE))
         {

@@ -146,7 +146,10 @@ impl Unit {
         shard.store.maintain();
         self.used.clear();
         (self.met, self.saved) = (Met::default(), None);
-        self.restart(shard);
+        if self.has_written() {
+            self.restart(shard);
+        }
+        self.resume(shard);
     }
 
     /// Goes on with a unit that has no unlogged writes, in a later log entry.

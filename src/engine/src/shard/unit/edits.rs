@@ -273,7 +273,7 @@ impl Unit {
                 self.touched[place].source = Source::Collection(Origin::Own);
             }
             let view = shard.store.view(entry);
-            let (stamp, cost) = (Stamp::of(&view), shard.store.cost(entry));
+            let (stamp, cost) = (Stamp::of(&view), view.cost(key.key.len()));
             shard.digest = shard.digest.wrapping_sub(view_digest(key.hash, &view));
             let collection = shard.store.take_collection(entry);
             let count = collection.elements().size().count;

@@ -8,6 +8,7 @@ use crate::atomic::{EffectsWriter, Scope};
 use crate::collection::put_whole;
 use crate::command::Victim;
 use crate::config::DATABASES;
+use crate::entries::View;
 use crate::mutants::{Mutant, active};
 use crate::shard::Shard;
 use crate::shard::changes::{Tell, Was, Written};
@@ -160,12 +161,13 @@ impl Unit {
         for touched in &mut self.touched {
             let (database, key) = (touched.name.0, &self.names[touched.name.1.clone()]);
             let found = shard.store.find_in(database, touched.hash, key);
+            let found = found.map(|entry| (entry, shard.store.view(entry)));
             let old = touched.before.map(|(_, cost, is_pinned)| (cost, is_pinned));
-            let new = found.map(|entry| (shard.store.cost(entry), shard.store.is_pinned(entry)));
+            let new = found.map(|(_, view)| (view.cost(key.len()), view.is_pinned()));
             self.growth.deltas[usize::from(database)].add(old, new);
             self.growth.databases |= 1 << database;
             let added_cost = new.unwrap_or_default().0.saturating_sub(old.unwrap_or_default().0);
-            let entry = found.map(|entry| touched.new_entry(shard, entry, &self.names, added_cost));
+            let entry = found.map(|found| touched.new_entry(shard, found, &self.names, added_cost));
             out.push(&Effect { database, key, entry });
         }
         let added = |now: u64, before: u64| now.cast_signed() - before.cast_signed();
@@ -241,8 +243,13 @@ impl Unit {
 impl Touched {
     /// The effect that gives its key this entry.
     #[inline]
-    fn new_entry<'a>(&'a mut self, shard: &'a Shard, entry: Ref, names: &'a [u8], added_cost: u64) -> NewEntry<'a> {
-        let view = shard.store.view(entry);
+    fn new_entry<'a>(
+        &'a mut self,
+        shard: &Shard,
+        (entry, view): (Ref, View<'a>),
+        names: &'a [u8],
+        added_cost: u64,
+    ) -> NewEntry<'a> {
         if view.is_collection
             && let Some(elements) = (self.edits.len() > LONG_EDITS)
                 .then(|| shard.store.elements(entry))
