@@ -108,7 +108,7 @@ pub struct Core<E: Env> {
     redis: Option<Box<RedisFrontend>>,
     listener: SharedListener,
     /// The front ends take turns to submit first, so that none starves another.
-    first_frontend: u8,
+    frontends: [u8; 3],
     service: Service<E::Disk>,
     /// `None` on a node without Raft groups.
     control: Option<Control<E>>,
@@ -164,7 +164,7 @@ impl<E: Env> Core<E> {
             connections: Connections::new(config),
             pipes: config.bridge.clone().map(|bridge| Pipes::new(env.core(), bridge)),
             redis: None,
-            first_frontend: 0,
+            frontends: [0, 1, 2],
             service: Service::new(config, (env.core(), env.cores()), &peers, shared, runner),
             control: groups.map(|groups| {
                 Control::new(
@@ -341,9 +341,10 @@ impl<E: Env> Core<E> {
     /// Has the front ends submit their requests, and executes them.
     fn serve(&mut self, moment: Moment) {
         self.service.begin(moment);
-        self.first_frontend = (self.first_frontend + 1) % 3;
-        for frontend in self.first_frontend..self.first_frontend + 3 {
-            match (frontend % 3, &mut self.pipes, &mut self.redis) {
+        let [first, second, third] = self.frontends;
+        self.frontends = [second, third, first];
+        for frontend in self.frontends {
+            match (frontend, &mut self.pipes, &mut self.redis) {
                 (0, ..) => self.connections.read(context!(self, moment.now)),
                 (1, Some(pipes), _) => pipes.read(&mut self.service, moment.now, moment.stopping),
                 (2, _, Some(redis)) => redis.read(&mut self.service, moment),

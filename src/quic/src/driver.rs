@@ -683,8 +683,12 @@ impl Driver {
                 } else {
                     self.dirty.push_back(index);
                 }
-                let limit = self.config.limits.max_train;
-                if let Some(transmit) = self.trains.add(from_quinn(&transmit), buffer, limit) {
+                let (transmit, limit) = (from_quinn(&transmit), self.config.limits.max_train);
+                if self.dirty.is_empty() && self.trains.is_empty() {
+                    // There is nothing that it could share a train with.
+                    return Some(transmit);
+                }
+                if let Some(transmit) = self.trains.add(transmit, buffer, limit) {
                     return Some(transmit);
                 }
             } else {

@@ -4,7 +4,6 @@
 //! handed to its core. None is ever bound again alone: the kernel would move the last socket into the hole and shift the cores.
 
 use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
 use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -20,7 +19,7 @@ use super::steering;
 /// Largest GRO train the kernel hands over: the largest UDP payload.
 const TRAIN_MAX_BYTES: usize = 65_535;
 /// Messages a receive call asks for while it finds few; it asks for [`BATCH_SIZE`] as long as calls come back full.
-const SMALL_BATCH: usize = 8;
+const SMALL_BATCH: usize = 4;
 const _: () = assert!(SMALL_BATCH <= BATCH_SIZE);
 /// How long a port that is still busy is tried again: a process that just died may hold it for a moment.
 const BUSY_RETRY: Duration = Duration::from_millis(500);
@@ -148,7 +147,7 @@ struct Inbox {
     /// [`BATCH_SIZE`] buffers of [`TRAIN_MAX_BYTES`]. The kernel writes here; what arrived is copied out, so that a datagram that
     /// is kept for long (out-of-order data) keeps its own bytes alive and not a whole buffer.
     buffers: Vec<Vec<u8>>,
-    ready: VecDeque<Datagram>,
+    ready: Vec<Datagram>,
     /// Whether the last call came back full. If not, it has left the socket empty.
     full: bool,
 }
@@ -169,7 +168,7 @@ impl CoreSocket {
         let buffers = (0..BATCH_SIZE).map(|_| vec![0; TRAIN_MAX_BYTES]).collect();
         let inbox = Inbox {
             buffers,
-            ready: VecDeque::new(),
+            ready: Vec::new(),
             full: false,
         };
         Ok(Self {
@@ -209,7 +208,11 @@ impl CoreSocket {
             may_have_more = self.fill(&mut inbox) && inbox.full;
         }
         let count = limit.min(inbox.ready.len());
-        datagrams.extend(inbox.ready.drain(..count));
+        if datagrams.is_empty() && count == inbox.ready.len() {
+            std::mem::swap(datagrams, &mut inbox.ready);
+        } else {
+            datagrams.extend(inbox.ready.drain(..count));
+        }
         count
     }
 
@@ -247,7 +250,7 @@ impl CoreSocket {
         for (meta, buffer) in meta[..messages].iter().zip(&inbox.buffers) {
             let mut train = BytesMut::from(&buffer[..meta.len]);
             let mut datagram = |payload| {
-                inbox.ready.push_back(Datagram {
+                inbox.ready.push(Datagram {
                     remote: plain(meta.addr),
                     local_ip: meta.dst_ip,
                     ecn: meta.ecn.map_or(0, |ecn| ecn as u8),
