@@ -1,23 +1,18 @@
-//! One core's connections to other nodes.
+//! One core's traffic with other nodes: a [`Pool`] of connections, the mechanisms that govern it, and the order in which they act.
 //!
-//! Nothing here calls the replica layer: arrivals are left in [`Exchange::deliveries`], and completed calls leave their wakers in
-//! [`Calls::wakers`].
+//! Nothing here calls the replica layer: arrivals are left in [`Pool::deliveries`], and completed calls leave their wakers in
+//! [`Pool::calls`]. A mechanism borrows the pool for each call, and knows no other mechanism.
 //!
-//! Nodes, links and connections refer to each other by their positions in [`NodeTable`], [`LinkTable`] and [`ConnectionTable`]. A link is
-//! this core's relation to one core of another node, and has up to two current connections, one dialled by each side.
-//!
-//! | module | mechanism |
-//! |---|---|
-//! | `nodes`, `links`, `connections` | the three tables |
-//! | `membership` | changes of the node list |
-//! | `connecting`, `locating` | dialling, accepting and closing |
-//! | `certificates`, `renewal` | authentication, certificate renewal |
-//! | `strangers`, `expulsion` | unlisted nodes, and peers that do not list this one |
-//! | `reading`, `writing`, `linger`, `datagrams` | messages |
-//! | `monitor`, `liveness`, `unmonitored` | failure detection |
-//! | `relay`, `routes` | connections through a third node |
-//! | `clock_sync`, `measuring` | clock offsets, round trips and counters |
-//! | `timers` | when the reactor must take a turn |
+//! | type | modules | mechanism |
+//! |---|---|---|
+//! | [`Pool`] | `pool`, `nodes`, `links`, `connections`, `timers`, `reporting` | tables and calls |
+//! | | `connecting`, `locating` | dialling and closing |
+//! | | `writing`, `linger`, `datagrams` | output |
+//! | [`Greeter`] | `greeting`, `certificates`, `strangers`, `expulsion` | authentication, hellos, unlisted nodes |
+//! | [`Monitor`] | `monitor`, `clock_sync` | failure detection, round trips, clock offsets |
+//! | [`Relays`] | `relay`, `routes` | connections through a third node |
+//! | [`Renewal`] | `renewal` | certificate renewal |
+//! | [`Exchange`] | `reading`, `membership` | input, changes of the node list |
 
 mod certificates;
 mod clock_sync;
@@ -25,55 +20,44 @@ mod connecting;
 mod connections;
 mod datagrams;
 mod expulsion;
+mod greeting;
 mod linger;
 mod links;
-mod liveness;
 mod locating;
-mod measuring;
 mod membership;
 mod monitor;
 mod nodes;
+mod pool;
 mod reading;
 mod relay;
 mod renewal;
+mod reporting;
 mod routes;
 mod strangers;
 mod timers;
-mod unmonitored;
 mod writing;
 
 use std::sync::Arc;
 use std::time::Instant;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use generation_access::Policy;
 use generation_proto::close_code;
-use generation_proto::peer::{ALPN_PEER, Class, Message, Refusal};
-use generation_quic::{ConnectionKey, Driver, Event};
+use generation_proto::peer::{ALPN_PEER, Message};
+use generation_proto::reply::Stat;
+use generation_quic::{CloseReason, ConnectionKey, Driver, Event};
 
-use self::certificates::Certificates;
-use self::clock_sync::ClockSync;
-use self::connections::ConnectionTable;
-use self::datagrams::Datagrams;
 pub(crate) use self::datagrams::MAX_DATAGRAM_PAYLOAD_BYTES;
-use self::expulsion::Expulsion;
-use self::linger::Linger;
-use self::links::LinkTable;
+use self::greeting::{Greeter, lane_opened};
 use self::monitor::Monitor;
-use self::nodes::NodeTable;
+use self::pool::Pool;
+use self::relay::{Relays, relayed_greeted};
 use self::renewal::Renewal;
-use self::routes::Routes;
-use self::strangers::Strangers;
-use self::timers::Timers;
-use super::calls::{Calls, Placed};
 use super::lane::{BULK, PROMPT};
-use super::link::{Pending, Service};
-use super::{Liveness, Payload, PeerError, PeerId, Routed};
+use super::{Liveness, PeerId, PeerStats, Routed};
 use crate::env::CoreId;
-use crate::types::config::{CoreConfig, Timing};
+use crate::types::config::CoreConfig;
 use crate::types::mesh::PeerLiveness;
-use crate::types::peers::PeersConfig;
-use crate::types::time::earlier;
 
 /// Where the reply to a request goes.
 #[derive(Debug)]
@@ -102,214 +86,67 @@ pub(super) enum Delivery {
     Liveness(u64, Liveness),
 }
 
-/// This core and its node.
-struct Local {
-    id: PeerId,
-    cores: CoreId,
-    cluster: String,
-    /// The timing of the node's replicas, if it has any.
-    timing: Option<Timing>,
-}
-
-/// See the module's documentation.
+/// See the module.
 pub(super) struct Exchange {
-    local: Local,
-    config: PeersConfig,
-    nodes: NodeTable,
-    links: LinkTable,
-    connections: ConnectionTable,
-    pub(super) calls: Calls,
-    pub(super) deliveries: Vec<Delivery>,
-    certificates: Certificates,
-    renewal: Renewal,
-    pub(super) routes: Routes,
-    pub(super) strangers: Strangers,
-    pub(super) expulsion: Expulsion,
+    pub(super) pool: Pool,
+    pub(super) greeter: Greeter,
     pub(super) monitor: Monitor,
-    clock_sync: ClockSync,
-    linger: Linger<ConnectionKey>,
-    datagrams: Datagrams,
-    timers: Timers,
-    /// State of the generator for the backoff between dials and the choice of relays.
-    random: u64,
-    /// The time of the reactor's latest call.
-    now: Instant,
-    stopped: bool,
+    pub(super) relays: Relays,
+    renewal: Renewal,
     /// A reused buffer for the messages of one read.
     decoded: Vec<Message>,
 }
 
 impl Exchange {
     pub(super) fn new(config: &CoreConfig, core: CoreId, cores: CoreId, random: u64, now: Instant) -> Self {
-        let mut peers = config.peers.clone();
-        let nodes = std::mem::take(&mut peers.nodes);
         let mut exchange = Self {
-            local: Local {
-                id: PeerId {
-                    node: config.node,
-                    core,
-                },
-                cores,
-                cluster: config.cluster.clone(),
-                timing: config.replication.as_ref().map(|replication| replication.timing),
-            },
-            nodes: NodeTable::default(),
-            links: LinkTable::default(),
-            connections: ConnectionTable::default(),
-            calls: Calls::default(),
-            deliveries: Vec::new(),
-            certificates: Certificates::new(config.authorize.clone(), config.access.certificates.clone()),
+            pool: Pool::new(config, (core, cores), random, now),
+            greeter: Greeter::new(config),
+            monitor: Monitor::new(core, &config.peers.limits, now),
+            relays: Relays::default(),
             renewal: Renewal::default(),
-            routes: Routes::default(),
-            strangers: Strangers::new(config),
-            expulsion: Expulsion::new(config.node),
-            monitor: Monitor::new(core, &peers.limits, now),
-            clock_sync: ClockSync::new(now),
-            linger: Linger::default(),
-            datagrams: Datagrams::default(),
-            timers: Timers::new(now),
-            random,
-            now,
-            stopped: false,
             decoded: Vec::new(),
-            config: peers,
         };
-        exchange.set_nodes(&nodes, now);
+        exchange.set_nodes(&config.peers.nodes, now);
         exchange
-    }
-
-    pub(super) fn call(
-        &mut self,
-        to: PeerId,
-        (shard, kind): (u16, u8),
-        payload: Payload,
-        service: Service,
-        deadline: Instant,
-        now: Instant,
-    ) -> Result<u64, PeerError> {
-        let link = self.nodes.link_of(to)?;
-        let stats = &mut self.nodes[self.links[link].node].stats;
-        stats.calls += 1;
-        if self.links[link].calls >= self.config.limits.calls {
-            stats.busy += 1;
-            return Err(PeerError::Busy);
-        }
-        let id = self.calls.insert(link, deadline);
-        self.links[link].calls += 1;
-        let message = Pending {
-            class: Class::Request,
-            kind,
-            shard,
-            id,
-            payload,
-            service,
-        };
-        if let Err(error) = self.submit(link, message, now) {
-            self.forget(id);
-            return Err(error);
-        }
-        Ok(id)
-    }
-
-    pub(super) fn send(
-        &mut self,
-        to: PeerId,
-        shard: u16,
-        kind: u8,
-        payload: Bytes,
-        service: Service,
-        now: Instant,
-    ) -> Result<(), PeerError> {
-        let link = self.nodes.link_of(to)?;
-        let message = Pending {
-            class: Class::OneWay,
-            kind,
-            shard,
-            id: 0,
-            payload: payload.into(),
-            service,
-        };
-        self.submit(link, message, now)
-    }
-
-    /// Abandons a call.
-    pub(super) fn forget(&mut self, id: u64) {
-        if let Some(link) = self.calls.forget(id) {
-            self.links[link].calls -= 1;
-        }
-    }
-
-    pub(super) fn answer(&mut self, reply_to: &ReplyTo, outcome: Result<Bytes, Refusal>) {
-        let limit = self.config.limits.message_bytes;
-        let Some(connection) = self.connections.get_mut(reply_to.key) else {
-            return;
-        };
-        connection.incoming -= 1;
-        connection.incoming_bytes -= reply_to.bytes;
-        let outcome = match outcome {
-            Ok(payload) if payload.len() > limit => {
-                tracing::error!(len = payload.len(), limit, "a reply to a peer is too long to be sent");
-                Err(Refusal::Unanswered)
-            }
-            outcome => outcome,
-        };
-        let (class, payload) = match outcome {
-            Ok(payload) => (Class::Reply, payload),
-            Err(refusal) => (Class::Refusal, Bytes::copy_from_slice(&[refusal.code()])),
-        };
-        let message = Pending {
-            class,
-            kind: reply_to.kind,
-            shard: reply_to.shard,
-            id: reply_to.id,
-            payload: payload.into(),
-            service: if reply_to.is_datagram {
-                Service::Datagram
-            } else {
-                Service::Prompt
-            },
-        };
-        self.send_on(reply_to.key, message);
-    }
-
-    /// The time of the turn that is under way, or about to begin.
-    pub(super) fn turn_time(&self) -> Option<Instant> {
-        self.timers.is_awake().then_some(self.now)
     }
 
     /// Whether the reactor must be woken for what was queued.
     pub(super) fn needs_wake(&mut self) -> bool {
-        if self.timers.is_awake() {
+        if self.pool.timers.is_awake() {
             return false;
         }
-        let has_work = self.connections.has_dirty()
-            || !self.datagrams.is_empty()
-            || self.links.has_dial_requests()
-            || self.nodes.has_disconnects()
+        let has_work = self.pool.connections.has_dirty()
+            || !self.pool.datagrams.is_empty()
+            || self.pool.links.has_dial_requests()
+            || self.pool.nodes.has_disconnects()
             || self.monitor.has_gossip();
-        has_work && self.timers.wake()
+        has_work && self.pool.timers.wake()
     }
 
     pub(super) fn event(&mut self, now: Instant, driver: &mut Driver, key: ConnectionKey, event: &Event) -> Routed {
-        self.now = now;
-        let Some(index) = self.connections.index_of(key) else {
+        self.pool.now = now;
+        let Some(index) = self.pool.connections.index_of(key) else {
             return match event {
-                Event::Connected if driver.alpn(key).as_deref() == Some(ALPN_PEER) => self.accept(driver, key),
-                _ if self.strangers.event(now, driver, key, event) => Routed::Peer,
+                Event::Connected if driver.alpn(key).as_deref() == Some(ALPN_PEER) => {
+                    self.greeter.accept(&mut self.pool, driver, key)
+                }
+                _ if self.greeter.strangers.event(now, driver, key, event) => Routed::Peer,
                 _ => Routed::Other,
             };
         };
         match *event {
-            Event::Connected => self.opened(driver, index),
-            Event::Opened(id) => self.lane_opened(driver, index, id),
+            Event::Connected => self.greeter.opened(&mut self.pool, driver, index),
+            Event::Opened(id) => lane_opened(&mut self.pool, driver, index, id),
             Event::Readable(id) => {
-                if let Some(lane) = self.connections[index].lane_of(id) {
-                    self.connections.mark_readable(index, lane);
+                if let Some(lane) = self.pool.connections[index].lane_of(id) {
+                    self.pool.connections.mark_readable(index, lane);
                 }
             }
-            Event::Writable(_) => self.connections.mark_dirty(index),
+            Event::Writable(_) => self.pool.connections.mark_dirty(index),
             Event::Stopped(..) | Event::Finished(_) => {
-                self.violation(driver, key, close_code::PROTOCOL, "a lane was closed");
+                self.pool
+                    .violation(driver, key, close_code::PROTOCOL, "a lane was closed");
             }
             Event::Closed(ref reason) => self.closed(driver, key, reason),
             Event::Available => {}
@@ -319,15 +156,15 @@ impl Exchange {
 
     /// Reads the lanes that have data, each once. Returns whether there is more.
     pub(super) fn receive(&mut self, now: Instant, now_ms: u64, driver: &mut Driver) -> bool {
-        self.now = now;
-        self.timers.set_awake(true);
-        for _ in 0..self.connections.readable_lanes() {
-            if let Some((index, lane)) = self.connections.next_readable() {
+        self.pool.now = now;
+        self.pool.timers.set_awake(true);
+        for _ in 0..self.pool.connections.readable_lanes() {
+            if let Some((index, lane)) = self.pool.connections.next_readable() {
                 self.read(now_ms, driver, index, lane);
             }
         }
         self.read_datagrams(now_ms, driver);
-        self.routes.take_delivered() || self.connections.readable_lanes() > 0
+        self.relays.take_delivered() || self.pool.connections.readable_lanes() > 0
     }
 
     /// Runs due timers, and hands all queued output to the transport. Returns whether there is more to do at once.
@@ -338,206 +175,216 @@ impl Exchange {
         driver: &mut Driver,
         notify_cores: impl FnMut(PeerLiveness),
     ) -> bool {
-        self.now = now;
+        self.pool.now = now;
         if self.has_upkeep(now) {
             self.upkeep(now_ms, driver);
         }
-        self.write_queued(now, driver);
-        let more =
-            self.monitor.drain_updates(notify_cores) || !self.deliveries.is_empty() || self.connections.has_dirty();
-        self.timers.set_awake(more);
+        self.pool.write_queued(now, driver);
+        let more = self.monitor.drain_updates(notify_cores)
+            || !self.pool.deliveries.is_empty()
+            || self.pool.connections.has_dirty();
+        self.pool.timers.set_awake(more);
         more
     }
 
-    /// Whether a timer is due, or a connection is to be made or closed.
-    fn has_upkeep(&self, now: Instant) -> bool {
-        self.next_deadline().is_some_and(|at| at <= now)
-            || self.timers.is_measurement_due(now)
-            || self.nodes.has_disconnects()
-            || self.links.has_dial_requests()
-            || self.monitor.has_reports()
-            || self.strangers.has_waiting()
+    pub(super) fn stats(&self, node: u64) -> Option<PeerStats> {
+        let index = self.pool.nodes.index_of(node)?;
+        let mut stats = self.pool.nodes[index].stats;
+        for link in self.pool.nodes.links_of(index).map(|link| &self.pool.links[link]) {
+            stats.calls_in_flight += link.calls as u64;
+            stats.queued_bytes += link.pending_bytes.iter().sum::<usize>() as u64;
+        }
+        for (_, connection) in self.pool.connections.iter().filter(|(_, other)| other.node == index) {
+            stats.connections += u64::from(connection.greeted);
+            stats.connecting += u64::from(!connection.greeted);
+            stats.queued_bytes += (connection.waiting(PROMPT) + connection.waiting(BULK)) as u64;
+        }
+        stats.relay_node = self
+            .pool
+            .nodes
+            .links_of(index)
+            .find_map(|link| self.relays.relay_of(&self.pool, link))
+            .unwrap_or(0);
+        stats.rtt_us = self.pool.rtt(index).as_micros() as u64;
+        stats.rtt_limit_us = self
+            .pool
+            .local
+            .timing
+            .map_or(0, |timing| timing.max_round_trip().as_micros() as u64);
+        Some(stats)
     }
 
-    #[cold]
-    fn upkeep(&mut self, now_ms: u64, driver: &mut Driver) {
-        let now = self.now;
-        self.expire();
-        for index in self.nodes.take_disconnects() {
-            self.close_all(driver, index, close_code::NONE, "the node is no longer a peer", |_| {
-                true
-            });
-        }
-        self.apply_liveness_reports(driver);
-        if self.timers.take_tick(now) {
-            self.tick(now_ms, driver);
-        } else if self.timers.is_measurement_due(now) {
-            self.measure(now_ms, driver);
-        }
-        if let Some(deadline) = self.strangers.expire(now, driver) {
-            self.timers.tick_by(deadline);
-        }
-        for link in self.links.take_dial_requests() {
-            self.dial(driver, link);
-        }
-        for key in self.linger.take_due(now) {
-            if let Some(index) = self.connections.index_of(key) {
-                self.connections.mark_dirty(index);
+    pub(super) fn encode_stats(&self, core: CoreId, out: &mut BytesMut) {
+        for node in self.pool.nodes.iter().filter(|node| !node.is_removed()) {
+            let stats = self.stats(node.id).expect("invariant: the node is listed");
+            for (name, value) in PeerStats::NAMES.iter().zip(stats.values()) {
+                Stat {
+                    name: &format!("core.{core}.peer.{}.{name}", node.id),
+                    value,
+                }
+                .encode(out);
             }
         }
     }
 
-    /// Hands the queued output to the transport. Returns whether there was any.
-    pub(super) fn write_queued(&mut self, now: Instant, driver: &mut Driver) -> bool {
-        let has_datagrams = !self.datagrams.is_empty();
-        if has_datagrams {
-            self.write_datagrams(driver);
+    /// The peer's hello has arrived on every lane of a connection.
+    fn greeted(&mut self, driver: &mut Driver, index: usize, link: usize) {
+        let connection = &mut self.pool.connections[index];
+        let (key, node, incarnation) = (connection.key, connection.node, connection.incarnation);
+        let remote = driver.remote(key);
+        connection.greeted = true;
+        let (dialled, is_relayed) = (connection.dialled, connection.is_relayed);
+        self.pool.connections.mark_dirty(index);
+        self.pool.nodes[node].stats.connects += 1;
+        if self.monitor.has_detector() && !is_relayed {
+            self.pool.nodes[node].answers_at = remote;
         }
-        if !self.connections.has_dirty() {
-            return has_datagrams;
+        if dialled && !is_relayed {
+            self.pool.nodes[node].reached = remote;
         }
-        self.now = now;
-        let mut dirty = self.connections.take_dirty();
-        for key in dirty.drain(..) {
-            self.write(driver, key);
+        self.pool.links[link].succeeded();
+        self.monitor.set_incarnation(&mut self.pool, driver, node, incarnation);
+        if !dialled {
+            self.pool.retire_outdated(driver, link, key);
+            // A peer that dials again has abandoned its previous connection.
+            if let Some(old) = self.pool.links[link].accepted.replace(key) {
+                self.pool
+                    .close(driver, old, close_code::NONE, "replaced by another connection");
+                self.pool.links[link].accepted = Some(key);
+            }
+            self.pool.send_pending(link);
         }
-        self.connections.recycle_dirty(dirty);
-        true
+        if is_relayed {
+            relayed_greeted(&mut self.pool, driver, link, key, dialled);
+        }
+        self.monitor.note_relayed(&mut self.pool, driver, link);
+        if self.pool.links[link].dialled.is_some() && self.pool.links[link].accepted.is_some() {
+            self.pool
+                .timers
+                .tick_by(self.pool.now + self.pool.config.limits.dial_timeout);
+        }
     }
 
-    pub(super) fn next_deadline(&self) -> Option<Instant> {
-        let timers = earlier(self.timers.next_tick(), self.linger.deadline());
-        earlier(timers, self.calls.next_deadline())
+    /// Handles the driver's report that a connection has closed.
+    fn closed(&mut self, driver: &mut Driver, key: ConnectionKey, reason: &CloseReason) {
+        let Some(connection) = self.pool.connections.get_mut(key) else {
+            return;
+        };
+        let (node, incarnation) = (connection.node, connection.incarnation);
+        let code = match *reason {
+            CloseReason::Application { code, .. } => u32::try_from(code).ok(),
+            _ => None,
+        };
+        let id = self.pool.nodes[node].id;
+        self.greeter
+            .expulsion
+            .note_closed(self.pool.now, &self.pool.nodes, id, reason);
+        match code {
+            Some(close_code::WRONG_NODE) => {
+                tracing::warn!(node = id, %reason, "a peer reports an identity mismatch with this node");
+            }
+            Some(close_code::UNAUTHORIZED) if self.greeter.expulsion.keeps_refusing(id, self.pool.now) => {
+                tracing::info!(node = id, %reason, "a peer refused this node");
+            }
+            _ => tracing::debug!(node = id, %reason, "peer connection ended"),
+        }
+        self.pool.count_loss(key, code.unwrap_or(close_code::PROTOCOL));
+        self.pool.remove_connection(key);
+        let Some(code) = code else { return };
+        let leaves = [close_code::SHUTTING_DOWN, close_code::STOPPED].contains(&code);
+        if leaves && incarnation != 0 && incarnation == self.pool.nodes[node].incarnation {
+            self.monitor.set_exited(&mut self.pool, driver, node);
+        }
     }
 
-    /// Takes back the emptied buffer of deliveries.
-    pub(super) fn recycle(&mut self, deliveries: Vec<Delivery>) {
-        if self.deliveries.is_empty() {
-            self.deliveries = deliveries;
+    /// Whether a timer is due, or a connection is to be made or closed.
+    fn has_upkeep(&self, now: Instant) -> bool {
+        self.pool.next_deadline().is_some_and(|at| at <= now)
+            || self.pool.timers.is_measurement_due(now)
+            || self.pool.nodes.has_disconnects()
+            || self.pool.links.has_dial_requests()
+            || self.monitor.has_reports()
+            || self.greeter.strangers.has_waiting()
+    }
+
+    #[cold]
+    fn upkeep(&mut self, now_ms: u64, driver: &mut Driver) {
+        let now = self.pool.now;
+        self.pool.expire();
+        for index in self.pool.nodes.take_disconnects() {
+            self.pool
+                .close_all(driver, index, close_code::NONE, "the node is no longer a peer", |_| {
+                    true
+                });
+        }
+        self.monitor.apply_liveness_reports(&mut self.pool, driver);
+        if self.pool.timers.take_tick(now) {
+            self.tick(now_ms, driver);
+        } else if self.pool.timers.is_measurement_due(now) {
+            self.monitor.measure(&mut self.pool, now_ms, driver);
+        }
+        if let Some(deadline) = self.greeter.strangers.expire(now, driver) {
+            self.pool.timers.tick_by(deadline);
+        }
+        for link in self.pool.links.take_dial_requests() {
+            self.pool.dial(driver, link);
+        }
+        for key in self.pool.linger.take_due(now) {
+            if let Some(index) = self.pool.connections.index_of(key) {
+                self.pool.connections.mark_dirty(index);
+            }
         }
     }
 
     /// Reviews refusals and renewals, and closes the connections whose certificates are no longer valid under `policy`.
     pub(super) fn review(&mut self, now: Instant, now_ms: u64, driver: &mut Driver, policy: &Arc<Policy>) {
-        self.expulsion.review(now, &self.nodes);
-        self.strangers.review(now, &self.nodes);
-        self.follow_renewals(now, driver, self.certificates.renewals());
-        if !self.certificates.update(now_ms, policy) {
-            return;
-        }
-        self.now = now;
-        let open = self.connections.iter().filter(|(_, connection)| connection.open);
-        let keys: Vec<ConnectionKey> = open.map(|(_, connection)| connection.key).collect();
-        for key in keys {
-            if let Err(reason) = self.certificates.node_id(driver, key) {
-                self.violation(driver, key, close_code::UNAUTHORIZED, &reason);
-            }
-        }
+        self.greeter.expulsion.review(now, &self.pool.nodes);
+        self.greeter.strangers.review(now, &self.pool.nodes);
+        self.renewal
+            .follow_renewals(&mut self.pool, now, driver, self.greeter.renewals());
+        self.greeter
+            .review_certificates(&mut self.pool, (now, now_ms), driver, policy);
     }
 
-    /// See [`Expulsion::is_expelled`].
+    /// See [`expulsion::Expulsion::is_expelled`].
     pub(super) fn is_expelled(&self) -> bool {
-        self.expulsion.is_expelled(&self.nodes)
+        self.greeter.expulsion.is_expelled(&self.pool.nodes)
     }
 
     pub(super) fn shut_down(&mut self, now: Instant, driver: &mut Driver) {
-        self.now = now;
-        self.stopped = true;
-        self.strangers.stop();
-        self.write_datagrams(driver);
-        let keys: Vec<ConnectionKey> = self.connections.iter().map(|(_, connection)| connection.key).collect();
-        for key in keys {
-            self.write(driver, key);
-            self.close(driver, key, close_code::SHUTTING_DOWN, "the node is stopping");
-        }
-        let links = &mut self.links;
-        self.calls
-            .fail(|_, _| Some(PeerError::Stopped), |link| links[link].calls -= 1);
+        self.greeter.strangers.stop();
+        self.pool.shut_down(now, driver);
     }
 
     /// Times out hellos, steps the failure detector, checks every link, and schedules the next tick.
     fn tick(&mut self, now_ms: u64, driver: &mut Driver) {
-        let now = self.now;
-        self.measure(now_ms, driver);
+        let now = self.pool.now;
+        self.monitor.measure(&mut self.pool, now_ms, driver);
         let late: Vec<ConnectionKey> = self
+            .pool
             .connections
             .iter()
-            .filter(|(index, connection)| !connection.greeted && self.hello_deadline(*index) <= now)
+            .filter(|(index, connection)| !connection.greeted && self.pool.hello_deadline(*index) <= now)
             .map(|(_, connection)| connection.key)
             .collect();
         for key in late {
-            self.close(driver, key, close_code::TIMEOUT, "timed out waiting for hello");
+            self.pool
+                .close(driver, key, close_code::TIMEOUT, "timed out waiting for hello");
         }
-        self.detect(now_ms, driver);
-        for link_index in 0..self.links.len() {
-            self.tick_link(driver, link_index);
-            self.seek_relay(driver, link_index);
-            self.note_relayed(driver, link_index);
+        self.monitor.detect(&mut self.pool, now_ms, driver);
+        for link_index in 0..self.pool.links.len() {
+            self.pool.tick_link(driver, link_index);
+            self.relays.seek_relay(&mut self.pool, driver, link_index);
+            self.monitor.note_relayed(&mut self.pool, driver, link_index);
         }
-        let waiting = self.connections.iter().filter(|(_, connection)| !connection.greeted);
-        let next = waiting.map(|(index, _)| self.hello_deadline(index)).min();
+        let waiting = self
+            .pool
+            .connections
+            .iter()
+            .filter(|(_, connection)| !connection.greeted);
+        let next = waiting.map(|(index, _)| self.pool.hello_deadline(index)).min();
         for at in next.into_iter().chain(self.monitor.next_step()) {
-            self.timers.tick_by(at);
+            self.pool.timers.tick_by(at);
         }
-    }
-
-    /// Dials a monitored node that has no connection, and closes the duplicate connection of a link that has two.
-    fn tick_link(&mut self, driver: &mut Driver, link_index: usize) {
-        let link = &self.links[link_index];
-        if self.nodes[link.node].is_removed() {
-            return;
-        }
-        let timeout = self.config.limits.dial_timeout;
-        match (link.dialled, link.accepted) {
-            (None, None) if self.is_monitoring(link_index) => {
-                let at = link.keep_at();
-                if at <= self.now {
-                    self.dial(driver, link_index);
-                } else {
-                    self.timers.tick_by(at);
-                }
-            }
-            (Some(key), Some(_)) if self.local.id.node > link.peer.node => {
-                // Both sides send on the other one by now.
-                let unused = self.connections.index_of(key).is_some_and(|index| {
-                    let connection = &self.connections[index];
-                    connection.greeted
-                        && connection.last_used + timeout <= self.now
-                        && connection.incoming == 0
-                        && connection.waiting(PROMPT) + connection.waiting(BULK) == 0
-                });
-                if unused && !self.calls.any_on(key) {
-                    self.close(
-                        driver,
-                        key,
-                        close_code::NONE,
-                        "duplicate connection; the other one is used",
-                    );
-                } else {
-                    self.timers.tick_by(self.now + timeout);
-                }
-            }
-            _ => {}
-        }
-    }
-
-    /// Whether a link joins the failure detectors of two neighbours, and so is kept up without traffic.
-    fn is_monitoring(&self, link_index: usize) -> bool {
-        let link = &self.links[link_index];
-        let node = &self.nodes[link.node];
-        self.local.id.core == 0 && link.peer.core == 0 && node.is_near() && !node.is_removed()
-    }
-
-    /// Fails the calls whose deadline has passed.
-    fn expire(&mut self) {
-        let (connections, links, nodes) = (&self.connections, &mut self.links, &mut self.nodes);
-        let was_sent = |placed: &Placed| {
-            let connection = connections.in_slot_of(placed.connection);
-            connection.is_none_or(|connection| connection.has_sent(placed))
-        };
-        self.calls.expire(self.now, was_sent, |link| {
-            links[link].calls -= 1;
-            nodes[links[link].node].stats.calls_timed_out += 1;
-        });
     }
 }

@@ -334,7 +334,7 @@ impl Peers {
     fn call_by(&self, service: Service, to: PeerId, about: (u16, u8), payload: Payload, deadline: Instant) -> Call {
         let now = self.now();
         let mut exchange = self.shared.exchange.borrow_mut();
-        let state = match exchange.call(to, about, payload, service, deadline, now) {
+        let state = match exchange.pool.call(to, about, payload, service, deadline, now) {
             Ok(id) => State::Waiting(id),
             Err(error) => State::Failed(error),
         };
@@ -350,7 +350,7 @@ impl Peers {
     pub fn send(&self, to: PeerId, shard: u16, kind: u8, payload: Bytes) -> Result<(), PeerError> {
         let now = self.now();
         let mut exchange = self.shared.exchange.borrow_mut();
-        let sent = exchange.send(to, shard, kind, payload, Service::Prompt, now);
+        let sent = exchange.pool.send(to, shard, kind, payload, Service::Prompt, now);
         drop(exchange);
         self.wake();
         sent
@@ -361,12 +361,12 @@ impl Peers {
     pub fn send_along(&self, to: PeerId, shard: u16, kind: u8, payload: Bytes) -> Result<(), PeerError> {
         let now = self.now();
         let mut exchange = self.shared.exchange.borrow_mut();
-        exchange.send(to, shard, kind, payload, Service::Lingering, now)
+        exchange.pool.send(to, shard, kind, payload, Service::Lingering, now)
     }
 
     /// The state of the connection to a core, if there is one.
     pub fn link_state(&self, to: PeerId, shard: u16) -> Option<LinkState> {
-        self.shared.exchange.borrow().link_state(to, shard)
+        self.shared.exchange.borrow().pool.link_state(to, shard)
     }
 
     /// Has these be the other nodes from now on: connections to those that were and are not listed are closed in the reactor's next turn,
@@ -390,18 +390,23 @@ impl Peers {
 
     /// Takes in what others say of a node: whether it lives. On core 0, which tells the others; it counts for nodes that are not near.
     pub fn hear_say(&self, node: u64, alive: bool) {
-        self.shared.exchange.borrow_mut().hear_say(node, alive);
+        self.with(|exchange| exchange.monitor.hear_say(&exchange.pool, node, alive));
         self.wake();
     }
 
     /// Sets whether unlisted nodes that know this node's data directory are reported by [`Peers::take_stranger`]. They are refused either way.
     pub(crate) fn note_strangers(&self, is_enabled: bool) {
-        self.shared.exchange.borrow_mut().strangers.set_enabled(is_enabled);
+        self.shared
+            .exchange
+            .borrow_mut()
+            .greeter
+            .strangers
+            .set_enabled(is_enabled);
     }
 
     /// Sets the nodes that have been removed from the cluster for good. They are told so when they dial.
     pub(crate) fn set_gone(&self, nodes: BTreeSet<u64>) {
-        self.shared.exchange.borrow_mut().expulsion.set_gone(nodes);
+        self.shared.exchange.borrow_mut().greeter.expulsion.set_gone(nodes);
     }
 
     /// Whether the peers say that this node was removed from the cluster. Only core 0 knows.
@@ -411,53 +416,53 @@ impl Peers {
 
     /// Takes the next unlisted node that is reported, among those that have dialled this core.
     pub(crate) fn take_stranger(&self) -> Option<PeerNode> {
-        self.shared.exchange.borrow_mut().strangers.take_reported()
+        self.shared.exchange.borrow_mut().greeter.strangers.take_reported()
     }
 
     /// Sets whether a node that does not respond is sought through other nodes.
     pub(crate) fn set_relaying(&self, is_enabled: bool) {
-        self.shared.exchange.borrow_mut().routes.set_enabled(is_enabled);
+        self.shared.exchange.borrow_mut().pool.may_relay = is_enabled;
     }
 
     /// Takes a datagram that the driver has addressed to a [`tunnel`] address. It leaves with the next flush.
     pub(crate) fn send_relayed(&self, now: Instant, to: PeerId, datagram: &[u8]) {
-        self.with(|exchange| exchange.send_relayed(now, to, datagram));
+        self.with(|exchange| exchange.relays.send_relayed(&mut exchange.pool, now, to, datagram));
     }
 
     /// Grows whenever [`Peers::is_alive`] may say something else of some node.
     pub(crate) fn liveness_version(&self) -> u64 {
-        self.shared.exchange.borrow().liveness_version()
+        self.shared.exchange.borrow().pool.liveness_version()
     }
 
     /// Whether a node was heard of lately, as core 0 of this node sees it. Of an unknown node: no.
     pub fn is_alive(&self, node: u64) -> bool {
-        self.shared.exchange.borrow().is_alive(node)
+        self.shared.exchange.borrow().pool.is_alive(node)
     }
 
     /// How many milliseconds the wall clock of a node is ahead of this one's (negative: behind), give or take half a round trip,
     /// as the last pong of it to core 0 said.
     pub fn clock_offset_ms(&self, node: u64) -> Option<i64> {
-        self.shared.exchange.borrow().clock_offset_ms(node)
+        self.shared.exchange.borrow().pool.clock_offset_ms(node)
     }
 
     /// The same of all nodes that live and have said it lately, as core 0 sees them.
     pub(crate) fn clock_offsets(&self, now: Instant) -> Vec<(u64, i64)> {
-        self.shared.exchange.borrow().clock_offsets(now)
+        self.shared.exchange.borrow().pool.clock_offsets(now)
     }
 
     /// The source address of a live node's connections, on core 0.
     pub(crate) fn answers_at(&self, node: u64) -> Option<std::net::SocketAddr> {
-        self.shared.exchange.borrow().answers_at(node)
+        self.shared.exchange.borrow().pool.answers_at(node)
     }
 
     /// The present address of a node that is listed by name.
     pub(crate) fn locate(&self, node: u64) -> Option<std::net::SocketAddr> {
-        self.shared.exchange.borrow().locate(node)
+        self.shared.exchange.borrow().pool.locate(node)
     }
 
     /// Identity of the node's data directory, once a connection has told it.
     pub fn directory(&self, node: u64) -> Option<u128> {
-        self.shared.exchange.borrow().directory(node)
+        self.shared.exchange.borrow().pool.directory(node)
     }
 
     /// Counters of what this core and a node have had to do with each other.
@@ -493,7 +498,7 @@ impl Peers {
 
     /// The live nodes that are monitored. Only core 0 hears from all of them regularly.
     pub(crate) fn contacts(&self) -> Vec<Contact> {
-        self.shared.exchange.borrow().contacts()
+        self.shared.exchange.borrow().pool.contacts()
     }
 
     /// Reports, on core 0, that a silent node is silent for another node too. It is down from the next flush on.
@@ -503,20 +508,24 @@ impl Peers {
 
     /// Whether a node is down and that is confirmed: see [`PeerLiveness::has_exited`].
     pub(crate) fn has_exited(&self, node: u64) -> bool {
-        self.shared.exchange.borrow().has_exited(node)
+        self.shared.exchange.borrow().pool.has_exited(node)
     }
 
     /// Takes in what core 0 says of a node.
     pub(crate) fn liveness(&self, now: Instant, driver: &mut Driver, liveness: PeerLiveness) {
-        self.with(|exchange| exchange.adopt_liveness(now, driver, liveness));
+        self.with(|exchange| {
+            exchange
+                .monitor
+                .adopt_liveness(&mut exchange.pool, now, driver, liveness)
+        });
     }
 
     /// Reads what has arrived, bounded, and has it handled. `true`: there is more.
     pub(crate) fn receive(&self, now: Instant, now_ms: u64, driver: &mut Driver) -> bool {
         let (more, deliveries) = self.with(|exchange| {
             let more = exchange.receive(now, now_ms, driver);
-            let has_any = !exchange.deliveries.is_empty();
-            (more, has_any.then(|| std::mem::take(&mut exchange.deliveries)))
+            let has_any = !exchange.pool.deliveries.is_empty();
+            (more, has_any.then(|| std::mem::take(&mut exchange.pool.deliveries)))
         });
         let Some(mut deliveries) = deliveries else { return more };
         let handler = self.shared.handler.borrow().clone();
@@ -540,7 +549,7 @@ impl Peers {
                 (Delivery::Message(..) | Delivery::Liveness(..), None) => {}
             }
         }
-        self.shared.exchange.borrow_mut().recycle(deliveries);
+        self.shared.exchange.borrow_mut().pool.recycle(deliveries);
         more
     }
 
@@ -552,12 +561,12 @@ impl Peers {
 
     /// Hands what is queued to the transport, ahead of the turn's [`flush`](Self::flush). Returns whether there was anything.
     pub(crate) fn write_queued(&self, now: Instant, driver: &mut Driver) -> bool {
-        self.with(|exchange| exchange.write_queued(now, driver))
+        self.with(|exchange| exchange.pool.write_queued(now, driver))
     }
 
     /// When [`flush`](Self::flush) is due, at the latest.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        self.shared.exchange.borrow().next_deadline()
+        self.shared.exchange.borrow().pool.next_deadline()
     }
 
     /// Ends every call and closes every connection. No new ones are made.
@@ -573,7 +582,7 @@ impl Peers {
 
     /// The time of the turn, or between turns the clock's.
     fn now(&self) -> Instant {
-        let of_turn = self.shared.exchange.borrow().turn_time();
+        let of_turn = self.shared.exchange.borrow().pool.turn_time();
         of_turn.unwrap_or_else(&self.shared.clock)
     }
 
@@ -581,22 +590,22 @@ impl Peers {
     fn with<T>(&self, work: impl FnOnce(&mut Exchange) -> T) -> T {
         let mut exchange = self.shared.exchange.borrow_mut();
         let result = work(&mut exchange);
-        if exchange.calls.wakers.is_empty() {
+        if exchange.pool.calls.wakers.is_empty() {
             return result;
         }
-        let mut wakers = std::mem::take(&mut exchange.calls.wakers);
+        let mut wakers = std::mem::take(&mut exchange.pool.calls.wakers);
         drop(exchange);
         wakers.drain(..).for_each(std::task::Waker::wake);
         let mut exchange = self.shared.exchange.borrow_mut();
-        if exchange.calls.wakers.is_empty() {
+        if exchange.pool.calls.wakers.is_empty() {
             // The memory is used again.
-            exchange.calls.wakers = wakers;
+            exchange.pool.calls.wakers = wakers;
         }
         result
     }
 
     fn answer(&self, reply_to: &exchange::ReplyTo, outcome: Result<Bytes, Refusal>) {
-        self.shared.exchange.borrow_mut().answer(reply_to, outcome);
+        self.shared.exchange.borrow_mut().pool.answer(reply_to, outcome);
         self.wake();
     }
 
@@ -634,7 +643,7 @@ impl Future for Call {
         let outcome = match self.state {
             State::Waiting(id) => {
                 let mut exchange = self.peers.shared.exchange.borrow_mut();
-                match exchange.calls.poll(id, context.waker()) {
+                match exchange.pool.calls.poll(id, context.waker()) {
                     Poll::Pending => return Poll::Pending,
                     Poll::Ready(outcome) => outcome,
                 }
@@ -650,7 +659,7 @@ impl Future for Call {
 impl Drop for Call {
     fn drop(&mut self) {
         if let State::Waiting(id) = self.state {
-            self.peers.shared.exchange.borrow_mut().forget(id);
+            self.peers.shared.exchange.borrow_mut().pool.forget(id);
         }
     }
 }

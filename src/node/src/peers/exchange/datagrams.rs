@@ -5,11 +5,10 @@
 //! or the message does not fit a packet, it takes its lane.
 
 use bytes::{BufMut as _, Bytes};
-use generation_proto::close_code;
-use generation_proto::peer::{Class, HEADER_LEN, Message};
+use generation_proto::peer::HEADER_LEN;
 use generation_quic::{ConnectionKey, Driver};
 
-use super::Exchange;
+use super::pool::Pool;
 use crate::peers::Payload;
 use crate::peers::calls::Placed;
 use crate::peers::lane::PROMPT;
@@ -36,7 +35,7 @@ impl Datagrams {
     }
 }
 
-impl Exchange {
+impl Pool {
     /// Queues a message with this header as a datagram. `None`: it must take a lane.
     pub(super) fn queue_datagram(
         &mut self,
@@ -82,29 +81,4 @@ impl Exchange {
             }
         }
     }
-
-    /// Handles the datagrams that have arrived. Those of clients, and those that overtook the hello, are dropped.
-    pub(super) fn read_datagrams(&mut self, now_ms: u64, driver: &mut Driver) {
-        while let Some((key, datagram)) = driver.poll_datagram() {
-            let Some(index) = self.connections.index_of(key) else {
-                continue;
-            };
-            let connection = &self.connections[index];
-            if !connection.lanes[PROMPT].as_ref().is_some_and(|lane| lane.greeted) {
-                continue;
-            }
-            let stats = &mut self.nodes[connection.node].stats;
-            stats.received_bytes += datagram.len() as u64;
-            stats.messages_received += 1;
-            let handled = match Message::of_datagram(datagram).filter(|message| message.class != Class::Control) {
-                Some(message) => self.message(now_ms, driver, (index, None), message),
-                None => Err((close_code::PROTOCOL, MALFORMED.to_owned())),
-            };
-            if let Err((code, reason)) = handled {
-                self.violation(driver, key, code, &reason);
-            }
-        }
-    }
 }
-
-const MALFORMED: &str = "a datagram must hold exactly one message, and no control message";

@@ -6,9 +6,9 @@
 
 use std::net::SocketAddr;
 
-use super::Exchange;
+use super::pool::Pool;
 
-impl Exchange {
+impl Pool {
     /// The address for the next dial of a link. `None`: the node's name has not been resolved yet.
     pub(super) fn dial_address(&self, link_index: usize) -> Option<SocketAddr> {
         let link = &self.links[link_index];
@@ -29,14 +29,6 @@ impl Exchange {
         }
         let turn = (link.failures().saturating_sub(1) as usize).checked_rem(candidates.len())?;
         Some(candidates[turn])
-    }
-
-    /// The source address of a live node's connections, on core 0.
-    pub(in crate::peers) fn answers_at(&self, node: u64) -> Option<SocketAddr> {
-        self.nodes
-            .get(node)
-            .filter(|node| node.is_alive() && !node.is_relayed)?
-            .answers_at
     }
 
     /// The present address of a node that is listed by name.

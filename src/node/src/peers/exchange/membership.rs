@@ -11,11 +11,11 @@ use crate::types::peers::PeerNode;
 impl Exchange {
     /// Sets the list of the other nodes. Connections to nodes that are no longer listed are closed in the next flush.
     pub(in crate::peers) fn set_nodes(&mut self, nodes: &[PeerNode], now: Instant) {
-        self.now = now;
+        self.pool.now = now;
         let mut listed = BTreeMap::new();
         for node in nodes {
             assert!(
-                node.id != 0 && node.id != self.local.id.node,
+                node.id != 0 && node.id != self.pool.local.id.node,
                 "node {} among the others",
                 node.id
             );
@@ -27,70 +27,66 @@ impl Exchange {
             );
             assert!(listed.insert(node.id, node).is_none(), "node {} twice", node.id);
         }
-        for index in 0..self.nodes.len() {
-            let node = &self.nodes[index];
+        for index in 0..self.pool.nodes.len() {
+            let node = &self.pool.nodes[index];
             match listed.get(&node.id).filter(|other| other.cores == node.cores) {
                 _ if node.is_removed() => {}
-                Some(other) => self.nodes.update(index, other),
+                Some(other) => self.pool.nodes.update(index, other),
                 None => self.remove_node(index),
             }
         }
         for node in nodes {
-            if self.nodes.get(node.id).is_none() {
+            if self.pool.nodes.get(node.id).is_none() {
                 self.add_node(node);
             }
         }
-        if self.monitor.has_detector() && self.nodes.len() > 0 {
-            self.timers.tick_by(now);
+        if self.monitor.has_detector() && self.pool.nodes.len() > 0 {
+            self.pool.timers.tick_by(now);
         }
     }
 
     /// Sets the nodes that this one monitors directly; `None`: all. The liveness of the others comes from gossip.
     pub(in crate::peers) fn set_near(&mut self, near: Option<BTreeSet<u64>>, now: Instant) {
-        let Some(changed) = self.nodes.set_near(near) else {
+        let Some(changed) = self.pool.nodes.set_near(near) else {
             return;
         };
-        self.now = now;
+        self.pool.now = now;
         for index in changed {
-            let node = &self.nodes[index];
+            let node = &self.pool.nodes[index];
             if let Some(detector) = self.monitor.detector() {
                 detector.set_near(index, node.is_near(), node.is_alive());
             }
             self.monitor.publish(node.liveness());
-            self.schedule_keepalive_dial(node.first_link);
+            self.pool.schedule_keepalive_dial(node.first_link);
         }
-    }
-
-    /// The identity of a node's data directory, once a hello has named it.
-    pub(in crate::peers) fn directory(&self, node: u64) -> Option<u128> {
-        self.nodes.get(node)?.directory
     }
 
     fn add_node(&mut self, node: &PeerNode) {
-        let index = self.nodes.add(node);
-        let link = |core| Link::new(PeerId { node: node.id, core }, index, self.now);
-        self.links.extend((0..node.cores).map(link));
+        let index = self.pool.nodes.add(node);
+        let link = |core| Link::new(PeerId { node: node.id, core }, index, self.pool.now);
+        self.pool.links.extend((0..node.cores).map(link));
         if let Some(detector) = self.monitor.detector() {
-            detector.watch(self.local.id.node < node.id);
-            if !self.nodes[index].is_near() {
+            detector.watch(self.pool.local.id.node < node.id);
+            if !self.pool.nodes[index].is_near() {
                 detector.set_near(index, false, false);
             }
         }
-        for link in self.nodes.links_of(index) {
-            self.schedule_keepalive_dial(link);
+        for link in self.pool.nodes.links_of(index) {
+            self.pool.schedule_keepalive_dial(link);
         }
     }
 
     fn remove_node(&mut self, index: usize) {
-        if self.nodes.remove(index) {
-            self.deliveries
-                .push(Delivery::Liveness(self.nodes[index].id, Liveness::Down));
+        if self.pool.nodes.remove(index) {
+            self.pool
+                .deliveries
+                .push(Delivery::Liveness(self.pool.nodes[index].id, Liveness::Down));
         }
         if let Some(detector) = self.monitor.detector() {
             detector.dismiss(index);
         }
-        for link in self.nodes.links_of(index) {
-            self.fail_pending(link);
+        for link in self.pool.nodes.links_of(index) {
+            self.pool.fail_pending(link);
         }
     }
 }

@@ -2,9 +2,13 @@
 //!
 //! Only core 0 has a detector. The other cores adopt what it publishes.
 
+mod liveness;
+mod measuring;
+
 use std::net::SocketAddr;
 use std::time::Instant;
 
+use super::clock_sync::ClockSync;
 use crate::env::CoreId;
 use crate::peers::detector::Detector;
 use crate::types::mesh::PeerLiveness;
@@ -13,6 +17,7 @@ use crate::types::peers::PeerLimits;
 /// See the module.
 pub(in crate::peers) struct Monitor {
     detector: Option<Detector>,
+    clock_sync: ClockSync,
     /// Whether nodes that are not monitored are alive according to gossip, by index.
     gossip: Vec<(usize, bool)>,
     /// Silent nodes whose ports are to be probed.
@@ -29,6 +34,7 @@ impl Monitor {
     pub(super) fn new(core: CoreId, limits: &PeerLimits, now: Instant) -> Self {
         Self {
             detector: (core == 0).then(|| Detector::new(now, limits.ping_interval, limits.suspect_after)),
+            clock_sync: ClockSync::new(now),
             gossip: Vec::new(),
             probes: Vec::new(),
             closed_ports: Vec::new(),

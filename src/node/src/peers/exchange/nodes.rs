@@ -41,6 +41,8 @@ pub(super) struct Node {
     pub(super) has_exited: bool,
     /// When its last message arrived.
     pub(super) heard_at: Option<Instant>,
+    /// It was sent more than control messages since the failure detector was last told so.
+    pub(super) was_sent_traffic: bool,
     /// Core 0 monitors it through a third node.
     pub(super) is_relayed: bool,
     /// Identifies its process; 0 if unknown.
@@ -147,6 +149,7 @@ impl NodeTable {
             removed: false,
             has_exited: false,
             heard_at: None,
+            was_sent_traffic: false,
             is_relayed: false,
             incarnation: 0,
             answers_at: None,

@@ -1,10 +1,11 @@
 //! Reads the lanes, and dispatches each message by its class.
 
-use bytes::{Buf as _, Bytes};
+use bytes::Bytes;
 use generation_proto::close_code;
-use generation_proto::peer::{Class, HEADER_LEN, Message, PeerHello, Ping, Refusal, control};
-use generation_quic::{ConnectionKey, Driver, Read, StreamError};
+use generation_proto::peer::{Class, HEADER_LEN, Message, PeerHello, Refusal, control};
+use generation_quic::{Driver, Read, StreamError};
 
+use super::greeting::read_hello;
 use super::{Delivery, Exchange, ReplyTo, RequestHead};
 use crate::peers::PeerError;
 use crate::peers::lane::{BULK, PROMPT};
@@ -12,10 +13,35 @@ use crate::peers::lane::{BULK, PROMPT};
 /// The maximum size of a hello, which bounds what a lane may buffer before it has sent one.
 const HELLO_BYTES: usize = HEADER_LEN + PeerHello::MAX_LEN;
 
+const MALFORMED_DATAGRAM: &str = "a datagram must hold exactly one message, and no control message";
+
 impl Exchange {
+    /// Handles the datagrams that have arrived. Those of clients, and those that overtook the hello, are dropped.
+    pub(super) fn read_datagrams(&mut self, now_ms: u64, driver: &mut Driver) {
+        while let Some((key, datagram)) = driver.poll_datagram() {
+            let Some(index) = self.pool.connections.index_of(key) else {
+                continue;
+            };
+            let connection = &self.pool.connections[index];
+            if !connection.lanes[PROMPT].as_ref().is_some_and(|lane| lane.greeted) {
+                continue;
+            }
+            let stats = &mut self.pool.nodes[connection.node].stats;
+            stats.received_bytes += datagram.len() as u64;
+            stats.messages_received += 1;
+            let handled = match Message::of_datagram(datagram).filter(|message| message.class != Class::Control) {
+                Some(message) => self.message(now_ms, driver, (index, None), message),
+                None => Err((close_code::PROTOCOL, MALFORMED_DATAGRAM.to_owned())),
+            };
+            if let Err((code, reason)) = handled {
+                self.pool.violation(driver, key, code, &reason);
+            }
+        }
+    }
+
     pub(super) fn read(&mut self, now_ms: u64, driver: &mut Driver, index: usize, lane: usize) {
-        let limit = self.config.limits.read_bytes;
-        let connection = &mut self.connections[index];
+        let limit = self.pool.config.limits.read_bytes;
+        let connection = &mut self.pool.connections[index];
         let (key, node) = (connection.key, connection.node);
         let Some(read) = &mut connection.lanes[lane] else {
             return;
@@ -47,18 +73,18 @@ impl Exchange {
         }
         match outcome {
             Ok(Read::Blocked) => {}
-            Ok(Read::Limit) => self.connections.mark_readable(index, lane),
+            Ok(Read::Limit) => self.pool.connections.mark_readable(index, lane),
             Ok(Read::Finished) | Err(StreamError::Peer(_) | StreamError::Closed) => {
                 failure.get_or_insert_with(|| "a lane was closed".to_owned());
             }
             Err(StreamError::ConnectionClosed) => messages.clear(),
         }
         if lane == BULK
-            && let Some(offset) = self.connections[index].reassembly.count(received)
+            && let Some(offset) = self.pool.connections[index].reassembly.count(received)
         {
-            self.send_receipt(index, offset);
+            self.pool.send_receipt(index, offset);
         }
-        let stats = &mut self.nodes[node].stats;
+        let stats = &mut self.pool.nodes[node].stats;
         stats.received_bytes += received;
         let is_counted = |message: &&Message| {
             !matches!(
@@ -69,17 +95,17 @@ impl Exchange {
         stats.messages_received += messages.iter().filter(is_counted).count() as u64;
         for message in messages.drain(..) {
             // A message may have closed the connection.
-            if self.connections.index_of(key) != Some(index) {
+            if self.pool.connections.index_of(key) != Some(index) {
                 break;
             }
             if let Err((code, reason)) = self.message(now_ms, driver, (index, Some(lane)), message) {
-                self.violation(driver, key, code, &reason);
+                self.pool.violation(driver, key, code, &reason);
             }
         }
         messages.clear();
         self.decoded = messages;
         if let Some(reason) = failure {
-            self.violation(driver, key, close_code::PROTOCOL, &reason);
+            self.pool.violation(driver, key, close_code::PROTOCOL, &reason);
         }
     }
 
@@ -92,8 +118,8 @@ impl Exchange {
         message: Message,
     ) -> Result<(), (u32, String)> {
         let (is_datagram, lane) = (lane.is_none(), lane.unwrap_or(PROMPT));
-        let limits = &self.config.limits;
-        let connection = &mut self.connections[index];
+        let limits = &self.pool.config.limits;
+        let connection = &mut self.pool.connections[index];
         let (key, node) = (connection.key, connection.node);
         let is_hello = message.class == Class::Control && message.kind == control::HELLO;
         let greeted = connection.lanes[lane].as_ref().is_some_and(|lane| lane.greeted);
@@ -102,24 +128,27 @@ impl Exchange {
             return Err((close_code::PROTOCOL, reason.to_owned()));
         }
         if is_hello {
-            self.read_hello(driver, index, lane, &message.payload)?;
-            self.heard(driver, node, false);
+            if let Some(link) = read_hello(&mut self.pool, driver, index, lane, &message.payload)? {
+                self.greeted(driver, index, link);
+            }
+            self.monitor.heard(&mut self.pool, driver, node, false);
             return Ok(());
         }
-        connection.last_used = self.now;
+        connection.last_used = self.pool.now;
         let link = connection.link.expect("invariant: a greeted connection has its link");
-        let from = self.links[link].peer;
+        let from = self.pool.links[link].peer;
         let is_control = message.class == Class::Control;
         match message.class {
             Class::Request => {
                 let len = message.payload.len();
-                self.nodes[node].stats.requests += 1;
+                self.pool.nodes[node].stats.requests += 1;
                 if connection.incoming >= limits.incoming
                     || (connection.incoming > 0 && connection.incoming_bytes + len > limits.incoming_bytes)
                 {
-                    self.nodes[node].stats.requests_refused += 1;
+                    self.pool.nodes[node].stats.requests_refused += 1;
                     let refusal = Bytes::copy_from_slice(&[Refusal::Busy.code()]);
-                    self.enqueue(key, Class::Refusal, message.kind, message.shard, message.id, refusal);
+                    self.pool
+                        .enqueue(key, Class::Refusal, message.kind, message.shard, message.id, refusal);
                 } else {
                     connection.incoming += 1;
                     connection.incoming_bytes += len;
@@ -131,24 +160,30 @@ impl Exchange {
                         bytes: len,
                         is_datagram,
                     };
-                    self.deliveries
+                    self.pool
+                        .deliveries
                         .push(Delivery::Request(RequestHead { from, reply_to }, message.payload));
                 }
             }
             Class::Reply => {
-                if self.calls.complete(message.id, link, Ok(message.payload)) {
-                    self.links[link].calls -= 1;
+                if self.pool.calls.complete(message.id, link, Ok(message.payload)) {
+                    self.pool.links[link].calls -= 1;
                 }
             }
             Class::Refusal => {
                 let refusal = Refusal::from_code(message.payload[0]);
-                if self.calls.complete(message.id, link, Err(PeerError::Refused(refusal))) {
-                    self.links[link].calls -= 1;
-                    self.nodes[node].stats.calls_refused += 1;
+                if self
+                    .pool
+                    .calls
+                    .complete(message.id, link, Err(PeerError::Refused(refusal)))
+                {
+                    self.pool.links[link].calls -= 1;
+                    self.pool.nodes[node].stats.calls_refused += 1;
                 }
             }
             Class::OneWay => {
-                self.deliveries
+                self.pool
+                    .deliveries
                     .push(Delivery::Message(from, message.shard, message.kind, message.payload));
             }
             Class::Control if message.kind == control::FRAGMENT => {
@@ -156,52 +191,20 @@ impl Exchange {
                     .reassembly
                     .add(message.shard, message.payload, limits.message_bytes);
                 if let Some(whole) = whole.map_err(|reason| (close_code::PROTOCOL, reason))? {
-                    self.nodes[node].stats.messages_received += 1;
+                    self.pool.nodes[node].stats.messages_received += 1;
                     return self.message(now_ms, driver, (index, Some(lane)), whole);
                 }
             }
-            Class::Control if message.kind == control::RECEIVED => self.receipt(driver, index, message.payload),
-            Class::Control if message.kind == control::RELAY => self.receive_relayed(driver, link, &message.payload),
-            Class::Control => self.control(now_ms, key, node, message.kind, &message.payload),
+            Class::Control if message.kind == control::RECEIVED => self.pool.receipt(driver, index, message.payload),
+            Class::Control if message.kind == control::RELAY => {
+                self.relays
+                    .receive_relayed(&mut self.pool, driver, link, &message.payload)
+            }
+            Class::Control => self
+                .monitor
+                .control(&mut self.pool, now_ms, key, node, message.kind, &message.payload),
         }
-        self.heard(driver, node, !is_control);
+        self.monitor.heard(&mut self.pool, driver, node, !is_control);
         Ok(())
-    }
-
-    /// The peer reports how much of the second lane it has read.
-    fn receipt(&mut self, driver: &mut Driver, index: usize, mut payload: Bytes) {
-        let connection = &mut self.connections[index];
-        if !connection.backlog.interleaves() {
-            driver.widen(connection.key);
-        }
-        connection.backlog.acknowledge(payload.get_u64_le());
-        connection.path = driver.path(connection.key).unwrap_or(connection.path);
-        if connection.backlog.bytes() > 0 {
-            self.connections.mark_dirty(index);
-        }
-    }
-
-    pub(super) fn control(&mut self, now_ms: u64, key: ConnectionKey, node: usize, kind: u8, payload: &[u8]) {
-        let Some(ping) = Ping::decode(payload) else { return };
-        match kind {
-            control::PING => {
-                let answer = Ping {
-                    echo: ping.echo,
-                    unix_ms: now_ms,
-                };
-                self.send_ping(key, control::PONG, answer);
-            }
-            control::PONG => {
-                let Some(sample) = self.clock_sync.sample(self.now, now_ms, ping) else {
-                    return;
-                };
-                let node = &mut self.nodes[node];
-                node.stats.round_trip_us = sample.round_trip_us;
-                if let Some(offset_ms) = sample.offset_ms {
-                    node.clock_offset = Some((offset_ms, self.now));
-                }
-            }
-            _ => {}
-        }
     }
 }

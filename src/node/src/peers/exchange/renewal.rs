@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use generation_proto::close_code;
 use generation_quic::{ConnectionKey, Driver};
 
-use super::Exchange;
+use super::pool::Pool;
 use crate::peers::lane::{BULK, PROMPT};
 
 /// For how long a retired connection must have been unused.
@@ -20,8 +20,9 @@ const QUIET: Duration = Duration::from_secs(1);
 /// After this, one that has a successor is closed even if it is in use: an older release may go on sending on it.
 const LIMIT: Duration = Duration::from_mins(1);
 
+/// A connection that waits for its successor, or to become quiet.
 #[derive(Debug)]
-struct Retired {
+pub(super) struct Retired {
     key: ConnectionKey,
     link: usize,
     /// When it last had no successor.
@@ -35,50 +36,51 @@ pub(super) struct Renewal {
     seen: u64,
     /// Connections with this node's old certificate. Each is retired once it is greeted.
     outdated: Vec<ConnectionKey>,
-    retired: Vec<Retired>,
 }
 
-impl Exchange {
+impl Renewal {
     /// The periodic work. `renewals` counts the changes of this node's certificate.
-    pub(super) fn follow_renewals(&mut self, now: Instant, driver: &mut Driver, renewals: u64) {
-        if std::mem::replace(&mut self.renewal.seen, renewals) != renewals {
-            self.renewal.outdated = self.connections.iter().map(|(_, connection)| connection.key).collect();
+    pub(super) fn follow_renewals(&mut self, pool: &mut Pool, now: Instant, driver: &mut Driver, renewals: u64) {
+        if std::mem::replace(&mut self.seen, renewals) != renewals {
+            self.outdated = pool.connections.iter().map(|(_, connection)| connection.key).collect();
         }
-        for key in std::mem::take(&mut self.renewal.outdated) {
-            self.now = now;
-            match self
+        for key in std::mem::take(&mut self.outdated) {
+            pool.now = now;
+            match pool
                 .connections
                 .index_of(key)
-                .map(|index| self.connections[index].greeted)
+                .map(|index| pool.connections[index].greeted)
             {
-                Some(true) => self.retire(key),
-                Some(false) => self.renewal.outdated.push(key),
+                Some(true) => pool.retire(key),
+                Some(false) => self.outdated.push(key),
                 None => {}
             }
         }
-        for mut retired in std::mem::take(&mut self.renewal.retired) {
-            self.now = now;
-            let Some(index) = self.connections.index_of(retired.key) else {
+        for mut retired in std::mem::take(&mut pool.retired) {
+            pool.now = now;
+            let Some(index) = pool.connections.index_of(retired.key) else {
                 continue;
             };
-            let connection = &self.connections[index];
+            let connection = &pool.connections[index];
             let is_quiet = connection.last_used.max(retired.at) + QUIET <= now
                 && connection.incoming + connection.waiting(PROMPT) + connection.waiting(BULK) == 0
-                && !self.calls.any_on(retired.key);
-            if !self.has_successor(retired.link) {
+                && !pool.calls.any_on(retired.key);
+            if !pool.has_successor(retired.link) {
                 retired.at = now;
-                if !self.awaits_repair(retired.link) {
+                if !pool.awaits_repair(retired.link) {
                     // Does nothing if the link has a dial in progress, or rests after a failure.
-                    self.dial(driver, retired.link);
+                    pool.dial(driver, retired.link);
                 }
             } else if is_quiet || retired.at + LIMIT <= now {
-                self.close(driver, retired.key, close_code::NONE, "replaced by another connection");
+                pool.close(driver, retired.key, close_code::NONE, "replaced by another connection");
                 continue;
             }
-            self.renewal.retired.push(retired);
+            pool.retired.push(retired);
         }
     }
+}
 
+impl Pool {
     /// Retires the connections of a link on which the peer showed another certificate than on `newest`.
     pub(super) fn retire_outdated(&mut self, driver: &mut Driver, link: usize, newest: ConnectionKey) {
         for key in [self.links[link].dialled, self.links[link].accepted]
@@ -97,13 +99,13 @@ impl Exchange {
 
     /// The retired connection that a link still sends on, if there is one.
     pub(super) fn stand_in(&self, link: usize) -> Option<ConnectionKey> {
-        let mut newest_first = self.renewal.retired.iter().rev();
+        let mut newest_first = self.retired.iter().rev();
         let retired =
             newest_first.find(|retired| retired.link == link && self.connections.index_of(retired.key).is_some())?;
         (!self.has_successor(link)).then_some(retired.key)
     }
 
-    fn has_successor(&self, link: usize) -> bool {
+    pub(super) fn has_successor(&self, link: usize) -> bool {
         let keys = [self.links[link].dialled, self.links[link].accepted]
             .into_iter()
             .flatten();
@@ -128,7 +130,7 @@ impl Exchange {
             .or_else(|| own.accepted.take_if(is_key))
             .is_some()
         {
-            self.renewal.retired.push(Retired {
+            self.retired.push(Retired {
                 key,
                 link,
                 at: self.now,

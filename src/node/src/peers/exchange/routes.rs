@@ -19,23 +19,13 @@ struct Route {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(in crate::peers) struct Routes {
-    /// Every node understands relayed messages.
-    is_enabled: bool,
+pub(super) struct Routes {
     by_link: BTreeMap<usize, Route>,
     /// The driver was given datagrams, so it may have events.
     has_delivered: bool,
 }
 
 impl Routes {
-    pub(super) const fn is_enabled(&self) -> bool {
-        self.is_enabled
-    }
-
-    pub(in crate::peers) const fn set_enabled(&mut self, is_enabled: bool) {
-        self.is_enabled = is_enabled;
-    }
-
     /// The link to the relay of `link`.
     pub(super) fn via(&self, link: usize) -> Option<usize> {
         self.by_link.get(&link)?.via

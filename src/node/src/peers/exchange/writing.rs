@@ -2,18 +2,31 @@
 
 use std::time::Instant;
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use generation_proto::close_code;
 use generation_proto::peer::{Class, HEADER_LEN, Message, Ping, control};
 use generation_quic::{ConnectionKey, Driver};
 
-use super::Exchange;
+use super::pool::Pool;
 use crate::peers::calls::Placed;
 use crate::peers::lane::{self, BULK, PROMPT};
 use crate::peers::link::{Pending, Service};
 use crate::peers::{Payload, PeerError, bulk};
 
-impl Exchange {
+impl Pool {
+    /// The peer reports how much of the second lane it has read.
+    pub(super) fn receipt(&mut self, driver: &mut Driver, index: usize, mut payload: Bytes) {
+        let connection = &mut self.connections[index];
+        if !connection.backlog.interleaves() {
+            driver.widen(connection.key);
+        }
+        connection.backlog.acknowledge(payload.get_u64_le());
+        connection.path = driver.path(connection.key).unwrap_or(connection.path);
+        if connection.backlog.bytes() > 0 {
+            self.connections.mark_dirty(index);
+        }
+    }
+
     /// Queues a message on a connection, or on its link until a connection is open.
     pub(super) fn submit(&mut self, link_index: usize, message: Pending, now: Instant) -> Result<(), PeerError> {
         if self.stopped {
@@ -162,12 +175,10 @@ impl Exchange {
     pub(super) fn count_sent(&mut self, index: usize, len: usize, is_control: bool) {
         let connection = &mut self.connections[index];
         connection.last_used = self.now;
-        let stats = &mut self.nodes[connection.node].stats;
-        stats.messages_sent += 1;
-        stats.sent_bytes += len as u64;
-        if !is_control && let Some(detector) = self.monitor.detector() {
-            detector.spoken(connection.node);
-        }
+        let node = &mut self.nodes[connection.node];
+        node.stats.messages_sent += 1;
+        node.stats.sent_bytes += len as u64;
+        node.was_sent_traffic |= !is_control;
     }
 
     /// Sends a ping or a pong.

@@ -1,0 +1,252 @@
+//! Decides which nodes are alive or have restarted, and acts on it: closes their connections and notifies the replica layer.
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use generation_proto::close_code;
+use generation_proto::peer::{Ping, control};
+use generation_quic::{ConnectionKey, Driver};
+
+use super::Monitor;
+use crate::peers::Liveness;
+use crate::peers::detector::Finding;
+use crate::peers::exchange::Delivery;
+use crate::peers::exchange::pool::Pool;
+use crate::types::mesh::PeerLiveness;
+
+impl Monitor {
+    /// Queues what gossip reports of a node. It is ignored for a node that is monitored directly.
+    pub(in crate::peers) fn hear_say(&mut self, pool: &Pool, node: u64, alive: bool) {
+        if let Some(index) = pool.nodes.index_of(node).filter(|index| !pool.nodes[*index].is_near()) {
+            self.push_gossip(index, alive);
+        }
+    }
+
+    /// Adopts a node's state from core 0.
+    pub(in crate::peers) fn adopt_liveness(
+        &mut self,
+        pool: &mut Pool,
+        now: Instant,
+        driver: &mut Driver,
+        liveness: PeerLiveness,
+    ) {
+        pool.now = now;
+        let Some(index) = pool.nodes.index_of(liveness.node) else {
+            return;
+        };
+        pool.nodes[index].answers_at = liveness.answers_at;
+        pool.nodes[index].has_exited = liveness.has_exited;
+        self.set_incarnation(pool, driver, index, liveness.incarnation);
+        self.set_alive(pool, driver, index, liveness.alive);
+        self.set_relayed(pool, driver, index, liveness.is_relayed);
+    }
+
+    /// Applies the queued reports of gossip and of port probes.
+    pub(in crate::peers::exchange) fn apply_liveness_reports(&mut self, pool: &mut Pool, driver: &mut Driver) {
+        for (index, alive) in self.take_gossip() {
+            if !pool.nodes[index].is_near() && !pool.nodes[index].is_removed() {
+                self.set_alive(pool, driver, index, alive);
+            }
+        }
+        while let Some(node) = self.next_confirmed_down() {
+            if let Some(index) = pool.nodes.index_of(node) {
+                self.set_exited(pool, driver, index);
+            }
+        }
+        while let Some(node) = self.next_closed_port() {
+            if let Some((index, detector)) = pool.nodes.index_of(node).zip(self.detector())
+                && detector.port_closed(index)
+            {
+                pool.nodes[index].has_exited = true;
+                self.set_alive(pool, driver, index, false);
+            }
+        }
+    }
+
+    /// Declares a node down without waiting for the detector's timeout.
+    pub(in crate::peers::exchange) fn set_exited(&mut self, pool: &mut Pool, driver: &mut Driver, index: usize) {
+        if self.detector().is_some_and(|detector| detector.gone(index)) {
+            pool.nodes[index].has_exited = true;
+            self.set_alive(pool, driver, index, false);
+        }
+    }
+
+    /// Steps the failure detector, and sends the pings that are due.
+    pub(in crate::peers::exchange) fn detect(&mut self, pool: &mut Pool, now_ms: u64, driver: &mut Driver) {
+        let Some(detector) = self.detector() else {
+            return;
+        };
+        for index in 0..pool.nodes.len() {
+            if std::mem::take(&mut pool.nodes[index].was_sent_traffic) {
+                detector.spoken(index);
+            }
+        }
+        let mut findings = Vec::new();
+        detector.step(pool.now, |finding| findings.push(finding));
+        if self.clock_sync.take_round(pool.now) {
+            // The detector pings only silent nodes, and only from one side of a pair. Clock offsets need a ping to every node.
+            let pinged = findings.iter().filter_map(|finding| match finding {
+                Finding::Ping(node) => Some(*node),
+                Finding::Suspected(_) | Finding::Probe(_) => None,
+            });
+            let pinged: BTreeSet<usize> = pinged.collect();
+            let others = pool
+                .nodes
+                .iter()
+                .enumerate()
+                .filter(|(index, node)| node.is_alive() && node.is_near() && !pinged.contains(index));
+            findings.extend(others.map(|(index, _)| Finding::Ping(index)));
+        }
+        for finding in findings {
+            match finding {
+                Finding::Suspected(node) => self.set_alive(pool, driver, node, false),
+                // What its host answers on a broken link says nothing about its process.
+                Finding::Probe(index) if pool.nodes[index].is_relayed => {}
+                Finding::Probe(index) => {
+                    let node = &pool.nodes[index];
+                    self.request_probe(node.id, node.answers_at.unwrap_or(node.addr));
+                }
+                Finding::Ping(node) => {
+                    if let Some(key) = pool.preferred(pool.nodes[node].first_link) {
+                        pool.send_ping(key, control::PING, self.clock_sync.ping(pool.now, now_ms));
+                    }
+                }
+            }
+        }
+    }
+
+    /// Records a message from a node. `is_traffic`: it is not a control message.
+    pub(in crate::peers::exchange) fn heard(
+        &mut self,
+        pool: &mut Pool,
+        driver: &mut Driver,
+        node: usize,
+        is_traffic: bool,
+    ) {
+        if pool.nodes[node].is_removed() {
+            return;
+        }
+        pool.nodes[node].heard_at = Some(pool.now);
+        if self.detector().is_some_and(|detector| detector.heard(node, is_traffic)) {
+            self.set_alive(pool, driver, node, true);
+        }
+    }
+
+    /// Records a node's incarnation. If the node has restarted, the connections with its previous process are closed.
+    pub(in crate::peers::exchange) fn set_incarnation(
+        &mut self,
+        pool: &mut Pool,
+        driver: &mut Driver,
+        index: usize,
+        incarnation: u64,
+    ) {
+        let node = &mut pool.nodes[index];
+        if incarnation == 0 || node.incarnation == incarnation {
+            return;
+        }
+        let restarted = std::mem::replace(&mut node.incarnation, incarnation) != 0;
+        let id = node.id;
+        if restarted {
+            tracing::info!(node = id, "a peer has restarted");
+            pool.close_all(
+                driver,
+                index,
+                close_code::NONE,
+                "the node has restarted",
+                |connection| connection.incarnation != 0 && connection.incarnation != incarnation,
+            );
+            pool.deliveries.push(Delivery::Liveness(id, Liveness::Restarted));
+        }
+        self.publish(pool.nodes[index].liveness());
+    }
+
+    pub(in crate::peers::exchange) fn set_alive(
+        &mut self,
+        pool: &mut Pool,
+        driver: &mut Driver,
+        index: usize,
+        alive: bool,
+    ) {
+        if !pool.nodes.set_alive(index, alive) {
+            return;
+        }
+        let (id, confirmed) = (pool.nodes[index].id, pool.nodes[index].has_exited);
+        if alive {
+            tracing::info!(node = id, "a peer is up");
+        } else {
+            tracing::warn!(node = id, confirmed, "a peer is down");
+            pool.nodes[index].stats.suspicions += 1;
+            pool.close_all(driver, index, close_code::TIMEOUT, "peer heartbeat timed out", |_| true);
+        }
+        let change = if alive { Liveness::Up } else { Liveness::Down };
+        pool.deliveries.push(Delivery::Liveness(id, change));
+        self.publish(pool.nodes[index].liveness());
+    }
+
+    pub(in crate::peers::exchange) fn control(
+        &mut self,
+        pool: &mut Pool,
+        now_ms: u64,
+        key: ConnectionKey,
+        node: usize,
+        kind: u8,
+        payload: &[u8],
+    ) {
+        let Some(ping) = Ping::decode(payload) else { return };
+        match kind {
+            control::PING => {
+                let answer = Ping {
+                    echo: ping.echo,
+                    unix_ms: now_ms,
+                };
+                pool.send_ping(key, control::PONG, answer);
+            }
+            control::PONG => {
+                let Some(sample) = self.clock_sync.sample(pool.now, now_ms, ping) else {
+                    return;
+                };
+                let node = &mut pool.nodes[node];
+                node.stats.round_trip_us = sample.round_trip_us;
+                if let Some(offset_ms) = sample.offset_ms {
+                    node.clock_offset = Some((offset_ms, pool.now));
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Notes whether the connection of the failure detectors is relayed, if this is its link.
+    pub(in crate::peers::exchange) fn note_relayed(&mut self, pool: &mut Pool, driver: &mut Driver, link: usize) {
+        if pool.is_monitoring(link) {
+            self.set_relayed(pool, driver, pool.links[link].node, pool.is_relayed(link));
+        }
+    }
+
+    /// Records whether core 0 reaches a node through a relay. No direct connection to such a node works.
+    pub(in crate::peers::exchange) fn set_relayed(
+        &mut self,
+        pool: &mut Pool,
+        driver: &mut Driver,
+        index: usize,
+        is_relayed: bool,
+    ) {
+        let node = &mut pool.nodes[index];
+        if std::mem::replace(&mut node.is_relayed, is_relayed) == is_relayed {
+            return;
+        }
+        self.publish(node.liveness());
+        if self.has_detector() {
+            if is_relayed {
+                tracing::warn!(
+                    node = node.id,
+                    "the link to a peer is broken; another node relays its traffic"
+                );
+            } else {
+                tracing::info!(node = node.id, "a peer's traffic is no longer relayed");
+            }
+        }
+        if is_relayed {
+            pool.close_direct(driver, index, |_| true);
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! Measures the paths to other nodes, and closes connections that have failed where the failure detector cannot see it.
+//!
+//! Those are the connections to nodes that only gossip reports on, which stay alive while anybody reaches them, and relayed ones, each of
+//! which has a route of its own. Such a connection is pinged once it is silent with calls in flight, and closed if it stays silent for as
+//! long as a dial may take.
+
+use std::time::Duration;
+
+use generation_proto::close_code;
+use generation_proto::peer::control;
+use generation_quic::Driver;
+
+use super::Monitor;
+use crate::peers::exchange::nodes::Distance;
+use crate::peers::exchange::pool::Pool;
+use crate::types::config::Timing;
+
+/// How long a round trip must stay too long before it is logged: a burst of traffic lengthens it for a moment.
+const TOO_DISTANT_FOR: Duration = Duration::from_secs(10);
+
+impl Monitor {
+    /// Reads every connection's path. Stream data counts as a sign of life even while a lost packet keeps it from being read.
+    pub(in crate::peers::exchange) fn measure(&mut self, pool: &mut Pool, now_ms: u64, driver: &mut Driver) {
+        pool.timers.measured(pool.now);
+        let mut heard = Vec::new();
+        for connection in pool.connections.values_mut() {
+            let Some(path) = driver.path(connection.key) else {
+                continue;
+            };
+            if connection.greeted && path.stream_frames > connection.stream_frames {
+                heard.push(connection.node);
+                (connection.heard_at, connection.pinged_at) = (pool.now, None);
+            }
+            (connection.path, connection.stream_frames) = (path, path.stream_frames);
+        }
+        self.check_unmonitored(pool, now_ms, driver);
+        let Some(detector) = self.detector() else {
+            return;
+        };
+        for node in heard {
+            detector.still_heard(node);
+        }
+        for node in 0..pool.nodes.len() {
+            if pool.nodes[node].is_near() && pool.nodes[node].is_alive() {
+                self.judge_distance(pool, node);
+            }
+        }
+    }
+
+    /// Passes a node's round trip on to the detector, and logs one that stays too long for the heartbeat interval.
+    fn judge_distance(&mut self, pool: &mut Pool, index: usize) {
+        let rtt = pool.rtt(index);
+        if rtt.is_zero() {
+            return;
+        }
+        if let Some(detector) = self.detector() {
+            detector.set_rtt(index, rtt);
+        }
+        let (Some(timing), node) = (pool.local.timing, &mut pool.nodes[index]) else {
+            return;
+        };
+        node.distance = match node.distance {
+            _ if rtt <= timing.max_round_trip() => Distance::Fine,
+            Distance::Fine => Distance::TooLongSince(pool.now),
+            Distance::TooLongSince(since) if pool.now >= since + TOO_DISTANT_FOR => {
+                tracing::warn!(
+                    node = node.id,
+                    rtt_ms = rtt.as_millis(),
+                    heartbeat_ms = timing.heartbeat.as_millis(),
+                    "the round trip to a peer is too long for the heartbeat interval, so elections and reads may fail: \
+                     set `cluster.heartbeat` to at least \"{}ms\" on all nodes",
+                    Timing::heartbeat_for(rtt).as_millis()
+                );
+                Distance::Logged
+            }
+            unchanged => unchanged,
+        };
+    }
+
+    /// Call it after the connections were measured.
+    pub(in crate::peers::exchange) fn check_unmonitored(&mut self, pool: &mut Pool, now_ms: u64, driver: &mut Driver) {
+        let suspects: Vec<usize> = pool
+            .connections
+            .iter()
+            .filter(|(_, connection)| {
+                (connection.is_relayed || !pool.nodes[connection.node].is_near())
+                    && connection.greeted
+                    && connection.heard_at + pool.config.limits.suspect_after <= pool.now
+                    && (connection.pinged_at.is_some()
+                        || connection.link.is_some_and(|link| pool.links[link].calls > 0))
+            })
+            .map(|(index, _)| index)
+            .collect();
+        for index in suspects {
+            let timeout = pool.dial_timeout(index);
+            let connection = &mut pool.connections[index];
+            let (key, is_first) = (connection.key, connection.pinged_at.is_none());
+            let deadline = *connection.pinged_at.get_or_insert(pool.now) + timeout;
+            if deadline <= pool.now {
+                pool.close(driver, key, close_code::TIMEOUT, "no answer to a ping");
+                continue;
+            }
+            if is_first {
+                pool.send_ping(key, control::PING, self.clock_sync.ping(pool.now, now_ms));
+            }
+            pool.timers.tick_by(deadline);
+        }
+    }
+}
